@@ -285,7 +285,11 @@ VOCABULARY: dict[str, tuple[int, str]] = {
     ),
     "limit.lapsed": (
         logging.ERROR,
-        "task {task_id} has lost its permit for {limit} because its process stalled; the limit may be exceeded",
+        "task {task_id} has lost its permit for {limit}; the limit may be exceeded",
+    ),
+    "limit.stopped": (
+        logging.WARNING,
+        "stopping task {task}[{task_id}], because its permit for {limit} cannot be renewed",
     ),
     "process.ended": (logging.WARNING, "{name} ended unexpectedly, {how}, after {ran}"),
     "process.restarting": (logging.INFO, "{name} restarts in {delay}"),

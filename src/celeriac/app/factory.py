@@ -253,6 +253,7 @@ def _install_celeriac_on_app(app: Celery, plan: Plan) -> Celery:
     )
     install_pause_watcher(app)
     install_sweeper(app)
+    app.steps["worker"].add("celeriac.pools.lost_permits:PermitKeeper")
     app.steps["worker"].add("celeriac.app.pending.predecessors:LostDependencyDetectorBootstep")
     if plan.records is not None:
         enable_task_events(app)

@@ -24,6 +24,15 @@ class Request(CeleryRequest):
         """Whether this worker cancelled or revoked the task, in which case the task did not crash its process."""
         return bool(self._already_cancelled or self._already_revoked)
 
+    @property
+    def was_revoked(self) -> bool:
+        """Whether the task's revocation has been announced."""
+        return bool(self._already_revoked)
+
+    def mark_cancelled(self) -> None:
+        """Record that this worker is about to stop the task, so that the end of its process is not a failure."""
+        self._already_cancelled = True
+
     def on_revoked(self, *, is_expired: bool) -> None:
         """Handle a revoked or expired task. This hook runs before the message is acknowledged."""
 

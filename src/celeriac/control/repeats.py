@@ -18,6 +18,7 @@ UNPLANNED: tuple[RepeatKind, ...] = ("crash", "lease", "shutdown", "unknown")
 #: The values of `EventDetail.cause`.
 _CAUSES: dict[str, tuple[RepeatKind, str]] = {
     "crash": ("crash", "its process died"),
+    "permit-lost": ("lease", "its worker could not renew its permit, and stopped it"),
     "time-limit": ("crash", "its process was killed at the hard time limit"),
     "shutdown": ("shutdown", "its worker was shut down, as in a deploy, before the task had finished"),
     "disconnected": ("lease", "its worker lost the connection to the broker"),

@@ -7,7 +7,7 @@
     unique | outcomes
     dispatcher
     batches | dependencies | rules | leases | claims
-    context
+    context | held_permits
     overrides | messages | rates | breaker
     identity | key_names
 

@@ -62,6 +62,7 @@ class FlowControl:
         self._execution = TaskRunLimitEnforcer(
             context, rules, dispatcher, dependencies, unique, self.guard_with_breaker
         )
+        self.leases = self._execution.leases
 
     @property
     def store(self) -> Coordination:

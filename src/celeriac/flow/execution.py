@@ -66,7 +66,7 @@ class TaskRunLimitEnforcer:
         self._dependencies = dependencies
         self._unique = unique
         self._guard_with = guard_with
-        self._leases = HeldPermitLeases(context)
+        self.leases = HeldPermitLeases(context)
 
     @contextmanager
     def run_within_limits(
@@ -134,8 +134,8 @@ class TaskRunLimitEnforcer:
                 continue
             run.unused = [name for name in run.unused if name != limit.name]
             try:
-                permit = self._leases.acquire(
-                    ConcurrencyPermitRequest(limit.name, limit.capacity, ticket, position)
+                permit = self.leases.acquire(
+                    ConcurrencyPermitRequest(limit.name, limit.capacity, ticket, position), run.message.id
                 )
             except CoordinationError as error:
                 run.unused = []
@@ -179,7 +179,7 @@ class TaskRunLimitEnforcer:
             reserve_for = timedelta()
             if refusal is not None and stays_reserved and permit.ticket == ticket_of(run.message):
                 reserve_for = refusal.wait + reservation_ttl(limit.kind)
-            handoffs += self._leases.release(permit, reserve_for)
+            handoffs += self.leases.release(permit, reserve_for)
         self._dispatcher.publish_released_tasks(handoffs)
         if unused:
             self._dispatcher.cancel_reservations(run.message, unused)

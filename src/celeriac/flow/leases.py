@@ -1,9 +1,15 @@
-"""Acquires, renews and releases the permits of this process."""
+"""Acquires, renews and releases permits.
+
+A pool process only acquires and releases. The worker's main process renews its permits, because a task that holds the
+GIL would stop a thread in the same process from doing so.
+"""
 
 from __future__ import annotations
 
 import os
 import socket
+import threading
+import time
 from datetime import timedelta
 from uuid import uuid4
 
@@ -12,55 +18,107 @@ from celeriac.coordination.permits import ConcurrencyPermitRequest, ParkedMessag
 from celeriac.errors import CoordinationError
 from celeriac.events import emit
 from celeriac.flow.context import FlowContext
+from celeriac.flow.held_permits import HeldPermit, SharedPermitTable
 from celeriac.stores.forks import ProcessLocal
 from celeriac.stores.loops import BackgroundLoop
 
 #: With the store's grace period of half a lease, a dead process's permit is free after 30 seconds.
 LEASE = timedelta(seconds=20)
-_RENEW_EVERY_S = 5.0
-#: After an outage, a renewal must arrive within the grace period.
-_RETRY_AFTER_S = 1.0
+
+
+class _Permits:
+    """The permits that one process holds or renews."""
+
+    def __init__(self) -> None:
+        self.lock = threading.Lock()
+        self.own: dict[Permit, HeldPermit] = {}
+        #: Whether the main process renews `own`.
+        self.are_shared = False
+        #: The monotonic time before the latest successful renewal, or None once the store has refused one.
+        self.renewed_at: dict[Permit, float | None] = {}
 
 
 class HeldPermitLeases:
-    """The permits that this process holds. A background loop renews them."""
+    """The permits of this process and, in a worker's main process, those of its pool processes."""
 
     def __init__(self, context: FlowContext) -> None:
         self._context = context
-        self._held: ProcessLocal[set[Permit]] = ProcessLocal(set)
-        self._loop = BackgroundLoop(
-            "permits", self._renew_permits, _RETRY_AFTER_S, first_delay_s=_RENEW_EVERY_S
-        )
+        self._permits = ProcessLocal(_Permits)
+        self._table: SharedPermitTable | None = None
+        # After an outage, a renewal must arrive within the grace period.
+        self._loop = BackgroundLoop("permits", self._renew_permits, LEASE.total_seconds() / 20)
 
-    def acquire(self, applicant: ConcurrencyPermitRequest) -> Permit | None:
+    def share_with_children(self) -> None:
+        """Take over the permits of the pool processes that are forked from now on. `start` begins renewing them."""
+        self._table = SharedPermitTable()
+
+    def start(self) -> None:
+        """Start renewing permits."""
+        self._loop.start()
+
+    def acquire(self, applicant: ConcurrencyPermitRequest, task_id: str) -> Permit | None:
         """Return a permit, or None if the task must wait. Raises `CoordinationError` during an outage."""
-        permits = self._context.permits
+        store = self._context.permits
         run = f"{socket.gethostname()[:100]}:{os.getpid()}:{uuid4().hex}"
-        permit, rival = permits.acquire(applicant, run, LEASE)
+        # Measure from before the request, so that a slow reply cannot extend the lease.
+        requested_at = time.monotonic()
+        permit, rival = store.acquire(applicant, run, LEASE)
         # A redelivery does not prove that the earlier run has ended. The death of its process does.
         if permit is None and rival and not lease_holder_may_be_alive(rival):
-            permit, _ = permits.acquire(applicant, run, LEASE, dead_run=rival)
+            permit, _ = store.acquire(applicant, run, LEASE, dead_run=rival)
         if permit is not None:
-            self._held.get().add(permit)
-            self._loop.start()
+            self._record(permit, HeldPermit(permit, task_id, os.getpid(), requested_at))
         return permit
 
     def release(self, permit: Permit, reserve_for: timedelta) -> list[ParkedMessage]:
         """Release a permit, and return the next hand-offs. During an outage, the lease is left to expire."""
-        self._held.get().discard(permit)
+        self._record(permit, None)
         try:
             return self._context.permits.release(permit, reserve_for)
         except CoordinationError as error:
-            lease_s = LEASE.total_seconds() * 1.5
-            emit("flow", "limit.unleft", limit=permit.limit, lease_s=lease_s, error=error.message)
+            emit("flow", "limit.unleft", limit=permit.limit, lease_s=validity_s(), error=error.message)
             return []
 
-    def _renew_permits(self) -> float:
-        held = self._held.get()
-        permits = list(held.copy())
-        renewed = self._context.permits.renew(permits, LEASE) if permits else []
-        for permit, is_renewed in zip(permits, renewed, strict=True):
-            if not is_renewed and permit in held:
-                held.discard(permit)
-                emit("flow", "limit.lapsed", limit=permit.limit, task_id=permit.ticket)
-        return _RENEW_EVERY_S
+    def seconds_left(self) -> dict[HeldPermit, float | None]:
+        """Return how long each permit is certain to last, or None for one that the store has already taken away."""
+        now, renewed_at = time.monotonic(), self._permits.get().renewed_at
+        times = ((held, renewed_at.get(held.permit, held.acquired_at)) for held in self._renewed_here())
+        return {held: None if at is None else at + validity_s() - now for held, at in times}
+
+    def _record(self, permit: Permit, held: HeldPermit | None) -> None:
+        permits = self._permits.get()
+        with permits.lock:
+            if held is None:
+                permits.own.pop(permit, None)
+            else:
+                permits.own[permit] = held
+            permits.are_shared = self._table is not None and self._table.publish(list(permits.own.values()))
+        if held is not None and not permits.are_shared:
+            self._loop.start()
+
+    def _renewed_here(self) -> list[HeldPermit]:
+        permits = self._permits.get()
+        own = [] if permits.are_shared else list(permits.own.copy().values())
+        return own if self._table is None else [*own, *self._table.permits_of_children()]
+
+    def _renew_permits(self) -> None:
+        permits, requested_at = self._permits.get(), time.monotonic()
+        renewed_at = permits.renewed_at = {
+            held.permit: permits.renewed_at.get(held.permit, held.acquired_at)
+            for held in self._renewed_here()
+        }
+        valid = {permit: at for permit, at in renewed_at.items() if at is not None}
+        if not valid or requested_at - min(valid.values()) < LEASE.total_seconds() / 5:
+            return
+        results = self._context.permits.renew(list(valid), LEASE)
+        # A task may have ended and released its permit in the meantime.
+        still_held = {held.permit: held for held in self._renewed_here()}
+        for permit, is_renewed in zip(valid, results, strict=True):
+            renewed_at[permit] = requested_at if is_renewed else None
+            if not is_renewed and permit in still_held:
+                emit("flow", "limit.lapsed", limit=permit.limit, task_id=still_held[permit].task_id)
+
+
+def validity_s() -> float:
+    """Return how long after a renewal no other task can get the permit. It includes the store's grace period."""
+    return LEASE.total_seconds() * 1.5

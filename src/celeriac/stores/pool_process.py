@@ -37,6 +37,11 @@ class PoolProcessState:
         signals.worker_process_init.connect(self._register_pool_process, weak=False)
 
     @property
+    def is_own_process(self) -> bool:
+        """Whether this is a pool process, and not one that its task has forked."""
+        return self.is_pool_process and self._pid == os.getpid() % _BYTES
+
+    @property
     def is_worker_stopping(self) -> bool:
         """Whether the worker is shutting down."""
         return self._shared[_STOPPING] == 1

@@ -74,6 +74,12 @@ class Failed(msgspec.Struct, frozen=True):
     is_dead_letter: bool = True
 
 
+class Interrupted(msgspec.Struct, frozen=True):
+    """The worker has stopped the task, which returns to its queue without spending a retry or counting a crash."""
+
+    cause: str
+
+
 class Crashed(msgspec.Struct, frozen=True):
     """The run left no outcome, so the message is delivered again.
 
@@ -87,7 +93,7 @@ class Crashed(msgspec.Struct, frozen=True):
     is_process_lost: bool = False
 
 
-Outcome = Succeeded | Continued | Deferred | Merged | Revoked | Failed | Crashed
+Outcome = Succeeded | Continued | Deferred | Merged | Revoked | Failed | Interrupted | Crashed
 
 
 def outcome_of(error: BaseException, *, is_from_task: bool) -> Outcome:  # noqa: PLR0911 - one for each kind of end

@@ -224,6 +224,10 @@ class LeasingChannel(ChannelExtensions, Channel):
         """Record that a message's task has started, so that a crash of this process counts towards its crash limit."""
         self.qos.mark_started(delivery_tag)
 
+    def unmark_started(self, delivery_tag: str) -> None:
+        """Undo `mark_started`, so that requeuing the message does not count towards its crash limit."""
+        self.qos.unmark_started(delivery_tag)
+
     def flush_results_before_acks(self) -> None:
         self.connection.before_acks.flush()
 

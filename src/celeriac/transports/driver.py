@@ -56,6 +56,9 @@ class ChannelExtensions:
     def mark_started(self, delivery_tag: Any) -> None:
         """Record that a message's task has started, so that a crash of this process counts towards its crash limit."""
 
+    def unmark_started(self, delivery_tag: Any) -> None:
+        """Undo `mark_started`, so that requeuing the message does not count towards its crash limit."""
+
     def queue_length_for_limit_check(self, queue: str) -> int | None:
         """Return the queue length to compare with `max_length`, or None to use the size that a declaration reports."""
         return None

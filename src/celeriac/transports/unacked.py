@@ -205,6 +205,11 @@ class UnackedMessageTracker(QoS):
         if held is not None:
             self.channel.set_started_mark(held)
 
+    def unmark_started(self, delivery_tag: str) -> None:
+        held = self._held.get(delivery_tag)
+        if held is not None:
+            self.channel.clear_started_mark(held)
+
     def take_buffered_acks(self) -> list[Any]:
         """Flush the buffered results, and return the buffered acks for the caller to send.
 

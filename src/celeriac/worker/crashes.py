@@ -83,9 +83,14 @@ def requeue_cause(error: BaseException | None) -> str:
 def to_worker_lost_error(error: BaseException, exc_info: ExceptionInfo) -> ExceptionInfo:
     """Convert an error to Celery's `WorkerLostError`, keeping the original traceback."""
     cause = error.reason if isinstance(error, ProcessDied) else repr(error)
-    try:
-        raise WorkerLostError(f"Worker exited prematurely: {cause}.")  # noqa: TRY301 - it needs a traceback
-    except WorkerLostError:
-        lost = ExceptionInfo()
+    lost = worker_lost_info(f"Worker exited prematurely: {cause}.")
     lost.traceback = exc_info.traceback
     return lost
+
+
+def worker_lost_info(text: str) -> ExceptionInfo:
+    """Return a `WorkerLostError` in the form in which a pool reports it."""
+    try:
+        raise WorkerLostError(text)  # noqa: TRY301 - it needs a traceback
+    except WorkerLostError:
+        return ExceptionInfo()

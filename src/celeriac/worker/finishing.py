@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Protocol
 from celeriac.events import emit
 from celeriac.message import TaskMessage
 from celeriac.runtime import flow_of, runtime_of
-from celeriac.tasks.outcomes import Crashed, Failed, Outcome, Revoked, Succeeded
+from celeriac.tasks.outcomes import Crashed, Failed, Interrupted, Outcome, Revoked, Succeeded
 
 if TYPE_CHECKING:
     from celery import Celery
@@ -52,7 +52,7 @@ def finish(holder: Holder, outcome: Outcome) -> None:
     1. Store and announce the outcome. A retry or a deferral has already been sent from the slot.
     2. Publish the dead letter of a failed task.
     3. If the task will never succeed, release its dependents, its reservations and its claim.
-    4. Acknowledge the message, or requeue it after a crash or if step 2 or 3 has failed.
+    4. Acknowledge the message, or requeue it after a crash or an interruption, or if step 2 or 3 has failed.
     5. Report a success to the task's dependents, in the background.
 
     A worker that dies before step 4 leaves the message to be delivered again, so every earlier step can be repeated.
@@ -64,7 +64,7 @@ def finish(holder: Holder, outcome: Outcome) -> None:
             flow.release_dependents_of_succeeded_task(TaskMessage(headers=holder.message.headers))
         return
     holder.store_outcome(outcome)
-    message, requeue = TaskMessage(headers=holder.message.headers), isinstance(outcome, Crashed)
+    message, requeue = TaskMessage(headers=holder.message.headers), isinstance(outcome, Crashed | Interrupted)
     if isinstance(outcome, Revoked) and flow is not None:
         flow.release_waiters_of_unsuccessful_task(
             message, "expired" if outcome.is_expired else "revoked", _later_steps(holder.context)

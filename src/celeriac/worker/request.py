@@ -30,6 +30,7 @@ from celeriac.tasks.outcomes import (
     Crashed,
     Deferred,
     Failed,
+    Interrupted,
     Merged,
     Outcome,
     Revoked,
@@ -43,6 +44,7 @@ from celeriac.worker.crashes import (
     to_worker_lost_error,
     unfinished_delivery_count,
     unwrap_pool_exception,
+    worker_lost_info,
 )
 from celeriac.worker.finishing import finish, source_queue_name, storing_failure
 
@@ -65,6 +67,7 @@ class Request(compat.Request):
     _outcome: Outcome = Succeeded()
     #: The error after which the message is being requeued.
     _requeued_after: BaseException | None = None
+    _interruption: Interrupted | None = None
 
     def __init__(self, message: Any, *args: Any, **kwargs: Any) -> None:
         super().__init__(message, *args, **kwargs)
@@ -151,6 +154,8 @@ class Request(compat.Request):
 
     def send_event(self, type: str, **fields: Any) -> None:  # noqa: A002 - Celery's name
         """Send a task event. Credentials are redacted from its text fields, because events are widely visible."""
+        if self._interruption is not None and type == "task-succeeded":
+            return
         eventer = self.eventer
         groups = eventer and eventer.groups
         if groups and "task" not in groups:
@@ -159,12 +164,16 @@ class Request(compat.Request):
             if name in fields and isinstance(fields[name], str):
                 fields[name] = sanitize(fields[name])
         if type == "task-rejected" and fields.get("requeue") and "blocked" not in fields:
-            fields["cause"] = requeue_cause(self._requeued_after)
+            fields["cause"] = (
+                self._interruption.cause if self._interruption else requeue_cause(self._requeued_after)
+            )
         super().send_event(type, **fields)
 
     def acknowledge(self) -> None:
         """Finish the task. A task without `acks_late` is only acknowledged here at first, when it starts."""
         outcome = self._outcome
+        if self._interruption is not None:
+            return  # The gevent pool reports a task that it has killed as a success.
         if type(outcome) is Succeeded and not self.task.acks_late:
             self.settle_message(requeue=False)
         else:
@@ -175,6 +184,29 @@ class Request(compat.Request):
         """Requeue the message, or dead-letter it if `requeue` is false."""
         if not self.acknowledged:
             self._finish(self._failure_or(Crashed() if requeue else self._failure("rejected")))
+
+    def interrupt(self, cause: str) -> bool:
+        """Record that this worker is about to stop the task. Return False if it has already stopped it."""
+        if self.was_cancelled_by_worker:
+            return False
+        self.mark_cancelled()
+        self._interruption = Interrupted(cause)
+        return True
+
+    def finish_interrupted(self) -> None:
+        """Requeue the interrupted task. One without `acks_late` must not run twice, and fails instead."""
+        assert self._interruption is not None
+        state.task_ready(self)
+        if not self.task.acks_late:
+            exc_info = worker_lost_info(f"The worker has stopped the task ({self._interruption.cause}).")
+            self._finish(
+                replace(self._failure("failed", unwrap_pool_exception(exc_info), exc_info), exc_info=exc_info)
+            )
+        elif not self.acknowledged:
+            if self._crash_counter is not None:
+                self._crash_counter.remove_latest_start_marker(self.id)
+            channel_extensions_or_default(self.message.channel).unmark_started(self.message.delivery_tag)
+            self._finish(self._interruption)
 
     def on_revoked(self, *, is_expired: bool) -> None:
         """Record that the task was revoked or has expired."""

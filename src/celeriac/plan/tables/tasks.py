@@ -136,6 +136,8 @@ class Policy(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
         apply per value instead of per task, across all tasks that match this entry. Batches are also grouped by this
         value.
     limit: The name of a shared limit declared under `[limits]`.
+    on_permit_loss: What happens to a running task if its worker cannot renew its permit for `concurrency`, `limit` or
+        `unique`. By default it is stopped and requeued. With "continue" it keeps running, which can exceed the limit.
     unique: Deduplication of calls.
     debounce: Merging of a burst of calls into one run.
     batch: Processing of several calls in one run.
@@ -170,6 +172,7 @@ class Policy(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     pickle: bool | None = None
     dead_letter: bool | None = None
     former_names: tuple[str, ...] | None = None
+    on_permit_loss: Literal["stop", "continue"] | None = None
 
 
 class Spool(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):

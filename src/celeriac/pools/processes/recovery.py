@@ -85,7 +85,7 @@ def _settle_running_message(
         # The outcome is already announced. A revoked task was acknowledged then, and a cancelled one runs again.
         if message.acknowledged:
             return
-        if termination.request.acknowledged:
+        if termination.request.was_revoked:
             message.ack_log_error(logger, errors)
         else:
             message.reject_log_error(logger, errors, requeue=True)
