@@ -23,7 +23,7 @@ BROKERS = ["redis", "postgres", "rabbitmq"]
 #: "beat" is whichever beat is the leader. "web" sends, waits for results and relays the outbox.
 ROLES = ("worker-a", "beat", "recorder", "console", "web")
 #: Beats keep correct clocks, because a schedule is a wall-clock time.
-WRONG_CLOCKS = {"worker-a": 600, "worker-b": -30, "web": 30, "recorder": -600, "console": 600}
+WRONG_CLOCKS = {"worker-a": 600, "worker-b": -600, "web": 30, "recorder": -600, "console": 600}
 SEED = int(os.environ.get("CELERIAC_TEST_SEED", "1"))
 
 
@@ -61,6 +61,14 @@ def servers(broker: str, request: pytest.FixtureRequest, tmp_path_factory) -> It
     with running_redis(tmp_path_factory.mktemp("redis")) as redis:
         url = redis.url if broker == "redis" else request.getfixturevalue("rabbitmq_server").new_vhost()
         yield {"broker": url, "store": redis.url}
+
+
+@pytest.fixture
+def skews_s(broker: str, clocks: str) -> dict[str, int]:
+    if clocks == "right":
+        return {}
+    # RabbitMQ has no clock that clients can use, so a worker that is behind runs delayed tasks late.
+    return WRONG_CLOCKS | {"worker-b": 25} if broker == "rabbitmq" else WRONG_CLOCKS
 
 
 def inject(deployment: Deployment, host: Host, name: str) -> None:
@@ -150,9 +158,9 @@ def whole_matrix() -> list[Round]:
 @pytest.mark.full(except_for=["redis-wrong", "postgres-wrong", "rabbitmq-right"])
 @pytest.mark.parametrize("clocks", ["right", "wrong"])
 @pytest.mark.parametrize("broker", BROKERS)
-def test_sample_of_faults_loses_nothing(broker, clocks, servers, tmp_path, time_budget):
+def test_sample_of_faults_loses_nothing(broker, clocks, servers, skews_s, tmp_path, time_budget):
     rounds = random_rounds((SEED, broker, clocks), [name for name in FAULTS if name != "long cut"])
-    with running_deployment(tmp_path, servers, WRONG_CLOCKS if clocks == "wrong" else {}) as deployment:
+    with running_deployment(tmp_path, servers, skews_s) as deployment:
         deployment.wait_until_every_role_works()
         for _ in range(2):
             time_budget(run_round(deployment, next(rounds)), 30)
@@ -164,11 +172,13 @@ def test_sample_of_faults_loses_nothing(broker, clocks, servers, tmp_path, time_
 @pytest.mark.soak
 @pytest.mark.parametrize("clocks", ["right", "wrong"])
 @pytest.mark.parametrize("broker", BROKERS)
-def test_every_role_survives_every_fault(broker, clocks, servers, tmp_path, record_property: Callable):
+def test_every_role_survives_every_fault(
+    broker, clocks, servers, skews_s, tmp_path, record_property: Callable
+):
     rounds, more = whole_matrix(), random_rounds((SEED, broker, clocks), list(FAULTS))
     while sum(map(len, rounds)) < 100:
         rounds.append(next(more))
-    with running_deployment(tmp_path, servers, WRONG_CLOCKS if clocks == "wrong" else {}) as deployment:
+    with running_deployment(tmp_path, servers, skews_s) as deployment:
         deployment.wait_until_every_role_works()
         slowest_s = max(run_round(deployment, faults) for faults in rounds)
         figures = {"faults": sum(map(len, rounds)), "slowest recovery in s": round(slowest_s, 1)}

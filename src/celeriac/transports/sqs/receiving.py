@@ -16,6 +16,7 @@ from collections.abc import Callable
 from typing import Any
 
 from celeriac.events import emit
+from celeriac.stores.backoff import Backoff
 from celeriac.transports.sqs.errors import is_transient_error
 from celeriac.transports.sqs.leases import BATCH_MAX, VisibilityTimeoutRenewer
 
@@ -108,13 +109,13 @@ class QueuePollingThread:
         return overdue_at is not None and time.monotonic() > overdue_at
 
     def _poll_until_stopped(self) -> None:
-        pause_s = 0.0
+        backoff, pause_s = Backoff(_FIRST_PAUSE_S, _LONGEST_PAUSE_S), 0.0
         while not self._stopping.is_set():
             try:
                 self._poll_once()
             except Exception as error:
                 # Survive and report any error. Otherwise the queue would silently lose its consumer.
-                pause_s = min(pause_s * 2, _LONGEST_PAUSE_S) or _FIRST_PAUSE_S
+                pause_s = backoff.next_delay_s()
                 emit("broker", "sqs.waiting", queue=self._queue, pause_s=pause_s, error=error)
                 self._last_poll_had_messages = False
                 self._stopping.wait(pause_s)
@@ -122,6 +123,7 @@ class QueuePollingThread:
                 if pause_s and self._error is None:
                     emit("broker", "sqs.reading_again", queue=self._queue)
                     pause_s = 0.0
+                    backoff.reset()
 
     def _poll_once(self) -> None:
         """Poll once, or wait briefly for capacity."""
