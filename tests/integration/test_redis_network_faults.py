@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import socket
 import time
 from collections.abc import Callable, Iterator
@@ -41,6 +42,8 @@ def client(redis_server) -> Iterator[Redis]:
 def link(redis_server, client) -> Iterator[NetworkLink]:
     with NetworkLink(redis_server.url) as opened:
         yield opened
+        # A collected result unsubscribes, and would keep retrying once the link has closed.
+        gc.collect()
 
 
 @pytest.fixture
