@@ -105,7 +105,7 @@ class DeadLetterRecorder:
             return self._app.connection_for_read(heartbeat=self._app.conf.broker_heartbeat)
         return connection
 
-    def _wait_before_retry(self, backoff: Backoff, error: Exception) -> None:
+    def _wait_before_retry(self, backoff: Backoff, error: BaseException) -> None:
         pause_s = backoff.next_delay_s()
         events.emit("deadletters", "recorder.waiting", pause_s=pause_s, error=error)
         self._stopping.wait(pause_s)
