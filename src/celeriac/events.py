@@ -29,7 +29,7 @@ VOCABULARY: dict[str, tuple[int, str]] = {
     "broker.differs": (
         logging.WARNING,
         "this process sends to {broker}, but the workers of this project (process {pid}) read {theirs}: "
-        "tasks sent from here will not run until this process is restarted",
+        "restart this process. Until then, its tasks run only if workers forward them from a fallback broker",
     ),
     "needs.awaited": (logging.WARNING, "waiting up to {within} for {needs}"),
     "broker.none": (logging.ERROR, "{error} Tasks go to {broker}, and sending fails until it answers"),

@@ -27,6 +27,9 @@ BUILT_BY_US = {
     "MultiprocessRotatingFileHandler",
     "SharedTokenBucket",
     "InlineSlotPool",
+    "SlotTimer",
+    "SlotWorker",
+    "_UnprintedRecordFilter",
     "SQLiteBackend",
     "SqlBackend",
 }
