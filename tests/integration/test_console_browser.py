@@ -134,8 +134,8 @@ def summary(page: Page) -> str:
 def test_failure_group_is_found_checked_and_replayed(site: Site, browser: Browser) -> None:
     keep(site.plan, *(letter(number) for number in range(30)), letter(50, message="'price'"))
     page = open_page(browser, site.url)
-    assert "31 dead tasks need attention" in summary(page)
-    follow(page, "a >> text=KeyError: 'sku'")
+    assert "KeyError: 'sku'" in page.inner_text(".problems")
+    follow(page, ".problems a >> text=30 dead tasks of shop.import_row")
     assert page.inner_text("h1") == "KeyError: 'sku'"
     assert "return" not in page.locator("pre.frame").first.inner_text()
     follow(page, "text=Check messages")
@@ -157,8 +157,8 @@ def test_dead_task_is_edited_and_replayed(site: Site, browser: Browser) -> None:
     page.fill("#args", '[{"sku": 5}')
     browser.forgive("400")
     follow(page, "text=Save and replay")
-    assert "args is not a JSON list" in page.inner_text("h1")
-    page.go_back()
+    assert "args is not a JSON list" in page.inner_text("form [role=alert]")
+    assert page.input_value("#args") == '[{"sku": 5}'
     page.fill("#args", '[{"sku": 5}]')
     follow(page, "text=Save and replay")
     assert "Edited and replayed." in (page.text_content(".flash") or "")

@@ -1,6 +1,7 @@
 """The console and `celeriac stats` with real workers, including ones that do not use Celeriac."""
 
 import json
+import signal
 import sys
 
 import httpx
@@ -50,6 +51,10 @@ def tag():
     tagged.apply_async(headers={"celeriac-tags": ["Nightly"]})
     spin.apply_async(headers={"celeriac-tags": "nightly"})
 
+@shared_task(name="shop.hold")
+def hold():
+    time.sleep(600)
+
 @shared_task(name="shop.start")
 def start():
     return (spin.si() | spin.si().set(queue="idle") | fail.si()).delay().id
@@ -86,6 +91,25 @@ def act(client, path, **fields):
         return code != "CONSOLE-039" and [code]
 
     return eventually(attempt)[0]
+
+
+def test_worker_list_shows_slots_memory_and_draining(project):
+    shop = project(plan=PLAN.replace('"prefork"', '"threads"'), tasks=TASKS)
+    worker = shop.start_celeriac("worker", "web")
+    with start_console(shop) as client:
+        client.post("/send", json={"task": "shop.hold"})
+        (row,) = wait_for(
+            client,
+            "/workers",
+            lambda page: [it for it in page["workers"] if it["running"] and it["memory_bytes"]],
+        )
+        assert (row["slots"], row["is_draining"]) == (1, False)
+        path = f"/workers/{row['name']}"
+        assert wait_for(client, path, lambda page: page["details"])["can_resize"] is False
+        assert act(client, f"{path}/grow") == "CONSOLE-041"
+        assert act(client, f"{path}/drain") is None
+        wait_for(client, "/workers", lambda page: any(it["is_draining"] for it in page["workers"]))
+    worker.signal(signal.SIGKILL)
 
 
 def test_results_logs_workflows_usage_and_worker_controls(project):

@@ -243,7 +243,8 @@ class RequestHandlerFactory:
                     or http_status_for_error(error) != HTTPStatus.BAD_REQUEST
                 ):
                     raise
-                return self._render_page(http, action.form, form, error)
+                typed = {name: value.replace("\r\n", "\n") for name, value in form.items()}
+                return self._render_page(http, action.form, typed, error)
             finally:
                 self.context.invalidate_cache()
         if is_api:

@@ -76,7 +76,7 @@ def problems_from_findings(context: ConsoleContext, findings: Iterable[Finding])
             fix=finding.fix,
             is_advice=finding.level != "trouble",
             code=finding.code,
-            link=finding.subject and link_to(context, finding.subject),
+            link=link_to(context, finding.subject) if finding.subject else None,
             buttons=(*buttons_for(context, *finding.remedies), *replay_buttons(context, finding.subject)),
         )
         for finding in findings
@@ -110,7 +110,7 @@ def buttons_for(context: ConsoleContext, *remedies: Remedy) -> tuple[Button, ...
 
 def replay_buttons(context: ConsoleContext, subject: Subject | None) -> tuple[Button, ...]:
     """Return the button that replays a subject's dead letters, if they have one cause and the app accepts them."""
-    group = subject and _only_failure_group(context, subject)
+    group = _only_failure_group(context, subject) if subject else None
     if group is None or context.plan.observing:
         return ()
     problem = reads.read_replay_problem(context, group.letter)

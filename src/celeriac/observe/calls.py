@@ -99,7 +99,7 @@ def _is_shown_in_full(shown: object, *forms: object) -> bool:
     if any(shown == repr(form) for form in forms):
         return True
     # Celery's own format differs from `repr` in how it quotes strings.
-    return any(shown == saferepr(form, maxlen=None, maxlevels=0) for form in forms)
+    return any(shown == saferepr(form, maxlevels=0) for form in forms)
 
 
 def _options_of_request(request: Any) -> dict[str, Any]:

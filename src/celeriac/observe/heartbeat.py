@@ -203,6 +203,7 @@ class HeartbeatStep(bootsteps.StartStopStep):
     def __init__(self, consumer: Any, **options: Any) -> None:
         super().__init__(consumer, **options)
         self._timer: Any = None
+        self._is_closing = False
         if isinstance(consumer.pool, SoloPool):
             consumer.app.celeriac_heart.extend_deadline_during_solo_tasks(consumer)
 
@@ -226,6 +227,10 @@ class HeartbeatStep(bootsteps.StartStopStep):
         # Run it in the event loop. The timer may be a separate thread that continues while the loop is blocked.
         self._timer = consumer.timer.call_repeatedly(BEAT_EVERY_S, consumer.call_soon, (on_heartbeat_timer,))
 
+    def close(self, consumer: Any) -> None:
+        """Note a shutdown. One that was requested by remote control sends no signal."""
+        self._is_closing = True
+
     def stop(self, consumer: Any) -> None:
         """Record that the worker is reconnecting or shutting down."""
         if self._timer is not None:
@@ -233,7 +238,9 @@ class HeartbeatStep(bootsteps.StartStopStep):
             self._timer = None
         heartbeat: WorkerHeartbeat = consumer.app.celeriac_heart
         heartbeat.write_heartbeat(
-            heartbeats.STOPPING if state.should_stop is not None else heartbeats.CONNECTING
+            heartbeats.STOPPING
+            if self._is_closing or state.should_stop is not None
+            else heartbeats.CONNECTING
         )
 
 

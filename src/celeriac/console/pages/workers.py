@@ -26,6 +26,7 @@ from celeriac.console.rendering import quote_path_segment
 from celeriac.control.acting import format_count
 from celeriac.control.processes import ProcessState, read_supervisor_state
 from celeriac.control.work import pool_of_worker
+from celeriac.control.worker_queries import live_local_worker_heartbeats
 from celeriac.control.workers import (
     WorkerDetails,
     drain_worker,
@@ -102,6 +103,20 @@ def list_workers(context: ConsoleContext, _: PageRequest) -> PageContent:
         or {}
     )
     local = _read_local_worker_health(context)
+    # A worker that has stopped consuming can disappear from the broker before its tasks end.
+    workers += tuple(
+        WorkerView(
+            name=name,
+            pool=pool_of_worker(name),
+            host=name.partition("@")[2],
+            pids=(),
+            queues=(),
+            running=health.busy,
+            held=None,
+        )
+        for name, health in local.items()
+        if health.phase == "stopping" and name not in names
+    )
     workers = tuple(
         _add_details(worker, sizes.get(worker.name), local.get(worker.name)) for worker in workers
     )
@@ -191,8 +206,12 @@ def enable_task_events(context: ConsoleContext, _: PageRequest) -> ActionResult:
 
 
 def _read_local_worker_health(context: ConsoleContext) -> dict[str, WorkerHealth]:
-    workers = context.cached_read("health", lambda: read_worker_health(heartbeats_folder(context.plan))).value
-    return {worker.name: worker for worker in workers or ()}
+    def read_live_workers() -> dict[str, WorkerHealth]:
+        alive = {heartbeat.name for heartbeat in live_local_worker_heartbeats(context.plan)}
+        workers = read_worker_health(heartbeats_folder(context.plan))
+        return {worker.name: worker for worker in workers if worker.name in alive}
+
+    return context.cached_read("health", read_live_workers).value or {}
 
 
 def _add_details(
