@@ -39,7 +39,14 @@ def as_role(url: str, role: str) -> str:
 
 
 @pytest.mark.parametrize(
-    "rule", ["postgres-privileges", "postgres-read-only", "postgres-pooler", "postgres-unsynced"]
+    "rule",
+    [
+        "postgres-privileges",
+        "postgres-read-only",
+        "postgres-pooler",
+        "postgres-unsynced",
+        "postgres-schema-shared",
+    ],
 )
 def test_healthy_server_has_no_findings_and_is_not_changed(rule, postgres_url, admin):
     assert findings(postgres_url, rule) == ()
@@ -109,3 +116,16 @@ def test_pooler_is_detected(postgres_url, tmp_path):
     with running_pgbouncer(postgres_url, tmp_path, sessions=2) as url:
         (finding,) = findings(url, "postgres-pooler")
     assert "poll" in finding.message
+
+
+def test_plan_that_consumes_from_the_same_schema_is_named(postgres_url):
+    options = {"celery": {"broker_transport_options": {"lease": 600}}}
+    with (
+        closing(create_app(Plan(name="billing", broker=postgres_url, **options))) as app,
+        app.connection_for_read() as connection,
+    ):
+        connection.default_channel.basic_get("celery")
+        assert findings(postgres_url, "postgres-schema-shared", name="billing") == ()
+        (finding,) = findings(postgres_url, "postgres-schema-shared", name="shop")
+        assert finding.facts == {"plans": "billing"}
+    assert findings(postgres_url, "postgres-schema-shared", name="shop") == ()

@@ -160,6 +160,8 @@ def count_waiting_for_standby(server: PostgresServer) -> int:
 def test_writes_that_time_out_without_a_standby_leave_no_backends(
     own_server: PostgresServer, tmp_path: Path, is_pooled: bool
 ) -> None:
+    if is_pooled and not psycopg.capabilities.has_cancel_safe():
+        pytest.skip("cancelling through a pooler needs libpq 17")
     with ExitStack() as stack:
         url = own_server.new_database()
         if is_pooled:

@@ -15,6 +15,8 @@ from celery.app.utils import filter_hidden_settings
 
 import celeriac
 from celeriac.errors import SendingError
+from celeriac.plan import read_plan
+from celeriac.plan.connections import estimate_connections
 from celeriac.redaction import redacted_url
 from servers.kills import keys
 from servers.pgbouncer_server import running_pgbouncer
@@ -205,6 +207,30 @@ def test_busy_worker_uses_few_connections_and_no_open_transaction(
     eventually(lambda: database.backends("xact_start <= %s", all_running_at) == [])
     eventually(lambda: database.backends("(backend_xmin IS NOT NULL OR backend_xid IS NOT NULL)") == [])
     assert not keys(shop, "ended")
+
+
+@pytest.mark.parametrize("executor", ["processes", "prefork", "threads"])
+@pytest.mark.full(except_for=["processes"])
+def test_plan_that_uses_every_store_needs_no_more_connections_than_documented(executor, project, database):
+    extra = '[tasks."shop.add"]\nconcurrency = 2\n'
+    extra += '[schedules.tick]\ntask = "shop.total"\nargs = [[]]\nevery = "1s"\n[records]\n'
+    shop = project(plan=PLAN.format(url=database.url, executor=executor, concurrency=2) + extra, tasks=TASKS)
+    for command in (("worker", "web"), ("beat",), ("recorder",)):
+        shop.start_celeriac(*command)
+    # The sender's connections have another name, and are counted separately.
+    plan = read_plan(shop.folder / "celeriac.toml")
+    with celeriac.create_app(plan.with_broker(f"{database.url}?application_name=sender", "")) as app:
+        app.conf.include = []
+
+        def is_within_estimate() -> bool:
+            results = [app.send_task("shop.add", (number, 1)) for number in range(10)]
+            assert [result.get(timeout=60) for result in results] == list(range(1, 11))
+            names = [name for name, *_ in database.backends()]
+            return 0 < names.count("sender") <= 3 and names.count("celeriac") <= estimate_connections(plan, 2)
+
+        # A stall of the machine makes threads open further connections, which are closed 30 s later.
+        for _ in range(3):
+            eventually(is_within_estimate, within=100)
 
 
 @pytest.mark.parametrize(

@@ -35,7 +35,7 @@ NO_COMPRESSION = "none"
 #: How often a pool process retries a write while the store is unavailable.
 _RETRY_EVERY_S = 0.25
 #: How long it keeps retrying after the worker has begun to shut down.
-_RETRY_STOPPING_S = 5.0
+_RETRY_STOPPING_S = 2.0
 #: How long reading a task's state may take, including retries, unless the app limits their number.
 _READ_TIMEOUT_S = 20.0
 #: How far a read may overrun a waiting caller's timeout. Even a timeout of zero allows for one read.

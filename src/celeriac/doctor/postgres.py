@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from contextlib import closing
+from contextlib import closing, suppress
 
 import msgspec
 
@@ -42,6 +42,7 @@ class PostgresState(msgspec.Struct, frozen=True, kw_only=True):
         own_connections: Those that Celeriac has opened to this database.
         forbidden_tables: The tables of the schema on which the user lacks a privilege.
         blockers: What holds back vacuum, oldest first.
+        consuming_plans: The names of the plans whose processes are consuming from the schema.
     """
 
     user: str
@@ -62,6 +63,7 @@ class PostgresState(msgspec.Struct, frozen=True, kw_only=True):
     may_use_schema: bool
     forbidden_tables: list[str]
     blockers: list[VacuumBlocker]
+    consuming_plans: list[str]
 
 
 _STATE = """
@@ -114,22 +116,39 @@ SELECT * FROM (
 ) AS blockers
 WHERE transactions IS NOT NULL ORDER BY transactions DESC, age_s DESC NULLS FIRST, has_written DESC LIMIT 20
 """
+_CONSUMING_PLANS = """
+SELECT DISTINCT b.routing_key AS name
+FROM "{schema}".celeriac_bindings AS b JOIN "{schema}".celeriac_consumers AS c ON b.queue = c.id::text
+WHERE b.exchange = %s AND c.expires > date_part('epoch', clock_timestamp()) ORDER BY 1
+"""
 
 
 def read_postgres_state(plan: Plan) -> PostgresState | None:
     """Return the state of the broker's server, or None for other brokers. Errors from psycopg propagate."""
     if not capabilities_of(plan.broker).is_postgres:
         return None
-    from psycopg.rows import dict_row  # noqa: PLC0415 - optional dependency
+    from psycopg.errors import InsufficientPrivilege, UndefinedTable  # noqa: PLC0415 - optional dependency
+    from psycopg.rows import dict_row  # noqa: PLC0415
 
     from celeriac.stores.postgres_connection import AutocommitConnection  # noqa: PLC0415
+    from celeriac.transports.postgres.schema import PLANS_EXCHANGE  # noqa: PLC0415
 
     url = parse_broker_url(plan.broker)
     connection = AutocommitConnection.open(url, _CONNECT_TIMEOUT_S, _REPLY_TIMEOUT_S)
-    with closing(connection), connection.begin():
-        cursor = connection.cursor(row_factory=dict_row)
-        (state,) = cursor.execute(_STATE, {"schema": url.schema}).fetchall()
-        blockers = cursor.execute(_BLOCKERS).fetchall()
-    return msgspec.convert(
-        state | {"schema": url.schema, "is_pooled": connection.is_pooled, "blockers": blockers}, PostgresState
-    )
+    plans: list[str] = []
+    with closing(connection):
+        with connection.begin():
+            cursor = connection.cursor(row_factory=dict_row)
+            (state,) = cursor.execute(_STATE, {"schema": url.schema}).fetchall()
+            blockers = cursor.execute(_BLOCKERS).fetchall()
+        # Another rule reports a missing privilege.
+        with suppress(InsufficientPrivilege, UndefinedTable):
+            query = _CONSUMING_PLANS.format(schema=url.schema).encode()
+            plans = [name for (name,) in connection.execute(query, (PLANS_EXCHANGE,))]
+    extra = {
+        "schema": url.schema,
+        "is_pooled": connection.is_pooled,
+        "blockers": blockers,
+        "consuming_plans": plans,
+    }
+    return msgspec.convert(state | extra, PostgresState)

@@ -56,7 +56,9 @@ _CREATION_TIMEOUT_S = 10.0
 _POOLER_CANCEL_TIMEOUT_S = 0.25
 #: How often a connection attempt checks the caller's deadline.
 _CONNECT_POLL_S = 0.1
-_READABLE = int(Ready.R)
+_WRITABLE = int(Ready.W)
+#: How long a stopping process waits for a statement whose timeout is at most the usual one.
+_STOPPING_TIMEOUT_S, _USUAL_TIMEOUT_S = 3.0, 10.0
 
 
 class NoAnswerError(psycopg.OperationalError):
@@ -103,8 +105,8 @@ class PostgresConnection(psycopg.Connection[Any]):
         needs_begin: Whether even a single statement needs a transaction, for its isolation level or its role.
     """
 
-    timeout_s = 10.0
-    is_pooled = needs_begin = False
+    timeout_s = _USUAL_TIMEOUT_S
+    is_pooled = needs_begin = _is_awaiting_notifications = False
     local_settings = ""
     _escaper: TextEscaper | None = None
     _server: _ServerState
@@ -213,18 +215,44 @@ class PostgresConnection(psycopg.Connection[Any]):
             # psycopg does not yield to eventlet while it waits, so a listener would stop every other green thread.
             wait_until_readable([self.fileno()], timeout)
             timeout = 0
-        return super().notifies(timeout=timeout, **options)
+        self._is_awaiting_notifications = True
+        try:
+            yield from super().notifies(timeout=timeout, **options)
+        finally:
+            self._is_awaiting_notifications = False
 
     def wait(self, gen: Any, *args: Any, **kwargs: Any) -> Any:
-        if kwargs.get("timeout") is not None:
-            # The caller is waiting for notifications and has its own timeout.
+        if self._is_awaiting_notifications:
+            # The caller has its own timeout.
             return super().wait(gen, *args, **kwargs)
         try:
-            return super().wait(_with_timeout(gen, self._server, self.timeout_s), *args, **kwargs)
+            return super().wait(self._with_timeout(gen), *args, **kwargs)
         except psycopg.OperationalError as error:
             if self.closed or isinstance(error, NoAnswerError):
                 self._abandon()
             raise
+
+    def _with_timeout(self, steps: Generator[Any, Any, Any]) -> Generator[Any, Any, Any]:
+        """Give psycopg's wait generator a timeout. psycopg resumes it several times a second while idle."""
+        started_at, has_waited = time.monotonic(), False
+        try:
+            wanted = next(steps)
+            while True:
+                ready = yield wanted
+                waited_s, has_waited = time.monotonic() - started_at, True
+                # Early versions of psycopg 3.2 report an idle socket as readable.
+                if (
+                    _has_timed_out(self._server, waited_s, self.timeout_s)
+                    and not ready & _WRITABLE
+                    and not wait_until_readable([self.pgconn.socket], 0)
+                ):
+                    silence.record_timeout(self._server)
+                    raise NoAnswerError(f"no answer within {min(waited_s, self.timeout_s):.3g} s")
+                wanted = steps.send(ready)
+        except StopIteration as done:
+            if has_waited:
+                silence.record_reply(self._server)
+            return done.value
 
 
 class AutocommitConnection(PostgresConnection):
@@ -365,23 +393,6 @@ def _has_timed_out(server: _ServerState, waited_s: float, timeout_s: float) -> b
     """Return whether to end a wait. The process may have been told to stop since it began."""
     if waited_s >= timeout_s or not time_left_s():
         return True
-    return waited_s >= silence.STOPPING_TIMEOUT_S == silence.timeout_for_s(server, timeout_s)
-
-
-def _with_timeout(
-    steps: Generator[Any, Any, Any], server: _ServerState, timeout_s: float
-) -> Generator[Any, Any, Any]:
-    """Give psycopg's wait generator a timeout. psycopg resumes it with 0 several times a second while idle."""
-    started_at = time.monotonic()
-    try:
-        wanted = next(steps)
-        while True:
-            ready = yield wanted
-            if not ready and _has_timed_out(server, waited_s := time.monotonic() - started_at, timeout_s):
-                silence.record_timeout(server)
-                raise NoAnswerError(f"no answer within {min(waited_s, timeout_s):.3g} s")
-            if ready & _READABLE:
-                silence.record_reply(server)
-            wanted = steps.send(ready)
-    except StopIteration as done:
-        return done.value
+    if waited_s < silence.STOPPING_TIMEOUT_S or not silence.is_stopping():
+        return False
+    return silence.is_given_up(server) or (waited_s >= _STOPPING_TIMEOUT_S and timeout_s <= _USUAL_TIMEOUT_S)

@@ -33,7 +33,7 @@ class PoolLimits(NamedTuple):
     Attributes:
         max_connections: The number of connections that the store may use at the same time.
         reply_timeout_s: How long it waits for a reply, and for a free connection.
-        is_parallel: Whether its threads open another connection instead of first waiting for each other.
+        is_parallel: Whether its threads open another connection at once if one of them is waiting already.
     """
 
     store: str
@@ -134,9 +134,10 @@ class ConnectionPool:
     def _acquire(self, user: object, limits: PoolLimits) -> _ConnectionSlot:
         with self._lock:
             self._users.add(user)
-            if slot := self._take(limits):
+            waiters = self._waiters[limits.store]
+            if slot := self._take(limits, may_grow=limits.is_parallel and bool(waiters)):
                 return slot
-            waiter, waiters = _Waiter(limits, Queue()), self._waiters[limits.store]
+            waiter = _Waiter(limits, Queue())
             waiters.append(waiter)
         started_at, wait_s = time.monotonic(), CROWD_GROW_AFTER_S
         try:
@@ -167,7 +168,7 @@ class ConnectionPool:
             return None
         if self._idle:
             slot = self._idle.pop()
-        elif may_grow or (limits.is_parallel and lent) or not any(self._lent.values()):
+        elif may_grow or not any(self._lent.values()):
             slot = _ConnectionSlot()
         else:
             return None

@@ -219,3 +219,20 @@ def check_postgres_synchronous_commit(snapshot: SystemSnapshot) -> Iterator[Find
             message="synchronous_commit is off, so a server crash can lose confirmed tasks",
             fix=f"ALTER ROLE {_quote_sql_identifier(server.user)} SET synchronous_commit = on;",
         )
+
+
+@rule(code="DOC-120", name="postgres-schema-shared", level="trouble", reads=("postgres",))
+def check_postgres_schema_shared(snapshot: SystemSnapshot) -> Iterator[Finding]:
+    """Processes of a plan with another name are consuming from the broker's schema.
+
+    Plans that share a schema share their queues, so their workers take each other's tasks and dead letters.
+    """
+    server = snapshot.postgres.result()
+    others = [] if server is None else [name for name in server.consuming_plans if name != snapshot.plan.name]
+    if server is not None and others:
+        yield Finding(
+            at=format_url_without_secrets(snapshot.plan.broker),
+            message=f'the schema "{server.schema}" is also used by another plan: {format_short_name_list(others)}',
+            fix="give each plan its own ?schema= in the broker's URL; after renaming a plan, restart its old processes",
+            facts={"plans": ", ".join(others)},
+        )

@@ -14,7 +14,7 @@ from celeriac.events import emit
 from celeriac.transports import lease
 from celeriac.transports.postgres.database import BrokerDatabase
 from celeriac.transports.postgres.rows import to_postgres_array_literal
-from celeriac.transports.postgres.schema import NOW
+from celeriac.transports.postgres.schema import NOW, PLANS_EXCHANGE
 from celeriac.transports.waker import EventLoopWaker
 
 if TYPE_CHECKING:
@@ -25,6 +25,20 @@ _MIN_TIMEOUT_S = 3.0
 _SWEEP_EVERY_S, _SWEEP_SHARE = 5.0, 0.01
 #: The number of renewals that look for the messages of a failed fetch. The server may commit it long after the failure.
 _LOST_CLAIM_CHECKS = 600
+_REGISTER = f"""
+WITH ended AS (
+    DELETE FROM {{schema}}.celeriac_bindings WHERE ctid = ANY(ARRAY(
+        SELECT ctid FROM {{schema}}.celeriac_bindings
+        WHERE exchange = '{PLANS_EXCHANGE}' AND queue NOT IN (SELECT id::text FROM {{schema}}.celeriac_consumers)
+        FOR UPDATE SKIP LOCKED
+    ))
+), named AS (
+    INSERT INTO {{schema}}.celeriac_bindings
+    SELECT '{PLANS_EXCHANGE}', %(plan)s::text, %(id)s::text WHERE %(plan)s::text IS NOT NULL
+)
+INSERT INTO {{schema}}.celeriac_consumers (id, name, host, pid, queues, lease_s, expires)
+VALUES (%(id)s, %(name)s, %(host)s, %(pid)s, %(queues)s, %(lease_s)s, {NOW} + %(lease_s)s)
+"""
 
 
 def random_bigint() -> int:
@@ -91,11 +105,16 @@ class Lease(lease.Lease):
 
     def _register_consumer(self) -> None:
         consumer, queues = random_bigint(), list(self._queues)
-        self._database.execute_creating_tables(
-            "INSERT INTO {schema}.celeriac_consumers (id, name, host, pid, queues, lease_s, expires)"
-            f" VALUES (%s, %s, %s, %s, %s, %s, {NOW} + %s)",
-            (consumer, self._name, self._host, os.getpid(), queues, self._lease_s, self._lease_s),
-        )
+        values = {
+            "id": consumer,
+            "plan": self._transport.plan_name,
+            "name": self._name,
+            "host": self._host,
+            "pid": os.getpid(),
+            "queues": queues,
+            "lease_s": self._lease_s,
+        }
+        self._database.execute_creating_tables(_REGISTER, values)
         self.consumer, self._stored_queues = consumer, queues
 
     def register_queue(self, queue: str) -> None:

@@ -11,7 +11,7 @@ from amqp.protocol import queue_declare_ok_t  # type: ignore[import-untyped]
 from kombu.exceptions import ChannelError
 
 from celeriac.transports.postgres.database import SLOW_TIMEOUT_S, BrokerDatabase
-from celeriac.transports.postgres.schema import NOW
+from celeriac.transports.postgres.schema import NOW, PLANS_EXCHANGE
 from celeriac.transports.sql import SqlChannel
 
 #: The number of messages that a purge deletes in one transaction.
@@ -134,7 +134,8 @@ class PublishingChannel(SqlChannel):
 
     def list_bindings(self) -> list[tuple[str, str, str]]:
         return self.database.execute_if_tables_exist(
-            "SELECT queue, exchange, routing_key FROM {schema}.celeriac_bindings"
+            "SELECT queue, exchange, routing_key FROM {schema}.celeriac_bindings WHERE exchange <> %s",
+            (PLANS_EXCHANGE,),
         )
 
     def get_table(self, exchange: str) -> list[tuple[str, str, str]]:

@@ -16,6 +16,8 @@ TABLES = tuple(
     f"celeriac_{name}"
     for name in ("messages", "payloads", "receipts", "consumers", "queues", "exchanges", "bindings")
 )
+#: The exchange whose bindings record each consumer's plan: its name is the routing key, and its id the queue.
+PLANS_EXCHANGE = "celeriac.plans"
 #: The server's time in seconds since the epoch.
 NOW = "date_part('epoch', clock_timestamp())"
 

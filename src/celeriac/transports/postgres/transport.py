@@ -25,6 +25,7 @@ class Transport(SqlTransport):
     - `connect_timeout`, `socket_timeout`: The seconds allowed for connecting (5) and for one statement (10).
     - `max_connections`: The number of connections that all threads of a process may use for the broker's statements
       (2). A process that consumes has one more for notifications.
+    - `plan_name`: The name of the plan, which consumers record for `celeriac doctor`.
     """
 
     capabilities = POSTGRES
@@ -39,6 +40,7 @@ class Transport(SqlTransport):
             parse_broker_url_or_raise(client.hostname),
             ConnectionOptions.from_transport_options(self._options),
         )
+        self.plan_name: str | None = self._options.get("plan_name")
         self.notifier = get_shared_notifier(self.database)
         self.writer = MessageWriter(self)
         self._creates_tables_on_connect = False
