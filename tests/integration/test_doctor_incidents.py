@@ -182,14 +182,14 @@ def test_flood_names_the_parameter_that_identifies_the_tenant(project):
     assert "secret-co" not in json.dumps(found)
 
 
-def test_advice_for_a_late_pool_is_enough_for_the_same_burst(project):
+@pytest.mark.full
+def test_late_pool_is_sized_for_its_backlog(project):
     shop = start(project, 'executor = "threads"\nconcurrency = 2\n')
-    burst = "results = [report.delay('a', n) for n in range(60)]"
-    run(shop, burst)
+    run(shop, "for n in range(200): report.delay('a', n)")
     (advice,) = wait_until_recorded(shop, 10)["pools"]
 
-    # With 1 s each and a max_wait of 2 s, the burst must start in two rounds. A stalled sender spreads it out.
-    assert 8 <= advice["concurrency"] * advice["replicas"] <= 60
+    # Tasks of 1 s must start within 2 s. A slow sender spreads the burst out, which needs fewer slots.
+    assert 8 <= advice["concurrency"] * advice["replicas"] <= 200
     assert "A queue is late" in advice["notes"][1]
 
 

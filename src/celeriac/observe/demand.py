@@ -12,7 +12,7 @@ from typing import NamedTuple
 #: Queues grow during bursts if slots are busier than this on average.
 TARGET_UTILIZATION = 0.7
 #: The part of `max_wait` that tasks may spend in the queue. The rest is a margin for fetching and for variation.
-_WAIT_MARGIN = 0.7
+_WAIT_MARGIN = 0.5
 #: The fraction of tasks that may be late.
 _LATE_SHARE = 0.01
 MAX_SLOTS = 100_000

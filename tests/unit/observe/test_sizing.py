@@ -126,9 +126,9 @@ def test_advice_keeps_scaling_ranges_and_passes_the_check(tmp_path):
     assert check(read_plan(path)) == []
 
 
-def test_burst_needs_the_slots_that_start_it_within_max_wait():
+def test_burst_needs_the_slots_that_start_it_within_half_of_max_wait():
     burst = [Arrival(0.0, 1.0, max_wait_s=10.0)] * 80
-    assert slots_needed_for_max_wait(burst) == 10
+    assert slots_needed_for_max_wait(burst) == 14
     assert slots_needed_for_max_wait([Arrival(0.0, 1.0)] * 80) == 1
     assert slots_needed_for_max_wait([]) == 1
 

@@ -120,7 +120,8 @@ def check_calls_match_signatures(snapshot: SystemSnapshot) -> Iterator[Finding]:
             fix=f"the code on this host takes them, so make sure that the workers run that code, then run: {replay}"
             if is_fixed
             else "make the task accept the old arguments too, for example with a default, deploy it, then run: "
-            f"{replay}. celeriac check --pending lists the waiting calls that will fail too",
+            f"{replay}, whose --set and --rename can also change the calls. "
+            "celeriac check --pending lists the waiting calls that will fail too",
             facts={"letters": group.letters, "last": format_local_time(group.last_died_at)},
             subject=Subject("failure", group.id),
         )

@@ -37,6 +37,10 @@ def _executor_of(plan: Plan, worker: str) -> str | None:
     return None if pool is None else pool_with_profile_defaults(pool).executor
 
 
+def _format_run_time(seconds: float) -> str:
+    return "less than a second" if seconds < 1 else format_elapsed_seconds(seconds)
+
+
 @rule(code="DOC-211", name="task-stuck", level="trouble", reads=("stuck",))
 def check_stuck_tasks(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """A task has been running for far longer than usual.
@@ -52,7 +56,7 @@ def check_stuck_tasks(snapshot: SystemSnapshot) -> Iterator[Finding]:
         count = sum(call.run.calls for call in calls)
         can_interrupt = _executor_of(snapshot.plan, worker) not in _SINGLE_PROCESS
         normally = (
-            f"and usually takes {format_elapsed_seconds(usual.median_s)}"
+            f"and usually takes {_format_run_time(usual.median_s)}"
             if usual
             else "and its usual run time is unknown"
         )

@@ -1,0 +1,72 @@
+"""Sizing advice from recorded runs and from the tasks that are waiting now."""
+
+from __future__ import annotations
+
+import time
+from contextlib import closing
+from datetime import timedelta
+
+import pytest
+
+from celeriac.doctor.advice import read_pool_advice
+from celeriac.plan import Policy, Pool, Queue
+from celeriac.records import Description, Run, RunEvent
+from celeriac.records.runs import RunStore
+from celeriac.records.stats import PERIODS, StatsStore
+
+
+def shop_with(system, slots, **fields):
+    return system(
+        queues={"default": Queue(max_wait=timedelta(seconds=20))},
+        pools={"web": Pool(queues=("default",), executor="threads", concurrency=slots)},
+        **fields,
+    )
+
+
+def record(shop, sent_and_started, run_s):
+    """Record a run for each pair of times, which are relative to two hours ago."""
+    origin = time.time() - 7200
+    runs = [
+        Run(
+            task_id=str(number),
+            description=Description(task="shop.call", queue="default"),
+            history=(
+                RunEvent(origin + started, "running", sent_at=origin + sent),
+                RunEvent(origin + started + run_s, "succeeded", run_s=run_s),
+            ),
+        )
+        for number, (sent, started) in enumerate(sent_and_started)
+    ]
+    with closing(RunStore(shop.plan.state, shop.plan.folder)) as store:
+        store.store_runs(runs)
+
+
+def advised_slots(shop):
+    with closing(StatsStore(shop.plan.state, shop.plan.folder)) as stats:
+        (advice,) = read_pool_advice(shop.plan, lambda: shop.app, stats, PERIODS["day"])
+    return advice.concurrency * advice.replicas
+
+
+def test_oversized_pool_shrinks_to_its_steady_load(system, monkeypatch):
+    monkeypatch.setattr("celeriac.observe.sizing.cpu_count", lambda: 1)
+    shop = shop_with(system, 50)
+    record(shop, [(at, at) for at in range(0, 3600, 5)], run_s=20.0)
+
+    assert 6 <= advised_slots(shop) <= 7  # Four slots are busy on average.
+
+
+@pytest.mark.parametrize(("policy", "slots"), [(Policy(), 33), (Policy(rate="12/m"), 2)])
+def test_past_burst_enlarges_the_pool_unless_a_limit_held_it_back(system, policy, slots):
+    shop = shop_with(system, 2, tasks={"shop.call": policy})
+    record(shop, [(0, at) for at in range(0, 500, 5)], run_s=4.0)
+
+    assert advised_slots(shop) == slots
+
+
+def test_waiting_tasks_count_before_any_of_them_has_run(system):
+    shop = shop_with(system, 2)
+    record(shop, [(at, at) for at in range(0, 3600, 100)], run_s=30.0)
+    for _ in range(30):
+        shop.send("shop.call", "default")
+
+    assert advised_slots(shop) >= 30
