@@ -113,7 +113,7 @@ class ProducerPool(FixedSizeProducerPool):
         reset_if_forked()
         # A producer that was in use during a fork belongs to the parent.
         if getattr(resource, "pool", self) is self:
-            resource.waited_s = 0.0
+            resource.waited_s, resource.is_overflow = 0.0, False
             super().release(resource)
 
     def close_resource(self, resource: Any) -> None:
