@@ -56,6 +56,7 @@ class Problem(msgspec.Struct, frozen=True, kw_only=True):
     Attributes:
         code: The code of the health check that found it, if one did.
         link: The page that has the details, without the console's path prefix.
+        edit_form: The page on which its dead letters can be edited together, if they need that before a replay.
     """
 
     title: str
@@ -64,6 +65,7 @@ class Problem(msgspec.Struct, frozen=True, kw_only=True):
     is_advice: bool = False
     code: str = ""
     link: str | None = None
+    edit_form: str | None = None
     buttons: tuple[Button, ...] = ()
 
 
@@ -76,6 +78,7 @@ def problems_from_findings(context: ConsoleContext, findings: Iterable[Finding])
             fix=finding.fix,
             is_advice=finding.level != "trouble",
             code=finding.code,
+            edit_form=edit_form_path(context, finding.subject),
             link=link_to(context, finding.subject) if finding.subject else None,
             buttons=(*buttons_for(context, *finding.remedies), *replay_buttons(context, finding.subject)),
         )
@@ -125,6 +128,14 @@ def replay_buttons(context: ConsoleContext, subject: Subject | None) -> tuple[Bu
         fields={"as_of": repr(group.last_died_at)},
     )
     return (button,)
+
+
+def edit_form_path(context: ConsoleContext, subject: Subject | None) -> str | None:
+    """Return the form that edits a subject's dead letters, if they have one cause and the app refuses them."""
+    group = _only_failure_group(context, subject) if subject else None
+    if group is None or not reads.read_replay_problem(context, group.letter).value:
+        return None
+    return f"/failures/{group.id}/edit"
 
 
 def _only_failure_group(context: ConsoleContext, subject: Subject) -> FailureSummary | None:

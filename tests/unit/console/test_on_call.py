@@ -161,6 +161,7 @@ def test_group_is_renamed_and_replayed_with_each_letters_own_values(console):
         *(letter(number, task="old.import_row", kwargs=call) for number, call in enumerate(calls)),
     )
     path = only_group(client)
+    assert f'href="{path}/edit">Edit all' in client.get("/").text
     assert "is not registered" in get(client, path)["problem"]
     assert get(client, f"{path}/edit")["suggested_task"] == "shop.import_row"
     change = {"task": "shop.import_row", "rename": "kwargs.origin=kwargs.source"}

@@ -13,7 +13,14 @@ from celeriac.console.page import ConsoleSection, PageContent, PageRequest, Page
 from celeriac.console.pages import metrics
 from celeriac.console.pages.doctor import redact_findings
 from celeriac.console.pages.failures import redact_failure_groups
-from celeriac.console.problems import Problem, buttons_for, link_to, problems_from_findings, replay_buttons
+from celeriac.console.problems import (
+    Problem,
+    buttons_for,
+    edit_form_path,
+    link_to,
+    problems_from_findings,
+    replay_buttons,
+)
 from celeriac.console.reads import Faults
 from celeriac.console.rendering import format_failure_title
 from celeriac.control.acting import format_count
@@ -175,6 +182,7 @@ def _dead_task_problems(context: ConsoleContext, faults: Faults | None) -> Itera
             message=format_failure_title(fault),
             fix="fix the cause and replay, edit the call, or discard",
             link=f"/failures/{fault.id}",
+            edit_form=edit_form_path(context, Subject("failure", fault.id)),
             buttons=replay_buttons(context, Subject("failure", fault.id)),
         )
 
