@@ -380,3 +380,20 @@ def test_a_task_revoked_by_its_stamp_is_dropped_without_an_error(shop: Shop) -> 
     assert "TaskRevokedError" in said
     eventually(lambda: "(revoked by header: {'batch': 'dropped'})" in shop.worker.log)
     assert "unexpected error while handling" not in shop.worker.log[earlier:]
+
+
+@pytest.mark.full(except_for=["sqlite"])
+def test_replaced_slots_leave_no_descriptors_open_in_the_parent(shop: Shop) -> None:
+    def replace_slots() -> None:
+        old = eventually(lambda: slots if len(slots := shop.slots()) == 2 else None)
+        for pid in old:
+            os.kill(pid, signal.SIGTERM)
+        eventually(lambda: len(set(shop.slots()) - set(old)) == 2)
+        assert shop.ask("out = end(t.add.delay(1, 2))") == 3
+
+    parent = psutil.Process(shop.worker.pid)
+    replace_slots()
+    before = parent.num_fds()
+    for _ in range(4):
+        replace_slots()
+    eventually(lambda: parent.num_fds() < before + 5)

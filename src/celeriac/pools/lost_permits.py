@@ -21,7 +21,7 @@ from celeriac.events import emit
 from celeriac.flow.held_permits import HeldPermit
 from celeriac.flow.leases import validity_s
 from celeriac.pools.request_sets import snapshot_request_set
-from celeriac.runtime import runtime_of
+from celeriac.runtime import flow_of
 from celeriac.stores.loops import BackgroundLoop
 from celeriac.tasks.coroutines import is_async_function
 
@@ -36,8 +36,10 @@ class PermitKeeper(bootsteps.StartStopStep):
     def __init__(self, worker: Any, **options: Any) -> None:
         super().__init__(worker, **options)
         self._worker = worker
-        flow = runtime_of(worker.app).gate
-        assert flow is not None
+        flow = flow_of(worker.app)
+        self.enabled = flow is not None
+        if flow is None:
+            return
         self._leases = flow.leases
         self._leases.share_with_children()
         #: For each permit whose task has been terminated, its request and the number of checks since then.

@@ -214,6 +214,7 @@ ACTIONS = {
     "succeed": lambda task: "done",
     "fail": lambda task: raise_(ValueError(task.request.id)),
     "retry": lambda task: "done" if task.request.retries else task.retry(countdown=0.5),
+    "fail at length": lambda task: raise_(ValueError("x " * 600_000)),
     "ignore": lambda task: raise_(Ignore()),
     "reject": lambda task: raise_(Reject("no", requeue=False)),
     "unserializable": lambda task: object(),

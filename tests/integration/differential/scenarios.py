@@ -123,7 +123,7 @@ class Worker:
 
 
 def outcomes(worker):
-    for name in ("succeed", "fail", "retry", "reject", "unserializable", "describe"):
+    for name in ("succeed", "fail", "retry", "reject", "unserializable", "describe", "fail at length"):
         worker.run(late, name)
     worker.send(late, "ignore")
     eventually(lambda: any("postrun" in text for text in notes("ignore")))
@@ -160,15 +160,17 @@ def limits(worker):
     worker.send(late, "soft", "wait", soft_time_limit=3)
     worker.send(late, "soft caught", "catch soft", soft_time_limit=3)
     worker.send(late, "hard", "clean up slowly", time_limit=3)
+    worker.send(late, "hard in pickle", "gil", time_limit=3, serializer="pickle")
     worker.send(late, "hard with the GIL", "gil", time_limit=3)
     worker.send(late, "hard swallowed", "catch all", time_limit=3)
     for name in worker.sent:
         worker.wait_for(name)
     open_gate("hard with the GIL")
+    open_gate("hard in pickle")
     worker.wait_for("hard swallowed", "failed")
     worker.finish()
     # Within the 100 ms before SIGKILL, a process may or may not get to these.
-    for name in ("hard: calls", "hard swallowed: result", "hard swallowed: events"):
+    for name in ("hard: calls", "hard in pickle: events", "hard swallowed: result", "hard swallowed: events"):
         del SEEN[name]
 
 
@@ -189,7 +191,7 @@ def crashes(worker):
 def inspection(worker):
     arguments = (uuid.UUID(int=1),)
     worker.start(late, "typed", "wait", *arguments, kwargs={"since": datetime.datetime(2026, 1, 1)})
-    worker.start(early, "busy", "gil", 1, argsrepr="hidden")
+    worker.start(early, "busy", "gil", 1, argsrepr="hidden", serializer="pickle")
     worker.start(late, "cyclic", "cycle", {"name": "tree"})
     eventually(lambda: "linked" in notes("cyclic"))
     pids = dict(notes("pids"))

@@ -34,14 +34,15 @@ import dj_database_url
 SECRET_KEY = "test"
 DATABASES = {"default": {**dj_database_url.parse(os.environ["DATABASE"]), "OPTIONS": {"pool": {"min_size": 1}}}}
 """
+PICKLE = {"accept_content": ["json", "pickle"]}
 RECYCLE = {"worker_max_tasks_per_child": 100}
 #: The number of slots, the application's features and its settings.
 SCENARIOS = {
     "outcomes": (2, "signals", {}),
     "batches": (1, "", {}),
-    "limits": (3, "", {}),
+    "limits": (3, "", PICKLE),
     "crashes": (4, "", {}),
-    "inspection": (3, "", {}),
+    "inspection": (3, "", PICKLE),
     "termination": (4, "", {}),
     "reconfiguration": (2, "late sigint", {"task_create_missing_queues": True}),
     "delays": (3, "", {}),
@@ -77,6 +78,7 @@ def test_application_observes_only_the_documented_differences(scenario, tmp_path
         with Redis.from_url(broker) as client:
             client.flushdb()
         environ = {"SYSTEM": system, "BROKER": broker, "FEATURES": features, "SETTINGS": json.dumps(settings)}
+        environ["C_FORCE_ROOT"] = "1"
         if scenario == "django":
             environ["DATABASE"] = request.getfixturevalue("postgres_url")
         project = projects[system] = Project(

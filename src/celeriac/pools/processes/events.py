@@ -22,6 +22,8 @@ if TYPE_CHECKING:
 
 #: Room for the events of about 2,000 tasks.
 QUEUE_BYTES = 2 * 1024 * 1024
+#: The texts of a larger event are shortened, so that it fits into the queue.
+_EVENT_BYTES_MAX, _TEXT_CHARS_MAX = QUEUE_BYTES // 2, 32 * 1024
 #: How long a slot waits for the parent to make room, before it drops events.
 _FULL_TIMEOUT_S, _POLL_S = 2.0, 0.005
 #: The events that announce a state which may still be buffered.
@@ -68,6 +70,9 @@ class SlotEventDispatcher(TaskEventDispatcher):
 
     def _pass_to_parent(self, event: dict[str, Any]) -> None:
         encoded = pickle.dumps(event, pickle.HIGHEST_PROTOCOL)
+        if len(encoded) > _EVENT_BYTES_MAX:
+            event = {name: _shorten(value) for name, value in event.items()}
+            encoded = pickle.dumps(event, pickle.HIGHEST_PROTOCOL)
         give_up_at = 0.0 if self._is_dropping else time.monotonic() + _FULL_TIMEOUT_S
         while not self._queue.put(encoded):
             if time.monotonic() >= give_up_at:
@@ -77,6 +82,12 @@ class SlotEventDispatcher(TaskEventDispatcher):
                 return
             time.sleep(_POLL_S)
         self._is_dropping = False
+
+
+def _shorten(value: object) -> object:
+    if not isinstance(value, str) or len(value) <= _TEXT_CHARS_MAX:
+        return value
+    return f"{value[: _TEXT_CHARS_MAX // 2]}…{value[-_TEXT_CHARS_MAX // 2 :]}"
 
 
 def publish_slot_events(dispatcher: Any, queues: Iterable[SharedQueue]) -> None:

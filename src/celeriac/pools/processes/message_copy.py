@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 from celery.worker.strategy import hybrid_to_proto2, proto1_to_proto2
 from kombu.message import Message
+from kombu.serialization import prepare_accept_content
 from kombu.utils.imports import symbol_by_name
 
 from celeriac.compat.kombu import mark_acked_without_notifying_broker
@@ -77,6 +78,7 @@ def build_request(app: Celery, consumer: Any, message: Any, errors: tuple[Any, .
         message: The message, which is decrypted in place.
         errors: The exceptions of the message's connection.
     """
+    message.accept = prepare_accept_content(app.conf.accept_content)
     guard = message_guard_of(app)
     if guard is not None:
         guard.unprotect_in_place(message)

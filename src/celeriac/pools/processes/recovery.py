@@ -57,8 +57,10 @@ def recover_dead_slot_messages(app: Celery, consumer: Any, dead: DeadSlot) -> No
             try:
                 _settle_running_message(app, consumer, dead, dead.run, message, errors)
             except Exception:
-                # It comes from the application's Request or handler. Closing the channel requeues the message.
+                # It comes from the application's Request or handler.
                 logger.exception("cannot record the outcome of %s[%s]", dead.run.name, dead.run.task_id)
+                if not message.acknowledged:
+                    message.reject_log_error(logger, errors, requeue=True)
         for other in others:
             other.reject_log_error(logger, errors, requeue=True)
         if channel is not None:
@@ -93,11 +95,12 @@ def _settle_running_message(
         # The process was killed for an unrelated reason, so requeue the task without counting a crash.
         message.reject_log_error(logger, errors, requeue=True)
     else:
+        if not message.acknowledged:
+            # Do this first, so that the crash counts even if the request cannot be built.
+            channel_extensions_or_default(message.channel).mark_started(message.delivery_tag)
         request = build_request(app, consumer, message, errors)
         request.time_start, request.worker_pid = run.began, dead.pid
         request.acknowledged = message.acknowledged
-        if not message.acknowledged:
-            channel_extensions_or_default(message.channel).mark_started(message.delivery_tag)
         if termination is None:
             status = human_status(dead.exit_code)
             lost = WorkerLostError(f"Worker exited prematurely: {status} Job: {run.number // 2}.")

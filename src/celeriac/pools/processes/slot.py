@@ -300,7 +300,10 @@ class SlotProcessHandle:
         """Close the pipes of a process that has exited, while no other thread is sending a command."""
         with self._send_lock:
             self.close_pipes()
-        self.process = None
+        with self._reap_lock:
+            process, self.process = self.process, None
+            # This closes billiard's own pipe to the process.
+            process.join()
 
     def release_broker_resources(self) -> None:
         """Close the consumer lock and the duplicate socket, so that the broker can redeliver remaining messages.

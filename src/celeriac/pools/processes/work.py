@@ -103,7 +103,7 @@ class InlineSlotPool(BasePool):
     ) -> None:
         request, slow_tasks = self.request, self._slow_tasks
         self._timeout_callback = timeout_callback
-        self._run_soft_s = self._soft_s if soft_timeout is None else soft_timeout
+        self._run_soft_s = soft_timeout or self._soft_s
         accept_callback(self._pid, time.monotonic())
         prefetched = slow_tasks.release_work_if_slow(request.name)
         started_at = time.monotonic()
@@ -114,10 +114,10 @@ class InlineSlotPool(BasePool):
                 self._number = number
                 self._memory.record_task_start(
                     request.id,
-                    request.name,
+                    request.type,
                     str(request.message.delivery_tag),
                     self._run_soft_s,
-                    self._hard_s if timeout is None else timeout,
+                    timeout or self._hard_s,
                     prefetched,
                 )
                 outcome = target(*args, **kwargs or {})
