@@ -186,7 +186,9 @@ class Deployment:
             return False
 
     def _do_workers_answer(self) -> bool:
-        return len(self.app.control.ping(timeout=2, limit=2)) == 2
+        # A pooled connection would outlive the test.
+        with self.app.connection_for_write() as connection:
+            return len(self.app.control.ping(timeout=2, limit=2, connection=connection)) == 2
 
 
 @contextmanager
