@@ -129,3 +129,9 @@ def test_plan_that_consumes_from_the_same_schema_is_named(postgres_url):
         (finding,) = findings(postgres_url, "postgres-schema-shared", name="shop")
         assert finding.facts == {"plans": "billing"}
     assert findings(postgres_url, "postgres-schema-shared", name="shop") == ()
+
+
+def test_readings_of_a_new_process_can_import_the_driver_concurrently(project, postgres_url):
+    done = project(plan=f'[celeriac]\nname = "shop"\nbroker = "{postgres_url}"\n').celeriac("doctor")
+    assert "rules checked" in done.stdout, done.stderr
+    assert "cannot import" not in done.stdout

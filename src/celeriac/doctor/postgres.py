@@ -127,7 +127,8 @@ def read_postgres_state(plan: Plan) -> PostgresState | None:
     """Return the state of the broker's server, or None for other brokers. Errors from psycopg propagate."""
     if not capabilities_of(plan.broker).is_postgres:
         return None
-    from psycopg.errors import InsufficientPrivilege, UndefinedTable  # noqa: PLC0415 - optional dependency
+    # The package comes first. Importing a submodule while another thread imports the package can fail.
+    import psycopg  # noqa: PLC0415 - optional dependency
     from psycopg.rows import dict_row  # noqa: PLC0415
 
     from celeriac.stores.postgres_connection import AutocommitConnection  # noqa: PLC0415
@@ -142,7 +143,7 @@ def read_postgres_state(plan: Plan) -> PostgresState | None:
             (state,) = cursor.execute(_STATE, {"schema": url.schema}).fetchall()
             blockers = cursor.execute(_BLOCKERS).fetchall()
         # Another rule reports a missing privilege.
-        with suppress(InsufficientPrivilege, UndefinedTable):
+        with suppress(psycopg.errors.InsufficientPrivilege, psycopg.errors.UndefinedTable):
             query = _CONSUMING_PLANS.format(schema=url.schema).encode()
             plans = [name for (name,) in connection.execute(query, (PLANS_EXCHANGE,))]
     extra = {
