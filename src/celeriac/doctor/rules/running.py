@@ -152,7 +152,7 @@ def _suggest_containment(plan: Plan, worker: str, vitals: Vitals) -> str:
     return "; until then, restart the worker regularly"
 
 
-@rule(code="DOC-213", name="task-repeated", level="trouble", reads=("repeats",))
+@rule(code="DOC-213", name="task-repeated", level="advice", reads=("repeats",))
 def check_unplanned_repeats(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """A task started again in the last hour because an attempt was interrupted.
 
