@@ -6,6 +6,7 @@ import json
 import os
 import re
 import signal
+import sys
 import time
 from collections.abc import Iterator
 from contextlib import suppress
@@ -305,6 +306,30 @@ def test_first_slots_may_start_slowly_and_a_later_one_that_hangs_is_replaced(pro
     psutil.Process(worker.pid).children()[0].kill()
     worker.wait_for_log("did not start within worker_proc_alive_timeout", within=WITHIN_S)
     eventually(lambda: len((made.folder / "forks").read_text().split()) >= 4, within=WITHIN_S)
+
+
+def test_process_that_a_task_forks_exits_instead_of_continuing_as_the_slot(project):
+    tasks = TASKS + (
+        "@shared_task(name='shop.fork')\n"
+        "def fork():\n"
+        "    if not (child := os.fork()):\n"
+        "        raise SystemExit(3)\n"
+        "    return f'child exited with {os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])}'\n"
+    )
+    made = project(plan=PLAN.format(broker="sqlite:///broker.db", lease_s=10), tasks=tasks)
+    made.start_celeriac("worker", "web")
+    assert "child exited with 3" in made.celeriac("send", "shop.fork", "--wait").stdout
+
+
+def test_sighup_restarts_a_worker_that_was_started_as_a_module(project):
+    plan = PLAN.format(broker="sqlite:///broker.db", lease_s=10).replace("shop_tasks", "tasks")
+    made = project(plan=plan, tasks=None)
+    made.write("tasks.py", TASKS)
+    worker = made.start(sys.executable, "-m", "celeriac", "worker", "web")
+    worker.wait_for_log("ready.")
+    worker.signal(signal.SIGHUP)
+    eventually(lambda: worker.log.count("ready.") == 2 or not worker.is_running(), within=WITHIN_S)
+    assert worker.is_running(), worker.log
 
 
 def test_no_task_runs_before_the_worker_ready_handlers_have_returned(project):

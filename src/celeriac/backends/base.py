@@ -166,6 +166,11 @@ class ResultBackend(Backend):
         **kwargs: Any,
     ) -> Any:
         """Store an outcome, bypassing the retry logic if it only has to be buffered."""
+        if SLOT.is_pool_process and not SLOT.is_storing_result:
+            # The task itself is storing a state, as with `update_state`, and expects others to see it.
+            stored = super().store_result(task_id, result, state, traceback, request, **kwargs)
+            self._flush_outcome()
+            return stored
         if kwargs or not BUFFER.has_room:
             return super().store_result(task_id, result, state, traceback, request, **kwargs)
         value = self.encode_result(result, state)

@@ -42,6 +42,11 @@ class PoolProcessState:
         return self.is_pool_process and self._pid == os.getpid() % _BYTES
 
     @property
+    def is_storing_result(self) -> bool:
+        """Whether this pool process is storing the outcome of a task that has already returned."""
+        return self._depth > 0
+
+    @property
     def is_worker_stopping(self) -> bool:
         """Whether the worker is shutting down."""
         return self._shared[_STOPPING] == 1

@@ -33,6 +33,7 @@ from celeriac.message.task import epoch_seconds
 from celeriac.plan import Policy
 from celeriac.protocols import Args, BoundTask, Kwargs, TaskRequest
 from celeriac.runtime import Runtime
+from celeriac.stores.pool_process import SLOT
 from celeriac.tasks.backoff import retry_if_policy_allows
 from celeriac.tasks.batched import resolve_batch_task_arguments
 from celeriac.tasks.coroutines import is_event_loop_running, run_coroutine
@@ -202,8 +203,9 @@ def wrap_task_run(task: Any) -> None:
 def _conclude(run: Run, error: Exception | SystemExit) -> None:
     """Raise the exception that stands for a deferral, a retry or a crash. Return if `error` is the run's end."""
     if isinstance(error, SystemExit):
-        # Celery's shutdown exceptions are subclasses, and a pool process that was terminated must exit.
-        if type(error) is SystemExit and run.is_in_worker and not has_received_termination_signal():
+        # Celery's shutdown exceptions are subclasses, and a terminated pool process or a task's own fork must exit.
+        is_exiting = has_received_termination_signal() or (SLOT.is_pool_process and not SLOT.is_own_process)
+        if type(error) is SystemExit and run.is_in_worker and not is_exiting:
             raise ProcessDied(repr(error), requeue=True) from error  # type: ignore[no-untyped-call]
     elif isinstance(error, Superseded):
         _record_superseded(run, error.args[0])

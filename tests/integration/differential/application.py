@@ -210,7 +210,13 @@ def link_argument_to_itself(task):
     until(task.request.id)
 
 
+def store_state_of_another_id(task):
+    task.update_state("job", "SUCCESS", 7)
+    return stored_state("job")
+
+
 ACTIONS = {
+    "update_state": store_state_of_another_id,
     "succeed": lambda task: "done",
     "fail": lambda task: raise_(ValueError(task.request.id)),
     "retry": lambda task: "done" if task.request.retries else task.retry(countdown=0.5),

@@ -140,6 +140,7 @@ def batches(worker):
     """No signal handler is connected here, so Celeriac writes results in batches."""
     for name in ("succeed", "fail", "retry"):
         worker.run(observing, name)
+    worker.run(late, "update_state")
     worker.start(late, "blocker", "wait")
     for number in range(40):
         worker.send(early if number % 2 else observing, f"short {number}", "succeed")

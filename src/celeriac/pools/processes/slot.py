@@ -21,6 +21,7 @@ from celeriac.pools.processes.dead_slot_messages import DuplicatedRabbitMQSocket
 from celeriac.pools.processes.events import QUEUE_BYTES
 from celeriac.pools.processes.shared_files import SharedQueue, SharedValue
 from celeriac.pools.processes.slot_memory import Field, RunningTaskRecord, SlotSharedMemory
+from celeriac.pools.processes.slot_worker import EXIT_SIGNALS
 from celeriac.pools.processes.slow_tasks import SLOW_S, PrefetchedMessagesFile
 from celeriac.stores.pool_process import SLOT
 
@@ -119,7 +120,12 @@ class SlotProcessHandle:
         # Log formats, Celery's `%i` in a file name and applications that give each process a GPU read these.
         process.name, process.index = process.name.replace("Process", "PoolWorker"), self.number - 1
         process.daemon = True
-        process.start()
+        # Until the child has replaced the parent's handlers, they would swallow these signals.
+        mask = signal.pthread_sigmask(signal.SIG_BLOCK, EXIT_SIGNALS)
+        try:
+            process.start()
+        finally:
+            signal.pthread_sigmask(signal.SIG_SETMASK, mask)
         commands.close()
         descriptors.close()
         self.pid, self.started_at, self.process = process.pid, time.monotonic(), process

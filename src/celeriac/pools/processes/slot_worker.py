@@ -7,6 +7,7 @@ child, as Sentry does to flush its events when `Worker.workloop` ends, therefore
 from __future__ import annotations
 
 import os
+import signal
 import sys
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, NoReturn
@@ -20,6 +21,9 @@ from celeriac.compat.billiard import clear_termination_signal_flag
 
 if TYPE_CHECKING:
     from celery import Celery
+
+#: The parent blocks these while it forks a slot.
+EXIT_SIGNALS = (signal.SIGTERM, signal.SIGQUIT, signal.SIGHUP)
 
 
 class _UnusedQueue:
@@ -77,6 +81,10 @@ def share_redis_connections() -> None:
 
 
 def _initialize(app: Celery, hostname: str, close_inherited: Callable[[], None]) -> None:
+    for number in EXIT_SIGNALS:
+        if signal.getsignal(number) != signal.SIG_IGN:
+            signal.signal(number, signal.SIG_DFL)
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, EXIT_SIGNALS)
     close_inherited()
     clear_termination_signal_flag()
     set_event_loop(None)

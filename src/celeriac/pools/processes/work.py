@@ -125,22 +125,30 @@ class InlineSlotPool(BasePool):
                 self._number = 0
                 slow_tasks.lock_consumer_after_task_end()
         except BaseException as error:
+            code = _exit_code_of(error)
+            self._exit_if_forked_by_task(code)
             # An exiting process leaves the task marked as running, for the parent to recover.
             if has_received_termination_signal():
                 raise
             if isinstance(error, SystemExit | KeyboardInterrupt):
                 # Celery's `WorkerShutdown` would otherwise stop the consumer, and requeue the task uncounted.
-                sys.exit(code if isinstance(code := getattr(error, "code", None), int) else 1)
+                sys.exit(code)
             # Another exception, such as asyncio.CancelledError, fails the task as it does with prefork.
             self._memory.record_task_end()
             error_callback(ExceptionInfo())
         else:
+            self._exit_if_forked_by_task(0)
             if has_received_termination_signal():
                 self._end_process_that_survived_termination(number)
             callback(outcome)
             self._memory.record_task_end()
         slow_tasks.record_run_time(request.name, time.monotonic() - started_at)
         self._recycle_if_task_or_memory_limit_reached()
+
+    def _exit_if_forked_by_task(self, code: int) -> None:
+        """End a process that the task has forked, which would otherwise continue as a second copy of the slot."""
+        if os.getpid() != self._pid:
+            os._exit(code)
 
     def _end_process_that_survived_termination(self, number: int) -> None:
         if self._memory[Field.TIMED_OUT_RUN] == number:
@@ -177,3 +185,8 @@ class InlineSlotPool(BasePool):
         """Return whether a request of the parent explains a signal. The run that it was for may have ended."""
         previous, self._signalled_runs[field] = self._signalled_runs[field], self._memory[field]
         return previous != self._signalled_runs[field]
+
+
+def _exit_code_of(error: BaseException) -> int:
+    code = (error.code or 0) if isinstance(error, SystemExit) else 1
+    return code if isinstance(code, int) else 1
