@@ -95,6 +95,10 @@ VOCABULARY: dict[str, tuple[int, str]] = {
         "a message that did not run was returned to queue {queue} as it is, so its redrive policy counts "
         "that as an attempt: {error}",
     ),
+    "sqs.purging": (
+        logging.WARNING,
+        "waiting {wait_s:g} s for SQS to purge queue {queue}; it can also delete tasks that are sent until then",
+    ),
     "sqs.role_not_refreshed": (
         logging.WARNING,
         "the credentials of sts_role_arn were not refreshed, retrying while the current ones last: {error}",

@@ -128,6 +128,18 @@ def test_environment_values_match_the_plan_with_that_environment(plan: Plan, env
     assert templated(chart, plan, "--values", chart / f"values-{environment}.yaml") == rendered(laid)
 
 
+def test_environment_can_change_the_time_limit_of_an_autoscaled_pool(tmp_path: Path) -> None:
+    file = tmp_path / "celeriac.toml"
+    file.write_text(
+        FOUR_KINDS.replace("max = 20 }", 'max = 20 }\ntime_limit = "2h"').replace(
+            "replicas = 2", "replicas = { min = 1, max = 2 }"
+        )
+    )
+    plan, production = (read_plan_with_variable_defaults(file, name) for name in (None, "production"))
+    chart = chart_of(plan)
+    assert templated(chart, plan, "--values", chart / "values-production.yaml") == rendered(production)
+
+
 def test_each_profile_has_its_own_template(four_kinds: Plan) -> None:
     assert four_kinds.source is not None
     chart = chart_of(four_kinds)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import urllib.request
 
 import pytest
@@ -10,6 +11,23 @@ from servers.project import PLAN, TASKS
 from servers.redis_server import free_port
 from servers.waiting import eventually
 
+ROUTED = """\
+[celeriac]
+name = "shop"
+imports = ["shop_tasks"]
+broker = "redis://127.0.0.1:1/0"
+state = "postgresql://127.0.0.1:1/shop"
+[queues.default]
+[queues.slow]
+[pools.web]
+queues = ["default"]
+[pools.slow]
+queues = ["slow"]
+[tasks."shop.add"]
+queue = "slow"
+[environments.small.tasks."shop.add"]
+queue = "default"
+"""
 SPOOLING = """\
 [celeriac]
 name = "shop"
@@ -91,14 +109,50 @@ def test_concurrency_follows_the_cpu_limit_unless_the_app_sets_it(project, code,
     eventually(lambda: f"of {slots} slot" in shop.run("celeriac", "probe").stdout, within=60)
 
 
-def test_check_reports_a_time_limit_in_code_that_outlasts_the_stop_timeout(project):
-    plan = PLAN.replace('executor = "solo"', "")
-    shop = project(plan=plan, tasks=TASKS.replace('name="shop.add"', 'name="shop.add", time_limit=1200'))
-    done = shop.celeriac("check")
-    assert "PLAN-255" in done.stdout + done.stderr
-    shop.write("celeriac.toml", f'{plan}grace = "20m"\n')
-    done = shop.celeriac("check")
-    assert "PLAN-255" not in done.stdout + done.stderr
+def stop_timeouts(rendered):
+    """Return the stop timeout in each of the printed files, by the file's path."""
+    files = (part.partition("\n") for part in rendered.split("# ---- "))
+    pattern = r"(?:TimeoutStopSec=|terminationGracePeriodSeconds:?(?:\s+value:)? )(\d+)"
+    return {path: int(found[1]) for path, _, text in files if (found := re.search(pattern, text))}
+
+
+def test_render_follows_the_time_limits_in_code_in_each_environment(project):
+    tasks = TASKS.replace('name="shop.add"', 'name="shop.add", time_limit=1200') + "print('imported')\n"
+    done = project(plan=ROUTED, tasks=tasks).celeriac("render", "kubernetes")
+    assert "imported" not in done.stdout
+    assert "PLAN-255" not in done.stderr
+    timeouts = stop_timeouts(done.stdout)
+    assert (timeouts["base/shop-web.yaml"], timeouts["base/shop-slow.yaml"]) == (65, 2405)
+    assert timeouts["overlays/small/shop-web-deployment.yaml"] == 2405
+
+
+@pytest.mark.full(except_for=["own app"])
+@pytest.mark.parametrize(
+    "code",
+    [
+        "app.conf.task_soft_time_limit = 300",
+        "app.conf.task_annotations = {'*': {'time_limit': 300}}",
+        "app.conf.beat_schedule = {'a': {'task': 'a', 'schedule': 9, 'options': {'time_limit': 300}}}",
+        "app.conf.task_routes = [lambda name, args, *_, **__: {'queue': 'slow'} if args else None]\n"
+        "@app.task(time_limit=300)\ndef export(): pass",
+    ],
+    ids=["own app", "annotation", "beat", "router"],
+)
+def test_render_follows_the_time_limits_of_a_pools_own_app(project, code):
+    shop = project(plan=ROUTED.replace("[pools.slow]", '[pools.slow]\napp = "other:app"'))
+    shop.write("other.py", f"import celery\napp = celery.Celery('other')\n{code}\n")
+    timeouts = stop_timeouts(shop.celeriac("render", "systemd").stdout)
+    assert (timeouts["shop-web@.service"], timeouts["shop-slow@.service"]) == (65, 605)
+
+
+@pytest.mark.parametrize(
+    ("code", "reason"), [("import absent_package", "absent_package"), ("raise SystemExit(3)", "exit code 3")]
+)
+def test_render_warns_if_it_cannot_import_the_app(project, code, reason):
+    done = project(plan=ROUTED, tasks=code).celeriac("render", "systemd")
+    assert (done.returncode, done.stderr.count("PLAN-255")) == (0, 1)
+    assert reason in done.stderr
+    assert stop_timeouts(done.stdout)["shop-slow@.service"] == 65
 
 
 def test_unreachable_state_database_fails_the_helm_test_and_shows_in_the_metrics(project):

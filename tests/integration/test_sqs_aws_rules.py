@@ -19,7 +19,7 @@ from kombu import Exchange, Queue
 from celeriac import wire
 from celeriac.errors import BrokerError, BrokerUnavailable
 from celeriac.observe.task_events import TaskEventDispatcher
-from celeriac.transports.sqs import clients, envelope, queues
+from celeriac.transports.sqs import clients, envelope, purging, queues
 from servers.sqs_queues import JOBS, Broker, Reader, send
 from servers.sqs_server import SqsGateway, SqsServer
 from servers.waiting import eventually
@@ -158,17 +158,34 @@ def test_fifo_queue_with_a_redrive_policy_holds_or_refuses_a_delayed_task(broker
     assert Reader(broker.connect(), orders).drain(1) == ["later"]
 
 
-def test_purge_deletes_only_ready_messages_and_has_ended_when_it_returns(
-    broker: Broker, gateway: SqsGateway
-) -> None:
+def test_purge_of_ready_messages_has_ended_when_it_returns(broker: Broker, gateway: SqsGateway) -> None:
     connection = broker.connect(gateway.port)
-    for number in range(14):
+    for number in range(13):
         send(connection, number)
-    send(connection, "delayed", DelaySeconds=900)
-    assert connection.default_channel.basic_get("jobs") is not None
     assert connection.default_channel.queue_purge("jobs") == 13
-    assert broker.counts() == (0, 1, 1)
+    assert broker.counts() == (0, 0, 0)
     assert gateway.parameters("PurgeQueue") == []
+
+
+@pytest.mark.parametrize("earlier_purges", [0, 1])
+def test_purge_removes_delayed_messages_and_outlasts_the_deletion(
+    broker: Broker, gateway: SqsGateway, monkeypatch: pytest.MonkeyPatch, earlier_purges: int
+) -> None:
+    waits: list[float] = []
+
+    def wait(seconds: float) -> None:
+        waits.append(seconds)
+        gateway.errors.clear()
+
+    monkeypatch.setattr(purging, "time", SimpleNamespace(sleep=wait))
+    if earlier_purges:
+        gateway.errors["PurgeQueue"] = "AWS.SimpleQueueService.PurgeQueueInProgress"
+    connection = broker.connect(gateway.port)
+    send(connection, "ready")
+    send(connection, "delayed", DelaySeconds=900)
+    assert connection.default_channel.queue_purge("jobs") == 2
+    assert broker.counts() == (0, 0, 0)
+    assert waits == [60] * (1 + earlier_purges)
 
 
 def test_role_is_refreshed_for_every_queue_and_survives_a_short_sts_outage(

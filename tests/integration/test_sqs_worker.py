@@ -205,12 +205,29 @@ def test_retry_deferral_and_replay_keep_the_group_but_not_the_deduplication_id(
     eventually(lambda: shop.celeriac("probe", "--ready").returncode == 0)
 
 
-def test_purge_reports_the_delayed_tasks_that_remain(shop: Shop) -> None:
-    shop.ask("out = [t.add.delay(1, 1).id, t.add.apply_async((1, 1), countdown=600).id]")
-    assert "Would delete 1 message " in shop.celeriac("purge", "default", "--dry-run").stdout
+def test_purge_removes_a_hidden_task_that_purge_at_start_leaves(shop: Shop) -> None:
+    shop.write(
+        "shop_tasks.py", f"{TASKS}\nfrom celeriac.transports.sqs import purging\npurging.PURGE_S = 0\n"
+    )
+    plan = PLAN.replace("LEASE", "600").replace("[queues.default]", "[queues.default]\npurge_at_start = true")
+    shop.write("celeriac.toml", plan)
+    # A task with a long delay is in flight, like this one.
+    left = shop.ask(
+        "from celeriac.control import cancelling\n"
+        "t.add.delay(1, 1), t.add.delay(2, 2)\n"
+        "channel = app.connection().default_channel\n"
+        "channel.sqs().receive_message(QueueUrl=channel.existing_queue_url('default'), VisibilityTimeout=600)\n"
+        "cancelling.purge_queues_at_start(app.celeriac.plan, lambda: app)\n"
+        "out = channel.message_counts('default')"
+    )
+    assert left == [0, 0, 1]
+    planned = shop.celeriac("purge", "default", "--dry-run")
+    assert "Would delete 1 message " in planned.stdout
+    assert "can also delete tasks that are sent in that time" in planned.stderr
     purged = shop.celeriac("purge", "default", "--yes")
     assert purged.stdout == "Deleted 1 message from default.\n"
-    assert "1 delayed task" in purged.stderr
+    assert "sent during the purge" in purged.stderr
+    assert "Would delete 0 messages" in shop.celeriac("purge", "default", "--dry-run").stdout
 
 
 @pytest.mark.full

@@ -157,8 +157,9 @@ def purge_command(project: Project, queue: str, *, dry_run: bool, yes: bool, as_
     This deletes ready, scheduled and blocked tasks, and those in the outbox, this host's spool and inactive fallback
     brokers. Their results become REVOKED. Tasks that workers are holding still run, and dead letters are kept.
 
-    RabbitMQ and SQS cannot delete scheduled tasks, and the command reports if any may remain. On SQS, no results are
-    stored. The exit code is 1 if a store was unavailable.
+    RabbitMQ cannot delete scheduled tasks, and the command reports if any may remain. On SQS, no results are stored.
+    If SQS has delayed or in-flight tasks, the command takes a minute, and tasks sent in that time can be deleted too.
+    The exit code is 1 if a store was unavailable.
     """
     from celeriac.control import cancelling
 
@@ -192,5 +193,5 @@ def purge_command(project: Project, queue: str, *, dry_run: bool, yes: bool, as_
             f"Workers are holding {format_count(purged.held, 'task')} of this queue, which will still run.",
             err=True,
         )
-    _print_warnings(purged.unseen)
+    _print_warnings([*purged.unseen, *filter(None, [purged.warning])])
     return 0 if purged.is_complete else 1

@@ -301,10 +301,7 @@ def find_plan_and_app_problems(project: Project, no_app: bool) -> list[CeleriacE
     from celeriac.app.misrouting import check_tasks_owned_by_other_apps
     from celeriac.compat.sending import describe_argument_mismatch
     from celeriac.plan import check, check_schedule_arguments
-    from celeriac.pools.time_limits import (
-        find_time_limits_above_stop_timeouts,
-        find_time_limits_ignored_by_pools,
-    )
+    from celeriac.pools.time_limits import find_time_limits_ignored_by_pools
     from celeriac.tasks.former_names import former_names_of, validate_former_names
 
     try:
@@ -329,7 +326,6 @@ def find_plan_and_app_problems(project: Project, no_app: bool) -> list[CeleriacE
         *check(plan, set(tasks), installed=True, former_names=former_names_of(app)),
         *check_schedule_arguments(plan, argument_errors),
         *find_time_limits_ignored_by_pools(plan, app),
-        *find_time_limits_above_stop_timeouts(plan, app),
         *check_tasks_owned_by_other_apps(app, plan),
         *_warnings_for_missing_pools_or_tasks(plan, tasks),
     ]
@@ -400,7 +396,11 @@ def render_command(project: Project, target: str, output: Path | None, compare: 
     produces the same files on every machine, because only variables without a default in the plan are read from the
     environment. For sql, all variables are read if the defaults do not use PostgreSQL. Files that were edited by hand
     are not overwritten without --force. --diff compares with DIR, or with the plan's directory.
+
+    Stop timeouts also follow the time limits in your code. The command imports the app to find them, and warns if it
+    cannot.
     """
+    from celeriac.cli.code_limits import add_code_time_limits
     from celeriac.deploy.folder import RenderedFolder
     from celeriac.deploy.targets import render
     from celeriac.plan import check_container_readiness
@@ -411,10 +411,12 @@ def render_command(project: Project, target: str, output: Path | None, compare: 
 
         # A generated project defaults to SQLite, and gets its database from a variable. The SQL contains no URL.
         plan = plan if has_postgres_store(plan) else project.declared_plan
+    plan, warnings = add_code_time_limits(plan, target)
     files = render(plan, target)
     if target in _CONTAINER_TARGETS:
-        for warning in check_container_readiness(plan):
-            echo(f"warning: {warning}", fg="yellow", err=True)
+        warnings += check_container_readiness(plan)
+    for warning in warnings:
+        echo(f"warning: {warning}", fg="yellow", err=True)
     if compare:
         lines = list(RenderedFolder(output or plan.folder, target, plan.name).diff_lines(files))
         for line in lines:

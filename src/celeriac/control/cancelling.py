@@ -34,7 +34,10 @@ if TYPE_CHECKING:
 #: How long `cancel` waits for a worker to stop a task.
 _STOP_TIMEOUT_S = 5.0
 _POLL_S = 0.1
-_KEPT_BY_SQS = "cannot be removed from SQS, and will still run."
+_SQS_PURGE_WARNING = (
+    "Some tasks of this queue are delayed or in flight. SQS takes 60 seconds to delete them, and can also delete "
+    "tasks that are sent in that time, including retries. Tasks that workers already hold still run."
+)
 
 
 class CancelResult(msgspec.Struct, frozen=True, kw_only=True):
@@ -80,6 +83,7 @@ class PurgeResult(msgspec.Struct, frozen=True, kw_only=True):
         held: Tasks that workers are holding and will run, or None if the broker does not report that.
         unseen: One sentence for each store that may still hold tasks of the queue.
         is_complete: False if a store was unavailable, so that the purge should be repeated.
+        warning: Says so if the broker may also have deleted tasks that were sent during the purge.
     """
 
     queue: str
@@ -88,6 +92,7 @@ class PurgeResult(msgspec.Struct, frozen=True, kw_only=True):
     held: int | None
     unseen: tuple[str, ...] = ()
     is_complete: bool = True
+    warning: str | None = None
 
 
 def task_filter(
@@ -260,18 +265,26 @@ def get_purgeable_queue_report(plan: Plan, app: Celery, queue: str) -> QueueRepo
             fix="discard unwanted dead letters with `celeriac dead discard`",
         )
     report = _get_queue_report_or_raise(plan, app, queue)
-    if report.delayed and capabilities_of(plan.broker) is SQS:
-        remark = f"{format_count(report.delayed, 'delayed task')} {_KEPT_BY_SQS}"
-        return msgspec.structs.replace(report, delayed=0, unseen=(*report.unseen, remark))
+    if capabilities_of(plan.broker) is SQS and (hidden := (report.delayed or 0) + (report.unacked or 0)):
+        # SQS does not distinguish a task with a long delay from one that a worker holds, and deletes both.
+        return msgspec.structs.replace(
+            report, delayed=hidden, unacked=None, unseen=(*report.unseen, _SQS_PURGE_WARNING)
+        )
     return report
 
 
 def purge(
-    plan: Plan, app: Celery, queue: str, on_progress: Callable[[int], object] = lambda count: None
+    plan: Plan,
+    app: Celery,
+    queue: str,
+    on_progress: Callable[[int], object] = lambda count: None,
+    *,
+    spares_new_tasks: bool = False,
 ) -> PurgeResult:
     """Remove all tasks of a queue that no worker is holding, from every store, and record them as revoked.
 
-    Messages that cannot be revoked are deleted from the broker without a result.
+    Messages that cannot be revoked are deleted from the broker without a result. SQS needs a minute to delete delayed
+    tasks, and can delete new ones in that time. With `spares_new_tasks`, its delayed tasks remain instead.
 
     Raises:
         BrokerError: If the queue does not exist or holds dead letters, or if the broker is unreachable.
@@ -283,7 +296,9 @@ def purge(
             list(removal.gaps),
             _find_search_failure_of_store(pending.broker.name, removal.gaps),
         )
-        deleted = pending.broker.purge_queue(queue) if broker_gap is None or broker_gap.is_unsupported else 0
+        deleted = 0
+        if broker_gap is None or broker_gap.is_unsupported:
+            deleted = pending.broker.purge_queue(queue, spares_new_tasks=spares_new_tasks)
         if (
             broker_gap is not None
             and broker_gap.is_unsupported
@@ -291,16 +306,26 @@ def purge(
         ):
             gaps.remove(broker_gap)  # `purge_queue` has deleted everything that it can.
         entry.outcome = f"removed {format_count(len(removal.ids) + deleted, 'task')}"
+    unseen = [f"The {gap.store} may still hold tasks of this queue: {gap.message}." for gap in gaps]
+    warning = None
+    if _SQS_PURGE_WARNING in before.unseen:
+        if spares_new_tasks:
+            unseen.append(
+                f'SQS keeps {format_count(before.delayed or 0, "delayed or in-flight task")} of queue "{queue}". '
+                "`celeriac purge` removes those too."
+            )
+        else:
+            warning = (
+                "SQS may also have deleted tasks that were sent during the purge. New tasks are safe now."
+            )
     return PurgeResult(
         queue=queue,
         revoked=len(removal.ids),
         deleted=deleted,
         held=before.unacked,
-        unseen=(
-            *(f"The {gap.store} may still hold tasks of this queue: {gap.message}." for gap in gaps),
-            *(remark for remark in before.unseen if remark.endswith(_KEPT_BY_SQS)),
-        ),
+        unseen=tuple(unseen),
         is_complete=all(gap.is_unsupported for gap in gaps),
+        warning=warning,
     )
 
 
@@ -308,7 +333,8 @@ def purge_queues_at_start(plan: Plan, load: Callable[[], Celery]) -> None:
     """Purge the queues that have `purge_at_start` set, except for the dead-letter queue."""
     names = {name for name, queue in plan.queues.items() if queue.purge_at_start}
     for name in sorted(names - {plan.letters.queue}):
-        purged = purge(plan, load(), name)
+        # Nobody is watching, and the application keeps sending during a deployment.
+        purged = purge(plan, load(), name, spares_new_tasks=True)
         emit("control", "queue.purged", queue=name, count=purged.revoked + purged.deleted)
         for problem in purged.unseen:
             emit("app", "app.misconfigured", problem=problem)

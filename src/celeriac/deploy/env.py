@@ -227,6 +227,9 @@ def _has_autoscaled_pools(plan: Plan) -> bool:
 def _has_secret_default(variable: Variable) -> bool:
     paths = (tuple(re.findall(r"\w+", key)) for key in variable.at)
     default = variable.default or ""
+    if default and variable.secret and not variable.whole:
+        # It may be the password of the URL around it.
+        return True
     return has_named_secret(f"{variable.name}={default}") or any(
         contains_secret(path, default) for path in paths
     )

@@ -25,6 +25,8 @@ _REQUIRED_VARIABLE = re.compile(r"\$\{\w+\}")
 _URL_LOGIN = re.compile(
     r"(?P<scheme>\w+)://(?P<user>[^\s:/@]*)(?::(?!\d+[/?;,])(?P<password>(?:(?!://)[^@\n])*))?@"
 )
+#: A parameter of a query, or of a connection string such as Azure's "AccountName=shop;AccountKey=…".
+_URL_PARAMETER = re.compile(r"(?<![\w.-])[\w.-]+=[^;&]*")
 
 
 def plan_text_without_secrets(source: Path) -> str:
@@ -61,7 +63,8 @@ def contains_secret(path: PlanPath, value: str) -> bool:
             return True
     elif path[-1] == "auth":
         return any(user.partition(":")[2].strip() for user in text.split(","))
-    return any(map(_is_secret_login, _URL_LOGIN.finditer(text))) or has_named_secret(text.partition("?")[2])
+    parameters = _URL_PARAMETER.findall(text.partition("://")[2] or text.partition("?")[2])
+    return any(map(_is_secret_login, _URL_LOGIN.finditer(text))) or any(map(has_named_secret, parameters))
 
 
 def _is_secret_login(login: re.Match[str]) -> bool:
@@ -75,6 +78,8 @@ def _is_secret_login(login: re.Match[str]) -> bool:
 def _iter_strings(value: Any, path: PlanPath) -> Iterator[tuple[PlanPath, str]]:
     if isinstance(value, str):
         yield path, value
+    elif type(value) is int and "password" in str(path[-1]).lower():
+        yield path, str(value)
     elif isinstance(value, list):
         for item in value:
             yield from _iter_strings(item, path)

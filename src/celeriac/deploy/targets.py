@@ -9,6 +9,8 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
+from msgspec.structs import replace
+
 from celeriac.errors import DeployError
 from celeriac.plan import Plan, plan_variables, read_plan
 from celeriac.plan.topology import find_name_collisions
@@ -99,4 +101,9 @@ def plans_by_environment(plan: Plan) -> dict[str, Plan]:
     """Return the plan of each environment. There are none if an environment has already been selected."""
     if plan.environment or plan.source is None:
         return {}
-    return {name: read_plan_with_variable_defaults(plan.source, name) for name in plan.environments}
+    return {
+        name: replace(
+            read_plan_with_variable_defaults(plan.source, name), code_time_limits=plan.code_time_limits
+        )
+        for name in plan.environments
+    }

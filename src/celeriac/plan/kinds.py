@@ -37,6 +37,7 @@ _COMPUTED_PLAN_FIELDS = frozenset(
         "environments",
         "environment",
         "observing",
+        "code_time_limits",
     }
 )
 

@@ -101,6 +101,8 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     environments: The names of the environments that the file defines.
     environment: The name of the applied environment, if any.
     observing: Whether `--broker` created this plan in memory, to inspect an application that does not use Celeriac.
+    code_time_limits: The longest time limit that `celeriac render` found in the app, by environment ("" for none)
+        and pool.
     """
 
     name: str = "celeriac"
@@ -143,6 +145,7 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     environments: tuple[str, ...] = ()
     environment: str | None = None
     observing: bool = False
+    code_time_limits: dict[str, dict[str, timedelta]] = {}
 
     def __post_init__(self) -> None:
         if isinstance(self.broker, list | tuple):

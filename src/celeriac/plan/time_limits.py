@@ -13,7 +13,7 @@ _LIMITS = ("time_limit", "soft_time_limit")
 
 
 def longest_time_limit(plan: Plan, pool_name: str) -> timedelta | None:
-    """Return the longest hard or soft time limit that the plan sets for tasks that a pool may run."""
+    """Return the longest hard or soft time limit of the tasks that a pool may run."""
     pool = plan.pools[pool_name]
     # A route can send a task whose policy names no queue to any pool.
     has_routes = bool(plan.celery.get("task_routes"))
@@ -27,6 +27,7 @@ def longest_time_limit(plan: Plan, pool_name: str) -> timedelta | None:
         *(pool.time_limit, pool.soft_time_limit),
         *(limit for policy in policies for limit in (policy.time_limit, policy.soft_time_limit)),
         *map(time_limit_from_setting, _iter_celery_time_limits(plan.celery)),
+        plan.code_time_limits.get(plan.environment or "", {}).get(pool_name),
     ]
     return max(filter(None, limits), default=None)
 

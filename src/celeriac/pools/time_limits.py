@@ -1,17 +1,17 @@
-"""Detection of time limits that are set in application code and that a pool cannot enforce or wait for."""
+"""The time limits that are set in application code: the longest ones, and those that a pool cannot enforce."""
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Mapping
+from datetime import timedelta
 from typing import Any
 
 from celery import Celery
 
 from celeriac.errors import PlanError
 from celeriac.plan import Plan, pool_with_profile_defaults
-from celeriac.plan.time_limits import stop_timeout, time_limit_from_setting
+from celeriac.plan.time_limits import time_limit_from_setting
 from celeriac.tasks.coroutines import is_async_function
-from celeriac.units import format_duration
 
 #: The executors that enforce each limit. Celery's eventlet pool accepts a limit but ignores it.
 ENFORCED_BY = {
@@ -36,36 +36,35 @@ def find_time_limits_ignored_by_pools(plan: Plan, app: Celery) -> list[PlanError
     ]
 
 
-def find_time_limits_above_stop_timeouts(plan: Plan, app: Celery) -> Iterator[PlanError]:
-    """Yield a warning for each pool whose tasks may run for longer than a deployment waits for a stopping worker.
-
-    `celeriac render` does not import the app, so it cannot know about the limits that are set in code.
-    """
-    limits = [
-        (limit, name, task)
+def longest_time_limit_in_app(plan: Plan, app: Celery, pool: str) -> timedelta | None:
+    """Return the longest hard or soft time limit of the app's settings, and of the tasks that may reach a pool."""
+    queues = plan.pools[pool].queues
+    scheduled = {item.task for item in plan.schedules.values() if item.queue in queues}
+    limits = [app.conf[f"task_{key}"] for key in ENFORCED_BY]
+    for entry in app.conf.beat_schedule.values():
+        options, task = entry.get("options") or {}, app.tasks.get(entry.get("task"))
+        if (queue := options.get("queue")) is None:
+            reaches_pool = task is None or _may_task_be_routed_to_queues(app, task, queues)
+        else:
+            reaches_pool = getattr(queue, "name", queue) in queues
+        if reaches_pool:
+            scheduled.add(entry.get("task"))
+            limits += [options.get(key) for key in ENFORCED_BY]
+    # A router function can choose the queue by a call's arguments.
+    routes = app.conf.task_routes
+    has_router_function = any(
+        not (
+            route is None or isinstance(route, Mapping | list | tuple) or hasattr(route, "route_from_policy")
+        )
+        for route in (routes if isinstance(routes, list | tuple) else [routes])
+    )
+    limits += [
+        getattr(task, key)
         for name, task in app.tasks.items()
-        if not name.startswith("celery.")
+        if has_router_function or name in scheduled or _may_task_be_routed_to_queues(app, task, queues)
         for key in ENFORCED_BY
-        if (limit := time_limit_from_setting(getattr(task, key) or app.conf[f"task_{key}"]))
     ]
-    for name, pool in plan.pools.items():
-        timeout = stop_timeout(plan, name)
-        longer = [
-            (limit, task_name)
-            for limit, task_name, task in limits
-            if limit > timeout and _may_task_be_routed_to_queues(app, task, pool.queues)
-        ]
-        if longer and pool.app in (None, plan.app):
-            limit, task_name = max(longer)
-            yield PlanError(
-                "PLAN-255",
-                f"the code lets {task_name} run for {format_duration(limit)}, but deployments wait only "
-                f'{format_duration(timeout)} for a stopping worker of pool "{name}". '
-                "A task that is still running then is killed and redelivered.",
-                at=f"[pools.{name}].grace",
-                fix=f'write grace = "{format_duration(limit)}" for the pool, or move the time limit into the plan',
-                severity="warning",
-            )
+    return max(filter(None, map(time_limit_from_setting, limits)), default=None)
 
 
 def unenforced_time_limit_warnings(

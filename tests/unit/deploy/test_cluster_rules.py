@@ -189,6 +189,11 @@ def test_compose_refuses_a_file_outside_its_volumes(plan, path):
         },
         {"broker": '"redis://:${PASSWORD:-s3cret}@cache.example/0"'},
         {"head": 'results = "postgresql://db.example/shop?password=s3cret"'},
+        {"broker": '"redis://:${PW:-s3cret}@cache.example/0"'},
+        {
+            "head": 'results = "azureblockblob://DefaultEndpointsProtocol=https;AccountName=a;AccountKey=s3cret"'
+        },
+        {"rest": "[celery]\nredis_password = 7654321"},
         {"rest": '[console]\nauth = "${USERS:-ann:s3cret-s3cret}"'},
         {"rest": '[environments.live.sentry]\ndsn = "https://s3cret@sentry.example/1"'},
         {"rest": '[celery.broker_transport_options.sentinel_kwargs]\npassword = "s3cret"'},

@@ -53,6 +53,7 @@ pools:
       limits:
         cpu: "2" # [pools.heavy].resources.cpu
         memory: 2048Mi # [pools.heavy].resources.memory
+    cooldownPeriod: 300 # idle time before KEDA removes a pod: more than the longest time limit (2m)
   light:
     name: showcase-light
     component: light
@@ -69,6 +70,7 @@ pools:
       limits:
         cpu: "1" # [pools.light].resources.cpu
         memory: 1024Mi # [pools.light].resources.memory
+    cooldownPeriod: 300 # idle time before KEDA removes a pod: more than the longest time limit (15s)
 services:
   recorder:
     enabled: true

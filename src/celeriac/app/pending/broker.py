@@ -27,7 +27,7 @@ from celeriac.pending import (
     UnsupportedOperation,
 )
 from celeriac.plan import Plan
-from celeriac.plan.brokers import capabilities_of
+from celeriac.plan.brokers import SQS, capabilities_of
 from celeriac.runtime import runtime_of
 from celeriac.transports.admin import (
     DEFERRAL_REASONS,
@@ -223,16 +223,24 @@ class BrokerPendingStore:
         if names:
             yield from move_messages_between_brokers(self._load_app(), target, names)
 
-    def purge_queue(self, queue: str) -> int:
+    def purge_queue(self, queue: str, *, spares_new_tasks: bool = False) -> int:
         """Delete a queue's remaining messages without recording anything, and return their number.
 
         This is for messages that `remove` leaves: those that are not tasks, those that this process cannot
         decode, and all messages of a broker that does not support `remove`.
+
+        Args:
+            queue: The queue's name.
+            spares_new_tasks: On SQS, delete only the ready messages. Removing the others takes a minute, in which
+                SQS can also delete new tasks.
         """
         remaining = sum(state.ready + (state.delayed or 0) for state in self._nonempty_queues(queue))
-        if not remaining:
+        # SQS counts a task with a long delay as in flight.
+        if not (remaining or self._capabilities is SQS):
             return 0
         with self._open_channel(BrokerSettings.from_app(self._load_app(), self._plan)) as channel:
+            if spares_new_tasks and hasattr(channel, "purge_ready_messages"):
+                return int(channel.purge_ready_messages(queue))
             purged = int(channel.queue_purge(queue) or 0)
         # kombu's own SQS transport returns the sum of ten counts.
         return purged if self._capabilities.is_ours else min(purged, remaining)

@@ -12,11 +12,16 @@ from celeriac.deploy.helm.text import (
     replace_values_recursively,
 )
 from celeriac.deploy.helm.values import KINDS, PLACEMENT
-from celeriac.deploy.keda import scaled_object_manifest, shared_trigger_authentication
+from celeriac.deploy.keda import (
+    DEFAULT_COOLDOWN,
+    MAX_STABILIZATION,
+    scaled_object_manifest,
+    shared_trigger_authentication,
+)
 from celeriac.deploy.kubernetes.objects import KubernetesObject, kubernetes_app_name, namespace
 from celeriac.deploy.kubernetes.pods import pod_template
 from celeriac.deploy.kubernetes.workloads import deployment_unit_manifests
-from celeriac.deploy.units import DeploymentUnit
+from celeriac.deploy.units import DeploymentUnit, round_up_to_seconds
 from celeriac.plan import Plan
 from celeriac.plan.topology import to_dns_label
 
@@ -127,7 +132,9 @@ def shared_objects_template(objects: list[KubernetesObject]) -> str:
 def scaled_object_template(plan: Plan, unit: DeploymentUnit) -> str:
     """Return the template of a pool's ScaledObject, which is rendered if the pool's replicas are a range."""
     placeholders = TemplatePlaceholders()
-    replica_expressions = {
+    cooldown = f"int (default {round_up_to_seconds(DEFAULT_COOLDOWN)} .cooldownPeriod)"
+    expressions = {
+        "cooldownPeriod": cooldown,
         "minReplicaCount": "int .replicas.min",
         "maxReplicaCount": "int .replicas.max",
         # This is `fallback.replicas`.
@@ -135,8 +142,13 @@ def scaled_object_template(plan: Plan, unit: DeploymentUnit) -> str:
     }
 
     def to_template_expression(key: str, value: Any) -> Any:
-        if key in replica_expressions:
-            return placeholders.value_placeholder(replica_expressions[key])
+        if key in expressions:
+            return placeholders.value_placeholder(expressions[key])
+        if key == "scaleDown":
+            window = placeholders.value_placeholder(
+                f"min {round_up_to_seconds(MAX_STABILIZATION)} ({cooldown})"
+            )
+            return {**value, "stabilizationWindowSeconds": window}
         if isinstance(value, str) and key in ("url", "query", "address"):
             namespace_placeholder = placeholders.value_placeholder("$.Release.Namespace")
             for original in (f".{namespace(plan)}.svc", f'namespace="{namespace(plan)}"'):

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from typing import Any, get_args
 
-from celeriac.deploy.keda import autoscaled_pools, describe_secret_keys
+from celeriac.deploy.keda import autoscaled_pools, cooldown_period_with_comment, describe_secret_keys
 from celeriac.deploy.kubernetes.objects import (
     component_label,
     container_env,
@@ -14,7 +14,7 @@ from celeriac.deploy.kubernetes.objects import (
 )
 from celeriac.deploy.kubernetes.pods import container_resources
 from celeriac.deploy.kubernetes.workloads import deployment_unit_manifests
-from celeriac.deploy.units import DeploymentUnit, container_image_name, deployment_units
+from celeriac.deploy.units import DeploymentUnit, container_image_name, deployment_units, round_up_to_seconds
 from celeriac.deploy.yaml import CommentedValue, strip_comments_and_anchors
 from celeriac.plan import Plan, json_schema
 from celeriac.plan.tables.queues import ProfileName
@@ -119,7 +119,7 @@ def _pool_values(plan: Plan, unit: DeploymentUnit, is_bounded: bool) -> dict[str
     count: Any = {"min": bounds.min, "max": bounds.max} if is_bounded else bounds.min
     deployment = deployment_unit_manifests(plan, unit)[0]
     grace = deployment["spec"]["template"]["spec"]["terminationGracePeriodSeconds"]
-    return {
+    values = {
         "name": kubernetes_object_name(plan, unit),
         "component": component_label(unit.title),
         "profile": CommentedValue(
@@ -129,6 +129,12 @@ def _pool_values(plan: Plan, unit: DeploymentUnit, is_bounded: bool) -> dict[str
         "terminationGracePeriodSeconds": grace,
         "resources": container_resources(unit),
     }
+    if is_bounded:
+        cooldown, reason = cooldown_period_with_comment(unit)
+        values["cooldownPeriod"] = CommentedValue(
+            round_up_to_seconds(cooldown), f"idle time before KEDA removes a pod: {reason}"
+        )
+    return values
 
 
 def _non_worker_service_values(name: str, all_units: tuple[DeploymentUnit, ...]) -> dict[str, Any]:
@@ -197,7 +203,7 @@ def values_schema(plan: Plan, values: list[dict[str, Any]], environments: tuple[
 
 
 def _pool_schema(plan_pool_schema: dict[str, Any], grace: int) -> dict[str, Any]:
-    return _object_schema(
+    schema = _object_schema(
         {
             "name": _NAME,
             "component": _LABEL,
@@ -212,6 +218,8 @@ def _pool_schema(plan_pool_schema: dict[str, Any], grace: int) -> dict[str, Any]
         },
         required=True,
     )
+    schema["properties"]["cooldownPeriod"] = {"type": "integer", "minimum": 1}
+    return schema
 
 
 def _pod_placement_and_resources_schema() -> dict[str, Any]:

@@ -1,7 +1,7 @@
-"""Emptying a queue by receiving and deleting its messages.
+"""The two ways to empty a queue.
 
-SQS's own PurgeQueue keeps deleting for up to a minute after it has returned, including tasks that are sent in that
-time and tasks that workers hold.
+Receiving and deleting is exact, but reaches only the ready messages. SQS's PurgeQueue also removes the delayed and
+hidden ones, but for up to a minute after it has returned, it can delete newly sent messages too.
 """
 
 from __future__ import annotations
@@ -11,13 +11,38 @@ from concurrent.futures import ThreadPoolExecutor
 
 from botocore.exceptions import ClientError
 
+from celeriac.events import emit
 from celeriac.transports.sqs.clients import ClientCache
-from celeriac.transports.sqs.leases import BATCH_MAX, LEASE_S
+from celeriac.transports.sqs.errors import FAILURES, is_transient_error, sqs_error_code
+from celeriac.transports.sqs.leases import BATCH_MAX, LEASE_S, queue_name_from_url
 
 _MESSAGES_PER_THREAD = 200
 _THREADS_MAX = 16
 #: Only a long poll asks all of SQS's servers, so only a long poll shows that the queue is empty.
 _WAIT_S = 1
+#: How long SQS may keep deleting messages after PurgeQueue.
+PURGE_S = 60.0
+
+
+def delete_all_messages(clients: ClientCache, url: str) -> None:
+    """Call PurgeQueue, and wait until it has ended, so that a message sent after this returns is safe.
+
+    botocore's errors propagate.
+    """
+
+    def wait_for_purge() -> None:
+        emit("broker", "sqs.purging", queue=queue_name_from_url(url), wait_s=PURGE_S)
+        time.sleep(PURGE_S)
+
+    try:
+        clients.quick(url).purge_queue(QueueUrl=url)
+    except FAILURES as error:
+        if not (sqs_error_code(error).endswith("PurgeQueueInProgress") or is_transient_error(error)):
+            raise
+        # An earlier purge may spare the messages that were sent after it, and an unanswered one may have started.
+        wait_for_purge()
+        clients.quick(url).purge_queue(QueueUrl=url)
+    wait_for_purge()
 
 
 def delete_ready_messages(clients: ClientCache, url: str, expected: int) -> int:

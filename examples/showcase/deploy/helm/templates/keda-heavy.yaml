@@ -16,7 +16,7 @@ spec:
     kind: Deployment
     name: showcase-heavy
   pollingInterval: 30 # [queues.heavy].max_wait is 5m
-  cooldownPeriod: 300 # idle time before scaling to zero: more than the longest time limit (2m)
+  cooldownPeriod: {{ int (default 300 .cooldownPeriod) }}
   minReplicaCount: {{ int .replicas.min }}
   maxReplicaCount: {{ int .replicas.max }}
   # Keep the current pods while the metric is unavailable.
@@ -38,7 +38,7 @@ spec:
               value: 4
               periodSeconds: 15
         scaleDown:
-          stabilizationWindowSeconds: 300 # how long demand must be lower before removing a pod: more than the longest time limit (2m)
+          stabilizationWindowSeconds: {{ min 3600 (int (default 300 .cooldownPeriod)) }}
           selectPolicy: Max
           policies:
             - type: Percent

@@ -16,7 +16,7 @@ spec:
     kind: Deployment
     name: showcase-light
   pollingInterval: 5 # [queues.light].max_wait is 5s
-  cooldownPeriod: 300 # idle time before scaling to zero: more than the longest time limit (15s)
+  cooldownPeriod: {{ int (default 300 .cooldownPeriod) }}
   minReplicaCount: {{ int .replicas.min }}
   maxReplicaCount: {{ int .replicas.max }}
   # Keep the current pods while the metric is unavailable.
@@ -38,7 +38,7 @@ spec:
               value: 4
               periodSeconds: 15
         scaleDown:
-          stabilizationWindowSeconds: 300 # how long demand must be lower before removing a pod: more than the longest time limit (15s)
+          stabilizationWindowSeconds: {{ min 3600 (int (default 300 .cooldownPeriod)) }}
           selectPolicy: Max
           policies:
             - type: Percent
