@@ -62,7 +62,8 @@ class WorkerStateMirror:
         state.requests.update((request.id, request) for request, _ in self._scheduled)
         state.requests.update((request.id, request) for request in requests)
         for request_set, current in ((state.active_requests, active), (state.reserved_requests, requests)):
-            request_set.clear()
+            # Other threads read these sets, so a task that is still running must never be missing from them.
+            request_set.intersection_update(current)
             request_set.update(current)
         self._update_counts(slots)
 

@@ -40,7 +40,7 @@ from celeriac.stores.loops import BackgroundLoop
 _WATCH_EVERY_S = 0.05
 #: How often to poll for exited slots, in addition to watching their sentinels.
 _MAINTAIN_EVERY_S = 0.25
-#: If a slot crashes outside a task this soon after starting, its replacement is delayed with exponential backoff.
+#: If a slot crashes before its first task and this soon after starting, its replacement is delayed with exponential backoff.
 _EARLY_CRASH_S, _FIRST_PAUSE_S, _MAX_PAUSE_S = 2.0, 0.1, 10.0
 #: How long idle slots have to exit cleanly during a cold shutdown.
 _IDLE_EXIT_TIMEOUT_S = 0.5
@@ -160,6 +160,8 @@ class TaskPool(prefork.TaskPool):
         staying.sort(key=lambda slot: (slot.number == 1, slot.current_run() is not None, -slot.number))
         for slot in staying[: max(n, 0)]:
             slot.stop()
+            if slot.process is None and not slot.is_unsettled:
+                self._clean_up_exited_slot(slot)
 
     @property
     def info(self) -> dict[str, Any]:
@@ -374,7 +376,9 @@ class TaskPool(prefork.TaskPool):
         slot.memory.write_health(SlotHealth())
         if run is None or termination is None:
             logger.error("Process %r pid:%r exited with %r", name, slot.pid, human_status(code))
-        if run is None and termination is None and time.monotonic() - slot.started_at < _EARLY_CRASH_S:
+        if slot.memory.has_started_a_task or time.monotonic() - slot.started_at >= _EARLY_CRASH_S:
+            self._pause_s = _FIRST_PAUSE_S
+        else:
             self._next_start_at = time.monotonic() + self._pause_s
             self._pause_s = min(self._pause_s * 2, _MAX_PAUSE_S)
         slot.is_unsettled = True

@@ -178,6 +178,11 @@ class SlotSharedMemory:
                 )
         return None
 
+    @property
+    def has_started_a_task(self) -> bool:
+        """Whether the slot's latest process has started any task."""
+        return bool(_NUMBER.unpack_from(self._map, 0)[0] > self._number)
+
     def read_health(self) -> SlotHealth:
         """Return the slot's latest health report."""
         pid, not_ready_reason, failure = _HEALTH.unpack_from(self._map, _HEALTH_AT)

@@ -105,7 +105,7 @@ class InlineSlotPool(BasePool):
         self._timeout_callback = timeout_callback
         self._run_soft_s = soft_timeout or self._soft_s
         accept_callback(self._pid, time.monotonic())
-        prefetched = slow_tasks.release_work_if_slow(request.name)
+        prefetched = slow_tasks.release_work_if_slow(request.type)
         started_at = time.monotonic()
         number = self._memory.next_run_number
         slow_tasks.unlock_consumer_for_task_start()
@@ -142,7 +142,7 @@ class InlineSlotPool(BasePool):
                 self._end_process_that_survived_termination(number)
             callback(outcome)
             self._memory.record_task_end()
-        slow_tasks.record_run_time(request.name, time.monotonic() - started_at)
+        slow_tasks.record_run_time(request.type, time.monotonic() - started_at)
         self._recycle_if_task_or_memory_limit_reached()
 
     def _exit_if_forked_by_task(self, code: int) -> None:
