@@ -11,7 +11,6 @@ from celeriac.plan import Plan, Policy, Sending, policy_for
 
 if TYPE_CHECKING:
     from celery import Celery
-    from kombu.entity import Queue
     from kombu.message import Message
 
     from celeriac.flow import FlowControl
@@ -61,34 +60,6 @@ class DeadLetterSink(Protocol):
         ...
 
 
-class DelayScheduler(Protocol):
-    """Delays tasks that are not yet due, on a broker that has no delays of its own."""
-
-    def republish_if_not_due(self, message: Message, queue: Queue) -> bool:
-        """Republish a task with a delay and acknowledge it. Return False if it must run now instead."""
-        ...
-
-
-class CrashCounter(Protocol):
-    """Counts the worker crashes that each task has caused, on a broker that does not count them."""
-
-    def count(self, message: Message) -> int:
-        """Return how many deliveries of a message ended in a worker crash."""
-        ...
-
-    def add(self, task_id: str) -> None:
-        """Record that a redelivered task is starting."""
-        ...
-
-    def remove_latest_start_marker(self, task_id: str) -> None:
-        """Undo the latest `add`, because the worker was stopped and did not crash."""
-        ...
-
-    def forget(self, task_id: str) -> None:
-        """Delete the count of a finished task."""
-        ...
-
-
 @dataclass(frozen=True)
 class Runtime:
     """Celeriac's state for one app, which is available as `app.celeriac`.
@@ -98,16 +69,12 @@ class Runtime:
         sink: The publisher of dead letters.
         gate: The app's flow control.
         hooks: The registered hooks.
-        delays: Delays tasks for workers on RabbitMQ.
-        deaths: Counts crashes for workers on RabbitMQ.
     """
 
     plan: Plan
     sink: DeadLetterSink
     gate: FlowControl | None = None
     hooks: HookList = field(default_factory=HookList)
-    delays: DelayScheduler | None = None
-    deaths: CrashCounter | None = None
 
 
 def attach_runtime(app: Any, runtime: Runtime) -> None:

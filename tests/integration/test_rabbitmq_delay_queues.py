@@ -15,8 +15,10 @@ from kombu.common import Broadcast
 
 import celeriac
 from celeriac.errors import BrokerError
-from celeriac.runtime import runtime_of
+from celeriac.publish.shared import SharedPublisher
 from celeriac.transports.rabbitmq import delay_queues
+from celeriac.transports.rabbitmq.receiver import RabbitMQReceiver
+from celeriac.transports.settings import management_url_of
 from servers.rabbitmq_server import RabbitMQServer
 
 Eventually = Callable[..., Any]
@@ -26,7 +28,9 @@ class Broker:
     """A virtual host and the delay mechanism of one worker."""
 
     def __init__(self, app: Any, connection: Any, virtual_host: str) -> None:
-        self.delays: Any = runtime_of(app).delays
+        self.delays: Any = RabbitMQReceiver(
+            app, SharedPublisher(app).publish, management_url_of(app.celeriac.plan)
+        ).delays
         self.connection, self.virtual_host = connection, virtual_host
 
     def receive(self, queue: Queue, eventually: Eventually, delay_s: float) -> Any:

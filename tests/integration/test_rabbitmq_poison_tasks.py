@@ -9,7 +9,9 @@ import pytest
 from kombu import Connection, Queue
 
 import celeriac
-from celeriac.runtime import runtime_of
+from celeriac.publish.shared import SharedPublisher
+from celeriac.transports.rabbitmq.receiver import RabbitMQReceiver
+from celeriac.transports.settings import management_url_of
 from servers.project import Project
 from servers.rabbitmq_server import RabbitMQServer
 
@@ -82,8 +84,7 @@ def test_often_requeued_task_is_republished_before_the_delivery_limit(
 ) -> None:
     app = celeriac.create_app(celeriac.Plan(broker=rabbitmq_server.new_vhost()))
     queue = Queue("jobs", queue_arguments={"x-queue-type": "quorum", "x-delivery-limit": 12})
-    delays = runtime_of(app).delays
-    assert delays is not None
+    delays = RabbitMQReceiver(app, SharedPublisher(app).publish, management_url_of(app.celeriac.plan)).delays
     with app.connection_for_write() as connection:
         jobs = queue(connection.default_channel)
         jobs.declare()

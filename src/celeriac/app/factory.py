@@ -51,7 +51,6 @@ from celeriac.plan.brokers import make_sqlite_url_absolute
 from celeriac.plan.effective import register_celery_settings_source
 from celeriac.plan.env_file import warn_if_unloaded_dotenv_sets_other_broker
 from celeriac.publish.amqp import AMQP, drain_spool_when_worker_is_ready
-from celeriac.publish.shared import SharedPublisher
 from celeriac.runtime import POLICIES_SETTING, Runtime, attach_runtime, plan_with_only_policies
 from celeriac.security import install_message_guard
 from celeriac.tasks.policy import (
@@ -60,8 +59,6 @@ from celeriac.tasks.policy import (
     apply_policy_to_new_tasks,
     merge_declared_policy_with_plan,
 )
-from celeriac.transports.rabbitmq.crashes import RabbitMQCrashCounter
-from celeriac.transports.rabbitmq.delays import RabbitMQTaskDelayer
 
 #: Celeriac's replacement for each of Celery's default task classes, which depend on the web framework.
 _TASKS = {
@@ -204,21 +201,12 @@ def _install_celeriac_on_app(app: Celery, plan: Plan) -> Celery:
     _reject_unknown_celery_settings(plan.celery, f"{plan.source}, [celery]" if plan.source else "Plan.celery")
     _set_default_app_if_unset(app)
     register_celery_settings_source(plan, app, attrgetter("conf"))
-    delays = RabbitMQTaskDelayer(
-        app.connection_for_write,
-        SharedPublisher(app).publish,
-        lambda: app.conf.broker_native_delayed_delivery_queue_type,
-        plan.broker_api or (plan.flower.broker_api if plan.flower else None),
-    )
-    crash_counter = RabbitMQCrashCounter(app.connection_for_write)
     attach_runtime(
         app,
         Runtime(
             plan,
             LetterPublisher(app, plan.letters.queue),
             FlowControl(plan, app=app),
-            delays=delays,
-            deaths=crash_counter,
         ),
     )
     if app.amqp_cls == Celery.amqp_cls and "amqp" not in vars(app):

@@ -34,11 +34,12 @@ def recorder_command(project: Project) -> None:
     from celeriac.app.history import record_task_history_in_background
     from celeriac.deadletters import DeadLetterRecorder, LostChordMonitor
     from celeriac.observe.logs import set_up_logs
-    from celeriac.plan.brokers import connection_capabilities
+    from celeriac.publish.shared import SharedPublisher
     from celeriac.records import DeadLetterStore
-    from celeriac.runtime import make_dead_letter_callback, runtime_of
+    from celeriac.runtime import make_dead_letter_callback
     from celeriac.supervise.parent_link import notify_ready
-    from celeriac.transports.rabbitmq.delays import RabbitMQTaskDelayer
+    from celeriac.transports.registry import driver_of
+    from celeriac.transports.settings import management_url_of
 
     set_up_logs(project.declared_plan, (os.environ.get("CELERY_LOGLEVEL") or "").upper() or None)
     plan = project.lock_broker_choice()
@@ -60,13 +61,10 @@ def recorder_command(project: Project) -> None:
         monitor_thread = threading.Thread(target=chord_monitor.run, name="lost parts", daemon=True)
         monitor_thread.start()
         # With workers that scale to zero, the recorder is the only process that can keep delayed tasks from expiring.
-        delays = runtime_of(app).delays
-        if (
-            isinstance(delays, RabbitMQTaskDelayer)
-            and connection_capabilities(app.connection_for_write()).delays == "queues"
-        ):
-            queues: Any = app.amqp.queues
-            delays.start_preventing_queue_expiry(lambda: list(queues.values()))
+        queues: Any = app.amqp.queues
+        driver = driver_of(app.connection_for_write())
+        receiver = driver.create_receiver(app, SharedPublisher(app).publish, management_url_of(plan))
+        receiver.start(lambda: list(queues.values()))
         recorder.run(on_ready=notify_ready_once_recording)
         chord_monitor.stop()
         monitor_thread.join(_TIMEOUT_S)

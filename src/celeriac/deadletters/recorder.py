@@ -6,6 +6,7 @@ import threading
 import time
 from collections.abc import Callable
 from datetime import timedelta
+from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
 from kombu.connection import Connection
@@ -21,8 +22,8 @@ from celeriac.publish.shared import SharedPublisher
 from celeriac.records import Letter
 from celeriac.stopping import stop_on_signals
 from celeriac.stores.backoff import Backoff
-from celeriac.transports.rabbitmq.delays import DELIVERY_COUNT, republish_message_copy
-from celeriac.transports.rabbitmq.transport import Transport as RabbitMQTransport
+from celeriac.transports.driver import Receiver, transport_extensions_or_default
+from celeriac.transports.registry import driver_of
 
 if TYPE_CHECKING:
     from celery import Celery
@@ -37,7 +38,6 @@ _IDLE_S = 0.5
 _BATCH_IDLE_S = 0.02
 _FIRST_RETRY_S, _LONGEST_RETRY_S = 0.2, 10.0
 _PRUNE_EVERY_S = 600.0
-_RENEW_BACKOFF_S = 60.0
 
 
 class DeadLetterRecorder:
@@ -73,8 +73,13 @@ class DeadLetterRecorder:
         self._clock = clock
         self._on_new = on_new
         self._stopping = threading.Event()
-        self._prune_at = self._renew_after = 0.0
+        self._prune_at = 0.0
         self._publisher = SharedPublisher(app)
+
+    @cached_property
+    def _receiver(self) -> Receiver:
+        driver = driver_of(self._app.connection_for_read())
+        return driver.create_receiver(self._app, self._publisher.publish, None)
 
     def run(self, on_ready: Callable[[], object] = lambda: None) -> None:
         """Record letters until `stop` is called, or in the main thread, until SIGTERM or SIGINT arrives.
@@ -100,8 +105,8 @@ class DeadLetterRecorder:
 
     def _create_consuming_connection(self) -> Connection:
         connection = self._app.connection_for_read()
-        if isinstance(connection.transport, RabbitMQTransport):
-            # Without heartbeats, RabbitMQ would keep delivering letters to a recorder whose host has vanished.
+        if transport_extensions_or_default(connection.transport).needs_heartbeats:
+            # Without heartbeats, the broker would keep delivering letters to a recorder whose host has vanished.
             return self._app.connection_for_read(heartbeat=self._app.conf.broker_heartbeat)
         return connection
 
@@ -165,7 +170,7 @@ class DeadLetterRecorder:
 
     def _create_consumer(self, channel: Any, batch: list[Message]) -> Consumer:
         def add_message_to_batch(message: Message, *_: Any) -> None:
-            if not self._republish_if_redelivered(message):
+            if not self._receiver.renew(message, self._queue.name):
                 batch.append(message)
 
         return Consumer(
@@ -175,25 +180,6 @@ class DeadLetterRecorder:
             on_decode_error=add_message_to_batch,
             prefetch_count=BATCH_MAX,
         )
-
-    def _republish_if_redelivered(self, message: Message) -> bool:
-        """Replace a letter that a quorum queue has redelivered with a fresh copy, and return whether it did.
-
-        RabbitMQ drops a message at the queue's delivery limit. Each attempt to record a letter while the database is
-        unavailable counts towards that limit, and the limit of an existing queue cannot be changed over AMQP.
-        """
-        if not (message.delivery_info.get("redelivered") and message.headers.get(DELIVERY_COUNT)):
-            return False
-        if time.monotonic() < self._renew_after:
-            return False
-        try:
-            republish_message_copy(self._publisher.publish, message, self._queue.name)
-        except Exception as error:  # Recording the letter is still possible, and makes the limit irrelevant.
-            events.emit("deadletters", "rabbitmq.not_renewed", queue=self._queue.name, error=error)
-            self._renew_after = time.monotonic() + _RENEW_BACKOFF_S
-            return False
-        message.ack()
-        return True
 
     def _fill_batch(self, connection: Connection, batch: list[Message], timeout_s: float) -> None:
         """Fill the batch until it is full or the queue is idle. `timeout_s` applies to the first letter."""

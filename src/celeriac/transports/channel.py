@@ -6,18 +6,20 @@ import threading
 from abc import abstractmethod
 from collections.abc import Callable, Iterable, Sequence
 from functools import cached_property
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from celeriac.compat.transports import Channel
 from celeriac.errors import BrokerUnavailable
 from celeriac.events import emit
-from celeriac.transports.driver import ChannelExtensions
 from celeriac.transports.order import QueueOrder
 from celeriac.transports.payload import MalformedEnvelope
-from celeriac.transports.unacked import UnackedMessageTracker
+from celeriac.transports.unacked import AckingChannel, UnackedMessageTracker
+
+if TYPE_CHECKING:
+    from _typeshed import HasFileno
 
 
-class LeasingChannel(ChannelExtensions, Channel):
+class LeasingChannel(AckingChannel, Channel):
     """A kombu channel mixin that holds fetched messages under a lease, so that they are requeued if the process dies.
 
     It must precede kombu's virtual channel in the list of base classes.
@@ -48,6 +50,16 @@ class LeasingChannel(ChannelExtensions, Channel):
     @abstractmethod
     def _take_dead_consumer_messages(self, consumer: str) -> Iterable[tuple[str, Any]]:
         """Return a dead consumer's messages with their delivery tags, oldest first."""
+
+    # Implemented by drivers for the parent of the `processes` executor, which acts for its slots.
+
+    def takeover_guard(self) -> HasFileno | None:
+        """Return a lock that reserves this consumer's messages for its holder, or None if the lease does that."""
+        return None
+
+    @abstractmethod
+    def end_dead_consumer_lease(self, consumer: str) -> None:
+        """End a dead consumer's lease, after `take_over_dead_consumer_messages`."""
 
     @abstractmethod
     def renew_other_consumer_lease(self, consumer: str, running: str) -> float:

@@ -2,29 +2,71 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Sequence
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any, Protocol, runtime_checkable
 
 if TYPE_CHECKING:
+    from kombu.entity import Queue
+
     from celeriac.transports.admin import BrokerAdmin
     from celeriac.transports.settings import BrokerSettings
-    from celeriac.wire import MessageFilter
+    from celeriac.wire import MessageFilter, RewrittenMessage
 
 #: The name used for connection checks. No queue or key of this name is kept.
 PROBE_QUEUE = "celeriac.anybody-there"
 
 
-class Driver(Protocol):
+class Driver(ABC):
     """The entry point of a broker, named by its entry in `celeriac.plan.brokers.REGISTRY`."""
 
+    @abstractmethod
     def open_admin(self, settings: BrokerSettings) -> BrokerAdmin:
         """Return an admin for the broker, without connecting."""
 
-    def check_writable(self, channel: Any) -> None:
+    def check_writable(self, channel: Any) -> None:  # noqa: B027
         """Raise the error that publishing would raise if the broker is full, damaged or read-only.
 
         A broker that cannot be tested without publishing a message does nothing.
         """
+
+    def create_receiver(self, app: Any, publish: Callable[..., None], management_url: str | None) -> Receiver:
+        """Return the hooks for a process that consumes, without connecting. `publish` is `SharedPublisher.publish`."""
+        return Receiver()
+
+
+class Receiver:
+    """Hooks with which a consuming process makes up for features that its broker lacks. The defaults do nothing."""
+
+    def start(self, queues: Callable[[], Iterable[Queue]]) -> None:
+        """Start any background work that the queues need. Calling this again does no harm."""
+
+    def stop(self) -> None:
+        """Stop what `start` started."""
+
+    def accept(self, message: Any, consumer: Any) -> bool:
+        """Prepare a task that Celery's consumer has received. Return False if it went back to the broker instead.
+
+        This may set `delivery_info["deliveries"]`, and a `CrashCounter` as `message.deaths`.
+        """
+        return True
+
+    def renew(self, message: Any, queue: str) -> bool:
+        """Replace a dead letter with a copy if redeliveries would make the broker drop it. Return whether it did."""
+        return False
+
+
+class CrashCounter(Protocol):
+    """Counts the worker crashes that each task has caused, on a broker that does not count them."""
+
+    def add(self, task_id: str) -> None:
+        """Record that a redelivered task is starting."""
+
+    def remove_latest_start_marker(self, task_id: str) -> None:
+        """Undo the latest `add`, because the worker was stopped and did not crash."""
+
+    def forget(self, task_id: str) -> None:
+        """Delete the count of a finished task."""
 
 
 class ChannelExtensions:
@@ -71,6 +113,14 @@ class ChannelExtensions:
 class TransportExtensions:
     """The base class of Celeriac's transports. The defaults describe a plain kombu transport."""
 
+    #: Whether the broker notices that a consumer's host has vanished only if the connection sends heartbeats.
+    needs_heartbeats = False
+
+    @property
+    def is_publishing_blocked(self) -> bool:
+        """Whether the broker accepts no messages until consumers have drained it."""
+        return False
+
     @property
     def reaches_server(self) -> bool:
         """False while the transport is reconnecting in the background instead of raising an error."""
@@ -85,6 +135,9 @@ class TransportExtensions:
     def unavailable_queues(self) -> list[str]:
         """The task queues that this connection should be consuming from, but cannot."""
         return []
+
+    def enable_background_reconnection(self) -> None:
+        """Reconnect in the background although this connection does not consume, if the transport can."""
 
     def require_usable_broker(self) -> None:
         """Make connecting fail, and therefore back off, while the broker accepts connections but cannot be used."""
@@ -112,6 +165,15 @@ class EditableChannel(Protocol):
 
     def mark_reserved_tasks_revoked(self, queues: Sequence[str], ids: Collection[str]) -> None:
         """Mark reserved tasks as revoked, so that they do not run if they are redelivered."""
+
+    def queue_names(self) -> list[str]:
+        """Return the names of all queues."""
+
+    def find_delayed_task_message(self, queues: Sequence[str], task_id: str) -> Any:
+        """Return the delayed message of a task, or None if these queues have none."""
+
+    def replace_delayed_message(self, message: Any, new: RewrittenMessage) -> bool:
+        """Replace a message that `find_delayed_task_message` returned. Return False if it has changed since."""
 
     def make_delayed_messages_ready(self, queue: str, at_most: int) -> int:
         """Make delayed messages ready before their ETA, and return how many were changed."""

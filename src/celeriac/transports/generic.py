@@ -34,9 +34,6 @@ class GenericDriver(Driver):
     def open_admin(self, settings: BrokerSettings) -> BrokerAdmin:
         return CountOnlyBrokerAdmin(settings)
 
-    def check_writable(self, channel: Any) -> None:
-        """Do nothing, because kombu has no way to test a write."""
-
 
 class CountOnlyBrokerAdmin:
     """A `BrokerAdmin` that counts messages with passive queue declarations. Subclasses override `read_queues`."""

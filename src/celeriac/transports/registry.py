@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from contextlib import suppress
+from functools import cache
 from typing import Any
 
 from kombu.utils.imports import symbol_by_name
@@ -17,6 +18,7 @@ from celeriac.transports.settings import BrokerSettings
 PROBE_TIMEOUT_S = 2.0
 
 
+@cache
 def load_driver(broker: BrokerCapabilities) -> Driver:
     """Import the driver of a broker.
 
@@ -32,10 +34,15 @@ def open_admin(settings: BrokerSettings) -> BrokerAdmin:
     return load_driver(settings.capabilities).open_admin(settings)
 
 
+def driver_of(connection: Any) -> Driver:
+    """Return the driver of a kombu connection's broker, without connecting."""
+    return load_driver(connection_capabilities(connection))
+
+
 def check_writable(connection: Any) -> None:
     """Raise the error that publishing on a kombu connection would currently raise."""
     _connect_with_one_retry(connection)
-    load_driver(connection_capabilities(connection)).check_writable(connection.default_channel)
+    driver_of(connection).check_writable(connection.default_channel)
 
 
 def probe_broker(settings: BrokerSettings, timeout_s: float = PROBE_TIMEOUT_S) -> str | None:

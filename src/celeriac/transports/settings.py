@@ -32,6 +32,11 @@ _ARGUMENTS = {
 CONNECTION_SETTINGS = (*_ARGUMENTS.values(), "broker_transport_options")
 
 
+def management_url_of(plan: Plan) -> str | None:
+    """Return the URL of the broker's HTTP management API, if the plan specifies one."""
+    return plan.broker_api or (plan.flower.broker_api if plan.flower else "") or None
+
+
 @dataclass(frozen=True, repr=False)
 class BrokerSettings:
     """Everything that is needed to connect to a broker.
@@ -67,8 +72,7 @@ class BrokerSettings:
     @classmethod
     def _from_plan_and_url(cls, plan: Plan, url: str, celery: Mapping[str, Any]) -> BrokerSettings:
         queues = dict.fromkeys([*plan.queues, plan.letters.queue])
-        api = plan.broker_api or (plan.flower.broker_api if plan.flower else "")
-        return cls(url, plan.folder, celery, tuple(queues), api or None)
+        return cls(url, plan.folder, celery, tuple(queues), management_url_of(plan))
 
     @property
     def capabilities(self) -> BrokerCapabilities:

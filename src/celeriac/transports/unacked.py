@@ -15,6 +15,7 @@ from __future__ import annotations
 import sys
 import threading
 import time
+from abc import abstractmethod
 from collections import deque
 from collections.abc import Mapping
 from typing import Any, Protocol
@@ -25,6 +26,7 @@ from celeriac.compat.transports import QoS
 from celeriac.errors import BrokerUnavailable
 from celeriac.events import emit
 from celeriac.stores.pool_process import SLOT
+from celeriac.transports.driver import ChannelExtensions
 
 
 class PreAckBuffer(Protocol):
@@ -66,15 +68,54 @@ class AcksBlockedByResults(BrokerUnavailable):
     """The results of finished tasks cannot be stored. Until they can, no ack is sent and no message is fetched."""
 
 
-class UnackedMessageTracker(QoS):
-    """kombu's QoS for leased messages. It maps delivery tags to the channel's own references to held messages.
+class AckingChannel(ChannelExtensions):
+    """The base class of channels whose QoS is an `UnackedMessageTracker`.
 
-    The channel must provide `held_message_for_tag(tag)`, `remove_acked(acked)`, `requeue_rejected(held)`,
-    `return_to_queue(held)`, `set_started_mark(held)`, `clear_started_mark(held)`, `flush_results_before_acks()`,
-    `is_in_delivery_loop()` and `wake()`. `remove_acked` returns how many of the messages the consumer still held.
+    A `held` value is the channel's own reference to a delivered message. The tracker only passes it back.
     """
 
-    def __init__(self, channel: Any, prefetch_count: int = 0) -> None:
+    @abstractmethod
+    def held_message_for_tag(self, delivery_tag: Any, /) -> Any:
+        """Return the reference to a message that is being delivered."""
+
+    @abstractmethod
+    def remove_acked(self, acked: list[Any], /) -> int:
+        """Delete acknowledged messages, and return how many this consumer still held."""
+
+    @abstractmethod
+    def requeue_rejected(self, held: Any, /) -> None:
+        """Requeue a rejected message. If it has a started mark, count a crash against it."""
+
+    def return_to_queue(self, held: list[Any], /) -> None:
+        """Requeue messages without counting a crash. A broker that counts crashes overrides this."""
+        for item in held:
+            self.requeue_rejected(item)
+
+    def set_started_mark(self, held: Any, /) -> None:
+        """Record that a message's task has started, if the broker counts crashes."""
+
+    def clear_started_mark(self, held: Any, /) -> None:
+        """Undo `set_started_mark`."""
+
+    @abstractmethod
+    def flush_results_before_acks(self) -> None:
+        """Flush the connection's `PreAckBuffer`."""
+
+    @abstractmethod
+    def is_in_delivery_loop(self) -> bool:
+        """Return whether the calling thread will send the buffered acks soon."""
+
+    @abstractmethod
+    def wake(self) -> None:
+        """Wake the event loop."""
+
+
+class UnackedMessageTracker(QoS):
+    """kombu's QoS for leased messages. It maps delivery tags to the channel's own references to held messages."""
+
+    channel: AckingChannel
+
+    def __init__(self, channel: AckingChannel, prefetch_count: int = 0) -> None:
         super().__init__(channel, prefetch_count)
         self._held: dict[str, Any] = {}
         self._acked: deque[Any] = deque()
@@ -115,11 +156,11 @@ class UnackedMessageTracker(QoS):
         self.channel.clear_started_mark(held)
         is_in_loop = self.channel.is_in_delivery_loop()
         if is_in_loop:
-            is_due = self.should_flush_acks and not getattr(self.channel, "will_next_fetch_send_acks", False)
+            is_due = self.should_flush_acks and not self.channel.will_next_fetch_send_acks
         else:
             # Let the loop send the acks with its next fetch. Thousands of short tasks can finish in other threads,
             # and one of those threads may be an event loop, which must not block on the broker.
-            is_due = not getattr(self.channel, "has_event_loop", False)
+            is_due = not self.channel.has_event_loop
         if is_due:
             self.write_acks()
         if not is_in_loop:

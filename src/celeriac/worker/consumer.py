@@ -9,7 +9,6 @@ from typing import Any
 from celery import signals
 from celery.app import trace
 from celery.exceptions import InvalidTaskError, NotRegistered, WorkerLostError
-from celery.utils.log import get_logger
 from celery.worker import state
 from celery.worker.consumer import Consumer as CeleryConsumer
 from celery.worker.consumer import consumer as celery_consumer
@@ -17,7 +16,6 @@ from celery.worker.consumer.mingle import Mingle
 from celery.worker.strategy import default as celery_default
 from kombu.exceptions import ContentDisallowed, DecodeError, OperationalError
 
-from celeriac.compat.kombu import queue_of_delivery
 from celeriac.compat.strategy import build_fast_message_handler, task_handler_options_for_direct_acks
 from celeriac.errors import MessageRefused
 from celeriac.events import emit
@@ -30,8 +28,8 @@ from celeriac.message.validation import (
     validate_task_message,
 )
 from celeriac.message.wire import REVOKED, crash_count_from_headers
-from celeriac.plan.brokers import connection_capabilities
-from celeriac.runtime import DelayScheduler, runtime_of
+from celeriac.publish.shared import SharedPublisher
+from celeriac.runtime import runtime_of
 from celeriac.security import message_guard_of
 from celeriac.tasks.policy import (
     apply_policies_to_all_tasks,
@@ -39,18 +37,20 @@ from celeriac.tasks.policy import (
     set_default_time_limit,
 )
 from celeriac.transports.connection import Connection
-from celeriac.transports.driver import channel_extensions_or_default, transport_extensions_or_default
-from celeriac.transports.rabbitmq.alarms import ALARMS
-from celeriac.transports.rabbitmq.delays import RabbitMQTaskDelayer
-from celeriac.transports.rabbitmq.transport import Transport as RabbitMQTransport
+from celeriac.transports.driver import (
+    Driver,
+    Receiver,
+    channel_extensions_or_default,
+    transport_extensions_or_default,
+)
+from celeriac.transports.registry import driver_of
+from celeriac.transports.settings import management_url_of
 from celeriac.worker.finishing import source_queue_name
 from celeriac.worker.refusing import RefusedMessage
 from celeriac.worker.renaming import add_strategies_for_former_names
 from celeriac.worker.request import extend_custom_request_classes
 
 _MALFORMED = (InvalidTaskError, ContentDisallowed, DecodeError)
-
-logger = get_logger(__name__)
 
 
 class Consumer(CeleryConsumer):
@@ -67,6 +67,7 @@ class Consumer(CeleryConsumer):
         if guard is not None:
             guard.require_keys()
         set_default_time_limit(worker)
+        self._receivers: dict[Driver, Receiver] = {}
         super().__init__(on_task_request, **options)
         mingle: Any = self.blueprint.steps.get(Mingle.name)
         if mingle is not None:
@@ -76,11 +77,16 @@ class Consumer(CeleryConsumer):
         """Open the connection from which the worker consumes."""
         connection = super().connect()
         transport_extensions_or_default(connection.transport).prepare_worker(self)
-        delays = runtime_of(self.app).delays
-        if isinstance(delays, RabbitMQTaskDelayer) and connection_capabilities(connection).delays == "queues":
-            queues: Any = self.app.amqp.queues
-            delays.start_preventing_queue_expiry(lambda: list(queues.consume_from.values()))
+        queues: Any = self.app.amqp.queues
+        self._receiver_for(connection).start(lambda: list(queues.consume_from.values()))
         return connection
+
+    def _receiver_for(self, connection: Any) -> Receiver:
+        driver = driver_of(connection)
+        if driver not in self._receivers:
+            api = management_url_of(runtime_of(self.app).plan)
+            self._receivers[driver] = driver.create_receiver(self.app, SharedPublisher(self.app).publish, api)
+        return self._receivers[driver]
 
     def ensure_connected(self, conn: Any) -> Any:
         """Connect, and retry with growing pauses until the broker is usable."""
@@ -90,8 +96,7 @@ class Consumer(CeleryConsumer):
     def connection_for_write(self, url: Any = None, heartbeat: Any = None) -> Any:
         """Open the connection on which the event loop publishes events."""
         connection = super().connection_for_write(url, heartbeat)
-        if isinstance(connection.transport, RabbitMQTransport):
-            connection.transport.enable_background_reconnection()
+        transport_extensions_or_default(connection.transport).enable_background_reconnection()
         if isinstance(connection, Connection):
             # After a failed publish, kombu would change address and close the channel that the dispatcher keeps.
             connection.cycle = None
@@ -99,8 +104,8 @@ class Consumer(CeleryConsumer):
 
     def shutdown(self) -> None:
         """Stop consuming and close the connection."""
-        if isinstance(delays := runtime_of(self.app).delays, RabbitMQTaskDelayer):
-            delays.stop_preventing_queue_expiry()
+        for receiver in self._receivers.values():
+            receiver.stop()
         super().shutdown()
 
     @property
@@ -148,19 +153,12 @@ class Consumer(CeleryConsumer):
         handle = super().create_task_handler(*args, **kwargs)
         guard = message_guard_of(self.app)
         connection_errors = (*self.connection_errors, *self.channel_errors, OperationalError)
-
-        connection: Any = self.connection
-        is_rabbitmq = connection_capabilities(connection).delays == "queues"
-        runtime = runtime_of(self.app)
-        delays, crash_counter = (runtime.delays, runtime.deaths) if is_rabbitmq else (None, None)
+        accept = self._receiver_for(self.connection).accept
 
         def on_task_received(message: Any) -> None:
             try:
-                if delays is not None and self._return_to_broker_if_not_due(message, delays):
+                if not accept(message, self):
                     return
-                if crash_counter is not None and message.delivery_info.get("redelivered"):
-                    message.delivery_info["deliveries"] = crash_counter.count(message)
-                    message.deaths = crash_counter
                 if earlier := crash_count_from_headers(message.headers):
                     counted = message.delivery_info.get("deliveries", 0)
                     message.delivery_info["deliveries"] = counted + earlier
@@ -174,15 +172,6 @@ class Consumer(CeleryConsumer):
                 self._on_unhandled_error(message, error)
 
         return on_task_received
-
-    def _return_to_broker_if_not_due(self, message: Any, delays: DelayScheduler) -> bool:
-        """Return a message to RabbitMQ if it must not run here yet, and report whether it was returned."""
-        queue = queue_of_delivery(self.task_consumer, message)
-        if queue is not None:
-            return delays.republish_if_not_due(message, queue)
-        # It arrived while this worker was cancelling the queue's consumer. Leave it to the other workers.
-        message.reject_log_error(logger, self.connection_errors, requeue=True)
-        return True
 
     def on_unknown_message(self, body: Any, message: Any) -> None:
         """Dead-letter a message that has no task name."""
@@ -240,14 +229,14 @@ class Consumer(CeleryConsumer):
 
 
 def _mingle_unless_broker_blocks(sync: Callable[[Any], None], consumer: Any) -> None:
-    """Ask the other workers for their revoked tasks, but start without them during a RabbitMQ resource alarm.
+    """Ask the other workers for their revoked tasks, but start without them if the broker blocks the request.
 
-    The alarm blocks the request, and may last until workers have drained the queues.
+    A resource alarm may last until workers have drained the queues.
     """
     try:
         sync(consumer)
     except OperationalError:
-        if not ALARMS.get().is_server_blocking():
+        if not transport_extensions_or_default(consumer.connection.transport).is_publishing_blocked:
             raise
 
 

@@ -24,7 +24,7 @@ from celeriac.flow import get_flow_control
 from celeriac.message import TaskMessage
 from celeriac.plan import Policy
 from celeriac.redaction import redacted, sanitize
-from celeriac.runtime import CrashCounter, runtime_of
+from celeriac.runtime import runtime_of
 from celeriac.tasks.outcomes import (
     Continued,
     Crashed,
@@ -37,7 +37,7 @@ from celeriac.tasks.outcomes import (
     Succeeded,
     outcome_of,
 )
-from celeriac.transports.driver import channel_extensions_or_default
+from celeriac.transports.driver import CrashCounter, channel_extensions_or_default
 from celeriac.worker.crashes import (
     LOCAL_CRASH_COUNTS,
     requeue_cause,

@@ -24,6 +24,8 @@ def stop_the_clock(monkeypatch: pytest.MonkeyPatch) -> None:
 class Channel:
     """A channel of a worker, whose pool ends tasks in other threads than its loop's."""
 
+    will_next_fetch_send_acks = False
+
     def __init__(self, *, has_loop: bool) -> None:
         self.has_event_loop = has_loop
         self.written: list[list[str]] = []

@@ -3,16 +3,15 @@
 from __future__ import annotations
 
 import threading
-from typing import Any
 
 import pytest
 
 from celeriac.errors import BrokerUnavailable, ResultsUnavailable
-from celeriac.transports.unacked import AcksBlockedByResults, UnackedMessageTracker
+from celeriac.transports.unacked import AckingChannel, AcksBlockedByResults, UnackedMessageTracker
 from servers.waiting import eventually
 
 
-class Channel:
+class Channel(AckingChannel):
     """A channel whose broker takes its time."""
 
     def __init__(self) -> None:
@@ -46,7 +45,6 @@ class Channel:
         if self.results_are_away:
             raise ResultsUnavailable("RESULT-020", "away")
 
-    def clear_started_mark(self, held: Any) -> None: ...
     def wake(self) -> None: ...
 
 

@@ -238,7 +238,9 @@ class SlotProcessController:
         """Send the parent this consumer's id and lock, so that it can settle our messages after a crash."""
         self._consumer_id = channel_extensions_or_default(channel).consumer_id
         self._memory.set_consumer_id(self._consumer_id)
-        guard = channel.takeover_guard() if self._consumer_id else None
+        guard = (
+            channel.takeover_guard() if self._consumer_id and isinstance(channel, LeasingChannel) else None
+        )
         if guard is not None:
             # Keep our descriptor open too. The lock is released when both copies are closed.
             self._guard = guard

@@ -12,6 +12,7 @@ from celeriac.pools.processes.slot import SlotProcessHandle
 from celeriac.pools.processes.slot_memory import RunningTaskRecord
 from celeriac.pools.processes.slow_tasks import SLOW_S
 from celeriac.stores.loops import BackgroundLoop
+from celeriac.transports.channel import LeasingChannel
 from celeriac.transports.lease import UPKEEP_INTERVAL_S
 
 if TYPE_CHECKING:
@@ -75,7 +76,7 @@ class SlotLeaseRenewer:
                     self._get_broker_channel().requeue_other_consumer_prefetched(messages)
             self._requeued[slot.number] = slot.pid, run.number
 
-    def _get_broker_channel(self) -> Any:
+    def _get_broker_channel(self) -> LeasingChannel:
         if self._connection is None:
             self._connection = self._app.connection_for_read()
             self._connection.ensure_connection(max_retries=0)

@@ -176,9 +176,6 @@ class Channel(LeasingChannel, MessageEditingChannel):
         """The id by which another process can take over this one's messages, or "" before it consumes."""
         return str(self.lease.consumer) if self.lease is not None else ""
 
-    def takeover_guard(self) -> None:
-        """Return no lock. The lease already keeps other consumers from taking these messages until it expires."""
-
     def renew_other_consumer_lease(self, consumer: str, running: str) -> float:
         """Extend another consumer's lease if it still exists, and return the length of a lease in seconds."""
         ids = to_postgres_array_literal([UnackedMessageRef.from_tag(running).id])

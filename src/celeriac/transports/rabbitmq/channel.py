@@ -19,14 +19,13 @@ from amqp.exceptions import ChannelError, RecoverableConnectionError  # type: ig
 
 from celeriac.compat.amqp import ReopenableChannel
 from celeriac.events import emit
-from celeriac.transports.driver import ChannelExtensions
 from celeriac.transports.rabbitmq.deliveries import (
     DeliveryTracker,
     RedeliveryKind,
     identify_message_across_redeliveries,
 )
 from celeriac.transports.rabbitmq.topology import ChannelDeclarations, QueueBinding, QueueOptions
-from celeriac.transports.unacked import UnackedMessageTracker
+from celeriac.transports.unacked import AckingChannel, UnackedMessageTracker
 
 if TYPE_CHECKING:
     from celeriac.transports.rabbitmq.transport import Transport
@@ -73,7 +72,7 @@ class _Subscription:
     is_throttled: bool = False
 
 
-class Channel(ChannelExtensions, ReopenableChannel):
+class Channel(AckingChannel, ReopenableChannel):
     """A kombu channel that restarts its consumers, recognizes redeliveries and buffers acknowledgements.
 
     Attributes:
@@ -534,7 +533,7 @@ class Channel(ChannelExtensions, ReopenableChannel):
         with suppress(OSError, RecoverableConnectionError):
             super().basic_reject(tag, requeue)
 
-    # The interface for `UnackedMessageTracker`, which refers to deliveries by number.
+    # `AckingChannel`, which refers to deliveries by number.
 
     def held_message_for_tag(self, number: int) -> int:
         return number
@@ -556,9 +555,6 @@ class Channel(ChannelExtensions, ReopenableChannel):
         with self._deliveries_lock:
             if (tag := self._deliveries.remove_delivery(number, is_acked=False)) is not None:
                 self._send_reject(tag, requeue=True)
-
-    def clear_started_mark(self, number: int) -> None:
-        """Do nothing, because `RabbitMQCrashCounter` tracks started tasks."""
 
     def flush_results_before_acks(self) -> None:
         if self.owner is not None:

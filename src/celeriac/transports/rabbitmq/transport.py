@@ -136,6 +136,7 @@ class Transport(EventLoopTransport, ReconnectableTransport):
     """
 
     capabilities = RABBITMQ
+    needs_heartbeats = True
     Connection = Connection
     connection_errors = (*ReconnectableTransport.connection_errors, BrokerUnavailable)
     recoverable_connection_errors = (*ReconnectableTransport.recoverable_connection_errors, BrokerUnavailable)
@@ -291,6 +292,10 @@ class Transport(EventLoopTransport, ReconnectableTransport):
         """Enable automatic reconnection in the background for a connection that does not consume."""
         self.reconnects = True
         self._set_broker_reply_timeout()
+
+    @property
+    def is_publishing_blocked(self) -> bool:
+        return ALARMS.get().is_server_blocking()
 
     @property
     def reaches_server(self) -> bool:

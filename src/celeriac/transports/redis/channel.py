@@ -270,9 +270,6 @@ class LeasingChannel(Leasing, PublishingChannel):
         """The id by which another process can take over this one's messages, or "" before it consumes."""
         return self.lease.consumer if self.lease is not None else ""
 
-    def takeover_guard(self) -> None:
-        """Return no lock. The lease already keeps other consumers from taking these messages until it expires."""
-
     def renew_other_consumer_lease(self, consumer: str, running: str) -> float:
         lease_s: float = self.connection.lease_s
         lease_ms, keys = round(lease_s * 1000), self.keys
