@@ -261,7 +261,7 @@ class ResultBackend(Backend):
         """Return the result to store along with a chord part, or None if it must be stored separately."""
         if not self.stores_result_with_part:
             return None
-        is_batch = wire.CALLS in (getattr(request, "headers", None) or ())
+        is_batch = wire.batch_calls(getattr(request, "headers", None) or {})
         if is_batch or request.chain or self._has_overridden_store_methods:
             return None
         return self._build_pending_result_write(
@@ -350,7 +350,7 @@ class ResultBackend(Backend):
 
         This must happen before the batch's own result is stored, because that marks the batch as finished.
         """
-        calls = (getattr(request, "headers", None) or {}).get(wire.CALLS)
+        calls = wire.batch_calls(getattr(request, "headers", None) or {})
         if not calls:
             return
         value = self.encode_result(result, state)

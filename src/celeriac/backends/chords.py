@@ -31,7 +31,7 @@ from celeriac.backends.successors import DownstreamTask, last_tasks_of_canvas, r
 from celeriac.compat.celery import CHAIN, CHORD
 from celeriac.compat.renamed import honor_overrides_of_aliases
 from celeriac.events import emit
-from celeriac.wire import ONCE
+from celeriac.message import TaskMessage
 
 _LAST_POSITION = 2**31
 
@@ -373,7 +373,9 @@ def add_dedup_headers_to_body(body: Signature, group_id: str) -> Signature:
     """Return a copy of the body whose first tasks have deduplication keys, so that the broker stores each once."""
     marked, first = compute_dedup_keys_for_body(body, group_id)
     for key, task in first:
-        task.set(headers={**(task.options.get("headers") or {}), ONCE: key})
+        message = TaskMessage(headers=dict(task.options.get("headers") or {}))
+        message.once = key
+        task.set(headers=message.headers)
     return marked
 
 

@@ -21,7 +21,7 @@ from typing import Any, NamedTuple
 
 from celery.app.task import Context
 
-from celeriac.wire import EDITION, GENERATION
+from celeriac.wire import attempt_counters, has_attempt_counters
 
 # Caps counts from message headers, which are untrusted.
 _MAX_COUNT = 2**31
@@ -65,7 +65,7 @@ def attempt_of_request(task_id: str, request: Any) -> TaskAttempt:
     if getattr(request, "id", None) != task_id:
         return NO_ATTEMPT
     if type(request) is Context and not (
-        (request.headers and _has_attempt_headers(request))
+        (request.headers and has_attempt_counters(request))
         or request.parent_id
         or request.retries
         or request.replaced_task_nesting
@@ -74,23 +74,18 @@ def attempt_of_request(task_id: str, request: Any) -> TaskAttempt:
         return _FIRST_ATTEMPT
     request_dict = _dict_or_empty(getattr(request, "request_dict", None))
     headers = _dict_or_empty(getattr(request, "headers", None))
-    generation = getattr(request, GENERATION, headers.get(GENERATION, request_dict.get(GENERATION)))
+    generation, revision = attempt_counters(request, headers, request_dict)
     parent = getattr(request, "parent_id", request_dict.get("parent_id"))
     # When a task without a parent is retried, Celery makes the task its own parent.
     line = "" if parent in (None, task_id) else parent
     nesting = getattr(request, "replaced_task_nesting", request_dict.get("replaced_task_nesting"))
-    edition = _clamp_count(headers.get(EDITION, request_dict.get(EDITION)))
+    edition = _clamp_count(revision)
     return TaskAttempt(
         line=f"{line}:{_clamp_count(nesting)}{f':{edition}' if edition else ''}",
         generation=_clamp_count(generation),
         retries=_clamp_count(getattr(request, "retries", request_dict.get("retries"))),
         deliveries=_clamp_count(_dict_or_empty(getattr(request, "delivery_info", None)).get("deliveries")),
     )
-
-
-def _has_attempt_headers(request: Context) -> bool:
-    headers = _dict_or_empty(request.headers)
-    return GENERATION in headers or EDITION in headers or hasattr(request, GENERATION)
 
 
 def _dict_or_empty(value: object) -> dict[str, Any]:

@@ -6,7 +6,7 @@ import json
 from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple
 
-from celeriac import wire
+from celeriac.message import TaskMessage
 
 #: Keeps the header far below RabbitMQ's frame size.
 _MAX_LISTED = 200
@@ -46,13 +46,15 @@ def add_downstream_tasks_header(headers: dict[str, Any], body: Any) -> None:
         for option in options
         if option.get("task_id")
     ]
-    headers[wire.SUCCESSORS] = json.dumps([headers["id"], successors[:_MAX_LISTED]], default=str)
+    TaskMessage(headers=headers).successors = json.dumps(
+        [headers["id"], successors[:_MAX_LISTED]], default=str
+    )
 
 
-def read_downstream_tasks_header(headers: Mapping[str, Any]) -> list[DownstreamTask]:
+def read_downstream_tasks_header(headers: dict[str, Any]) -> list[DownstreamTask]:
     """Return the tasks that `add_downstream_tasks_header` listed. A malformed or inherited header lists none."""
     try:
-        task_id, rows = json.loads(headers[wire.SUCCESSORS])
+        task_id, rows = json.loads(TaskMessage(headers=headers).successors or "")
         return [DownstreamTask(*row) for row in rows[:_MAX_LISTED]] if task_id == headers["id"] else []
     except (KeyError, TypeError, ValueError, RecursionError):
         return []

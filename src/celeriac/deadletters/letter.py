@@ -32,12 +32,12 @@ def letter_from_message(message: Message, clock: Clock = SYSTEM) -> Letter:
     """
     headers = dict(message.headers) if isinstance(message.headers, Mapping) else {}
     task = TaskMessage(headers=headers)
-    task.once = None
+    failure = _parse_failure_header(task.death)
+    task.once = task.death = None
     properties = dict(message.properties) if isinstance(message.properties, Mapping) else {}
-    failure = _parse_failure_header(headers.pop(wire.DEATH, None))
     body = body_bytes(message.body)
     info = read_task_name_and_ids(headers, body, message.content_type)
-    generation = _clamp_count_or_default(wire.replay_count_from_headers(headers))
+    generation = _clamp_count_or_default(task.generation)
     return Letter(
         id=_storable_id_or_none(failure.get("letter")) or letter_id_from_message(message, headers, info),
         reason=_storable_id_or_none(failure.get("reason")) or "malformed",

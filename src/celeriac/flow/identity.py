@@ -18,6 +18,7 @@ from kombu.utils import json as kombu_json
 
 from celeriac.errors import AppError
 from celeriac.events import emit
+from celeriac.message import wire
 from celeriac.plan import Policy
 from celeriac.protocols import BoundTask
 from celeriac.security import message_guard_of
@@ -54,9 +55,8 @@ _NEUTRAL_HEADERS = (
         "redelivered",
         "celery_beat_task",
         "periodic_task_name",
-        "celeriac-*",
-        "x-celeriac-*",
     ),
+    *(f"{prefix}*" for prefix in wire.PREFIXES),
     *("x-death", "x-first-death-*", "x-last-death-*", "x-delivery-count", "x-acquired-count"),
     *("traceparent", "tracestate", "baggage", "b3", "x-b3-*", "uber-trace-id", "ot-tracer-*", "sentry-*"),
     *("x-datadog-*", "x-amzn-trace-id", "x-cloud-trace-context", "newrelic", "elasticapm", "elastic-apm-*"),

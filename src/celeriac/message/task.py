@@ -105,8 +105,13 @@ class TaskMessage(msgspec.Struct):
     sent = _Header[float](wire.SENT, int, float)
     schedule = _Header[str](wire.SCHEDULE, str)
     slot = _Header[float](wire.SLOT, int, float)
+    moves = _Header[int](wire.MOVES, int)
+    successors = _Header[str](wire.SUCCESSORS, str)
+    # Protection. These may hold anything, because an invalid value must not pass for a missing one.
+    seal = _Header[object](wire.SEALED, object)
+    signature = _Header[object](wire.SIGNED, object)
     # Dead letters.
-    death = _Header[Mapping[str, Any]](wire.DEATH, dict)
+    death = _Header[object](wire.DEATH, object)
     letter = _Header[str](wire.LETTER, str)
     chord_key = _Header[str](wire.CHORD, str)
 
@@ -163,7 +168,7 @@ class TaskMessage(msgspec.Struct):
     @property
     def is_encrypted(self) -> bool:
         """Whether the body is encrypted."""
-        return wire.SEALED in self.headers
+        return self.seal is not None
 
     @property
     def is_dead_letter(self) -> bool:

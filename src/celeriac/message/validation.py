@@ -23,6 +23,8 @@ from kombu import compression
 from kombu.asynchronous.timer import to_timestamp
 from kombu.exceptions import DecodeError
 
+from celeriac.message.wire import PREFIXES
+
 #: The maximum length of a task id or name, which are used in keys and log lines.
 _MAX_NAME_CHARS = 1024
 #: The maximum depth of lists and objects. Pickling uses two stack frames per level, and Python allows 1000.
@@ -117,7 +119,7 @@ def salvage_request_fields(message: Any) -> dict[str, Any] | None:
     fields = {
         name: value
         for name, value in headers.items()
-        if str(name).startswith(("celeriac-", "x-celeriac-")) or type(value) in _HEADERS.get(name, ())
+        if str(name).startswith(PREFIXES) or type(value) in _HEADERS.get(name, ())
     }
     for name in ("id", "task"):
         with suppress(MalformedTask):

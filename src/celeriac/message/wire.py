@@ -1,6 +1,6 @@
 """The message headers that Celeriac adds, and the ids derived from them.
 
-`TaskMessage` reads and writes them. Only code that queries stored envelopes, such as SQL and Lua, needs the names.
+No other package names a header. It uses `TaskMessage`, or the functions and groups here, or `Queried` in SQL and Lua.
 Encryption and signatures do not cover headers that start with "x-", so those can change after a message has been
 published.
 """
@@ -8,8 +8,9 @@ published.
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from fnmatch import fnmatchcase
+from operator import methodcaller
 from typing import Any, NamedTuple
 from uuid import UUID, uuid5
 
@@ -77,7 +78,11 @@ REVOKED = "x-celeriac-revoked"
 SEALED = "celeriac-sealed"
 #: On a signed task: the sender's name and the signature.
 SIGNED = "celeriac-signed"
+#: On a task that was moved between brokers: how often, so that moving it back never repeats an idempotency key.
+MOVES = "x-celeriac-moves"
 
+#: Every header above starts with one of these.
+PREFIXES = ("celeriac-", "x-celeriac-")
 #: These describe one call. Its retries keep them, and no other task may inherit them.
 CALL_HEADERS = frozenset(
     {KEY, EQUAL, CLAIM, MERGE, EDITION, TICKET, PLACE, RESERVED, HELD, BLOCKED, DEATHS, CALLS, ALONE, UNMET}
@@ -90,6 +95,37 @@ NOT_IN_BATCH = (CALL_HEADERS - {KEY, PLACE}).union(
 )
 #: A replay copies the headers of its dead letter, except for these.
 NOT_IN_REPLAY = frozenset({DEATH, ONCE, CHORD, BLOCKED, RESERVED})
+#: A send with a value in one of these is a retry, a deferral or a merged call, and not a new task.
+NOT_NEW = ("retries", HELD, MERGED_INTO)
+#: These differ between two sends of one task, but not between two deliveries of one message.
+PER_SEND = (GENERATION, HELD, SENT)
+#: The coordination store records the send of a message with one of these.
+FLOW_CONTROL = frozenset({KEY, PLACE, CLAIM, TICKET, AFTER, HELD})
+#: The application sets these itself.
+SET_BY_APPLICATION = frozenset({TAGS})
+#: The body of a message with one of these cannot be searched.
+OPAQUE = (SEALED, "compression")
+#: Encryption and signing add these.
+PROTECTION = (SEALED, SIGNED)
+#: Encryption and signatures do not cover these, although they do not start with "x-".
+UNAUTHENTICATED = frozenset({ONCE, DEATH, SIGNED, "compression"})
+
+
+class Queried:
+    """The names that a query or a partial decoder needs, because it reads stored messages in place."""
+
+    blocked, place, revoked, tags = BLOCKED, PLACE, REVOKED, TAGS
+
+
+# Every plain task passes through these, so they take bare headers and run no Python code.
+has_limit_key: Callable[[Mapping[str, Any]], bool] = methodcaller("__contains__", KEY)
+is_dead_letter: Callable[[Mapping[str, Any]], bool] = methodcaller("__contains__", DEATH)
+is_replay: Callable[[Mapping[str, Any]], bool] = methodcaller("__contains__", GENERATION)
+is_revoked: Callable[[Mapping[str, Any]], bool] = methodcaller("__contains__", REVOKED)
+batch_calls: Callable[[Mapping[str, Any]], list[str] | None] = methodcaller("get", CALLS)
+sent_time: Callable[[Mapping[str, Any]], object] = methodcaller("get", SENT)
+idempotency_key: Callable[[Mapping[str, Any]], object] = methodcaller("get", ONCE)
+pop_idempotency_key: Callable[[dict[str, Any]], object] = methodcaller("pop", ONCE, None)
 
 #: The message property that names a task's SQS message group. Every later message of the task keeps it.
 MESSAGE_GROUP = "MessageGroupId"
@@ -140,6 +176,20 @@ def crash_count_from_headers(headers: Mapping[str, Any]) -> int:
         ):
             return deaths
     return 0
+
+
+def has_attempt_counters(request: Any) -> bool:
+    """Return whether a Celery request with headers has a generation or a revision."""
+    headers = request.headers if isinstance(request.headers, dict) else ()
+    return GENERATION in headers or EDITION in headers or hasattr(request, GENERATION)
+
+
+def attempt_counters(
+    request: object, headers: Mapping[str, Any], fields: Mapping[str, Any]
+) -> tuple[object, object]:
+    """Return the unchecked generation and revision of a request. Each kind of request keeps them in another place."""
+    generation = getattr(request, GENERATION, headers.get(GENERATION, fields.get(GENERATION)))
+    return generation, headers.get(EDITION, fields.get(EDITION))
 
 
 def letter_id(task_id: str, generation: int) -> str:

@@ -32,11 +32,11 @@ _DELIVERY_HEADERS = frozenset(
             "traceparent",
             "tracestate",
         ),
-        # These four become options.
-        *("timelimit", "shadow", "ignore_result", wire.KEY),
+        # These become options.
+        *("timelimit", "shadow", "ignore_result"),
     }
 )
-_DELIVERY_HEADER_PREFIXES = ("celeriac-", "x-celeriac-", "x-first-death-", "x-last-death-", "sentry-")
+_DELIVERY_HEADER_PREFIXES = (*wire.PREFIXES, "x-first-death-", "x-last-death-", "sentry-")
 _json: Any = kombu_json
 
 
@@ -50,7 +50,9 @@ class ExactCall(NamedTuple):
     @property
     def has_private_options(self) -> bool:
         """Whether the options carry application data, which only `arguments = "full"` allows to be stored."""
-        return "key" in self.options or any(name != wire.TAGS for name in self.options.get("headers", ()))
+        return "key" in self.options or not wire.SET_BY_APPLICATION.issuperset(
+            self.options.get("headers", ())
+        )
 
 
 def encode_call(request: Any, allowed: Arguments) -> str | None:
@@ -110,7 +112,7 @@ def _options_of_request(request: Any) -> dict[str, Any]:
             name: value
             for name, value in headers.items()
             if name not in _DELIVERY_HEADERS
-            and (name == wire.TAGS or not name.startswith(_DELIVERY_HEADER_PREFIXES))
+            and (name in wire.SET_BY_APPLICATION or not name.startswith(_DELIVERY_HEADER_PREFIXES))
             and (value or name not in ("stamps", "stamped_headers"))
         },
         "priority": request.message.properties.get("priority"),

@@ -145,7 +145,7 @@ class Publisher(ValidatingProducer):
             exchange, self.routing_key if routing_key is None else routing_key, declare or (), arguments, chord, done,
         )  # fmt: skip
         compression = self.compression if compression is None else compression
-        if self.admission is not None and wire.KEY in message.headers:
+        if self.admission is not None and wire.has_limit_key(message.headers):
             self._send_limited(self.admission, message, serializer, compression, retry, retry_policy or {})
             return
         self.encode_message(message, serializer, compression)

@@ -87,7 +87,7 @@ class ValidatingProducer(Producer):
         headers: Any = None,
     ) -> Any:
         headers = {} if headers is None else headers
-        is_task = wire.DEATH not in headers and ("task" in headers or is_task_message(body, headers))
+        is_task = not wire.is_dead_letter(headers) and ("task" in headers or is_task_message(body, headers))
         if not is_task:
             return super().encode(body, serializer, content_type, content_encoding, compression, headers)
         if content_type:

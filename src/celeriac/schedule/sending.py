@@ -23,7 +23,7 @@ from celeriac.plan.brokers import STOCK_REDIS, connection_capabilities
 from celeriac.publish.publisher import Publisher
 from celeriac.publish.shared import SharedPublisher, create_publishing_connection
 from celeriac.schedule.slots import DeclaredSchedule
-from celeriac.wire import ONCE
+from celeriac.wire import pop_idempotency_key
 
 #: The timeout for one broker operation, so that an unresponsive broker cannot hang the scheduler.
 _STEP_TIMEOUT_S = 5.0
@@ -190,7 +190,7 @@ def make_deduplicating_redis_transport(transport: type[Any]) -> type[Any]:
 
     class DeduplicatingChannel(channel):
         def _put(self, queue: str, message: dict[str, Any], **kwargs: Any) -> None:
-            idempotency_key = message.get("headers", {}).pop(ONCE, None)
+            idempotency_key = pop_idempotency_key(message.get("headers", {}))
             if idempotency_key is None:
                 super()._put(queue, message, **kwargs)
                 return

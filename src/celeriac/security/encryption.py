@@ -159,7 +159,6 @@ def _cryptography_not_installed_error() -> SecurityError:
     )
 
 
-_UNAUTHENTICATED_HEADERS = frozenset({wire.ONCE, wire.DEATH, wire.SIGNED, "compression"})
 _PROPERTIES = ("correlation_id", "reply_to")
 
 
@@ -172,7 +171,7 @@ def serialize_authenticated_headers(headers: Mapping[str, Any], properties: Mapp
     authenticated_headers = {
         name: value
         for name, value in headers.items()
-        if name not in _UNAUTHENTICATED_HEADERS and not name.startswith("x-")
+        if name not in wire.UNAUTHENTICATED and not name.startswith("x-")
     }
     property_values = [properties.get(name) for name in _PROPERTIES]
     text: str = dumps([authenticated_headers, property_values], sort_keys=True, separators=(",", ":"))

@@ -157,9 +157,7 @@ class MessageGuard:
             )
             return received
         decrypted, sender = self._verify_and_decrypt(received)
-        self._check_sender_permission_and_encryption(
-            decrypted, sender, was_sealed=wire.SEALED in received.headers
-        )
+        self._check_sender_permission_and_encryption(decrypted, sender, was_sealed=received.is_encrypted)
         return decrypted
 
     def encrypt_and_sign(self, plain: TaskMessage) -> TaskMessage:
@@ -179,7 +177,7 @@ class MessageGuard:
         return TaskMessage(done.body, done.content_type, done.content_encoding, headers, plain.properties)
 
     def _strip_security_headers_and_list_tasks(self, headers: dict[str, Any], body: Any) -> list[str]:
-        for mark in (wire.SEALED, wire.SIGNED):
+        for mark in wire.PROTECTION:
             headers.pop(mark, None)
         return list(dict.fromkeys(task_names_in_message(headers["task"], body)))
 
@@ -191,7 +189,7 @@ class MessageGuard:
             ring, body, compression = self._key_ring, plain.body, None
             if plain.compression:
                 body, compression = compress(body, plain.compression)
-            headers[wire.SEALED] = {
+            TaskMessage(headers=headers).seal = {
                 "key": ring.newest,
                 "type": plain.content_type,
                 "encoding": plain.content_encoding,
@@ -212,7 +210,7 @@ class MessageGuard:
                     at=f"[security.senders.{self._signing_identity.name}].tasks",
                     fix="allow it in [security.senders], or use a sender that is allowed",
                 )
-            headers[wire.SIGNED] = self._signing_identity.sign(
+            TaskMessage(headers=headers).signature = self._signing_identity.sign(
                 protected.body, serialize_authenticated_headers(headers, properties)
             )
         return protected
@@ -222,12 +220,12 @@ class MessageGuard:
         headers, body_bytes = received.headers, _to_bytes(received.body)
         sender = None
         if self._trusted_senders is not None and not (
-            wire.SIGNED not in headers and self._accepts_unprotected_messages
+            received.signature is None and self._accepts_unprotected_messages
         ):
             sender = self._trusted_senders.verify_signer(
-                headers.get(wire.SIGNED), body_bytes, _serialize_received_authenticated_headers(received)
+                received.signature, body_bytes, _serialize_received_authenticated_headers(received)
             )
-        sealed = headers.get(wire.SEALED)
+        sealed = received.seal
         if sealed is None:
             return received.copy(headers=_without_security_headers(headers)) if sender else received, sender
         fields: Mapping[str, Any] = sealed if isinstance(sealed, dict) else {}
@@ -298,7 +296,7 @@ def _serialize_received_authenticated_headers(received: TaskMessage) -> bytes:
 
 
 def _without_security_headers(headers: Mapping[str, Any]) -> dict[str, Any]:
-    return {name: value for name, value in headers.items() if name not in (wire.SEALED, wire.SIGNED)}
+    return {name: value for name, value in headers.items() if name not in wire.PROTECTION}
 
 
 _GUARD = "celeriac_guard"

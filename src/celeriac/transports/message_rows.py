@@ -53,10 +53,10 @@ class StoredMessageRow(msgspec.Struct, frozen=True):
 def payload_to_message_row(
     message: Mapping[str, Any], queue: str, now: float, message_ttl_s: float | None = None
 ) -> NewMessageRow:
-    """Convert a kombu payload into a row, moving the `celeriac-once` header to `once`."""
+    """Convert a kombu payload into a row, moving its idempotency key to `once`."""
     headers = dict(message["headers"] or {})
     properties = {key: value for key, value in message["properties"].items() if key not in _BROKER_PROPERTIES}
-    once = headers.pop(wire.ONCE, None)
+    once = wire.pop_idempotency_key(headers)
     task_id, task = headers.get("id"), headers.get("task")
     ttl_s = effective_ttl_s(headers, properties, message_ttl_s)
     envelope = {

@@ -11,6 +11,7 @@ from uuid import NAMESPACE_OID, uuid5
 
 from celeriac import wire
 from celeriac.compat import json
+from celeriac.message import TaskMessage
 
 Body = str | bytes | None
 
@@ -106,7 +107,7 @@ def to_dead_letter(
         else str(uuid5(NAMESPACE_OID, named_after))
     )
     retries = headers.get("retries")
-    headers[wire.DEATH] = {
+    TaskMessage(headers=headers).death = {
         "letter": letter,
         "reason": reason,
         "message": why,

@@ -60,9 +60,11 @@ class OutgoingMessage(NamedTuple):
         headers = self.message["headers"] or {}
         return not (
             headers.get("retries")
-            or wire.DEATH in headers
-            or wire.GENERATION in headers
-            or not str(headers.get(wire.ONCE, wire.SEND_ONCE)).startswith(wire.SEND_ONCE)
+            or wire.is_dead_letter(headers)
+            or wire.is_replay(headers)
+            or (
+                (key := wire.idempotency_key(headers)) is not None and not str(key).startswith(wire.SEND_ONCE)
+            )
         )
 
     @property

@@ -12,6 +12,7 @@ from kombu.transport.base import to_rabbitmq_queue_arguments
 
 from celeriac import wire
 from celeriac.errors import BrokerUnavailable
+from celeriac.message import TaskMessage
 from celeriac.transports.admin import ConsumerState, MessageLocation, MessageMatch, to_message_match
 from celeriac.transports.message_rows import StoredMessageRow, row_to_kombu_payload
 from celeriac.transports.payload import Body, MalformedEnvelope, decode_envelope
@@ -127,7 +128,7 @@ class SqlChannel(virtual.Channel):
             except MalformedEnvelope:
                 # A worker will dead-letter it.
                 continue
-            if wire.REVOKED not in payload["headers"]:
+            if not wire.is_revoked(payload["headers"]):
                 message: Any = self.Message(payload, channel=self)
                 message.celeriac_stored = stored
                 messages.append(message)
@@ -155,6 +156,7 @@ class SqlAdmin:
         state: Literal["ready", "delayed", "fetched", "running"] = "ready" if due is None else "delayed"
         if owner is not None:
             state = "running" if is_running else "fetched"
+        message = TaskMessage(headers=headers)
         return MessageLocation(
             queue=queue,
             task=task,
@@ -164,8 +166,8 @@ class SqlAdmin:
             sent_at=sent,
             consumer=consumer,
             deliveries=deliveries,
-            key=str(headers.get(wire.KEY) or ""),
-            deferred_by=headers.get(wire.BLOCKED),
+            key=message.key or "",
+            deferred_by=message.blocked,
             preview=wire.task_preview_from_headers(headers),
         )
 

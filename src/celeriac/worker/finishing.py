@@ -51,7 +51,8 @@ def finish(holder: Holder, outcome: Outcome) -> None:
 
     1. Store and announce the outcome. A retry or a deferral has already been sent from the slot.
     2. Publish the dead letter of a failed task.
-    3. If the task will never succeed, release its dependents, its reservations and its claim.
+    3. If the task will never succeed, release its dependents, its reservations and its claim, unless the message
+       is untrusted.
     4. Acknowledge the message, or requeue it after a crash or an interruption, or if step 2 or 3 has failed.
     5. Report a success to the task's dependents, in the background.
 
@@ -73,7 +74,8 @@ def finish(holder: Holder, outcome: Outcome) -> None:
         try:
             if outcome.is_dead_letter:
                 _publish_dead_letter(holder, outcome)
-            if flow is not None:
+            # An untrusted message can name any task, and any task's claim and reservations.
+            if flow is not None and holder.context is not None:
                 flow.release_waiters_of_unsuccessful_task(message, "failed", _later_steps(holder.context))
         except Exception as error:
             emit(

@@ -34,8 +34,6 @@ _SEARCH_EVERY_S = 30.0
 _MAX_MESSAGES = 10_000
 #: Part of every serialized signature that has an id: a later step of a chain, a chord's body or a callback.
 _SIGNATURE_MARK = b"task_id"
-#: The headers of messages whose body cannot be searched.
-_OPAQUE_HEADERS = (wire.SEALED, "compression")
 
 
 class _PendingTaskSearchResult(NamedTuple):
@@ -102,8 +100,8 @@ class LostDependencyDetector:
                 or len(queued) == 2 * _MAX_MESSAGES
                 or self._any_task_acks_early()
                 or admin.workers_without_lease()
-                or any(admin.search_messages(f'"{name}"', 1) for name in _OPAQUE_HEADERS)
-                or any(item.headers.get(name) for item in blocked for name in _OPAQUE_HEADERS)
+                or any(admin.search_messages(f'"{name}"', 1) for name in wire.OPAQUE)
+                or any(item.headers.get(name) for item in blocked for name in wire.OPAQUE)
             )
             return _PendingTaskSearchResult(
                 at,

@@ -49,7 +49,7 @@ class _TaskSummaryHeaders(msgspec.Struct):
     task: Any = None
     argsrepr: Any = None
     kwargsrepr: Any = None
-    tags: Any = msgspec.field(default=None, name=wire.TAGS)
+    tags: Any = msgspec.field(default=None, name=wire.Queried.tags)
 
 
 class _StoredMessageSummary(msgspec.Struct):
@@ -137,9 +137,7 @@ class _UnpublishedTaskStore(ABC):
                     store=self.name,
                     sent_at=record.at,
                     error=error,
-                    preview=wire.task_preview_from_headers(
-                        {**msgspec.structs.asdict(entry.headers), wire.TAGS: entry.headers.tags}
-                    ),
+                    preview=wire.task_preview_from_headers(msgspec.to_builtins(entry.headers)),
                 )
 
     def messages(self) -> Iterator[StoredMessage]:

@@ -34,8 +34,6 @@ if TYPE_CHECKING:
 _BATCH_SIZE = 500
 #: The queues count as empty when no message has arrived for this long.
 _IDLE_S = 1.0
-#: Counts the moves of a message, so that moving it back and forth never repeats an idempotency key.
-_MOVES = "x-celeriac-moves"
 
 
 def move_messages_between_brokers(
@@ -125,12 +123,11 @@ def _copy_message_for_target_broker(fetched: FetchedKombuMessage, *, deduplicate
     body = message.body
     body = body.encode("utf-8", "surrogatepass") if isinstance(body, str) else bytes(body or b"")
     if deduplicates:
-        stored_as = message.delivery_info.get("sent_as")
+        moved, stored_as = TaskMessage(headers=headers), message.delivery_info.get("sent_as")
         if stored_as is None:
-            moves = headers.get(_MOVES)
-            headers[_MOVES] = moves + 1 if isinstance(moves, int) else 1
+            moved.moves = (moved.moves or 0) + 1
         identity = repr((fetched.queue, stored_as, repr(headers))).encode() + body
-        TaskMessage(headers=headers).once = f"move:{sha1(identity, usedforsecurity=False).hexdigest()}"
+        moved.once = f"move:{sha1(identity, usedforsecurity=False).hexdigest()}"
     # kombu has decompressed the body, unless it reports an error.
     compression = None if message.errors else headers.get("compression")
     return republishable(

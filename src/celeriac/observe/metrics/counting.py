@@ -43,7 +43,6 @@ _DROPPED = {states.IGNORED: "ignored", states.REJECTED: "rejected"}
 _KILLED_REASONS = frozenset({"timeout", "poison"})
 #: Events for dead letters that the broker writes itself, and the reason for each.
 _BROKER_LETTER_REASONS = {"broker.poison": "poison", "broker.set_aside": "malformed"}
-_NOT_NEW = ("retries", wire.HELD, wire.MERGED_INTO)
 _STARTED_AT = "celeriac_began"
 
 
@@ -74,7 +73,7 @@ class TaskMetrics:
     ) -> None:
         """Count a new task. A retry, a deferral and a call that was merged into another task are not new."""
         name = str(sender)
-        if not (isinstance(headers, dict) and any(map(headers.get, _NOT_NEW))):
+        if not (isinstance(headers, dict) and any(map(headers.get, wire.NOT_NEW))):
             task = self._counts.cardinality_limited_task_label(name, is_defined=name in self._tasks)
             self._counts.increment(SUBMISSIONS, task, self._queue_label(routing_key))
 
@@ -156,7 +155,7 @@ class TaskMetrics:
 
 def _later_of_send_time_and_eta(request: Any) -> float | None:
     """Return the later of a task's publication time and its ETA, or None if the publisher recorded no time."""
-    sent = getattr(request, wire.SENT, None)
+    sent = wire.sent_time(request.__dict__)
     if type(sent) is not float and type(sent) is not int:
         return None
     if request.eta is None:

@@ -23,7 +23,7 @@ from celeriac.transports.postgres.rows import (
     to_stored_row,
 )
 from celeriac.transports.postgres.schema import NOW
-from celeriac.wire import REVOKED
+from celeriac.wire import is_revoked
 
 _CURSORS_KEPT = 100
 #: A fetch makes 1,000 due messages of a queue ready. The rest follow in batches, for up to this long after each fetch.
@@ -83,7 +83,7 @@ class PostgresDeliverer(delivery.MessageDeliverer[FetchedMessage]):
         payload = row_to_kombu_payload(stored, held.tag)
         is_poison = stored.deliveries >= transport.letters_after and stored.queue != transport.letters_queue
         # The worker revokes a marked task without running it.
-        if is_poison and REVOKED not in payload["headers"]:
+        if is_poison and not is_revoked(payload["headers"]):
             why = f"its worker died {stored.deliveries} times while running it"
             self._channel.dead_letter(item, why, "poison")
             return None

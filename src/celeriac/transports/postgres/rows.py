@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 import msgspec
 
 from celeriac import wire
+from celeriac.message import TaskMessage
 from celeriac.transports.admin import DEFERRAL_REASONS
 from celeriac.transports.message_rows import StoredMessageRow, payload_to_message_row
 from celeriac.transports.payload import Body
@@ -92,12 +93,13 @@ def encode_message_columns_and_content(
     return columns, row.envelope, body
 
 
-def deferral_reason_and_send_time(headers: Mapping[str, Any]) -> tuple[str | None, float | None]:
+def deferral_reason_and_send_time(headers: dict[str, Any]) -> tuple[str | None, float | None]:
     """Return why a worker has deferred a delayed task, and when the task was first sent."""
-    reason, place = headers.get(wire.BLOCKED), headers.get(wire.PLACE)
+    message = TaskMessage(headers=headers)
+    reason, place = message.blocked, message.place
     if reason not in DEFERRAL_REASONS:
         return None, None
-    return reason, place / 1e6 if isinstance(place, int) and 0 < place < 2**63 else None
+    return reason, place / 1e6 if place is not None and 0 < place < 2**63 else None
 
 
 def encode_body(body: Body) -> bytes | None:

@@ -17,7 +17,7 @@ _NO_HEADERS: dict[str, Any] = {}
 #: Headers that distinguish messages with the same task id when the publisher sets no message id.
 _DISTINGUISHING_HEADERS = (
     *("task", "argsrepr", "kwargsrepr", "retries", "eta", "replaced_task_nesting"),
-    *(wire.GENERATION, wire.HELD, wire.SENT),
+    *wire.PER_SEND,
 )
 
 #: Equal for redeliveries of one message, and different for other messages, including retries of the same task.

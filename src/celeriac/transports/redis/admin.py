@@ -16,6 +16,7 @@ from kombu.exceptions import OperationalError
 
 from celeriac import wire
 from celeriac.errors import BrokerUnavailable
+from celeriac.message import TaskMessage
 from celeriac.stores.redis_errors import CONNECTION_ERRORS
 from celeriac.stores.resp import Argument
 from celeriac.stores.scripts import LuaScript
@@ -53,7 +54,7 @@ _REDISCOVER_S = 30.0
 _DEFERRAL_GAP = 5000
 #: For a range of a queue's delayed messages, returns each reason for deferral, its count and its earliest place.
 _COUNT_DEFERRED = LuaScript(
-    f"local REASON, PLACE = '\"{wire.BLOCKED}\":', '\"{wire.PLACE}\":'"
+    f"local REASON, PLACE = '\"{wire.Queried.blocked}\":', '\"{wire.Queried.place}\":'"
     """
 local function value_of(raw, header, pattern)
   local _, last = string.find(raw, header, 1, true)
@@ -379,18 +380,18 @@ class RedisAdmin:
             return None
         server, keys = self._get_client_and_key_names()
         crashes = server.run_command("HGET", keys.crash_counts_key(queue), message_sha1(raw))
-        task = headers.get("task")
+        message = TaskMessage(headers=headers)
         return MessageLocation(
             queue=queue,
-            task=task if isinstance(task, str) else None,
+            task=message.name or None,
             state=state,
             ahead=ahead,
             due_at=due_at,
             sent_at=_message_sent_time(raw),
             consumer=consumer,
             deliveries=int(crashes or 0),
-            key=str(headers.get(wire.KEY) or ""),
-            deferred_by=headers.get(wire.BLOCKED),
+            key=message.key or "",
+            deferred_by=message.blocked,
             preview=wire.task_preview_from_headers(headers),
         )
 
@@ -548,9 +549,5 @@ def _message_sent_time(raw: bytes) -> float | None:
         payload = decode_envelope(raw)
     except MalformedEnvelope:
         return None
-    sent_header = payload["headers"].get(wire.SENT)
-    return (
-        float(sent_header)
-        if type(sent_header) in (int, float)
-        else sent_time_from_tag(payload["properties"].get("delivery_tag"))
-    )
+    sent = TaskMessage(headers=payload["headers"]).sent
+    return sent_time_from_tag(payload["properties"].get("delivery_tag")) if sent is None else float(sent)

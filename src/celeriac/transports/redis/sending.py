@@ -319,9 +319,10 @@ class DeduplicatingPublisher:
     ) -> EncodedMessage:
         message = outgoing.message
         headers = message["headers"] or {}
-        dedup_key = headers.get(wire.ONCE)
+        dedup_key = wire.idempotency_key(headers)
         if dedup_key is not None:
-            headers = {name: value for name, value in headers.items() if name != wire.ONCE}
+            headers = dict(headers)
+            wire.pop_idempotency_key(headers)
         is_new = outgoing.is_subject_to_max_length
         length_limit = self._length_limit_of(queue) if is_new else None
         due = eta_if_in_future(headers, now) if headers.get("eta") else None

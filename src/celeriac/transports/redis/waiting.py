@@ -7,13 +7,14 @@ from base64 import b64encode
 from collections.abc import Collection, Iterator, Sequence
 from typing import Any
 
+from celeriac.message import TaskMessage
 from celeriac.transports.payload import MalformedEnvelope
 from celeriac.transports.redis.client import Client
 from celeriac.transports.redis.delivery import FetchedMessage, UnackedMessageRef, to_kombu_payload
 from celeriac.transports.redis.envelope import delay_ms, sent_time_from_tag
 from celeriac.transports.redis.keys import KeyNames
 from celeriac.transports.redis.scripts import REVOKE_HELD, RIPEN, WITHDRAW
-from celeriac.wire import REVOKED, SENT, MessageFilter, RewrittenMessage, add_revoked_header, rewrite_envelope
+from celeriac.wire import MessageFilter, RewrittenMessage, add_revoked_header, is_revoked, rewrite_envelope
 
 #: The number of messages that are read or revoked in one call.
 _PAGE_SIZE = 200
@@ -141,13 +142,8 @@ class MessageEditingMixin:
                 # A worker will dead-letter it.
                 continue
             headers, properties = payload["headers"], payload["properties"]
-            sent_header = headers.get(SENT)
-            sent = (
-                sent_header
-                if isinstance(sent_header, float)
-                else sent_time_from_tag(properties.get("delivery_tag"))
-            )
-            if REVOKED not in headers and choice.matches(headers.get("id"), headers.get("task"), sent):
+            sent = TaskMessage(headers=headers).sent or sent_time_from_tag(properties.get("delivery_tag"))
+            if not is_revoked(headers) and choice.matches(headers.get("id"), headers.get("task"), sent):
                 properties["delivery_info"] = {"exchange": "", "routing_key": queue}
                 found.append((member, self.Message(payload, channel=self)))
         return found

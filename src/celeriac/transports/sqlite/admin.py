@@ -42,10 +42,10 @@ SELECT q.name, q.max_length, q.length,
 FROM queues AS q ORDER BY q.name
 """
 _DEFERRED = f"""
-SELECT queue, json_extract(text, '$.headers."{wire.BLOCKED}"') AS reason, count(*),
-    min(json_extract(text, '$.headers."{wire.PLACE}"')) / 1e6
+SELECT queue, json_extract(text, '$.headers."{wire.Queried.blocked}"') AS reason, count(*),
+    min(json_extract(text, '$.headers."{wire.Queried.place}"')) / 1e6
 FROM (SELECT queue, CAST(envelope AS TEXT) AS text FROM messages WHERE due > ?)
-WHERE instr(text, '"{wire.BLOCKED}"') AND json_valid(text) GROUP BY queue, reason
+WHERE instr(text, '"{wire.Queried.blocked}"') AND json_valid(text) GROUP BY queue, reason
 """
 
 

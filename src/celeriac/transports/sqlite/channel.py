@@ -15,7 +15,7 @@ from celeriac.transports.sqlite import consumers, messages, notifier
 from celeriac.transports.sqlite.consumers import ConsumerKeepAliveLock
 from celeriac.transports.sqlite.queues import read_queue_limits
 from celeriac.transports.sqlite.sending import PublishingChannel
-from celeriac.wire import REVOKED, MessageFilter, RewrittenMessage, add_revoked_header, rewrite_envelope
+from celeriac.wire import MessageFilter, Queried, RewrittenMessage, add_revoked_header, rewrite_envelope
 
 #: The number of the consumer that fetched a row (0 without acknowledgements), and the row.
 FetchedRow = tuple[int, StoredMessageRow]
@@ -250,7 +250,7 @@ class Channel(LeasingChannel, PublishingChannel):
             # Check for the mark, because a worker may have removed the row and its id may have been reused.
             db.executemany(
                 "DELETE FROM messages WHERE id = ? AND owner IS NULL AND instr(envelope, ?)",
-                [(int(message.delivery_tag), REVOKED.encode()) for message in messages],
+                [(int(message.delivery_tag), Queried.revoked.encode()) for message in messages],
             )
 
     def find_delayed_task_message(self, queues: Sequence[str], task_id: str) -> Any:

@@ -16,9 +16,6 @@ from celeriac import wire
 from celeriac.compat.celery import current_task
 from celeriac.transports.sending import OutgoingMessage
 
-#: The coordination store records the sends of messages with these headers, and is synced independently.
-_FLOW_CONTROL_HEADERS = frozenset({wire.KEY, wire.PLACE, wire.CLAIM, wire.TICKET, wire.AFTER, wire.HELD})
-
 
 def find_sync_deferrer(outgoing: Sequence[OutgoingMessage]) -> Callable[[Callable[[], None]], None] | None:
     """Return a function that defers a disk sync until just before the running task's result is stored.
@@ -42,9 +39,8 @@ def _is_retry_or_next_chain_step(message: OutgoingMessage, request: Any) -> bool
     task_id = headers.get("id")
     if request.called_directly or request.is_eager or not task_id:
         return False
-    if not (
-        _FLOW_CONTROL_HEADERS.isdisjoint(headers) and _FLOW_CONTROL_HEADERS.isdisjoint(request.headers or ())
-    ):
+    # The coordination store records these sends, and is synced independently.
+    if not (wire.FLOW_CONTROL.isdisjoint(headers) and wire.FLOW_CONTROL.isdisjoint(request.headers or ())):
         return False
     if task_id == request.id:
         return bool(headers.get("retries") == request.retries + 1)

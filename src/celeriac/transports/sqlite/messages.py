@@ -9,7 +9,7 @@ from typing import NamedTuple
 from celeriac.transports.message_rows import NewMessageRow, StoredMessageRow, to_dead_letter
 from celeriac.transports.sending import queue_full_error
 from celeriac.transports.sqlite import queues
-from celeriac.wire import REVOKED
+from celeriac.wire import Queried
 
 STORED_ROW_COLUMNS = "id, queue, priority, deliveries, redelivered, sent, task_id, task, envelope, body"
 
@@ -190,7 +190,7 @@ def count_crash_and_requeue_or_dead_letter(
     if row is None or row[3] < rule.after:
         return None
     stored = StoredMessageRow(*row)
-    if REVOKED.encode() in stored.envelope:
+    if Queried.revoked.encode() in stored.envelope:
         # The next worker will revoke it without running it.
         return None
     why = f"its worker died {stored.deliveries} times while running it"

@@ -12,6 +12,7 @@ from kombu.utils.json import dumps
 
 from celeriac import wire
 from celeriac.events import emit
+from celeriac.message import TaskMessage
 from celeriac.transports.payload import eta_if_in_future
 from celeriac.transports.sqs.leases import queue_name_from_url
 from celeriac.transports.sqs.redrive import is_fifo
@@ -56,7 +57,7 @@ def send_request(url: str, message: dict[str, Any], *, uses_base64: bool) -> dic
     body = dumps({**message, "properties": _without_single_send_properties(properties)})
     # A dead letter is the task's message plus the failure details. Skipping the outer base64 encoding, which adds a
     # third, lets it fit in SQS even if the task had the maximum size.
-    if uses_base64 and wire.DEATH not in headers:
+    if uses_base64 and not wire.is_dead_letter(headers):
         body = b64encode(body.encode()).decode()
     request = {"QueueUrl": url, "MessageBody": body, **wire.message_group_option(properties)}
     if attributes := properties.get("message_attributes"):
@@ -88,8 +89,8 @@ def _without_single_send_properties(properties: Mapping[str, Any]) -> dict[str, 
     return {name: value for name, value in properties.items() if name not in wire.SINGLE_SEND_PROPERTIES}
 
 
-def _deduplication_id(headers: Mapping[str, Any], properties: dict[str, Any]) -> Any:
-    if wire.EQUAL in headers:
+def _deduplication_id(headers: dict[str, Any], properties: dict[str, Any]) -> Any:
+    if TaskMessage(headers=headers).identity is not None:
         # This message may supersede an earlier one of a unique or debounced task. If SQS dropped it, neither would run.
         return uuid4().hex
     if properties.get(_DEDUPLICATION_ID) is None:
