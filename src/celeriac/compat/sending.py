@@ -81,18 +81,23 @@ class FastSettingReader:
         self._app = app
         self._name = name
         self._conf: Any = None
-        self._names: tuple[str, ...] = ()
+        self._key = name
+        self._other_keys: list[str] = []
 
     def __call__(self) -> Any:
         conf = self._app.conf
         if conf is not self._conf:
             getattr(conf, self._name)  # Celery loads the configuration on first access
-            self._names = conf._to_keys(self._name)
+            self._key, *self._other_keys = conf._to_keys(self._name)
             self._conf = conf
+        key, other_keys = self._key, self._other_keys
         for mapping in conf.maps:
-            for name in self._names:
-                if name in mapping:
-                    return mapping[name]
+            if key in mapping:
+                return mapping[key]
+            if other_keys:  # Only an app with a namespace has any.
+                for other in other_keys:
+                    if other in mapping:
+                        return mapping[other]
         return getattr(conf, self._name)
 
 

@@ -55,7 +55,9 @@ def payload_to_message_row(
 ) -> NewMessageRow:
     """Convert a kombu payload into a row, moving its idempotency key to `once`."""
     headers = dict(message["headers"] or {})
-    properties = {key: value for key, value in message["properties"].items() if key not in _BROKER_PROPERTIES}
+    properties = dict(message["properties"])
+    for name in _BROKER_PROPERTIES:
+        properties.pop(name, None)
     once = wire.pop_idempotency_key(headers)
     task_id, task = headers.get("id"), headers.get("task")
     ttl_s = effective_ttl_s(headers, properties, message_ttl_s)
@@ -68,7 +70,7 @@ def payload_to_message_row(
     return NewMessageRow(
         queue=queue,
         priority=_clamp_priority(properties.get("priority")),
-        due=eta_if_in_future(headers, now),
+        due=eta_if_in_future(headers, now) if headers.get("eta") else None,
         expires=None if ttl_s is None else now + ttl_s,
         sent=now,
         task_id=task_id if isinstance(task_id, str) else None,
