@@ -379,6 +379,17 @@ def test_forged_message_does_not_replace_the_dead_letter_of_a_real_task(
     assert shop.letter("forged", task_id).task == "admin.drop"
 
 
+def test_forged_message_does_not_fail_the_dependents_of_a_real_task(make: Callable[..., Shop]):
+    shop = make("")
+    task_id = shop.send("add.delay(1, 2)")
+    parts = shop.take()
+    shop.send(f"add.apply_async((3, 4), after='{task_id}')")
+    shop.put({**parts, "headers": {**parts["headers"], "task": "admin.drop"}})
+    shop.open().letter("forged", task_id)
+    shop.put(parts)
+    eventually(lambda: shop.ran() == ["add 1 2", "add 3 4"], within=60)
+
+
 @pytest.mark.full
 def test_keys_can_be_rotated_while_tasks_are_pending(make: Callable[..., Shop], broker: str):
     shop = make(broker)

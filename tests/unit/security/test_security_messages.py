@@ -320,3 +320,9 @@ def test_triggered_tasks_are_found_at_any_depth():
         deep = {"task": "celery.group", "kwargs": {"tasks": [deep]}}
     assert "shop.last" in list(task_names_in_message("shop.add", [[], {}, {**NOTHING, "errbacks": [deep]}]))
     assert list(task_names_in_message("shop.add", [[{"task": "shop.other"}], {}, NOTHING])) == ["shop.add"]
+
+
+def test_null_encryption_header_does_not_pass_for_encryption():
+    parts = sent(guard(encrypt=False))
+    parts["headers"][wire.SEALED] = None
+    assert refusal(guard(), parts).reason == "forged"
