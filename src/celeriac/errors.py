@@ -275,6 +275,14 @@ class BrokerUnavailable(BrokerError):
     is_refusal: bool = False
 
 
+class BrokerOutOfMemory(BrokerUnavailable):
+    """The broker has no memory left for a write. It can still be drained."""
+
+
+class MessageTooBig(BrokerError):
+    """The broker refused a message because of its size."""
+
+
 class BrokerCorrupt(BrokerError):
     """The SQLite broker file is corrupt or is not a broker database. It was not modified."""
 

@@ -25,6 +25,7 @@ from celeriac.backends.buffer import PendingResultWrite
 from celeriac.backends.order import TaskAttempt
 from celeriac.backends.postgres_database import PostgresDatabase
 from celeriac.errors import BrokerError, BrokerUnavailable, QueueFull, ResultsUnavailable
+from celeriac.message import TaskMessage
 from celeriac.plan.postgres import parse_broker_url
 from celeriac.transports import registry
 from celeriac.transports.postgres import pacing, restoring, schema
@@ -795,12 +796,12 @@ def test_delayed_message_is_rewritten_only_if_unchanged(broker: Broker) -> None:
     message = channel.find_delayed_task_message(["jobs"], "1")
     headers = {"id": "1", "task": "t"}
     assert channel.replace_delayed_message(
-        message, wire.RewrittenMessage(headers, time.time() + 60, b"new", "text/plain", "utf-8")
+        message, TaskMessage(b"new", "text/plain", "utf-8", {**headers, "eta": in_seconds(60)})
     )
-    assert not channel.replace_delayed_message(message, wire.RewrittenMessage(headers, 0.0))
+    assert not channel.replace_delayed_message(message, TaskMessage(None, headers=headers))
     assert get(connection) is None
     assert channel.replace_delayed_message(
-        channel.find_delayed_task_message(["jobs"], "1"), wire.RewrittenMessage(headers, 0.0)
+        channel.find_delayed_task_message(["jobs"], "1"), TaskMessage(None, headers=headers)
     )
     assert drain(connection) == ["new"]
 

@@ -6,7 +6,6 @@ from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
 
 import msgspec
-from msgspec.structs import replace
 
 from celeriac.app.pending import PendingTasks
 from celeriac.compat.sending import describe_argument_mismatch
@@ -14,8 +13,7 @@ from celeriac.control.acting import audited_action
 from celeriac.control.cancelling import unsupported_operation_error
 from celeriac.control.verdict import format_local_time
 from celeriac.deadletters import CallEdit, UnreadableTaskCall, decode_call, edit_letter_call
-from celeriac.deadletters.call import decrypt_letter, encrypt_letter
-from celeriac.deadletters.letter import body_bytes
+from celeriac.deadletters.letter import letter_from_message
 from celeriac.errors import BrokerError
 from celeriac.flow import get_flow_control
 from celeriac.message import TaskMessage
@@ -24,7 +22,6 @@ from celeriac.records import Letter
 from celeriac.redaction import shell_quote
 from celeriac.security import message_guard_of
 from celeriac.transports.payload import parse_timestamp
-from celeriac.wire import RewrittenMessage
 from celeriac.worker.delayed import rewrite_delayed_task
 from celeriac.worker.revoking import can_remove_queued_messages
 
@@ -70,9 +67,9 @@ def reschedule(
             if gap.store == pending.broker.name:
                 raise gap.error
     with audited_action(plan, "reschedule", f"task {task_id}") as entry:
-        written: list[RewrittenMessage] = []
+        written: list[TaskMessage] = []
 
-        def rewrite_and_remember_message(message: Any) -> RewrittenMessage:
+        def rewrite_and_remember_message(message: Any) -> TaskMessage:
             written.append(_apply_new_eta_and_arguments(app, message, due_at, change))
             return written[-1]
 
@@ -106,7 +103,7 @@ def _describe_task_state(lookup: TaskLookupResult) -> str:
 
 def _apply_new_eta_and_arguments(
     app: Celery, message: Any, due_at: float | None, change: CallEdit | None
-) -> RewrittenMessage:
+) -> TaskMessage:
     headers = dict(message.headers)
     if get_flow_control(app).unique.has_newer_message(TaskMessage(headers=headers)):
         raise BrokerError(
@@ -125,40 +122,27 @@ def _apply_new_eta_and_arguments(
             fix="name an earlier time",
         )
     guard = message_guard_of(app)
-    if change is None and guard is None:
-        return RewrittenMessage(headers, due)
-    letter = Letter(
-        id=headers["id"],
-        reason="",
-        queue="",
-        died_at=0.0,
-        body=body_bytes(message.body),
-        content_type=message.content_type,
-        content_encoding=message.content_encoding,
-        headers=dict(message.headers),
-        properties=message.properties,
-        task=headers["task"],
-        task_id=headers["id"],
-    )
     timing_headers = {name: headers.get(name) for name in ("eta", "expires", "retries")}
+    letter = letter_from_message(message)
     if change is None:
-        plain = decrypt_letter(letter, guard) if guard is not None else letter
+        if guard is None:
+            return TaskMessage(None, headers=headers)
+        plain = guard.verify_and_decrypt(letter.to_message())
         # kombu has already decompressed the body.
-        retained_headers = {name: value for name, value in plain.headers.items() if name != "compression"}
-        letter = replace(plain, headers={**retained_headers, **timing_headers})
-        letter = encrypt_letter(letter, guard) if guard is not None else letter
-    else:
-        try:
-            decode_call(letter, app.conf.accept_content, guard)
-        except UnreadableTaskCall as error:
-            raise BrokerError(
-                "BROKER-027",
-                f"the call of task {headers['id']} cannot be changed: {error}. Nothing was changed.",
-                fix="cancel it, and send it again",
-            ) from error
-        letter = edit_letter_call(letter, change, app, fate=timing_headers)
-        _require_valid_arguments(app, letter)
-    return RewrittenMessage(letter.headers, due, letter.body, letter.content_type, letter.content_encoding)
+        plain.headers.pop("compression", None)
+        plain.headers.update(timing_headers)
+        return guard.encrypt_and_sign(plain)
+    try:
+        decode_call(letter, app.conf.accept_content, guard)
+    except UnreadableTaskCall as error:
+        raise BrokerError(
+            "BROKER-027",
+            f"the call of task {headers['id']} cannot be changed: {error}. Nothing was changed.",
+            fix="cancel it, and send it again",
+        ) from error
+    letter = edit_letter_call(letter, change, app, fate=timing_headers)
+    _require_valid_arguments(app, letter)
+    return letter.to_message()
 
 
 def _require_valid_arguments(app: Celery, letter: Letter) -> None:

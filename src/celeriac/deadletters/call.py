@@ -135,7 +135,7 @@ def decrypt_letter(letter: Letter, guard: MessageGuard) -> Letter:
         MessageRefused: If the message must not be run.
         SecurityError: If this process has no keys.
     """
-    return _replace_letter_message(letter, guard.verify_and_decrypt(_letter_to_message(letter)))
+    return _replace_letter_message(letter, guard.verify_and_decrypt(letter.to_message()))
 
 
 def encrypt_letter(letter: Letter, guard: MessageGuard) -> Letter:
@@ -144,13 +144,7 @@ def encrypt_letter(letter: Letter, guard: MessageGuard) -> Letter:
     Raises:
         SecurityError: If this process has no key, or is not allowed to send the task.
     """
-    return _replace_letter_message(letter, guard.encrypt_and_sign(_letter_to_message(letter)))
-
-
-def _letter_to_message(letter: Letter) -> TaskMessage:
-    return TaskMessage(
-        letter.body, letter.content_type, letter.content_encoding, letter.headers, letter.properties
-    )
+    return _replace_letter_message(letter, guard.encrypt_and_sign(letter.to_message()))
 
 
 def _replace_letter_message(letter: Letter, message: TaskMessage) -> Letter:

@@ -55,6 +55,10 @@ class ReplayResult(msgspec.Struct, frozen=True, kw_only=True):
     queue: str
 
 
+class _UnconfirmedReplay(LetterError):
+    """The broker may or may not have accepted a replay."""
+
+
 class DeadLetterReplayer:
     """Replays an app's dead letters over one connection."""
 
@@ -255,7 +259,7 @@ class DeadLetterReplayer:
                 )
                 continue
             failed |= self._publish_message_batch({letter_id: message}, token)
-            if letter_id in failed and failed[letter_id].code == "LETTER-011":
+            if isinstance(failed.get(letter_id), _UnconfirmedReplay):
                 unconfirmed[message.queue] = failed[letter_id].message
         return failed
 
@@ -277,7 +281,7 @@ class DeadLetterReplayer:
             return {letter_id: error for errors in failed for letter_id, error in errors.items()}
         except self._publisher.broker_error_types as error:
             return {
-                letter_id: LetterError(
+                letter_id: _UnconfirmedReplay(
                     "LETTER-011",
                     f"the broker did not confirm the replay of dead letter {letter_id} ({error!s}).",
                     fix="replay it again once the broker is back",

@@ -6,6 +6,7 @@ A *record* is a JSON list of messages with their routes. The spool, the outbox a
 from __future__ import annotations
 
 import inspect
+import json
 from base64 import b64decode, b64encode
 from collections.abc import Mapping, Sequence
 from typing import Any
@@ -101,6 +102,15 @@ def _decode_message(fields: dict[str, Any]) -> TaskMessage:
 def _decode_queue(fields: dict[str, Any]) -> Queue:
     queue_options = {name: value for name, value in fields.items() if name not in ("exchange", "bindings")}
     return Queue(exchange=Exchange(**fields["exchange"]) if fields["exchange"] else None, **queue_options)
+
+
+def rewrite_envelope(envelope: bytes, new: TaskMessage) -> bytes:
+    """Return a JSON envelope with the headers of `new`, and with its content type unless its body is None."""
+    payload = json.loads(envelope)
+    payload["headers"] = new.headers
+    if new.body is not None:
+        payload |= {"content-type": new.content_type, "content-encoding": new.content_encoding}
+    return json.dumps(payload).encode()
 
 
 def to_kombu(message: TaskMessage) -> Message:

@@ -256,30 +256,6 @@ def task_preview_from_headers(headers: Mapping[str, Any]) -> Preview:
     return Preview(args, kwargs, expires, parse_tags_header(headers.get(TAGS)), claim)
 
 
-class RewrittenMessage(NamedTuple):
-    """The new content of a scheduled message.
-
-    Attributes:
-        due_at: The new due time in epoch seconds.
-        body: The new uncompressed body, or None to keep the existing one byte for byte.
-    """
-
-    headers: dict[str, Any]
-    due_at: float
-    body: bytes | None = None
-    content_type: str | None = None
-    content_encoding: str | None = None
-
-
-def rewrite_envelope(envelope: bytes, new: RewrittenMessage) -> bytes:
-    """Return a JSON envelope with the new headers, and with the new content type if the body is replaced."""
-    payload = json.loads(envelope)
-    payload["headers"] = new.headers
-    if new.body is not None:
-        payload |= {"content-type": new.content_type, "content-encoding": new.content_encoding}
-    return json.dumps(payload).encode()
-
-
 def add_revoked_header(envelope: bytes) -> bytes:
     """Return a JSON envelope with the `REVOKED` header added and all other values unchanged."""
     payload = json.loads(envelope)

@@ -21,7 +21,7 @@ from celery.worker import state
 from kombu.asynchronous import get_event_loop
 
 from celeriac import wire
-from celeriac.errors import BrokerError
+from celeriac.errors import MessageTooBig
 from celeriac.message import TaskMessage
 from celeriac.observe import task_lines, usage
 from celeriac.observe.calls import encode_call
@@ -46,7 +46,6 @@ _FINAL_EVENTS = frozenset(
 #: Events that precede a run, and therefore never need to be sent immediately.
 _PRE_RUN_EVENTS = frozenset({"task-received", "task-revoked"})
 _LOG_LINES_MAX, _LOG_CHARS_MAX = 20, 500
-_TOO_BIG_FOR_SQS = "BROKER-063"
 _encode = msgspec.json.Encoder().encode
 _EVENTS = "celeriac.observe.task_events:TaskEvents"
 _FLUSH_EVENTS = "celeriac.observe.task_events:FlushEvents"
@@ -218,9 +217,7 @@ class TaskEventDispatcher(EventDispatcher):
                 delivery_mode=self.delivery_mode,
                 **encoding,
             )
-        except BrokerError as error:
-            if error.code != _TOO_BIG_FOR_SQS:
-                raise
+        except MessageTooBig:
             # Sending the same batch again would block all later events. A single event that does not fit is dropped.
             if middle := len(batch) // 2:
                 self._send_batch(batch[:middle])

@@ -6,6 +6,8 @@ from typing import Any, Literal, get_args
 
 import msgspec
 
+from celeriac.message import TaskMessage
+
 State = Literal["waiting", "replaying", "replayed", "discarded"]
 STATES: tuple[State, ...] = get_args(State)
 
@@ -69,6 +71,12 @@ class Letter(msgspec.Struct, frozen=True, kw_only=True):
         """The total number of times that the task ran."""
         # A poison task's last run is counted both as an attempt and as a crash.
         return self.attempts + self.deliveries - (self.reason == "poison")
+
+    def to_message(self) -> TaskMessage:
+        """Return the message that the dead letter holds, with its own copy of the headers."""
+        return TaskMessage(
+            self.body, self.content_type, self.content_encoding, dict(self.headers), self.properties
+        )
 
 
 class LetterFilter(msgspec.Struct, frozen=True, kw_only=True):

@@ -7,18 +7,18 @@ from typing import Any
 
 from celery import Celery
 
-from celeriac.message.wire import RewrittenMessage
+from celeriac.message import TaskMessage
 from celeriac.worker.revoking import open_channel_if_messages_removable, task_queue_names
 
 
-def rewrite_delayed_task(app: Celery, task_id: str, change: Callable[[Any], RewrittenMessage]) -> Any:
+def rewrite_delayed_task(app: Celery, task_id: str, change: Callable[[Any], TaskMessage]) -> Any:
     """Atomically replace the message of a delayed task.
 
     Args:
         app: The Celery app.
         task_id: The task to change.
-        change: Builds the replacement from the current kombu message. It is called again after a concurrent
-            change.
+        change: Builds the replacement from the current kombu message. Its ETA is the new due time, and a body of
+            None keeps the stored one byte for byte. It is called again after a concurrent change.
 
     Returns:
         The previous message, or None if the task is not delayed, was revoked, or the broker cannot access

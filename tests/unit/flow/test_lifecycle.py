@@ -614,7 +614,7 @@ def test_replaced_arguments_stay_outdated_after_a_move(make_pair) -> None:
     assert rewrite_delayed_task(
         new.app,
         first.id,
-        lambda message: wire.RewrittenMessage({**message.headers, "eta": None}, time.time()),
+        lambda message: TaskMessage(None, headers={**message.headers, "eta": None}),
     )
 
     def is_empty() -> bool:

@@ -22,7 +22,7 @@ _WRITTEN, _READ = 0, 1
 def open_anonymous_file() -> int:
     """Return the descriptor of an anonymous file, which is in memory if this Python has `memfd_create`."""
     if sys.platform == "linux" and hasattr(os, "memfd_create"):
-        return os.memfd_create("celeriac-slot", os.MFD_CLOEXEC)
+        return os.memfd_create("celeriac-slot-file", os.MFD_CLOEXEC)
     with TemporaryFile(buffering=0) as file:
         return os.dup(file.fileno())
 

@@ -16,7 +16,7 @@ from celeriac.plan import Plan
 from celeriac.plan.brokers import capabilities_of
 from celeriac.plan.postgres import parse_url
 from celeriac.publish.outbox.databases import schema_of_auto_created_table
-from celeriac.publish.outbox.store import Outbox, missing_outbox_table_error
+from celeriac.publish.outbox.store import Outbox, OutboxUnavailable, missing_outbox_table_error
 from celeriac.publish.outbox.table import (
     MANAGED_NAME,
     NAME,
@@ -225,9 +225,7 @@ class BackgroundQuery(Generic[Answer]):
             with delay_forks():
                 attempt.answer = self._query()
         except Exception as error:
-            if isinstance(error, BrokerError) or (
-                isinstance(error, SendingError) and error.code == "SEND-015"
-            ):
+            if isinstance(error, BrokerError | OutboxUnavailable):
                 self.failure = (
                     error.message.splitlines()[0].removesuffix(" Its tasks are not lost.").rstrip(".")
                 )

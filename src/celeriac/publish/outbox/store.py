@@ -47,6 +47,10 @@ class OutboxStats(NamedTuple):
     aside: int
 
 
+class OutboxUnavailable(SendingError):
+    """The outbox's database cannot be used at the moment."""
+
+
 class Outbox:
     """A plan's outbox table. It connects on first use, and only one thread may use it at a time.
 
@@ -286,7 +290,7 @@ class Outbox:
         except DBAPIError as error:
             if self._table is not TABLE:
                 self._is_table_expected = False
-                raise SendingError(
+                raise OutboxUnavailable(
                     "SEND-015",
                     f"the outbox database is unavailable: {outage_reason(error)}. Its tasks are not lost.",
                     at=self.at,
@@ -297,7 +301,7 @@ class Outbox:
                 with suppress(DBAPIError), open_connection(self._engine) as connection:
                     if describe_database_of_connection(connection).schema is None:
                         raise missing_outbox_table_error(self.at) from error
-            raise SendingError(
+            raise OutboxUnavailable(
                 "SEND-015",
                 f"the outbox database is unavailable: {outage_reason(error)}. Its tasks are not lost.",
                 at=self.at,

@@ -5,6 +5,9 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from typing import Any
 
+from celeriac.message import TaskMessage
+from celeriac.message.codec import rewrite_envelope
+from celeriac.message.wire import MessageFilter, add_revoked_header
 from celeriac.transports.postgres.database import SLOW_TIMEOUT_S
 from celeriac.transports.postgres.queues import PublishingChannel
 from celeriac.transports.postgres.rows import (
@@ -18,7 +21,6 @@ from celeriac.transports.postgres.rows import (
 )
 from celeriac.transports.postgres.schema import NOW, clock_offset_sql
 from celeriac.transports.sql import Waiting
-from celeriac.wire import MessageFilter, RewrittenMessage, add_revoked_header, rewrite_envelope
 
 _WAITING = {"delayed": "due IS NOT NULL", "ready": "due IS NULL", "all": "true"}
 _CLOCK_OFFSET = clock_offset_sql("%(now)s")
@@ -130,7 +132,7 @@ class MessageEditingChannel(PublishingChannel):
         messages = self._read_unrevoked_messages(condition, list(queues), escape_text_for_postgres(task_id))
         return messages[0] if messages else None
 
-    def replace_delayed_message(self, message: Any, new: RewrittenMessage) -> bool:
+    def replace_delayed_message(self, message: Any, new: TaskMessage) -> bool:
         """Replace a message that `find_delayed_task_message` returned.
 
         Return False if it has changed or is no longer delayed.

@@ -8,13 +8,14 @@ from collections.abc import Collection, Iterator, Sequence
 from typing import Any
 
 from celeriac.message import TaskMessage
+from celeriac.message.codec import rewrite_envelope
+from celeriac.message.wire import MessageFilter, add_revoked_header, is_revoked
 from celeriac.transports.payload import MalformedEnvelope
 from celeriac.transports.redis.client import Client
 from celeriac.transports.redis.delivery import FetchedMessage, UnackedMessageRef, to_kombu_payload
 from celeriac.transports.redis.envelope import delay_ms, sent_time_from_tag
 from celeriac.transports.redis.keys import KeyNames
 from celeriac.transports.redis.scripts import REVOKE_HELD, RIPEN, WITHDRAW
-from celeriac.wire import MessageFilter, RewrittenMessage, add_revoked_header, is_revoked, rewrite_envelope
 
 #: The number of messages that are read or revoked in one call.
 _PAGE_SIZE = 200
@@ -80,7 +81,7 @@ class MessageEditingMixin:
                     return message
         return None
 
-    def replace_delayed_message(self, message: Any, new: RewrittenMessage) -> bool:
+    def replace_delayed_message(self, message: Any, new: TaskMessage) -> bool:
         """Replace a message that `find_delayed_task_message` returned. Return False if it is no longer delayed."""
         delayed, member = message.celeriac_kept
         raw = rewrite_envelope(member[1:], new)

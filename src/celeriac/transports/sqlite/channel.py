@@ -6,6 +6,9 @@ from collections.abc import Collection, Sequence
 from typing import Any
 
 from celeriac.events import emit
+from celeriac.message import TaskMessage
+from celeriac.message.codec import rewrite_envelope
+from celeriac.message.wire import MessageFilter, Queried, add_revoked_header
 from celeriac.transports import delivery
 from celeriac.transports.channel import LeasingChannel
 from celeriac.transports.delivery import BATCH_MAX
@@ -15,7 +18,6 @@ from celeriac.transports.sqlite import consumers, messages, notifier
 from celeriac.transports.sqlite.consumers import ConsumerKeepAliveLock
 from celeriac.transports.sqlite.queues import read_queue_limits
 from celeriac.transports.sqlite.sending import PublishingChannel
-from celeriac.wire import MessageFilter, Queried, RewrittenMessage, add_revoked_header, rewrite_envelope
 
 #: The number of the consumer that fetched a row (0 without acknowledgements), and the row.
 FetchedRow = tuple[int, StoredMessageRow]
@@ -265,7 +267,7 @@ class Channel(LeasingChannel, PublishingChannel):
         found = self._to_unrevoked_messages([StoredMessageRow(*row)] if row else [])
         return found[0] if found else None
 
-    def replace_delayed_message(self, message: Any, new: RewrittenMessage) -> bool:
+    def replace_delayed_message(self, message: Any, new: TaskMessage) -> bool:
         """Replace a message that `find_delayed_task_message` returned.
 
         Return False if it has changed or is no longer delayed.

@@ -6,7 +6,7 @@ import re
 
 from botocore import exceptions
 
-from celeriac.errors import BrokerError, BrokerUnavailable
+from celeriac.errors import BrokerError, BrokerUnavailable, MessageTooBig
 
 #: The exceptions that an SQS call can raise.
 FAILURES = (exceptions.BotoCoreError, exceptions.ClientError)
@@ -85,7 +85,7 @@ def to_broker_error(error: Exception, at: str) -> BrokerError:  # noqa: PLR0911
             fix="check the credentials; docs/how-to/brokers.md lists the required permissions",
         )
     if re.search("must be shorter|too long|BatchRequestTooLong", detail):
-        return BrokerError(
+        return MessageTooBig(
             "BROKER-063",
             f"the message is too big for SQS: {detail}.",
             at=at,
