@@ -51,10 +51,10 @@ def add_downstream_tasks_header(headers: dict[str, Any], body: Any) -> None:
     )
 
 
-def read_downstream_tasks_header(headers: dict[str, Any]) -> list[DownstreamTask]:
+def read_downstream_tasks_header(headers: Mapping[str, Any]) -> list[DownstreamTask]:
     """Return the tasks that `add_downstream_tasks_header` listed. A malformed or inherited header lists none."""
     try:
-        task_id, rows = json.loads(TaskMessage(headers=headers).successors or "")
+        task_id, rows = json.loads(TaskMessage(headers=dict(headers)).successors or "")
         return [DownstreamTask(*row) for row in rows[:_MAX_LISTED]] if task_id == headers["id"] else []
     except (KeyError, TypeError, ValueError, RecursionError):
         return []

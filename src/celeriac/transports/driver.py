@@ -9,9 +9,10 @@ from typing import TYPE_CHECKING, Any, Protocol, runtime_checkable
 if TYPE_CHECKING:
     from kombu.entity import Queue
 
+    from celeriac.message import TaskMessage
     from celeriac.transports.admin import BrokerAdmin
     from celeriac.transports.settings import BrokerSettings
-    from celeriac.wire import MessageFilter, RewrittenMessage
+    from celeriac.wire import MessageFilter
 
 #: The name used for connection checks. No queue or key of this name is kept.
 PROBE_QUEUE = "celeriac.anybody-there"
@@ -172,7 +173,7 @@ class EditableChannel(Protocol):
     def find_delayed_task_message(self, queues: Sequence[str], task_id: str) -> Any:
         """Return the delayed message of a task, or None if these queues have none."""
 
-    def replace_delayed_message(self, message: Any, new: RewrittenMessage) -> bool:
+    def replace_delayed_message(self, message: Any, new: TaskMessage) -> bool:
         """Replace a message that `find_delayed_task_message` returned. Return False if it has changed since."""
 
     def make_delayed_messages_ready(self, queue: str, at_most: int) -> int:

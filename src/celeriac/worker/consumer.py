@@ -27,7 +27,7 @@ from celeriac.message.validation import (
     salvage_request_fields,
     validate_task_message,
 )
-from celeriac.message.wire import REVOKED, crash_count_from_headers
+from celeriac.message.wire import crash_count_from_headers, is_revoked
 from celeriac.publish.shared import SharedPublisher
 from celeriac.runtime import runtime_of
 from celeriac.security import message_guard_of
@@ -265,7 +265,7 @@ def build_validating_task_strategy(task: Any, app: Any, consumer: Any, **options
         message: Any, body: Any, ack: Any, reject: Any, callbacks: Any, **extra_options: Any
     ) -> Any:
         validate_task_message(message)
-        if REVOKED in message.headers:
+        if is_revoked(message.headers):
             state.revoked.add(message.headers["id"])
         # Use the count of deliveries that were started, as the embedded broker reports it. RabbitMQ's own count
         # also includes messages that a stopping worker had only prefetched.

@@ -11,7 +11,7 @@ from typing import Any
 import msgspec
 
 from celeriac.compat import redis_transport as stock
-from celeriac.errors import BrokerError, BrokerUnavailable
+from celeriac.errors import BrokerError, BrokerOutOfMemory, BrokerUnavailable
 from celeriac.events import emit
 from celeriac.stores.redis import sentinel_connection_options
 from celeriac.transports.channel import LeasingChannel as Leasing
@@ -25,7 +25,6 @@ from celeriac.transports.redis.delivery import (
     to_kombu_payload,
 )
 from celeriac.transports.redis.envelope import delay_ms, encode_kombu_envelope
-from celeriac.transports.redis.errors import FULL
 from celeriac.transports.redis.queues import ClusterPublishingChannel, PublishingChannel
 from celeriac.transports.redis.scripts import ACK, INTRODUCE, MOVE, RENEW
 from celeriac.transports.redis.sending import EncodedMessage, MessageInserter
@@ -119,12 +118,9 @@ class LeasingChannel(Leasing, PublishingChannel):
                 self._server.run_pipeline(
                     [("PEXPIRE", key, ttl_ms) for key in self.keys.priority_list_keys(queue)]
                 )
-        try:
+        # Bindings last for minutes, and senders create them again.
+        with suppress(BrokerOutOfMemory):
             self.maybe_refresh_binding_expiry()
-        except BrokerUnavailable as error:
-            # Bindings last for minutes, and senders create them again.
-            if error.code != FULL:
-                raise
 
     def close(self) -> None:
         if not self.closed:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import importlib.util
 
-from celeriac.errors import BrokerError, BrokerUnavailable
+from celeriac.errors import BrokerError, BrokerOutOfMemory, BrokerUnavailable
 from celeriac.origin import install_command
 
 if importlib.util.find_spec("redis") is None:
@@ -19,9 +19,6 @@ from redis.retry import Retry
 
 from celeriac.stores.redis_errors import RedisErrorKind, classify_error, error_message
 
-#: The code for a server that is out of memory.
-FULL = "BROKER-031"
-
 
 def no_retry_policy() -> Retry:
     """Return a retry policy that disables redis-py's retries."""
@@ -33,8 +30,8 @@ def to_broker_error(error: Exception, at: str) -> BrokerError:
     message = error_message(error)
     match classify_error(error):
         case RedisErrorKind.FULL:
-            return BrokerUnavailable(
-                FULL,
+            return BrokerOutOfMemory(
+                "BROKER-031",
                 "Redis has no memory left, so it takes no more messages. Nothing was sent.",
                 at=at,
                 fix="raise its maxmemory, or let workers drain the queues; keep maxmemory-policy at noeviction",

@@ -13,12 +13,12 @@ from redis.exceptions import RedisError
 
 from celeriac.compat import redis_transport as stock
 from celeriac.compat.redis_connection import Address, MasterConnection, MasterTlsConnection
-from celeriac.errors import BrokerUnavailable
+from celeriac.errors import BrokerOutOfMemory, BrokerUnavailable
 from celeriac.stores.redis_cluster import ClusterTopology
 from celeriac.stores.redis_connection import configure_pool
 from celeriac.transports.redis.client import Client
 from celeriac.transports.redis.cluster import ClusterClient
-from celeriac.transports.redis.errors import FULL, no_retry_policy, to_broker_error
+from celeriac.transports.redis.errors import no_retry_policy, to_broker_error
 from celeriac.transports.redis.keys import PRIORITIES, ClusterKeyNames, KeyNames
 from celeriac.transports.redis.pushing import FastPublishClient
 from celeriac.transports.redis.scripts import DECLARE, PURGE
@@ -99,9 +99,7 @@ class PublishingChannel(MessageEditingMixin, stock.Channel):
     def bind(self, exchange: str, routing_key: str, pattern: str, queue: str) -> None:
         try:
             super().bind(exchange, routing_key, pattern, queue)
-        except BrokerUnavailable as error:
-            if error.code != FULL:
-                raise
+        except BrokerOutOfMemory:
             # Workers bind their queues on start-up, and must be able to drain a server that is out of memory.
             tables = self._binding_set_keys(exchange)[: 1 if queue in self.queue_expiries_ms else 2]
             self._server.run_script(DECLARE, tables, (self._encode_binding(routing_key, pattern, queue),))
