@@ -131,6 +131,8 @@ class UnackedMessageTracker(QoS):
         self._is_waiting_for_results = False
         #: This many buffered acks are sent without waiting, because the broker delivers no more until it has them.
         self.ack_flush_threshold = sys.maxsize
+        #: Whether the delivery loop sends acks only between two messages, when the task's events have been sent too.
+        self.waits_for_end_of_delivery = False
 
     # Called by kombu.
 
@@ -156,7 +158,8 @@ class UnackedMessageTracker(QoS):
         self.channel.clear_started_mark(held)
         is_in_loop = self.channel.is_in_delivery_loop()
         if is_in_loop:
-            is_due = self.should_flush_acks and not self.channel.will_next_fetch_send_acks
+            may_wait = self.waits_for_end_of_delivery or not self.should_flush_acks
+            is_due = not may_wait and not self.channel.will_next_fetch_send_acks
         else:
             # Let the loop send the acks with its next fetch. Thousands of short tasks can finish in other threads,
             # and one of those threads may be an event loop, which must not block on the broker.

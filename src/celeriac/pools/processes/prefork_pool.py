@@ -40,7 +40,7 @@ from celeriac.stores.loops import BackgroundLoop
 _WATCH_EVERY_S = 0.05
 #: How often to poll for exited slots, in addition to watching their sentinels.
 _MAINTAIN_EVERY_S = 0.25
-#: If a slot crashes before its first task and this soon after starting, its replacement is delayed with exponential backoff.
+#: If a slot crashes this soon after starting and before its first task, its replacement is delayed with backoff.
 _EARLY_CRASH_S, _FIRST_PAUSE_S, _MAX_PAUSE_S = 2.0, 0.1, 10.0
 #: How long idle slots have to exit cleanly during a cold shutdown.
 _IDLE_EXIT_TIMEOUT_S = 0.5

@@ -83,6 +83,7 @@ class SlowTaskWorkReleaser:
         self._channel = channel if isinstance(channel, LeasingChannel) else None
         if self._channel is not None:
             self._channel.set_batch_callback(self._prefetched.write)
+            self._channel.qos.waits_for_end_of_delivery = True
 
     def release_work_if_slow(self, name: str) -> int:
         """Release the batched work if a task may be slow, and return the number of messages that stay prefetched."""
