@@ -9,9 +9,13 @@ from typing import TYPE_CHECKING, Any
 import celery
 import kombu
 
+from celeriac.compat import renamed as _renamed
+
 if TYPE_CHECKING:
     from celeriac.app import add_hooks, adopt, breaker, create_app
+    from celeriac.control.operator import Operator
     from celeriac.flow.waiting import tell, wait_for
+    from celeriac.hooks import Run
     from celeriac.plan import (
         Batch,
         Breaker,
@@ -42,6 +46,7 @@ __all__ = [
     "Letters",
     "LightTask",
     "NotSent",
+    "Operator",
     "PartlySent",
     "Plan",
     "Policy",
@@ -49,6 +54,7 @@ __all__ = [
     "Queue",
     "ReportingTask",
     "Retry",
+    "Run",
     "Schedule",
     "Task",
     "TaskResult",
@@ -121,7 +127,11 @@ TRANSPORT_ALIASES.setdefault(
     "celeriac-tls-cluster", "celeriac.transports.redis.transport:TlsClusterTransport"
 )
 
+_renamed.install()
+
 _EXPORT_MODULES = {
+    "Operator": "celeriac.control.operator",
+    "Run": "celeriac.hooks",
     **dict.fromkeys(
         ("HeavyTask", "Hooks", "LightTask", "ReportingTask", "Task", "result_of"), "celeriac.tasks"
     ),

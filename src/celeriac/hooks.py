@@ -7,7 +7,6 @@ from typing import Any, NamedTuple
 
 from celery import Celery, signals
 
-from celeriac.compat.renamed import honor_overrides_of_aliases
 from celeriac.events import emit
 
 
@@ -53,7 +52,6 @@ class Hooks:
         """Called by the recorder after it has stored a new dead letter, at most once for each."""
 
 
-@honor_overrides_of_aliases
 class HookList:
     """The hooks of one app, in the order in which they were added."""
 
@@ -76,9 +74,6 @@ class HookList:
         """Call the method named `moment` on each of the hooks. Exceptions are logged and not propagated."""
         for hooks in self._hooks:
             call_hook_safely(getattr(hooks, moment), *facts)
-
-    # The name of earlier releases.
-    tell = call_each
 
 
 def call_hook_safely(hook: Callable[..., object], *facts: Any, **more: Any) -> None:

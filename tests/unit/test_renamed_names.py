@@ -1,10 +1,13 @@
 """Names from earlier releases that now have a standard name must stay importable."""
 
+import os
+import subprocess
+import sys
 from importlib import import_module
 
 import pytest
 
-from celeriac.compat.renamed import honor_overrides_of_aliases
+from celeriac.compat.renamed import MODULES, NAMES, add_old_members
 
 ALIASES = [
     ("celeriac.control.broker", "holders", "all_consumers"),
@@ -177,12 +180,11 @@ def test_override_of_a_released_method_replaces_the_current_method(
 
 
 def test_override_in_a_mixin_can_extend_the_renamed_method():
-    @honor_overrides_of_aliases
     class Base:
         def current(self):
             return "base"
 
-        released = current
+    add_old_members(Base, {"released": "current"})
 
     class Mixin:
         def released(self):
@@ -191,3 +193,44 @@ def test_override_in_a_mixin_can_extend_the_renamed_method():
     class Application(Mixin, Base): ...
 
     assert Application().current() == "mixin, base"
+
+
+@pytest.mark.parametrize(("old", "current"), MODULES.items())
+def test_old_path_imports_the_same_module(old, current):
+    module = import_module(old)
+
+    assert module is import_module(current)
+    assert module.__spec__.name == module.__name__ == current
+
+
+@pytest.mark.parametrize("module_name", NAMES)
+def test_every_old_name_resolves(module_name):
+    for old in NAMES[module_name]:
+        owner, _, name = old.rpartition(".")
+        module = import_module(module_name)
+
+        assert hasattr(getattr(module, owner) if owner else module, name), old
+
+
+def test_old_names_import_nothing_in_advance():
+    program = """
+import sys, celeriac
+assert {name for name in sys.modules if name.startswith("celeriac.")} == {"celeriac.compat", "celeriac.compat.renamed"}
+import celeriac.records
+assert "sqlalchemy" not in sys.modules
+from celeriac.records import *
+assert Records is DeadLetterStore
+"""
+    subprocess.run([sys.executable, "-c", program], check=True)
+
+
+def test_old_names_work_when_pytest_starts_after_celeriac(tmp_path):
+    (tmp_path / "test_old.py").write_text("def test_old():\n    from celeriac.testing import Bench\n")
+    # An installed wheel makes pytest rewrite the package's modules, as this call does.
+    (tmp_path / "conftest.py").write_text("import pytest\npytest.register_assert_rewrite('celeriac')\n")
+    program = (
+        "import celeriac, pytest; raise SystemExit(pytest.main(['-q', '-p', 'celeriac.testing.plugin']))"
+    )
+    environ = {**os.environ, "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
+
+    subprocess.run([sys.executable, "-c", program], check=True, cwd=tmp_path, env=environ)

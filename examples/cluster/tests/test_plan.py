@@ -9,7 +9,7 @@ import pytest
 
 from celeriac import create_app, read_plan
 from celeriac.plan import policy_for
-from celeriac.tasks.retry import next_delay
+from celeriac.tasks import next_delay
 
 PLAN = Path(__file__).parents[1] / "celeriac.toml"
 MODULES = ("orders", "sync", "workflow", "data", "monitoring", "housekeeping")

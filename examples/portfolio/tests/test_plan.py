@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 from celeriac import Plan, read_plan
 from celeriac.plan import list_plan_processes, policy_for
-from celeriac.tasks.retry import next_delay
+from celeriac.tasks import next_delay
 from django.conf import settings
 
 from apps.main.checklist import QUEUES

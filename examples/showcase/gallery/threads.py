@@ -6,8 +6,7 @@ import logging
 import threading
 from typing import Any
 
-from celeriac import Hooks
-from celeriac.tasks.hooks import Run
+from celeriac import Hooks, Run
 
 logger = logging.getLogger(__name__)
 

@@ -9,9 +9,8 @@ import threading
 from pathlib import Path
 
 import pytest
-from celeriac import read_plan
+from celeriac import Run, read_plan
 from celeriac.plan import pool_with_profile_defaults
-from celeriac.tasks.hooks import Run
 
 from gallery.heavy import heavy_task
 from gallery.light import light_task

@@ -21,7 +21,6 @@ from celeriac.backends.buffer import BUFFER, PendingResultWrite, write_batch
 from celeriac.backends.observers import OutcomeObservers
 from celeriac.backends.order import ResultWriteDecision, TaskAttempt, attempt_of_request
 from celeriac.compat.backends import Backend, compress_result
-from celeriac.compat.renamed import honor_overrides_of_aliases
 from celeriac.errors import ResultsUnavailable
 from celeriac.events import emit
 from celeriac.stores.deadlines import DeadlineExceeded, deadline, time_left_s
@@ -53,7 +52,6 @@ class EncodedResult(NamedTuple):
     keep_s: float | None
 
 
-@honor_overrides_of_aliases
 class ResultBackend(Backend):
     """Stores outcomes in an order that survives worker crashes. Subclasses implement `write` and `check_write_allowed`.
 
@@ -428,14 +426,6 @@ class ResultBackend(Backend):
     def serialize_result(self, data: Any) -> bytes:
         """Serialize data with the app's result serializer."""
         return str_to_bytes(self.encode(data))
-
-    # The names of earlier releases.
-    standing = check_write_allowed
-    be_patient = apply_retry_defaults
-    kept = encode_outcome
-    octets = serialize_result
-    instead_of = substitute_for_unstorable
-    attempt = call_with_retries
 
 
 @contextmanager

@@ -29,7 +29,6 @@ from celeriac.backends.chord_manifests import ChordsBeingSent, decode_manifest
 from celeriac.backends.order import TaskAttempt, attempt_of_request
 from celeriac.backends.successors import DownstreamTask, last_tasks_of_canvas, read_downstream_tasks_header
 from celeriac.compat.celery import CHAIN, CHORD
-from celeriac.compat.renamed import honor_overrides_of_aliases
 from celeriac.events import emit
 from celeriac.message import TaskMessage
 
@@ -156,7 +155,6 @@ class _UnrevokableGroup(group):
         return _UnrevokableGroupResult(result.id, result.results, app=result.app)
 
 
-@honor_overrides_of_aliases
 class ChordBackend(ResultBackend):
     """A result backend that coordinates chords."""
 
@@ -362,11 +360,6 @@ class ChordBackend(ResultBackend):
 
     def _decode_group_result(self, payload: Payload) -> GroupResult:
         return result_from_tuple(self.decode(payload)["result"], self.app)
-
-    # The names of earlier releases.
-    take_in = record_part_and_finish_chord
-    joined = join_part_values
-    part_payload = encode_part_outcome
 
 
 def add_dedup_headers_to_body(body: Signature, group_id: str) -> Signature:

@@ -12,13 +12,11 @@ from typing import TYPE_CHECKING, Any
 from celeriac.backends.postgres_notifier import get_notifier
 from celeriac.backends.sql import SqlBackend
 from celeriac.backends.waiting import ResultChangeSubscription
-from celeriac.compat.renamed import honor_overrides_of_aliases
 
 if TYPE_CHECKING:
     from celery import Celery
 
 
-@honor_overrides_of_aliases
 class PostgresBackend(SqlBackend):
     """Stores results, groups and chords in PostgreSQL. Expiry uses the server's clock."""
 
@@ -43,6 +41,3 @@ class PostgresBackend(SqlBackend):
     ) -> AbstractContextManager[ResultChangeSubscription]:
         """Call `callback` from the listening thread whenever the task's result may have changed."""
         return self._notifier.subscribe_to_tasks([task_id], callback)
-
-    # The name of earlier releases.
-    watching = subscribe_to_results

@@ -25,7 +25,6 @@ from celeriac.backends.sql_tables import (
 )
 from celeriac.backends.sql_values import SqlKeyValueMixin
 from celeriac.backends.waiting import WaitingBackend
-from celeriac.compat.renamed import honor_overrides_of_aliases
 from celeriac.errors import ResultsError
 from celeriac.events import emit
 
@@ -38,7 +37,6 @@ _PRUNE_EVERY_S = 1.0
 _PRUNE_FOR_S = 0.02
 
 
-@honor_overrides_of_aliases
 class SqlBackend(WaitingBackend, ChordBackend, SqlKeyValueMixin):
     """A result backend on Celeriac's own tables.
 
@@ -206,7 +204,3 @@ class SqlBackend(WaitingBackend, ChordBackend, SqlKeyValueMixin):
 
     def __reduce__(self, args: tuple[Any, ...] = (), kwargs: dict[str, Any] | None = None) -> Any:
         return super().__reduce__(args, {**(kwargs or {}), "expires": self.expires, "url": self.url})
-
-    # The names of earlier releases.
-    standing = check_write_allowed
-    read_ready = read_finished_results

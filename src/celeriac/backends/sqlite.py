@@ -19,7 +19,6 @@ from celeriac.backends.sql_chords import SqlChordStore
 from celeriac.backends.sql_tables import Execute
 from celeriac.backends.sqlite_file import SQLiteResultsDatabase, write_result_unless_superseded
 from celeriac.backends.waiting import ResultChangeSubscription
-from celeriac.compat.renamed import honor_overrides_of_aliases
 from celeriac.errors import ResultsError
 
 if TYPE_CHECKING:
@@ -49,7 +48,6 @@ class SQLiteChordStore(SqlChordStore):
         )
 
 
-@honor_overrides_of_aliases
 class SQLiteBackend(SqlBackend):
     """Stores results, groups and chords in an SQLite file."""
 
@@ -74,9 +72,6 @@ class SQLiteBackend(SqlBackend):
     def subscribe_to_results(self, task_ids: Iterable[str]) -> Iterator[ResultChangeSubscription]:
         """Poll the file for changes."""
         yield PollingSubscription(lambda: self.call_with_retries(self.file.data_version))
-
-    # The name of earlier releases.
-    watching = subscribe_to_results
 
 
 def path_from_url(url: str) -> Path:

@@ -15,7 +15,6 @@ from kombu.utils.encoding import bytes_to_str
 
 from celeriac.backends.base import Payload, observing_timeout
 from celeriac.compat.backends import Backend
-from celeriac.compat.renamed import honor_overrides_of_aliases
 
 #: A task id and its result metadata.
 FinishedResult = tuple[str, Any]
@@ -38,7 +37,6 @@ class ResultChangeSubscription(Protocol):
         """
 
 
-@honor_overrides_of_aliases
 class WaitingBackend(Backend, SyncBackendMixin):
     """A backend mixin that implements Celery's methods for waiting on results.
 
@@ -201,10 +199,6 @@ class WaitingBackend(Backend, SyncBackendMixin):
             if meta["status"] == states.SUCCESS:
                 self.successes[task_id] = meta
             yield task_id, meta
-
-    # The names of earlier releases.
-    watching = subscribe_to_results
-    read_ready = read_finished_results
 
 
 def max_poll_pause_s(left_s: float, interval_s: float | None) -> float:

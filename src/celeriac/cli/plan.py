@@ -60,7 +60,7 @@ def plan_command(project: Project, schema: bool, as_json: bool) -> None:
                 "imports": plan.imports,
                 "broker": plan.broker,
                 "because": plan.because,
-                "brokers": plan.candidates,
+                "brokers": plan.broker_urls,
                 "results": plan.results,
                 "state": plan.state,
                 "queues": plan.queues,

@@ -18,7 +18,7 @@ def tell_command(project: Project, event: str, key: str, as_json: bool) -> None:
 
     Tasks that start waiting for it within the next 24 hours run immediately.
     """
-    from celeriac.tasks.after import tell
+    from celeriac.flow.waiting import tell
 
     sent = tell(event, key=key, app=project.app())
     if as_json:

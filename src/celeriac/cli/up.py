@@ -189,11 +189,11 @@ def require_broker_in_use_still_listed(edited: Plan, project: Project) -> None:
         CommandError: If it does not (UP-014).
     """
     used = project.held
-    if used is not None and used.brokers and used.broker not in edited.candidates:
+    if used is not None and used.brokers and used.broker not in edited.broker_urls:
         raise CommandError(
             "UP-014",
             f"the edited plan no longer lists the broker in use, {used.broker}",
-            known=edited.candidates,
+            known=edited.broker_urls,
             fix="stop `celeriac up` and start it again to switch brokers",
         )
 
@@ -288,7 +288,7 @@ def print_startup_summary(plan: Plan, processes: Sequence[Process], elastic: Seq
     echo(f"broker: {describe_broker(plan)}")
     print_table(["process", "runs", "slots", "queues"], rows)
     for name in elastic:
-        bounds = plan.pools[name].workers
+        bounds = plan.pools[name].replica_range
         echo(f"pool {name}: {bounds.min} to {bounds.max} workers, scaled by backlog")
     for warning in check(plan, installed=True):
         echo(f"warning: {warning}", fg="yellow")

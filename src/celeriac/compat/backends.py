@@ -18,7 +18,6 @@ from celery.utils.time import get_exponential_backoff_interval
 from kombu import compression
 
 from celeriac.compat import json
-from celeriac.compat.renamed import honor_overrides_of_aliases
 
 #: The prefix of a compressed result. It is followed by the compression format and a NUL byte.
 _COMPRESSED = b"\0celery-compressed\0"
@@ -110,7 +109,6 @@ class _Celery56Backport(stock.Backend):
 _Backend: Any = stock.Backend if hasattr(stock.Backend, "_ensure_retryable") else _Celery56Backport
 
 
-@honor_overrides_of_aliases
 class Backend(_Backend):
     """Celery's result backend, with all retryable operations routed through the overridable `call_with_retries`."""
 
@@ -153,8 +151,3 @@ class Backend(_Backend):
             result=result, state=state, traceback=traceback, request=request
         )
         return meta
-
-    # The names of earlier releases.
-    attempt = call_with_retries
-    written = serialize_result_record
-    meta_of = build_result_record

@@ -1,32 +1,310 @@
-"""Support for applications whose subclasses override a method under the name that it had in an earlier release."""
+"""The module paths and names of earlier releases, and the import hook that keeps them working.
+
+No other module mentions an old name. The hook adds a module's old names after that module has been imported, so it
+imports nothing by itself. Only a public name needs an entry (see the compatibility policy in docs/upgrading.md).
+"""
 
 from __future__ import annotations
 
-from inspect import isfunction
-from typing import Any, TypeVar
+import sys
+from collections.abc import Mapping, Sequence
+from importlib import import_module
+from importlib.machinery import ModuleSpec
+from importlib.util import find_spec
+from types import ModuleType
+from typing import Any
 
-T = TypeVar("T")
+#: The current path for each old one. The entry of a package also covers its modules.
+MODULES = {
+    "celeriac.pools.processes.pool": "celeriac.pools.processes.prefork_pool",
+    "celeriac.tasks.after": "celeriac.flow.waiting",
+    "celeriac.tasks.hooks": "celeriac.hooks",
+    "celeriac.tasks.retry": "celeriac.tasks.backoff",
+    "celeriac.testing.bench": "celeriac.testing.harness",
+    "celeriac.worker.validation": "celeriac.message.validation",
+}
+
+#: The current name for each old name of a module. "Class.old" is a member, and "module:name" is defined elsewhere.
+NAMES = {
+    "celeriac.backends.base": {
+        "ResultBackend.standing": "check_write_allowed",
+        "ResultBackend.be_patient": "apply_retry_defaults",
+        "ResultBackend.kept": "encode_outcome",
+        "ResultBackend.octets": "serialize_result",
+        "ResultBackend.instead_of": "substitute_for_unstorable",
+        "ResultBackend.attempt": "call_with_retries",
+    },
+    "celeriac.backends.chords": {
+        "ChordBackend.take_in": "record_part_and_finish_chord",
+        "ChordBackend.joined": "join_part_values",
+        "ChordBackend.part_payload": "encode_part_outcome",
+    },
+    "celeriac.backends.postgres": {"PostgresBackend.watching": "subscribe_to_results"},
+    "celeriac.backends.redis.backend": {
+        "RedisBackend.standing": "check_write_allowed",
+        "RedisBackend.part_payload": "encode_part_outcome",
+    },
+    "celeriac.backends.sql": {
+        "SqlBackend.standing": "check_write_allowed",
+        "SqlBackend.read_ready": "read_finished_results",
+    },
+    "celeriac.backends.sqlite": {"SQLiteBackend.watching": "subscribe_to_results"},
+    "celeriac.backends.waiting": {
+        "WaitingBackend.watching": "subscribe_to_results",
+        "WaitingBackend.read_ready": "read_finished_results",
+    },
+    "celeriac.compat.backends": {
+        "Backend.attempt": "call_with_retries",
+        "Backend.written": "serialize_result_record",
+        "Backend.meta_of": "build_result_record",
+    },
+    "celeriac.control.broker": {
+        "holders": "all_consumers",
+        "viewing": "open_searchable_admin",
+        "Overview": "QueueOverview",
+        "read_overview": "read_queue_overview",
+        "read_partial_overview": "read_overview_of_available_queues",
+        "queues_without_letters": "queue_reports_without_dead_letter_counts",
+        "consumers": "list_live_consumers",
+        "count_readers": "count_consumers_by_queue",
+        "is_alive": "is_consumer_alive",
+        "is_internal": "is_control_or_event_queue",
+        "paused_queues": "read_paused_queues",
+        "queue_states": "queue_states_with_consumer_counts",
+        "called": "celeriac.transports.admin:name_consumer_after_its_worker",
+    },
+    "celeriac.control.cancelling": {"choose": "task_filter"},
+    "celeriac.control.letters": {
+        "Letters": "DeadLetterService",
+        "Failure": "LetterOperationFailure",
+        "Outcome": "LetterOperationResult",
+        "DeadLetterService.span": "failure_time_range",
+        "DeadLetterService.resolve": "resolve_id_prefix",
+        "DeadLetterService.editable": "editable_call",
+        "DeadLetterService.document": "to_json_document",
+        "DeadLetterService.open_of": "waiting_letter_ids_of_tasks",
+        "DeadLetterService.call": "decoded_call",
+        "DeadLetterService.tasks": "task_names",
+        "DeadLetterService.faults": "failure_groups",
+        "DeadLetterService.catch_up": "record_queued_letters",
+        "DeadLetterService.counts": "grouped_counts",
+    },
+    "celeriac.control.runs": {
+        "document": "run_to_json",
+        "state_since": "current_state_start_time",
+        "workers_of": "workers_that_ran_task",
+        "History.parts_of_workflows": "recent_workflow_runs",
+        "History.with_prefix": "runs_with_id_prefix",
+        "History.is_kept": "is_recording_enabled",
+        "History.follow": "follow_run_updates",
+    },
+    "celeriac.flow.waiting": {"dependency_headers": "celeriac.message.dependencies:dependency_headers"},
+    "celeriac.hooks": {
+        "follow": "connect_hooks",
+        "guarded": "call_hook_safely",
+        "run_of": "run_from_request",
+        "HookList.tell": "call_each",
+    },
+    "celeriac.integrations.asgi": {
+        "Checks": "HealthChecks",
+        "Sent": "SentTaskHandle",
+        "health": "health_check_app",
+        "sender_of": "sender_from_scope",
+        "HealthChecks.live": "check_liveness",
+        "HealthChecks.ready": "check_broker_readiness",
+        "HealthChecks.celery": "check_workers",
+        "Sender.run": "run_in_thread",
+    },
+    "celeriac.integrations.django.logs": {"log_as_planned": "configure_logging"},
+    "celeriac.integrations.django.project": {
+        "check_plan": "run_plan_system_check",
+        "to_check_message": "error_to_django_check_message",
+    },
+    "celeriac.integrations.fastapi": {"Sent": "SentTaskHandle"},
+    "celeriac.observe": {"health_of": "summarize_health", "workers_in": "read_worker_health"},
+    "celeriac.observe.metrics.names": {"Family": "MetricFamily"},
+    "celeriac.pending.results": {
+        "PendingCounts.known": "known_task_count",
+        "PendingCounts.reasons": "blocked_counts_by_reason",
+    },
+    "celeriac.plan": {
+        "is_guarded": "uses_message_security",
+        "check_calls": "check_schedule_arguments",
+        "matching_tasks_key": "matching_task_pattern",
+        "check_targets": "check_container_readiness",
+        "console_process": "build_console_process_spec",
+        "effective": "pool_with_profile_defaults",
+        "topology": "list_plan_processes",
+    },
+    "celeriac.plan.model": {"Plan.candidates": "broker_urls", "Plan.on": "with_broker"},
+    "celeriac.plan.tables.queues": {"Pool.workers": "replica_range"},
+    "celeriac.records": {
+        "Fault": "FailureSummary",
+        "Mishap": "RunError",
+        "Seen": "RunRecord",
+        "Sighting": "RunEvent",
+        "in_order": "sort_events",
+        "joined": "merge_runs",
+        "last_life": "latest_generation",
+        "Audit": "AuditLog",
+        "Records": "DeadLetterStore",
+        "Runs": "RunStore",
+    },
+    "celeriac.records.audit": {"AuditLog.keep": "add_entry"},
+    "celeriac.records.records": {
+        "DeadLetterStore.span": "failure_time_range",
+        "DeadLetterStore.settle": "mark_replayed",
+        "DeadLetterStore.settle_all": "mark_all_replayed",
+        "DeadLetterStore.take_over": "take_over_replay",
+        "DeadLetterStore.amend": "store_edited_message",
+        "DeadLetterStore.tasks": "task_names",
+        "DeadLetterStore.faults": "failure_groups",
+        "DeadLetterStore.with_prefix": "ids_with_prefix",
+        "DeadLetterStore.release": "release_claim",
+        "DeadLetterStore.counts": "grouped_counts",
+    },
+    "celeriac.records.runs": {
+        "RunStore.with_prefix": "ids_with_prefix",
+        "RunStore.parts_of_workflows": "recent_workflow_runs",
+        "RunStore.keep": "store_runs",
+    },
+    "celeriac.schedule.scheduler": {
+        "is_ours": "is_celeriac_scheduler",
+        "ScheduleQueue": "DueTimeScheduleQueue",
+        "remove_unsupported_schedules": "remove_schedules_unsupported_by_scheduler",
+        "DueTimeScheduleQueue.refresh": "load_changed_schedules",
+    },
+    "celeriac.tasks.backoff": {
+        "Died": "celeriac.tasks.outcomes:ProcessDied",
+        "ProcessDied": "celeriac.tasks.outcomes:ProcessDied",
+        "guard": "celeriac.tasks.running:wrap_task_run",
+        "wrap_task_run": "celeriac.tasks.running:wrap_task_run",
+        "is_announced": "is_retry_logged",
+    },
+    "celeriac.testing": {"Bench": "Harness", "Retrying": "RetriedTask", "Sending": "SentTask"},
+    "celeriac.testing.harness": {"Bench": "Harness"},
+    "celeriac.transports.redis.transport": {
+        "ClusterTransport.cluster_by": "get_or_create_cluster_topology",
+        "Transport.is_read": "is_queue_consumed",
+    },
+    "celeriac.transports.sqlite.transport": {"Transport.letter_rule": "dead_letter_policy"},
+}
 
 
-def honor_overrides_of_aliases(cls: type[T]) -> type[T]:
-    """Make a subclass's override of an alias, such as `old_name = new_name`, also override the aliased method."""
-    current_names: dict[int, str] = {}
-    aliases = {
-        name: current_name
-        for name, member in vars(cls).items()
-        if (isfunction(member) or isinstance(member, property))
-        and (current_name := current_names.setdefault(id(member), name)) != name
-    }
-    base: Any = cls
+def install() -> None:
+    """Put the hook before all other import hooks, and add the old names of the modules that are already imported."""
+    sys.meta_path[:] = [_FINDER, *(finder for finder in sys.meta_path if finder is not _FINDER)]
+    for name in NAMES.keys() & sys.modules.keys() - _completed:
+        _add_old_names(sys.modules[name])
+
+
+class _Finder:
+    def find_spec(
+        self, name: str, path: Sequence[str] | None = None, target: ModuleType | None = None
+    ) -> ModuleSpec | None:
+        if not name.startswith("celeriac."):
+            return None
+        if current := _current_path(name):
+            loader: Any = _MovedModuleLoader(current)
+            return ModuleSpec(name, loader) if find_spec(current) else None
+        if name in NAMES:
+            # Skip the hooks before this one, which may be the callers.
+            for finder in sys.meta_path[sys.meta_path.index(self) + 1 :]:
+                if hasattr(finder, "find_spec") and (spec := finder.find_spec(name, path, target)):
+                    loader = _OldNamesLoader(spec.loader)
+                    spec.loader = loader
+                    return spec
+        return None
+
+
+def _current_path(name: str) -> str | None:
+    prefix = name
+    while prefix and prefix not in MODULES:
+        prefix = prefix.rpartition(".")[0]
+    return MODULES[prefix] + name.removeprefix(prefix) if prefix else None
+
+
+class _MovedModuleLoader:
+    """Loads an old path as the very module that has the current path, so that its state exists only once."""
+
+    def __init__(self, current: str) -> None:
+        self._current = current
+
+    def create_module(self, spec: ModuleSpec) -> ModuleType:
+        module = import_module(self._current)
+        self._own_spec = module.__spec__
+        return module
+
+    def exec_module(self, module: ModuleType) -> None:
+        module.__spec__ = self._own_spec  # The import system has replaced it with that of the old path.
+
+
+class _OldNamesLoader:
+    """Runs a module with its own loader, and then adds its old names."""
+
+    def __init__(self, loader: Any) -> None:
+        self._loader = loader
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._loader, name)
+
+    def exec_module(self, module: ModuleType) -> None:
+        assert module.__spec__ is not None
+        module.__loader__ = module.__spec__.loader = self._loader
+        self._loader.exec_module(module)
+        _add_old_names(module)
+
+
+def _add_old_names(module: ModuleType) -> None:
+    _completed.add(module.__name__)
+    namespace = vars(module)
+    members: dict[str, dict[str, str]] = {}
+    lazy: dict[str, str] = {}
+    for old, current in NAMES[module.__name__].items():
+        owner, _, member = old.rpartition(".")
+        if owner:
+            members.setdefault(owner, {})[member] = current
+            continue
+        if current in namespace:
+            namespace[old] = namespace[current]
+        else:
+            lazy[old] = current
+        if "__all__" in namespace:
+            namespace["__all__"].append(old)
+    for owner, names in members.items():
+        add_old_members(namespace[owner], names)
+    if lazy:
+        _add_lazy_names(module, lazy)
+
+
+def _add_lazy_names(module: ModuleType, names: Mapping[str, str]) -> None:
+    own_getattr = vars(module).get("__getattr__")
+
+    def get_attribute(name: str) -> Any:
+        if name in names:
+            path, _, current = names[name].rpartition(":")
+            return getattr(import_module(path) if path else module, current)
+        if own_getattr is None:
+            raise AttributeError(f"module {module.__name__!r} has no attribute {name!r}")
+        return own_getattr(name)
+
+    vars(module)["__getattr__"] = get_attribute
+
+
+def add_old_members(cls: Any, names: Mapping[str, str]) -> None:
+    """Add old names to a class. A subclass that overrides an old name then also overrides the current one."""
+    for old, current in names.items():
+        setattr(cls, old, next(vars(owner)[current] for owner in cls.__mro__ if current in vars(owner)))
 
     def copy_overrides(subclass: type, /, **options: Any) -> None:
-        super(base, subclass).__init_subclass__(**options)
-        for alias, current_name in aliases.items():
-            members = next(
-                vars(owner) for owner in subclass.__mro__ if {alias, current_name} & vars(owner).keys()
-            )
-            if current_name not in members:
-                setattr(subclass, current_name, members[alias])
+        super(cls, subclass).__init_subclass__(**options)
+        for old, current in names.items():
+            members = next(vars(owner) for owner in subclass.__mro__ if {old, current} & vars(owner).keys())
+            if current not in members:
+                setattr(subclass, current, members[old])
 
-    base.__init_subclass__ = classmethod(copy_overrides)
-    return cls
+    cls.__init_subclass__ = classmethod(copy_overrides)
+
+
+_FINDER = _Finder()
+_completed: set[str] = set()

@@ -46,6 +46,7 @@ VERBS: dict[str, str] = {
     "drain": "drain workers",
     "events": "enable task events",
 }
+#: The actions that each built-in role ("viewer", "operator" and "admin") permits.
 ROLES: dict[str, frozenset[str]] = {
     "viewer": frozenset(),
     "operator": frozenset(VERBS) - {"drain", "enqueue", "move", "purge", "rebuild", "reveal", "send", "stop"},

@@ -45,43 +45,28 @@ if TYPE_CHECKING:
 __all__ = [
     "NO_VIEW",
     "LoadApp",
-    "Overview",
     "QueueOverview",
     "QueueReport",
     "all_consumers",
-    "called",
-    "consumers",
     "count_consumers_by_queue",
     "count_dead_letters",
-    "count_readers",
-    "holders",
-    "is_alive",
     "is_consumer_alive",
     "is_control_or_event_queue",
-    "is_internal",
     "list_live_consumers",
     "open_searchable_admin",
-    "paused_queues",
     "queue_consumer_count",
     "queue_reports_without_dead_letter_counts",
-    "queue_states",
     "queue_states_with_consumer_counts",
     "queues",
-    "queues_without_letters",
-    "read_overview",
     "read_overview_of_available_queues",
-    "read_partial_overview",
     "read_paused_queues",
     "read_queue_overview",
     "require_celeriac_workers",
-    "viewing",
 ]
 
 LoadApp = Callable[[], "Celery"]
 #: The error code for a broker that cannot list its messages or consumers.
 NO_VIEW = "BROKER-012"
-
-called = name_consumer_after_its_worker
 
 
 class QueueReport(msgspec.Struct, frozen=True, kw_only=True):
@@ -439,18 +424,3 @@ def _build_queue_report(
         paused_until=pause.until if pause else None,
         unseen=tuple(map(str, pending_counts.gaps)),
     )
-
-
-# The names of earlier releases.
-holders = all_consumers
-viewing = open_searchable_admin
-Overview = QueueOverview
-read_overview = read_queue_overview
-read_partial_overview = read_overview_of_available_queues
-queues_without_letters = queue_reports_without_dead_letter_counts
-consumers = list_live_consumers
-count_readers = count_consumers_by_queue
-is_alive = is_consumer_alive
-is_internal = is_control_or_event_queue
-paused_queues = read_paused_queues
-queue_states = queue_states_with_consumer_counts

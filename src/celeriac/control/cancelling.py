@@ -417,7 +417,3 @@ def _matching_tasks_on_workers(plan: Plan, app: Celery, choice: TaskFilter, queu
         for held in query_running_and_reserved_tasks(plan, app)
         if choice.matches(held.id, held.task, held.started_at) and queue in (None, held.queue)
     ]
-
-
-# The name of earlier releases.
-choose = task_filter

@@ -12,7 +12,6 @@ import msgspec
 from kombu.exceptions import OperationalError
 
 from celeriac.clock import SYSTEM, Clock
-from celeriac.compat.renamed import honor_overrides_of_aliases
 from celeriac.compat.sending import describe_argument_mismatch
 from celeriac.control.acting import audited_action, describe_by_id_or_count, format_count
 from celeriac.deadletters import (
@@ -98,7 +97,6 @@ def letter_filter(
     )
 
 
-@honor_overrides_of_aliases
 class DeadLetterService:
     """A project's dead letters. Every method raises `RecordsError` if the database is unavailable."""
 
@@ -402,18 +400,6 @@ class DeadLetterService:
     def _discard_one(self, letter_id: str) -> None:
         self._records.discard(self._require_unresolved_letter(letter_id).id)
 
-    # The names of earlier releases.
-    span = failure_time_range
-    resolve = resolve_id_prefix
-    editable = editable_call
-    document = to_json_document
-    open_of = waiting_letter_ids_of_tasks
-    call = decoded_call
-    tasks = task_names
-    faults = failure_groups
-    catch_up = record_queued_letters
-    counts = grouped_counts
-
 
 def _apply_to_each_letter(
     ids: Sequence[str], operation: Callable[[str], object], on_progress: Callable[[], object]
@@ -448,9 +434,3 @@ def _collect_successes_and_failures(
 def _describe_outcome_for_audit_log(done: str, outcome: LetterOperationResult) -> str:
     failed = f", {format_count(len(outcome.failed), 'failure')}" if outcome.failed else ""
     return f"{done} {format_count(len(outcome.done), 'letter')}{failed}"
-
-
-# The names of earlier releases.
-Letters = DeadLetterService
-Failure = LetterOperationFailure
-Outcome = LetterOperationResult

@@ -10,7 +10,6 @@ from functools import cached_property
 import msgspec
 
 from celeriac.clock import SYSTEM, Clock
-from celeriac.compat.renamed import honor_overrides_of_aliases
 from celeriac.errors import RecordsError
 from celeriac.plan import Plan
 from celeriac.records import (
@@ -86,7 +85,6 @@ def _age_or_time_to_timestamp(when: timedelta | float | None, clock: Clock) -> f
     return clock.wall() - when.total_seconds() if isinstance(when, timedelta) else when
 
 
-@honor_overrides_of_aliases
 class History:
     """A project's history of runs. Every method raises `RecordsError` if the records are unavailable."""
 
@@ -219,12 +217,6 @@ class History:
     def _letters(self) -> DeadLetterStore:
         return DeadLetterStore(self._plan.state, self._plan.folder, self._clock)
 
-    # The names of earlier releases.
-    parts_of_workflows = recent_workflow_runs
-    with_prefix = runs_with_id_prefix
-    is_kept = is_recording_enabled
-    follow = follow_run_updates
-
 
 def run_to_json(seen: RunRecord) -> dict[str, object]:
     """Return a run's state, description and events as JSON values."""
@@ -262,9 +254,3 @@ def current_state_start_time(seen: RunRecord) -> float:
         (event.at for event in latest_generation(seen.run.history) if event.state == outcome.state),
         default=outcome.seen_at,
     )
-
-
-# The names of earlier releases.
-document = run_to_json
-state_since = current_state_start_time
-workers_of = workers_that_ran_task

@@ -84,7 +84,7 @@ def _check_autoscaling(plan: Plan) -> ChecklistItem:
     scaled = [
         f"[pools.{name}]"
         for name, pool in plan.pools.items()
-        if pool.autoscale is not None or pool.workers.min < pool.workers.max
+        if pool.autoscale is not None or pool.replica_range.min < pool.replica_range.max
     ]
     return _build_checklist_item(
         "pools with varying load are scaled",
@@ -112,7 +112,7 @@ def _check_dedicated_pool_for_urgent_tasks(plan: Plan) -> ChecklistItem:
 def _check_minimum_workers_per_queue(plan: Plan) -> ChecklistItem:
     consumed = (queue for pool in plan.pools.values() for queue in pool.queues)
     workers = {
-        queue: sum(pool.workers.min for pool in plan.pools.values() if queue in pool.queues)
+        queue: sum(pool.replica_range.min for pool in plan.pools.values() if queue in pool.queues)
         for queue in (*plan.queues, *consumed)
         if queue != plan.letters.queue
     }

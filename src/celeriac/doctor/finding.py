@@ -149,4 +149,4 @@ def round_to_ms(seconds: float | None) -> float | None:
 def pools_consuming_queue(plan: Plan, queue: str) -> list[str]:
     """Return the pools that consume from a queue. Those that always have workers come first."""
     pools = [name for name, pool in plan.pools.items() if queue in pool.queues]
-    return sorted(pools, key=lambda name: not plan.pools[name].workers.min)
+    return sorted(pools, key=lambda name: not plan.pools[name].replica_range.min)

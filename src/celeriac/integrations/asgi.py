@@ -30,7 +30,6 @@ from celery.result import AsyncResult
 from kombu.exceptions import OperationalError
 
 from celeriac.app.brokers import prove_sending, supports_remote_control
-from celeriac.compat.renamed import honor_overrides_of_aliases
 from celeriac.control.worker_queries import live_local_worker_heartbeats
 from celeriac.errors import CeleriacError, IntegrationError
 from celeriac.events import emit
@@ -39,16 +38,12 @@ from celeriac.tasks.typed.waiting import wait_until_ready
 
 __all__ = [
     "Answer",
-    "Checks",
     "HealthChecks",
     "Sender",
-    "Sent",
     "SentTaskHandle",
-    "health",
     "health_check_app",
     "lifespan",
     "sender_from_scope",
-    "sender_of",
 ]
 
 
@@ -96,7 +91,6 @@ class SentTaskHandle:
         return result.result
 
 
-@honor_overrides_of_aliases
 class Sender:
     """Sends tasks from coroutines, using its own thread pool. Use it as `async with Sender(app) as sender`.
 
@@ -171,9 +165,6 @@ class Sender:
         context = contextvars.copy_context()
         return await asyncio.get_running_loop().run_in_executor(self._pool, context.run, function)
 
-    # The name of earlier releases.
-    run = run_in_thread
-
     def _close_connections(self, pool: ThreadPoolExecutor) -> None:
         pool.shutdown()
         for idle in (self.app.producer_pool, self.app.pool):
@@ -239,7 +230,6 @@ def sender_from_scope(scope: Mapping[str, Any]) -> Sender:
     return sender
 
 
-@honor_overrides_of_aliases
 class HealthChecks:
     """The three health checks. Each returns an HTTP status and a JSON document."""
 
@@ -278,11 +268,6 @@ class HealthChecks:
                 self._cached_worker_health = await self._query_worker_health()
                 self._workers_queried_at = time.monotonic()
             return self._cached_worker_health
-
-    # The names of earlier releases.
-    live = check_liveness
-    ready = check_broker_readiness
-    celery = check_workers
 
     async def _query_worker_health(self) -> Answer:
         try:
@@ -366,10 +351,3 @@ def health_check_app(celery: Celery) -> Callable[[Scope, Receive, Send], Awaitab
         await send({"type": "http.response.body", "body": b"" if scope["method"] == "HEAD" else body})
 
     return health_application
-
-
-# The names of earlier releases.
-Checks = HealthChecks
-Sent = SentTaskHandle
-health = health_check_app
-sender_of = sender_from_scope

@@ -28,7 +28,7 @@ except ModuleNotFoundError as error:
         fix=install_command("fastapi"),
     ) from error
 
-__all__ = ["Sender", "SendsTasks", "Sent", "SentTaskHandle", "get_sender", "health_router", "lifespan"]
+__all__ = ["Sender", "SendsTasks", "SentTaskHandle", "get_sender", "health_router", "lifespan"]
 
 
 def get_sender(connection: HTTPConnection) -> Sender:
@@ -74,7 +74,3 @@ def health_router(celery: Celery, prefix: str = "/health", **options: Any) -> AP
 def _health_result_to_json_response(answer: Answer) -> JSONResponse:
     status, document = answer
     return JSONResponse(document, status, headers={"Cache-Control": "no-store"})
-
-
-# The name of earlier releases.
-Sent = SentTaskHandle

@@ -29,11 +29,9 @@ from celeriac.plan import Plan
 __all__ = [
     "Health",
     "WorkerHealth",
-    "health_of",
     "observe",
     "read_worker_health",
     "summarize_health",
-    "workers_in",
 ]
 
 
@@ -52,8 +50,3 @@ def observe(app: Celery, plan: Plan) -> None:
     enable_sentry(app, plan)
     if plan.metrics is not None:
         TaskMetrics(app, ProcessCounts(counter_files_folder(plan))).connect_signals()
-
-
-# The names of earlier releases.
-health_of = summarize_health
-workers_in = read_worker_health

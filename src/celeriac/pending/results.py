@@ -6,7 +6,6 @@ from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 
-from celeriac.compat.renamed import honor_overrides_of_aliases
 from celeriac.errors import CeleriacError
 from celeriac.pending.states import BlockedReason, PendingState
 from celeriac.pending.store import PendingCount, PendingTask, UnsupportedOperation
@@ -41,7 +40,6 @@ class UnavailableStore:
 
 
 @dataclass(frozen=True)
-@honor_overrides_of_aliases
 class PendingCounts:
     """The number of pending tasks in all stores.
 
@@ -114,10 +112,6 @@ class PendingCounts:
                 is_selected = queue in (None, count.queue) and state in (None, count.state)
                 if is_selected and reason in (None, count.reason):
                     yield count
-
-    # The names of earlier releases.
-    known = known_task_count
-    reasons = blocked_counts_by_reason
 
 
 @dataclass(frozen=True)

@@ -86,34 +86,17 @@ __all__ = [
     "celery_arguments",
     "celery_environ",
     "check",
-    "check_calls",
     "check_container_readiness",
     "check_schedule_arguments",
-    "check_targets",
-    "console_process",
-    "effective",
     "find_plan",
-    "is_guarded",
     "json_schema",
     "list_plan_processes",
     "matching_task_pattern",
-    "matching_tasks_key",
     "plan_variables",
     "policy_for",
     "pool_with_profile_defaults",
     "read_plan",
-    "topology",
     "uses_message_security",
     "verify",
     "worker_process",
 ]
-
-
-# The names of earlier releases.
-is_guarded = uses_message_security
-check_calls = check_schedule_arguments
-matching_tasks_key = matching_task_pattern
-check_targets = check_container_readiness
-console_process = build_console_process_spec
-effective = pool_with_profile_defaults
-topology = list_plan_processes

@@ -23,7 +23,7 @@ def estimate_connections(plan: Plan, cpus: int) -> int:
     total = per_process * sum(process.kind != "worker" for process in list_plan_processes(plan))
     for pool in plan.pools.values():
         slots = max_worker_concurrency(pool) or cpus
-        total += pool.workers.max * (
+        total += pool.replica_range.max * (
             per_process + slots * per_slot.get(explicitly_configured_executor(pool) or "processes", 0)
         )
     return total

@@ -13,7 +13,6 @@ from typing import Annotated, Any
 import msgspec
 
 from celeriac import redaction
-from celeriac.compat.renamed import honor_overrides_of_aliases
 from celeriac.plan.brokers import (
     capabilities_of,
     default_coordination_url,
@@ -50,7 +49,6 @@ class Variable(msgspec.Struct, frozen=True, kw_only=True):
     whole: bool = True
 
 
-@honor_overrides_of_aliases
 class Plan(msgspec.Struct, frozen=True, kw_only=True):
     """A project's complete configuration, with environment overrides and variables resolved.
 
@@ -227,10 +225,6 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     def state_folder(self) -> Path:
         """The `.celeriac/` directory, which contains the project's runtime files."""
         return self.folder / ".celeriac"
-
-    # The names of earlier releases.
-    candidates = broker_urls
-    on = with_broker
 
 
 def policy_for(plan: Plan, task_name: str) -> Policy:

@@ -38,9 +38,6 @@ if TYPE_CHECKING:
     from celeriac.records.records import DeadLetterStore
     from celeriac.records.runs import RunStore
 
-    Audit = AuditLog
-    Records = DeadLetterStore
-    Runs = RunStore
 
 __all__ = [
     "COUNTED_MAX",
@@ -48,20 +45,16 @@ __all__ = [
     "PRUNED_AT_ONCE",
     "RUN_STATES",
     "SIGHTINGS_MAX",
-    "Audit",
     "AuditEntry",
     "AuditLog",
     "DeadLetterStore",
     "Description",
     "EventDetail",
     "FailureSummary",
-    "Fault",
     "Letter",
     "LetterCount",
     "LetterFilter",
-    "Mishap",
     "PlannedStep",
-    "Records",
     "Run",
     "RunError",
     "RunEvent",
@@ -70,30 +63,20 @@ __all__ = [
     "RunRecord",
     "RunState",
     "RunStore",
-    "Runs",
     "SearchPage",
-    "Seen",
-    "Sighting",
     "State",
     "Tag",
     "escape_for_storage",
     "fault_id",
-    "in_order",
-    "joined",
-    "last_life",
     "latest_generation",
     "merge_runs",
     "sort_events",
     "without_blocked_starts",
 ]
 
-# The names of earlier releases.
-_ALIASES = {"Audit": "AuditLog", "Records": "DeadLetterStore", "Runs": "RunStore"}
-
 
 def __getattr__(name: str) -> Any:
     """Import the classes that need SQLAlchemy lazily. Workers create dead letters but never read the records."""
-    name = _ALIASES.get(name, name)
     if name == "DeadLetterStore":
         from celeriac.records.records import DeadLetterStore  # noqa: PLC0415
 
@@ -111,13 +94,3 @@ def __getattr__(name: str) -> Any:
 
         return PRUNED_AT_ONCE
     raise AttributeError(name)
-
-
-# The names of earlier releases.
-Fault = FailureSummary
-Mishap = RunError
-Seen = RunRecord
-Sighting = RunEvent
-in_order = sort_events
-joined = merge_runs
-last_life = latest_generation

@@ -9,7 +9,6 @@ from uuid import uuid4
 import msgspec
 from sqlalchemy import and_, insert, or_, select
 
-from celeriac.compat.renamed import honor_overrides_of_aliases
 from celeriac.records.database import RecordsDatabase
 from celeriac.records.letter import escape_for_storage
 from celeriac.records.schema import audit
@@ -39,7 +38,6 @@ class AuditEntry(msgspec.Struct, frozen=True, kw_only=True):
     id: str = msgspec.field(default_factory=lambda: uuid4().hex)
 
 
-@honor_overrides_of_aliases
 class AuditLog(RecordsDatabase):
     """The audit log in a records database."""
 
@@ -55,9 +53,6 @@ class AuditLog(RecordsDatabase):
         )
         with self._transaction() as connection:
             connection.execute(insert(audit), row)
-
-    # The name of earlier releases.
-    keep = add_entry
 
     def find(
         self, limit: int = 50, after: AuditEntry | None = None, who: str | None = None

@@ -23,7 +23,6 @@ from sqlalchemy import (
     update,
 )
 
-from celeriac.compat.renamed import honor_overrides_of_aliases
 from celeriac.records.database import RecordsDatabase, sql_glob_condition, sql_prefix_condition
 from celeriac.records.faults import FailureSummary
 from celeriac.records.letter import Letter, LetterCount, LetterFilter, State
@@ -46,7 +45,6 @@ _NEWEST_LETTER_OF_FAULT = (
 )
 
 
-@honor_overrides_of_aliases
 class DeadLetterStore(RecordsDatabase):
     """The dead letters in a records database."""
 
@@ -274,18 +272,6 @@ class DeadLetterStore(RecordsDatabase):
         change = update(letters).where(letters.c.id.in_(ids), letters.c.state == was, *conditions)
         with self._transaction() as connection:
             return set(connection.execute(change.values(**values).returning(letters.c.id)).scalars())
-
-    # The names of earlier releases.
-    span = failure_time_range
-    settle = mark_replayed
-    settle_all = mark_all_replayed
-    take_over = take_over_replay
-    amend = store_edited_message
-    tasks = task_names
-    faults = failure_groups
-    with_prefix = ids_with_prefix
-    release = release_claim
-    counts = grouped_counts
 
 
 def letter_filter_to_sql(wanted: LetterFilter, dialect: str) -> ColumnElement[bool]:

@@ -28,7 +28,6 @@ from sqlalchemy import (
 )
 from sqlalchemy.sql.base import ReadOnlyColumnCollection
 
-from celeriac.compat.renamed import honor_overrides_of_aliases
 from celeriac.records.database import (
     RecordsDatabase,
     sql_glob_condition,
@@ -97,7 +96,6 @@ _DEAD_LETTER_COLUMNS = (
 )
 
 
-@honor_overrides_of_aliases
 class RunStore(RecordsDatabase):
     """The task runs in a records database."""
 
@@ -240,11 +238,6 @@ class RunStore(RecordsDatabase):
         before = self._clock.wall() - keep.total_seconds()
         oldest = select(runs.c.task_id).where(runs.c.seen_at < before).order_by(runs.c.seen_at)
         return self._delete_batch(runs.c.task_id, oldest)
-
-    # The names of earlier releases.
-    with_prefix = ids_with_prefix
-    parts_of_workflows = recent_workflow_runs
-    keep = store_runs
 
 
 def _filter_uses_only_indexed_columns(wanted: RunFilter) -> bool:

@@ -16,7 +16,6 @@ from celery.beat import ScheduleEntry
 from celery.utils.imports import load_extension_class_names, symbol_by_name
 
 from celeriac.clock import SYSTEM, Clock
-from celeriac.compat.renamed import honor_overrides_of_aliases
 from celeriac.coordination import Coordination, LeaseTerm, open_coordination
 from celeriac.errors import CeleriacError, CoordinationError
 from celeriac.events import emit
@@ -37,7 +36,6 @@ _READ_BATCH_SIZE = 500
 _CUSTOM_RECHECK_S = 5.0
 
 
-@honor_overrides_of_aliases
 class DueTimeScheduleQueue:
     """The leader's schedules, ordered by when they are next due."""
 
@@ -104,9 +102,6 @@ class DueTimeScheduleQueue:
             waiting = self._schedules_by_due_time[due_at] = []
             heappush(self._due_times, due_at)
         waiting.append(declared)
-
-    # The name of earlier releases.
-    refresh = load_changed_schedules
 
 
 def _is_schedule_new_or_changed(declared: DeclaredSchedule, previous: DeclaredSchedule | None) -> bool:
@@ -284,9 +279,3 @@ class Scheduler(InMemoryBeatScheduler):
             self._publisher.close()
             store.close()
         super().close()
-
-
-# The names of earlier releases.
-is_ours = is_celeriac_scheduler
-ScheduleQueue = DueTimeScheduleQueue
-remove_unsupported_schedules = remove_schedules_unsupported_by_scheduler

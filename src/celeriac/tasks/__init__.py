@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from celeriac.hooks import Hooks
 from celeriac.runtime import DeadLetterSink, Runtime
+from celeriac.tasks.backoff import next_delay
 from celeriac.tasks.bases import HeavyTask, LightTask, ReportingTask
 from celeriac.tasks.coroutines import result_of
 from celeriac.tasks.task import Task
@@ -16,5 +17,6 @@ __all__ = [
     "ReportingTask",
     "Runtime",
     "Task",
+    "next_delay",
     "result_of",
 ]

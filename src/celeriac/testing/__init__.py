@@ -14,20 +14,14 @@ if TYPE_CHECKING:
     from celeriac.testing.harness import Harness, Mode, bench
     from celeriac.testing.journal import RetriedTask, SentTask
 
-    Bench = Harness
-    Retrying = RetriedTask
-    Sending = SentTask
 
 __all__ = [
-    "Bench",
     "DeadLetter",
     "Expect",
     "ExpectLetters",
     "Harness",
     "Mode",
     "RetriedTask",
-    "Retrying",
-    "Sending",
     "SentTask",
     "bench",
 ]
@@ -43,13 +37,9 @@ _MODULES = {
     "bench": "harness",
 }
 
-# The names of earlier releases.
-_ALIASES = {"Bench": "Harness", "Retrying": "RetriedTask", "Sending": "SentTask"}
-
 
 def __getattr__(name: str) -> Any:
     # Every pytest run loads the plugin in this package, so Celery is only imported when a test needs it.
-    name = _ALIASES.get(name, name)
     if name not in _MODULES:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     return getattr(import_module(f"{__name__}.{_MODULES[name]}"), name)

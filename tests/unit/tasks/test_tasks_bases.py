@@ -5,12 +5,12 @@ from __future__ import annotations
 import logging
 
 import pytest
+from celeriac.tasks.retry import next_delay
 
 import celeriac
 from celeriac.errors import NotNow
 from celeriac.plan import Letters, Plan, Policy, Retry, check
 from celeriac.tasks.bases import DOUBLING, HEAVY, LIGHT, STEADY
-from celeriac.tasks.retry import next_delay
 
 
 @pytest.fixture

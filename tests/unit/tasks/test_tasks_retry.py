@@ -5,6 +5,7 @@ from __future__ import annotations
 from datetime import timedelta
 
 import pytest
+from celeriac.tasks.retry import Died, exception_classes, next_delay
 from celery import Celery
 from celery.exceptions import Ignore, Reject, Retry
 from hypothesis import given
@@ -12,7 +13,6 @@ from hypothesis import strategies as st
 
 import celeriac
 from celeriac.errors import AppError
-from celeriac.tasks.retry import Died, exception_classes, next_delay
 
 
 def shop(**tasks: celeriac.Policy) -> Celery:

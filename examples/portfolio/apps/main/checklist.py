@@ -12,10 +12,8 @@ from collections.abc import Callable
 from io import StringIO
 from typing import TypeVar
 
-from celeriac import Plan
-from celeriac.control.letters import DeadLetterService
+from celeriac import Operator, Plan
 from celeriac.errors import redacted
-from celeriac.records import LetterFilter
 from celery import current_app
 from django.conf import settings
 from django.core.management import call_command
@@ -147,16 +145,10 @@ def failures_are_kept() -> str:
     """Error handling and logging operational."""
     result = tasks.generate_reports.delay(["nonsense"])
     _wait(lambda: result.state == "FAILURE", "a task that should have failed did not")
-    letters = DeadLetterService(_plan(), lambda: current_app)
-    ids: list[str] = []
-
-    def letter() -> list[str]:
-        ids[:] = letters.matching(LetterFilter(task_id=result.id))
-        return ids
-
-    _wait(letter, "its dead letter was not recorded")
-    letters.discard(ids)
-    letters.close()
+    operator = Operator(current_app)
+    letters = _wait(lambda: operator.dead_letters(task_id=result.id), "its dead letter was not recorded")
+    ids = [letter.id for letter in letters]
+    operator.discard(ids)
     log = settings.BASE_DIR / "logs/errors.log"
     _wait(lambda: log.exists() and result.id in log.read_text(), f"{log} does not mention it")
     return f"in {log.relative_to(settings.BASE_DIR)}, and stored as dead letter {ids[0][:8]}; discarded now"

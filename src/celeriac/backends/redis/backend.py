@@ -27,7 +27,6 @@ from celeriac.backends.redis.store import ResultScriptRunner, translating_errors
 from celeriac.backends.redis.watcher import REREAD_S, ResultWatcher
 from celeriac.backends.waiting import predecessor_ids
 from celeriac.compat import redis_results
-from celeriac.compat.renamed import honor_overrides_of_aliases
 from celeriac.errors import ResultsUnavailable, redacted
 from celeriac.events import emit
 from celeriac.plan.brokers import cluster_key_prefix, split_failover_urls
@@ -57,7 +56,6 @@ _CREDENTIALS = ("username", "password", "credential_provider")
 _green_clients: weakref.WeakKeyDictionary[Any, dict[str, Redis]] = weakref.WeakKeyDictionary()
 
 
-@honor_overrides_of_aliases
 class RedisBackend(ChordBackend, redis_results.RedisBackend):
     """Stores results, groups and chords in Redis.
 
@@ -354,10 +352,6 @@ class RedisBackend(ChordBackend, redis_results.RedisBackend):
     def _restore_group(self, group_id: str) -> dict[str, Any] | None:
         payload = self.get(self.get_key_for_group(group_id))
         return None if payload is None else {"result": self._decode_group_result(payload)}
-
-    # The names of earlier releases.
-    standing = check_write_allowed
-    part_payload = encode_part_outcome
 
 
 def _to_milliseconds(span: float | timedelta) -> int:

@@ -123,7 +123,7 @@ def list_workers(context: ConsoleContext, _: PageRequest) -> PageContent:
     draining = {name.partition("@")[0] for name, health in local.items() if health.phase == "stopping"}
     supervisor = context.cached_read("up", lambda: read_supervisor_state(context.plan)).value
     shortfall = {
-        name: pool.workers.min - sum(worker.pool == name for worker in workers)
+        name: pool.replica_range.min - sum(worker.pool == name for worker in workers)
         for name, pool in context.plan.pools.items()
     }
     return PageContent(

@@ -118,7 +118,9 @@ def check_empty_queue_without_workers(snapshot: SystemSnapshot) -> Iterator[Find
     up = snapshot.up.result()
     starting = {process.pool for process in up.processes if process.state == "starting"} if up else set()
     for queue in snapshot.queues.result():
-        pools = [name for name in pools_consuming_queue(plan, queue.name) if plan.pools[name].workers.min]
+        pools = [
+            name for name in pools_consuming_queue(plan, queue.name) if plan.pools[name].replica_range.min
+        ]
         is_idle = queue.consumers == 0 and not queue.is_unread and queue.paused_at is None
         if queue.is_declared and is_idle and pools and not starting & set(pools):
             yield Finding(

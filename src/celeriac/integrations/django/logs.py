@@ -26,7 +26,3 @@ def configure_logging(settings: Mapping[str, str]) -> None:
         if type(handler) is logging.StreamHandler:
             django_logger.removeHandler(handler)  # it would print every record twice
     set_up_logs(plan, settings.get("level"))
-
-
-# The name of earlier releases.
-log_as_planned = configure_logging

@@ -114,8 +114,3 @@ def error_to_django_check_message(problem: CeleriacError) -> CheckMessage:
         obj=problem.at,
         id=f"celeriac.{problem.code}",
     )
-
-
-# The names of earlier releases.
-check_plan = run_plan_system_check
-to_check_message = error_to_django_check_message

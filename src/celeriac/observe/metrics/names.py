@@ -326,7 +326,3 @@ DERIVED = (
 )
 #: The `status` label in celery_tasks_total for each metric family.
 STATUSES = {COMPLETIONS.name: "success", FAILURES.name: "failure", RETRIES.name: "retry"}
-
-
-# The name of earlier releases.
-Family = MetricFamily

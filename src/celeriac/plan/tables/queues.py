@@ -7,7 +7,6 @@ from typing import Annotated, Literal
 
 import msgspec
 
-from celeriac.compat.renamed import honor_overrides_of_aliases
 from celeriac.plan.tables import Duration, RangeConstraint, Size
 
 WhenFull = Literal["block", "reject", "spool"]
@@ -76,7 +75,6 @@ class Resources(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
     memory_reserved: Size | None = None
 
 
-@honor_overrides_of_aliases
 class Pool(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """A group of identically configured workers. Omitted settings come from the profile, then from the Celery app.
 
@@ -129,6 +127,3 @@ class Pool(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
         if isinstance(self.replicas, Replicas):
             return self.replicas
         return Replicas(min=self.replicas, max=self.replicas)
-
-    # The name of earlier releases.
-    workers = replica_range

@@ -11,7 +11,6 @@ from urllib.parse import urlsplit
 from kombu.transport import redis as stock
 
 from celeriac.compat.redis_connection import Address
-from celeriac.compat.renamed import honor_overrides_of_aliases
 from celeriac.errors import BrokerError, BrokerUnavailable
 from celeriac.plan.brokers import REDIS, REDIS_CLUSTER
 from celeriac.stores.redis_cluster import ClusterTopology
@@ -24,7 +23,6 @@ from celeriac.transports.transport import LeasingTransport
 LEASE_S = 10.0
 
 
-@honor_overrides_of_aliases
 class Transport(LeasingTransport, stock.Transport):
     """The transport for `redis://`, `rediss://` and `redis+socket://`.
 
@@ -89,9 +87,6 @@ class Transport(LeasingTransport, stock.Transport):
             server.disconnect()
         self._request_fetch_on_all_channels()
 
-    # The name of earlier releases.
-    is_read = is_queue_consumed
-
 
 def _noop_wake_callback() -> None: ...
 
@@ -123,7 +118,6 @@ class SentinelTransport(Transport):
         return super().create_channel(connection)
 
 
-@honor_overrides_of_aliases
 class ClusterTransport(Transport):
     """The transport for `redis+cluster://host:port;host:port/prefix`.
 
@@ -153,9 +147,6 @@ class ClusterTransport(Transport):
                 self._options.get("address_remap"),
             )
         return self._cluster
-
-    # The name of earlier releases.
-    cluster_by = get_or_create_cluster_topology
 
 
 class TlsClusterTransport(ClusterTransport):

@@ -5,7 +5,6 @@ from __future__ import annotations
 import sqlite3
 from typing import Any
 
-from celeriac.compat.renamed import honor_overrides_of_aliases
 from celeriac.plan.brokers import SQLITE
 from celeriac.transports.sql import SqlTransport
 from celeriac.transports.sqlite.channel import Channel
@@ -16,7 +15,6 @@ from celeriac.transports.sqlite.messages import DeadLetterPolicy
 from celeriac.transports.sqlite.store import BrokerFileConnection
 
 
-@honor_overrides_of_aliases
 class Transport(SqlTransport):
     """The transport for `sqlite:///path?durability=full|relaxed&lease=10s`.
 
@@ -61,6 +59,3 @@ class Transport(SqlTransport):
             clock=self.clock,
             on_tick=self._run_channel_maintenance,
         )
-
-    # The name of earlier releases.
-    letter_rule = dead_letter_policy

@@ -5,8 +5,8 @@ from __future__ import annotations
 import time
 from typing import Any
 
-from celeriac.control.broker import queues
-from celeriac.integrations.django.project import project_app, project_plan
+from celeriac import Operator
+from celeriac.integrations.django.project import project_app
 from django.conf import settings
 from django.core.management.base import BaseCommand, CommandError, CommandParser
 
@@ -54,7 +54,6 @@ class Command(BaseCommand):
 
 def _drawn() -> str:
     seen = {
-        it.name: it.ready + (it.delayed or 0) + (it.unacked or 0)
-        for it in queues(project_plan(), project_app)
+        it.name: it.ready + (it.delayed or 0) + (it.unacked or 0) for it in Operator(project_app()).queues()
     }
     return "  ".join(f"{name} {'#' * seen[name]:<12}{seen[name]:3}" for name in ("heavy", "light"))

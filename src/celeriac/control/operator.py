@@ -1,0 +1,184 @@
+"""`Operator`, the public interface to the queries and actions of this package."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable
+from contextlib import closing, suppress
+from datetime import timedelta
+from typing import TYPE_CHECKING, TypeVar, get_args
+
+from celeriac.app.pending import PendingTasks
+from celeriac.control import broker, cancelling
+from celeriac.control.broker import QueueReport
+from celeriac.control.cancelling import CancelResult
+from celeriac.control.letters import OPEN, DeadLetterService, LetterOperationResult
+from celeriac.control.runs import History, run_filter
+from celeriac.errors import AppError, BrokerError
+from celeriac.pending import PendingState, TaskFilter, TaskLookupResult, TaskScanResult
+from celeriac.plan import Plan
+from celeriac.records import Letter, LetterFilter, RunRecord, RunState
+from celeriac.runtime import runtime_of
+
+if TYPE_CHECKING:
+    from celery import Celery
+
+S = TypeVar("S", bound=str)
+
+
+class Operator:
+    """Inspects and changes a project's tasks from Python, as the command line does.
+
+    Each call opens and closes its own connections, so threads can share an instance. Actions are written to the
+    audit log. A `task` argument is a task name, or a pattern with `*` and `?`.
+
+    Args:
+        app: An app that Celeriac created or adopted.
+    """
+
+    def __init__(self, app: Celery) -> None:
+        if not hasattr(app, "conf"):
+            raise _argument_error(f"Operator needs a Celery app, not {type(app).__name__}", "pass the app")
+        self._app = app
+
+    def queues(self) -> list[QueueReport]:
+        """Return the state of each queue, starting with those of the plan.
+
+        Raises:
+            BrokerError: If the broker is unavailable.
+        """
+        return broker.queues(self._plan, lambda: self._app)
+
+    def pending(
+        self,
+        *,
+        task: str | None = None,
+        queue: str | None = None,
+        states: Collection[PendingState] | None = None,
+        limit: int = 100,
+    ) -> TaskScanResult:
+        """List the tasks that no worker holds yet: those that are staged, scheduled, blocked or ready.
+
+        Returns:
+            The `tasks`, and in `gaps` the stores that could not be searched.
+        """
+        with PendingTasks.of(self._app) as pending:
+            return pending.scan(
+                TaskFilter(task=task),
+                queue,
+                limit=_checked_limit(limit),
+                states=_states(states, PendingState),
+            )
+
+    def find(self, task_id: str) -> TaskLookupResult:
+        """Search all stores for an unfinished task.
+
+        Returns:
+            The `task` or None, and in `gaps` the stores that could not be searched.
+        """
+        with PendingTasks.of(self._app) as pending:
+            return pending.find(task_id)
+
+    def history(
+        self,
+        *,
+        task: str | None = None,
+        queue: str | None = None,
+        states: Collection[RunState] | None = None,
+        since: timedelta | None = None,
+        limit: int = 50,
+    ) -> list[RunRecord]:
+        """List recorded runs, most recently updated first. Runs are recorded only if the plan has `[records]`."""
+        wanted = run_filter(task=task, queue=queue, states=_states(states, RunState), since=since)
+        with closing(History(self._plan)) as history:
+            return history.page(wanted, _checked_limit(limit))
+
+    def dead_letters(
+        self,
+        *,
+        task: str | None = None,
+        task_id: str | None = None,
+        queue: str | None = None,
+        reason: str | None = None,
+        limit: int = 50,
+    ) -> list[Letter]:
+        """List the dead letters that have been neither replayed nor discarded, newest first.
+
+        While the broker is unavailable, the list lacks those that are still in the dead-letter queue.
+        """
+        wanted = LetterFilter(task=task, task_id=task_id, queue=queue, reason=reason, states=OPEN)
+        with self._open_letters() as letters:
+            with suppress(BrokerError):
+                letters.record_queued_letters()
+            return letters.page(wanted, _checked_limit(limit))
+
+    def replay(self, ids: str | Iterable[str], *, queue: str | None = None) -> LetterOperationResult:
+        """Send the tasks of dead letters again, to their own queue or to `queue`. `ids` are letter ids."""
+        with self._open_letters() as letters:
+            return letters.replay(_ids(ids), queue=queue)
+
+    def discard(self, ids: str | Iterable[str]) -> LetterOperationResult:
+        """Discard dead letters permanently. `ids` are letter ids."""
+        with self._open_letters() as letters:
+            return letters.discard(_ids(ids))
+
+    def cancel(self, ids: str | Iterable[str]) -> CancelResult:
+        """Cancel tasks by id, in any state, and wait up to five seconds for running tasks to stop.
+
+        Raises:
+            BrokerError: If the broker is unavailable or cannot cancel tasks.
+        """
+        return cancelling.cancel(self._plan, self._app, _ids(ids))
+
+    def cancel_matching(
+        self,
+        task: str,
+        *,
+        queue: str | None = None,
+        older_than: timedelta | None = None,
+        running: bool = False,
+    ) -> CancelResult:
+        """Cancel the waiting tasks whose name matches. With `running`, also cancel those that workers hold.
+
+        Raises:
+            BrokerError: If the queue does not exist, or the broker cannot be searched.
+        """
+        if not task:
+            raise _argument_error("the task name is empty", 'pass "*" to cancel all tasks')
+        choice = cancelling.task_filter(task=task, older_than=older_than)
+        return cancelling.cancel_matching(self._plan, self._app, choice, queue, running=running)
+
+    @property
+    def _plan(self) -> Plan:
+        # Reading a setting makes the app select its broker, which can replace the plan in its runtime.
+        self._app.conf.get("broker_url")
+        return runtime_of(self._app).plan
+
+    def _open_letters(self) -> closing[DeadLetterService]:
+        return closing(DeadLetterService(self._plan, lambda: self._app))
+
+
+def _ids(ids: str | Iterable[str]) -> list[str]:
+    listed = [ids] if isinstance(ids, str) else list(ids)
+    for item in listed:
+        if not isinstance(item, str):
+            raise _argument_error(f"an id must be a string, not {type(item).__name__}", "pass its `id`")
+    return listed
+
+
+def _states(states: Collection[S] | None, kind: object) -> tuple[S, ...] | None:
+    if states is None:
+        return None
+    known = get_args(kind)
+    if isinstance(states, str) or not set(states) <= set(known):
+        raise _argument_error(f"{states!r} is not a list of states", f"pass a list of {', '.join(known)}")
+    return tuple(states)
+
+
+def _checked_limit(limit: int) -> int:
+    if not isinstance(limit, int) or limit < 1:
+        raise _argument_error(f"the limit is {limit!r}", "pass a whole number of at least 1")
+    return limit
+
+
+def _argument_error(problem: str, fix: str) -> AppError:
+    return AppError("APP-120", f"{problem}.", at="celeriac.Operator", fix=fix)

@@ -1,0 +1,44 @@
+"""`Operator` finds and changes the tasks of a real broker and a real worker."""
+
+import pytest
+
+from celeriac import Operator
+from celeriac.errors import AppError
+from servers.console import app_of, plan_in
+
+
+@pytest.fixture
+def app(tmp_path):
+    return app_of(plan_in(tmp_path))
+
+
+def test_pending_tasks_are_counted_listed_and_cancelled(app):
+    operator, task = Operator(app), app.tasks["shop.import_row"]
+    first, second = (task.apply_async([number], queue="low") for number in range(2))
+    later = task.apply_async([3], queue="low", countdown=3600)
+
+    assert [(queue.ready, queue.delayed) for queue in operator.queues() if queue.name == "low"] == [(2, 1)]
+    assert [found.id for found in operator.pending(states=["scheduled"]).tasks] == [later.id]
+    assert operator.pending(task="shop.*", limit=2).is_truncated
+    assert operator.find(first.id).task.state == "ready"
+
+    assert operator.cancel(first.id).withdrawn == (first.id,)
+    assert operator.cancel_matching("other.*").count == 0
+    assert set(operator.cancel_matching("shop.*", queue="low").withdrawn) == {second.id, later.id}
+    assert operator.pending().tasks == ()
+
+
+@pytest.mark.parametrize(
+    "call",
+    [
+        lambda app: Operator(app.celeriac.plan),
+        lambda app: Operator(app).cancel([app.AsyncResult("a")]),
+        lambda app: Operator(app).cancel_matching(None),
+        lambda app: Operator(app).pending(states="ready"),
+        lambda app: Operator(app).history(states=["broken"]),
+        lambda app: Operator(app).dead_letters(limit=0),
+    ],
+)
+def test_invalid_argument_is_refused(app, call):
+    with pytest.raises(AppError, match="APP-120"):
+        call(app)
