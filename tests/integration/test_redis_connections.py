@@ -27,7 +27,7 @@ from celeriac.errors import BrokerError, BrokerUnavailable
 from celeriac.stores.redis import open_redis
 from celeriac.stores.redis_scripts import ScriptRunner
 from celeriac.stores.scripts import LuaScript
-from celeriac.transports.location import to_kombu_url_and_transport_if_redis
+from celeriac.transports.location import to_kombu_url_and_transport
 from celeriac.transports.redis.keys import KeyNames
 from servers.redis_faults import FaultyRedis
 from servers.redis_server import free_port
@@ -54,7 +54,7 @@ def started(folder: Path, *options: str) -> Iterator[FaultyRedis]:
 
 
 def connect(url: str, **options: Any) -> Connection:
-    located = to_kombu_url_and_transport_if_redis(url)
+    located = to_kombu_url_and_transport(url)
     assert located is not None
     return Connection(located.url, transport=located.transport, transport_options=options)
 

@@ -15,7 +15,7 @@ from redis import Redis
 
 from celeriac import NotSent, Plan, create_app
 from celeriac.plan import Sending
-from celeriac.transports.location import to_kombu_url_and_transport_if_redis
+from celeriac.transports.location import to_kombu_url_and_transport
 from celeriac.transports.redis.admin import RedisAdmin
 from celeriac.transports.settings import BrokerSettings
 from servers.redis_faults import FaultyRedis
@@ -31,7 +31,7 @@ class Worker:
     living: ClassVar[set[Worker]] = set()
 
     def __init__(self, url: str, **more: Any) -> None:
-        located = to_kombu_url_and_transport_if_redis(url)
+        located = to_kombu_url_and_transport(url)
         assert located is not None
         options = {"lease": LEASE_S, **more}
         self.connection = Connection(located.url, transport=located.transport, transport_options=options)
@@ -72,7 +72,7 @@ def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RedisServer]:
 
 
 def send(url: str, body: str, **options: Any) -> None:
-    located = to_kombu_url_and_transport_if_redis(url)
+    located = to_kombu_url_and_transport(url)
     assert located is not None
     with Connection(located.url, transport=located.transport) as connection:
         connection.Producer().publish(body, routing_key="jobs", declare=[JOBS], **options)
@@ -131,7 +131,7 @@ def test_outage_does_not_expire_the_lease_of_a_live_consumer(tmp_path: Path) -> 
 
 @pytest.fixture
 def view(server: RedisServer) -> Iterator[RedisAdmin]:
-    located = to_kombu_url_and_transport_if_redis(server.url)
+    located = to_kombu_url_and_transport(server.url)
     assert located is not None
     view = RedisAdmin(BrokerSettings(located.url, queues=("jobs", "celeriac.dead")))
     yield view

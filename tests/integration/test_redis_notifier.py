@@ -11,7 +11,7 @@ import pytest
 from kombu import Connection, Queue
 from kombu.asynchronous import Hub
 
-from celeriac.transports.location import to_kombu_url_and_transport_if_redis
+from celeriac.transports.location import to_kombu_url_and_transport
 from celeriac.transports.redis.scripts import FETCH
 from servers.redis_server import RedisServer
 
@@ -21,7 +21,7 @@ JOBS = Queue("jobs", routing_key="jobs")
 @pytest.fixture
 def connection(redis_server: RedisServer) -> Iterator[Connection]:
     redis_server.flush()
-    located = to_kombu_url_and_transport_if_redis(redis_server.url)
+    located = to_kombu_url_and_transport(redis_server.url)
     assert located is not None
     with Connection(located.url, transport=located.transport) as connection:
         yield connection

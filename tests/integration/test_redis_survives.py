@@ -18,7 +18,7 @@ from redis import Redis
 
 from celeriac.errors import BrokerUnavailable
 from celeriac.transports.admin import QueueState
-from celeriac.transports.location import to_kombu_url_and_transport_if_redis
+from celeriac.transports.location import to_kombu_url_and_transport
 from celeriac.transports.redis.admin import RedisAdmin
 from celeriac.transports.redis.scripts import FETCH
 from celeriac.transports.settings import BrokerSettings
@@ -131,7 +131,7 @@ def send(project: Project, key: str, seconds: float = 0.0) -> None:
 
 
 def state(url: str, queue: str = "celery") -> QueueState:
-    located = to_kombu_url_and_transport_if_redis(url)
+    located = to_kombu_url_and_transport(url)
     assert located is not None
     view = RedisAdmin(BrokerSettings(located.url, queues=(queue,)))
     try:

@@ -115,7 +115,7 @@ def _queue_declaration_differences(before: AppSnapshot, after: AppSnapshot) -> l
 
 def uses_redis_broker(snapshot: AppSnapshot) -> bool:
     """Return whether the app's broker is Redis."""
-    return capabilities_of(snapshot.broker).is_redis
+    return capabilities_of(snapshot.broker).uses_stock_lists
 
 
 def uses_task_priorities(snapshot: AppSnapshot) -> bool:

@@ -27,7 +27,7 @@ def move_delayed_tasks_to_stock_redis_queues(plan: Plan) -> dict[str, int]:
         BrokerError: If the broker is unavailable.
     """
     settings = BrokerSettings.from_plan(plan)
-    if not settings.capabilities.is_redis:
+    if not settings.capabilities.uses_stock_lists:
         return {}
     with closing(open_admin(settings)) as admin:
         queues = [queue.name for queue in admin.queues() if queue.name != plan.letters.queue]

@@ -125,7 +125,9 @@ class BrokerSettingsDeriver:
         uses_celeriac_transport = resolved is not None and conf.broker_transport == resolved.transport
         if uses_celeriac_transport and app.amqp.Connection is KombuConnection:
             app.amqp.Connection = Connection
-        uses_plan_options = uses_celeriac_transport or capabilities_of(conf.broker_url or "").is_file
+        uses_plan_options = (
+            uses_celeriac_transport if resolved else capabilities_of(conf.broker_url or "").is_ours
+        )
         defaults = broker_transport_options_from_plan(self.plan) if uses_plan_options else {}
         explicit_options = {
             **self.plan.celery.get("broker_transport_options", {}),

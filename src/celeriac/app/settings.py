@@ -230,7 +230,7 @@ def broker_transport_options_from_plan(plan: Plan) -> dict[str, Any]:
     if not broker.broadcasts:
         # SQS has no topics.
         options["keeps_events"] = plan.records is not None
-    if broker.is_postgres:
+    if broker.records_plans:
         # Lets `doctor` notice plans that share a schema.
         options["plan_name"] = plan.name
     return options

@@ -11,7 +11,7 @@ from typing import Any
 
 from celeriac.errors import CommandError, redacted
 from celeriac.plan import Plan, Records, check
-from celeriac.plan.brokers import capabilities_of, scheme_of
+from celeriac.plan.brokers import make_sqlite_url_absolute
 
 BROKER_VARIABLE = "CELERY_BROKER_URL"
 CONTENT_TYPE_VARIABLE = "CELERIAC_CONTENT_TYPE"
@@ -32,12 +32,9 @@ def build_observe_only_plan(broker: str, transport_options: Mapping[str, Any], *
     for problem in check(Plan(broker=broker)):
         if problem.severity == "error":
             raise CommandError(problem.code, problem.message, at=source, known=problem.known, fix=problem.fix)
-    if capabilities_of(broker).is_file:
-        from celeriac.plan.brokers import make_sqlite_url_absolute
-
-        broker = make_sqlite_url_absolute(broker, Path.cwd())
+    broker = make_sqlite_url_absolute(broker, Path.cwd())
     folder = _state_folder_for_observed_broker(broker, transport_options)
-    transport_options = {**_detect_redis_separator_option(broker, transport_options), **transport_options}
+    transport_options = {**_detect_transport_options(broker, transport_options), **transport_options}
     # With `result_expires`, Celery would add a cleanup schedule that is not the application's.
     settings: dict[str, Any] = {"result_expires": 0, **_settings_for_custom_json_content_type()}
     if transport_options:
@@ -55,20 +52,16 @@ def build_observe_only_plan(broker: str, transport_options: Mapping[str, Any], *
     )
 
 
-def _detect_redis_separator_option(broker: str, given: Mapping[str, Any]) -> dict[str, str]:
-    """Return the transport options that can be read from the application's keys in Redis."""
-    if "sep" in given or not capabilities_of(broker).is_redis or "cluster" in scheme_of(broker):
-        return {}
-    try:
-        from celeriac.transports.redis.separator import detect_binding_separator
-        from celeriac.transports.settings import BrokerSettings
+def _detect_transport_options(broker: str, given: Mapping[str, Any]) -> dict[str, str]:
+    """Return the transport options that can be read from the application's data in the broker."""
+    from celeriac.transports.registry import load_driver
+    from celeriac.transports.settings import BrokerSettings
 
-        separator = detect_binding_separator(
-            BrokerSettings(broker, celery={"broker_transport_options": given})
-        )
+    settings = BrokerSettings(broker, celery={"broker_transport_options": given})
+    try:
+        return load_driver(settings.capabilities).detect_options(settings)
     except Exception:  # The command itself reports an unavailable broker or a missing client library.
         return {}
-    return {"sep": separator} if separator else {}
 
 
 def _settings_for_custom_json_content_type() -> dict[str, Any]:

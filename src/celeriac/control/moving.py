@@ -29,7 +29,7 @@ from celeriac.flow.context import FlowContext
 from celeriac.flow.export import pause_limited_tasks_during_export
 from celeriac.pending import TaskExportResult
 from celeriac.plan import Plan
-from celeriac.plan.brokers import FILESYSTEM, MEMORY, find_broker_scheme
+from celeriac.plan.brokers import find_broker_scheme
 from celeriac.plan.postgres import parse_broker_url
 from celeriac.schedule.ledger import LedgerEntry, ScheduleLedger
 from celeriac.transports.settings import BrokerSettings
@@ -89,9 +89,9 @@ def move_between_brokers(
         get_or_create_app_for_plan_broker(new, app),
     )
     for side in (old, new):
-        if not BrokerSettings(side.broker).capabilities.is_file:
+        if BrokerSettings(side.broker).capabilities.has_server:
             require_reachable_broker(side)
-    if _is_same_postgres_broker(old, new):
+    if _is_same_database_broker(old, new):
         raise _same_broker_error(target)
     with (
         audited_action(plan, "move", f"{redacted(source)} to {redacted(target)}") as entry,
@@ -140,9 +140,9 @@ def _same_broker_error(target: str) -> CommandError:
     )
 
 
-def _is_same_postgres_broker(old: Plan, new: Plan) -> bool:
+def _is_same_database_broker(old: Plan, new: Plan) -> bool:
     """Compare brokers by querying them, because two URLs can refer to the same tables."""
-    if not all(BrokerSettings(plan.broker).capabilities.is_postgres for plan in (old, new)):
+    if not all(BrokerSettings(plan.broker).capabilities.shares_database for plan in (old, new)):
         return False
     if parse_broker_url(old.broker).schema != parse_broker_url(new.broker).schema:
         return False
@@ -165,7 +165,7 @@ def _require_distinct_supported_brokers(plan: Plan, source: str, target: str) ->
         raise _same_broker_error(target)
     for url in (source, target):
         scheme = find_broker_scheme(url)
-        if scheme is None or scheme.capabilities in (MEMORY, FILESYSTEM):
+        if scheme is None or not scheme.capabilities.transfers:
             raise CommandError(
                 "UP-071",
                 f'tasks cannot be moved from or to "{redacted(url)}".',

@@ -16,11 +16,11 @@ from celeriac.app.brokers import supports_remote_control
 from celeriac.errors import BrokerError, CeleriacError
 from celeriac.observe.heartbeat import heartbeats_folder
 from celeriac.plan import Plan
-from celeriac.plan.brokers import capabilities_of, scheme_of
+from celeriac.plan.brokers import capabilities_of
 from celeriac.runtime import POLICIES_SETTING
 from celeriac.transports.admin import ConsumerState
 from celeriac.transports.generic import broker_unreachable_error, summarize_error
-from celeriac.transports.registry import probe_broker
+from celeriac.transports.registry import load_driver, probe_broker
 from celeriac.transports.settings import BrokerSettings
 from celeriac_probe import heartbeats
 
@@ -58,10 +58,8 @@ def open_remote_control(plan: Plan, app: Celery) -> Iterator[Any]:
     """Provide `app.control`. Raise `BrokerError` if the broker is unreachable before or during the block."""
     # Celery would otherwise retry the connection for a long time.
     require_reachable_broker(plan)
-    if plan.observing and capabilities_of(plan.broker).is_redis and "cluster" not in scheme_of(plan.broker):
-        from celeriac.transports.redis.separator import require_matching_binding_separator  # noqa: PLC0415 - optional
-
-        require_matching_binding_separator(BrokerSettings.from_plan(plan))
+    if plan.observing:
+        load_driver(capabilities_of(plan.broker)).require_matching_options(BrokerSettings.from_plan(plan))
     connection: Any = app.connection_for_write()
     try:
         yield app.control

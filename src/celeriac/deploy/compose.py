@@ -318,7 +318,7 @@ def _postgres_service(plan: Plan, local_server: ComposeManagedServer) -> dict[st
         unquote(local_server.path.removeprefix("/"))
     ) or rabbitmq_and_postgres_user_name(plan)
     service: dict[str, Any] = {"image": "postgres:17-alpine"}
-    if capabilities_of(plan.broker).is_postgres:
+    if capabilities_of(plan.broker).shares_database:
         # Old and new workers overlap during an update.
         connections = _POSTGRES_DEFAULT_CONNECTIONS + 2 * estimate_connections(plan, cpus=_ASSUMED_CPUS)
         service["command"] = CommentedValue(

@@ -11,12 +11,12 @@ from celeriac.coordination import tables as coordination
 from celeriac.deploy.units import celeriac_render_command_text
 from celeriac.errors import DeployError
 from celeriac.plan import Plan
-from celeriac.plan.brokers import capabilities_of
+from celeriac.plan.brokers import capabilities_of, is_postgres_url
 from celeriac.plan.postgres import PostgresUrl, parse_broker_url, parse_url
 from celeriac.publish.outbox.table import TABLE, define_auto_created_outbox_table
 from celeriac.records import schema as records
 from celeriac.records import stats
-from celeriac.transports.postgres.schema import schema_sql
+from celeriac.transports.registry import load_database_driver
 
 _DIALECT = make_url("postgresql+psycopg://").get_dialect()()
 _ADDRESS_PARAMETERS = ("host", "port", "dbname", "service")
@@ -52,8 +52,12 @@ def has_postgres_store(plan: Plan) -> bool:
     return any(_iter_postgres_store_urls(plan))
 
 
+def _find_database_broker(plan: Plan) -> str | None:
+    return next((url for url in plan.broker_urls if capabilities_of(url).shares_database), None)
+
+
 def _iter_postgres_store_urls(plan: Plan) -> Iterator[tuple[str, PostgresUrl]]:
-    broker = next((url for url in plan.broker_urls if capabilities_of(url).is_postgres), None)
+    broker = _find_database_broker(plan)
     if broker is not None:
         plan = plan.with_broker(broker, "")
         yield "broker", parse_broker_url(broker)
@@ -61,7 +65,7 @@ def _iter_postgres_store_urls(plan: Plan) -> Iterator[tuple[str, PostgresUrl]]:
     for store, url in {**stores, "outbox": plan.outbox_url or ""}.items():
         # Django's own migration creates celeriac_outbox.
         is_migrated = store == "outbox" and url.startswith("django:") and "schema=" not in url
-        if capabilities_of(url).is_postgres and not is_migrated:
+        if is_postgres_url(url) and not is_migrated:
             yield store, parse_url(url)
 
 
@@ -77,14 +81,15 @@ def _render_sql_file_for_database(plan: Plan, stores: dict[str, PostgresUrl]) ->
         *(f"CREATE SCHEMA IF NOT EXISTS {schema};" for schema in schemas if schema != '"public"'),
     ]
     sections = [
-        f"-- {store}\n\n{_create_tables_sql_for_store(store, url).strip()}" for store, url in stores.items()
+        f"-- {store}\n\n{_create_tables_sql_for_store(plan, store, url).strip()}"
+        for store, url in stores.items()
     ]
     return "\n\n".join(["\n".join(head), *sections]) + "\n"
 
 
-def _create_tables_sql_for_store(store: str, url: PostgresUrl) -> str:
+def _create_tables_sql_for_store(plan: Plan, store: str, url: PostgresUrl) -> str:
     if store == "broker":
-        return schema_sql(url)
+        return load_database_driver(_find_database_broker(plan) or "").schema_sql(url)
     if store == "results":
         from celeriac.backends import postgres_database  # noqa: PLC0415 - needs psycopg
 

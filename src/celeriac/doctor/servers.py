@@ -1,4 +1,4 @@
-"""Readings from servers and workers: clocks, RabbitMQ's alarms, queues and permissions, and registered tasks."""
+"""Readings from servers and workers: clocks, queue arguments and registered tasks."""
 
 from __future__ import annotations
 
@@ -14,18 +14,13 @@ from sqlalchemy import text
 
 from celeriac.app.brokers import supports_remote_control
 from celeriac.doctor.finding import format_url_without_secrets
-from celeriac.observe.metrics.rabbitmq_api import get_api_json, management_api_url
 from celeriac.plan import Plan
 from celeriac.plan.brokers import capabilities_of
 from celeriac.stores import REDIS_SCHEMES
 from celeriac.stores.sql import close_engine, open_connection, open_engine
-from celeriac.transports.rabbitmq import delay_queues, management
-from celeriac.transports.rabbitmq.permissions import find_forbidden_queues_and_exchanges
-from celeriac.transports.settings import BrokerSettings
 
 #: How long to wait for replies. A worker that is running a task in its main loop misses this and is omitted.
 _REPLY_TIMEOUT_S = 1.5
-_BROKER_TIMEOUT_S = 5.0
 
 
 class ClockSkew(msgspec.Struct, frozen=True, kw_only=True):
@@ -75,52 +70,6 @@ def _measure_clock_skew(url: str, plan: Plan) -> Iterator[ClockSkew]:
     )
 
 
-class RabbitMQAlarm(msgspec.Struct, frozen=True, kw_only=True):
-    """A RabbitMQ resource alarm, during which a node blocks publishers.
-
-    Attributes:
-        kind: "memory" or "disk".
-        used: The bytes in use for a memory alarm, or the free bytes for a disk alarm.
-        limit: The alarm's threshold in bytes.
-    """
-
-    node: str
-    kind: str
-    used: int
-    limit: int
-
-
-def read_rabbitmq_alarms(plan: Plan) -> list[RabbitMQAlarm]:
-    """Return the active alarms, or an empty list if the plan does not specify the management API.
-
-    Raises:
-        OSError, ValueError: If the API cannot be queried.
-    """
-    api = management_api_url(plan)
-    return (
-        [alarm for node in get_api_json(api, "nodes") for alarm in _parse_rabbitmq_node_alarms(node)]
-        if api
-        else []
-    )
-
-
-def _parse_rabbitmq_node_alarms(node: dict[str, Any]) -> Iterator[RabbitMQAlarm]:
-    name = str(node.get("name"))
-    if "mem_alarm" not in node or "disk_free_alarm" not in node:
-        raise ValueError(f"{name} has not reported its alarms yet")
-    if node.get("mem_alarm"):
-        yield RabbitMQAlarm(
-            node=name, kind="memory", used=int(node.get("mem_used", 0)), limit=int(node.get("mem_limit", 0))
-        )
-    if node.get("disk_free_alarm"):
-        yield RabbitMQAlarm(
-            node=name,
-            kind="disk",
-            used=int(node.get("disk_free", 0)),
-            limit=int(node.get("disk_free_limit", 0)),
-        )
-
-
 def find_queues_with_mismatched_arguments(plan: Plan, load: Callable[[], Celery]) -> dict[str, str]:
     """Return RabbitMQ's description of the mismatch for each queue whose arguments differ from the plan.
 
@@ -136,48 +85,6 @@ def find_queues_with_mismatched_arguments(plan: Plan, load: Callable[[], Celery]
                 channel.queue_declare(queue.name, passive=True)
                 queue(channel).queue_declare()
         return dict(getattr(connection.transport, "mismatched_queue_errors", {}))
-
-
-class QueueExpiryPolicy(msgspec.Struct, frozen=True, kw_only=True):
-    """A RabbitMQ policy that deletes `queues` once they have been unused for `after_s`."""
-
-    policy: str
-    after_s: float
-    queues: tuple[str, ...]
-
-
-def read_queue_expiry_policies(plan: Plan) -> list[QueueExpiryPolicy]:
-    """Return the expiry policies of the plan's queues and the delay queues, if the plan specifies the management API.
-
-    Raises:
-        OSError, ValueError: If the API cannot be queried.
-    """
-    api = management_api_url(plan)
-    if api is None:
-        return []
-    settings = BrokerSettings.from_plan(plan)
-    virtual_host = settings.create_connection(_BROKER_TIMEOUT_S).virtual_host or "/"
-    by_policy: dict[tuple[str, float], list[str]] = {}
-    for queue, policy, after_s in management.list_expiring_queues(api, virtual_host):
-        if queue in settings.queues or queue.startswith(delay_queues.PREFIX):
-            by_policy.setdefault((policy, after_s), []).append(queue)
-    return [
-        QueueExpiryPolicy(policy=policy, after_s=after_s, queues=tuple(sorted(queues)))
-        for (policy, after_s), queues in by_policy.items()
-    ]
-
-
-def forbidden_delay_queue_names(plan: Plan) -> list[str]:
-    """Return the names of RabbitMQ's delay queues and exchanges that the broker user may not use.
-
-    Errors from the broker client propagate.
-    """
-    if capabilities_of(plan.broker, plan.celery.get("broker_transport")).delays != "queues":
-        return []
-    with BrokerSettings.from_plan(plan).create_connection(_BROKER_TIMEOUT_S) as connection:
-        return find_forbidden_queues_and_exchanges(
-            connection, delay_queues.sample_delay_queue_and_exchange_names(plan.queues)
-        )
 
 
 def registered_tasks_by_worker(app: Celery, workers: Sequence[str]) -> dict[str, set[str]]:

@@ -15,13 +15,13 @@ from celeriac.control.repeats import Repeat, find_unplanned_repeats
 from celeriac.control.runs import History
 from celeriac.control.schedules import ScheduleReport, open_schedule_service
 from celeriac.coordination import LeaseTerm, tables_exist
-from celeriac.doctor import floods, host, postgres, servers, stalls, stuck, workers
+from celeriac.doctor import floods, host, servers, stalls, stuck, workers
 from celeriac.errors import CeleriacError
 from celeriac.flow.waiting import TELL_TASK
 from celeriac.observe.heartbeat import heartbeats_folder
 from celeriac.pending import PendingCounts, PendingState, TaskFilter
 from celeriac.plan import Plan
-from celeriac.plan.brokers import capabilities_of, cluster_node_urls
+from celeriac.plan.brokers import capabilities_of
 from celeriac.records import DeadLetterStore, FailureSummary, Letter, LetterCount, LetterFilter, RunRecord
 from celeriac.records.database import has_current_schema
 from celeriac.records.stats import PERIODS, StatsStore
@@ -30,8 +30,7 @@ from celeriac.redaction import redacted
 from celeriac.schedule.reading import read_enabled_schedules
 from celeriac.schedule.slots import DeclaredSchedule
 from celeriac.stores.sql import open_engine_if_database_exists
-from celeriac.transports.location import to_kombu_url_and_transport_if_redis
-from celeriac.transports.registry import probe_broker
+from celeriac.transports.registry import probe_broker, read_server
 from celeriac.transports.settings import BrokerSettings
 from celeriac_probe import heartbeats
 
@@ -39,8 +38,13 @@ if TYPE_CHECKING:
     from celery import Celery
 
     from celeriac.transports.admin import ConsumerState
-    from celeriac.transports.redis.admin import ClusterNode
-    from celeriac.transports.redis.server import ServerState
+    from celeriac.transports.readings import (
+        ClusterNode,
+        PostgresState,
+        QueueExpiryPolicy,
+        RabbitMQAlarm,
+        ServerState,
+    )
 
 
 T = TypeVar("T")
@@ -147,13 +151,13 @@ class SystemSnapshot:
             "holders", self._skip_if_broker_unreachable(lambda: broker.all_consumers(plan, load))
         )
         self.server: LazyBackgroundReading[ServerState | None] = self._make_lazy_reading(
-            "server", self._skip_if_broker_unreachable(self._read_redis_server_state)
+            "server", self._skip_if_broker_unreachable(lambda: read_server(plan, "redis", None))
         )
-        self.postgres: LazyBackgroundReading[postgres.PostgresState | None] = self._make_lazy_reading(
+        self.postgres: LazyBackgroundReading[PostgresState | None] = self._make_lazy_reading(
             "postgres", self._read_postgres_server_state
         )
-        self.alarms: LazyBackgroundReading[list[servers.RabbitMQAlarm]] = self._make_lazy_reading(
-            "alarms", lambda: servers.read_rabbitmq_alarms(plan)
+        self.alarms: LazyBackgroundReading[list[RabbitMQAlarm]] = self._make_lazy_reading(
+            "alarms", lambda: read_server(plan, "alarms", [])
         )
         self.differing: LazyBackgroundReading[dict[str, str]] = self._make_lazy_reading(
             "differing",
@@ -161,17 +165,17 @@ class SystemSnapshot:
                 lambda: servers.find_queues_with_mismatched_arguments(plan, load)
             ),
         )
-        self.expiries: LazyBackgroundReading[list[servers.QueueExpiryPolicy]] = self._make_lazy_reading(
-            "expiries", lambda: servers.read_queue_expiry_policies(plan)
+        self.expiries: LazyBackgroundReading[list[QueueExpiryPolicy]] = self._make_lazy_reading(
+            "expiries", lambda: read_server(plan, "expiries", [])
         )
         self.permissions: LazyBackgroundReading[list[str]] = self._make_lazy_reading(
-            "permissions", self._skip_if_broker_unreachable(lambda: servers.forbidden_delay_queue_names(plan))
+            "permissions", self._skip_if_broker_unreachable(lambda: read_server(plan, "permissions", []))
         )
         self.registered: LazyBackgroundReading[dict[str, set[str]]] = self._make_lazy_reading(
             "registered", lambda: servers.registered_tasks_by_worker(load(), self.live_worker_names())
         )
         self.cluster: LazyBackgroundReading[list[ClusterNode]] = self._make_lazy_reading(
-            "cluster", self._skip_if_broker_unreachable(self._read_cluster_nodes)
+            "cluster", self._skip_if_broker_unreachable(lambda: read_server(plan, "cluster", []))
         )
         self.stalls: LazyBackgroundReading[list[stalls.StalledQueue]] = LazyBackgroundReading(
             "stalls", self._find_stalled_queues, 2 * within_s
@@ -290,7 +294,7 @@ class SystemSnapshot:
     def _broker_unreachable_reason(self) -> str | None:
         """Return the reason why the broker is unreachable, or None if it is reachable."""
         plan = self.plan
-        if not capabilities_of(plan.broker).is_file:
+        if capabilities_of(plan.broker).has_server:
             return probe_broker(BrokerSettings.from_plan(plan), _CONNECT_TIMEOUT_S)
         try:
             # Unlike a connection, the admin does not create a missing file.
@@ -300,31 +304,14 @@ class SystemSnapshot:
             return first_line_of_error(error)
         return None
 
-    def _read_redis_server_state(self) -> ServerState | None:
-        """Return the state of the Redis server, or None if the broker is not Redis."""
-        if to_kombu_url_and_transport_if_redis(self.plan.broker) is None:
-            return None
-        with broker.open_searchable_admin(self.plan) as admin:
-            redis: Any = admin
-            state: ServerState = redis.read_server_state()
-            return state
-
-    def _read_postgres_server_state(self) -> postgres.PostgresState | None:
+    def _read_postgres_server_state(self) -> PostgresState | None:
         # This can explain why the broker is unusable, so it is attempted even then.
         try:
-            return postgres.read_postgres_state(self.plan)
+            return read_server(self.plan, "postgres", None)
         except Exception as error:  # psycopg is optional, so its exception classes cannot be imported here.
             if self.broker.result() is not None:
                 raise ReadingUnavailable("broker", "the broker cannot be reached") from error
             raise
-
-    def _read_cluster_nodes(self) -> list[ClusterNode]:
-        if not cluster_node_urls(self.plan.broker):
-            return []
-        with broker.open_searchable_admin(self.plan) as admin:
-            redis: Any = admin
-            nodes: list[ClusterNode] = redis.cluster_nodes()
-            return nodes
 
     def _find_stalled_queues(self) -> list[stalls.StalledQueue]:
         plan, load = self.plan, self.load
@@ -402,9 +389,8 @@ class SystemSnapshot:
 
     def _tasks_sent_without_plan(self) -> dict[str, list[str]]:
         """Return the names of the queued tasks that lack Celeriac's send time, by queue."""
-        # Only on Redis does every message of Celeriac's transport have a send time that stock Celery's lack.
         kind = capabilities_of(self.plan.broker, self.plan.celery.get("broker_transport"))
-        if self.plan.app is None or not (kind.is_redis and kind.is_ours):
+        if self.plan.app is None or not kind.stamps_sends:
             return {}
         names = [queue.name for queue in self.queues.result() if queue.ready or queue.delayed]
         with PendingTasks(self.plan, self.load) as pending:

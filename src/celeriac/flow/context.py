@@ -84,7 +84,7 @@ class FlowContext:
     def store_may_be_unreachable_for_workers(self) -> bool:
         """Whether workers on other machines can reach the broker, but not the coordination store."""
         broker = str(self.app.conf.broker_write_url or "")
-        is_local = broker.startswith(_IN_PROCESS_BROKERS) or capabilities_of(broker).is_file
+        is_local = broker.startswith(_IN_PROCESS_BROKERS) or not capabilities_of(broker).has_server
         return self.store_is_sqlite_file and not is_local
 
     def policy_for_task(self, task: str) -> Policy:

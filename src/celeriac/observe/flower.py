@@ -18,6 +18,7 @@ from kombu.utils.imports import symbol_by_name
 from celeriac.errors import AppError, CeleriacError
 from celeriac.origin import install_command
 from celeriac.plan import Flower, Plan
+from celeriac.plan.brokers import capabilities_of
 from celeriac.plan.rules.observing import is_exposed_without_auth
 from celeriac.plan.topology import parse_host_and_port
 from celeriac.private_files import make_private_folder
@@ -68,7 +69,7 @@ def run_flower(
     arguments = flower_command_line_options(flower, plan.state_folder.absolute())
     if require_auth:
         _require_auth_if_exposed(flower, arguments)
-    if read_queues is not None and not plan.broker.startswith(("amqp", "pyamqp")):
+    if read_queues is not None and not capabilities_of(plan.broker).has_management_api:
         _replace_flower_queue_length_views(read_queues)
     if flower.keep_history:
         make_private_folder(plan.state_folder)

@@ -116,7 +116,7 @@ class RunRecorder:
             return Queue(shared)
         queue = self._app.events.Receiver(channel, routing_key="task.#").queue
         capabilities = connection_capabilities(channel.connection.client)
-        if capabilities.is_file or capabilities.is_postgres:
+        if capabilities.stores_events:
             # The events are on disk, and are deleted when the recorder's lease ends. Keep them while it catches up.
             queue.message_ttl = None
         return queue

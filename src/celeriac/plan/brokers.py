@@ -20,14 +20,24 @@ from celeriac.plan.postgres import DJANGO_SCHEME, store_url_in_broker_database
 class BrokerCapabilities(msgspec.Struct, frozen=True, kw_only=True):
     """A kind of broker and its features. The defaults describe any kombu transport.
 
+    Each feature names a behaviour, so that other code never has to ask which broker it has.
+
     Attributes:
         name: The display name.
         driver: The class that implements `celeriac.transports.driver.Driver`, as "module:name".
         is_ours: Celeriac's transport serves it and accepts Celeriac's transport options.
-        is_file: It is a single file, which connecting would create.
+        has_server: Clients reach it over a network. If not, it is a file, which connecting would create.
         is_local: Processes on other hosts cannot use it.
-        is_redis: It is a Redis server, which can also store results and coordination data.
-        is_postgres: It is a PostgreSQL database, which can also hold every other store.
+        shares_server: Its server is the default store for results, and other stores there use its connection options.
+        shares_database: Its SQL database can hold every other store, and its driver is a `DatabaseDriver`.
+        uses_stock_lists: Its queues are the lists of kombu's Redis transport, so either transport can serve them.
+        admits_stock_workers: Workers without Celeriac may be consuming from it.
+        stamps_sends: Every message from Celeriac has a send time, which messages from stock Celery lack.
+        stores_events: It keeps a consumer's events on disk until that consumer's lease ends.
+        records_plans: It records the plan of each consumer, from the transport option `plan_name`.
+        copies_fanout: Every consumer of one fanout queue receives every message.
+        transfers: `celeriac move` can move tasks from and to it.
+        purges_delayed: Purging a queue also removes its delayed tasks.
         has_view: Its admin can search messages and list consumers.
         has_management_api: RabbitMQ's HTTP API reports on its queues.
         shows_workers: It knows which workers consume a queue.
@@ -39,7 +49,6 @@ class BrokerCapabilities(msgspec.Struct, frozen=True, kw_only=True):
         declares_bounds: Length limits and priorities are arguments of the queue declaration, as in AMQP.
         priorities: It delivers the highest priority first.
         broadcasts: It supports fanout exchanges, and therefore remote control.
-        delays: Where a delayed task waits: "held" by the broker, in delay "queues", or in the worker (None).
         withdraws: Its channel is an `EditableChannel`.
         hands_out: A queue can be drained by fetching its messages one at a time.
         inherits: Another process can take over a dead worker's unacknowledged messages.
@@ -56,10 +65,18 @@ class BrokerCapabilities(msgspec.Struct, frozen=True, kw_only=True):
     name: str
     driver: str = "celeriac.transports.generic:GenericDriver"
     is_ours: bool = False
-    is_file: bool = False
+    has_server: bool = True
     is_local: bool = False
-    is_redis: bool = False
-    is_postgres: bool = False
+    shares_server: bool = False
+    shares_database: bool = False
+    uses_stock_lists: bool = False
+    admits_stock_workers: bool = True
+    stamps_sends: bool = False
+    stores_events: bool = False
+    records_plans: bool = False
+    copies_fanout: bool = False
+    transfers: bool = True
+    purges_delayed: bool = True
     has_view: bool = False
     has_management_api: bool = False
     shows_workers: bool = True
@@ -71,7 +88,6 @@ class BrokerCapabilities(msgspec.Struct, frozen=True, kw_only=True):
     declares_bounds: bool = False
     priorities: bool = True
     broadcasts: bool = True
-    delays: Literal["held", "queues"] | None = None
     withdraws: bool = False
     hands_out: bool = False
     inherits: bool = False
@@ -84,18 +100,27 @@ class BrokerCapabilities(msgspec.Struct, frozen=True, kw_only=True):
     extra: str | None = None
     scaler: Literal["redis", "rabbitmq", "postgresql"] | None = None
 
+    @property
+    def is_file(self) -> bool:
+        return not self.has_server
+
+    @property
+    def is_postgres(self) -> bool:
+        return self.shares_database
+
 
 SQLITE = BrokerCapabilities(
     name="SQLite",
     driver="celeriac.transports.sqlite.driver:SQLiteDriver",
     is_ours=True,
-    is_file=True,
+    has_server=False,
+    admits_stock_workers=False,
+    stores_events=True,
     is_local=True,
     has_view=True,
     stores_once=True,
     batches=True,
     bounded=True,
-    delays="held",
     withdraws=True,
     inherits=True,
     settles_for_slots=True,
@@ -105,12 +130,14 @@ REDIS = BrokerCapabilities(
     name="Redis",
     driver="celeriac.transports.redis.driver:RedisDriver",
     is_ours=True,
-    is_redis=True,
+    shares_server=True,
+    uses_stock_lists=True,
+    copies_fanout=True,
+    stamps_sends=True,
     has_view=True,
     stores_once=True,
     batches=True,
     bounded=True,
-    delays="held",
     withdraws=True,
     inherits=True,
     settles_for_slots=True,
@@ -127,7 +154,9 @@ REDIS_CLUSTER = replace(REDIS_WITHOUT_KEDA_SCALER, name="Redis Cluster", batches
 STOCK_REDIS = BrokerCapabilities(
     name="Celery's own Redis transport",
     driver=REDIS.driver,
-    is_redis=True,
+    shares_server=True,
+    uses_stock_lists=True,
+    copies_fanout=True,
     has_view=True,
     shows_workers=False,
     batches=True,
@@ -142,12 +171,13 @@ POSTGRES = BrokerCapabilities(
     name="PostgreSQL",
     driver="celeriac.transports.postgres.driver:PostgresDriver",
     is_ours=True,
-    is_postgres=True,
+    shares_database=True,
+    stores_events=True,
+    records_plans=True,
     has_view=True,
     stores_once=True,
     batches=True,
     bounded=True,
-    delays="held",
     withdraws=True,
     inherits=True,
     settles_for_slots=True,
@@ -164,7 +194,6 @@ RABBITMQ = BrokerCapabilities(
     makes_queues=False,
     bounded=True,
     declares_bounds=True,
-    delays="queues",
     hands_out=True,
     settles_for_slots=True,
     # Since RabbitMQ 3.8.17.
@@ -182,14 +211,14 @@ SQS = BrokerCapabilities(
     is_ours=True,
     priorities=False,
     broadcasts=False,
-    delays="held",
+    purges_delayed=False,
     # SQS accepts 1 MiB, and encoding nearly doubles the size of a body.
     max_size_bytes=512 * 1024,
     timeouts=("connect_timeout", "read_timeout"),
     extra="sqs",
 )
-MEMORY = BrokerCapabilities(name="memory", is_local=True)
-FILESYSTEM = BrokerCapabilities(name="filesystem", is_local=True)
+MEMORY = BrokerCapabilities(name="memory", is_local=True, transfers=False)
+FILESYSTEM = BrokerCapabilities(name="filesystem", is_local=True, transfers=False)
 
 
 class BrokerScheme(msgspec.Struct, frozen=True):
@@ -255,7 +284,7 @@ _SCHEMES = {name: scheme for scheme in REGISTRY for name in (scheme.name, scheme
 _CAPABILITIES_BY_DRIVER_TYPE = {
     "redis": STOCK_REDIS,
     "amqp": RABBITMQ,
-    "sqs": replace(SQS, is_ours=False, delays=None),
+    "sqs": replace(SQS, is_ours=False),
     "memory": MEMORY,
     "filesystem": FILESYSTEM,
 }
@@ -337,6 +366,11 @@ def redis_key_prefix_from_url(url: str) -> str:
     return unquote(found[1]) if found else cluster_key_prefix(url)
 
 
+def is_postgres_url(url: str) -> bool:
+    """Return whether the URL of a store names a PostgreSQL database."""
+    return capabilities_of(url) is POSTGRES
+
+
 def is_host_local_store(url: str) -> bool:
     """Return whether the store at a URL is inaccessible from other hosts."""
     kind = (scheme_of(url) or url.partition(":")[0]).partition("+")[0]
@@ -345,14 +379,14 @@ def is_host_local_store(url: str) -> bool:
 
 def default_results_url(broker: Any) -> str:
     """Return the default result backend URL: the broker if it is Redis, and otherwise an SQL database."""
-    if isinstance(broker, str) and capabilities_of(broker).is_redis:
+    if isinstance(broker, str) and capabilities_of(broker).shares_server:
         return broker
     return default_database_url(broker, "results.db")
 
 
 def default_database_url(broker: Any, file_name: str) -> str:
     """Return the URL of a PostgreSQL broker's database and schema, or else that of an SQLite file."""
-    if isinstance(broker, str) and capabilities_of(broker).is_postgres:
+    if isinstance(broker, str) and capabilities_of(broker).shares_database:
         return store_url_in_broker_database(broker)
     return default_sqlite_file_url(broker, file_name)
 
@@ -371,7 +405,7 @@ def default_coordination_url(broker: Any, state: Any) -> Any:
     """
     if not isinstance(broker, str) or not isinstance(state, str) or not state.startswith("sqlite:"):
         return state
-    if capabilities_of(broker).is_postgres:
+    if capabilities_of(broker).shares_database:
         return store_url_in_broker_database(broker)
     found = _REDIS_URL.match(broker)
     if found is not None:

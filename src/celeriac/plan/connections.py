@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from celeriac.plan.brokers import capabilities_of, default_results_url
+from celeriac.plan.brokers import default_results_url, is_postgres_url
 from celeriac.plan.model import Plan
 from celeriac.plan.topology import list_plan_processes
 from celeriac.plan.workers import explicitly_configured_executor, max_worker_concurrency
@@ -17,7 +17,7 @@ def estimate_connections(plan: Plan, cpus: int) -> int:
     It assumes that all stores share the broker's server. A pool whose size depends on the host has `cpus` slots.
     """
     shares_results = plan.results in (plan.broker, default_results_url(plan.broker))
-    per_process = _PER_PROCESS + (capabilities_of(plan.results).is_postgres and not shares_results)
+    per_process = _PER_PROCESS + (is_postgres_url(plan.results) and not shares_results)
     # A `prefork` slot does not listen.
     per_slot = {"processes": per_process, "prefork": per_process - 1}
     total = per_process * sum(process.kind != "worker" for process in list_plan_processes(plan))

@@ -8,7 +8,7 @@ from typing import Any
 from kombu.exceptions import OperationalError
 
 from celeriac.message import TaskMessage
-from celeriac.publish.confirmed import publish_and_await_confirms, publish_to_exchange, publish_to_queue
+from celeriac.transports.confirmed import publish_and_await_confirms, publish_to_exchange, publish_to_queue
 
 #: The limits of one batch. The server does nothing else while it stores a batch.
 MAX_BATCH_MESSAGES = 1000

@@ -14,13 +14,13 @@ from celeriac.events import emit
 from celeriac.message import TaskMessage
 from celeriac.message.codec import ATTEMPT, UnreadableRecord, decode_record
 from celeriac.plan.brokers import connection_capabilities
-from celeriac.publish.confirmed import PartlyRejected
 from celeriac.publish.errors import NotSent
 from celeriac.publish.publisher import Publisher
 from celeriac.publish.shared import RaisingFallback, create_publishing_connection
 from celeriac.publish.spool import Spool, SpoolRecord
 from celeriac.runtime import sending_settings
 from celeriac.stores.loops import BackgroundLoop
+from celeriac.transports.confirmed import PartlyRejected
 
 if TYPE_CHECKING:
     from celery import Celery

@@ -23,12 +23,12 @@ from celeriac.message import TaskMessage, wire
 from celeriac.plan.brokers import connection_capabilities
 from celeriac.publish.admission import Admission, Delivery
 from celeriac.publish.batching import OnPublished, publish_batch, split_into_batches
-from celeriac.publish.confirmed import PartlyRejected
 from celeriac.publish.fallback import CURRENT_OUTBOX_BLOCK, UnsentMessageHandler
 from celeriac.publish.validation import ValidatingProducer, is_task_message, max_message_size
 from celeriac.runtime import flow_of
 from celeriac.security import message_guard_of
 from celeriac.stores.deadlines import deadline, time_left_s
+from celeriac.transports.confirmed import PartlyRejected
 
 if TYPE_CHECKING:
     from celery import Celery
@@ -79,7 +79,7 @@ class Publisher(ValidatingProducer):
         self._claimed_s = 0.0
         client = self.connection
         # A write to a local file never has an unknown outcome.
-        self._can_be_in_doubt = not connection_capabilities(client).is_file
+        self._can_be_in_doubt = connection_capabilities(client).has_server
         self._retryable_errors: tuple[type[Exception], ...] = (
             OperationalError,
             *client.recoverable_connection_errors,

@@ -8,22 +8,19 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Sequence
 from datetime import timedelta
-from functools import cache
 from typing import Any, NamedTuple
 
 from celery import Celery
 from celery.backends.base import DisabledBackend
 from celery.beat import BeatLazyFunc
 from celery.states import PENDING, READY_STATES
-from kombu.utils.json import dumps
-from msgspec.structs import replace
 
 from celeriac.message import TaskMessage
-from celeriac.plan.brokers import STOCK_REDIS, connection_capabilities
+from celeriac.plan.brokers import connection_capabilities
 from celeriac.publish.publisher import Publisher
 from celeriac.publish.shared import SharedPublisher, create_publishing_connection
 from celeriac.schedule.slots import DeclaredSchedule
-from celeriac.wire import pop_idempotency_key
+from celeriac.transports.registry import driver_of
 
 #: The timeout for one broker operation, so that an unresponsive broker cannot hang the scheduler.
 _STEP_TIMEOUT_S = 5.0
@@ -122,16 +119,10 @@ class SchedulePublisher(SharedPublisher):
 
     def _create_connection(self) -> Any:
         stock = self._app.connection_for_write()
-        broker = connection_capabilities(stock)
-        # Add idempotent sends to kombu's stock Redis transport.
-        needs_deduplication = broker.is_redis and not broker.stores_once
-        return create_publishing_connection(
-            self._app,
-            _STEP_TIMEOUT_S,
-            transport=make_deduplicating_redis_transport(stock.get_transport_cls())
-            if needs_deduplication
-            else None,
-        )
+        transport = None
+        if not connection_capabilities(stock).stores_once:
+            transport = driver_of(stock).deduplicating_transport(stock.get_transport_cls())
+        return create_publishing_connection(self._app, _STEP_TIMEOUT_S, transport=transport)
 
 
 def _evaluate_lazy_beat_argument(argument: Any) -> Any:
@@ -170,46 +161,3 @@ def _result_expiry_seconds(app: Celery) -> float:
     if isinstance(expires, timedelta):
         expires = expires.total_seconds()
     return float(expires) if expires else _UNKNOWN_AFTER_S
-
-
-#: How long idempotency keys are retained. This exceeds any realistic delay before an occurrence is resent.
-IDEMPOTENCY_KEY_TTL_S = 30 * 86_400
-
-#: KEYS: idempotency key, queue. ARGV: lifetime in seconds, message. Returns 1 if stored, or 0 for a duplicate.
-_PUSH_ONCE = """
-if not redis.call('SET', KEYS[1], '1', 'NX', 'EX', ARGV[1]) then return 0 end
-redis.call('LPUSH', KEYS[2], ARGV[2])
-return 1
-"""
-
-
-@cache
-def make_deduplicating_redis_transport(transport: type[Any]) -> type[Any]:
-    """Subclass a kombu Redis transport (stock, Sentinel or custom) to deduplicate by idempotency key."""
-    channel: Any = transport.Channel
-
-    class DeduplicatingChannel(channel):
-        def _put(self, queue: str, message: dict[str, Any], **kwargs: Any) -> None:
-            idempotency_key = pop_idempotency_key(message.get("headers", {}))
-            if idempotency_key is None:
-                super()._put(queue, message, **kwargs)
-                return
-            ready = self._q_for_pri(queue, self._get_message_priority(message, reverse=False))
-            # kombu does not add the global key prefix to EVAL's keys, so add it here.
-            keys = [
-                f"{self.global_keyprefix}celeriac:once:{idempotency_key}",
-                f"{self.global_keyprefix}{ready}",
-            ]
-            push = (_PUSH_ONCE, 2, *keys, IDEMPOTENCY_KEY_TTL_S, dumps(message))
-            batch = kwargs.get("_publish_batch")
-            if batch is not None:
-                batch.add("eval", *push)
-                return
-            with self.conn_or_acquire() as client:
-                client.eval(*push)
-
-    return type(
-        "OnceTransport",
-        (transport,),
-        {"Channel": DeduplicatingChannel, "capabilities": replace(STOCK_REDIS, stores_once=True)},
-    )

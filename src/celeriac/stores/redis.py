@@ -75,7 +75,7 @@ def options_inherited_from_broker(url: str, settings: Mapping[str, Any]) -> dict
         settings: The Celery settings, including `broker_url`.
     """
     broker = settings.get("broker_url") or ""
-    if not capabilities_of(broker).is_redis or _parse_server_addresses(url).isdisjoint(
+    if not capabilities_of(broker).shares_server or _parse_server_addresses(url).isdisjoint(
         _parse_server_addresses(broker)
     ):
         return {}

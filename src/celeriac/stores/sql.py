@@ -20,7 +20,7 @@ from sqlalchemy.pool import Pool, PoolProxiedConnection
 
 from celeriac.errors import RecordsError
 from celeriac.origin import install_command
-from celeriac.plan.brokers import capabilities_of, scheme_of
+from celeriac.plan.brokers import is_postgres_url, scheme_of
 from celeriac.plan.postgres import PostgresUrl, parse_url
 from celeriac.private_files import make_private_file, make_private_folder
 from celeriac.stores import SQL_SCHEMES, sqlite
@@ -63,7 +63,7 @@ def open_engine(url: str, folder: Path) -> Engine:
         RecordsError: If the URL is invalid, the driver is missing, or the directory cannot be created.
     """
     try:
-        if capabilities_of(url).is_postgres or scheme_of(url).startswith(("postgresql+", "postgres+")):
+        if is_postgres_url(url) or scheme_of(url).startswith(("postgresql+", "postgres+")):
             return _open_postgres_engine(url)
         parsed = make_url(url)
     except (ArgumentError, ValueError) as error:

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
-from typing import TYPE_CHECKING, Any, Protocol, runtime_checkable
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, ClassVar, Protocol, runtime_checkable
 
 if TYPE_CHECKING:
     from kombu.entity import Queue
 
     from celeriac.message import TaskMessage
+    from celeriac.plan import Plan
+    from celeriac.plan.postgres import PostgresUrl
     from celeriac.transports.admin import BrokerAdmin
     from celeriac.transports.settings import BrokerSettings
     from celeriac.wire import MessageFilter
@@ -19,7 +21,16 @@ PROBE_QUEUE = "celeriac.anybody-there"
 
 
 class Driver(ABC):
-    """The entry point of a broker, named by its entry in `celeriac.plan.brokers.REGISTRY`."""
+    """The entry point of a broker, named by its entry in `celeriac.plan.brokers.REGISTRY`.
+
+    Deployment files are rendered without a client library, so a driver that helps with them imports it only in the
+    methods that connect.
+
+    Attributes:
+        readings: The functions that take a plan and report on the server, as "module:name", by the reading's name.
+    """
+
+    readings: ClassVar[Mapping[str, str]] = {}
 
     @abstractmethod
     def open_admin(self, settings: BrokerSettings) -> BrokerAdmin:
@@ -34,6 +45,64 @@ class Driver(ABC):
     def create_receiver(self, app: Any, publish: Callable[..., None], management_url: str | None) -> Receiver:
         """Return the hooks for a process that consumes, without connecting. `publish` is `SharedPublisher.publish`."""
         return Receiver()
+
+    def deduplicating_transport(self, transport: type[Any]) -> type[Any] | None:
+        """Return a subclass of kombu's own transport that has the capability `stores_once`, if there is one."""
+        return None
+
+    def sent_time(self, message: Any) -> float | None:
+        """Return when a queued message was sent, in epoch seconds, if the broker has the capability `stamps_sends`."""
+        return None
+
+    def detect_options(self, settings: BrokerSettings) -> dict[str, str]:
+        """Return the missing transport options of another application, as far as the broker's data reveals them."""
+        return {}
+
+    def require_matching_options(self, settings: BrokerSettings) -> None:  # noqa: B027
+        """Raise `BrokerError` if remote control with these settings would disturb another application."""
+
+    def backlog_sources(self, plan: Plan, queues: Sequence[str]) -> list[str]:
+        """Return the keys or queries from which the KEDA scaler reads the backlog of some queues."""
+        return list(queues)
+
+    def queue_rebuilder(self) -> QueueRebuilder | None:
+        """Return the means to recreate a queue, or None if the broker can change its queues in place."""
+        return None
+
+
+class DatabaseDriver(Driver):
+    """The driver of a broker that has the capability `shares_database`."""
+
+    @abstractmethod
+    def schema_sql(self, url: PostgresUrl) -> str:
+        """Return the statements that create the broker's tables and functions in an existing schema."""
+
+    @abstractmethod
+    def build_insert(self, schema: str, queue: str, payload: Mapping[str, Any]) -> tuple[str, dict[str, Any]]:
+        """Return a statement and its parameters that store a kombu payload in the caller's transaction."""
+
+
+class QueueRebuilder(Protocol):
+    """The steps that recreate a queue with new arguments, while its messages wait in a temporary queue."""
+
+    def is_outdated(self, connection: Any, entity: Any) -> bool:
+        """Return whether the queue's arguments differ from those of its declaration."""
+
+    def is_interrupted(self, connection: Any, entity: Any) -> bool:
+        """Return whether an earlier rebuild has left its temporary queue."""
+
+    def recreate(
+        self,
+        api: str,
+        connection: Any,
+        entity: Any,
+        on_wait: Callable[[int], object],
+        on_progress: Callable[[int], object],
+    ) -> None:
+        """Wait until the paused queue is idle, move its messages away, and declare it again."""
+
+    def restore(self, connection: Any, entity: Any) -> int:
+        """Move the messages back from the temporary queue, and return their number."""
 
 
 class Receiver:

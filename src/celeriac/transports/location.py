@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from celeriac.plan.brokers import capabilities_of, cluster_node_urls, find_broker_scheme
+from celeriac.plan.brokers import cluster_node_urls, find_broker_scheme
 
 
 class KombuUrlAndTransport(NamedTuple):
@@ -24,8 +24,3 @@ def to_kombu_url_and_transport(url: str) -> KombuUrlAndTransport | None:
     elif scheme.alias and url.startswith(f"{scheme.name}://"):
         url = url.replace(f"{scheme.name}://", f"{scheme.alias}://")
     return KombuUrlAndTransport(url, scheme.transport)
-
-
-def to_kombu_url_and_transport_if_redis(url: str) -> KombuUrlAndTransport | None:
-    """Return the connection arguments for Redis, Sentinel or Redis Cluster, and None for other brokers."""
-    return to_kombu_url_and_transport(url) if capabilities_of(url).is_redis else None

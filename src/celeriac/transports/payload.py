@@ -118,3 +118,18 @@ def to_dead_letter(
         "died_at": now,
     }
     return payload, body, letter
+
+
+#: An AMQP broker's record of earlier deliveries. RabbitMQ drops a message that appears to be in a dead-lettering cycle.
+_DELIVERY_HISTORY_HEADERS = (
+    "x-death",
+    "x-first-death-",
+    "x-last-death-",
+    "x-delivery-count",
+    "x-acquired-count",
+)
+
+
+def remove_delivery_history_headers(headers: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a message's headers without the broker's record of its deliveries, for publishing it again."""
+    return {name: value for name, value in headers.items() if not name.startswith(_DELIVERY_HISTORY_HEADERS)}

@@ -4,33 +4,54 @@ from __future__ import annotations
 
 from contextlib import suppress
 from functools import cache
-from typing import Any
+from typing import Any, TypeVar
 
 from kombu.utils.imports import symbol_by_name
 
-from celeriac.plan.brokers import BrokerCapabilities, connection_capabilities, split_failover_urls
+from celeriac.plan import Plan
+from celeriac.plan.brokers import (
+    BrokerCapabilities,
+    capabilities_of,
+    connection_capabilities,
+    split_failover_urls,
+)
 from celeriac.stores.deadlines import DeadlineExceeded, call_with_timeout
 from celeriac.transports.admin import BrokerAdmin
-from celeriac.transports.driver import PROBE_QUEUE, Driver
+from celeriac.transports.driver import PROBE_QUEUE, DatabaseDriver, Driver
 from celeriac.transports.generic import summarize_error
 from celeriac.transports.settings import BrokerSettings
+
+T = TypeVar("T")
 
 PROBE_TIMEOUT_S = 2.0
 
 
 @cache
 def load_driver(broker: BrokerCapabilities) -> Driver:
-    """Import the driver of a broker.
-
-    Raises:
-        BrokerError: If the broker's client library is not installed.
-    """
+    """Import the driver of a broker."""
     driver: Driver = symbol_by_name(broker.driver)()
     return driver
 
 
+def load_database_driver(url: str) -> DatabaseDriver:
+    """Import the driver of a broker that has the capability `shares_database`."""
+    driver = load_driver(capabilities_of(url))
+    assert isinstance(driver, DatabaseDriver)
+    return driver
+
+
+def read_server(plan: Plan, reading: str, default: T) -> T:
+    """Take one of `Driver.readings`, or return `default` if the plan's broker has none of that name."""
+    function = load_driver(capabilities_of(plan.broker)).readings.get(reading)
+    return symbol_by_name(function)(plan) if function else default
+
+
 def open_admin(settings: BrokerSettings) -> BrokerAdmin:
-    """Return the admin of a broker. It connects on first use, and the caller must close it."""
+    """Return the admin of a broker. It connects on first use, and the caller must close it.
+
+    Raises:
+        BrokerError: If the broker's client library is not installed.
+    """
     return load_driver(settings.capabilities).open_admin(settings)
 
 

@@ -59,7 +59,7 @@ class BrokerSettings:
     def from_plan(cls, plan: Plan) -> BrokerSettings:
         """Return the settings for the plan's broker, including connection options set in application code."""
         # A file has no connection options, so the app does not have to be imported.
-        celery = plan.celery if capabilities_of(plan.broker).is_file else effective_celery_settings(plan)
+        celery = effective_celery_settings(plan) if capabilities_of(plan.broker).has_server else plan.celery
         return cls._from_plan_and_url(plan, plan.broker, celery)
 
     @classmethod
@@ -83,7 +83,7 @@ class BrokerSettings:
     def url_with_absolute_path(self) -> str:
         """The URL, with a relative file path resolved against `folder`."""
         scheme, separator, rest = self.url.partition(":///")
-        if not separator or not self.capabilities.is_file:
+        if not separator or self.capabilities.has_server:
             return self.url
         path, mark, query = rest.partition("?")
         return f"{scheme}:///{self.folder.absolute() / path}{mark}{query}"

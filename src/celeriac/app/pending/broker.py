@@ -41,8 +41,7 @@ from celeriac.transports.admin import (
 )
 from celeriac.transports.generic import broker_unreachable_error, summarize_error
 from celeriac.transports.payload import eta_if_in_future
-from celeriac.transports.redis.envelope import sent_time_from_tag
-from celeriac.transports.registry import open_admin
+from celeriac.transports.registry import load_driver, open_admin
 from celeriac.transports.settings import BrokerSettings
 
 if TYPE_CHECKING:
@@ -278,9 +277,8 @@ class BrokerPendingStore:
     def _to_pending_task(self, message: Any) -> PendingTask:
         headers = message.headers
         due = eta_if_in_future(headers, time.time())
-        # The header is optional. Celeriac's Redis transport always puts the time into the delivery tag.
         task = TaskMessage(headers=headers)
-        sent = task.sent or sent_time_from_tag(message.delivery_tag)
+        sent = task.sent or load_driver(self._capabilities).sent_time(message)
         reason = None if due is None else _deferral_reason_from_header(task.blocked)
         return PendingTask(
             id=headers["id"],

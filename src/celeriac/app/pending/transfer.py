@@ -26,7 +26,7 @@ from celeriac.message.codec import republishable
 from celeriac.publish.shared import SharedPublisher
 from celeriac.transports.driver import EditableChannel
 from celeriac.transports.generic import summarize_error
-from celeriac.transports.rabbitmq.delays import remove_delivery_history_headers
+from celeriac.transports.payload import remove_delivery_history_headers
 
 if TYPE_CHECKING:
     from celery import Celery

@@ -24,10 +24,8 @@ from celeriac.deploy.yaml import CommentedValue
 from celeriac.errors import DeployError
 from celeriac.plan import Plan, Scaler
 from celeriac.plan.brokers import BROKERS, capabilities_of, scheme_of
-from celeriac.plan.postgres import DEFAULT_SCHEMA, parse_broker_url
 from celeriac.plan.workers import max_worker_concurrency
-from celeriac.transports.postgres.schema import build_backlog_count_query
-from celeriac.transports.redis.keys import KeyNames
+from celeriac.transports.registry import load_driver
 
 _LOCAL_HOSTS = ("localhost", "127.0.0.1", "::1")
 #: The secret's key for the Redis address. It is only read if the plan's URL points to localhost.
@@ -181,8 +179,6 @@ def _redis_triggers(plan: Plan, unit: DeploymentUnit) -> PoolTriggers:
     _require_scaler_supported_by_broker(plan, "redis")
     assert unit.pool is not None
     parts = urlsplit(plan.broker)
-    options = plan.celery.get("broker_transport_options")
-    keys = KeyNames(str(options.get("global_keyprefix", "")) if isinstance(options, dict) else "")
     server: dict[str, Any] = {"databaseIndex": parts.path.strip("/") or "0"}
     secrets = {"password": PASSWORD_VARIABLES["redis"]}
     if parts.username:
@@ -195,7 +191,7 @@ def _redis_triggers(plan: Plan, unit: DeploymentUnit) -> PoolTriggers:
         server["address"] = f"{host}:{parts.port or 6379}"
     if parts.scheme == "rediss":
         server["enableTLS"] = "true"
-    lists = [name for queue in unit.pool.queues for name in keys.priority_list_keys(queue)]
+    lists = load_driver(capabilities_of(plan.broker)).backlog_sources(plan, unit.pool.queues)
     metadata = [{**server, "listName": name, "activationListLength": "0"} for name in lists]
     return _triggers_with_sum_formula(plan, unit, "redis", "listLength", metadata, secrets)
 
@@ -203,9 +199,7 @@ def _redis_triggers(plan: Plan, unit: DeploymentUnit) -> PoolTriggers:
 def _postgres_triggers(plan: Plan, unit: DeploymentUnit) -> PoolTriggers:
     _require_scaler_supported_by_broker(plan, "postgresql")
     assert unit.pool is not None
-    query = build_backlog_count_query(
-        parse_broker_url(plan.broker).schema or DEFAULT_SCHEMA, unit.pool.queues
-    )
+    [query] = load_driver(capabilities_of(plan.broker)).backlog_sources(plan, unit.pool.queues)
     metadata = [{"query": query, "activationTargetQueryValue": "0"}]
     return _triggers_with_sum_formula(
         plan, unit, "postgresql", "targetQueryValue", metadata, {"connection": POSTGRES_URL}

@@ -12,9 +12,9 @@ from celeriac.doctor.finding import (
     round_to_ms,
     rule,
 )
-from celeriac.doctor.postgres import VacuumBlocker
 from celeriac.doctor.snapshot import SystemSnapshot
 from celeriac.plan.connections import estimate_connections
+from celeriac.transports.readings import VacuumBlocker
 from celeriac.units import format_elapsed_seconds
 
 #: A blocker is reported from this age, or from this many later transactions if it is more than a moment old.

@@ -12,6 +12,7 @@ from celeriac.plan.brokers import (
     STOCK_REDIS_TRANSPORTS,
     capabilities_of,
     is_host_local_store,
+    is_postgres_url,
     scheme_of,
     split_failover_urls,
 )
@@ -201,7 +202,7 @@ def _check_postgres_urls(plan: Plan, report: ProblemReport) -> None:
     """Reject malformed PostgreSQL URLs, and broker parameters that libpq does not accept."""
     stores = [(key, getattr(plan, key)) for key in ("results", "state", "coordination")]
     for key, url in [*(("broker", url) for url in plan.broker_urls), *stores]:
-        if not capabilities_of(url).is_postgres:
+        if not is_postgres_url(url):
             continue
         # A placeholder may be filled in later, for example in a rendered deployment.
         if "${" in url or any(
@@ -289,7 +290,7 @@ def _check_broker_url(plan: Plan, report: ProblemReport) -> None:
 
 def _check_broker_transport_setting(plan: Plan, report: ProblemReport) -> None:
     transport = plan.celery.get("broker_transport")
-    others = [scheme_of(url) for url in plan.broker_urls if not capabilities_of(url).is_redis]
+    others = [scheme_of(url) for url in plan.broker_urls if not capabilities_of(url).uses_stock_lists]
     if transport in STOCK_REDIS_TRANSPORTS and others:
         report.add(
             ("celery", "broker_transport"),

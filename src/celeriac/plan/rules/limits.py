@@ -42,7 +42,9 @@ def validate_time_limits_and_executors(plan: Plan, report: ProblemReport) -> Non
         for pool_name, pool in pools_by_queue.get(policy.queue or plan.default_queue, []):
             _check_task_time_limits_against_pool(report, path, policy, pool_name, pool)
     _warn_of_time_limits_above_broker_ack_timeout(plan, report)
-    _check_settings_unsupported_on_sqs(plan, report)
+    for broker, check in _BROKER_CHECKS.items():
+        if broker in map(capabilities_of, plan.broker_urls):
+            check(plan, report)
 
 
 def _check_pool_time_limits_and_concurrency(report: ProblemReport, name: str, pool: Pool) -> None:
@@ -227,8 +229,6 @@ def _collect_pool_and_task_time_limits(plan: Plan) -> list[tuple[PlanPath, timed
 
 def _check_settings_unsupported_on_sqs(plan: Plan, report: ProblemReport) -> None:
     """Report settings that SQS does not support."""
-    if SQS not in map(capabilities_of, plan.broker_urls):
-        return
     _check_sqs_queue_names(plan, report)
     _warn_of_time_limits_above_sqs_visibility(plan, report)
     for glob, policy in plan.tasks.items():
@@ -304,3 +304,7 @@ def _warn_of_time_limits_above_sqs_visibility(plan: Plan, report: ProblemReport)
                 severity="warning",
                 needs=[("broker",)],
             )
+
+
+#: The checks that concern only one kind of broker.
+_BROKER_CHECKS = {SQS: _check_settings_unsupported_on_sqs}

@@ -153,7 +153,7 @@ class SlotProcessController:
         """Return whether this slot consumes an exchange's queues. Only one does if each would get every message."""
         is_fanout = getattr(exchange, "type", None) == "fanout"
         return self._link.number == 1 or not (
-            is_fanout and connection_capabilities(self.app.connection_for_read()).is_redis
+            is_fanout and connection_capabilities(self.app.connection_for_read()).copies_fanout
         )
 
     def stop(self) -> None:

@@ -12,7 +12,7 @@ from sqlalchemy import Engine, NullPool, create_engine
 
 from celeriac.errors import SendingError
 from celeriac.plan import Plan
-from celeriac.plan.brokers import capabilities_of
+from celeriac.plan.brokers import is_postgres_url
 from celeriac.plan.postgres import parse_url
 from celeriac.stores.forks import reset_after_fork
 from celeriac.stores.postgres import LIBPQ_DEFAULTS
@@ -49,7 +49,7 @@ def open_outbox_database(plan: Plan, url: str | None) -> OutboxDatabase:
 
 def schema_of_auto_created_table(url: str) -> str | None:
     """Return the schema in which Celeriac creates the outbox table, or None if the application's migration does."""
-    return parse_url(url).schema if capabilities_of(url).is_postgres and "schema=" in url else None
+    return parse_url(url).schema if is_postgres_url(url) and "schema=" in url else None
 
 
 def outbox_not_configured_error(plan: Plan) -> SendingError:

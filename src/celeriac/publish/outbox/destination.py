@@ -13,7 +13,7 @@ from sqlalchemy import URL
 from celeriac.errors import BrokerError, SendingError
 from celeriac.events import emit
 from celeriac.plan import Plan
-from celeriac.plan.brokers import capabilities_of
+from celeriac.plan.brokers import is_postgres_url
 from celeriac.plan.postgres import parse_url
 from celeriac.publish.outbox.databases import schema_of_auto_created_table
 from celeriac.publish.outbox.store import Outbox, OutboxUnavailable, missing_outbox_table_error
@@ -52,7 +52,7 @@ class CallerConnection(NamedTuple):
 
     def matches_database_url(self, url: str, database_name: str) -> bool:
         """Return whether a URL of the plan names the connection's PostgreSQL database in the same way."""
-        if not capabilities_of(url).is_postgres:
+        if not is_postgres_url(url):
             return False
         try:
             plan_url = parse_url(url)

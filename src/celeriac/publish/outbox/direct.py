@@ -21,7 +21,7 @@ from celeriac.plan.postgres import DEFAULT_SCHEMA, parse_broker_url, store_url_i
 from celeriac.publish.outbox.destination import BackgroundQuery, CallerConnection
 from celeriac.publish.outbox.table import SchemaTablesAndPrivileges, query_schema_tables_and_privileges
 from celeriac.publish.shared import create_publishing_connection
-from celeriac.transports.postgres.schema import build_message_insert_statement
+from celeriac.transports.registry import load_database_driver
 
 _TABLES = frozenset({"celeriac_messages", "celeriac_payloads"})
 #: The statement reads the id that it has inserted.
@@ -44,6 +44,7 @@ class DirectBrokerInserter:
     def __init__(self, app: Any, plan: Plan) -> None:
         self._app = weakref.ref(app)
         self._url = plan.broker
+        self._driver = load_database_driver(plan.broker)
         self._schema = parse_broker_url(plan.broker).schema or DEFAULT_SCHEMA
         self._holds_outbox = plan.outbox_url == store_url_in_broker_database(plan.broker)
         declared = app.conf.broker_transport_options.get("queues") or {}
@@ -51,9 +52,9 @@ class DirectBrokerInserter:
         self._broker = BackgroundQuery(self._create_broker_tables)
 
     @classmethod
-    def create_if_broker_is_postgres(cls, app: Any, plan: Plan) -> DirectBrokerInserter | None:
-        """Return an instance if the app sends to the plan's broker and that is PostgreSQL, and otherwise None."""
-        is_used = capabilities_of(plan.broker).is_postgres and app.conf.broker_write_url == plan.broker
+    def create_if_supported(cls, app: Any, plan: Plan) -> DirectBrokerInserter | None:
+        """Return an instance if the app sends to the plan's broker and that is a database, and otherwise None."""
+        is_used = capabilities_of(plan.broker).shares_database and app.conf.broker_write_url == plan.broker
         return cls(app, plan) if is_used else None
 
     def build_insert(self, message: TaskMessage) -> InsertStatement | None:
@@ -76,7 +77,7 @@ class DirectBrokerInserter:
             "headers": message.headers,
             "properties": {**message.properties, "priority": message.priority or 0},
         }
-        statement, values = build_message_insert_statement(self._schema, message.queue, payload)
+        statement, values = self._driver.build_insert(self._schema, message.queue, payload)
         return InsertStatement(_to_colon_style_parameters(statement), values)
 
     def can_insert_directly(self, caller: CallerConnection) -> bool:

@@ -118,7 +118,7 @@ class OutboxRelay:
         if self._plan.outbox_url is None:
             raise outbox_not_configured_error(self._plan)
         self.destination = OutboxTableLocator(self._plan, self._plan.outbox_url)
-        self.direct = DirectBrokerInserter.create_if_broker_is_postgres(app, self._plan)
+        self.direct = DirectBrokerInserter.create_if_supported(app, self._plan)
         self._app = weakref.ref(app)
         self._outbox: Outbox | None = None
         self._send: StoredMessageSender | None = None

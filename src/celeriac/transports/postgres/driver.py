@@ -1,20 +1,21 @@
 """The driver of the PostgreSQL broker."""
 
+# ruff: noqa: PLC0415 - psycopg is optional
 from __future__ import annotations
 
-from typing import Any
+from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING, Any, ClassVar
 
-from celeriac.transports.driver import Driver
-from celeriac.transports.postgres import errors
-from celeriac.transports.postgres.admin import PostgresAdmin
-from celeriac.transports.postgres.database import BrokerDatabase, ConnectionOptions
-from celeriac.transports.postgres.schema import TABLES
+from celeriac.plan import Plan
+from celeriac.plan.postgres import DEFAULT_SCHEMA, PostgresUrl, parse_broker_url
+from celeriac.transports.admin import BrokerAdmin
+from celeriac.transports.driver import DatabaseDriver
+from celeriac.transports.postgres import schema as sql
 from celeriac.transports.settings import BrokerSettings
 
-# isort: split
-from celeriac.stores.postgres_pool import ConnectionPool
+if TYPE_CHECKING:
+    from celeriac.transports.postgres.database import BrokerDatabase
 
-_ADMIN_OPTIONS = ConnectionOptions(connect_timeout=3.0, max_connections=1)
 _MISSING_PRIVILEGE = """
 SELECT privilege || ' on table ' || name
 FROM unnest(%s::text[]) AS name, unnest(ARRAY['SELECT', 'INSERT', 'UPDATE', 'DELETE']) AS privilege
@@ -28,16 +29,37 @@ SELECT coalesce(
 """
 
 
-class PostgresDriver(Driver):
+class PostgresDriver(DatabaseDriver):
     """The driver for `postgresql://` and `django://` URLs."""
 
-    def open_admin(self, settings: BrokerSettings) -> PostgresAdmin:
+    readings: ClassVar = {"postgres": "celeriac.transports.postgres.readings:read_state"}
+
+    def open_admin(self, settings: BrokerSettings) -> BrokerAdmin:
+        from celeriac.transports.postgres import errors  # first, because it reports a missing psycopg
+
+        # isort: split
+        from celeriac.stores.postgres_pool import ConnectionPool
+        from celeriac.transports.postgres.admin import PostgresAdmin
+        from celeriac.transports.postgres.database import BrokerDatabase, ConnectionOptions
+
         # Its own connection keeps slow searches from delaying the renewal of a lease in the same process.
         url = errors.parse_broker_url_or_raise(settings.url)
-        return PostgresAdmin(BrokerDatabase(url, _ADMIN_OPTIONS, ConnectionPool(url)))
+        options = ConnectionOptions(connect_timeout=3.0, max_connections=1)
+        return PostgresAdmin(BrokerDatabase(url, options, ConnectionPool(url)))
+
+    def backlog_sources(self, plan: Plan, queues: Sequence[str]) -> list[str]:
+        return [sql.build_backlog_count_query(parse_broker_url(plan.broker).schema or DEFAULT_SCHEMA, queues)]
+
+    def schema_sql(self, url: PostgresUrl) -> str:
+        return sql.schema_sql(url)
+
+    def build_insert(self, schema: str, queue: str, payload: Mapping[str, Any]) -> tuple[str, dict[str, Any]]:
+        return sql.build_message_insert_statement(schema, queue, payload)
 
     def check_writable(self, channel: Any) -> None:
         """Check the server's mode and the user's privileges, without writing anything."""
+        from celeriac.transports.postgres import errors
+
         database: BrokerDatabase = channel.database
         with database.borrow_connection() as session:
             ((may_create, is_read_only),) = session.execute(_MAY_CREATE, (database.url.schema,)).fetchall()
@@ -45,5 +67,5 @@ class PostgresDriver(Driver):
                 raise errors.read_only_error("it accepts no writes", database.url)
         if not database.has_tables() and not may_create:
             raise errors.missing_privilege_error("it cannot create the broker's tables", database.url)
-        if missing := database.execute_if_tables_exist(_MISSING_PRIVILEGE, (list(TABLES),)):
+        if missing := database.execute_if_tables_exist(_MISSING_PRIVILEGE, (list(sql.TABLES),)):
             raise errors.missing_privilege_error(missing[0][0], database.url)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import random
 import time
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable
 from typing import Any
 from uuid import uuid4
 
@@ -19,39 +19,21 @@ from kombu.entity import Queue
 from celeriac.events import emit
 from celeriac.stores.forks import ProcessLocal
 from celeriac.stores.loops import BackgroundLoop
-from celeriac.transports.payload import eta_if_in_future
+from celeriac.transports.payload import eta_if_in_future, remove_delivery_history_headers
 from celeriac.transports.rabbitmq.delay_queues import (
     PREFIX,
     DelayQueues,
-    count_delayed_messages,
-    delay_exit_exchange_and_binding_key,
 )
 from celeriac.transports.rabbitmq.reconnecting import connection_with_timeouts
 
-__all__ = [
-    "DELIVERY_COUNT",
-    "RabbitMQTaskDelayer",
-    "count_delayed_messages",
-    "delay_exit_exchange_and_binding_key",
-    "remove_delivery_history_headers",
-    "republish_message_copy",
-]
-
 #: The header in which a quorum queue counts how often it has requeued a message.
 DELIVERY_COUNT = "x-delivery-count"
-#: RabbitMQ's record of earlier deliveries. It drops a message that appears to be in a dead-lettering cycle.
-_DELIVERY_HISTORY_HEADERS = "x-death", "x-first-death-", "x-last-death-", DELIVERY_COUNT, "x-acquired-count"
 #: A task is republished at this delivery count, which is half of RabbitMQ 4's default delivery limit.
 _RENEW_AT_COUNT = 10
 #: After a slow failure, the worker keeps early tasks for a while, so that timeouts do not stall its event loop.
 _SLOW_FAILURE_S, _FAILURE_BACKOFF_S = 2.0, 30.0
 #: How often a pool marks the delay queues as used: with delayed tasks, without any, and if there never were any.
 _UPKEEP_S, _IDLE_UPKEEP_S, _LONGEST_UPKEEP_S = 10.0, 60.0, 600.0
-
-
-def remove_delivery_history_headers(headers: Mapping[str, Any]) -> dict[str, Any]:
-    """Return a message's headers without RabbitMQ's record of its deliveries, for publishing it again."""
-    return {name: value for name, value in headers.items() if not name.startswith(_DELIVERY_HISTORY_HEADERS)}
 
 
 def republish_message_copy(

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any
+from typing import Any, ClassVar
 
 from celeriac.transports.admin import BrokerAdmin
-from celeriac.transports.driver import Driver, Receiver
+from celeriac.transports.driver import Driver, QueueRebuilder, Receiver
+from celeriac.transports.rabbitmq import rebuilding
 from celeriac.transports.rabbitmq.admin import RabbitMQAdmin
 from celeriac.transports.rabbitmq.receiver import RabbitMQReceiver
 from celeriac.transports.settings import BrokerSettings
@@ -15,8 +16,17 @@ from celeriac.transports.settings import BrokerSettings
 class RabbitMQDriver(Driver):
     """The driver for `amqp://` and `amqps://`. RabbitMQ cannot test a write without publishing a message."""
 
+    readings: ClassVar = {
+        "alarms": "celeriac.transports.rabbitmq.readings:read_rabbitmq_alarms",
+        "expiries": "celeriac.transports.rabbitmq.readings:read_queue_expiry_policies",
+        "permissions": "celeriac.transports.rabbitmq.readings:forbidden_delay_queue_names",
+    }
+
     def open_admin(self, settings: BrokerSettings) -> BrokerAdmin:
         return RabbitMQAdmin(settings)
 
     def create_receiver(self, app: Any, publish: Callable[..., None], management_url: str | None) -> Receiver:
         return RabbitMQReceiver(app, publish, management_url)
+
+    def queue_rebuilder(self) -> QueueRebuilder:
+        return rebuilding

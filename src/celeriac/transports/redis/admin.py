@@ -8,8 +8,8 @@ import time
 from base64 import b64encode
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Sequence
-from contextlib import suppress
-from typing import Any, Literal, NamedTuple
+from contextlib import closing, suppress
+from typing import Any, Literal
 
 import msgspec
 from kombu.exceptions import OperationalError
@@ -17,6 +17,8 @@ from kombu.exceptions import OperationalError
 from celeriac import wire
 from celeriac.errors import BrokerUnavailable
 from celeriac.message import TaskMessage
+from celeriac.plan import Plan
+from celeriac.plan.brokers import cluster_node_urls
 from celeriac.stores.redis_errors import CONNECTION_ERRORS
 from celeriac.stores.resp import Argument
 from celeriac.stores.scripts import LuaScript
@@ -32,6 +34,7 @@ from celeriac.transports.admin import (
     to_message_match,
 )
 from celeriac.transports.payload import MalformedEnvelope, decode_envelope
+from celeriac.transports.readings import ClusterNode, ServerState
 from celeriac.transports.redis.client import Client
 from celeriac.transports.redis.delivery import (
     FetchedMessage,
@@ -42,7 +45,7 @@ from celeriac.transports.redis.delivery import (
 from celeriac.transports.redis.envelope import sent_time_from_tag
 from celeriac.transports.redis.errors import to_broker_error
 from celeriac.transports.redis.keys import PRIORITIES, KeyNames
-from celeriac.transports.redis.server import ServerState, read_server_state
+from celeriac.transports.redis.server import read_server_state
 from celeriac.transports.settings import BrokerSettings
 
 #: The number of messages that a search reads per request.
@@ -76,16 +79,6 @@ end
 return rows
 """
 )
-
-
-class ClusterNode(NamedTuple):
-    """A node of a Redis Cluster. `master_id` is set only for a replica."""
-
-    id: str
-    address: str
-    master_id: str | None
-    has_slots: bool
-    has_failed: bool
 
 
 class RedisAdmin:
@@ -551,3 +544,17 @@ def _message_sent_time(raw: bytes) -> float | None:
         return None
     sent = TaskMessage(headers=payload["headers"]).sent
     return sent_time_from_tag(payload["properties"].get("delivery_tag")) if sent is None else float(sent)
+
+
+def read_state(plan: Plan) -> ServerState:
+    """Return the state of the broker's server."""
+    with closing(RedisAdmin(BrokerSettings.from_plan(plan))) as admin:
+        return admin.read_server_state()
+
+
+def read_cluster_nodes(plan: Plan) -> list[ClusterNode]:
+    """Return the broker's nodes, or an empty list if it is not a cluster."""
+    if not cluster_node_urls(plan.broker):
+        return []
+    with closing(RedisAdmin(BrokerSettings.from_plan(plan))) as admin:
+        return admin.cluster_nodes()

@@ -1,23 +1,61 @@
 """The driver of the Redis broker."""
 
+# ruff: noqa: PLC0415 - redis is optional
 from __future__ import annotations
 
-from typing import Any
+from collections.abc import Sequence
+from typing import Any, ClassVar
 
-import celeriac.transports.redis.errors  # noqa: F401 - reports a missing redis package before it is imported
+from celeriac.plan import Plan
+from celeriac.plan.brokers import cluster_node_urls
 from celeriac.transports.admin import BrokerAdmin
 from celeriac.transports.driver import PROBE_QUEUE, Driver
-from celeriac.transports.redis.admin import RedisAdmin
+from celeriac.transports.redis.deduplicating import make_deduplicating_redis_transport
+from celeriac.transports.redis.envelope import sent_time_from_tag
+from celeriac.transports.redis.keys import KeyNames
 from celeriac.transports.settings import BrokerSettings
 
 
 class RedisDriver(Driver):
     """The driver for a single Redis server, Sentinel and Redis Cluster."""
 
+    readings: ClassVar = {
+        "redis": "celeriac.transports.redis.admin:read_state",
+        "cluster": "celeriac.transports.redis.admin:read_cluster_nodes",
+    }
+
     def open_admin(self, settings: BrokerSettings) -> BrokerAdmin:
+        import celeriac.transports.redis.errors  # noqa: F401 - reports a missing redis package before it is imported
+        from celeriac.transports.redis.admin import RedisAdmin
+
         return RedisAdmin(settings)
 
     def check_writable(self, channel: Any) -> None:
         # Redis rejects this write if it is out of memory, is a replica, or has too few replicas.
         # On a cluster, this client is connected to the master that stores the bindings, so use their key pattern.
         channel.client.set(channel.keyprefix_queue % PROBE_QUEUE, "", px=1)
+
+    def deduplicating_transport(self, transport: Any) -> type[Any]:
+        return make_deduplicating_redis_transport(transport)
+
+    def sent_time(self, message: Any) -> float | None:
+        return sent_time_from_tag(message.delivery_tag)
+
+    def detect_options(self, settings: BrokerSettings) -> dict[str, str]:
+        if "sep" in settings.celery["broker_transport_options"] or cluster_node_urls(settings.url):
+            return {}
+        from celeriac.transports.redis.separator import detect_binding_separator
+
+        separator = detect_binding_separator(settings)
+        return {"sep": separator} if separator else {}
+
+    def require_matching_options(self, settings: BrokerSettings) -> None:
+        from celeriac.transports.redis.separator import require_matching_binding_separator
+
+        if not cluster_node_urls(settings.url):
+            require_matching_binding_separator(settings)
+
+    def backlog_sources(self, plan: Plan, queues: Sequence[str]) -> list[str]:
+        options = plan.celery.get("broker_transport_options")
+        keys = KeyNames(str(options.get("global_keyprefix", "")) if isinstance(options, dict) else "")
+        return [name for queue in queues for name in keys.priority_list_keys(queue)]

@@ -4,42 +4,13 @@ from __future__ import annotations
 
 import time
 
-import msgspec
-
 from celeriac.errors import BrokerError
 from celeriac.stores.scripts import LuaScript
+from celeriac.transports.readings import ServerState
 from celeriac.transports.redis.client import Client
 
 #: A script, because a cluster routes it by its key.
 _TIME = LuaScript("return redis.call('TIME')")
-
-
-class ServerState(msgspec.Struct, frozen=True, kw_only=True):
-    """A snapshot of a server's state.
-
-    Attributes:
-        max_bytes: Its `maxmemory`, or 0 if there is no limit.
-        policy: Its `maxmemory-policy`.
-        evicted: The number of keys evicted since it started.
-        appends: Whether it writes an append-only file.
-        saves: Its snapshot rules: "" if there are none, and None if they cannot be read.
-        save_failed: Whether the last snapshot failed.
-        append_failed: Whether the last write to the append-only file failed.
-        ahead_s: How far its clock is ahead of this host's.
-        unsure_s: The uncertainty of `ahead_s`.
-    """
-
-    version: str
-    used_bytes: int
-    max_bytes: int
-    policy: str
-    evicted: int
-    appends: bool
-    saves: str | None
-    save_failed: bool
-    append_failed: bool
-    ahead_s: float
-    unsure_s: float
 
 
 def read_server_time(server: Client, key: str) -> float:

@@ -65,10 +65,11 @@ def require_idle_broker(session: TutorialSession) -> None:
 def demonstrate_empty_queues(session: TutorialSession) -> None:
     """Show that the queues are empty and have no workers."""
     screen, plan = session.screen, session.plan
+    remark = "" if capabilities_of(plan.broker).has_server else ", a file, so no server is needed"
     screen.print_text(
         f"""A queue holds messages until a worker takes them. This project sends to
         {_join_names_with_and(session.queues)}; the
-        broker is {plan.broker}{", a file, so no server is needed" if capabilities_of(plan.broker).is_file else ""}."""
+        broker is {plan.broker}{remark}."""
     )
     screen.print_text(
         f"The queues and worker pools are declared in the plan{f', {plan.source.name}' if plan.source else ''}:"

@@ -5,65 +5,16 @@ from __future__ import annotations
 from contextlib import closing, suppress
 
 import msgspec
+import psycopg
+from psycopg.rows import dict_row
 
 from celeriac.plan import Plan
-from celeriac.plan.brokers import capabilities_of
 from celeriac.plan.postgres import parse_broker_url
+from celeriac.stores.postgres_connection import AutocommitConnection
+from celeriac.transports.postgres.schema import PLANS_EXCHANGE
+from celeriac.transports.readings import PostgresState
 
 _CONNECT_TIMEOUT_S, _REPLY_TIMEOUT_S = 5.0, 10.0
-
-
-class VacuumBlocker(msgspec.Struct, frozen=True, kw_only=True):
-    """A transaction or a replica for which the server must keep deleted rows.
-
-    Attributes:
-        kind: "backend", "replica", "slot" or "prepared".
-        name: The application of a backend or a replica, the name of a slot, or the id of a prepared transaction.
-        age_s: The age of the transaction, or None if this user may not see it.
-        transactions: How many transactions have written since.
-    """
-
-    kind: str
-    pid: int | None
-    name: str
-    user: str | None
-    state: str | None
-    age_s: float | None
-    transactions: int
-
-
-class PostgresState(msgspec.Struct, frozen=True, kw_only=True):
-    """The state of the broker's server, as the broker's user sees it.
-
-    Attributes:
-        max_connections: The connections that users other than superusers can open.
-        own_limit: The connection limit of the user or the database, whichever is lower, or None.
-        connections: The client connections that are open.
-        own_connections: Those that Celeriac has opened to this database.
-        forbidden_tables: The tables of the schema on which the user lacks a privilege.
-        blockers: What holds back vacuum, oldest first.
-        consuming_plans: The names of the plans whose processes are consuming from the schema.
-    """
-
-    user: str
-    database: str
-    schema: str
-    is_pooled: bool
-    is_standby: bool
-    is_read_only: bool
-    synchronous_commit: str
-    has_autovacuum: bool
-    max_connections: int
-    own_limit: int | None
-    connections: int
-    own_connections: int
-    has_schema: bool
-    has_tables: bool
-    may_create: bool
-    may_use_schema: bool
-    forbidden_tables: list[str]
-    blockers: list[VacuumBlocker]
-    consuming_plans: list[str]
 
 
 _STATE = """
@@ -123,17 +74,8 @@ WHERE b.exchange = %s AND c.expires > date_part('epoch', clock_timestamp()) ORDE
 """
 
 
-def read_postgres_state(plan: Plan) -> PostgresState | None:
-    """Return the state of the broker's server, or None for other brokers. Errors from psycopg propagate."""
-    if not capabilities_of(plan.broker).is_postgres:
-        return None
-    # The package comes first. Importing a submodule while another thread imports the package can fail.
-    import psycopg  # noqa: PLC0415 - optional dependency
-    from psycopg.rows import dict_row  # noqa: PLC0415
-
-    from celeriac.stores.postgres_connection import AutocommitConnection  # noqa: PLC0415
-    from celeriac.transports.postgres.schema import PLANS_EXCHANGE  # noqa: PLC0415
-
+def read_state(plan: Plan) -> PostgresState:
+    """Return the state of the broker's server. Errors from psycopg propagate."""
     url = parse_broker_url(plan.broker)
     connection = AutocommitConnection.open(url, _CONNECT_TIMEOUT_S, _REPLY_TIMEOUT_S)
     plans: list[str] = []

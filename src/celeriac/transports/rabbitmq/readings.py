@@ -1,0 +1,81 @@
+"""Readings from RabbitMQ: its alarms, its expiry policies and the user's permissions."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+from celeriac.plan import Plan
+from celeriac.transports.rabbitmq import delay_queues, management
+from celeriac.transports.rabbitmq.permissions import find_forbidden_queues_and_exchanges
+from celeriac.transports.readings import QueueExpiryPolicy, RabbitMQAlarm
+from celeriac.transports.settings import BrokerSettings, management_url_of
+
+_BROKER_TIMEOUT_S = 5.0
+
+
+def read_rabbitmq_alarms(plan: Plan) -> list[RabbitMQAlarm]:
+    """Return the active alarms, or an empty list if the plan does not specify the management API.
+
+    Raises:
+        OSError, ValueError: If the API cannot be queried.
+    """
+    api = management_url_of(plan)
+    return (
+        [
+            alarm
+            for node in management.get_api_json(api, "nodes")
+            for alarm in _parse_rabbitmq_node_alarms(node)
+        ]
+        if api
+        else []
+    )
+
+
+def _parse_rabbitmq_node_alarms(node: dict[str, Any]) -> Iterator[RabbitMQAlarm]:
+    name = str(node.get("name"))
+    if "mem_alarm" not in node or "disk_free_alarm" not in node:
+        raise ValueError(f"{name} has not reported its alarms yet")
+    if node.get("mem_alarm"):
+        yield RabbitMQAlarm(
+            node=name, kind="memory", used=int(node.get("mem_used", 0)), limit=int(node.get("mem_limit", 0))
+        )
+    if node.get("disk_free_alarm"):
+        yield RabbitMQAlarm(
+            node=name,
+            kind="disk",
+            used=int(node.get("disk_free", 0)),
+            limit=int(node.get("disk_free_limit", 0)),
+        )
+
+
+def read_queue_expiry_policies(plan: Plan) -> list[QueueExpiryPolicy]:
+    """Return the expiry policies of the plan's queues and the delay queues, if the plan specifies the management API.
+
+    Raises:
+        OSError, ValueError: If the API cannot be queried.
+    """
+    api = management_url_of(plan)
+    if api is None:
+        return []
+    settings = BrokerSettings.from_plan(plan)
+    virtual_host = settings.create_connection(_BROKER_TIMEOUT_S).virtual_host or "/"
+    by_policy: dict[tuple[str, float], list[str]] = {}
+    for queue, policy, after_s in management.list_expiring_queues(api, virtual_host):
+        if queue in settings.queues or queue.startswith(delay_queues.PREFIX):
+            by_policy.setdefault((policy, after_s), []).append(queue)
+    return [
+        QueueExpiryPolicy(policy=policy, after_s=after_s, queues=tuple(sorted(queues)))
+        for (policy, after_s), queues in by_policy.items()
+    ]
+
+
+def forbidden_delay_queue_names(plan: Plan) -> list[str]:
+    """Return the names of RabbitMQ's delay queues and exchanges that the broker user may not use.
+
+    Errors from the broker client propagate.
+    """
+    with BrokerSettings.from_plan(plan).create_connection(_BROKER_TIMEOUT_S) as connection:
+        return find_forbidden_queues_and_exchanges(
+            connection, delay_queues.sample_delay_queue_and_exchange_names(plan.queues)
+        )

@@ -1,0 +1,121 @@
+"""What drivers report about their servers. `Driver.readings` names the functions that return these."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+import msgspec
+
+
+class ServerState(msgspec.Struct, frozen=True, kw_only=True):
+    """A snapshot of a Redis server's state.
+
+    Attributes:
+        max_bytes: Its `maxmemory`, or 0 if there is no limit.
+        policy: Its `maxmemory-policy`.
+        evicted: The number of keys evicted since it started.
+        appends: Whether it writes an append-only file.
+        saves: Its snapshot rules: "" if there are none, and None if they cannot be read.
+        save_failed: Whether the last snapshot failed.
+        append_failed: Whether the last write to the append-only file failed.
+        ahead_s: How far its clock is ahead of this host's.
+        unsure_s: The uncertainty of `ahead_s`.
+    """
+
+    version: str
+    used_bytes: int
+    max_bytes: int
+    policy: str
+    evicted: int
+    appends: bool
+    saves: str | None
+    save_failed: bool
+    append_failed: bool
+    ahead_s: float
+    unsure_s: float
+
+
+class ClusterNode(NamedTuple):
+    """A node of a Redis Cluster. `master_id` is set only for a replica."""
+
+    id: str
+    address: str
+    master_id: str | None
+    has_slots: bool
+    has_failed: bool
+
+
+class VacuumBlocker(msgspec.Struct, frozen=True, kw_only=True):
+    """A transaction or a replica for which the server must keep deleted rows.
+
+    Attributes:
+        kind: "backend", "replica", "slot" or "prepared".
+        name: The application of a backend or a replica, the name of a slot, or the id of a prepared transaction.
+        age_s: The age of the transaction, or None if this user may not see it.
+        transactions: How many transactions have written since.
+    """
+
+    kind: str
+    pid: int | None
+    name: str
+    user: str | None
+    state: str | None
+    age_s: float | None
+    transactions: int
+
+
+class PostgresState(msgspec.Struct, frozen=True, kw_only=True):
+    """The state of a PostgreSQL server, as the broker's user sees it.
+
+    Attributes:
+        max_connections: The connections that users other than superusers can open.
+        own_limit: The connection limit of the user or the database, whichever is lower, or None.
+        connections: The client connections that are open.
+        own_connections: Those that Celeriac has opened to this database.
+        forbidden_tables: The tables of the schema on which the user lacks a privilege.
+        blockers: What holds back vacuum, oldest first.
+        consuming_plans: The names of the plans whose processes are consuming from the schema.
+    """
+
+    user: str
+    database: str
+    schema: str
+    is_pooled: bool
+    is_standby: bool
+    is_read_only: bool
+    synchronous_commit: str
+    has_autovacuum: bool
+    max_connections: int
+    own_limit: int | None
+    connections: int
+    own_connections: int
+    has_schema: bool
+    has_tables: bool
+    may_create: bool
+    may_use_schema: bool
+    forbidden_tables: list[str]
+    blockers: list[VacuumBlocker]
+    consuming_plans: list[str]
+
+
+class RabbitMQAlarm(msgspec.Struct, frozen=True, kw_only=True):
+    """A RabbitMQ resource alarm, during which a node blocks publishers.
+
+    Attributes:
+        kind: "memory" or "disk".
+        used: The bytes in use for a memory alarm, or the free bytes for a disk alarm.
+        limit: The alarm's threshold in bytes.
+    """
+
+    node: str
+    kind: str
+    used: int
+    limit: int
+
+
+class QueueExpiryPolicy(msgspec.Struct, frozen=True, kw_only=True):
+    """A RabbitMQ policy that deletes `queues` once they have been unused for `after_s`."""
+
+    policy: str
+    after_s: float
+    queues: tuple[str, ...]

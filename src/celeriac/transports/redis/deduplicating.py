@@ -1,0 +1,54 @@
+"""Idempotent sends for kombu's own Redis transport."""
+
+from __future__ import annotations
+
+from functools import cache
+from typing import Any
+
+from kombu.utils.json import dumps
+from msgspec.structs import replace
+
+from celeriac.message.wire import pop_idempotency_key
+from celeriac.plan.brokers import STOCK_REDIS
+
+#: How long idempotency keys are retained. This exceeds any realistic delay before an occurrence is resent.
+IDEMPOTENCY_KEY_TTL_S = 30 * 86_400
+
+#: KEYS: idempotency key, queue. ARGV: lifetime in seconds, message. Returns 1 if stored, or 0 for a duplicate.
+_PUSH_ONCE = """
+if not redis.call('SET', KEYS[1], '1', 'NX', 'EX', ARGV[1]) then return 0 end
+redis.call('LPUSH', KEYS[2], ARGV[2])
+return 1
+"""
+
+
+@cache
+def make_deduplicating_redis_transport(transport: type[Any]) -> type[Any]:
+    """Subclass a kombu Redis transport (stock, Sentinel or custom) to deduplicate by idempotency key."""
+    channel: Any = transport.Channel
+
+    class DeduplicatingChannel(channel):
+        def _put(self, queue: str, message: dict[str, Any], **kwargs: Any) -> None:
+            idempotency_key = pop_idempotency_key(message.get("headers", {}))
+            if idempotency_key is None:
+                super()._put(queue, message, **kwargs)
+                return
+            ready = self._q_for_pri(queue, self._get_message_priority(message, reverse=False))
+            # kombu does not add the global key prefix to EVAL's keys, so add it here.
+            keys = [
+                f"{self.global_keyprefix}celeriac:once:{idempotency_key}",
+                f"{self.global_keyprefix}{ready}",
+            ]
+            push = (_PUSH_ONCE, 2, *keys, IDEMPOTENCY_KEY_TTL_S, dumps(message))
+            batch = kwargs.get("_publish_batch")
+            if batch is not None:
+                batch.add("eval", *push)
+                return
+            with self.conn_or_acquire() as client:
+                client.eval(*push)
+
+    return type(
+        "OnceTransport",
+        (transport,),
+        {"Channel": DeduplicatingChannel, "capabilities": replace(STOCK_REDIS, stores_once=True)},
+    )
