@@ -11,7 +11,6 @@ from kombu.exceptions import KombuError
 from kombu.serialization import loads as kombu_loads
 from kombu.serialization import prepare_accept_content
 from kombu.utils import json as kombu_json
-from msgspec.structs import replace
 
 from celeriac.errors import SecurityError
 from celeriac.message import TaskMessage
@@ -54,14 +53,15 @@ def decode_call(letter: Letter, accept_content: list[str], guard: MessageGuard |
     Raises:
         UnreadableTaskCall: If the message is malformed or the guard rejects it.
     """
+    message = letter.to_message()
     if guard is not None:
         try:
-            letter = decrypt_letter(letter, guard)
+            message = guard.verify_and_decrypt(message)
         except SecurityError as refusal:
             raise UnreadableTaskCall(refusal.message) from refusal
-    body = _decode_body(letter, accept_content)
-    if "task" in letter.headers:
-        return _decode_protocol_2_call(letter.headers, body)
+    body = _decode_body(message, accept_content)
+    if "task" in message.headers:
+        return _decode_protocol_2_call(message.headers, body)
     if not isinstance(body, dict):
         raise UnreadableTaskCall("neither the headers nor the body name a task")
     task: Any = body.get("task")
@@ -73,17 +73,17 @@ def decode_call(letter: Letter, accept_content: list[str], guard: MessageGuard |
     return DecodedCall(task=task, args=args, kwargs=kwargs, embed={}, protocol=1)
 
 
-def _decode_body(letter: Letter, accept_content: list[str]) -> Any:
+def _decode_body(message: TaskMessage, accept_content: list[str]) -> Any:
     accept = _prepare_accept(accept_content)
-    if letter.content_type not in accept:
+    if message.content_type not in accept:
         raise UnreadableTaskCall(
-            f"its content type is {letter.content_type!r}, which the app does not accept"
+            f"its content type is {message.content_type!r}, which the app does not accept"
         )
     try:
-        if letter.content_type == JSON:
-            return json.loads(letter.body)
+        if message.content_type == JSON:
+            return json.loads(message.body)
         return json.loads(
-            _dumps_json(_loads(letter.body, letter.content_type, letter.content_encoding, accept))
+            _dumps_json(_loads(message.body, message.content_type, message.content_encoding, accept))
         )
     except (ValueError, TypeError, LookupError, RecursionError, KombuError) as error:
         raise UnreadableTaskCall(f"its body cannot be decoded ({error})") from error
@@ -126,33 +126,3 @@ def _is_valid_timelimit_header(value: object) -> bool:
 
 def _is_nonempty_string(value: object) -> bool:
     return isinstance(value, str) and bool(value)
-
-
-def decrypt_letter(letter: Letter, guard: MessageGuard) -> Letter:
-    """Return the letter with its message verified and decrypted.
-
-    Raises:
-        MessageRefused: If the message must not be run.
-        SecurityError: If this process has no keys.
-    """
-    return _replace_letter_message(letter, guard.verify_and_decrypt(letter.to_message()))
-
-
-def encrypt_letter(letter: Letter, guard: MessageGuard) -> Letter:
-    """Return a decrypted letter with its message encrypted and signed by this process.
-
-    Raises:
-        SecurityError: If this process has no key, or is not allowed to send the task.
-    """
-    return _replace_letter_message(letter, guard.encrypt_and_sign(letter.to_message()))
-
-
-def _replace_letter_message(letter: Letter, message: TaskMessage) -> Letter:
-    return replace(
-        letter,
-        body=message.body,
-        content_type=message.content_type,
-        content_encoding=message.content_encoding,
-        headers=message.headers,
-        properties=message.properties,
-    )

@@ -17,7 +17,6 @@ from celeriac.deadletters.call import (
     UnreadableTaskCall,
     blank_invalid_task_headers,
     decode_call,
-    encrypt_letter,
 )
 from celeriac.deadletters.letter import parse_json_or_none, read_task_name_and_ids
 from celeriac.errors import LetterError
@@ -102,7 +101,9 @@ def edit_letter_call(
     if guard is not None:
         body = [edited_call.args, edited_call.kwargs, edited_call.embed]
         guard.hide_argument_reprs_if_encrypted(task, (edited.headers, {}, body, None))
-        edited = encrypt_letter(edited, guard)
+        sent = guard.encrypt_and_sign(edited.to_message())
+        encoding = {"content_type": sent.content_type, "content_encoding": sent.content_encoding}
+        edited = replace(edited, body=sent.body, headers=sent.headers, **encoding)
     return replace(edited, original=letter.original or _original_message_as_dict(letter))
 
 

@@ -21,7 +21,7 @@ from kombu.exceptions import EncodeError
 from celeriac import events, wire
 from celeriac.alive import lease_holder_may_be_alive
 from celeriac.clock import SYSTEM, Clock
-from celeriac.deadletters.call import JSON, UnreadableTaskCall, decode_call, decrypt_letter, encrypt_letter
+from celeriac.deadletters.call import JSON, UnreadableTaskCall, decode_call
 from celeriac.deadletters.gaps import fill_in_missing_chord_results
 from celeriac.errors import LetterError, QueueFull, SecurityError
 from celeriac.message import TaskMessage
@@ -316,13 +316,12 @@ class DeadLetterReplayer:
             message.once = TaskMessage(headers=letter.headers).chord_key or f"replay:{letter.id}"
         return message
 
-    def _reset_and_reencrypt_message(self, letter: Letter) -> Letter:
-        """Return the letter with the message to publish, encrypted and signed again if required."""
-        guard = message_guard_of(self._app)
-        letter = decrypt_letter(letter, guard) if guard is not None else letter
-        headers, body = replay_headers_and_body(letter)
-        fresh = msgspec.structs.replace(letter, headers=headers, body=body)
-        return encrypt_letter(fresh, guard) if guard is not None else fresh
+    def _reset_and_reencrypt_message(self, letter: Letter) -> TaskMessage:
+        """Return the message to publish, encrypted and signed again if required."""
+        guard, message = message_guard_of(self._app), letter.to_message()
+        message = message if guard is None else guard.verify_and_decrypt(message)
+        _reset_for_replay(message, letter.id)
+        return message if guard is None else guard.encrypt_and_sign(message)
 
     def _claim_lost_error(self, letter_id: str) -> LetterError:
         """Build the error for a letter that another process claimed first."""
@@ -338,21 +337,19 @@ class DeadLetterReplayer:
         )
 
 
-def replay_headers_and_body(letter: Letter) -> tuple[dict[str, Any], bytes]:
-    """Return the headers and the body that a replay publishes."""
-    headers = {name: value for name, value in letter.headers.items() if name not in wire.NOT_IN_REPLAY}
-    message = TaskMessage(headers=headers)
+def _reset_for_replay(message: TaskMessage, letter_id: str) -> None:
+    """Turn the decrypted message of a dead letter into the first attempt of its next generation."""
+    message.headers = {
+        name: value for name, value in message.headers.items() if name not in wire.NOT_IN_REPLAY
+    }
     message.generation += 1
-    message.letter = letter.id
+    message.letter = letter_id
     # The old ETA has passed, and the old expiry time would make the worker discard the task.
     fresh: dict[str, Any] = {"retries": 0, "eta": None, "expires": None}
-    if "task" in headers:
-        headers.update(fresh)
-        return headers, letter.body
-    body = json.loads(letter.body) if letter.content_type == JSON else None
-    if not isinstance(body, dict):
-        return headers, letter.body
-    return headers, json.dumps(body | fresh).encode()
+    if "task" in message.headers:
+        message.headers.update(fresh)
+    elif message.content_type == JSON and isinstance(body := json.loads(message.body), dict):
+        message.body = json.dumps(body | fresh).encode()
 
 
 def get_letter_or_raise(records: DeadLetterStore, letter_id: str) -> Letter:
