@@ -17,7 +17,6 @@ from typing import Any
 from billiard.common import REMAP_SIGTERM, TERM_SIGNAL, human_status
 from celery import signals
 from celery.concurrency import prefork
-from celery.concurrency.base import BasePool
 from celery.utils.log import get_logger
 from celery.worker import state
 
@@ -167,7 +166,8 @@ class TaskPool(prefork.TaskPool):
     def info(self) -> dict[str, Any]:
         options = self.options
         return {
-            **BasePool._get_info(self),
+            "implementation": f"{type(self).__module__}:{type(self).__name__}",
+            "max-concurrency": self.limit,
             "processes": [slot.pid for slot in self.slots],
             "max-tasks-per-child": options.get("maxtasksperchild") or "N/A",
             "put-guarded-by-semaphore": False,
