@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from celeriac import events
+from celeriac import events, stopping
 from servers import janitor, waiting
 from servers.browser import Browser, running_browser
 from servers.postgres_server import PostgresServer, running_postgres
@@ -168,10 +168,12 @@ def reset_result_buffer() -> None:
 
 @pytest.fixture(autouse=True)
 def reset_worker_state() -> None:
-    """Undo the flags that an in-process worker sets, which would forbid waiting for results."""
+    """Undo the flags that an in-process worker sets, which would forbid waiting for results or shorten timeouts."""
     slots, state = sys.modules.get("celeriac.stores.pool_process"), sys.modules.get("celery._state")
     if slots is not None:
         slots.SLOT.is_pool_process = False
+        slots.SLOT._set_worker_stopping(stopping=False)
+    stopping._has_received_stop_signal = False
     if state is not None:
         state._set_task_join_will_block(False)
 
