@@ -131,6 +131,20 @@ def test_next_worker_completes_an_interrupted_revocation(shop, app, monkeypatch)
     worker.stop()
 
 
+@pytest.mark.full(except_for=["sqlite"])
+def test_task_that_goes_on_running_is_not_reported_as_stopped(shop, app, monkeypatch):
+    monkeypatch.setattr(cancelling, "_STOP_TIMEOUT_S", 2.0)
+    shop.write("celeriac.toml", PLAN.replace('"processes"', '"threads"'))
+    for replica in "12":
+        shop.start_celeriac("worker", "web", "--replica", replica).wait_for_log("ready.", within=60)
+    running = app.send_task("shop.sleep", [600], queue="default")
+    eventually(lambda: verdict(shop, running.id) == "running", within=60)
+
+    assert cancelling.cancel(app.celeriac.plan, app, [running.id]).told == (running.id,)
+    eventually(lambda: running.state == "REVOKED")  # The idle worker stores this.
+    assert cancelling.cancel(app.celeriac.plan, app, [running.id]).told == (running.id,)
+
+
 @pytest.mark.full(except_for=["redis"])
 def test_cancel_reports_the_outcome_of_each_task(shop, app):
     up = shop.start_celeriac("up")

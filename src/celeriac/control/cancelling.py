@@ -150,7 +150,7 @@ def _cancel_tasks_by_id(plan: Plan, app: Celery, pending: PendingTasks, ids: Seq
     if broker_gap in unavailable and broker_gap is not None and not withdrawn:
         raise broker_gap.error
 
-    ended = [task_id for task_id in remaining if _read_result_state(app, task_id) in READY_STATES]
+    ended = [task_id for task_id in remaining if _has_ended(app, pending, task_id)]
     remaining = [task_id for task_id in remaining if task_id not in ended]
     # Workers store REVOKED for any id that they are sent, so leave out the ids that are known not to exist.
     held = [task_id for task_id in remaining if _task_may_be_pending(pending.find(task_id), pending)]
@@ -390,6 +390,15 @@ def _read_result_state(app: Celery, task_id: str) -> str:
     return read_backend_result(app, task_id).state
 
 
+def _has_ended(app: Celery, pending: PendingTasks, task_id: str) -> bool:
+    state = _read_result_state(app, task_id)
+    if state != REVOKED:
+        return state in READY_STATES
+    # Every worker stores REVOKED when it hears of a revocation, even if another one goes on running the task.
+    task = pending.find(task_id).task
+    return task is None or task.state != "running"
+
+
 def _wait_until_tasks_end(
     app: Celery, pending: PendingTasks, ids: Sequence[str]
 ) -> tuple[list[str], list[str]]:
@@ -401,8 +410,7 @@ def _wait_until_tasks_end(
         remaining = [
             task_id
             for task_id in remaining
-            if _read_result_state(app, task_id) not in READY_STATES
-            and _task_may_be_pending(pending.find(task_id), pending)
+            if not _has_ended(app, pending, task_id) and _task_may_be_pending(pending.find(task_id), pending)
         ]
         if not remaining or time.monotonic() > deadline:
             return [task_id for task_id in ids if task_id not in remaining], remaining
