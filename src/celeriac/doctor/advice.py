@@ -68,6 +68,12 @@ def read_pool_advice(
     ]
 
 
+def _slots_needed_in_busiest_window(arrivals: list[Arrival], window_s: float) -> int:
+    # A task that outlasts the window still occupies only one slot.
+    within_window = [arrival._replace(run_s=min(arrival.run_s, window_s)) for arrival in arrivals]
+    return slots_needed_for_load(peak_load(within_window, window_s))
+
+
 class _PoolObserver:
     def __init__(
         self,
@@ -203,7 +209,7 @@ class _PoolObserver:
             span_s = arrivals[-1].at - arrivals[0].at if arrivals else 0.0
             window_s = max(min(_MIN_WINDOW_S, span_s), _WAITS_PER_WINDOW * shortest_wait_s, longest_s)
             recent = max(
-                slots_needed_for_load(peak_load(arrivals, window_s)), slots_needed_for_max_wait(arrivals)
+                _slots_needed_in_busiest_window(arrivals, window_s), slots_needed_for_max_wait(arrivals)
             )
         else:
             # Without a target, a backlog says nothing about the size. Count the work when it was done.
@@ -212,7 +218,7 @@ class _PoolObserver:
                 Arrival(timing.started_at, timing.run_s * speedup * self._shares[timing.queue or ""])
                 for timing in self._timings
             )
-            recent = slots_needed_for_load(peak_load(done, window_s))
+            recent = _slots_needed_in_busiest_window(done, window_s)
         # The timings cover only the newest runs, and the totals of the intervals cover the whole period.
         intervals = [
             Arrival(row.at, row.tally.run.total_s * speedup * self._shares[row.queue]) for row in self._rows

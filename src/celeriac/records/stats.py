@@ -126,9 +126,13 @@ class StatsStore(RecordsDatabase):
         return self._read_stats_rows(period, task_stats.c.task == _ALL_TASKS, queue)
 
     def newest_attempt_timings(self, period: StatsPeriod, limit: int) -> list[AttemptTiming]:
-        """Return the timings of the finished attempts among the `limit` most recently updated runs of a period."""
+        """Return the timings of the finished attempts among the `limit` most recently updated runs of a period.
+
+        Cancelled runs are left out, as in the totals. Their run time shows how long they hung, not what they need.
+        """
         since = period.interval_start_times(self._clock.wall())[0]
-        query = select(*(runs.c[name] for name in AttemptTiming._fields)).where(runs.c.seen_at >= since)
+        columns = (runs.c[name] for name in AttemptTiming._fields)
+        query = select(*columns).where(runs.c.seen_at >= since, runs.c.state != "revoked")
         with self._read_connection() as connection:
             rows = connection.execute(query.order_by(runs.c.seen_at.desc()).limit(limit))
             return [AttemptTiming(*row) for row in rows if row.started_at and row.run_s is not None]

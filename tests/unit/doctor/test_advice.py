@@ -63,6 +63,21 @@ def test_past_burst_enlarges_the_pool_unless_a_limit_held_it_back(system, policy
     assert advised_slots(shop) == slots
 
 
+@pytest.mark.parametrize(("state", "count"), [("revoked", 2), ("succeeded", 1)])
+def test_cancelled_hangs_and_one_long_run_do_not_enlarge_the_pool(system, state, count):
+    shop = shop_with(system, 2)
+    record(shop, [(at, at) for at in range(100)], run_s=0.01)
+    started = time.time() - 3600
+    history = (RunEvent(started, "running", sent_at=started), RunEvent(started + 600, state))
+    description = Description(task="shop.call", queue="default")
+    with closing(RunStore(shop.plan.state, shop.plan.folder)) as store:
+        store.store_runs(
+            [Run(task_id=f"long-{n}", description=description, history=history) for n in range(count)]
+        )
+
+    assert advised_slots(shop) == 2
+
+
 def test_waiting_tasks_count_before_any_of_them_has_run(system):
     shop = shop_with(system, 2)
     record(shop, [(at, at) for at in range(0, 3600, 100)], run_s=30.0)
