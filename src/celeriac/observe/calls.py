@@ -5,6 +5,7 @@ A call is reported only if it reveals nothing that the task's history would hide
 
 from __future__ import annotations
 
+import ast
 from typing import Any, NamedTuple
 
 from celery.utils.saferepr import saferepr
@@ -101,7 +102,15 @@ def _is_shown_in_full(shown: object, *forms: object) -> bool:
     if any(shown == repr(form) for form in forms):
         return True
     # Celery's own format differs from `repr` in how it quotes strings.
-    return any(shown == saferepr(form, maxlevels=0) for form in forms)
+    if any(shown == saferepr(form, maxlevels=0) for form in forms):
+        return True
+    # The sender formatted tuples and numeric keys before JSON turned them into lists and strings.
+    try:
+        return len(str(shown)) <= CALL_CHARS_MAX and bool(
+            _json.dumps(ast.literal_eval(str(shown))) == _json.dumps(forms[0])
+        )
+    except (ValueError, SyntaxError, TypeError, RecursionError, MemoryError):
+        return False
 
 
 def _options_of_request(request: Any) -> dict[str, Any]:
