@@ -54,6 +54,7 @@ class Problem(msgspec.Struct, frozen=True, kw_only=True):
     """Something that needs attention.
 
     Attributes:
+        short_fix: The fix without its shell commands, for users who are offered the buttons.
         code: The code of the health check that found it, if one did.
         link: The page that has the details, without the console's path prefix.
         edit_form: The page on which its dead letters can be edited together, if they need that before a replay.
@@ -62,6 +63,7 @@ class Problem(msgspec.Struct, frozen=True, kw_only=True):
     title: str
     message: str = ""
     fix: str = ""
+    short_fix: str = ""
     is_advice: bool = False
     code: str = ""
     link: str | None = None
@@ -76,6 +78,7 @@ def problems_from_findings(context: ConsoleContext, findings: Iterable[Finding])
             title=finding.at,
             message=finding.message,
             fix=finding.fix,
+            short_fix=_fix_without_commands(finding),
             is_advice=finding.level != "trouble",
             code=finding.code,
             edit_form=edit_form_path(context, finding.subject),
@@ -84,6 +87,13 @@ def problems_from_findings(context: ConsoleContext, findings: Iterable[Finding])
         )
         for finding in findings
     ]
+
+
+def _fix_without_commands(finding: Finding) -> str:
+    fix = finding.fix
+    for command in finding.commands:
+        fix = fix.replace(f": {command}", "", 1)
+    return fix
 
 
 def link_to(context: ConsoleContext, subject: Subject) -> str:

@@ -63,6 +63,7 @@ class Finding(msgspec.Struct, frozen=True, kw_only=True):
         facts: The measurements that the finding is based on.
         subject: Where the details are, if that is one task, queue, worker or the like.
         remedies: The actions that `fix` recommends, if an operator can perform them directly.
+        commands: The commands, each after a colon in `fix`, that the console replaces with its link and buttons.
     """
 
     code: str = ""
@@ -74,6 +75,7 @@ class Finding(msgspec.Struct, frozen=True, kw_only=True):
     fix: str
     subject: Subject | None = None
     remedies: tuple[Remedy, ...] = ()
+    commands: tuple[str, ...] = ()
 
 
 class DoctorRule(msgspec.Struct, frozen=True, kw_only=True):

@@ -51,10 +51,13 @@ def test_dead_tab_lists_exactly_the_unresolved_dead_letters(console):
     everything = get(client, "/tasks")
     assert listed(client, "state=dead") == ["letter-0003", "task-0002"]
     assert everything["states"]["dead"] == 2
-    assert {row["id"]: row["lifecycle"] for row in everything["runs"]} == {
-        "task-0001": "failed",
-        "task-0002": "dead",
+    assert {row["id"]: (row["lifecycle"], row["is_resolved"]) for row in everything["runs"]} == {
+        "task-0001": ("dead", True),
+        "task-0002": ("dead", False),
     }
+    discarded = get(client, "/tasks/task-0001")
+    assert (discarded["state"], discarded["verdict"]) == ("dead", "discarded")
+    assert 'value="task-0001"' not in client.get("/tasks").text
     assert finished(client, "/tasks/discard", {"state": "dead"})["done"] == 2
 
 
@@ -229,6 +232,23 @@ def test_overview_links_each_problem_and_its_buttons_fix_it(console, monkeypatch
             assert client.post(button["path"], json=button["fields"]).is_success
     eventually(lambda: listed(client, "state=ready") == ["task-0001"])
     assert all(queue["paused_at"] is None for queue in get(client, "/queues")["queues"])
+
+
+@pytest.mark.parametrize(
+    ("remedies", "fix"), [((Remedy("cancel", "a"),), "stop it;"), ((), "stop it: celeriac cancel a;")]
+)
+def test_fix_has_its_shell_command_only_if_there_is_no_button(console, monkeypatch, remedies, fix):
+    stuck = Finding(
+        level="trouble",
+        at="stuck",
+        message="",
+        fix="stop it: celeriac cancel a; then add a timeout",
+        remedies=remedies,
+        commands=("celeriac cancel a",),
+    )
+    report = DoctorReport(findings=(stuck,), unjudged=(), judged=1, took_s=0.0)
+    monkeypatch.setattr("celeriac.console.reads.run_rules", lambda *_, **__: report)
+    assert f"Fix: {fix} then add a timeout" in console().get("/doctor").text
 
 
 def test_workflows_are_filtered_by_task_and_state(console):

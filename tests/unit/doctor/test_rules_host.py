@@ -15,6 +15,7 @@ import pytest
 from celeriac.control.processes import LOCK, STATE, ProcessState, SupervisorState
 from celeriac.doctor.rules import broker
 from celeriac.observe.heartbeat import HeartbeatFile, heartbeats_folder
+from celeriac.observe.vitals import LongRun, MemoryGrowth
 from celeriac.plan import Pool, Queue, Resources
 from celeriac_probe import heartbeats
 from servers.waiting import eventually
@@ -64,6 +65,29 @@ def test_hung_worker_is_reported(system, beating):
     (found,) = shop.found("worker-hung")
     assert (found.level, found.at, found.facts["process"]) == ("trouble", "worker web-1@host", os.getpid())
     assert re.search(r"no heartbeat for [3-5]\d s", found.message)
+
+
+def test_unconsumed_queue_names_the_worker_that_is_draining(system, beating):
+    shop = system(**ONE)
+    shop.send("shop.add", "default")
+    assert "draining" not in shop.found("queue-unread")[0].message
+    beating.phase = heartbeats.STOPPING
+    beating.write_heartbeat()
+    assert "web-1@host is draining" in shop.found("queue-unread")[0].message
+
+
+@pytest.mark.parametrize(("running_s", "actions"), [(5.0, ["recycle-worker"]), (300.0, [])])
+def test_leaking_worker_is_not_drained_while_a_task_hangs(system, beating, running_s, actions):
+    beating.vitals = msgspec.json.encode(
+        {
+            "at": time.time(),
+            "running": [LongRun(task_id="a", task="shop.add", running_s=running_s)],
+            "leak": MemoryGrowth(pid=1, from_bytes=2**26, to_bytes=2**30, over_s=600.0),
+        }
+    )
+    beating.write_heartbeat()
+    (found,) = system(**ONE).found("memory-growing")
+    assert [remedy.action for remedy in found.remedies] == actions
 
 
 def test_a_plan_written_after_its_worker_started_is_advice(system, beating, tmp_path):

@@ -87,7 +87,7 @@ def test_suggested_command_is_quoted_for_any_task_name(system, tmp_path):
     name = "x'; touch PWNED; echo '\n\x1b[2J"
     keep_letters(shop, "unknown-task", task=name)
     (found,) = shop.found("task-unknown")
-    line = found.fix.partition("then run: ")[2]
+    line = found.fix.partition("then replay the calls: ")[2]
     assert line.isprintable()
     pasted = f"celeriac() {{ printf '%s|' \"$@\"; }}; {line}"
     said = subprocess.run(["bash", "-c", pasted], cwd=tmp_path, capture_output=True, text=True, check=True)

@@ -58,6 +58,7 @@ def redact_findings(privacy: PrivacyRules, examination: DoctorReport | None) -> 
             at="tasks",
             message=f'Check "{finding.rule}" has a finding, which is hidden because it may contain arguments.',
             facts={},
+            commands=(),
             fix="ask an administrator to look at this page",
             subject=None if finding.subject and finding.subject.kind == "limit" else finding.subject,
             remedies=tuple(remedy for remedy in finding.remedies if not remedy.target.startswith("key:")),

@@ -178,7 +178,7 @@ class _StoredTaskData:
             "expired",
         ):
             return verdict
-        return "failed" if verdict == "discarded" else recorded
+        return "dead" if verdict == "discarded" else recorded
 
     def _cached_read_or_record_error(self, part: str, key: str, read: Any) -> Any:
         reading: ReadResult[Any] = self._context.cached_read((part, key), read)
@@ -318,7 +318,7 @@ def cancel_task(context: ConsoleContext, request: PageRequest) -> ActionResult:
     if outcome.told:
         message = (
             "The task was revoked, but has not been confirmed as stopped. "
-            "A task that is running in a thread cannot be interrupted, and will run to its end."
+            "A task that is running in a thread or on a draining worker cannot be interrupted, and will run to its end."
         )
     elif outcome.count:
         message = "Cancelled."

@@ -71,6 +71,7 @@ class RunLine(msgspec.Struct, frozen=True, kw_only=True):
     Attributes:
         lifecycle: The task's lifecycle state.
         state: Its last recorded state, or its lifecycle state if it has no history.
+        is_resolved: Whether it is dead, but its dead letter has been discarded or replayed.
         run_s: The run time of its last attempt, if that has ended.
         running_s: How long it has been running.
         blocked: Why it is blocked.
@@ -80,6 +81,7 @@ class RunLine(msgspec.Struct, frozen=True, kw_only=True):
     id: str
     task: str | None
     state: str
+    is_resolved: bool
     lifecycle: str
     queue: str | None
     worker: str | None
@@ -334,12 +336,14 @@ def _build_task_list_row(context: ConsoleContext, privacy: PrivacyRules, match: 
     if pending is not None and pending.preview is not None:
         arguments = privacy.format_recorded_call(match.task, pending.preview) or arguments
     source = pending or letter or outcome
+    is_resolved = match.state == "failed" and outcome is not None and outcome.state == "dead"
     return RunLine(
         id=match.id,
         task=match.task,
         # The history may lag behind a store that now holds the task.
         state=outcome.state if outcome and not (pending and outcome.state == "running") else match.state,
-        lifecycle=match.state,
+        lifecycle="dead" if is_resolved else match.state,
+        is_resolved=is_resolved,
         queue=match.queue,
         worker=source.worker if source else None,
         attempts=outcome.attempts if outcome else letter.runs if letter else 0,

@@ -67,12 +67,13 @@ def check_unregistered_tasks(snapshot: SystemSnapshot) -> Iterator[Finding]:
     for count in snapshot.letters.result():
         if count.reason == "unknown-task":
             name = count.task or "a task without a name"
+            replay = f"celeriac dead replay --task {shell_quote(count.task or '*')}"
             yield Finding(
                 at=f"queue {count.queue}",
                 subject=Subject("dead-letters", count.task or ""),
                 message=f"no worker knew {name}, which was sent {format_once_or_n_times(count.letters)}",
-                fix=f"{_suggest_fix_for_unknown_task(snapshot, count.task or '')}, then run: "
-                f"celeriac dead replay --task {shell_quote(count.task or '*')}",
+                fix=f"{_suggest_fix_for_unknown_task(snapshot, count.task or '')}, then replay the calls: {replay}",
+                commands=(replay,),
                 facts={
                     "task": count.task,
                     "letters": count.letters,
@@ -113,17 +114,20 @@ def check_calls_match_signatures(snapshot: SystemSnapshot) -> Iterator[Finding]:
             call = decode_call(letter, app.conf.accept_content, message_guard_of(app))
             is_fixed = can_check_arguments(task) and not argument_mismatch(task, call.args, call.kwargs)
         replay = f"celeriac dead replay --task {shell_quote(letter.task)}"
+        edit = "add --set or --rename"
         yield Finding(
             at=f"task {task.name}",
             message=f"{format_count(group.letters, 'call')} failed because the arguments do not match "
             f"its signature: {refusal[0]}",
-            fix=f"the code on this host takes them, so make sure that the workers run that code, then run: {replay}"
+            fix="the code on this host takes them, so make sure that the workers run that code, "
+            f"then replay the calls: {replay}"
             if is_fixed
-            else "make the task accept the old arguments too, for example with a default, deploy it, then run: "
-            f"{replay}, whose --set and --rename can also change the calls. "
+            else "make the task accept the old arguments too, for example with a default, deploy it, "
+            f"then replay the calls: {replay}; or edit them as you replay them: {edit}. "
             "celeriac check --pending lists the waiting calls that will fail too",
             facts={"letters": group.letters, "last": format_local_time(group.last_died_at)},
             subject=Subject("failure", group.id),
+            commands=(replay,) if is_fixed else (replay, edit),
         )
 
 

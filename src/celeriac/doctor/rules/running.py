@@ -19,7 +19,7 @@ from celeriac.doctor.finding import (
     rule,
 )
 from celeriac.doctor.snapshot import SystemSnapshot
-from celeriac.doctor.stuck import StuckTask
+from celeriac.doctor.stuck import MIN_STUCK_S, StuckTask
 from celeriac.observe.vitals import MIN_GROWTH_BYTES, Vitals
 from celeriac.plan import Plan, pool_with_profile_defaults
 from celeriac.records import RunRecord
@@ -60,8 +60,9 @@ def check_stuck_tasks(snapshot: SystemSnapshot) -> Iterator[Finding]:
             if usual
             else "and its usual run time is unknown"
         )
+        cancel = f"celeriac cancel {shell_quote(run.task_id)}"
         stop = (
-            f"stop it: celeriac cancel {shell_quote(run.task_id)}"
+            f"stop it: {cancel}"
             if can_interrupt
             else f"restart worker {worker}, whose executor cannot interrupt a task"
         )
@@ -80,6 +81,7 @@ def check_stuck_tasks(snapshot: SystemSnapshot) -> Iterator[Finding]:
             },
             subject=Subject("task", run.task_id),
             remedies=(Remedy("terminate", run.task_id),) if can_interrupt else (),
+            commands=(cancel,) if can_interrupt else (),
         )
 
 
@@ -98,6 +100,8 @@ def check_memory_growth(snapshot: SystemSnapshot) -> Iterator[Finding]:
         culprit = _leaking_task(snapshot.plan, worker, snapshot.recent_totals.result())
         if culprit is None and vitals.leak is None:
             continue
+        # A draining worker takes no new tasks and cannot stop its running ones, so a hung task would block it for ever.
+        can_drain = all(run.running_s < MIN_STUCK_S for run in vitals.running)
         yield Finding(
             at=f"worker {worker}",
             level="advice" if vitals.is_memory_limited else "trouble",
@@ -114,7 +118,9 @@ def check_memory_growth(snapshot: SystemSnapshot) -> Iterator[Finding]:
                 "task": culprit[0] if culprit else None,
             },
             subject=Subject("worker", worker),
-            remedies=() if vitals.is_memory_limited else (Remedy("recycle-worker", worker),),
+            remedies=(Remedy("recycle-worker", worker),)
+            if can_drain and not vitals.is_memory_limited
+            else (),
         )
 
 

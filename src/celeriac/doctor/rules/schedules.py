@@ -185,4 +185,5 @@ def check_skipped_schedules(snapshot: SystemSnapshot) -> Iterator[Finding]:
             facts={"run": task_id, "held_up": schedule.held_up, "unfinished_s": round_to_ms(unfinished_s)},
             subject=Subject("task", task_id),
             remedies=(Remedy("cancel" if is_waiting else "terminate", task_id),) if is_trouble else (),
+            commands=(why, cancel) if is_trouble else (),
         )

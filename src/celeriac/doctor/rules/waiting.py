@@ -50,12 +50,14 @@ def check_unresolved_dead_letters(snapshot: SystemSnapshot) -> Iterator[Finding]
         if total <= snapshot.plan.alerts.letters:
             continue
         largest = max(counts, key=lambda count: count.letters)
+        command = f"celeriac dead list --queue {shell_quote(queue)}"
         yield Finding(
             at=f"queue {queue}",
             subject=Subject("dead-letters"),
             message=f"{format_waiting_count(total, 'dead letter')} for a decision, "
             f"most of {largest.task or 'no task'} ({largest.reason})",
-            fix=f"celeriac dead list --queue {shell_quote(queue)}, then replay or discard them",
+            fix=f"look at them: {command}; then replay or discard them",
+            commands=(command,),
             facts={"letters": total, "last": format_local_time(max(count.last_died_at for count in counts))},
         )
 
@@ -106,15 +108,16 @@ def check_open_breakers(snapshot: SystemSnapshot) -> Iterator[Finding]:
     for breaker in snapshot.breakers.result():
         open_s = snapshot.now - breaker.since if breaker.since else 0.0
         if breaker.state == "open" and open_s <= breaker.cool_down_s + _RETRY_WITHIN_S:
+            reset = f"celeriac breakers --reset {shell_quote(breaker.name)}"
             yield Finding(
                 at=f"breaker {breaker.name}",
                 subject=Subject("breaker", breaker.name),
                 remedies=(Remedy("reset-breaker", breaker.name),),
+                commands=(reset,),
                 message=f"open for {format_elapsed_seconds(open_s)} after repeated failures; "
                 f"{format_short_name_list(breaker.tasks)} cannot run",
                 fix="fix the service that it guards; it is retried after "
-                f"{format_elapsed_seconds(breaker.cool_down_s)}, or "
-                f"immediately after: celeriac breakers --reset {shell_quote(breaker.name)}",
+                f"{format_elapsed_seconds(breaker.cool_down_s)}, or as soon as you close the breaker: {reset}",
                 facts={
                     "open_s": round_to_ms(open_s),
                     "failures to open": breaker.of,
@@ -273,11 +276,12 @@ def check_chords_with_dead_parts(snapshot: SystemSnapshot) -> Iterator[Finding]:
         error = redacted(error).partition("\n")[0][:200] or letter.reason
         others = f"; {len(chords)} chords are affected" if chords[1:] else ""
         ids = " ".join(shell_quote(part.id[:8]) for part in chord.letters[:_MAX_LISTED_LETTERS])
+        replay = f"celeriac dead replay {ids}"
         yield Finding(
             at=f"chord {chord.group_id}",
             message=f"its body, {body}, is waiting for {format_count(len(chord.letters), 'dead part')}: "
             f"{letter.task} failed with {error}{others}",
-            fix=f"fix the cause, then replay the part, and the chord continues: celeriac dead replay {ids}",
+            fix=f"fix the cause, then replay the part, and the chord continues: {replay}",
             facts={
                 "chords": len(chords),
                 "dead parts": len(chord.letters),
@@ -285,6 +289,7 @@ def check_chords_with_dead_parts(snapshot: SystemSnapshot) -> Iterator[Finding]:
             },
             subject=Subject("task", letter.task_id or letter.id),
             remedies=tuple(Remedy("replay", part.id) for part in chord.letters[:1]),
+            commands=(replay,),
         )
 
 
@@ -298,33 +303,33 @@ def check_flooded_queues(snapshot: SystemSnapshot) -> Iterator[Finding]:
     for flood in snapshot.floods.result():
         queue = flood.queue
         common, fix, pause = _describe_flood(flood)
+        command = f"celeriac pause {shell_quote(f'{flood.kind}:{flood.name}')}"
         yield Finding(
             at=f"queue {queue.name}",
             level="trouble" if queue.is_late else "advice",
             message=f"{min(flood.tasks, flood.total)} of {flood.total} waiting tasks {common}, "
             f"and the oldest task has waited {format_elapsed_seconds(queue.oldest_age_s)}",
-            fix=fix,
+            fix=f"pause them to let the others pass: {command}; then {fix}" if pause else fix,
             facts={flood.kind: flood.name, "tasks": flood.tasks, "ready": queue.ready},
             subject=Subject("queue", queue.name),
             remedies=(Remedy("pause", pause),) if pause else (),
+            commands=(command,) if pause else (),
         )
 
 
 def _describe_flood(flood: Flood) -> tuple[str, str, str | None]:
-    """Return what the tasks have in common, the fix, and the target that pauses only them."""
+    """Return what the tasks have in common, the lasting fix, and the target that pauses only them."""
     entry, name = f'[tasks."{flood.task}"]', flood.name
     if flood.kind == "key":
         return (
             f'have the key "{name}"',
-            f"let the others pass: celeriac pause {shell_quote(f'key:{name}')}; "
-            f"then set a lower concurrency in {entry}, which applies to each key",
+            f"set or lower the concurrency in {entry}, which applies to each key",
             f"key:{name}",
         )
     if flood.kind == "task":
         return (
             f"are calls of {name}",
-            f"let the others pass: celeriac pause {shell_quote(f'task:{name}')}; "
-            f"then give it a concurrency limit or its own queue in {entry}",
+            f"give the task a concurrency limit or its own queue in {entry}",
             name,
         )
     details = f"see who it is: celeriac queues {shell_quote(flood.queue.name)}"

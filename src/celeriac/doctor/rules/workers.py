@@ -43,7 +43,7 @@ def check_any_process_running(snapshot: SystemSnapshot) -> Iterator[Finding]:
         )
 
 
-@rule(code="DOC-202", name="queue-unread", level="trouble", reads=("queues",), needs_plan=False)
+@rule(code="DOC-202", name="queue-unread", level="trouble", reads=("queues", "pulses"), needs_plan=False)
 def check_backlog_without_workers(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """A queue has pending tasks and no worker.
 
@@ -51,10 +51,16 @@ def check_backlog_without_workers(snapshot: SystemSnapshot) -> Iterator[Finding]
     """
     for queue in snapshot.queues.result():
         if queue.is_unread:
+            pools = pools_consuming_queue(snapshot.plan, queue.name)
+            draining = "".join(
+                f"; {beat.name} is draining, and exits only when its running tasks have ended"
+                for beat in snapshot.pulses.result()
+                if beat.alive and beat.phase == heartbeats.STOPPING and pool_of_worker(beat.name) in pools
+            )
             yield Finding(
                 at=f"queue {queue.name}",
                 subject=Subject("queue", queue.name),
-                message=f"{format_waiting_count(queue.waiting)}, and no worker consumes from this queue",
+                message=f"{format_waiting_count(queue.waiting)}, and no worker consumes from this queue{draining}",
                 fix=_suggest_fix_for_unconsumed_queue(snapshot.plan, queue.name),
                 facts={
                     "ready": queue.ready,

@@ -142,8 +142,8 @@ def _check_concurrency_and_shared_limits(plan: Plan, report: ProblemReport) -> N
             report.add(
                 ("tasks", glob, "key"),
                 "PLAN-207",
-                "key has no effect, because no setting of this policy uses it.",
-                fix="add concurrency, rate, unique, debounce or batch, or remove key",
+                "key only lets you pause, cancel and count tasks by key, because no setting of this policy uses it.",
+                fix="to limit each key, add concurrency, rate, unique, debounce or batch",
                 severity="warning",
             )
     for name, limit in plan.limits.items():
