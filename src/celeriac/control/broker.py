@@ -372,7 +372,7 @@ def _read_consumers(plan: Plan, admin: BrokerAdmin, load: LoadApp | None) -> lis
 
 def _find_workers_without_celeriac(plan: Plan, load: LoadApp, names: set[str]) -> list[str]:
     broker = capabilities_of(plan.broker)
-    if broker.is_file:
+    if not broker.admits_stock_workers:
         return []
     workers = [
         consumer.name

@@ -37,7 +37,7 @@ class BrokerCapabilities(msgspec.Struct, frozen=True, kw_only=True):
         records_plans: It records the plan of each consumer, from the transport option `plan_name`.
         copies_fanout: Every consumer of one fanout queue receives every message.
         transfers: `celeriac move` can move tasks from and to it.
-        purges_delayed: Purging a queue also removes its delayed tasks.
+        purges_slowly: Purging delayed or in-flight tasks takes a minute, and can delete tasks that are sent meanwhile.
         has_view: Its admin can search messages and list consumers.
         has_management_api: RabbitMQ's HTTP API reports on its queues.
         shows_workers: It knows which workers consume a queue.
@@ -76,7 +76,7 @@ class BrokerCapabilities(msgspec.Struct, frozen=True, kw_only=True):
     records_plans: bool = False
     copies_fanout: bool = False
     transfers: bool = True
-    purges_delayed: bool = True
+    purges_slowly: bool = False
     has_view: bool = False
     has_management_api: bool = False
     shows_workers: bool = True
@@ -99,14 +99,6 @@ class BrokerCapabilities(msgspec.Struct, frozen=True, kw_only=True):
     timeouts: tuple[str, ...] = ()
     extra: str | None = None
     scaler: Literal["redis", "rabbitmq", "postgresql"] | None = None
-
-    @property
-    def is_file(self) -> bool:
-        return not self.has_server
-
-    @property
-    def is_postgres(self) -> bool:
-        return self.shares_database
 
 
 SQLITE = BrokerCapabilities(
@@ -211,7 +203,7 @@ SQS = BrokerCapabilities(
     is_ours=True,
     priorities=False,
     broadcasts=False,
-    purges_delayed=False,
+    purges_slowly=True,
     # SQS accepts 1 MiB, and encoding nearly doubles the size of a body.
     max_size_bytes=512 * 1024,
     timeouts=("connect_timeout", "read_timeout"),

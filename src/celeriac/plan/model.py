@@ -205,7 +205,11 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
         """The outbox's database: the one in `[sending.outbox]`, else that of a PostgreSQL broker, else None."""
         if self.sending.outbox is not None:
             return self.sending.outbox.database
-        return store_url_in_broker_database(self.broker) if capabilities_of(self.broker).is_postgres else None
+        return (
+            store_url_in_broker_database(self.broker)
+            if capabilities_of(self.broker).shares_database
+            else None
+        )
 
     @property
     def outbox_urls(self) -> tuple[str, ...]:
@@ -215,7 +219,7 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
         """
         if self.outbox_url is None:
             return ()
-        if capabilities_of(self.broker).is_postgres:
+        if capabilities_of(self.broker).shares_database:
             in_broker = store_url_in_broker_database(self.broker)
             if not is_same_schema(in_broker, self.outbox_url):
                 return (self.outbox_url, in_broker)

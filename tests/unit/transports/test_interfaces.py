@@ -5,10 +5,11 @@ import inspect
 import pytest
 from kombu.utils.imports import symbol_by_name
 
+from celeriac.plan import Plan
 from celeriac.plan.brokers import REGISTRY
 from celeriac.transports.channel import LeasingChannel
 from celeriac.transports.driver import Driver, EditableChannel
-from celeriac.transports.registry import load_driver
+from celeriac.transports.registry import load_driver, read_server
 
 SERVED = [scheme for scheme in REGISTRY if scheme.transport or scheme.capabilities.is_ours]
 
@@ -24,3 +25,14 @@ def test_channel_implements_what_the_capabilities_promise(scheme):
     assert issubclass(channel, LeasingChannel) is scheme.capabilities.inherits
     assert issubclass(channel, EditableChannel) is scheme.capabilities.withdraws
     assert isinstance(load_driver(scheme.capabilities), Driver)
+
+
+def test_reading_of_another_kind_of_broker_has_its_default():
+    assert read_server(Plan(broker="sqlite:///broker.db"), "cluster", []) == []
+
+
+def test_cluster_reading_lists_the_nodes(redis_cluster):
+    nodes = read_server(Plan(broker=redis_cluster.space()), "cluster", [])
+
+    assert sum(node.has_slots for node in nodes) > 1
+    assert not any(node.has_failed for node in nodes)

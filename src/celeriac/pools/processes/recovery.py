@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 from billiard.common import human_status
 from billiard.einfo import ExceptionInfo
@@ -13,6 +13,7 @@ from celeriac.plan.brokers import connection_capabilities
 from celeriac.pools.processes.message_copy import build_request, restore_message
 from celeriac.pools.processes.slot import SlotProcessHandle, TerminationRequest
 from celeriac.pools.processes.slot_memory import RunningTaskRecord
+from celeriac.transports.channel import LeasingChannel
 from celeriac.transports.driver import channel_extensions_or_default
 
 if TYPE_CHECKING:
@@ -46,9 +47,11 @@ def recover_dead_slot_messages(app: Celery, consumer: Any, dead: DeadSlot) -> No
     """
     with app.connection_for_write() as connection:
         tag = dead.run.tag if dead.run is not None else ""
-        message, others, channel = None, [], None
+        message: Any = None
+        others: list[Any] = []
+        channel: LeasingChannel | None = None
         if dead.consumer and connection_capabilities(connection).inherits:
-            channel = connection.default_channel
+            channel = cast(LeasingChannel, connection.default_channel)
             message, others = channel.take_over_dead_consumer_messages(dead.consumer, tag)
         if message is None and dead.run is not None:
             message = _read_running_message_copy(app, dead, dead.run)
