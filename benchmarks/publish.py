@@ -19,6 +19,7 @@ from benchmarks.report import RESULTS
 #: The highest load average per core at which the machine counts as idle.
 IDLE_LOAD_PER_CORE = 0.25
 PERFORMANCE_PAGE = Path("docs/performance.md")
+BEATS_PAGE = Path("benchmarks/README.md")
 # The software that is named below each kind of table.
 _SOFTWARE = {
     "defaults": ("python", "redis-server", "celery", "redis", "hiredis", "dramatiq", "taskiq", "huey"),
@@ -44,7 +45,8 @@ def render_sections(path: Path) -> dict[tuple[Path, str], str]:
         table = tables.beats_table(run["beats"])
     else:
         table = (tables.defaults_table if kind == "defaults" else tables.tuned_table)(run["rounds"])
-    sections = {(PERFORMANCE_PAGE, kind): f"{table}\n\n{_describe_run(path, run)}"}
+    page = BEATS_PAGE if kind == "beats" else PERFORMANCE_PAGE
+    sections = {(page, kind): f"{table}\n\n{_describe_run(path, run)}"}
     if kind == "defaults":
         sections[Path("README.md"), "figures"] = (
             "Every system here uses its default settings and stores results. The figures are end-to-end\n"

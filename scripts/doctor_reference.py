@@ -18,7 +18,7 @@ HEAD = """\
 # Doctor rules
 
 `celeriac doctor` checks these rules, whether or not the system is running. See [how to use
-it](../how-to/troubleshoot.md#the-doctor). `make docs` generates this page from the source.
+it](../how-to/doctor.md). `make docs` generates this page from the source.
 
 *Trouble* means that tasks are being delayed, failing or getting lost, or soon will be. *Advice* does not fail the
 command. A rule whose data is not available within {within:g} s is skipped, and listed with the reason. """

@@ -138,7 +138,7 @@ Only the most specific `[tasks]` entry applies to a task. Entries are never merg
 `*` matches any text, including dots, `?` matches one character, and `[ab]` matches `a` or `b`. Matching is
 case-sensitive.
 
-If a glob matches several tasks, its [rate limit](../how-to/limits.md#rate) applies to each task separately. Circuit
+If a glob matches several tasks, its [rate limit](../how-to/rate-limits.md) applies to each task separately. Circuit
 breakers with the same name are shared.
 
 ## Cron
@@ -307,7 +307,7 @@ def _profile_cells(profile: ProfileName, columns: tuple[str, ...]) -> Iterator[s
         elif column == "max_memory_per_child":
             yield f"`{format_size(value)}`"
         elif (profile, column) == ("custom", "executor"):
-            yield "[automatic](../how-to/workers.md#the-default-executor)"
+            yield "[automatic](executors.md#the-default-executor)"
         elif (profile, column) == ("cpu", "concurrency"):
             yield "one per CPU"
         else:

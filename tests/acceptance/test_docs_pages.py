@@ -40,7 +40,7 @@ def test_links_between_pages_are_not_broken():
         "docs/concepts.md",
         "docs/getting-started.md",
         "docs/how-to/schedules.md",
-        "docs/how-to/troubleshoot.md",
+        "docs/how-to/history.md",
     ],
 )
 def test_introductory_plans_are_valid(page, tmp_path):

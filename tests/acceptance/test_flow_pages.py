@@ -1,4 +1,4 @@
-"""The plans in these how-to pages are valid, and their code runs."""
+"""The plans in these pages are valid, and their code runs."""
 
 import re
 import subprocess
@@ -10,6 +10,13 @@ import pytest
 from celeriac.plan import check, read_plan
 
 PAGES = Path(__file__).resolve().parents[2] / "docs" / "how-to"
+#: The pages whose plans are complete when BASE is added.
+NAMES = (
+    *("alerts", "batches", "brokers", "circuit-breakers", "dead-letter-handler", "debounce"),
+    *("existing-schedules", "fallback-broker", "flower", "hooks", "limits", "logs", "monitoring", "probes"),
+    *("rate-limits", "redis", "redis-cluster", "results", "retries", "sqs", "tasks", "tracing"),
+    *("unique-tasks", "../reference/flow-control", "../reference/redis"),
+)
 BASE = """\
 [queues.default]
 [pools.web]
@@ -23,7 +30,7 @@ VARIABLES = {"FLOWER_BASIC_AUTH": "ada:secret", "METRICS_BASIC_AUTH": "ada:secre
 
 
 def blocks(language: str):
-    for name in ("brokers", "limits", "monitoring", "tasks"):
+    for name in NAMES:
         found = re.findall(rf"```{language}\n(.*?)```", (PAGES / f"{name}.md").read_text(), re.DOTALL)
         for number, text in enumerate(found, start=1):
             yield pytest.param(text, id=f"{name}-{number}")

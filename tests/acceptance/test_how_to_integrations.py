@@ -13,10 +13,8 @@ HOW_TO = Path(__file__).resolve().parents[2] / "docs" / "how-to"
 _FILE = re.compile(r"^`([\w./]+)`[^\n]*:\n\n```\w+\n(.*?)^```", re.MULTILINE | re.DOTALL)
 
 
-def section(heading):
-    """Return what the page on web frameworks says under a heading."""
-    page = (HOW_TO / "web-frameworks.md").read_text()
-    return page.partition(f"\n## {heading}\n")[2].partition("\n## ")[0]
+def page(name):
+    return (HOW_TO / f"{name}.md").read_text()
 
 
 def written(project, text):
@@ -44,12 +42,12 @@ def asked(made, code):
 
 
 def test_code_samples_of_the_testing_page_run(project):
-    made, _ = written(project, (HOW_TO / "testing.md").read_text())
+    made, _ = written(project, page("testing"))
     pass_their_own_tests(made, 4)
 
 
 def test_flask_code_samples_run(project):
-    made, _ = written(project, section("Flask"))
+    made, _ = written(project, page("flask"))
     pass_their_own_tests(made, 1)
     up = made.start("flask", "--app", "shop", "celeriac", "up")
     up.wait_for_log("ready: ", within=60)
@@ -65,9 +63,9 @@ def test_flask_code_samples_run(project):
 
 @pytest.mark.full
 def test_fastapi_code_samples_run(project):
-    made, _ = written(project, section("FastAPI"))
+    made, _ = written(project, page("fastapi"))
     pass_their_own_tests(made, 1)
-    plain = re.findall(r"```python\n(from celeriac.integrations.asgi.*?)```", section("FastAPI"), re.DOTALL)
+    plain = re.findall(r"```python\n(from celeriac.integrations.asgi.*?)```", page("fastapi"), re.DOTALL)
     made.write("plain.py", plain[0])
     up = made.start_celeriac("up")
     up.wait_for_log("ready: ", within=60)
@@ -84,7 +82,7 @@ def test_fastapi_code_samples_run(project):
 
 @pytest.mark.full
 def test_django_code_samples_run(project):
-    made, shown = written(project, section("Django"))
+    made, shown = written(project, page("django"))
     assert made.run("django-admin", "startproject", "mysite", ".").returncode == 0
     made.write("shop/__init__.py", "")
     settings = made.folder / "mysite" / "settings.py"

@@ -1,4 +1,4 @@
-"""The examples of docs/how-to/postgresql.md work."""
+"""The examples of the PostgreSQL pages work."""
 
 import re
 import sys
@@ -8,7 +8,8 @@ import psycopg
 
 from celeriac.plan import Plan, check, read_plan
 
-PAGE = (Path(__file__).resolve().parents[2] / "docs/how-to/postgresql.md").read_text()
+DOCS = Path(__file__).resolve().parents[2] / "docs"
+PAGE = "".join((DOCS / part / "postgresql.md").read_text() for part in ("how-to", "reference"))
 PLANS = re.findall(r"```toml\n(.*?)```", PAGE, re.DOTALL)
 TASKS = """\
 from celery import shared_task

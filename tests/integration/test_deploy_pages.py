@@ -22,30 +22,29 @@ from servers.helm import helm_program
 from servers.programs import needed
 from servers.project import Project
 
-PAGE = Path(__file__).resolve().parents[2] / "docs" / "how-to" / "deploy.md"
+HOW_TO = Path(__file__).resolve().parents[2] / "docs" / "how-to"
 #: what a host has and a test has not: seen to be shell, and no more
 OF_THE_HOST = ("useradd", "runuser", "git", "chown", "python3", "/srv/shop/.venv/bin/pip", "docker")
 
 
 class Walk:
-    """What the page says of one target, walked through in a folder of its own with the page's plan."""
+    """The steps of one target's page, run in their own folder with the example plan."""
 
     def __init__(self, target: str, project: Project) -> None:
-        text = PAGE.read_text()
         self.target = target
-        self.text = text.partition(f"\n## {target}\n")[2].partition("\n## ")[0]
+        self.text = (HOW_TO / f"{target.lower()}.md").read_text()
         self.project = project
         self.walked: list[str] = []
-        self.plan = re.findall(r"```toml\n(.*?)```", text, re.DOTALL)[0]
+        self.plan = re.findall(r"```toml\n(.*?)```", (HOW_TO / "deploy.md").read_text(), re.DOTALL)[0]
         project.write("celeriac.toml", self.plan)
 
     def sections(self) -> dict[str, list[str]]:
         """Return the commands of each step (Install, Upgrade, Stop), in order."""
         found: dict[str, list[str]] = {}
-        for part in self.text.split("\n### ")[1:]:
+        for part in self.text.split("\n## ")[1:]:
             title, _, body = part.partition("\n")
             body = re.sub(r"```.*?```", "", body, flags=re.DOTALL)
-            found[title.removesuffix(f" on {self.target}")] = [
+            found[title] = [
                 line.partition(" # ")[0].strip() for line in re.findall(r"^    (\S.*)$", body, re.MULTILINE)
             ]
         return found
@@ -217,7 +216,7 @@ def test_documented_secret_has_every_variable_that_pods_need(project: Callable[.
 
 
 def test_documented_helm_options_exist() -> None:
-    lines = re.findall(r"^    (?:\$ )?(helm .*)$", PAGE.read_text(), re.MULTILINE)
+    lines = re.findall(r"^    (?:\$ )?(helm .*)$", (HOW_TO / "helm.md").read_text(), re.MULTILINE)
     assert {line.split()[1] for line in lines} >= {"install", "test", "upgrade", "rollback"}
     for line in lines:
         _, command, *words = shlex.split(line)

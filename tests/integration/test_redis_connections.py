@@ -34,7 +34,7 @@ from servers.redis_server import free_port
 from servers.waiting import eventually
 
 JOBS = Queue("jobs", routing_key="jobs")
-#: what docs/how-to/brokers.md says a user must be allowed
+#: what docs/how-to/redis.md says a user must be allowed
 RIGHTS = "~* &* +@read +@write +@pubsub +@scripting +@transaction +@connection +time"
 
 

@@ -4,7 +4,7 @@
 decrypts incoming ones.
 A message that must not run raises `MessageRefused`, and becomes a dead letter in its original form. The packages that
 publish, run, dead-letter and replay tasks all depend on this one. In the code, "seal" means encrypt. See
-docs/how-to/secure-tasks.md.
+docs/reference/security.md.
 """
 
 from __future__ import annotations

@@ -13,7 +13,7 @@ from redis import Redis
 from servers.project import PROGRAMS, Project
 
 HERE = Path(__file__).parent
-MANUAL = HERE.parents[2] / "docs/how-to/workers.md"
+MANUAL = HERE.parents[2] / "docs/reference/executors.md"
 
 PLAN = """\
 [celeriac]

@@ -52,11 +52,11 @@ def test_every_alert_has_its_runbook_with_its_severity_and_wait():
 @pytest.mark.parametrize("alert", ALERTS, ids=lambda alert: alert.name)
 def test_runbook_url_leads_to_its_section_in_current_and_released_formats(alert: AlertRule):
     assert alert.runbook_url("docs/runbooks.md") == f"docs/runbooks.md#{alert.full_name.lower()}"
-    moved = DOCS.parent / alert.runbook_url("docs/runbooks")
-    assert f"(../runbooks.md#{alert.full_name.lower()})" in moved.read_text()
+    redirect = f"{alert.runbook_url('docs/runbooks')}: docs/runbooks.md#{alert.full_name.lower()}\n"
+    assert redirect in (DOCS.parent / "mkdocs.yml").read_text()
 
 
-@pytest.mark.parametrize("page", [PAGE, DOCS / "how-to" / "monitoring.md"], ids=lambda page: page.stem)
+@pytest.mark.parametrize("page", [PAGE, DOCS / "how-to" / "alerts.md"], ids=lambda page: page.stem)
 def test_every_command_of_a_page_exists_with_its_options(page: Path):
     found = list(commands(page.read_text()))
     assert found

@@ -41,7 +41,7 @@ def to_broker_error(error: Exception, at: str) -> BrokerError:
                 "BROKER-032",
                 f"Redis refuses this user: {message}.",
                 at=at,
-                fix="check user and password in the broker's URL; docs/how-to/brokers.md lists what the user needs",
+                fix="check user and password in the broker's URL; docs/how-to/redis.md lists what the user needs",
             )
         case RedisErrorKind.AWAY:
             return BrokerUnavailable(
@@ -55,6 +55,6 @@ def to_broker_error(error: Exception, at: str) -> BrokerError:
             "BROKER-033",
             f"this Redis is too old, or its provider has disabled a command: {message}.",
             at=at,
-            fix="use Redis 6.2 or newer; docs/how-to/brokers.md lists the commands that are needed",
+            fix="use Redis 6.2 or newer; docs/reference/redis.md lists the commands that are needed",
         )
     return BrokerError("BROKER-034", f"Redis refused a command: {message}.", at=at)

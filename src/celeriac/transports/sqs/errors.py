@@ -82,7 +82,7 @@ def to_broker_error(error: Exception, at: str) -> BrokerError:  # noqa: PLR0911
             "BROKER-062",
             f"SQS refuses this caller: {detail}.",
             at=at,
-            fix="check the credentials; docs/how-to/brokers.md lists the required permissions",
+            fix="check the credentials; docs/how-to/sqs.md lists the required permissions",
         )
     if re.search("must be shorter|too long|BatchRequestTooLong", detail):
         return MessageTooBig(
