@@ -24,7 +24,7 @@ from celeriac.errors import BrokerError
 from celeriac.events import emit
 from celeriac.pending import TaskFilter, TaskLookupResult, UnavailableStore
 from celeriac.plan import Plan
-from celeriac.plan.brokers import SQS, capabilities_of, connection_capabilities
+from celeriac.plan.brokers import capabilities_of, connection_capabilities
 from celeriac.runtime import runtime_of
 from celeriac.transports.admin import DELAYED
 
@@ -265,7 +265,9 @@ def get_purgeable_queue_report(plan: Plan, app: Celery, queue: str) -> QueueRepo
             fix="discard unwanted dead letters with `celeriac dead discard`",
         )
     report = _get_queue_report_or_raise(plan, app, queue)
-    if capabilities_of(plan.broker) is SQS and (hidden := (report.delayed or 0) + (report.unacked or 0)):
+    if capabilities_of(plan.broker).purges_slowly and (
+        hidden := (report.delayed or 0) + (report.unacked or 0)
+    ):
         # SQS does not distinguish a task with a long delay from one that a worker holds, and deletes both.
         return msgspec.structs.replace(
             report, delayed=hidden, unacked=None, unseen=(*report.unseen, _SQS_PURGE_WARNING)

@@ -27,7 +27,7 @@ from celeriac.pending import (
     UnsupportedOperation,
 )
 from celeriac.plan import Plan
-from celeriac.plan.brokers import SQS, capabilities_of
+from celeriac.plan.brokers import capabilities_of
 from celeriac.runtime import runtime_of
 from celeriac.transports.admin import (
     DEFERRAL_REASONS,
@@ -235,7 +235,7 @@ class BrokerPendingStore:
         """
         remaining = sum(state.ready + (state.delayed or 0) for state in self._nonempty_queues(queue))
         # SQS counts a task with a long delay as in flight.
-        if not (remaining or self._capabilities is SQS):
+        if not (remaining or self._capabilities.purges_slowly):
             return 0
         with self._open_channel(BrokerSettings.from_app(self._load_app(), self._plan)) as channel:
             if spares_new_tasks and hasattr(channel, "purge_ready_messages"):
