@@ -134,6 +134,7 @@ def test_skipped_schedule_names_the_run_and_its_second_start_names_the_signal(pr
     assert finding(shop, "task-repeated", "SIGKILL")["subject"] == skipped["subject"]
 
 
+@pytest.mark.full
 def test_leak_is_blamed_on_its_task_and_a_cache_is_not(project):
     shop = start(project, "concurrency = 1\n")
     run(shop, "fetch.delay().get(60)", "for _ in range(20): warm.delay().get(60)")
@@ -173,6 +174,7 @@ def test_bad_deploy_is_explained_and_former_names_let_the_letters_run(project):
     eventually(lambda: run(shop, f"print(app.AsyncResult('{ids[0]}').state)") == "SUCCESS", within=90)
 
 
+@pytest.mark.full
 def test_flood_names_the_parameter_that_identifies_the_tenant(project):
     shop = start(project, 'executor = "threads"\nconcurrency = 1\n')
     run(shop, "for n in range(400): report.delay('secret-co' if n % 20 else f'other-{n}', n, 'pdf')")
@@ -193,7 +195,8 @@ def test_late_pool_is_sized_for_its_backlog(project):
     assert "A queue is late" in advice["notes"][1]
 
 
-@pytest.mark.parametrize("ahead_s", [600, pytest.param(-600, marks=pytest.mark.full)])
+@pytest.mark.full
+@pytest.mark.parametrize("ahead_s", [600, -600])
 def test_only_the_worker_with_a_wrong_clock_is_reported(project, redis_server, ahead_s):
     redis_server.flush()
     shop = project(plan=PLAN.replace("[records]", f'broker = "{redis_server.database(4)}"'), tasks=TASKS)
