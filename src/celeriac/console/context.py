@@ -7,8 +7,8 @@ import time
 from collections.abc import Callable, Hashable, Iterator
 from concurrent.futures import Future, wait
 from contextlib import contextmanager
-from contextvars import ContextVar
-from functools import cached_property
+from contextvars import Context, ContextVar
+from functools import cached_property, partial
 from typing import Any, Generic, NamedTuple, TypeVar, cast
 
 from celery import Celery
@@ -24,6 +24,7 @@ from celeriac.errors import CeleriacError, ConsoleError
 from celeriac.plan import Plan
 from celeriac.records.stats import StatsStore
 from celeriac.redaction import sanitize
+from celeriac.stores.deadlines import start_call
 
 T = TypeVar("T")
 
@@ -191,10 +192,8 @@ class ConsoleContext:
                 return current
             is_usable = current is not None and current.future.exception() is None
             entry = self._cache[key] = _CacheEntry(max(ttl_s, stale_s), current if is_usable else None)
-        # Not a pool: a read that hangs must not delay other reads or keep the process from exiting.
-        threading.Thread(
-            target=entry.read_and_store_result, args=(read,), daemon=True, name="console-read"
-        ).start()
+        # The read is shared, so it must not inherit this request's deadline or user.
+        Context().run(start_call, partial(entry.read_and_store_result, read), own_thread=True)
         return entry
 
     def is_first_call_in_period(self, key: Hashable, period_s: float) -> bool:

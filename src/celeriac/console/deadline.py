@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-import threading
 from collections import defaultdict
 from collections.abc import Callable
 from concurrent.futures import Future
-from contextvars import copy_context
-from typing import TypeVar
+from typing import Any, TypeVar
 
 from celeriac.errors import ConsoleError
+from celeriac.stores.deadlines import start_call
 
 T = TypeVar("T")
 
@@ -24,7 +23,7 @@ class TimeLimitedHandlerRunner:
     """Runs each handler in its own thread, and stops waiting for it after `REQUEST_TIMEOUT_S`."""
 
     def __init__(self) -> None:
-        self._blocked: defaultdict[str, set[threading.Thread]] = defaultdict(set)
+        self._blocked: defaultdict[str, set[Future[Any]]] = defaultdict(set)
 
     async def run_with_timeout(self, route: str, handler: Callable[[], T], *, is_action: bool) -> T:
         """Return the handler's result.
@@ -32,28 +31,16 @@ class TimeLimitedHandlerRunner:
         Raises:
             ConsoleError: If the handler does not finish in time.
         """
-        self._blocked[route] = {thread for thread in self._blocked[route] if thread.is_alive()}
+        self._blocked[route] = {call for call in self._blocked[route] if not call.done()}
         if len(self._blocked[route]) >= _MAX_BLOCKED:
             raise _store_timeout_error("Nothing was changed." if is_action else "")
-        future: Future[T] = Future()
-        future.set_running_or_notify_cancel()
-
-        def call_handler() -> None:
-            try:
-                future.set_result(handler())
-            except BaseException as error:
-                future.set_exception(error)
-
-        thread = threading.Thread(
-            target=copy_context().run, args=(call_handler,), daemon=True, name="console-request"
-        )
-        thread.start()
+        future = start_call(handler, own_thread=True)
         waiting = asyncio.wrap_future(future)
         await asyncio.wait([waiting], timeout=REQUEST_TIMEOUT_S)
         if waiting.done():
             return waiting.result()
         waiting.cancel()
-        self._blocked[route].add(thread)
+        self._blocked[route].add(future)
         raise _store_timeout_error(
             "The action may still complete. Check the audit log before repeating it." if is_action else ""
         )

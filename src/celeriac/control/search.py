@@ -7,10 +7,8 @@ same sources and conditions, so an action applies to the tasks that the list sho
 from __future__ import annotations
 
 import glob
-import threading
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator
-from concurrent.futures import Future
 from fnmatch import fnmatchcase
 from itertools import islice
 from typing import TYPE_CHECKING, get_args
@@ -35,8 +33,8 @@ from celeriac.records import (
     RunFilter,
     RunRecord,
     RunState,
-    SearchPage,
 )
+from celeriac.stores.deadlines import start_call
 
 if TYPE_CHECKING:
     from celery import Celery
@@ -220,8 +218,9 @@ class TaskSearch:
         cursor = self._history.get(after) if after else None
         # A search for text reads many rows of both sources, and neither covers a state of the other.
         history_search = (
-            _start_search_in_thread(
-                lambda: self._history.search(_task_query_to_run_filter(query, ()), limit + 1, cursor)
+            start_call(
+                lambda: self._history.search(_task_query_to_run_filter(query, ()), limit + 1, cursor),
+                own_thread=True,
             )
             if query.text is not None
             else None
@@ -434,20 +433,6 @@ class TaskSearch:
             else {}
         )
         return [replace(match, recorded=runs.get(match.id)) for match in matches]
-
-
-def _start_search_in_thread(search: Callable[[], SearchPage]) -> Future[SearchPage]:
-    future: Future[SearchPage] = Future()
-
-    def run_search() -> None:
-        try:
-            future.set_result(search())
-        except BaseException as error:
-            future.set_exception(error)
-
-    # A thread pool would keep the process from exiting while a store is frozen.
-    threading.Thread(target=run_search, daemon=True, name="history-search").start()
-    return future
 
 
 def _lifecycle_states_to_run_states(states: Iterable[str]) -> list[RunState]:

@@ -6,6 +6,7 @@ import threading
 import time
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
+from concurrent.futures import Future, wait
 from contextlib import closing
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
@@ -29,6 +30,7 @@ from celeriac.records.tally import AttemptTotals
 from celeriac.redaction import redacted
 from celeriac.schedule.reading import read_enabled_schedules
 from celeriac.schedule.slots import DeclaredSchedule
+from celeriac.stores.deadlines import start_call
 from celeriac.stores.sql import open_engine_if_database_exists
 from celeriac.transports.registry import probe_broker, read_server
 from celeriac.transports.settings import BrokerSettings
@@ -81,38 +83,30 @@ class LazyBackgroundReading(Generic[T]):
         self._read_value = take
         self._within_s = within_s
         self._lock = threading.Lock()
-        self._done = threading.Event()
-        self._deadline: float | None = None
-        self._values: list[T] = []
-        self._error = ReadingUnavailable(name, "")
+        self._started: tuple[Future[T], float] | None = None
 
     def start_in_background(self) -> None:
         """Start the reading without waiting for it."""
         with self._lock:
-            if self._deadline is None:
-                self._deadline = time.monotonic() + self._within_s
-                # A thread pool would join its threads at exit, and this one may hang forever.
-                threading.Thread(target=self._read, name=f"look {self.name}", daemon=True).start()
+            if self._started is None:
+                self._started = start_call(self._read, own_thread=True), time.monotonic() + self._within_s
 
     def result(self) -> T:
         """Return the reading, or raise `ReadingUnavailable` if it failed or missed the deadline."""
         self.start_in_background()
-        assert self._deadline is not None
-        if not self._done.wait(max(self._deadline - time.monotonic(), 0.0)):
+        assert self._started is not None
+        future, ends_at = self._started
+        if not wait([future], max(ends_at - time.monotonic(), 0.0)).done:
             raise ReadingUnavailable(self.name, f"no answer within {self._within_s:g}s")
-        if not self._values:
-            raise self._error
-        return self._values[0]
+        return future.result()
 
-    def _read(self) -> None:
+    def _read(self) -> T:
         try:
-            self._values.append(self._read_value())
-        except ReadingUnavailable as unavailable:  # A reading that this one depends on has failed.
-            self._error = unavailable
-        except Exception as error:  # Each client library has its own exception classes.
-            self._error = ReadingUnavailable(self.name, redacted(first_line_of_error(error)))
-        finally:
-            self._done.set()
+            return self._read_value()
+        except ReadingUnavailable:  # A reading that this one depends on has failed.
+            raise
+        except (Exception, SystemExit) as error:  # Each client library has its own exception classes.
+            raise ReadingUnavailable(self.name, redacted(first_line_of_error(error))) from error
 
 
 def first_line_of_error(error: BaseException) -> str:

@@ -66,12 +66,13 @@ def call_with_timeout(function: Callable[[], T], timeout_s: float) -> T:
     raise DeadlineExceeded(f"no answer within {timeout_s:g}s")
 
 
-def start_call(function: Callable[[], T]) -> Future[T]:
+def start_call(function: Callable[[], T], *, own_thread: bool = False) -> Future[T]:
     """Start a function in a daemon thread, with the caller's context variables and deadline.
 
-    A call that hangs holds up neither other calls nor the process's exit.
+    A call that hangs holds up neither other calls nor the process's exit. Threads are reused, so set
+    `own_thread` if the function can leave thread-local state behind, such as one of Django's connections.
     """
-    return _threads.get().submit(partial(copy_context().run, function))
+    return _threads.get().submit(partial(copy_context().run, function), own_thread)
 
 
 class _DaemonThreadPool:
@@ -81,18 +82,20 @@ class _DaemonThreadPool:
         self._idle: list[queue.Queue[_Call]] = []
         self._lock = threading.Lock()
 
-    def submit(self, function: Callable[[], T]) -> Future[T]:
+    def submit(self, function: Callable[[], T], own_thread: bool) -> Future[T]:
         future: Future[T] = Future()
         future.set_running_or_notify_cancel()
         with self._lock:
-            inbox = self._idle.pop() if self._idle else None
+            inbox = self._idle.pop() if self._idle and not own_thread else None
         if inbox is None:
             inbox = queue.Queue()
-            threading.Thread(target=self._serve, args=(inbox,), name="celeriac-call", daemon=True).start()
+            threading.Thread(
+                target=self._serve, args=(inbox, own_thread), name="celeriac-call", daemon=True
+            ).start()
         inbox.put((function, future))
         return future
 
-    def _serve(self, inbox: queue.Queue[_Call]) -> None:
+    def _serve(self, inbox: queue.Queue[_Call], only_once: bool) -> None:
         while True:
             try:
                 function, future = inbox.get(timeout=_IDLE_EXIT_S)
@@ -108,6 +111,9 @@ class _DaemonThreadPool:
                     outcome, value = future.set_result, function()
             except BaseException as error:  # The caller raises it.
                 outcome, value = future.set_exception, error
+            if only_once:
+                outcome(value)
+                return
             with self._lock:
                 self._idle.append(inbox)
             outcome(value)

@@ -2,9 +2,10 @@
 
 import pytest
 
-from celeriac import Operator
+from celeriac import Operator, create_app
 from celeriac.errors import AppError
 from servers.console import app_of, plan_in
+from servers.project import PLAN
 
 
 @pytest.fixture
@@ -42,3 +43,19 @@ def test_pending_tasks_are_counted_listed_and_cancelled(app):
 def test_invalid_argument_is_refused(app, call):
     with pytest.raises(AppError, match="APP-120"):
         call(app)
+
+
+def test_failed_tasks_are_in_the_history_and_can_be_replayed_or_discarded(project, eventually):
+    shop = project(plan=PLAN + "[records]\n")
+    app = create_app(str(shop.folder / "celeriac.toml"))
+    operator = Operator(app)
+    shop.start_celeriac("up").wait_for_log("ready:")
+    ids = [app.send_task("shop.fail").id for _ in range(2)]
+
+    eventually(lambda: len(operator.dead_letters(task="shop.*")) == 2)
+    eventually(lambda: {record.run.task_id for record in operator.history(states=["dead"])} == set(ids))
+    (replayed,), (discarded,) = (operator.dead_letters(task_id=task_id) for task_id in ids)
+
+    assert operator.discard([discarded.id]).done == (discarded.id,)
+    assert operator.replay(replayed.id).done == (replayed.id,)
+    eventually(lambda: [letter.replay_of for letter in operator.dead_letters()] == [replayed.id])

@@ -8,7 +8,7 @@ import threading
 import pytest
 
 from celeriac.stores.backoff import Backoff
-from celeriac.stores.deadlines import DeadlineExceeded, call_with_timeout, deadline, time_left_s
+from celeriac.stores.deadlines import DeadlineExceeded, call_with_timeout, deadline, start_call, time_left_s
 
 
 def test_nested_deadline_shortens_but_cannot_extend_the_budget() -> None:
@@ -47,3 +47,12 @@ def test_backoff_doubles_up_to_its_limit_and_starts_again_after_a_reset() -> Non
     assert (delays[:4], delays[-1]) == ([1, 2, 4, 5], 5)
     backoff.reset()
     assert backoff.next_delay_s() == 1
+
+
+def test_own_thread_is_new_and_ends_with_its_call():
+    pooled = start_call(threading.current_thread).result(60)
+    own = start_call(threading.current_thread, own_thread=True).result(60)
+    own.join(30)
+
+    assert own is not pooled
+    assert not own.is_alive()

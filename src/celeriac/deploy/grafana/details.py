@@ -24,7 +24,6 @@ from celeriac.deploy.prometheus.rules import add_pool_label_from_worker_name
 from celeriac.observe.metrics import names
 from celeriac.plan import Plan
 
-_STARTS = "[$__rate_interval]"
 _QUEUE = 'queue=~"$queue"'
 
 

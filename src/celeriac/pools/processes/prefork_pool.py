@@ -33,6 +33,7 @@ from celeriac.pools.processes.slot import SlotProcessHandle, TerminationRequest
 from celeriac.pools.processes.slot_forker import SlotProcessForker
 from celeriac.pools.processes.slot_memory import Field, SlotHealth
 from celeriac.pools.processes.slot_worker import share_redis_connections
+from celeriac.stores.backoff import Backoff
 from celeriac.stores.loops import BackgroundLoop
 
 #: How often time limits are checked, which determines their precision, and events are collected.
@@ -77,7 +78,7 @@ class TaskPool(prefork.TaskPool):
         self._watchdog = BackgroundLoop("time-limits", self._watch_slots, _WATCH_EVERY_S)
         self._lease_keeper = SlotLeaseRenewer(self.app, lambda: self.slots)
         self._next_start_at = 0.0
-        self._pause_s = _FIRST_PAUSE_S
+        self._backoff = Backoff(_FIRST_PAUSE_S, _MAX_PAUSE_S)
         #: The longest that a slot has needed for its `worker_process_init` handlers.
         self._longest_start_s: float | None = None
         self._starting_pids: set[int] = set()
@@ -370,17 +371,16 @@ class TaskPool(prefork.TaskPool):
         self._publish_events()
         # The exit code proves nothing, because a library can call exit(0) in the middle of a task.
         if slot.memory[Field.STOPPED]:
-            self._pause_s = _FIRST_PAUSE_S
+            self._backoff.reset()
             self._clean_up_exited_slot(slot)
             return
         slot.memory.write_health(SlotHealth())
         if run is None or termination is None:
             logger.error("Process %r pid:%r exited with %r", name, slot.pid, human_status(code))
         if slot.memory.has_started_a_task or time.monotonic() - slot.started_at >= _EARLY_CRASH_S:
-            self._pause_s = _FIRST_PAUSE_S
+            self._backoff.reset()
         else:
-            self._next_start_at = time.monotonic() + self._pause_s
-            self._pause_s = min(self._pause_s * 2, _MAX_PAUSE_S)
+            self._next_start_at = time.monotonic() + self._backoff.next_delay_s()
         slot.is_unsettled = True
         self._unrecovered_slots.append(
             DeadSlot(slot, slot.pid, code, run, consumer, termination, self._is_killing_slots)

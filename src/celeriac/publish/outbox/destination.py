@@ -6,6 +6,8 @@ import threading
 import time
 from collections.abc import Callable, MutableMapping, Sequence
 from contextlib import closing
+from contextvars import Context
+from functools import partial
 from typing import Any, Generic, NamedTuple, TypeVar
 
 from sqlalchemy import URL
@@ -25,7 +27,8 @@ from celeriac.publish.outbox.table import (
     describe_database,
     query_schema_tables_and_privileges,
 )
-from celeriac.stores.forks import delay_forks, reset_after_fork, reset_if_forked
+from celeriac.stores.deadlines import start_call
+from celeriac.stores.forks import reset_after_fork, reset_if_forked
 
 #: The longest that a caller waits for a lookup. Behind a pooler, callers may be holding every available connection.
 LOOKUP_WAIT_S = 5.0
@@ -209,12 +212,10 @@ class BackgroundQuery(Generic[Answer]):
             ):
                 is_retry = attempt is not None and attempt.answer is None and attempt.error is None
                 attempt = self._attempt = _QueryAttempt(0.0 if is_retry else LOOKUP_WAIT_S)
-                threading.Thread(
-                    target=self._run_query_attempt,
-                    args=(attempt, is_retry),
-                    name="celeriac-outbox-lookup",
-                    daemon=True,
-                ).start()
+                # The query outlives this caller, so it must not inherit the caller's deadline.
+                Context().run(
+                    start_call, partial(self._run_query_attempt, attempt, is_retry), own_thread=True
+                )
         attempt.finished.wait(max(attempt.deadline - time.monotonic(), 0.0))
         if attempt.error is not None:
             raise attempt.error
@@ -222,8 +223,7 @@ class BackgroundQuery(Generic[Answer]):
 
     def _run_query_attempt(self, attempt: _QueryAttempt[Answer], is_retry: bool) -> None:
         try:
-            with delay_forks():
-                attempt.answer = self._query()
+            attempt.answer = self._query()
         except Exception as error:
             if isinstance(error, BrokerError | OutboxUnavailable):
                 self.failure = (

@@ -190,17 +190,6 @@ class Outbox:
         with self._open_connection() as connection:
             return [(row.id, row.trouble) for row in connection.execute(query.limit(limit))]
 
-    def find_task_write_time_and_error(self, task_id: str) -> tuple[float, str | None] | None:
-        """Return a task's write time and quarantine error, or None if it is not in the outbox."""
-        if not self._has_table():
-            return None
-        query = select(self._table.c.written_at, self._error.label("error")).where(
-            self._table.c.task_id == task_id
-        )
-        with self._open_connection() as connection:
-            row = connection.execute(query.limit(1)).first()
-            return None if row is None else (row.written_at, row.error)
-
     def stats(self) -> OutboxStats:
         """Count the pending and quarantined tasks."""
         if not self._has_table():
