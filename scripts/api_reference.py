@@ -32,7 +32,7 @@ MODULES: dict[str, tuple[str, ...] | None] = {
     "celeriac.integrations.flask": ("Celeriac", "serve_console"),
     "celeriac.observe": ("read_worker_health", "summarize_health"),
     "celeriac.observe.logs": ("set_up_logs",),
-    "celeriac.plan": ("list_plan_processes", "policy_for", "pool_with_profile_defaults"),
+    "celeriac.plan": ("check", "list_plan_processes", "policy_for", "pool_with_profile_defaults"),
     "celeriac.tasks": ("next_delay",),
     "celeriac.tasks.bases": ("DOUBLING", "STEADY"),
     "celeriac.testing": None,

@@ -182,7 +182,8 @@ The keys and types of every environment are validated whenever the plan is read.
 ```python
 from datetime import timedelta
 
-from celeriac.plan import Plan, Pool, Queue, check
+from celeriac import Plan, Pool, Queue
+from celeriac.plan import check
 
 plan = Plan(
     queues={{"default": Queue(max_wait=timedelta(seconds=30))}},
