@@ -1,10 +1,10 @@
-"""Parsing and formatting of durations, sizes and rates, such as "30s", "512MiB" and "100/m"."""
+"""Parsing and formatting of durations, times, sizes, rates and counts, such as "30s", "512MiB" and "100/m"."""
 
 from __future__ import annotations
 
 import re
 import time
-from datetime import datetime, timedelta
+from datetime import UTC, datetime, timedelta
 from typing import NamedTuple
 
 _DURATION_UNITS_S = {"ms": 0.001, "s": 1.0, "m": 60.0, "h": 3600.0, "d": 86400.0}
@@ -17,6 +17,8 @@ _SIZE = re.compile(r"([0-9]{1,9}(?:\.[0-9]{1,6})?)(B|KiB|MiB|GiB|TiB)\Z")
 _CLOCK_TIME = re.compile(r"[0-9]{1,2}:[0-9]{2}")
 _RATE_UNITS_S = {"s": 1, "m": 60, "h": 3600}
 _RATE = re.compile(r"([0-9]{1,7})/(s|m|h)\Z")
+#: Epoch seconds in the year 5138. A larger number is probably in another unit.
+_TIMESTAMP_MAX = 1e11
 _HIGHEST_RATE = 1_000_000
 
 
@@ -75,6 +77,24 @@ def _parse_time_of_day(text: str) -> float | None:
     return (at if at > now else at + timedelta(days=1)).astimezone().timestamp()
 
 
+def parse_timestamp(text: object) -> float | None:
+    """Parse an ISO 8601 time, in UTC unless it has a zone, into epoch seconds. Return None if it is invalid."""
+    if not isinstance(text, str):
+        return None
+    try:
+        at = datetime.fromisoformat(text)
+        return (at if at.tzinfo else at.replace(tzinfo=UTC)).timestamp()
+    except (ValueError, OverflowError, OSError):
+        return None
+
+
+def valid_timestamp(value: object) -> float | None:
+    """Return an untrusted value as epoch seconds, or None if it is not a plausible time."""
+    return (
+        float(value) if (type(value) is float or type(value) is int) and 0 < value < _TIMESTAMP_MAX else None
+    )
+
+
 def parse_size(text: str) -> int:
     """Parse a size such as "512MiB" or "2GiB" and return it in bytes.
 
@@ -109,6 +129,18 @@ def parse_cpus(text: str) -> float | None:
     found = _CPUS.match(text)
     number = float(found[1]) / (1000 if found[2] else 1) if found else 0.0
     return number or None
+
+
+def format_count(count: int, noun: str, singular_verb: str = "", plural_verb: str = "") -> str:
+    """Format a count with its noun and an optional verb, as in "1 task" or "2,000 tasks are"."""
+    return (f"1 {noun} {singular_verb}" if count == 1 else f"{count:,} {noun}s {plural_verb}").strip()
+
+
+def format_local_time(at: float | None) -> str:
+    """Format epoch seconds as a local date and time with its zone. None becomes "-"."""
+    return (
+        "-" if at is None else datetime.fromtimestamp(at, UTC).astimezone().strftime("%Y-%m-%d %H:%M:%S %Z")
+    )
 
 
 def format_size(size: int) -> str:

@@ -12,15 +12,9 @@ import click
 from celeriac.cli.completion import complete_queue_names, complete_task_names
 from celeriac.cli.context import Project, pass_observing_project
 from celeriac.cli.letters import DurationParam
-from celeriac.cli.output import (
-    confirm_bulk_action,
-    echo,
-    format_count,
-    json_option,
-    print_json,
-    progress_reporter,
-)
+from celeriac.cli.output import confirm_bulk_action, echo, json_option, print_json, progress_reporter
 from celeriac.redaction import shell_quote
+from celeriac.units import format_count
 
 if TYPE_CHECKING:
     from celeriac.control.cancelling import CancelResult

@@ -27,7 +27,6 @@ from celeriac.cli.output import (
     confirm_bulk_action,
     echo,
     echo_unredacted,
-    format_count,
     format_elapsed_seconds,
     json_option,
     print_json,
@@ -36,6 +35,7 @@ from celeriac.cli.output import (
 )
 from celeriac.private_files import make_private_file
 from celeriac.redaction import shell_quote
+from celeriac.units import format_count
 
 if TYPE_CHECKING:
     from celeriac.control.letters import LetterOperationResult

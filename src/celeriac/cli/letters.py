@@ -21,7 +21,7 @@ from celeriac.cli.context import Project
 from celeriac.cli.output import echo, format_elapsed_seconds, print_name_value_pairs, print_table
 from celeriac.errors import BrokerError
 from celeriac.redaction import sanitize, sanitize_line, to_redacted_json
-from celeriac.units import parse_duration
+from celeriac.units import format_local_time, parse_duration
 from celeriac.wire import REASONS
 
 if TYPE_CHECKING:
@@ -262,13 +262,13 @@ def print_letter_details(view: LetterView) -> None:
         "task": letter.task,
         "task id": letter.task_id,
         "queue": letter.queue,
-        "died": f"{_format_local_time(letter.died_at)} ({format_elapsed_seconds(time.time() - letter.died_at)} ago)",
+        "died": f"{format_local_time(letter.died_at)} ({format_elapsed_seconds(time.time() - letter.died_at)} ago)",
         "runs": letter.runs,
         "worker deaths": letter.deliveries or None,
         "on": " ".join(part for part in (letter.worker, letter.host and f"({letter.host})") if part) or None,
-        "edited": letter.edited_at and _format_local_time(letter.edited_at),
-        "replayed": letter.replayed_at and _format_local_time(letter.replayed_at),
-        "discarded": letter.discarded_at and _format_local_time(letter.discarded_at),
+        "edited": letter.edited_at and format_local_time(letter.edited_at),
+        "replayed": letter.replayed_at and format_local_time(letter.replayed_at),
+        "discarded": letter.discarded_at and format_local_time(letter.discarded_at),
         "replay of": letter.replay_of,
         "died again as": ", ".join(view.children) or None,
         "group": letter.group_id,
@@ -289,10 +289,6 @@ def print_letter_details(view: LetterView) -> None:
     if letter.traceback or error:
         echo()
         echo((letter.traceback or error).rstrip())
-
-
-def _format_local_time(at: float) -> str:
-    return time.strftime("%Y-%m-%d %H:%M:%S %Z", time.localtime(at))
 
 
 def _format_truncated_json(value: Any) -> str:

@@ -5,7 +5,8 @@ from __future__ import annotations
 import click
 
 from celeriac.cli.context import Project, pass_project
-from celeriac.cli.output import echo, format_count, json_option, print_json, progress_reporter
+from celeriac.cli.output import echo, json_option, print_json, progress_reporter
+from celeriac.units import format_count
 
 
 @click.command()

@@ -22,7 +22,7 @@ from celeriac.redaction import (
     sanitize_line,
     to_redacted_json,
 )
-from celeriac.units import format_duration, format_elapsed_seconds
+from celeriac.units import format_count, format_duration, format_elapsed_seconds
 
 if TYPE_CHECKING:
     from rich.console import Console
@@ -102,11 +102,6 @@ def _redirect_stdout_to_stderr_at_exit() -> None:
     with suppress(OSError, ValueError):
         sys.stdout.flush()
         os.dup2(2, 1)
-
-
-def format_count_with_noun(count: int, noun: str) -> str:
-    """Return a count with its noun, such as "1 queue" or "2 queues"."""
-    return f"{count} {noun}{'' if count == 1 else 's'}"
 
 
 def echo(text: object = "", *, err: bool = False, nl: bool = True, **style: Any) -> None:
@@ -207,11 +202,6 @@ def closest_match(word: str, known: Iterable[str]) -> str | None:
 
 #: How often progress is printed when the output is not a terminal.
 _PROGRESS_INTERVAL_S = 5.0
-
-
-def format_count(count: int, thing: str) -> str:
-    """Format a count with its noun: "1 task", "2 tasks"."""
-    return f"1 {thing}" if count == 1 else f"{count} {thing}s"
 
 
 def confirm_bulk_action(verb: str, count: int, thing: str, where: str = "", *, yes: bool) -> bool:

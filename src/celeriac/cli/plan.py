@@ -17,12 +17,12 @@ from celeriac.cli.output import (
     describe_broker,
     echo,
     echo_unredacted,
-    format_count_with_noun,
     json_option,
     print_json,
     print_json_schema,
 )
 from celeriac.errors import CeleriacError, CommandError, PlanError
+from celeriac.units import format_count
 
 if TYPE_CHECKING:
     from celery import Celery
@@ -248,7 +248,7 @@ def check_command(
     if pending:
         _print_release_coverage(project, release)
     if errors:
-        echo(f"{len(errors)} error{'s' if len(errors) > 1 else ''}", err=True)
+        echo(format_count(len(errors), "error"), err=True)
         return 1
     plan = project.declared_plan
     if plan.brokers and not pending:
@@ -258,7 +258,7 @@ def check_command(
     counts = ((plan.queues, "queue"), (plan.pools, "pool"), (schedules, "schedule"))
     echo(
         f"{plan.source or plan.app}: OK "
-        f"({', '.join(format_count_with_noun(len(items), noun) for items, noun in counts)})"
+        f"({', '.join(format_count(len(items), noun) for items, noun in counts)})"
     )
     return 0
 
@@ -284,7 +284,7 @@ def _print_release_coverage(project: Project, release: ReleaseReport | None) -> 
     if release is None:
         echo("not inspected: any pending task, because the project cannot be loaded", fg="yellow")
         return
-    counts = [format_count_with_noun(count, source) for source, count in release.checked.items()]
+    counts = [format_count(count, source) for source, count in release.checked.items()]
     echo(f"broker: {describe_broker(project.plan_with_reachable_broker())}")
     echo(f"inspected: {', '.join(counts) or 'no pending tasks, dead letters or schedules'}")
     for gap in release.not_inspected:

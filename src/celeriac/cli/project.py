@@ -11,9 +11,10 @@ from typing import TYPE_CHECKING
 import click
 
 from celeriac.cli.context import Project
-from celeriac.cli.output import echo, echo_unredacted, format_count_with_noun, json_option, print_json
+from celeriac.cli.output import echo, echo_unredacted, json_option, print_json
 from celeriac.errors import AdoptError, CommandError
 from celeriac.redaction import shell_quote
+from celeriac.units import format_count
 
 if TYPE_CHECKING:
     from celeriac.adopting import AdoptionResult
@@ -228,9 +229,9 @@ def _requeue_delayed_tasks_for_stock_workers(folder: Path, app_path: str | None,
         print_json({"requeued": moved})
         return
     for queue, count in moved.items():
-        echo(f"{queue}: {format_count_with_noun(count, 'delayed task')}")
+        echo(f"{queue}: {format_count(count, 'delayed task')}")
     echo(
-        f"Requeued {format_count_with_noun(sum(moved.values()), 'delayed task')}. You can now start the stock workers."
+        f"Requeued {format_count(sum(moved.values()), 'delayed task')}. You can now start the stock workers."
     )
 
 
@@ -266,8 +267,8 @@ def _adoption_to_json_document(adoption: AdoptionResult) -> dict[str, object]:
 
 def _print_adoption_result(adoption: AdoptionResult, path: str, *, err: bool = False) -> None:
     tasks, schedules = (
-        format_count_with_noun(adoption.tasks, "task"),
-        format_count_with_noun(adoption.schedules, "schedule"),
+        format_count(adoption.tasks, "task"),
+        format_count(adoption.schedules, "schedule"),
     )
     counted = f"{adoption.settings} settings, {tasks}, {schedules}"
     echo(f"{path}: the plan of {adoption.app} (found by {adoption.found_at})", err=err)

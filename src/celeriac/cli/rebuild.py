@@ -6,7 +6,8 @@ import click
 
 from celeriac.cli.completion import complete_queue_names
 from celeriac.cli.context import Project, pass_project
-from celeriac.cli.output import echo, format_count, json_option, print_json, progress_reporter
+from celeriac.cli.output import echo, json_option, print_json, progress_reporter
+from celeriac.units import format_count
 
 
 @click.command()

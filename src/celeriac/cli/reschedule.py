@@ -34,7 +34,7 @@ def reschedule_command(
     keeps its id, its chain and its callbacks. RabbitMQ and SQS do not support this.
     """
     from celeriac.control.rescheduling import reschedule
-    from celeriac.control.verdict import format_local_time
+    from celeriac.units import format_local_time
 
     change = call_edit_from_options(args_json, kwargs_json, values)
     if eta is None and change is None:

@@ -11,7 +11,8 @@ import click
 
 from celeriac.cli.completion import complete_queue_names, complete_task_names
 from celeriac.cli.context import Project, pass_observing_project
-from celeriac.cli.output import echo, format_count_with_noun, json_option, print_json, print_table
+from celeriac.cli.output import echo, json_option, print_json, print_table
+from celeriac.units import format_count
 
 if TYPE_CHECKING:
     from celery import Celery
@@ -77,9 +78,7 @@ def stats_command(
         ],
     )
     for advice in pools:
-        echo(
-            f"\n# From {format_count_with_noun(advice.attempts, 'attempt')} in the last {period}\n{advice.toml}"
-        )
+        echo(f"\n# From {format_count(advice.attempts, 'attempt')} in the last {period}\n{advice.toml}")
 
 
 def _load_app(project: Project) -> Celery:

@@ -13,13 +13,13 @@ from celeriac.cli.context import Project, pass_observing_project, pass_project
 from celeriac.cli.output import (
     describe_broker,
     echo,
-    format_count,
     format_elapsed_seconds,
     json_option,
     print_json,
     print_table,
 )
 from celeriac.errors import CeleriacError
+from celeriac.units import format_count
 
 if TYPE_CHECKING:
     from celeriac.control.backlog import Backlog
@@ -250,7 +250,7 @@ def print_queue_table(reports: Sequence[QueueReport]) -> None:
 
 
 def _print_queue_warnings(report: QueueReport) -> None:
-    from celeriac.control.verdict import format_local_time
+    from celeriac.units import format_local_time
 
     name = report.name
     if report.paused_at is not None:

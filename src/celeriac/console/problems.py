@@ -10,9 +10,9 @@ import msgspec
 from celeriac.console import reads
 from celeriac.console.context import ConsoleContext
 from celeriac.console.rendering import html_row_id, quote_path_segment
-from celeriac.control.acting import format_count
 from celeriac.doctor import Finding, Remedy, Subject
 from celeriac.records import FailureSummary
+from celeriac.units import format_count
 
 #: For each remedy: the permission, the route, the button's label and the question that confirms it.
 _ACTIONS = {

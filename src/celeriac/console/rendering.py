@@ -17,7 +17,7 @@ from markupsafe import Markup, escape
 
 from celeriac.records import FailureSummary, Letter
 from celeriac.redaction import escape_json_control_characters, sanitize, sanitize_line
-from celeriac.units import format_elapsed_seconds
+from celeriac.units import format_count, format_elapsed_seconds, format_local_time
 
 STATIC = Path(__file__).parent / "static"
 #: A time as `celeriac why` prints it, or a task id.
@@ -55,7 +55,7 @@ def jinja_environment() -> Environment:
         prose=mark_up_task_ids_and_times,
         segment=quote_path_segment,
         spark=render_sparkline_svg,
-        plural=pluralize,
+        plural=format_count,
         size=format_size,
         error_title=format_failure_title,
         row_id=html_row_id,
@@ -119,11 +119,6 @@ def format_size(size_bytes: int | None) -> str:
     return "–" if size_bytes is None else f"{size_bytes / 2**20:,.0f} MiB"
 
 
-def pluralize(count: int, noun: str, singular_verb: str = "", plural_verb: str = "") -> str:
-    """Format a count with its noun and an optional verb, as in "1 task is" or "2,000 tasks are"."""
-    return (f"1 {noun} {singular_verb}" if count == 1 else f"{count:,} {noun}s {plural_verb}").strip()
-
-
 def quote_path_segment(value: object) -> Markup:
     """Quote a value for use as one segment of a URL."""
     return Markup(quote(str(value).encode("utf-8", "surrogatepass"), safe=""))  # noqa: S704 - already quoted
@@ -160,7 +155,7 @@ def format_relative_time(at: float | None) -> Markup | str:
 def _html_time_element(at: float, text: str, style: str) -> Markup:
     utc = datetime.fromtimestamp(at, UTC)
     return Markup('<time datetime="{}" title="{}" data-format="{}">{}</time>').format(
-        utc.isoformat(timespec="milliseconds"), utc.astimezone().strftime("%Y-%m-%d %H:%M:%S %Z"), style, text
+        utc.isoformat(timespec="milliseconds"), format_local_time(at), style, text
     )
 
 

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Literal, NamedTuple
 
 from celeriac.errors import CeleriacError, NotAllowed
 from celeriac.events import emit
+from celeriac.units import format_count
 
 if TYPE_CHECKING:
     from celeriac.plan import Plan
@@ -171,11 +172,6 @@ def _write_audit_entry(plan: Plan, verb: str, about: str, outcome: str, *, faile
             log.add_entry(entry)
     except CeleriacError as error:
         emit("control", "audit.unwritten", who=actor.name, verb=verb, about=about, error=error.message)
-
-
-def format_count(count: int, thing: str) -> str:
-    """Format a count with its noun, such as "1 letter" or "2,000 letters"."""
-    return f"1 {thing}" if count == 1 else f"{count:,} {thing}s"
 
 
 def describe_by_id_or_count(ids: list[str] | tuple[str, ...], thing: str) -> str:

@@ -7,12 +7,13 @@ from contextlib import contextmanager, nullcontext
 from typing import TYPE_CHECKING, Literal
 
 from celeriac.control import cancelling
-from celeriac.control.acting import audited_action, format_count
+from celeriac.control.acting import audited_action
 from celeriac.control.letters import DeadLetterService, LetterOperationResult
 from celeriac.control.operations import OperationProgress, OperationStopped
 from celeriac.deadletters import CallEdit
 from celeriac.plan import Plan
 from celeriac.records import LetterFilter
+from celeriac.units import format_count
 
 if TYPE_CHECKING:
     from celery import Celery

@@ -12,7 +12,7 @@ from celery.states import READY_STATES, REVOKED
 
 from celeriac.app.brokers import supports_remote_control
 from celeriac.app.pending import PendingTasks
-from celeriac.control.acting import audited_action, describe_by_id_or_count, format_count
+from celeriac.control.acting import audited_action, describe_by_id_or_count
 from celeriac.control.broker import (
     QueueReport,
     is_control_or_event_queue,
@@ -27,6 +27,7 @@ from celeriac.plan import Plan
 from celeriac.plan.brokers import capabilities_of, connection_capabilities
 from celeriac.runtime import runtime_of
 from celeriac.transports.admin import DELAYED
+from celeriac.units import format_count
 
 if TYPE_CHECKING:
     from celery import Celery

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from celeriac.control.repeats import explain_repeats
 from celeriac.control.runs import current_state_start_time, workers_that_ran_task
-from celeriac.control.verdict import VerdictText, format_local_time, strip_final_punctuation
+from celeriac.control.verdict import VerdictText, strip_final_punctuation
 from celeriac.records import RunRecord, RunState
+from celeriac.units import format_local_time
 
 _NO_END_EVENT = "it is no longer pending, and no event reported its end"
 _LOST_EVENTS_HINT = "the worker may have been killed at that moment, or its events were lost; check its log"

@@ -19,7 +19,7 @@ from celeriac.app.pending.siblings import (
     count_unfinished_chords,
     get_or_create_app_for_plan_broker,
 )
-from celeriac.control.acting import audited_action, format_count
+from celeriac.control.acting import audited_action
 from celeriac.control.broker import LoadApp, queue_reports_without_dead_letter_counts
 from celeriac.control.worker_queries import require_reachable_broker
 from celeriac.coordination import ABSENT, open_coordination
@@ -33,6 +33,7 @@ from celeriac.plan.brokers import find_broker_scheme
 from celeriac.plan.postgres import parse_broker_url
 from celeriac.schedule.ledger import LedgerEntry, ScheduleLedger
 from celeriac.transports.settings import BrokerSettings
+from celeriac.units import format_count
 
 #: How long a move waits for the limited tasks that the old workers are running.
 _RUNS_TIMEOUT_S = 60.0

@@ -9,11 +9,12 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from celeriac.app.pending.staged import open_outbox
-from celeriac.control.acting import audited_action, format_count
+from celeriac.control.acting import audited_action
 from celeriac.errors import CommandError
 from celeriac.plan import Plan
 from celeriac.publish.draining import BrokerOutage, make_stored_message_sender
 from celeriac.redaction import redacted
+from celeriac.units import format_count
 
 if TYPE_CHECKING:
     from celery import Celery

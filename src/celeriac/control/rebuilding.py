@@ -11,7 +11,7 @@ from typing import Any
 
 from celery import Celery
 
-from celeriac.control.acting import audited_action, format_count
+from celeriac.control.acting import audited_action
 from celeriac.control.broker import read_paused_queues
 from celeriac.control.pausing import pause, resume
 from celeriac.errors import BrokerError
@@ -19,6 +19,7 @@ from celeriac.plan import Plan
 from celeriac.plan.brokers import capabilities_of
 from celeriac.transports.registry import load_driver
 from celeriac.transports.settings import management_url_of
+from celeriac.units import format_count
 
 
 def rebuild_queue(

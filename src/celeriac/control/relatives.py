@@ -17,6 +17,7 @@ from celeriac.errors import BrokerError
 from celeriac.plan import Plan
 from celeriac.records import DeadLetterStore, Letter, LetterFilter, RunFilter, RunStore
 from celeriac.redaction import shell_quote
+from celeriac.units import format_count
 
 if TYPE_CHECKING:
     from celery import Celery
@@ -89,7 +90,7 @@ def describe_group_progress(plan: Plan, app: Celery, members: dict[str, Letter |
     """Describe the progress of a group."""
     states = {task_id: _group_member_state(app, task_id, letter) for task_id, letter in members.items()}
     counts = Counter(states.values())
-    known = f"{len(members)} known task{'s' * (len(members) > 1)}"
+    known = format_count(len(members), "known task")
     summary = ", ".join(
         f"{count} {'is' if count == 1 else 'are'} {state}" for state, count in counts.most_common()
     )

@@ -11,7 +11,6 @@ from celeriac.app.pending import PendingTasks
 from celeriac.compat.sending import describe_argument_mismatch
 from celeriac.control.acting import audited_action
 from celeriac.control.cancelling import unsupported_operation_error
-from celeriac.control.verdict import format_local_time
 from celeriac.deadletters import CallEdit, UnreadableTaskCall, decode_call, edit_letter_call
 from celeriac.deadletters.letter import letter_from_message
 from celeriac.errors import BrokerError
@@ -21,7 +20,7 @@ from celeriac.pending import TaskLookupResult
 from celeriac.records import Letter
 from celeriac.redaction import shell_quote
 from celeriac.security import message_guard_of
-from celeriac.transports.payload import parse_timestamp
+from celeriac.units import format_local_time, parse_timestamp
 from celeriac.worker.delayed import rewrite_delayed_task
 from celeriac.worker.revoking import can_remove_queued_messages
 

@@ -7,12 +7,13 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from celeriac.control.acting import audited_action, format_count
+from celeriac.control.acting import audited_action
 from celeriac.errors import CommandError
 from celeriac.plan import Plan
 from celeriac.publish.amqp import open_spool
 from celeriac.publish.draining import BrokerOutage, drain_spool, make_stored_message_sender
 from celeriac.publish.spool import Spool
+from celeriac.units import format_count
 
 if TYPE_CHECKING:
     from celery import Celery

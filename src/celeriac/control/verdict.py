@@ -10,7 +10,7 @@ from celeriac.alive import process_may_be_alive
 from celeriac.control.results import BackendResult
 from celeriac.pending import PendingTask
 from celeriac.redaction import shell_quote
-from celeriac.transports.payload import parse_timestamp
+from celeriac.units import format_count, format_local_time, parse_timestamp
 
 if TYPE_CHECKING:
     from celeriac.control.delay_reasons import RateReservation
@@ -88,7 +88,7 @@ def describe_blocked_task(task: PendingTask) -> VerdictText:
 
 
 def _describe_queue_position(ahead: int) -> str:
-    return f"behind {ahead} other{'s' * (ahead > 1)}" if ahead else "next in line"
+    return f"behind {format_count(ahead, 'other')}" if ahead else "next in line"
 
 
 def _describe_permit_holders(task: PendingTask) -> str:
@@ -259,13 +259,6 @@ def format_error(result: Any) -> str:
 def strip_final_punctuation(error: str) -> str:
     """Remove the final punctuation of an error message, so that it can be part of a sentence."""
     return error.rstrip().removesuffix(".").rstrip(" :")
-
-
-def format_local_time(seconds: float | None) -> str:
-    """Format epoch seconds as a local time."""
-    if seconds is None:
-        return "-"
-    return datetime.fromtimestamp(seconds, UTC).astimezone().strftime("%Y-%m-%d %H:%M:%S %Z")
 
 
 def _format_finish_time(done: object) -> str:

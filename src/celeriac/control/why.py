@@ -39,7 +39,6 @@ from celeriac.control.verdict import (
     describe_task_on_worker,
     describe_unpublished_task,
     format_error,
-    format_local_time,
 )
 from celeriac.control.worker_queries import find_task_on_workers
 from celeriac.errors import BrokerError, CommandError, RecordsError, ResultsError
@@ -48,7 +47,7 @@ from celeriac.plan import Plan
 from celeriac.records import AuditLog, DeadLetterStore, Letter, LetterFilter, RunRecord, RunStore
 from celeriac.redaction import shell_quote
 from celeriac.transports.admin import MessageLocation
-from celeriac.units import format_elapsed_seconds
+from celeriac.units import format_count, format_elapsed_seconds, format_local_time
 from celeriac.wire import UNAUTHENTICATED_REASONS
 
 if TYPE_CHECKING:
@@ -420,7 +419,7 @@ def _explain_unsent_workflow_step(
 ) -> Explanation:
     """Explain a task that will be sent by another task, which is unfinished or dead."""
     others = len(relatives.before) - 1
-    also = f" and {others} other{'s' * (others > 1)}" if others else ""
+    also = f" and {format_count(others, 'other')}" if others else ""
     when = "fails" if relatives.if_failed else "has succeeded" if not others else "have succeeded"
     own = {"result": explanation.facts["result"]} if "result" in explanation.facts else {}
     return replace(

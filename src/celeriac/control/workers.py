@@ -10,12 +10,13 @@ import msgspec
 from msgspec.structs import replace
 
 from celeriac.app.brokers import supports_remote_control
-from celeriac.control.acting import audited_action, format_count
+from celeriac.control.acting import audited_action
 from celeriac.control.broker import list_live_consumers
 from celeriac.errors import ConsoleError
 from celeriac.pending import PendingState, PendingTask
 from celeriac.plan import Plan
 from celeriac.transports.admin import ConsumerState
+from celeriac.units import format_count
 
 if TYPE_CHECKING:
     from celery import Celery

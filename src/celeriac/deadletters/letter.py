@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import hashlib
 import json
-import math
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, NamedTuple
 from uuid import UUID, uuid4, uuid5
@@ -13,6 +12,7 @@ from celeriac import wire
 from celeriac.clock import SYSTEM, Clock
 from celeriac.message import TaskMessage
 from celeriac.records import Letter, escape_for_storage
+from celeriac.units import valid_timestamp
 
 if TYPE_CHECKING:
     from kombu.message import Message
@@ -42,7 +42,7 @@ def letter_from_message(message: Message, clock: Clock = SYSTEM) -> Letter:
         id=_storable_id_or_none(failure.get("letter")) or letter_id_from_message(message, headers, info),
         reason=_storable_id_or_none(failure.get("reason")) or "malformed",
         queue=to_storable_name(failure.get("queue")) or "",
-        died_at=_valid_timestamp_or_none(failure.get("died_at")) or clock.wall(),
+        died_at=valid_timestamp(failure.get("died_at")) or clock.wall(),
         body=body,
         content_type=to_storable_name(message.content_type),
         content_encoding=to_storable_name(message.content_encoding),
@@ -159,8 +159,3 @@ def _parse_failure_header(header: object) -> dict[str, Any]:
 
 def _clamp_count_or_default(value: object, default: int = 0) -> int:
     return min(max(value, 0), _COUNT_MAX) if isinstance(value, int) else default
-
-
-def _valid_timestamp_or_none(value: object) -> float | None:
-    is_time = isinstance(value, int | float) and math.isfinite(value) and 0 < value < 1e11
-    return float(value) if is_time else None  # type: ignore[arg-type]

@@ -12,7 +12,6 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from celeriac.app.pending import PendingTasks
-from celeriac.control.acting import format_count
 from celeriac.control.broker import QueueReport
 from celeriac.control.worker_queries import pool_of_worker
 from celeriac.doctor.finding import pools_consuming_queue
@@ -31,6 +30,7 @@ from celeriac.plan import Plan, Policy, policy_for
 from celeriac.records.stats import AttemptTiming, StatsPeriod, StatsRow, StatsStore
 from celeriac.records.tally import AttemptTotals
 from celeriac.tasks.coroutines import is_async_function
+from celeriac.units import format_count
 
 if TYPE_CHECKING:
     from celery import Celery

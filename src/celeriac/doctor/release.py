@@ -12,7 +12,6 @@ import msgspec
 from sqlalchemy.exc import SQLAlchemyError
 
 from celeriac.app.pending import PendingTasks
-from celeriac.control.acting import format_count
 from celeriac.deadletters import UnreadableTaskCall, decode_call
 from celeriac.doctor.calls import (
     Call,
@@ -34,6 +33,7 @@ from celeriac.redaction import shell_quote
 from celeriac.schedule.reading import ScheduleReader
 from celeriac.security import message_guard_of
 from celeriac.transports.admin import DELAYED
+from celeriac.units import format_count
 from celeriac.wire import UNAUTHENTICATED_REASONS
 
 if TYPE_CHECKING:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Callable, Iterator, Mapping
-from datetime import UTC, datetime
 from typing import Any
 
 import msgspec
@@ -24,6 +23,7 @@ from celeriac.records import (
     escape_for_storage,
 )
 from celeriac.redaction import sanitize
+from celeriac.units import parse_timestamp, valid_timestamp
 from celeriac.wire import parse_tags_header
 
 ID_CHARS_MAX = 512
@@ -103,14 +103,14 @@ def run_from_event(event: object, allowed: Arguments) -> Run | None:
         raise UnreadableEvent("it names no task")
     if len(task_id) > ID_CHARS_MAX:
         raise UnreadableEvent("its task id is too long")
-    at = _valid_timestamp_or_none(event.get("timestamp"))
+    at = valid_timestamp(event.get("timestamp"))
     if at is None:
         raise UnreadableEvent("it has no time")
     if kind == "celeriac-draining":
         at -= _DRAINING_BACKDATE_S
     if kind == "task-retried":
         event = _with_cause_of_retry(event)
-    sent_at = _valid_timestamp_or_none(event["sent_at"]) if "sent_at" in event else None
+    sent_at = valid_timestamp(event["sent_at"]) if "sent_at" in event else None
     if kind == "task-sent":
         # Celery emits this event after publishing. Celeriac's senders add the actual send time.
         at = sent_at = at if sent_at is None else min(at, sent_at)
@@ -159,8 +159,8 @@ def _read_task_description(
         at=at,
         task=task,
         queue=queue,
-        eta=_parse_iso_time(event.get("eta")),
-        expires_at=_parse_iso_time(event.get("expires")),
+        eta=valid_timestamp(parse_timestamp(event.get("eta"))),
+        expires_at=valid_timestamp(parse_timestamp(event.get("expires"))),
         root_id=_storable_name_or_none(event.get("root_id")),
         # A retry names itself as its parent.
         parent_id=_storable_name_or_none(event.get("parent_id"))
@@ -224,7 +224,7 @@ def _read_log_lines(value: object) -> tuple[tuple[float, str, str], ...]:
     return tuple(
         (at, escape_for_storage(level[:16]), escape_for_storage(sanitize(message)[:LOG_CHARS_MAX]))
         for at, level, message in _validate_list_items_or_empty(value, tuple[float, str, str], LOG_LINES_MAX)
-        if _valid_timestamp_or_none(at)
+        if valid_timestamp(at)
     )
 
 
@@ -284,27 +284,10 @@ def _attempt_number_from_retries(retries: object) -> int | None:
     return retries + 1 if retries < _COUNT_MAX else _COUNT_MAX
 
 
-def _valid_timestamp_or_none(value: object) -> float | None:
-    if (type(value) is float or type(value) is int) and 0 < value < _TIMESTAMP_MAX:
-        return float(value)
-    return None
-
-
 def _non_negative_float_or_none(value: object) -> float | None:
     if (type(value) is float or type(value) is int) and 0 <= value < _TIMESTAMP_MAX:
         return float(value)
     return None
-
-
-def _parse_iso_time(value: object) -> float | None:
-    """Convert an ISO 8601 time to epoch seconds, or return None if it is invalid."""
-    if not isinstance(value, str):
-        return None
-    try:
-        parsed = datetime.fromisoformat(value)
-        return _valid_timestamp_or_none((parsed if parsed.tzinfo else parsed.replace(tzinfo=UTC)).timestamp())
-    except (ValueError, OverflowError, OSError):
-        return None
 
 
 CHARS_MAX = 2048

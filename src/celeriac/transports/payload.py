@@ -5,13 +5,13 @@ from __future__ import annotations
 import socket
 from collections.abc import Mapping
 from contextlib import suppress
-from datetime import UTC, datetime
 from typing import Any
 from uuid import NAMESPACE_OID, uuid5
 
 from celeriac import wire
 from celeriac.compat import json
 from celeriac.message import TaskMessage
+from celeriac.units import parse_timestamp
 
 Body = str | bytes | None
 
@@ -47,17 +47,6 @@ def eta_if_in_future(headers: Mapping[str, Any], now: float) -> float | None:
     """Return a future `eta` in seconds since the epoch. Return None if it has passed, or is missing or invalid."""
     due = parse_timestamp(headers.get("eta"))
     return due if due is not None and due > now else None
-
-
-def parse_timestamp(time: object) -> float | None:
-    """Parse an ISO 8601 header into seconds since the epoch, or return None if it is invalid."""
-    if not isinstance(time, str):
-        return None
-    try:
-        when = datetime.fromisoformat(time)
-        return (when if when.tzinfo else when.replace(tzinfo=UTC)).timestamp()
-    except (ValueError, OverflowError):
-        return None
 
 
 def effective_ttl_s(

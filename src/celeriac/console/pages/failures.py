@@ -21,7 +21,6 @@ from celeriac.console.page import (
 )
 from celeriac.console.reads import Faults
 from celeriac.console.rendering import format_failure_title, quote_path_segment
-from celeriac.control.acting import format_count
 from celeriac.control.arguments import join_formatted_arguments
 from celeriac.control.bulk import LetterVerb, make_letter_replay_or_discard_job
 from celeriac.control.failures import RECENT_FAILURES, FailureGroup
@@ -30,6 +29,7 @@ from celeriac.control.privacy import PrivacyRules
 from celeriac.control.tracebacks import Frame, parse_traceback_frames
 from celeriac.deadletters import CallEdit
 from celeriac.records import FailureSummary, Letter, LetterFilter
+from celeriac.units import format_count
 
 _PAGE_SIZE = 25
 #: An action that takes longer than this redirects to its progress page.

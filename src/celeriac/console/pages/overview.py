@@ -23,11 +23,11 @@ from celeriac.console.problems import (
 )
 from celeriac.console.reads import Faults
 from celeriac.console.rendering import format_failure_title
-from celeriac.control.acting import format_count
 from celeriac.control.broker import QueueReport
 from celeriac.control.schedules import ScheduleReport
 from celeriac.doctor import Finding, Remedy, Subject
 from celeriac.transports.admin import DELAYED
+from celeriac.units import format_count
 
 _DOCTOR_TIMEOUT_S = 2.0
 _MAX_FAULT_PROBLEMS = 3

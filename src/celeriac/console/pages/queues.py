@@ -22,12 +22,12 @@ from celeriac.console.page import (
 from celeriac.console.pages.doctor import redact_findings
 from celeriac.console.problems import buttons_for, problems_from_findings
 from celeriac.control import cancelling, pausing
-from celeriac.control.acting import format_count
 from celeriac.control.backlog import Backlog, read_backlog
 from celeriac.control.broker import QueueReport
 from celeriac.control.operations import OperationProgress
 from celeriac.control.search import WAITING
 from celeriac.doctor import Remedy, Subject
+from celeriac.units import format_count
 
 _DOCTOR_TIMEOUT_S = 0.5
 

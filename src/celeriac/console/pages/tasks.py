@@ -18,7 +18,7 @@ from celeriac.console.page import (
     PageRequest,
     PageRoute,
 )
-from celeriac.control.acting import format_count, require_permission
+from celeriac.control.acting import require_permission
 from celeriac.control.arguments import join_formatted_arguments
 from celeriac.control.bulk import (
     BulkJob,
@@ -40,7 +40,7 @@ from celeriac.control.submitting import app_task_names
 from celeriac.errors import ConsoleError
 from celeriac.plan.brokers import capabilities_of
 from celeriac.records import COUNTED_MAX
-from celeriac.units import parse_duration
+from celeriac.units import format_count, parse_duration
 
 _PAGE_SIZE = 50
 _MAX_IDS = 1000

@@ -23,7 +23,6 @@ from celeriac.console.page import (
 from celeriac.console.pages.doctor import redact_findings
 from celeriac.console.problems import problems_from_findings
 from celeriac.console.rendering import quote_path_segment
-from celeriac.control.acting import format_count
 from celeriac.control.processes import ProcessState, read_supervisor_state
 from celeriac.control.work import pool_of_worker
 from celeriac.control.worker_queries import live_local_worker_heartbeats
@@ -38,6 +37,7 @@ from celeriac.control.workers import (
 from celeriac.doctor import Subject
 from celeriac.observe.heartbeat import WorkerHealth, heartbeats_folder, read_worker_health
 from celeriac.transports.admin import ConsumerState
+from celeriac.units import format_count
 
 _SIZES_TIMEOUT_S, _DOCTOR_TIMEOUT_S = 3.5, 0.5
 _SLOTS = {"slots": "The number of slots. Defaults to 1."}

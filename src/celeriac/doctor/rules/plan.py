@@ -6,8 +6,6 @@ import re
 from collections.abc import Iterator
 from contextlib import suppress
 
-from celeriac.control.acting import format_count
-from celeriac.control.verdict import format_local_time
 from celeriac.deadletters import UnreadableTaskCall, decode_call
 from celeriac.doctor.calls import argument_mismatch, can_check_arguments, likely_new_name
 from celeriac.doctor.fast_paths import inactive_reason_by_fast_path
@@ -16,7 +14,7 @@ from celeriac.doctor.snapshot import ReadingUnavailable, SystemSnapshot
 from celeriac.errors import PlanError
 from celeriac.redaction import shell_quote
 from celeriac.security import message_guard_of
-from celeriac.units import format_elapsed_seconds
+from celeriac.units import format_count, format_elapsed_seconds, format_local_time
 
 #: The message with which Python refuses a call. It contains names of parameters, but no values.
 _REFUSED_CALL = re.compile(

@@ -5,9 +5,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterator, Mapping
 
-from celeriac.control.acting import format_count
 from celeriac.control.repeats import Repeat, RepeatKind
-from celeriac.control.verdict import format_local_time
 from celeriac.control.worker_queries import pool_of_worker
 from celeriac.doctor.finding import (
     Finding,
@@ -25,7 +23,7 @@ from celeriac.plan import Plan, pool_with_profile_defaults
 from celeriac.records import RunRecord
 from celeriac.records.tally import AttemptTotals
 from celeriac.redaction import shell_quote
-from celeriac.units import format_elapsed_seconds
+from celeriac.units import format_count, format_elapsed_seconds, format_local_time
 
 #: These executors cannot interrupt a task, and have no processes to replace.
 _SINGLE_PROCESS = ("threads", "solo")

@@ -5,9 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from celeriac.app.pending.fallback import inactive_broker_store_name
-from celeriac.control.acting import format_count
 from celeriac.control.dead_parts import ChordWithDeadParts
-from celeriac.control.verdict import format_local_time
 from celeriac.doctor.finding import (
     Fact,
     Finding,
@@ -24,7 +22,7 @@ from celeriac.doctor.snapshot import ReadingUnavailable, SystemSnapshot
 from celeriac.pending import BlockedReason
 from celeriac.records import LetterCount
 from celeriac.redaction import redacted, shell_quote
-from celeriac.units import format_elapsed_seconds
+from celeriac.units import format_count, format_elapsed_seconds, format_local_time
 
 #: A waiting task retries within this time after the cool-down, so a breaker that is open longer has no such task.
 _RETRY_WITHIN_S = 15.0

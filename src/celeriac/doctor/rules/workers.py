@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from celeriac.control.acting import format_count
 from celeriac.control.broker import is_consumer_alive
 from celeriac.control.worker_queries import pool_of_worker
 from celeriac.doctor.finding import (
@@ -21,7 +20,7 @@ from celeriac.doctor.finding import (
 from celeriac.doctor.snapshot import SystemSnapshot
 from celeriac.plan import Plan, policy_for
 from celeriac.redaction import shell_quote
-from celeriac.units import format_elapsed_seconds
+from celeriac.units import format_count, format_elapsed_seconds
 from celeriac_probe import heartbeats
 
 _NEARLY_FULL = 0.9

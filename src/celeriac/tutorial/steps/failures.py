@@ -12,6 +12,7 @@ from celeriac.deadletters import CallEdit
 from celeriac.errors import TutorialError
 from celeriac.plan.brokers import connection_capabilities
 from celeriac.tutorial.session import TutorialSession
+from celeriac.units import format_count
 
 if TYPE_CHECKING:
     from celeriac.records import Letter, RunRecord
@@ -97,7 +98,7 @@ def demonstrate_dead_letter_replay(session: TutorialSession) -> None:
         ],
     )
     session.print_check_and_raise_if_failed(
-        f"1 dead letter: {found.reason} after {found.attempts} attempt{'s' * (found.attempts > 1)}",
+        f"1 dead letter: {found.reason} after {format_count(found.attempts, 'attempt')}",
         held=len(letters) == 1,
         found=f"{len(letters)} dead letters",
     )
