@@ -11,10 +11,13 @@ from celery.worker import state
 from celery.worker.autoscale import Autoscaler as CeleryAutoscaler
 
 from celeriac.app.queues import POLL_INTERVAL_S, QueueBacklogPoller, max_wait_seconds_by_queue
-from celeriac.compat.worker import adjust_prefetch_after_pool_resize, is_submitted_to_pool
+from celeriac.compat.worker import (
+    adjust_prefetch_after_pool_resize,
+    is_submitted_to_pool,
+    snapshot_request_set,
+)
 from celeriac.events import emit
 from celeriac.pools.autoscale import QueueSample, ScalingBounds, ScalingController
-from celeriac.pools.request_sets import snapshot_request_set
 from celeriac.runtime import runtime_of
 
 

@@ -279,8 +279,8 @@ def log_running_tasks_until_exit() -> None:
     """Log the running tasks periodically, until the process exits."""
     from celery.worker import state
 
+    from celeriac.compat.worker import snapshot_request_set
     from celeriac.events import emit
-    from celeriac.pools.request_sets import snapshot_request_set
 
     pause_s = _FIRST_REPORT_S
     while True:

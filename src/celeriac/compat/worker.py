@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+from collections.abc import Iterable
 from types import FrameType
 from typing import Any
 
@@ -93,3 +94,12 @@ def make_shutdown_signal_lock_reentrant() -> None:
     """
     shutting_down: Any = signals.worker_shutting_down
     shutting_down.lock = threading.RLock()
+
+
+def snapshot_request_set(requests: Iterable[Any]) -> tuple[Any, ...]:
+    """Copy one of Celery's weak sets of requests, which another thread may be modifying."""
+    while True:
+        try:
+            return tuple(requests)
+        except RuntimeError:  # the set changed during the iteration
+            continue

@@ -17,10 +17,10 @@ from celery import bootsteps
 from celery.concurrency import prefork
 from celery.worker import state
 
+from celeriac.compat.worker import snapshot_request_set
 from celeriac.events import emit
 from celeriac.flow.held_permits import HeldPermit
 from celeriac.flow.leases import validity_s
-from celeriac.pools.request_sets import snapshot_request_set
 from celeriac.runtime import flow_of
 from celeriac.stores.loops import BackgroundLoop
 from celeriac.tasks.coroutines import is_async_function

@@ -22,7 +22,7 @@ from typing import IO, Any, NamedTuple
 
 from celery.worker import state
 
-from celeriac.pools.request_sets import snapshot_request_set
+from celeriac.compat.worker import snapshot_request_set
 
 #: The Celery function that calls a task. Frames above it are omitted.
 _TRACER_NAME = "trace_task"

@@ -6,8 +6,8 @@ rename. Iterating over `app.tasks` and the `in` operator see only current names.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
-from functools import cache
+from collections.abc import Callable, Iterable, Mapping
+from functools import cache, partial
 from typing import Any
 
 from celeriac.compat.celery import task_registry
@@ -82,3 +82,19 @@ def validate_former_names(app: Any) -> None:
 
 def _invalid_name_error(task: str, problem: str, fix: str) -> AppError:
     return AppError("APP-070", f"the former names of {task} {problem}", at=f"the policy of {task}", fix=fix)
+
+
+def add_strategies_for_former_names(app: Any, strategies: dict[str, Any]) -> None:
+    """Add a message handler for each former name to a consumer's `strategies`."""
+    for former, current in former_names_of(app).items():
+        if current in strategies and former not in app.tasks:
+            strategies[former] = partial(_rename_and_handle, current, strategies[current])
+
+
+def _rename_and_handle(name: str, handle: Callable[..., Any], message: Any, body: Any, *args: Any) -> Any:
+    if body is None:
+        # Copy the headers, because the signed original is kept for dead letters and deferrals.
+        message.headers = {**message.headers, "task": name}
+    else:  # Protocol 1 has the name in the body.
+        body["task"] = name
+    return handle(message, body, *args)

@@ -31,6 +31,7 @@ from celeriac.message.wire import crash_count_from_headers, is_revoked
 from celeriac.publish.shared import SharedPublisher
 from celeriac.runtime import runtime_of
 from celeriac.security import message_guard_of
+from celeriac.tasks.former_names import add_strategies_for_former_names
 from celeriac.tasks.policy import (
     apply_policies_to_all_tasks,
     cap_soft_time_limit_at_hard_limit,
@@ -47,7 +48,6 @@ from celeriac.transports.registry import driver_of
 from celeriac.transports.settings import management_url_of
 from celeriac.worker.finishing import source_queue_name
 from celeriac.worker.refusing import RefusedMessage
-from celeriac.worker.renaming import add_strategies_for_former_names
 from celeriac.worker.request import extend_custom_request_classes
 
 _MALFORMED = (InvalidTaskError, ContentDisallowed, DecodeError)

@@ -16,9 +16,9 @@ from celery.worker.control import Panel
 from celery.worker.request import Request
 from kombu.entity import Exchange
 
+from celeriac.compat.worker import snapshot_request_set
 from celeriac.pools.processes.message_copy import copy_message
 from celeriac.pools.processes.slot_memory import Field
-from celeriac.pools.request_sets import snapshot_request_set
 
 if TYPE_CHECKING:
     from celery import Celery
