@@ -7,8 +7,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from celeriac.scaffold import read_copier_answers_file
-from celeriac.scaffold.files import render_project_files
+from celeriac.onboarding.scaffold import read_copier_answers_file
+from celeriac.onboarding.scaffold.files import render_project_files
 
 FOLDER = Path(__file__).resolve().parents[1] / "examples" / "worker-celery-etl"
 

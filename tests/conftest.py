@@ -15,7 +15,8 @@ from pathlib import Path
 
 import pytest
 
-from celeriac import events, stopping
+from celeriac import events
+from celeriac.system import stopping
 from servers import janitor, waiting
 from servers.browser import Browser, running_browser
 from servers.postgres_server import PostgresServer, running_postgres
@@ -169,7 +170,7 @@ def reset_result_buffer() -> None:
 @pytest.fixture(autouse=True)
 def reset_worker_state() -> None:
     """Undo the flags that an in-process worker sets, which would forbid waiting for results or shorten timeouts."""
-    slots, state = sys.modules.get("celeriac.stores.pool_process"), sys.modules.get("celery._state")
+    slots, state = sys.modules.get("celeriac.system.pool_process"), sys.modules.get("celery._state")
     if slots is not None:
         slots.SLOT.is_pool_process = False
         slots.SLOT._set_worker_stopping(stopping=False)

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Protocol
 
 from benchmarks.autoscale.arrivals import ArrivalPattern
-from celeriac.pools.autoscale import (
+from celeriac.executors.autoscale import (
     ArrivalRateAndDuration,
     ArrivalRateAndDurationEstimator,
     QueueBacklog,

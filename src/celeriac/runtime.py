@@ -48,7 +48,7 @@ class DeadLetterSink(Protocol):
 
         Args:
             message: The message of the failed task.
-            reason: One of `celeriac.wire.REASONS`.
+            reason: One of `celeriac.message.wire.REASONS`.
             queue: The queue that the message came from.
             exception: The exception that ended the task.
             kind: The class that was raised, if `exception` is an instance of only a base class of it.

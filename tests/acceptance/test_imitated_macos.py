@@ -61,7 +61,7 @@ os.wait()
 
 SLEEP = """\
 import time
-from celeriac.clock import boot_id
+from celeriac.system.clock import boot_id
 
 before, wall = boot_id(), time.time
 time.time = lambda: wall() + 600

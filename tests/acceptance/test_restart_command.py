@@ -8,8 +8,8 @@ import os
 import pytest
 
 from celeriac.errors import SuperviseError
-from celeriac.stores.locks import hold_file_lock
 from celeriac.supervise.restart import RestartRequest, RestartRequestAndStatusFiles
+from celeriac.system.locks import hold_file_lock
 from servers.waiting import eventually
 
 PLAN = """\

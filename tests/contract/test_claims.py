@@ -11,7 +11,6 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from celeriac.clock import Clock
 from celeriac.coordination import Coordination
 from celeriac.flow.claims import (
     DuplicateCallDecision,
@@ -20,6 +19,7 @@ from celeriac.flow.claims import (
     PublishedMessageInfo,
     UniquenessClaimStore,
 )
+from celeriac.system.clock import Clock
 
 JOIN, DROP, REPLACE, AGAIN = (DuplicateCallRule(each) for each in ("join", "drop", "replace", "again"))
 

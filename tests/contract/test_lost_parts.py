@@ -17,11 +17,11 @@ from sqlalchemy import MetaData, create_engine
 from sqlalchemy.orm import Session
 
 from celeriac import create_app, outbox, outbox_table
-from celeriac.clock import Clock
 from celeriac.deadletters import DeadLetterRecorder, DeadLetterReplayer, LostChordMonitor
 from celeriac.errors import LetterError
 from celeriac.plan import Letters, Outbox, Plan, Sending
 from celeriac.records import DeadLetterStore, LetterFilter
+from celeriac.system.clock import Clock
 from servers.messages import take_all
 from servers.waiting import eventually
 

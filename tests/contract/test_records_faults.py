@@ -3,8 +3,8 @@
 import pytest
 from msgspec.structs import replace
 
-from celeriac.clock import Clock
 from celeriac.records import AuditEntry, AuditLog, DeadLetterStore, Letter, LetterFilter, fault_id
+from celeriac.system.clock import Clock
 
 NOW = 10_000.0
 LETTER = Letter(

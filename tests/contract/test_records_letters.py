@@ -6,8 +6,8 @@ from datetime import timedelta
 import pytest
 from msgspec.structs import replace
 
-from celeriac.clock import Clock
 from celeriac.records import DeadLetterStore, Letter, LetterFilter
+from celeriac.system.clock import Clock
 
 LETTER = Letter(
     id="a", reason="failed", queue="default", died_at=100.0, body=b"\x00\xff", task="shop.price", digest="one"

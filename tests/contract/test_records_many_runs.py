@@ -7,7 +7,7 @@ from datetime import timedelta
 
 import pytest
 
-from celeriac.observe.runs import run_from_event
+from celeriac.history.runs import run_from_event
 from celeriac.records import RunFilter, RunStore
 
 RUNS = 100_000

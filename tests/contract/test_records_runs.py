@@ -8,7 +8,6 @@ from datetime import timedelta
 import pytest
 from msgspec.structs import replace
 
-from celeriac.clock import Clock
 from celeriac.records import (
     DeadLetterStore,
     Description,
@@ -19,6 +18,7 @@ from celeriac.records import (
     RunFilter,
     RunStore,
 )
+from celeriac.system.clock import Clock
 
 EVERY = RunFilter()
 LETTER = Letter(

@@ -17,9 +17,9 @@ from kombu import Connection, Consumer, Exchange, Producer, Queue
 import celeriac  # noqa: F401 - registers the transports' names
 from celeriac.control.broker import open_searchable_admin
 from celeriac.errors import QueueFull
+from celeriac.message.wire import MessageFilter
 from celeriac.plan import Plan
 from celeriac.transports.location import to_kombu_url_and_transport
-from celeriac.wire import MessageFilter
 from servers.sqs_server import REGION
 from servers.waiting import eventually
 

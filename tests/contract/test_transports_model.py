@@ -26,8 +26,8 @@ from hypothesis.stateful import RuleBasedStateMachine, precondition, rule, run_s
 from kombu import Connection, Queue
 
 import celeriac  # noqa: F401 - registers the transports' names
-from celeriac import wire
-from celeriac.clock import Clock
+from celeriac.message import wire
+from celeriac.system.clock import Clock
 from celeriac.transports.location import to_kombu_url_and_transport
 from celeriac.transports.redis.scripts import REAP
 from celeriac.transports.sqlite import consumers

@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from celeriac.scaffold import TEMPLATES, TemplateOptions, generate_project_from_template
-from celeriac.scaffold.answers import WORKER_TEMPLATES
+from celeriac.onboarding.scaffold import TEMPLATES, TemplateOptions, generate_project_from_template
+from celeriac.onboarding.scaffold.answers import WORKER_TEMPLATES
 from servers.project import Project
 from servers.redis_server import free_port
 

@@ -16,7 +16,7 @@ import psutil
 import psycopg
 import pytest
 
-from celeriac.scaffold import TemplateOptions, generate_project_from_template
+from celeriac.onboarding.scaffold import TemplateOptions, generate_project_from_template
 from servers.example import Example
 from servers.project import SOURCE, Project, Running
 from servers.redis_server import free_port

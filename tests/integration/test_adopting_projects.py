@@ -8,8 +8,8 @@ import sys
 
 import pytest
 
-from celeriac.adopting.adoption import snapshot_app_in_subprocess
 from celeriac.errors import AdoptError
+from celeriac.onboarding.adopting.adoption import snapshot_app_in_subprocess
 from celeriac.plan import read_plan
 
 PLAIN = """\

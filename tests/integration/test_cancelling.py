@@ -12,8 +12,8 @@ from celery.exceptions import ChordError
 
 from celeriac import create_app
 from celeriac.control import cancelling
+from celeriac.message.wire import MessageFilter
 from celeriac.publish.shared import SharedPublisher
-from celeriac.wire import MessageFilter
 from celeriac.worker import revoking
 from servers.sqs_server import REGION
 from servers.waiting import eventually

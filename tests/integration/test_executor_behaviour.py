@@ -35,7 +35,7 @@ from pathlib import Path
 import redis.asyncio
 from celery import shared_task, signals
 
-from celeriac.stores.loops import BackgroundLoop
+from celeriac.system.loops import BackgroundLoop
 
 cache = redis.asyncio.Redis.from_url(os.environ.get("CACHE_URL", "redis://"), retry=None)
 

@@ -5,10 +5,10 @@ import threading
 import pytest
 from celery import Celery
 
-from celeriac.clock import Clock
 from celeriac.deadletters import DeadLetterRecorder, DeadLetterReplayer, LetterPublisher
 from celeriac.errors import LetterError
 from celeriac.records import DeadLetterStore, LetterFilter
+from celeriac.system.clock import Clock
 
 
 class Counter:

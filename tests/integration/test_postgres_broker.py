@@ -20,12 +20,11 @@ import pytest
 from kombu import Connection, Consumer, Exchange, Queue
 from kombu.exceptions import ChannelError
 
-from celeriac import wire
 from celeriac.backends.buffer import PendingResultWrite
 from celeriac.backends.order import TaskAttempt
 from celeriac.backends.postgres_database import PostgresDatabase
 from celeriac.errors import BrokerError, BrokerUnavailable, QueueFull, ResultsUnavailable
-from celeriac.message import TaskMessage
+from celeriac.message import TaskMessage, wire
 from celeriac.plan.postgres import parse_broker_url
 from celeriac.transports import registry
 from celeriac.transports.postgres import pacing, restoring, schema

@@ -22,7 +22,7 @@ import celeriac
 from celeriac.coordination import ABSENT, open_coordination
 from celeriac.errors import BrokerUnavailable, CeleriacError
 from celeriac.records import DeadLetterStore, Letter
-from celeriac.stores.deadlines import deadline
+from celeriac.system.deadlines import deadline
 from servers.pgbouncer_server import running_pgbouncer
 from servers.postgres_server import PostgresServer, running_postgres
 from servers.waiting import eventually

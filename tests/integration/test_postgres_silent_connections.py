@@ -17,10 +17,11 @@ from sqlalchemy.exc import OperationalError
 from celeriac.coordination import open_coordination
 from celeriac.errors import CoordinationUnavailable
 from celeriac.plan.postgres import parse_url
-from celeriac.stores import postgres_listener, silence, sql
-from celeriac.stores.deadlines import deadline
+from celeriac.stores import postgres_listener, sql
 from celeriac.stores.postgres_connection import AutocommitConnection, NoAnswerError
 from celeriac.stores.postgres_listener import NotificationChannel, NotificationListener
+from celeriac.system import silence
+from celeriac.system.deadlines import deadline
 from servers.network_proxy import NetworkLink
 from servers.waiting import eventually
 

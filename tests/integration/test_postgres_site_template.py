@@ -6,7 +6,7 @@ import sys
 import psycopg
 import pytest
 
-from celeriac.scaffold import TemplateOptions, generate_project_from_template
+from celeriac.onboarding.scaffold import TemplateOptions, generate_project_from_template
 from servers.project import Project
 from servers.redis_server import free_port
 

@@ -16,7 +16,7 @@ from kombu import Connection
 from kombu.exceptions import OperationalError
 
 import celeriac
-from celeriac.stores.forks import ProcessLocal
+from celeriac.system.forks import ProcessLocal
 from celeriac.transports.rabbitmq import transport
 from celeriac.transports.rabbitmq.alarms import BlockedConnections
 from celeriac.transports.settings import BrokerSettings

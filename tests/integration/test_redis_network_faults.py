@@ -18,10 +18,10 @@ from kombu import Connection, Exchange, Queue
 from redis import Redis
 
 from celeriac import Plan, create_app
-from celeriac.clock import Clock
 from celeriac.compat.redis_connection import create_unpooled_connection, socket_of_connection
 from celeriac.errors import BrokerUnavailable
 from celeriac.stores.redis import open_redis
+from celeriac.system.clock import Clock
 from celeriac.transports.location import to_kombu_url_and_transport
 from celeriac.transports.redis.scripts import FETCH
 from servers.network_proxy import NetworkLink

@@ -19,8 +19,8 @@ from kombu import Connection, Queue
 from kombu.exceptions import OperationalError
 
 import celeriac
-from celeriac.clock import Clock
 from celeriac.errors import BrokerCorrupt, BrokerUnavailable
+from celeriac.system.clock import Clock
 from celeriac.transports.sqlite.admin import SQLiteAdmin
 from celeriac.transports.sqlite.location import parse_url
 from servers.kills import keys, lines

@@ -16,8 +16,8 @@ import pytest
 from celery import Celery
 from kombu import Exchange, Queue
 
-from celeriac import wire
 from celeriac.errors import BrokerError, BrokerUnavailable
+from celeriac.message import wire
 from celeriac.observe.task_events import TaskEventDispatcher
 from celeriac.transports.sqs import clients, envelope, purging, queues
 from servers.sqs_queues import JOBS, Broker, Reader, send

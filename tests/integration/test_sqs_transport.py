@@ -12,8 +12,8 @@ import pytest
 from kombu import Exchange, Queue
 from kombu.exceptions import ChannelError, OperationalError
 
-from celeriac import wire
 from celeriac.errors import BrokerError, BrokerUnavailable
+from celeriac.message import wire
 from celeriac.transports.sqs import envelope
 from servers.redis_faults import Proxy
 from servers.redis_server import free_port

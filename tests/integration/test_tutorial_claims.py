@@ -7,7 +7,7 @@ from rich.console import Console
 
 from celeriac import create_app
 from celeriac.errors import TutorialError
-from celeriac.tutorial import (
+from celeriac.onboarding.tutorial import (
     TaskCall,
     TutorialScreen,
     TutorialSession,
@@ -56,7 +56,7 @@ def test_false_claim_stops_the_tutorial_with_the_actual_value(stage_on):
 
 
 def test_timeout_reports_the_queue_counts(stage_on, monkeypatch):
-    monkeypatch.setattr("celeriac.tutorial.session.STEP_TIMEOUT_S", 0.3)
+    monkeypatch.setattr("celeriac.onboarding.tutorial.session.STEP_TIMEOUT_S", 0.3)
     session = stage_on()
     session.send_task(session.roles.light)
     with pytest.raises(TutorialError) as caught:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from celeriac.stores import loops
+from celeriac.system import loops
 
 #: These run until their process exits. They would keep retrying, and logging, during all later tests.
 ENDLESS_LOOPS = frozenset({"spool", "outbox", "fallback", "outcomes", "breaker-probe"})

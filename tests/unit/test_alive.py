@@ -9,7 +9,7 @@ import sys
 
 import pytest
 
-from celeriac.alive import lease_holder_may_be_alive, process_may_be_alive
+from celeriac.system.alive import lease_holder_may_be_alive, process_may_be_alive
 
 
 def test_a_process_of_this_host_is_known_to_have_ended():

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from celeriac import private_files
+from celeriac.system import private_files
 
 
 def _mode(path: Path) -> int:

@@ -22,7 +22,7 @@ def private_imports(text):
     return private
 
 
-@pytest.mark.parametrize("folder", ["docs", "examples", "src/celeriac/scaffold/templates"])
+@pytest.mark.parametrize("folder", ["docs", "examples", "src/celeriac/onboarding/scaffold/templates"])
 def test_only_public_names_are_imported(folder):
     files = [
         path

@@ -234,3 +234,12 @@ def test_old_names_work_when_pytest_starts_after_celeriac(tmp_path):
     environ = {**os.environ, "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
 
     subprocess.run([sys.executable, "-c", program], check=True, cwd=tmp_path, env=environ)
+
+
+@pytest.mark.parametrize("executor", ["asyncio", "prefork", "processes", "processes.pool"])
+def test_executor_has_its_released_path(executor):
+    released, current = (
+        import_module(f"celeriac.{package}.{executor}") for package in ("pools", "executors")
+    )
+
+    assert released.TaskPool is current.TaskPool

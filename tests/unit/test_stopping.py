@@ -6,7 +6,7 @@ import os
 import signal
 import threading
 
-from celeriac.stopping import stop_on_signals
+from celeriac.system.stopping import stop_on_signals
 
 
 def test_signal_stops_the_process_even_while_its_lock_is_held() -> None:

@@ -60,7 +60,7 @@ def named_headers(source: str) -> Iterator[str]:
 @pytest.mark.parametrize(
     "source",
     [
-        "from celeriac.wire import KEY as LIMIT_KEY",
+        "from celeriac.message.wire import KEY as LIMIT_KEY",
         "headers.get(wire.KEY)",
         "celeriac.message.wire.KEY in headers",
         "from celeriac.message import wire as names\nheaders[names.KEY]",

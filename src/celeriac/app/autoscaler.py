@@ -17,7 +17,7 @@ from celeriac.compat.worker import (
     snapshot_request_set,
 )
 from celeriac.events import emit
-from celeriac.pools.autoscale import QueueSample, ScalingBounds, ScalingController
+from celeriac.executors.autoscale import QueueSample, ScalingBounds, ScalingController
 from celeriac.runtime import runtime_of
 
 

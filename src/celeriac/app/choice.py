@@ -15,9 +15,9 @@ from pathlib import Path
 
 import msgspec
 
-from celeriac import private_files
 from celeriac.errors import redacted
-from celeriac.stores.locks import lock_file
+from celeriac.system import private_files
+from celeriac.system.locks import lock_file
 
 FILE = "broker.json"
 LOCK = "broker.lock"

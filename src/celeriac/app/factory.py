@@ -188,7 +188,7 @@ def _install_outbox_relay_in_workers(app: Celery) -> None:
 
 def _prepare_executor_on_worker_init(**kwargs: Any) -> None:
     # Only workers import the executors.
-    symbol_by_name("celeriac.pools.startup:on_worker_init")(**kwargs)
+    symbol_by_name("celeriac.executors.startup:on_worker_init")(**kwargs)
 
 
 def _enable_task_stack_and_log_inspection(**_: Any) -> None:
@@ -241,7 +241,7 @@ def _install_celeriac_on_app(app: Celery, plan: Plan) -> Celery:
     )
     install_pause_watcher(app)
     install_sweeper(app)
-    app.steps["worker"].add("celeriac.pools.lost_permits:PermitKeeper")
+    app.steps["worker"].add("celeriac.executors.lost_permits:PermitKeeper")
     app.steps["worker"].add("celeriac.app.pending.predecessors:LostDependencyDetectorBootstep")
     if plan.records is not None:
         enable_task_events(app)

@@ -10,7 +10,7 @@ from celery import Celery
 
 from celeriac.app.pending import PendingTasks
 from celeriac.events import emit
-from celeriac.observe.recorder import RunRecorder
+from celeriac.history.recorder import RunRecorder
 from celeriac.plan import Plan
 from celeriac.records.runs import RunStore
 from celeriac.records.stats import StatsStore

@@ -11,8 +11,8 @@ import msgspec
 from celery.worker.control import inspect_command
 
 from celeriac import __version__
+from celeriac.executors import stacks
 from celeriac.observe import task_lines
-from celeriac.pools import stacks
 
 
 def enable_stack_dumps_and_log_buffering(**_: Any) -> None:

@@ -11,11 +11,11 @@ from celery import Celery
 from celeriac.app.pending import PendingTasks
 from celeriac.app.pending.demand import zero_counts_of_paused_queues
 from celeriac.events import emit
+from celeriac.executors.autoscale import QueueSample
 from celeriac.pending import PendingCounts
 from celeriac.plan import Plan
-from celeriac.pools.autoscale import QueueSample
 from celeriac.runtime import runtime_of
-from celeriac.stores.loops import BackgroundLoop
+from celeriac.system.loops import BackgroundLoop
 from celeriac.transports.admin import BrokerAdmin, QueueState
 from celeriac.transports.registry import open_admin
 from celeriac.transports.settings import BrokerSettings

@@ -16,15 +16,15 @@ from celery.exceptions import BackendGetMetaError, BackendStoreError, TaskRevoke
 from celery.exceptions import TimeoutError as ResultTimeoutError
 from kombu.utils.encoding import bytes_to_str, str_to_bytes
 
-from celeriac import wire
 from celeriac.backends.buffer import BUFFER, PendingResultWrite, write_batch
 from celeriac.backends.observers import OutcomeObservers
 from celeriac.backends.order import ResultWriteDecision, TaskAttempt, attempt_of_request
 from celeriac.compat.backends import Backend, compress_result
 from celeriac.errors import ResultsUnavailable
 from celeriac.events import emit
-from celeriac.stores.deadlines import DeadlineExceeded, deadline, time_left_s
-from celeriac.stores.pool_process import SLOT
+from celeriac.message import wire
+from celeriac.system.deadlines import DeadlineExceeded, deadline, time_left_s
+from celeriac.system.pool_process import SLOT
 
 Payload = bytes | str
 T = TypeVar("T")

@@ -20,7 +20,7 @@ from celery import states
 from celeriac.backends.order import TaskAttempt
 from celeriac.errors import ResultsUnavailable
 from celeriac.events import emit
-from celeriac.stores.forks import delay_forks, reset_after_fork, reset_if_forked
+from celeriac.system.forks import delay_forks, reset_after_fork, reset_if_forked
 
 #: Any other state is written at once. A task that is still running may be overtaken by another process's write, such as
 #: an abort, and the errbacks of a failure read its result.

@@ -21,7 +21,7 @@ from typing import Any, NamedTuple
 
 from celery.app.task import Context
 
-from celeriac.wire import attempt_counters, has_attempt_counters
+from celeriac.message.wire import attempt_counters, has_attempt_counters
 
 # Caps counts from message headers, which are untrusted.
 _MAX_COUNT = 2**31

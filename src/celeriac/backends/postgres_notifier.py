@@ -13,7 +13,7 @@ from celeriac.backends.postgres_database import (
     PostgresDatabase,
     hash_task_id_for_notification,
 )
-from celeriac.stores.forks import ProcessLocal, reset_after_fork, reset_if_forked
+from celeriac.system.forks import ProcessLocal, reset_after_fork, reset_if_forked
 
 #: How often a waiter reads without a notification, because the listening connection may have been lost.
 _FALLBACK_READ_S = 1.0

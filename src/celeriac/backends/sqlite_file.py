@@ -26,8 +26,8 @@ from celeriac.backends.sql_tables import (
 )
 from celeriac.errors import ResultsCorrupt, ResultsError, ResultsUnavailable
 from celeriac.stores import sqlite
-from celeriac.stores.forks import ProcessLocal, no_fork
 from celeriac.stores.wal import WriteAheadLog
+from celeriac.system.forks import ProcessLocal, no_fork
 
 #: Identifies a results file ("CelR" in ASCII).
 APPLICATION_ID = 0x43656C52

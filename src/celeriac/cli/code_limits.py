@@ -96,7 +96,7 @@ def _inspect_in_child(plan: Plan, app_path: str, pools: list[str]) -> dict[str, 
 
 def _inspect(source: str, environment: str, app_path: str, *pools: str) -> dict[str, float] | str:
     from celeriac.app import load_app
-    from celeriac.pools.time_limits import longest_time_limit_in_app
+    from celeriac.executors.time_limits import longest_time_limit_in_app
 
     # Selecting one of several brokers would connect to them.
     plan = replace(read_plan_with_variable_defaults(Path(source), environment), brokers=())

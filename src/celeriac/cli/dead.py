@@ -33,8 +33,8 @@ from celeriac.cli.output import (
     print_table,
     progress_reporter,
 )
-from celeriac.private_files import make_private_file
 from celeriac.redaction import shell_quote
+from celeriac.system.private_files import make_private_file
 from celeriac.units import format_count
 
 if TYPE_CHECKING:

@@ -20,9 +20,9 @@ from celeriac.cli.completion import complete_queue_names, complete_task_names
 from celeriac.cli.context import Project
 from celeriac.cli.output import echo, format_elapsed_seconds, print_name_value_pairs, print_table
 from celeriac.errors import BrokerError
+from celeriac.message.wire import REASONS
 from celeriac.redaction import sanitize, sanitize_line, to_redacted_json
 from celeriac.units import format_local_time, parse_duration
-from celeriac.wire import REASONS
 
 if TYPE_CHECKING:
     from celeriac.control.letters import DeadLetterService, LetterView

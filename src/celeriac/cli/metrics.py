@@ -48,8 +48,8 @@ def metrics_command(project: Project, address: str | None, counts_only: bool) ->
     from celeriac.observe.metrics.scaling import PoolSizeCalculator
     from celeriac.observe.metrics.server import MetricsAndHealthEndpoints, MetricsServer
     from celeriac.plan.tables.observing import Metrics
-    from celeriac.stopping import stop_on_signals
     from celeriac.supervise.parent_link import notify_ready
+    from celeriac.system.stopping import stop_on_signals
 
     plan = project.plan
     set_up_logs(plan, (os.environ.get("CELERY_LOGLEVEL") or "").upper() or None)

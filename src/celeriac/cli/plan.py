@@ -28,8 +28,8 @@ if TYPE_CHECKING:
     from celery import Celery
 
     from celeriac.doctor.release import ReleaseReport
+    from celeriac.executors.executor_choice import ExecutorChoice
     from celeriac.plan import Plan, Process
-    from celeriac.pools.executor_choice import ExecutorChoice
 
 
 @click.command()
@@ -93,7 +93,7 @@ def plan_command(project: Project, schema: bool, as_json: bool) -> None:
 
 def predict_executor(project: Project, plan: Plan, pool: str) -> ExecutorChoice:
     """Return the executor that a pool's workers will choose, or "auto" if the app cannot be imported here."""
-    from celeriac.pools.executor_choice import ExecutorChoice, choose_executor
+    from celeriac.executors.executor_choice import ExecutorChoice, choose_executor
 
     try:
         # The app's own output must not become part of the JSON.
@@ -300,8 +300,8 @@ def find_plan_and_app_problems(project: Project, no_app: bool) -> list[CeleriacE
     """Return the problems of the plan and, unless `no_app` is set, of its app."""
     from celeriac.app.misrouting import check_tasks_owned_by_other_apps
     from celeriac.compat.sending import describe_argument_mismatch
+    from celeriac.executors.time_limits import find_time_limits_ignored_by_pools
     from celeriac.plan import check, check_schedule_arguments
-    from celeriac.pools.time_limits import find_time_limits_ignored_by_pools
     from celeriac.tasks.former_names import former_names_of, validate_former_names
 
     try:

@@ -17,8 +17,8 @@ from celeriac.redaction import shell_quote
 from celeriac.units import format_count
 
 if TYPE_CHECKING:
-    from celeriac.adopting import AdoptionResult
-    from celeriac.scaffold import FileChange
+    from celeriac.onboarding.adopting import AdoptionResult
+    from celeriac.onboarding.scaffold import FileChange
 
 
 @click.command()
@@ -28,7 +28,7 @@ def init_command() -> None:
     The plan has one queue and one pool, and imports the modules that define tasks. If there are none, an example
     tasks.py is written too. No file is overwritten. For a project that already has a Celery app, use `celeriac adopt`.
     """
-    from celeriac.adopting.starter import starter_plan_and_task_files
+    from celeriac.onboarding.adopting.starter import starter_plan_and_task_files
     from celeriac.plan import find_plan
 
     folder = Path.cwd()
@@ -71,7 +71,7 @@ def new_command(
     The directory must be empty or not exist yet. For the templates etl, ml and analytics, NAME must have the form
     worker-celery-PURPOSE.
     """
-    from celeriac.scaffold import (
+    from celeriac.onboarding.scaffold import (
         TEMPLATES,
         TemplateOptions,
         default_celeriac_requirement,
@@ -184,7 +184,7 @@ def adopt_command(
 
     Exits with 1 if the plan would change something, or if the project cannot be imported.
     """
-    from celeriac.adopting import adopt_project
+    from celeriac.onboarding.adopting import adopt_project
 
     if revert:
         _requeue_delayed_tasks_for_stock_workers(folder, app_path, as_json=as_json)
@@ -219,7 +219,7 @@ def adopt_command(
 
 
 def _requeue_delayed_tasks_for_stock_workers(folder: Path, app_path: str | None, *, as_json: bool) -> None:
-    from celeriac.adopting.reverting import move_delayed_tasks_to_stock_redis_queues
+    from celeriac.onboarding.adopting.reverting import move_delayed_tasks_to_stock_redis_queues
 
     project = click.get_current_context().find_root().ensure_object(Project)
     project.plan_path = project.plan_path or folder
@@ -327,7 +327,7 @@ def tutorial_command(*, names: Sequence[str], list_: bool, no_input: bool, folde
     The exit code is 0 if all checks passed, 1 if one failed, and 130 if you quit. All of its processes are stopped
     on exit.
     """
-    from celeriac.tutorial import (
+    from celeriac.onboarding.tutorial import (
         STEPS,
         EnterPrompt,
         NonInteractivePrompt,

@@ -90,8 +90,8 @@ def beat_command(project: Project) -> None:
         remove_schedules_unsupported_by_scheduler,
         scheduler_class,
     )
-    from celeriac.stopping import make_stop_signal_handler
     from celeriac.supervise.parent_link import notify_ready
+    from celeriac.system.stopping import make_stop_signal_handler
 
     logs = project.lock_broker_choice().logs
     app = project.app()

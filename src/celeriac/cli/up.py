@@ -11,7 +11,7 @@ from celeriac.cli.completion import complete_pool_names
 from celeriac.cli.context import Project, pass_project
 from celeriac.cli.output import echo
 from celeriac.errors import CommandError
-from celeriac.private_files import make_private_file
+from celeriac.system.private_files import make_private_file
 
 if TYPE_CHECKING:
     from celeriac.plan import Plan, Process

@@ -13,11 +13,11 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from celeriac import private_files
 from celeriac.cli.completion import complete_pool_names
 from celeriac.cli.context import Project, app_error_from_import_exception, pass_project
 from celeriac.errors import AppError, CeleriacError
-from celeriac.stores.locks import lock_file_for_this_process
+from celeriac.system import private_files
+from celeriac.system.locks import lock_file_for_this_process
 from celeriac_probe.termination import exit_on_sigterm
 
 if TYPE_CHECKING:
@@ -71,7 +71,7 @@ def worker_command(project: Project, pool: str, replica: int | None, purge_once:
         wait_for_services(plan)
     app = project.load_pool_app(pool)
     from celeriac.app.loading import run_worker
-    from celeriac.pools.executor_choice import install_executor_selection_bootstep
+    from celeriac.executors.executor_choice import install_executor_selection_bootstep
 
     install_executor_selection_bootstep(app, plan, pool)
     use_compact_log_format(app)

@@ -24,7 +24,7 @@ from celeriac.errors import CeleriacError, ConsoleError
 from celeriac.plan import Plan
 from celeriac.records.stats import StatsStore
 from celeriac.redaction import sanitize
-from celeriac.stores.deadlines import start_call
+from celeriac.system.deadlines import start_call
 
 T = TypeVar("T")
 

@@ -9,7 +9,7 @@ from concurrent.futures import Future
 from typing import Any, TypeVar
 
 from celeriac.errors import ConsoleError
-from celeriac.stores.deadlines import start_call
+from celeriac.system.deadlines import start_call
 
 T = TypeVar("T")
 

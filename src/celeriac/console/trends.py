@@ -6,8 +6,8 @@ import threading
 from collections import deque
 from collections.abc import Iterable
 
-from celeriac.clock import SYSTEM, Clock
 from celeriac.control.broker import QueueReport
+from celeriac.system.clock import SYSTEM, Clock
 
 #: The number of samples to keep, their minimum interval, and the minimum period that an estimate needs.
 _SAMPLES_MAX, _SAMPLE_INTERVAL_S, _MIN_PERIOD_S = 20, 3.0, 5.0

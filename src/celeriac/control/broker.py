@@ -11,7 +11,6 @@ import msgspec
 from msgspec.structs import replace
 
 from celeriac import records
-from celeriac.alive import process_may_be_alive
 from celeriac.app.pending import PendingTasks
 from celeriac.app.pending.broker import BrokerPendingStore
 from celeriac.app.pending.demand import read_paused_queues
@@ -25,6 +24,7 @@ from celeriac.errors import AppError, BrokerError, BrokerUnavailable
 from celeriac.pending import BlockedReason, PendingCounts, UnavailableStore
 from celeriac.plan import Plan
 from celeriac.plan.brokers import capabilities_of
+from celeriac.system.alive import process_may_be_alive
 from celeriac.transports.admin import (
     DELAYED,
     BrokerAdmin,

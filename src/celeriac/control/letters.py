@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 from kombu.exceptions import OperationalError
 
-from celeriac.clock import SYSTEM, Clock
 from celeriac.compat.sending import describe_argument_mismatch
 from celeriac.control.acting import audited_action, describe_by_id_or_count
 from celeriac.deadletters import (
@@ -31,6 +30,7 @@ from celeriac.plan import Plan
 from celeriac.records import DeadLetterStore, FailureSummary, Letter, LetterCount, LetterFilter, State
 from celeriac.runtime import make_dead_letter_callback
 from celeriac.security import message_guard_of
+from celeriac.system.clock import SYSTEM, Clock
 from celeriac.units import format_count
 
 if TYPE_CHECKING:

@@ -15,14 +15,14 @@ from celeriac.control.acting import Actor
 from celeriac.control.arguments import format_argument_values
 from celeriac.control.tracebacks import parse_traceback_frames
 from celeriac.deadletters import DecodedCall
+from celeriac.history.runs import mask_arguments_for_storage
 from celeriac.message import TaskMessage
-from celeriac.observe.runs import mask_arguments_for_storage
+from celeriac.message.wire import Preview
 from celeriac.plan import Plan
 from celeriac.plan.tables.tasks import Arguments
 from celeriac.records import Description, Letter
 from celeriac.redaction import redacted
 from celeriac.runtime import effective_task_policy
-from celeriac.wire import Preview
 
 HIDDEN = "(hidden)"
 _EXCEPTION_NAME = re.compile(r"[A-Za-z_][\w.]*(?=\(|: )")

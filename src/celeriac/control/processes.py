@@ -7,7 +7,7 @@ from pathlib import Path
 import msgspec
 
 from celeriac.plan import Plan
-from celeriac.stores.locks import is_locked
+from celeriac.system.locks import is_locked
 
 #: File names in the project's `.celeriac/` directory.
 LOCK = "up.lock"

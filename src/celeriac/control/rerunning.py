@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 from celeriac.control.acting import audited_action
 from celeriac.control.submitting import TaskCall, send_new_task
 from celeriac.errors import ConsoleError
-from celeriac.observe.calls import ExactCall, decode_call
+from celeriac.history.calls import ExactCall, decode_call
 from celeriac.plan import Plan
 from celeriac.records import FINAL, RunEvent, RunRecord, latest_generation
 from celeriac.security import message_guard_of

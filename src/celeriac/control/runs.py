@@ -9,7 +9,6 @@ from functools import cached_property
 
 import msgspec
 
-from celeriac.clock import SYSTEM, Clock
 from celeriac.errors import RecordsError
 from celeriac.plan import Plan
 from celeriac.records import (
@@ -26,6 +25,7 @@ from celeriac.records import (
     latest_generation,
     without_blocked_starts,
 )
+from celeriac.system.clock import SYSTEM, Clock
 
 #: The states that `--failed` selects.
 FAILED: tuple[RunState, ...] = ("failed", "dead", "rejected")

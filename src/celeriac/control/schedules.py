@@ -13,7 +13,6 @@ from celery import Celery
 from kombu.exceptions import OperationalError
 from msgspec.structs import replace
 
-from celeriac.clock import SYSTEM, Clock
 from celeriac.compat.sending import describe_argument_mismatch
 from celeriac.control.acting import audited_action
 from celeriac.coordination import ABSENT, LeaseTerm, open_coordination
@@ -25,6 +24,7 @@ from celeriac.schedule.ledger import OFF, LedgerEntry, ScheduleLedger, ScheduleS
 from celeriac.schedule.reading import app_plan_or_default, read_enabled_schedules
 from celeriac.schedule.sending import SchedulePublisher, has_task_ended
 from celeriac.schedule.slots import DeclaredSchedule, count_missed_occurrences
+from celeriac.system.clock import SYSTEM, Clock
 from celeriac.transports.generic import broker_unreachable_error, summarize_error
 
 #: Beat writes a ledger entry only a few times per occurrence, so this many conflicts in a row indicate another

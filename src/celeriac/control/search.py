@@ -16,13 +16,12 @@ from typing import TYPE_CHECKING, get_args
 import msgspec
 from msgspec.structs import replace
 
-from celeriac import wire
 from celeriac.app.pending import PendingTasks
 from celeriac.control.letters import OPEN, DeadLetterService
 from celeriac.control.privacy import searchable_arguments
 from celeriac.control.runs import History
 from celeriac.control.workers import list_running_and_reserved_tasks
-from celeriac.message import TaskMessage
+from celeriac.message import TaskMessage, wire
 from celeriac.pending import FinishedState, PendingState, PendingTask, TaskFilter
 from celeriac.plan import Plan
 from celeriac.records import (
@@ -34,7 +33,7 @@ from celeriac.records import (
     RunRecord,
     RunState,
 )
-from celeriac.stores.deadlines import start_call
+from celeriac.system.deadlines import start_call
 
 if TYPE_CHECKING:
     from celery import Celery

@@ -6,10 +6,10 @@ import time
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any, Literal
 
-from celeriac.alive import process_may_be_alive
 from celeriac.control.results import BackendResult
 from celeriac.pending import PendingTask
 from celeriac.redaction import shell_quote
+from celeriac.system.alive import process_may_be_alive
 from celeriac.units import format_count, format_local_time, parse_timestamp
 
 if TYPE_CHECKING:

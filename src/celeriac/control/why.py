@@ -42,13 +42,13 @@ from celeriac.control.verdict import (
 )
 from celeriac.control.worker_queries import find_task_on_workers
 from celeriac.errors import BrokerError, CommandError, RecordsError, ResultsError
+from celeriac.message.wire import UNAUTHENTICATED_REASONS
 from celeriac.pending import PendingTask, TaskFilter, TaskLookupResult
 from celeriac.plan import Plan
 from celeriac.records import AuditLog, DeadLetterStore, Letter, LetterFilter, RunRecord, RunStore
 from celeriac.redaction import shell_quote
 from celeriac.transports.admin import MessageLocation
 from celeriac.units import format_count, format_elapsed_seconds, format_local_time
-from celeriac.wire import UNAUTHENTICATED_REASONS
 
 if TYPE_CHECKING:
     from celery import Celery

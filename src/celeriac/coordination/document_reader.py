@@ -10,7 +10,7 @@ from urllib.parse import quote
 
 from celeriac.coordination.protocol import Coordination
 from celeriac.errors import CoordinationUnavailable
-from celeriac.stores.forks import no_fork
+from celeriac.system.forks import no_fork
 
 _LOCK_TIMEOUT_S = 1.0
 _VALUE_QUERY = "SELECT value FROM celeriac_documents WHERE key = ? AND lapses_at IS NULL"

@@ -29,7 +29,6 @@ from sqlalchemy import (
 )
 from sqlalchemy.exc import DBAPIError
 
-from celeriac.clock import SYSTEM, Clock, boot_id
 from celeriac.coordination.permits import PermitStore
 from celeriac.coordination.permits_sql import DatabaseAccessors, SqlPermitStore
 from celeriac.coordination.protocol import (
@@ -70,6 +69,7 @@ from celeriac.stores.sql import (
     open_engine,
     outage_reason,
 )
+from celeriac.system.clock import SYSTEM, Clock, boot_id
 
 if TYPE_CHECKING:
     from sqlalchemy import Delete

@@ -8,10 +8,9 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, NamedTuple
 from uuid import UUID, uuid4, uuid5
 
-from celeriac import wire
-from celeriac.clock import SYSTEM, Clock
-from celeriac.message import TaskMessage
+from celeriac.message import TaskMessage, wire
 from celeriac.records import Letter, escape_for_storage
+from celeriac.system.clock import SYSTEM, Clock
 from celeriac.units import valid_timestamp
 
 if TYPE_CHECKING:

@@ -26,7 +26,6 @@ from celeriac.backends.chords import (
     compute_dedup_keys_for_body,
 )
 from celeriac.backends.order import NO_ATTEMPT
-from celeriac.clock import SYSTEM, Clock
 from celeriac.deadletters.gaps import INCOMPLETE, missing_result_placeholder
 from celeriac.deadletters.publisher import dead_letter_queue
 from celeriac.errors import BrokerError, TaskError
@@ -34,6 +33,7 @@ from celeriac.events import emit
 from celeriac.message import TaskMessage
 from celeriac.plan import Plan
 from celeriac.runtime import runtime_of
+from celeriac.system.clock import SYSTEM, Clock
 from celeriac.transports.admin import BrokerAdmin
 from celeriac.transports.generic import inspection_unsupported_error
 from celeriac.transports.registry import open_admin

@@ -9,18 +9,18 @@ from typing import TYPE_CHECKING, Any
 
 from kombu.entity import Exchange, Queue
 
-from celeriac import events, wire
-from celeriac.clock import SYSTEM, Clock
+from celeriac import events
 from celeriac.deadletters.letter import (
     body_bytes,
     letter_id_from_message,
     read_task_name_and_ids,
     unauthenticated_letter_id,
 )
-from celeriac.message import TaskMessage
+from celeriac.message import TaskMessage, wire
 from celeriac.publish.shared import SharedPublisher
 from celeriac.redaction import sanitize
 from celeriac.security import message_before_decryption
+from celeriac.system.clock import SYSTEM, Clock
 
 if TYPE_CHECKING:
     from celery import Celery
@@ -67,7 +67,7 @@ class LetterPublisher:
 
         Args:
             message: The kombu message, with its body still encoded.
-            reason: One of `celeriac.wire.REASONS`.
+            reason: One of `celeriac.message.wire.REASONS`.
             queue: The queue that the message came from, to which a replay returns it.
             exception: The error that the task raised.
             kind: The class of that error, if `exception` is only an instance of a base class.

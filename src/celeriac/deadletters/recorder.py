@@ -14,14 +14,14 @@ from kombu.exceptions import OperationalError
 from kombu.messaging import Consumer
 
 from celeriac import events
-from celeriac.clock import SYSTEM, Clock
 from celeriac.deadletters.letter import letter_from_message
 from celeriac.deadletters.publisher import dead_letter_queue
 from celeriac.errors import BrokerUnavailable, RecordsUnavailable
 from celeriac.publish.shared import SharedPublisher
 from celeriac.records import Letter
-from celeriac.stopping import stop_on_signals
-from celeriac.stores.backoff import Backoff
+from celeriac.system.backoff import Backoff
+from celeriac.system.clock import SYSTEM, Clock
+from celeriac.system.stopping import stop_on_signals
 from celeriac.transports.driver import Receiver, transport_extensions_or_default
 from celeriac.transports.registry import driver_of
 

@@ -18,19 +18,19 @@ from uuid import uuid4
 import msgspec
 from kombu.exceptions import EncodeError
 
-from celeriac import events, wire
-from celeriac.alive import lease_holder_may_be_alive
-from celeriac.clock import SYSTEM, Clock
+from celeriac import events
 from celeriac.deadletters.call import JSON, UnreadableTaskCall, decode_call
 from celeriac.deadletters.gaps import fill_in_missing_chord_results
 from celeriac.errors import LetterError, QueueFull, SecurityError
-from celeriac.message import TaskMessage
+from celeriac.message import TaskMessage, wire
 from celeriac.message.codec import republishable
 from celeriac.publish.shared import SharedPublisher
 from celeriac.records import Letter
 from celeriac.redaction import shell_quote
 from celeriac.runtime import flow_of
 from celeriac.security import message_guard_of
+from celeriac.system.alive import lease_holder_may_be_alive
+from celeriac.system.clock import SYSTEM, Clock
 
 if TYPE_CHECKING:
     from celery import Celery

@@ -13,7 +13,7 @@ from celeriac.deploy.units import CONTAINER_FOLDER, writable_folders
 from celeriac.errors import DeployError
 from celeriac.plan import Plan
 from celeriac.plan.brokers import is_host_local_store
-from celeriac.private_files import STATE_FOLDER
+from celeriac.system.private_files import STATE_FOLDER
 
 #: The URL of an SQLite file or of a directory of results. Only SQLite puts a slash before a relative path.
 _FILE_URL = re.compile(r"(?:[\w+-]*sqlite[\w+]*:///|file://(?:localhost)?)(?P<path>[^?]+)")

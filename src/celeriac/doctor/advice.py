@@ -16,14 +16,14 @@ from celeriac.control.broker import QueueReport
 from celeriac.control.worker_queries import pool_of_worker
 from celeriac.doctor.finding import pools_consuming_queue
 from celeriac.doctor.snapshot import ReadingUnavailable, SystemSnapshot
-from celeriac.observe.demand import Arrival, peak_load, slots_needed_for_load, slots_needed_for_max_wait
-from celeriac.observe.sizing import (
+from celeriac.history.sizing import (
     PoolAdvice,
     PoolLoad,
     classify_work,
     planned_slots,
     recommend_pool_settings,
 )
+from celeriac.observe.demand import Arrival, peak_load, slots_needed_for_load, slots_needed_for_max_wait
 from celeriac.observe.vitals import Vitals
 from celeriac.pending import TaskFilter
 from celeriac.plan import Plan, Policy, policy_for

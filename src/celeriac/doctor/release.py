@@ -24,6 +24,7 @@ from celeriac.doctor.calls import (
 from celeriac.doctor.finding import format_short_name_list, pools_consuming_queue
 from celeriac.doctor.snapshot import first_line_of_error
 from celeriac.errors import CeleriacError, CommandError
+from celeriac.message.wire import UNAUTHENTICATED_REASONS
 from celeriac.pending import PendingCount, PendingStore, UnsupportedOperation
 from celeriac.plan import Plan
 from celeriac.records import DeadLetterStore, Letter, LetterFilter
@@ -34,7 +35,6 @@ from celeriac.schedule.reading import ScheduleReader
 from celeriac.security import message_guard_of
 from celeriac.transports.admin import DELAYED
 from celeriac.units import format_count
-from celeriac.wire import UNAUTHENTICATED_REASONS
 
 if TYPE_CHECKING:
     from celery import Celery

@@ -30,8 +30,8 @@ from celeriac.records.tally import AttemptTotals
 from celeriac.redaction import redacted
 from celeriac.schedule.reading import read_enabled_schedules
 from celeriac.schedule.slots import DeclaredSchedule
-from celeriac.stores.deadlines import start_call
 from celeriac.stores.sql import open_engine_if_database_exists
+from celeriac.system.deadlines import start_call
 from celeriac.transports.registry import probe_broker, read_server
 from celeriac.transports.settings import BrokerSettings
 from celeriac_probe import heartbeats

@@ -12,12 +12,12 @@ from uuid import uuid4
 import msgspec
 from kombu.utils.imports import symbol_by_name
 
-from celeriac.clock import SYSTEM, Clock
 from celeriac.coordination import ABSENT, Coordination
 from celeriac.errors import BreakerOpen, CoordinationError, FlowError
 from celeriac.events import emit
 from celeriac.plan import Breaker
-from celeriac.stores.loops import BackgroundLoop
+from celeriac.system.clock import SYSTEM, Clock
+from celeriac.system.loops import BackgroundLoop
 
 #: If a breaker is unused for this long, its stored state expires, which closes it.
 _STATE_TTL = timedelta(days=7)

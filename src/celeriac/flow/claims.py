@@ -19,10 +19,10 @@ from typing import Literal, NamedTuple, TypeVar
 import msgspec
 from msgspec.structs import replace
 
-from celeriac.clock import SYSTEM, Clock
 from celeriac.coordination import ABSENT, Coordination
 from celeriac.errors import CoordinationUnavailable
 from celeriac.flow.key_names import digest_if_too_long
+from celeriac.system.clock import SYSTEM, Clock
 
 T = TypeVar("T")
 Ending = Literal["succeeded", "failed", "revoked"]

@@ -22,7 +22,7 @@ from celeriac.plan.brokers import capabilities_of
 from celeriac.publish.batching import split_into_batches
 from celeriac.publish.shared import SharedPublisher
 from celeriac.runtime import effective_task_policy
-from celeriac.stores.forks import ProcessLocal
+from celeriac.system.forks import ProcessLocal
 from celeriac.transports.driver import channel_extensions_or_default
 
 _IN_PROCESS_BROKERS = ("memory:", "celeriac-inline:")

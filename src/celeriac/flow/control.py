@@ -10,7 +10,6 @@ from typing import Literal
 from celery import Celery, states
 from celery.exceptions import Ignore, Reject, Retry
 
-from celeriac.clock import SYSTEM, Clock
 from celeriac.coordination import Coordination, tables_exist
 from celeriac.coordination.permits import UNLIMITED
 from celeriac.errors import CeleriacError, NotNow
@@ -31,6 +30,7 @@ from celeriac.flow.unique import UniqueTaskCoordinator
 from celeriac.message import TaskMessage
 from celeriac.plan import Breaker, Plan, Policy
 from celeriac.runtime import runtime_of
+from celeriac.system.clock import SYSTEM, Clock
 
 
 class FlowControl:

@@ -13,9 +13,9 @@ from typing import NamedTuple
 import msgspec
 from billiard.process import current_process
 
-from celeriac.alive import process_may_be_alive
 from celeriac.coordination.permits import Permit
-from celeriac.stores.pool_process import SLOT
+from celeriac.system.alive import process_may_be_alive
+from celeriac.system.pool_process import SLOT
 
 #: A pool process that does not fit renews its own permits.
 _MAX_PROCESSES, _LIST_BYTES = 1024, 16 * 1024

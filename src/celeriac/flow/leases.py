@@ -13,14 +13,14 @@ import time
 from datetime import timedelta
 from uuid import uuid4
 
-from celeriac.alive import lease_holder_may_be_alive
 from celeriac.coordination.permits import ConcurrencyPermitRequest, ParkedMessage, Permit
 from celeriac.errors import CoordinationError
 from celeriac.events import emit
 from celeriac.flow.context import FlowContext
 from celeriac.flow.held_permits import HeldPermit, SharedPermitTable
-from celeriac.stores.forks import ProcessLocal
-from celeriac.stores.loops import BackgroundLoop
+from celeriac.system.alive import lease_holder_may_be_alive
+from celeriac.system.forks import ProcessLocal
+from celeriac.system.loops import BackgroundLoop
 
 #: With the store's grace period of half a lease, a dead process's permit is free after 30 seconds.
 LEASE = timedelta(seconds=20)

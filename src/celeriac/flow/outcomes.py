@@ -10,7 +10,7 @@ from celeriac.events import emit
 from celeriac.flow.context import FlowContext
 from celeriac.flow.dependencies import TaskDependencyTracker
 from celeriac.flow.dispatcher import PermitDispatcher
-from celeriac.stores.loops import BackgroundLoop
+from celeriac.system.loops import BackgroundLoop
 
 #: A task without a stored result can finish just before its dependent is sent. It is reported again at these ages.
 _REPEAT_AT_S = (2.0, 30.0)

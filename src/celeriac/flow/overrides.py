@@ -19,7 +19,7 @@ from celeriac.errors import CeleriacError, FlowError
 from celeriac.flow.identity import short_sha256_digest
 from celeriac.flow.key_names import StoreKeyNames
 from celeriac.plan import Plan, Policy, SharedLimit
-from celeriac.stores.forks import ProcessLocal
+from celeriac.system.forks import ProcessLocal
 
 #: Attempts to change a document while other processes are changing it too.
 _MAX_WRITE_ATTEMPTS = 20

@@ -17,8 +17,8 @@ from celeriac.coordination import open_document_reader
 from celeriac.events import emit
 from celeriac.flow.overrides import Pause, active_pauses, pauses_by_queue, pauses_document_key
 from celeriac.runtime import runtime_of
-from celeriac.stores.forks import ProcessLocal
-from celeriac.stores.loops import BackgroundLoop
+from celeriac.system.forks import ProcessLocal
+from celeriac.system.loops import BackgroundLoop
 
 _POLL_INTERVAL_S = 1.0
 #: How long a starting worker waits for the first read of the pauses.

@@ -8,8 +8,8 @@ from collections.abc import Callable
 from typing import TypeVar
 
 from celeriac.errors import CoordinationUnavailable
-from celeriac.stores.deadlines import DeadlineExceeded, call_with_timeout, deadline
 from celeriac.stores.sqlite import LOCK_WAIT_S
+from celeriac.system.deadlines import DeadlineExceeded, call_with_timeout, deadline
 
 T = TypeVar("T")
 

@@ -11,7 +11,7 @@ from celeriac.errors import CeleriacError
 from celeriac.events import emit
 from celeriac.flow.control import get_flow_control
 from celeriac.runtime import runtime_of
-from celeriac.stores.loops import BackgroundLoop
+from celeriac.system.loops import BackgroundLoop
 
 _INTERVAL_S = 1.0
 _MIN_INTERVAL_S = 0.1

@@ -42,7 +42,7 @@ from celeriac.flow.messages import (
 from celeriac.flow.rules import TaskLimitResolver
 from celeriac.message import TaskMessage
 from celeriac.plan import Policy
-from celeriac.stores.loops import BackgroundLoop
+from celeriac.system.loops import BackgroundLoop
 from celeriac.units import parse_duration
 
 #: A task that is this late while its queue is empty may be lost.

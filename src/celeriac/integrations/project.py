@@ -12,7 +12,7 @@ from typing import Any, NoReturn
 from celeriac.errors import IntegrationError
 from celeriac.plan import PLAN_VARIABLE, Plan, find_plan, read_plan
 from celeriac.plan.reading import plan_from_mapping
-from celeriac.stores.children import celeriac_command_line
+from celeriac.system.children import celeriac_command_line
 
 
 def load_plan_from_framework_settings(path: object, values: object, folder: Path, *, at: str) -> Plan:

@@ -21,7 +21,7 @@ from celeriac.plan import Flower, Plan
 from celeriac.plan.brokers import capabilities_of
 from celeriac.plan.rules.observing import is_exposed_without_auth
 from celeriac.plan.topology import parse_host_and_port
-from celeriac.private_files import make_private_folder
+from celeriac.system.private_files import make_private_folder
 
 _SAVE_EVERY_MS = 10_000
 

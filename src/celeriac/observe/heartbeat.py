@@ -17,13 +17,13 @@ from celery import Celery, bootsteps, signals
 from celery.concurrency.solo import TaskPool as SoloPool
 from celery.worker import state
 
-from celeriac import private_files
 from celeriac.events import emit
 from celeriac.observe.vitals import Vitals, VitalsMonitor, decode_vitals
 from celeriac.plan import Plan
-from celeriac.stores.locks import lock_file_for_this_process
-from celeriac.stores.loops import describe_dead_or_stalled_loops
-from celeriac.stores.pool_process import SLOT
+from celeriac.system import private_files
+from celeriac.system.locks import lock_file_for_this_process
+from celeriac.system.loops import describe_dead_or_stalled_loops
+from celeriac.system.pool_process import SLOT
 from celeriac.transports.driver import transport_extensions_or_default
 from celeriac_probe import heartbeats
 

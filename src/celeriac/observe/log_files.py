@@ -8,8 +8,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from celeriac import private_files
-from celeriac.stores.locks import lock_file
+from celeriac.system import private_files
+from celeriac.system.locks import lock_file
 
 
 class MultiprocessRotatingFileHandler(logging.Handler):

@@ -20,12 +20,11 @@ from celery.utils.time import utcoffset as celery_utcoffset
 from celery.worker import state
 from kombu.asynchronous import get_event_loop
 
-from celeriac import wire
 from celeriac.errors import MessageTooBig
-from celeriac.message import TaskMessage
+from celeriac.history.calls import encode_call
+from celeriac.history.canvas import upcoming_canvas_tasks
+from celeriac.message import TaskMessage, wire
 from celeriac.observe import task_lines, usage
-from celeriac.observe.calls import encode_call
-from celeriac.observe.canvas import upcoming_canvas_tasks
 from celeriac.plan.tables.tasks import Arguments
 from celeriac.security.guard import HIDDEN as _ENCRYPTED_ARGUMENTS
 

@@ -9,8 +9,8 @@ import msgspec
 
 from celeriac.errors import BrokerError
 from celeriac.message import TaskMessage
+from celeriac.message.wire import MessageFilter, Preview
 from celeriac.pending.states import BlockedReason, PendingState
-from celeriac.wire import MessageFilter, Preview
 
 if TYPE_CHECKING:
     from celery import Celery

@@ -7,7 +7,7 @@ A profile is a set of defaults for one kind of task. Settings in the plan overri
 - ram: prefork with one slot and a prefetch of 1. The process is replaced after 100 tasks or above 1 GiB, to free leaked
   and fragmented memory.
 - custom: all settings are taken from the Celery app. The worker starts as prefork, and switches to processes unless
-  the app names an executor or requires prefork (see `celeriac.pools.executor_choice`).
+  the app names an executor or requires prefork (see `celeriac.executors.executor_choice`).
 
 With the asyncio executor, the defaults are 100 slots and a prefetch of 1, regardless of the profile.
 """

@@ -39,7 +39,7 @@ from celeriac.publish.validation import (
 )
 from celeriac.runtime import overflow_actions_by_queue, runtime_of, sending_settings
 from celeriac.security import message_guard_of
-from celeriac.stores.forks import ProcessLocal
+from celeriac.system.forks import ProcessLocal
 
 
 class Queues(CeleryQueues):

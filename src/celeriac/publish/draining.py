@@ -19,7 +19,7 @@ from celeriac.publish.publisher import Publisher
 from celeriac.publish.shared import RaisingFallback, create_publishing_connection
 from celeriac.publish.spool import Spool, SpoolRecord
 from celeriac.runtime import sending_settings
-from celeriac.stores.loops import BackgroundLoop
+from celeriac.system.loops import BackgroundLoop
 from celeriac.transports.confirmed import PartlyRejected
 
 if TYPE_CHECKING:

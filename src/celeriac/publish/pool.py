@@ -16,7 +16,7 @@ from celeriac.compat.canvas import is_called_while_sending_group
 from celeriac.compat.kombu import FixedSizeProducerPool
 from celeriac.publish.admission import ATTEMPTS_PER_DEADLINE
 from celeriac.publish.publisher import COLLECTING, Publisher
-from celeriac.stores.forks import protect_inherited_from_gc, reset_after_fork, reset_if_forked
+from celeriac.system.forks import protect_inherited_from_gc, reset_after_fork, reset_if_forked
 
 
 class ProducerPool(FixedSizeProducerPool):

@@ -27,7 +27,7 @@ from celeriac.publish.fallback import CURRENT_OUTBOX_BLOCK, UnsentMessageHandler
 from celeriac.publish.validation import ValidatingProducer, is_task_message, max_message_size
 from celeriac.runtime import flow_of
 from celeriac.security import message_guard_of
-from celeriac.stores.deadlines import deadline, time_left_s
+from celeriac.system.deadlines import deadline, time_left_s
 from celeriac.transports.confirmed import PartlyRejected
 
 if TYPE_CHECKING:

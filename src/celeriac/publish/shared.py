@@ -20,7 +20,7 @@ from celeriac.publish.admission import ATTEMPTS_PER_DEADLINE
 from celeriac.publish.batching import split_into_batches
 from celeriac.publish.publisher import Publisher
 from celeriac.runtime import sending_settings
-from celeriac.stores.deadlines import time_left_s
+from celeriac.system.deadlines import time_left_s
 
 if TYPE_CHECKING:
     from celery import Celery

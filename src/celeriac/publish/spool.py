@@ -22,8 +22,8 @@ from celeriac.message import TaskMessage
 from celeriac.message.codec import encode_record
 from celeriac.publish.errors import NotSent
 from celeriac.stores import sqlite
-from celeriac.stores.forks import no_fork
-from celeriac.stores.locks import hold_file_lock
+from celeriac.system.forks import no_fork
+from celeriac.system.locks import hold_file_lock
 
 #: "celo", which distinguishes a spool from other SQLite files.
 _APPLICATION_ID = 0x63656C6F

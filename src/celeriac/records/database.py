@@ -17,10 +17,8 @@ from typing import Any
 from sqlalchemy import Column, ColumnElement, Connection, Engine, Select, and_, delete, inspect, text
 from sqlalchemy.exc import DBAPIError, StatementError
 
-from celeriac.clock import SYSTEM, Clock
 from celeriac.errors import RecordsError, RecordsUnavailable
 from celeriac.records.schema import HEAD
-from celeriac.stores.forks import ProcessLocal
 from celeriac.stores.space import disk_is_full
 from celeriac.stores.sql import (
     SLOW_TIMEOUT_S,
@@ -35,6 +33,8 @@ from celeriac.stores.sql import (
     outage_reason,
 )
 from celeriac.stores.sqlite import AdaptiveBatchSize, reclaim_space
+from celeriac.system.clock import SYSTEM, Clock
+from celeriac.system.forks import ProcessLocal
 
 #: The maximum number of rows that one transaction deletes.
 PRUNED_AT_ONCE = 1000

@@ -18,9 +18,9 @@ class Letter(msgspec.Struct, frozen=True, kw_only=True):
     `task`, `task_id`, `root_id`, `parent_id` and `group_id` are None if the message does not contain them.
 
     Attributes:
-        id: Derived from the task id and the generation. See `celeriac.wire.letter_id`.
+        id: Derived from the task id and the generation. See `celeriac.message.wire.letter_id`.
         state: "waiting" (for a decision), "replaying" (in progress or interrupted), "replayed" or "discarded".
-        reason: One of `celeriac.wire.REASONS`.
+        reason: One of `celeriac.message.wire.REASONS`.
         queue: The queue from which the message was consumed.
         body: The bytes that a worker would decode, decompressed if the headers specify a compression.
         generation: The number of replays that led to this message.

@@ -67,7 +67,7 @@ class EventDetail(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True,
         cpu_wait_s: How long it was runnable while other processes had the CPUs, or other threads had the GIL.
         memory_bytes: The peak memory that a fresh process needs for the attempt.
         retained_bytes: How much larger its process was afterwards. It can be negative.
-        call: The exact call that a worker received, in the format of `celeriac.observe.calls`.
+        call: The exact call that a worker received, in the format of `celeriac.history.calls`.
         cause: Why a started task went back to its queue, as "KIND" or "KIND:DETAIL". See `celeriac.control.repeats`.
         crashes: How many earlier deliveries of a received message ended without an outcome.
         draining: The event is no receipt. It marks the next start as an attempt during which its worker shut down.

@@ -14,7 +14,6 @@ from typing import NamedTuple
 from celery import Celery
 from msgspec.structs import replace
 
-from celeriac.clock import SYSTEM, Clock
 from celeriac.coordination import ABSENT, LeaseTerm
 from celeriac.errors import CeleriacError, ScheduleError
 from celeriac.events import emit
@@ -28,7 +27,8 @@ from celeriac.schedule.slots import (
     count_missed_occurrences,
     last_missed_occurrence,
 )
-from celeriac.stores.backoff import Backoff
+from celeriac.system.backoff import Backoff
+from celeriac.system.clock import SYSTEM, Clock
 
 #: The number of schedules in a batch.
 DISPATCH_BATCH_SIZE = 500

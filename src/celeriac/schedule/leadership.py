@@ -17,10 +17,10 @@ from collections.abc import Callable
 from datetime import timedelta
 from uuid import uuid4
 
-from celeriac.clock import SYSTEM, Clock
 from celeriac.coordination import Coordination, LeaseTerm
 from celeriac.errors import CoordinationUnavailable
 from celeriac.events import emit
+from celeriac.system.clock import SYSTEM, Clock
 
 #: The final fraction of the TTL, during which the leader no longer sends.
 _MARGIN = 0.2

@@ -15,7 +15,6 @@ from typing import Any
 from celery.beat import ScheduleEntry
 from celery.utils.imports import load_extension_class_names, symbol_by_name
 
-from celeriac.clock import SYSTEM, Clock
 from celeriac.coordination import Coordination, LeaseTerm, open_coordination
 from celeriac.errors import CeleriacError, CoordinationError
 from celeriac.events import emit
@@ -27,6 +26,7 @@ from celeriac.schedule.planned import CustomScheduleTimes, PlannedSchedule
 from celeriac.schedule.reading import InMemoryBeatScheduler, ScheduleReader, app_plan_or_default
 from celeriac.schedule.sending import SchedulePublisher
 from celeriac.schedule.slots import DeclaredSchedule
+from celeriac.system.clock import SYSTEM, Clock
 from celeriac.transports.registry import probe_broker
 from celeriac.transports.settings import BrokerSettings
 

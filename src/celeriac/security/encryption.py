@@ -17,8 +17,8 @@ from typing import Any
 
 from kombu.utils.json import dumps
 
-from celeriac import wire
 from celeriac.errors import MessageRefused, SecurityError
+from celeriac.message import wire
 from celeriac.origin import install_command
 
 _SALT_BYTES, _NONCE_BYTES = 16, 12

@@ -20,12 +20,12 @@ from psycopg.pq.abc import PGresult
 from psycopg.waiting import Ready
 
 from celeriac.plan.postgres import PostgresUrl
-from celeriac.polling import wait_until_readable, wait_until_writable
-from celeriac.stores import silence
-from celeriac.stores.deadlines import time_left_s
-from celeriac.stores.forks import ProcessLocal, delay_forks
 from celeriac.stores.postgres import LIBPQ_DEFAULTS, create_schema, is_out_of_connections
 from celeriac.stores.postgres_text import TextEscaper, escaper_for_encoding
+from celeriac.system import silence
+from celeriac.system.deadlines import time_left_s
+from celeriac.system.forks import ProcessLocal, delay_forks
+from celeriac.system.polling import wait_until_readable, wait_until_writable
 
 #: The server ends the session of a client that has vanished, which releases its locks.
 _SESSION_SETTINGS = {
@@ -93,7 +93,7 @@ def seconds_since_refusal(url: PostgresUrl) -> float:
 class PostgresConnection(psycopg.Connection[Any]):
     """A connection that uses READ COMMITTED and UTF-8, whatever the server's defaults, and never waits indefinitely.
 
-    Every wait also ends at the caller's `celeriac.stores.deadlines.deadline`. Closing a connection does not stop a
+    Every wait also ends at the caller's `celeriac.system.deadlines.deadline`. Closing a connection does not stop a
     backend that waits for a standby, or that cannot be reached. The process's next connection therefore terminates the
     backends of those that it gave up. They cannot accumulate, keep locks, or run a request that arrives late.
 

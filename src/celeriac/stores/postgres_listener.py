@@ -12,9 +12,9 @@ import psycopg
 
 from celeriac.errors import PlanError
 from celeriac.plan.postgres import PostgresUrl
-from celeriac.stores.backoff import Backoff
-from celeriac.stores.forks import protect_inherited_from_gc, reset_after_fork, reset_if_forked
 from celeriac.stores.postgres_connection import AutocommitConnection, seconds_since_refusal
+from celeriac.system.backoff import Backoff
+from celeriac.system.forks import protect_inherited_from_gc, reset_after_fork, reset_if_forked
 
 #: How long the listener takes to notice a change of the subscriptions.
 _CHECK_S = 0.25

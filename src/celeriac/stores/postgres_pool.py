@@ -15,12 +15,12 @@ from weakref import WeakSet, WeakValueDictionary
 import psycopg
 
 from celeriac.plan.postgres import PostgresUrl
-from celeriac.polling import wait_until_readable
-from celeriac.stores.deadlines import time_left_s
-from celeriac.stores.forks import ProcessLocal, protect_inherited_from_gc, reset_after_fork, reset_if_forked
 from celeriac.stores.postgres import CROWD_GROW_AFTER_S, should_open_connection
 from celeriac.stores.postgres_connection import AutocommitConnection, NoAnswerError
 from celeriac.stores.postgres_listener import NotificationListener
+from celeriac.system.deadlines import time_left_s
+from celeriac.system.forks import ProcessLocal, protect_inherited_from_gc, reset_after_fork, reset_if_forked
+from celeriac.system.polling import wait_until_readable
 
 #: How long a further connection stays unused before it is closed.
 _SPARE_IDLE_S = 30.0

@@ -12,8 +12,8 @@ from redis.crc import key_slot
 from redis.exceptions import ConnectionError, NoPermissionError, RedisError  # noqa: A004
 
 from celeriac.compat.redis_connection import Address, acquire_pool_connection
-from celeriac.stores.forks import reset_after_fork, reset_if_forked
 from celeriac.stores.redis_connection import configure_pool
+from celeriac.system.forks import reset_after_fork, reset_if_forked
 
 _SLOTS = 16384
 #: How long an unresponsive server is queried last.

@@ -12,8 +12,8 @@ from redis import Connection, exceptions
 from redis.connection import AbstractConnection
 
 from celeriac.compat.redis_connection import socket_of_connection
-from celeriac.stores import silence
 from celeriac.stores.redis_sharing import sharing_pool_class
+from celeriac.system import silence
 
 T = TypeVar("T")
 Pool = TypeVar("Pool")

@@ -8,10 +8,10 @@ from typing import Any
 from redis.exceptions import NoScriptError
 
 from celeriac.compat.redis_connection import create_unpooled_connection
-from celeriac.stores.forks import reset_after_fork, reset_if_forked
 from celeriac.stores.redis_sharing import borrow, give_back, is_idle_connection_usable, is_shared
 from celeriac.stores.resp import Argument
 from celeriac.stores.scripts import EncodedScriptKeys, LuaScript, encode_script_call
+from celeriac.system.forks import reset_after_fork, reset_if_forked
 
 
 class ScriptRunner:

@@ -16,8 +16,8 @@ from redis import SSLConnection
 from redis.exceptions import RedisError
 
 from celeriac.compat.redis_connection import create_unpooled_connection, socket_of_connection
-from celeriac.polling import wait_until_readable
-from celeriac.stores.forks import ProcessLocal
+from celeriac.system.forks import ProcessLocal
+from celeriac.system.polling import wait_until_readable
 
 #: How long a caller waits for its turn before it opens another connection.
 _TURN_TIMEOUT_S = 0.25

@@ -22,17 +22,17 @@ from celeriac.errors import RecordsError
 from celeriac.origin import install_command
 from celeriac.plan.brokers import is_postgres_url, scheme_of
 from celeriac.plan.postgres import PostgresUrl, parse_url
-from celeriac.private_files import make_private_file, make_private_folder
 from celeriac.stores import SQL_SCHEMES, sqlite
-from celeriac.stores.deadlines import time_left_s
-from celeriac.stores.forks import (
+from celeriac.stores.postgres import READ_ONLY_STATE, TRANSIENT_STATES, create_schema, should_open_connection
+from celeriac.system.deadlines import time_left_s
+from celeriac.system.forks import (
     ProcessLocal,
     no_fork,
     protect_inherited_from_gc,
     reset_after_fork,
     reset_if_forked,
 )
-from celeriac.stores.postgres import READ_ONLY_STATE, TRANSIENT_STATES, create_schema, should_open_connection
+from celeriac.system.private_files import make_private_file, make_private_folder
 
 if TYPE_CHECKING:
     from sqlite3 import Cursor

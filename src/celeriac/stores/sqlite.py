@@ -11,9 +11,9 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, NamedTuple, ParamSpec, TypeVar
 
-from celeriac.private_files import make_private_file, make_private_folder
 from celeriac.stores import space
-from celeriac.stores.deadlines import time_left_s
+from celeriac.system.deadlines import time_left_s
+from celeriac.system.private_files import make_private_file, make_private_folder
 
 P = ParamSpec("P")
 T = TypeVar("T")

@@ -13,7 +13,7 @@ from celeriac_probe import heartbeats
 
 if TYPE_CHECKING:
     from celeriac.app.queues import QueueBacklogPoller
-    from celeriac.pools.autoscale import ScalingController, ScalingDecision
+    from celeriac.executors.autoscale import ScalingController, ScalingDecision
 
 
 class AutoscaledPool:
@@ -38,7 +38,7 @@ class AutoscaledPool:
             watcher: Supplies the queue lengths.
             workers: The names of the pool's workers that are not draining.
         """
-        from celeriac.pools.autoscale import ScalingBounds  # noqa: PLC0415 - only needed for autoscaled pools
+        from celeriac.executors.autoscale import ScalingBounds  # noqa: PLC0415 - only needed for autoscaled pools
 
         snapshot = watcher.latest_snapshot()
         if snapshot is None:
@@ -84,8 +84,8 @@ def set_up_pool_autoscaling(plan: Plan, names: Iterable[str]) -> AutoscaledPoolG
         return None
     from celeriac.app import create_app  # noqa: PLC0415 - `up` only imports Celery if it must
     from celeriac.app.queues import QueueBacklogPoller, max_wait_seconds_by_queue  # noqa: PLC0415
+    from celeriac.executors.autoscale import ScalingController  # noqa: PLC0415
     from celeriac.observe.heartbeat import heartbeats_folder  # noqa: PLC0415
-    from celeriac.pools.autoscale import ScalingController  # noqa: PLC0415
 
     queues = list(dict.fromkeys(queue for name in pool_names for queue in plan.pools[name].queues))
     pools = [

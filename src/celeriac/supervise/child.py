@@ -15,12 +15,12 @@ from pathlib import Path
 import psutil
 
 from celeriac.errors import CommandError
-from celeriac.stores.children import (
+from celeriac.supervise.parent_link import VARIABLE
+from celeriac.system.children import (
     celeriac_command_line,
     kill_process_group,
     popen_options_for_detached_child,
 )
-from celeriac.supervise.parent_link import VARIABLE
 
 _LONGEST_LINE_BYTES = 1 << 20
 #: The usual capacity of a pipe.

@@ -9,10 +9,9 @@ from typing import Self
 
 import msgspec
 
-from celeriac import private_files
 from celeriac.control.processes import LOCK, STATE, SupervisorState
 from celeriac.errors import AlreadyRunning, SuperviseError
-from celeriac.stores import locks
+from celeriac.system import locks, private_files
 
 
 class SupervisorLock:

@@ -14,10 +14,10 @@ from uuid import uuid4
 
 import msgspec
 
-from celeriac import private_files
 from celeriac.control.processes import is_supervisor_running
 from celeriac.errors import SuperviseError
-from celeriac.stores.locks import hold_file_lock
+from celeriac.system import private_files
+from celeriac.system.locks import hold_file_lock
 
 POLL_S = 0.2
 _LOCK, _REQUEST, _STATUS = "restart.lock", "restart-request.json", "restart-status.json"

@@ -26,7 +26,7 @@ from typing import Any, Generic, TypeVar
 
 from greenlet import getcurrent
 
-from celeriac.stores.forks import ProcessLocal
+from celeriac.system.forks import ProcessLocal
 
 T = TypeVar("T")
 AnyCoroutine = Coroutine[Any, Any, Any]

@@ -33,7 +33,7 @@ from celeriac.message.task import epoch_seconds
 from celeriac.plan import Policy
 from celeriac.protocols import Args, BoundTask, Kwargs, TaskRequest
 from celeriac.runtime import Runtime
-from celeriac.stores.pool_process import SLOT
+from celeriac.system.pool_process import SLOT
 from celeriac.tasks.backoff import retry_if_policy_allows
 from celeriac.tasks.batched import resolve_batch_task_arguments
 from celeriac.tasks.coroutines import is_event_loop_running, run_coroutine

@@ -20,10 +20,10 @@ from msgspec.structs import replace
 from celeriac.app import load_app
 from celeriac.app.loading import run_worker
 from celeriac.errors import TestingError
+from celeriac.executors.executor_choice import install_executor_selection_bootstep
 from celeriac.plan import Plan, Pool, celery_arguments, celery_environ, read_plan
-from celeriac.pools.executor_choice import install_executor_selection_bootstep
-from celeriac.stores.children import kill_process_group, popen_options_for_detached_child
 from celeriac.supervise import parent_link
+from celeriac.system.children import kill_process_group, popen_options_for_detached_child
 from celeriac.testing.expect import wait_until
 from celeriac.testing.journal import SentAndRetriedTaskJournal
 from celeriac.testing.redirect import plan_with_stores_in_folder, redirect_app_to_temporary_stores

@@ -7,7 +7,7 @@ from typing import Any, Literal, Protocol
 
 import msgspec
 
-from celeriac.wire import Preview
+from celeriac.message.wire import Preview
 
 DeferralReason = Literal["rate", "breaker"]
 #: The values of the `wire.BLOCKED` header with which a delayed task is blocked rather than scheduled.

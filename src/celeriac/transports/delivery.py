@@ -18,10 +18,10 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Any, Generic, TypeVar
 
-from celeriac.clock import Clock
 from celeriac.compat.transports import consumer_callback_for_queue
 from celeriac.errors import BrokerUnavailable
 from celeriac.events import emit
+from celeriac.system.clock import Clock
 from celeriac.transports.admin import REPLY_SUFFIX
 from celeriac.transports.payload import MalformedEnvelope
 from celeriac.transports.unacked import ACK_BATCH_WINDOW_S, AcksBlockedByResults

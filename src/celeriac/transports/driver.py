@@ -10,11 +10,11 @@ if TYPE_CHECKING:
     from kombu.entity import Queue
 
     from celeriac.message import TaskMessage
+    from celeriac.message.wire import MessageFilter
     from celeriac.plan import Plan
     from celeriac.plan.postgres import PostgresUrl
     from celeriac.transports.admin import BrokerAdmin
     from celeriac.transports.settings import BrokerSettings
-    from celeriac.wire import MessageFilter
 
 #: The name used for connection checks. No queue or key of this name is kept.
 PROBE_QUEUE = "celeriac.anybody-there"

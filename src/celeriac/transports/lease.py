@@ -12,7 +12,7 @@ from typing import Any
 
 from celeriac.errors import BrokerError
 from celeriac.events import emit
-from celeriac.stores.loops import BackgroundLoop
+from celeriac.system.loops import BackgroundLoop
 
 #: The interval of the lease thread.
 UPKEEP_INTERVAL_S = 0.25

@@ -8,8 +8,8 @@ from typing import Any
 import msgspec
 from kombu.utils.json import dumps
 
-from celeriac import wire
 from celeriac.compat import json
+from celeriac.message import wire
 from celeriac.transports.payload import (
     Body,
     MalformedEnvelope,

@@ -8,9 +8,8 @@ from contextlib import suppress
 from typing import Any
 from uuid import NAMESPACE_OID, uuid5
 
-from celeriac import wire
 from celeriac.compat import json
-from celeriac.message import TaskMessage
+from celeriac.message import TaskMessage, wire
 from celeriac.units import parse_timestamp
 
 Body = str | bytes | None

@@ -15,7 +15,7 @@ from celeriac.plan.brokers import (
     connection_capabilities,
     split_failover_urls,
 )
-from celeriac.stores.deadlines import DeadlineExceeded, call_with_timeout
+from celeriac.system.deadlines import DeadlineExceeded, call_with_timeout
 from celeriac.transports.admin import BrokerAdmin
 from celeriac.transports.driver import PROBE_QUEUE, DatabaseDriver, Driver
 from celeriac.transports.generic import summarize_error

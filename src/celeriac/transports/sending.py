@@ -10,9 +10,9 @@ from typing import Any, NamedTuple, Protocol, TypeVar
 from kombu.exceptions import InconsistencyError
 from kombu.transport.virtual.exchange import TopicExchange
 
-from celeriac import wire
 from celeriac.errors import BrokerError, QueueFull
-from celeriac.stores.deadlines import time_left_s
+from celeriac.message import wire
+from celeriac.system.deadlines import time_left_s
 
 #: How long a sender waits for a full queue, unless the transport option `send_within` is set.
 FULL_QUEUE_TIMEOUT_S = 30.0

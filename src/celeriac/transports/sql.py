@@ -10,9 +10,8 @@ from typing import Any, Literal
 from kombu.transport import virtual
 from kombu.transport.base import to_rabbitmq_queue_arguments
 
-from celeriac import wire
 from celeriac.errors import BrokerUnavailable
-from celeriac.message import TaskMessage
+from celeriac.message import TaskMessage, wire
 from celeriac.transports.admin import ConsumerState, MessageLocation, MessageMatch, to_message_match
 from celeriac.transports.message_rows import StoredMessageRow, row_to_kombu_payload
 from celeriac.transports.payload import Body, MalformedEnvelope, decode_envelope

@@ -12,9 +12,9 @@ from typing import Any
 
 from kombu.transport import base
 
-from celeriac.clock import SYSTEM, Clock
 from celeriac.errors import BrokerUnavailable
-from celeriac.polling import wait_until_readable
+from celeriac.system.clock import SYSTEM, Clock
+from celeriac.system.polling import wait_until_readable
 from celeriac.transports.connection import FailoverConnection
 from celeriac.transports.driver import TransportExtensions
 from celeriac.transports.lease import Lease

@@ -25,7 +25,7 @@ from kombu.utils.imports import symbol_by_name
 from celeriac.compat.transports import QoS
 from celeriac.errors import BrokerUnavailable
 from celeriac.events import emit
-from celeriac.stores.pool_process import SLOT
+from celeriac.system.pool_process import SLOT
 from celeriac.transports.driver import ChannelExtensions
 
 

@@ -33,10 +33,11 @@ from celeriac.publish.outbox.table import outbox_table
 from celeriac.schedule.sending import SchedulePublisher
 from celeriac.schedule.slots import DeclaredSchedule
 from celeriac.security.encryption import new_key
-from celeriac.stores import deadlines, postgres_connection, postgres_pool
+from celeriac.stores import postgres_connection, postgres_pool
 from celeriac.stores import redis as redis_store
 from celeriac.stores import sql as sql_store
-from celeriac.stores.forks import ProcessLocal
+from celeriac.system import deadlines
+from celeriac.system.forks import ProcessLocal
 from celeriac.transports.sqlite import group_commit
 from celeriac.worker.crashes import LOCAL_CRASH_COUNTS
 from simulation.history import Observation

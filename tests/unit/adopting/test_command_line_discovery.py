@@ -2,7 +2,7 @@
 
 import pytest
 
-from celeriac.adopting.discovery import find_app_location, find_celery_command_lines
+from celeriac.onboarding.adopting.discovery import find_app_location, find_celery_command_lines
 
 WORKER = {"queues": "high,low", "concurrency": "4"}
 
@@ -116,7 +116,7 @@ def test_command_substitutions_and_extra_arguments_are_unknown(tmp_path):
 
 @pytest.mark.parametrize("name", [".venv", "py311"])
 def test_virtual_environments_are_not_searched(tmp_path, monkeypatch, name):
-    monkeypatch.setattr("celeriac.adopting.discovery._MAX_FILES", 1)
+    monkeypatch.setattr("celeriac.onboarding.adopting.discovery._MAX_FILES", 1)
     (tmp_path / name).mkdir()
     (tmp_path / name / "pyvenv.cfg").touch()
     (tmp_path / name / "run.sh").write_text("celery -A library worker\n")

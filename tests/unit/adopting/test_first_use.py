@@ -8,9 +8,9 @@ import pytest
 from rich.console import Console
 
 from celeriac.errors import PlanError
+from celeriac.onboarding.tutorial import TutorialScreen
+from celeriac.onboarding.tutorial.counts import QueueMessageCounts
 from celeriac.plan import read_plan
-from celeriac.tutorial import TutorialScreen
-from celeriac.tutorial.counts import QueueMessageCounts
 
 
 def test_task_option_without_a_plan_key_points_to_its_celery_setting(tmp_path):

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from celeriac.adopting.discovery import find_app_location, find_celery_command_lines
 from celeriac.errors import AdoptError
+from celeriac.onboarding.adopting.discovery import find_app_location, find_celery_command_lines
 
 
 @pytest.mark.parametrize(

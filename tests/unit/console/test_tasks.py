@@ -5,8 +5,8 @@ import time
 import pytest
 from celery import chain, group, signature
 
-from celeriac.observe.canvas import upcoming_canvas_tasks
-from celeriac.observe.runs import run_from_event
+from celeriac.history.canvas import upcoming_canvas_tasks
+from celeriac.history.runs import run_from_event
 from celeriac.plan import Records
 from celeriac.records import merge_runs
 from servers.console import app_of, keep, letter, record

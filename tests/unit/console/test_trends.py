@@ -2,9 +2,9 @@
 
 import pytest
 
-from celeriac.clock import Clock
 from celeriac.console.trends import QueueDrainEstimator
 from celeriac.control.broker import QueueReport
+from celeriac.system.clock import Clock
 
 
 def queue(ready: int) -> QueueReport:

@@ -8,8 +8,8 @@ from celery.worker.request import Request
 
 from celeriac.control.rerunning import rerun_task
 from celeriac.errors import ConsoleError
-from celeriac.observe.calls import encode_call
-from celeriac.observe.runs import run_from_event
+from celeriac.history.calls import encode_call
+from celeriac.history.runs import run_from_event
 from celeriac.plan import Records
 from celeriac.records import RunRecord, merge_runs
 from celeriac.records.run import compute_run_outcome

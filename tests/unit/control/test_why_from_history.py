@@ -15,11 +15,11 @@ from celeriac.control.last_recorded import describe_recorded_state
 from celeriac.control.runs import History, run_filter
 from celeriac.control.why import explain
 from celeriac.errors import RecordsError
+from celeriac.message.wire import letter_id
 from celeriac.plan import Plan, Queue, Sending, Spool
 from celeriac.plan import Records as Kept
 from celeriac.records import DeadLetterStore, Description, Letter, Run, RunError, RunEvent, RunStore
 from celeriac.records.runs import RunRecord, compute_run_outcome
-from celeriac.wire import letter_id
 
 
 def run(*states, task_id="t-1", mishap=None, **described) -> Run:

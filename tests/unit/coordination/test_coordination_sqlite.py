@@ -9,10 +9,10 @@ from pathlib import Path
 
 import pytest
 
-from celeriac.clock import Clock
 from celeriac.coordination import ABSENT, RateSpec, open_coordination, sql
 from celeriac.coordination.sql import SqlCoordination
 from celeriac.errors import CoordinationError, CoordinationUnavailable, RecordsError
+from celeriac.system.clock import Clock
 
 MINUTE = timedelta(seconds=60)
 

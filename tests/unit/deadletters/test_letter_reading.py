@@ -8,10 +8,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from celeriac import wire
-from celeriac.clock import Clock
 from celeriac.deadletters import letter_from_message
+from celeriac.message import wire
 from celeriac.records import DeadLetterStore, LetterFilter
+from celeriac.system.clock import Clock
 
 JSON = st.recursive(
     st.none() | st.booleans() | st.integers() | st.floats() | st.text(st.characters()),

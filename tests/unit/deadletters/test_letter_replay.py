@@ -8,11 +8,11 @@ import threading
 import pytest
 from msgspec.structs import replace
 
-from celeriac import wire
-from celeriac.clock import Clock
 from celeriac.deadletters import CallEdit, DeadLetterReplayer, edit_letter_call, replay
 from celeriac.errors import LetterError
+from celeriac.message import wire
 from celeriac.plan.brokers import RABBITMQ
+from celeriac.system.clock import Clock
 
 #: Replays a letter and dies at the named moment.
 DIES = """

@@ -12,7 +12,8 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 import celeriac
-from celeriac import Plan, create_app, wire
+from celeriac import Plan, create_app
+from celeriac.message import wire
 from servers.messages import take_all
 from servers.waiting import eventually
 

@@ -12,12 +12,12 @@ from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import Bundle, RuleBasedStateMachine, consumes, rule
 
-from celeriac.clock import Clock
 from celeriac.coordination.sql import SqlCoordination
 from celeriac.errors import BreakerOpen
 from celeriac.flow import SharedBreaker
 from celeriac.flow.breaker import AdmittedCall
 from celeriac.plan import Breaker
+from celeriac.system.clock import Clock
 
 FAILURES, WINDOW_S, COOL_DOWN_S = 2, 60, 31
 #: nothing is synced there; what is tested is the logic

@@ -24,19 +24,7 @@ from kombu import Exchange
 from kombu import Queue as BrokerQueue
 from kombu.exceptions import EncodeError
 
-from celeriac import (
-    Batch,
-    Breaker,
-    Debounce,
-    Plan,
-    Policy,
-    Unique,
-    create_app,
-    send_many,
-    tell,
-    wait_for,
-    wire,
-)
+from celeriac import Batch, Breaker, Debounce, Plan, Policy, Unique, create_app, send_many, tell, wait_for
 from celeriac.app.pending import PendingTasks, predecessors
 from celeriac.control.broker import queue_reports_without_dead_letter_counts
 from celeriac.control.rescheduling import reschedule
@@ -47,7 +35,7 @@ from celeriac.flow import export, get_flow_control, sweeper
 from celeriac.flow.overrides import LimitOverride, PauseAndOverrideStore
 from celeriac.flow.pending import BlockedTaskStore
 from celeriac.flow.store_timeout import StoreTimeoutRunner
-from celeriac.message import TaskMessage
+from celeriac.message import TaskMessage, wire
 from celeriac.observe.metrics.counting import TaskMetrics
 from celeriac.pending import TaskFilter
 from celeriac.plan import Queue, Security, Sending, SharedLimit, Spool

@@ -10,12 +10,12 @@ from pathlib import Path
 import pytest
 
 from celeriac import events
-from celeriac.clock import Clock
 from celeriac.coordination.sql import SqlCoordination
 from celeriac.errors import FlowError, NotNow
 from celeriac.flow import FlowControl
 from celeriac.message import TaskMessage
 from celeriac.plan import Breaker, Plan, Policy
+from celeriac.system.clock import Clock
 
 HOURLY = Policy(rate="1/h")
 

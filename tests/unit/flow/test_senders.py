@@ -16,16 +16,17 @@ from celery import group
 from kombu import Producer
 from kombu.exceptions import OperationalError
 
-from celeriac import Plan, Policy, Unique, create_app, wire
+from celeriac import Plan, Policy, Unique, create_app
 from celeriac.control.letters import DeadLetterService, letter_filter
 from celeriac.flow import get_flow_control
+from celeriac.message import wire
 from celeriac.plan import Sending, Spool
 from celeriac.publish import NotSent
 from celeriac.publish.amqp import open_spool
 from celeriac.publish.publisher import Publisher
 from celeriac.schedule.sending import SchedulePublisher
 from celeriac.schedule.slots import DeclaredSchedule
-from celeriac.stores.deadlines import time_left_s
+from celeriac.system.deadlines import time_left_s
 from celeriac.testing.inline import InlineWorker
 from servers.messages import take_all
 from servers.waiting import eventually

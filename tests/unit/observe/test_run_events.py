@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as some
 
-from celeriac.observe.runs import (
+from celeriac.history.runs import (
     CHARS_MAX,
     TRACEBACK_CHARS_MAX,
     UnreadableEvent,

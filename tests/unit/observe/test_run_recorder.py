@@ -12,8 +12,8 @@ import pytest
 from celeriac import events
 from celeriac.app import create_app
 from celeriac.errors import RecordsError
-from celeriac.observe import recorder as recording
-from celeriac.observe.recorder import RunRecorder
+from celeriac.history import recorder as recording
+from celeriac.history.recorder import RunRecorder
 from celeriac.plan import Plan, Queue, Records
 from celeriac.records import Run, RunEvent, RunFilter, RunStore
 from celeriac.stores import sqlite

@@ -8,8 +8,8 @@ from types import SimpleNamespace
 import pytest
 from celery import signals
 
-from celeriac import wire
 from celeriac.app import create_app
+from celeriac.message import wire
 from celeriac.observe import task_events as dispatching
 from celeriac.plan import Plan, Queue, Records
 

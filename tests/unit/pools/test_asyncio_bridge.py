@@ -11,7 +11,7 @@ import pytest
 from greenlet import getcurrent
 
 from celeriac.errors import TaskError
-from celeriac.pools.asyncio.job import AwaitableGreenletCall
+from celeriac.executors.asyncio.job import AwaitableGreenletCall
 from celeriac.tasks.coroutines import run_coroutine
 
 WHO = contextvars.ContextVar("WHO", default="nobody")

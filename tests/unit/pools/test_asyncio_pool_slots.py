@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 from celery import Celery, current_app
 
-from celeriac.pools.asyncio import TaskPool
+from celeriac.executors.asyncio import TaskPool
 from servers.waiting import eventually
 
 

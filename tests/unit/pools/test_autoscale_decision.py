@@ -7,7 +7,7 @@ from itertools import pairwise
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from celeriac.pools.autoscale import (
+from celeriac.executors.autoscale import (
     ArrivalRateAndDuration,
     ArrivalRateAndDurationEstimator,
     QueueBacklog,

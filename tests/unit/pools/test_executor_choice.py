@@ -11,9 +11,9 @@ from celery.worker.request import Request
 from kombu.common import Broadcast
 
 import celeriac
+from celeriac.executors import executor_choice
+from celeriac.executors.executor_choice import choose_executor
 from celeriac.plan import Autoscale, Plan, Pool, Queue
-from celeriac.pools import executor_choice
-from celeriac.pools.executor_choice import choose_executor
 
 
 class OwnStep(bootsteps.Step):

@@ -5,7 +5,7 @@ import threading
 
 import pytest
 
-from celeriac.pools.processes.dead_slot_messages import DuplicatedRabbitMQSocket
+from celeriac.executors.processes.dead_slot_messages import DuplicatedRabbitMQSocket
 
 CLOSE_OK = bytes.fromhex("01 0001 00000004 0014 0029 ce")
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from types import SimpleNamespace
 
-from celeriac.pools.processes import rate_limits
-from celeriac.pools.processes.rate_limits import SharedRateLimitFile, SharedTokenBucket
+from celeriac.executors.processes import rate_limits
+from celeriac.executors.processes.rate_limits import SharedRateLimitFile, SharedTokenBucket
 
 
 def test_slots_start_in_the_order_in_which_they_asked_and_never_too_close_together(monkeypatch):

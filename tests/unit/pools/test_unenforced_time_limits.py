@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 from celery import Celery
 
+from celeriac.executors.time_limits import find_time_limits_ignored_by_pools
 from celeriac.plan import Plan, Pool, Queue
-from celeriac.pools.time_limits import find_time_limits_ignored_by_pools
 
 
 def warnings_for(executor, *, is_async=False, settings=None, **options):

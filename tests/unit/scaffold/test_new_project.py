@@ -14,10 +14,7 @@ from ruamel.yaml import YAML
 from celeriac.deploy import compose
 from celeriac.deploy.units import writable_folders
 from celeriac.errors import ScaffoldError
-from celeriac.origin import InstallSource
-from celeriac.plan import check, check_container_readiness, read_plan
-from celeriac.plan.extras import required_extras
-from celeriac.scaffold import (
+from celeriac.onboarding.scaffold import (
     BROKERS,
     TEMPLATES,
     TemplateOptions,
@@ -26,9 +23,12 @@ from celeriac.scaffold import (
     read_copier_answers_file,
     validate_template_options,
 )
-from celeriac.scaffold import answers as catalogue
-from celeriac.scaffold.answers import WORKER_TEMPLATES
-from celeriac.scaffold.files import TEMPLATES_FOLDER, render_project_files
+from celeriac.onboarding.scaffold import answers as catalogue
+from celeriac.onboarding.scaffold.answers import WORKER_TEMPLATES
+from celeriac.onboarding.scaffold.files import TEMPLATES_FOLDER, render_project_files
+from celeriac.origin import InstallSource
+from celeriac.plan import check, check_container_readiness, read_plan
+from celeriac.plan.extras import required_extras
 
 EXAMPLE = Path(__file__).resolve().parents[3] / "examples" / "worker-celery-etl"
 EVERY = [(template, broker) for template in TEMPLATES for broker in BROKERS]

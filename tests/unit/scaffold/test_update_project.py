@@ -7,13 +7,13 @@ from pathlib import Path
 import pytest
 
 from celeriac.errors import ScaffoldError
-from celeriac.scaffold import (
+from celeriac.onboarding.scaffold import (
     ANSWERS_FILE,
     TemplateOptions,
     generate_project_from_template,
     update_project_from_template,
 )
-from celeriac.scaffold import files as rendering
+from celeriac.onboarding.scaffold import files as rendering
 
 ANSWERS = TemplateOptions(name="worker-celery-etl", template="etl")
 README = "etl/README.md.jinja"

@@ -11,7 +11,6 @@ from typing import Any
 import pytest
 
 import celeriac
-from celeriac.clock import Clock
 from celeriac.coordination import ABSENT
 from celeriac.coordination.sql import SqlCoordination
 from celeriac.errors import CoordinationUnavailable
@@ -22,6 +21,7 @@ from celeriac.schedule.ledger import LedgerEntry, ScheduleLedger, ScheduleState
 from celeriac.schedule.planned import times_from_plan_schedule
 from celeriac.schedule.sending import SchedulePublisher
 from celeriac.schedule.slots import DeclaredSchedule, OneOffTime
+from celeriac.system.clock import Clock
 from servers.messages import take_all
 
 START = datetime(2026, 5, 4, 12, 0, 0, tzinfo=UTC).timestamp()

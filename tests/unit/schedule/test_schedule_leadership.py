@@ -8,10 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from celeriac.clock import Clock
 from celeriac.coordination.sql import SqlCoordination
 from celeriac.errors import CoordinationUnavailable
 from celeriac.schedule.leadership import LeaderElection
+from celeriac.system.clock import Clock
 
 TTL = timedelta(seconds=10)
 

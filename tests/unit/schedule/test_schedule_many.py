@@ -13,11 +13,11 @@ from celery import Celery
 from celery.schedules import crontab
 
 import celeriac
-from celeriac.clock import Clock
 from celeriac.plan import Beat, Plan
 from celeriac.schedule.reading import read_enabled_schedules
 from celeriac.schedule.scheduler import Scheduler
 from celeriac.schedule.slots import DeclaredSchedule, IntervalTimes
+from celeriac.system.clock import Clock
 from servers.messages import take_all
 
 START = 1_790_000_000.0

@@ -13,8 +13,8 @@ from hypothesis import strategies as st
 from kombu.message import Message
 
 import celeriac
-from celeriac import wire
 from celeriac.errors import MessageRefused, SecurityError
+from celeriac.message import wire
 from celeriac.plan import Plan, Policy, Security, Sender
 from celeriac.security import (
     MessageGuard,

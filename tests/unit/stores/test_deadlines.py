@@ -7,8 +7,8 @@ import threading
 
 import pytest
 
-from celeriac.stores.backoff import Backoff
-from celeriac.stores.deadlines import DeadlineExceeded, call_with_timeout, deadline, start_call, time_left_s
+from celeriac.system.backoff import Backoff
+from celeriac.system.deadlines import DeadlineExceeded, call_with_timeout, deadline, start_call, time_left_s
 
 
 def test_nested_deadline_shortens_but_cannot_extend_the_budget() -> None:

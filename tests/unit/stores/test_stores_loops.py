@@ -6,9 +6,9 @@ import threading
 import pytest
 
 from celeriac.observe.heartbeat import HeartbeatFile
-from celeriac.stores import loops
-from celeriac.stores.forks import ProcessLocal
-from celeriac.stores.loops import BackgroundLoop, describe_dead_or_stalled_loops
+from celeriac.system import loops
+from celeriac.system.forks import ProcessLocal
+from celeriac.system.loops import BackgroundLoop, describe_dead_or_stalled_loops
 from celeriac_probe import heartbeats, probe
 
 

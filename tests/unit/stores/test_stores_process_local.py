@@ -8,8 +8,8 @@ import pytest
 
 PRELUDE = """
 import ctypes, os, signal, threading, time
-from celeriac.stores import forks
-from celeriac.stores.loops import BackgroundLoop, describe_dead_or_stalled_loops
+from celeriac.system import forks
+from celeriac.system.loops import BackgroundLoop, describe_dead_or_stalled_loops
 
 fork_without_hooks = ctypes.PyDLL(None).fork
 entered = threading.Event()

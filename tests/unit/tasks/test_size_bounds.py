@@ -14,7 +14,8 @@ import pytest
 from celery import Celery, chain, chord, group
 from kombu.exceptions import EncodeError
 
-from celeriac import Plan, create_app, send_many, wire
+from celeriac import Plan, create_app, send_many
+from celeriac.message import wire
 from celeriac.message.validation import validate_task_message
 from celeriac.plan import Queue, Security, Sending
 from celeriac.publish.shared import SharedPublisher

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from celeriac.clock import SYSTEM
+from celeriac.system.clock import SYSTEM
 from celeriac.transports.delivery import POLL_INTERVAL_S, MessageDeliverer
 from celeriac.transports.unacked import ACK_BATCH_WINDOW_S, UnackedMessageTracker
 

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from celeriac.clock import SYSTEM
+from celeriac.system.clock import SYSTEM
 from celeriac.transports import delivery
 
 

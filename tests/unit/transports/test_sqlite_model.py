@@ -11,7 +11,7 @@ import hypothesis.strategies as st
 from hypothesis import HealthCheck, settings
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
-from celeriac.clock import Clock
+from celeriac.system.clock import Clock
 from celeriac.transports.message_rows import payload_to_message_row
 from celeriac.transports.sqlite import consumers, messages, queues
 from celeriac.transports.sqlite.consumers import RunningMessageIdsFile

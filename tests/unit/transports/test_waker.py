@@ -8,7 +8,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from celeriac.polling import wait_until_readable
+from celeriac.system.polling import wait_until_readable
 from celeriac.transports.waker import EventLoopWaker
 
 HIGH = 1500

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from celeriac.tutorial.processes import exit_if_signalled, install_exit_signal_handlers
+from celeriac.onboarding.tutorial.processes import exit_if_signalled, install_exit_signal_handlers
 
 SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 

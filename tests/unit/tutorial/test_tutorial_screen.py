@@ -5,8 +5,8 @@ import io
 import pytest
 from rich.console import Console
 
-from celeriac.tutorial.counts import QueueMessageCounts
-from celeriac.tutorial.screen import TutorialScreen
+from celeriac.onboarding.tutorial.counts import QueueMessageCounts
+from celeriac.onboarding.tutorial.screen import TutorialScreen
 
 FIGURES = [
     QueueMessageCounts("light", 3, 1, 2),

@@ -12,11 +12,10 @@ from kombu.entity import Queue
 from kombu.exceptions import KombuError
 from msgspec.structs import replace
 
-from celeriac import wire
 from celeriac.app.pending.revoking import FetchedKombuMessage
 from celeriac.app.pending.transfer import move_messages_between_brokers
 from celeriac.errors import CeleriacError
-from celeriac.message import TaskMessage
+from celeriac.message import TaskMessage, wire
 from celeriac.pending import (
     PendingCount,
     PendingState,

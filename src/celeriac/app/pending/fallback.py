@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from celeriac.alive import process_may_be_alive
 from celeriac.app.pending.broker import BrokerPendingStore
 from celeriac.app.pending.siblings import (
     copy_plan_with_single_broker,
@@ -30,6 +29,7 @@ from celeriac.pending import (
 )
 from celeriac.plan import Plan
 from celeriac.redaction import redacted
+from celeriac.system.alive import process_may_be_alive
 
 if TYPE_CHECKING:
     from celery import Celery

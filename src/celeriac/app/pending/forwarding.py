@@ -12,7 +12,7 @@ from celeriac.app.pending.registry import PendingTasks
 from celeriac.errors import BrokerUnavailable
 from celeriac.events import emit
 from celeriac.redaction import redacted
-from celeriac.stores.loops import BackgroundLoop
+from celeriac.system.loops import BackgroundLoop
 
 if TYPE_CHECKING:
     from celery import Celery

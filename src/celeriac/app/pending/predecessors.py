@@ -15,14 +15,13 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from celery import bootsteps
 
-from celeriac import wire
 from celeriac.app.pending.registry import PendingTasks
 from celeriac.errors import CeleriacError
 from celeriac.flow import get_flow_control
 from celeriac.flow.batches import find_batch_id_of_call
 from celeriac.flow.dependencies import OUTCOME_TTL
 from celeriac.flow.messages import decode_stored_message
-from celeriac.message import TaskMessage
+from celeriac.message import TaskMessage, wire
 from celeriac.runtime import runtime_of
 
 if TYPE_CHECKING:

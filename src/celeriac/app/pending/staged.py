@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import msgspec
 
-from celeriac import wire
 from celeriac.errors import SendingError
+from celeriac.message import wire
 from celeriac.message.codec import UnreadableRecord, decode_record
 from celeriac.pending import PendingCount, PendingState, PendingTask, Revoke, StoredMessage, TaskFilter
 from celeriac.plan import Plan

@@ -30,8 +30,6 @@ from celeriac.compat import redis_results
 from celeriac.errors import ResultsUnavailable, redacted
 from celeriac.events import emit
 from celeriac.plan.brokers import cluster_key_prefix, split_failover_urls
-from celeriac.stores.deadlines import time_left_s
-from celeriac.stores.forks import protect_inherited_from_gc, reset_after_fork, reset_if_forked
 from celeriac.stores.redis import (
     DISCOVERY_OPTIONS,
     open_redis,
@@ -41,6 +39,8 @@ from celeriac.stores.redis import (
 from celeriac.stores.redis_connection import configure_pool
 from celeriac.stores.redis_errors import error_message
 from celeriac.stores.redis_pools import load_credential_provider
+from celeriac.system.deadlines import time_left_s
+from celeriac.system.forks import protect_inherited_from_gc, reset_after_fork, reset_if_forked
 
 #: The connect and read timeout, unless Celery's settings specify one.
 _TIMEOUT_S = 5.0

@@ -13,7 +13,7 @@ from celeriac.console.context import ConsoleContext, ReadResult
 from celeriac.console.page import ConsoleSection, PageContent, PageRequest, PageRoute
 from celeriac.doctor.advice import read_pool_advice
 from celeriac.errors import ConsoleError
-from celeriac.observe.sizing import PoolAdvice
+from celeriac.history.sizing import PoolAdvice
 from celeriac.observe.task_stats import TaskStats, compute_task_statistics
 from celeriac.records.stats import PERIODS
 from celeriac.records.tally import AttemptTotals

@@ -37,12 +37,12 @@ from celeriac.control.why import Explanation, explain
 from celeriac.deadletters import CallEdit, DecodedCall
 from celeriac.doctor import Remedy, Subject
 from celeriac.errors import ConsoleError
+from celeriac.message.wire import task_preview_from_headers
 from celeriac.observe.task_lines import LogLine
 from celeriac.pending import PendingTask
 from celeriac.plan import Plan, policy_for
 from celeriac.records import Letter, LetterFilter, RunRecord
 from celeriac.units import format_duration, format_elapsed_seconds
-from celeriac.wire import task_preview_from_headers
 
 _MAX_LETTERS = 20
 _EMPTY = ("()", "[]", "{}")

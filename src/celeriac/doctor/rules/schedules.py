@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from celeriac.alive import lease_holder_may_be_alive
 from celeriac.doctor.finding import Finding, Remedy, Subject, format_short_name_list, round_to_ms, rule
 from celeriac.doctor.snapshot import SystemSnapshot
 from celeriac.redaction import shell_quote
 from celeriac.schedule.scheduler import CELERIAC_SCHEDULER, is_celeriac_scheduler, scheduler_class
+from celeriac.system.alive import lease_holder_may_be_alive
 from celeriac.units import format_elapsed_seconds, format_local_time
 
 

@@ -50,10 +50,10 @@ from celeriac.integrations.django.models import Letter
 from celeriac.integrations.django.permissions import privacy_rules_for_user
 from celeriac.integrations.django.project import project_plan
 from celeriac.integrations.django.run_admin import get_run_history
+from celeriac.message.wire import REASONS
 from celeriac.plan.tables.tasks import Arguments
 from celeriac.records import LetterFilter
 from celeriac.records.letter import STATES, State
-from celeriac.wire import REASONS
 
 _ALL = "all"
 _NAME_CHARS_MAX = 60

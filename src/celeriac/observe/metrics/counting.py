@@ -16,8 +16,9 @@ from typing import Any
 
 from celery import Celery, signals, states
 
-from celeriac import events, wire
+from celeriac import events
 from celeriac.events import emit
+from celeriac.message import wire
 from celeriac.observe.metrics.counts import MappedCounterFile
 from celeriac.observe.metrics.names import (
     COMPLETIONS,
@@ -35,7 +36,7 @@ from celeriac.observe.metrics.names import (
     MetricFamily,
 )
 from celeriac.observe.task_events import enable_sent_time_header
-from celeriac.stores.forks import reset_after_fork, reset_if_forked
+from celeriac.system.forks import reset_after_fork, reset_if_forked
 
 _OUTCOME_METRICS = {states.SUCCESS: COMPLETIONS, states.FAILURE: FAILURES, states.RETRY: RETRIES}
 _DROPPED = {states.IGNORED: "ignored", states.REJECTED: "rejected"}

@@ -23,10 +23,10 @@ from pathlib import Path
 
 import msgspec
 
-from celeriac import private_files
 from celeriac.plan import Plan
-from celeriac.stores.forks import ProcessLocal
-from celeriac.stores.locks import hold_file_lock, lock_file_for_this_process
+from celeriac.system import private_files
+from celeriac.system.forks import ProcessLocal
+from celeriac.system.locks import hold_file_lock, lock_file_for_this_process
 
 #: The metric family's name, followed by its label values.
 Key = tuple[str, ...]

@@ -26,7 +26,7 @@ from sqlalchemy import (
     update,
 )
 
-from celeriac.stores.loops import BackgroundLoop
+from celeriac.system.loops import BackgroundLoop
 
 #: How long the rows of a process that has died or been cut off stay claimed.
 CLAIM_S = 10.0

@@ -14,9 +14,9 @@ from celeriac.errors import SendingError
 from celeriac.plan import Plan
 from celeriac.plan.brokers import is_postgres_url
 from celeriac.plan.postgres import parse_url
-from celeriac.stores.forks import reset_after_fork
 from celeriac.stores.postgres import LIBPQ_DEFAULTS
 from celeriac.stores.sql import CONNECT_TIMEOUT_S, ForkSafePool, open_engine, reset_pool_after_fork
+from celeriac.system.forks import reset_after_fork
 
 #: The prefix of a URL that specifies a Django database by its alias.
 DJANGO = "django://"

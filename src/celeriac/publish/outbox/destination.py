@@ -27,8 +27,8 @@ from celeriac.publish.outbox.table import (
     describe_database,
     query_schema_tables_and_privileges,
 )
-from celeriac.stores.deadlines import start_call
-from celeriac.stores.forks import reset_after_fork, reset_if_forked
+from celeriac.system.deadlines import start_call
+from celeriac.system.forks import reset_after_fork, reset_if_forked
 
 #: The longest that a caller waits for a lookup. Behind a pooler, callers may be holding every available connection.
 LOOKUP_WAIT_S = 5.0

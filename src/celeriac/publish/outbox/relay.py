@@ -26,8 +26,8 @@ from celeriac.publish.outbox.destination import OutboxTableLocator
 from celeriac.publish.outbox.direct import DirectBrokerInserter
 from celeriac.publish.outbox.store import Outbox, OutboxLocked
 from celeriac.runtime import runtime_of
-from celeriac.stores.forks import ProcessLocal, protect_inherited_from_gc, reset_after_fork, reset_if_forked
-from celeriac.stores.loops import BackgroundLoop
+from celeriac.system.forks import ProcessLocal, protect_inherited_from_gc, reset_after_fork, reset_if_forked
+from celeriac.system.loops import BackgroundLoop
 
 #: The longest interval at which workers look for rows that a killed process has left.
 _SWEEP_INTERVAL_S = 5.0

@@ -21,7 +21,6 @@ from celeriac.publish.outbox.claims import RowClaims, quarantine_error
 from celeriac.publish.outbox.databases import open_outbox_database, schema_of_auto_created_table
 from celeriac.publish.outbox.table import TABLE, DatabaseInfo, SchemaTablesAndPrivileges
 from celeriac.publish.spool import SpoolRecord
-from celeriac.stores.locks import hold_file_lock
 from celeriac.stores.sql import (
     close_engine,
     create_missing_schema,
@@ -29,6 +28,7 @@ from celeriac.stores.sql import (
     open_connection,
     outage_reason,
 )
+from celeriac.system.locks import hold_file_lock
 
 #: The advisory lock that is held while the managed table is created ("CelO" in ASCII).
 _CREATION_LOCK = 0x43656C4F

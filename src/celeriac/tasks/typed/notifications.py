@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
 from typing import TYPE_CHECKING, Any
 
-from celeriac.stores.forks import ProcessLocal
+from celeriac.system.forks import ProcessLocal
 
 if TYPE_CHECKING:
     from celeriac.stores.redis_subscriber import Subscriber

@@ -12,7 +12,7 @@ from typing import Any, TypeVar
 from celery.backends.base import DisabledBackend
 from celery.result import AsyncResult, EagerResult
 
-from celeriac.stores.forks import ProcessLocal
+from celeriac.system.forks import ProcessLocal
 from celeriac.tasks.typed.notifications import redis_listener_for_backend
 
 T = TypeVar("T")

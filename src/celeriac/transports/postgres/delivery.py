@@ -8,6 +8,7 @@ from contextlib import suppress
 from typing import Any, NamedTuple
 
 from celeriac.errors import BrokerError
+from celeriac.message.wire import is_revoked
 from celeriac.transports import delivery
 from celeriac.transports.delivery import BATCH_MAX
 from celeriac.transports.message_rows import StoredMessageRow, row_to_kombu_payload
@@ -23,7 +24,6 @@ from celeriac.transports.postgres.rows import (
     to_stored_row,
 )
 from celeriac.transports.postgres.schema import NOW
-from celeriac.wire import is_revoked
 
 _CURSORS_KEPT = 100
 #: A fetch makes 1,000 due messages of a queue ready. The rest follow in batches, for up to this long after each fetch.

@@ -15,7 +15,7 @@ from contextlib import suppress
 from weakref import WeakKeyDictionary
 
 from celeriac.errors import BrokerError
-from celeriac.stores.forks import ProcessLocal
+from celeriac.system.forks import ProcessLocal
 from celeriac.transports.postgres.database import BrokerDatabase
 from celeriac.transports.postgres.pacing import COALESCE_S
 

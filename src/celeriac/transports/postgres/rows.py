@@ -9,8 +9,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from celeriac import wire
-from celeriac.message import TaskMessage
+from celeriac.message import TaskMessage, wire
 from celeriac.transports.admin import DEFERRAL_REASONS
 from celeriac.transports.message_rows import StoredMessageRow, payload_to_message_row
 from celeriac.transports.payload import Body

@@ -6,8 +6,8 @@ from collections.abc import Iterable, Mapping
 from importlib.resources import files
 from typing import Any
 
-from celeriac.clock import SYSTEM
 from celeriac.plan.postgres import PostgresUrl
+from celeriac.system.clock import SYSTEM
 from celeriac.transports.postgres.rows import encode_message_columns_and_content
 
 VERSION = 1

@@ -12,7 +12,7 @@ from contextlib import suppress
 from typing import Any
 
 from celeriac.events import emit
-from celeriac.stores.forks import ProcessLocal
+from celeriac.system.forks import ProcessLocal
 
 
 class BlockedConnections:

@@ -14,7 +14,7 @@ from typing import Any
 from kombu.connection import Connection
 
 from celeriac.events import emit
-from celeriac.stores.forks import ProcessLocal
+from celeriac.system.forks import ProcessLocal
 from celeriac.transports.rabbitmq.alarms import ALARMS
 from celeriac.transports.rabbitmq.delays import DELIVERY_COUNT
 from celeriac.transports.rabbitmq.reconnecting import connection_with_timeouts

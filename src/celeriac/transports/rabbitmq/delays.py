@@ -17,8 +17,8 @@ from kombu.connection import Connection
 from kombu.entity import Queue
 
 from celeriac.events import emit
-from celeriac.stores.forks import ProcessLocal
-from celeriac.stores.loops import BackgroundLoop
+from celeriac.system.forks import ProcessLocal
+from celeriac.system.loops import BackgroundLoop
 from celeriac.transports.payload import eta_if_in_future, remove_delivery_history_headers
 from celeriac.transports.rabbitmq.delay_queues import (
     PREFIX,

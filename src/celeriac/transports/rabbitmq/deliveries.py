@@ -6,7 +6,7 @@ from collections import Counter, OrderedDict, deque
 from enum import Enum, auto
 from typing import Any, NamedTuple
 
-from celeriac import wire
+from celeriac.message import wire
 
 #: The number of recent acknowledgements that are assumed to be lost with a connection.
 _RECENT_ACKS = 1000

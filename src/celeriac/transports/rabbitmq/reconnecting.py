@@ -7,8 +7,8 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
-from celeriac.stores.backoff import Backoff
-from celeriac.stores.forks import delay_forks
+from celeriac.system.backoff import Backoff
+from celeriac.system.forks import delay_forks
 
 _FIRST_DELAY_S, _LONGEST_DELAY_S = 0.1, 2.0
 _REQUEST_TIMEOUT_S = 10.0

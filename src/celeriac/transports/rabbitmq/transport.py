@@ -27,7 +27,7 @@ from celeriac.compat.amqp import BufferedTcpTransport, ReconnectableTransport
 from celeriac.errors import BrokerUnavailable
 from celeriac.events import emit
 from celeriac.plan.brokers import RABBITMQ, RABBITMQ_TLS
-from celeriac.stores import silence
+from celeriac.system import silence
 from celeriac.transports.lease import UPKEEP_INTERVAL_S
 from celeriac.transports.rabbitmq.alarms import ALARMS
 from celeriac.transports.rabbitmq.channel import Channel

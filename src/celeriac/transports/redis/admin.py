@@ -14,9 +14,8 @@ from typing import Any, Literal
 import msgspec
 from kombu.exceptions import OperationalError
 
-from celeriac import wire
 from celeriac.errors import BrokerUnavailable
-from celeriac.message import TaskMessage
+from celeriac.message import TaskMessage, wire
 from celeriac.plan import Plan
 from celeriac.plan.brokers import cluster_node_urls
 from celeriac.stores.redis_errors import CONNECTION_ERRORS

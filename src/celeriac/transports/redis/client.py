@@ -11,12 +11,12 @@ from redis import exceptions
 
 from celeriac.compat.redis_connection import create_unpooled_connection
 from celeriac.errors import BrokerUnavailable
-from celeriac.stores.forks import reset_after_fork, reset_if_forked
 from celeriac.stores.redis_connection import configure_pool
 from celeriac.stores.redis_errors import CONNECTION_ERRORS
 from celeriac.stores.redis_sharing import borrow, give_back, is_shared
 from celeriac.stores.resp import Argument, encode_command
 from celeriac.stores.scripts import EncodedScriptKeys, LuaScript, encode_script_call
+from celeriac.system.forks import reset_after_fork, reset_if_forked
 from celeriac.transports.redis.errors import to_broker_error
 
 #: How long a master waits for its replicas. It is shorter than any client's timeout.

@@ -10,11 +10,11 @@ from uuid import uuid4
 
 import msgspec
 
-from celeriac import wire
-from celeriac.clock import Clock
-from celeriac.stores.forks import reset_after_fork, reset_if_forked
+from celeriac.message import wire
 from celeriac.stores.resp import Argument
 from celeriac.stores.scripts import EncodedScriptKeys
+from celeriac.system.clock import Clock
+from celeriac.system.forks import reset_after_fork, reset_if_forked
 from celeriac.transports.payload import effective_ttl_s, eta_if_in_future
 from celeriac.transports.redis.client import Client, EncodedPushTransaction
 from celeriac.transports.redis.envelope import (

@@ -6,8 +6,8 @@ import sqlite3
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager
 
-from celeriac import wire
-from celeriac.clock import SYSTEM, Clock, boot_id
+from celeriac.message import wire
+from celeriac.system.clock import SYSTEM, Clock, boot_id
 from celeriac.transports.admin import (
     DEFERRAL_REASONS,
     ConsumerState,

@@ -20,8 +20,8 @@ from pathlib import Path
 from typing import NamedTuple
 from weakref import WeakValueDictionary
 
-from celeriac.clock import Clock, boot_id
-from celeriac.private_files import open_private_file
+from celeriac.system.clock import Clock, boot_id
+from celeriac.system.private_files import open_private_file
 from celeriac.transports.message_rows import StoredMessageRow
 from celeriac.transports.sqlite import messages, queues
 from celeriac.transports.sqlite.messages import DeadLetterPolicy

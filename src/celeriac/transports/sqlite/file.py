@@ -8,7 +8,6 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from celeriac.errors import BrokerCorrupt, BrokerError, BrokerUnavailable
-from celeriac.private_files import make_private_folder
 from celeriac.redaction import shell_quote
 from celeriac.stores.space import disk_is_full
 from celeriac.stores.sqlite import (
@@ -19,6 +18,7 @@ from celeriac.stores.sqlite import (
     NewerFileError,
     open_sqlite,
 )
+from celeriac.system.private_files import make_private_folder
 from celeriac.transports.sqlite.location import ParsedBrokerUrl
 
 #: How long a process waits for another's lock.

@@ -12,8 +12,8 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from celeriac import wire
 from celeriac.compat.celery import current_task
+from celeriac.message import wire
 from celeriac.transports.sending import OutgoingMessage
 
 

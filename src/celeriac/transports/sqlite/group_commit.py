@@ -14,7 +14,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from celeriac.errors import BrokerError
-from celeriac.stores.forks import ProcessLocal, reset_after_fork, reset_if_forked
+from celeriac.system.forks import ProcessLocal, reset_after_fork, reset_if_forked
 from celeriac.transports.sending import OutgoingMessage
 from celeriac.transports.sqlite.store import BrokerFileConnection
 

@@ -6,8 +6,8 @@ import os
 from collections.abc import Callable
 from uuid import uuid4
 
-from celeriac.clock import Clock
 from celeriac.events import emit
+from celeriac.system.clock import Clock
 from celeriac.transports import lease
 from celeriac.transports.lease import UPKEEP_INTERVAL_S
 from celeriac.transports.sqlite import consumers, messages, notifier, queues

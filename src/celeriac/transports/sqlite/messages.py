@@ -6,10 +6,10 @@ import sqlite3
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
+from celeriac.message.wire import Queried
 from celeriac.transports.message_rows import NewMessageRow, StoredMessageRow, to_dead_letter
 from celeriac.transports.sending import queue_full_error
 from celeriac.transports.sqlite import queues
-from celeriac.wire import Queried
 
 STORED_ROW_COLUMNS = "id, queue, priority, deliveries, redelivered, sent, task_id, task, envelope, body"
 

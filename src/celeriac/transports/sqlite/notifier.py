@@ -14,7 +14,7 @@ from functools import lru_cache
 from pathlib import Path
 from urllib.parse import quote
 
-from celeriac.private_files import make_private_folder
+from celeriac.system.private_files import make_private_folder
 from celeriac.transports.waker import EventLoopWaker
 
 

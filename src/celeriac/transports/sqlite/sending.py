@@ -6,8 +6,8 @@ import sqlite3
 from collections.abc import Sequence
 from typing import Any
 
-from celeriac.clock import Clock
 from celeriac.errors import BrokerError, QueueFull
+from celeriac.system.clock import Clock
 from celeriac.transports.message_rows import payload_to_message_row
 from celeriac.transports.sending import (
     BlockingQueueFull,

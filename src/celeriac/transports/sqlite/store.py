@@ -7,8 +7,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from celeriac.stores import sqlite
-from celeriac.stores.forks import no_fork, protect_inherited_from_gc, reset_after_fork
 from celeriac.stores.wal import WriteAheadLog
+from celeriac.system.forks import no_fork, protect_inherited_from_gc, reset_after_fork
 from celeriac.transports.sqlite import file
 from celeriac.transports.sqlite.file import translating_errors
 from celeriac.transports.sqlite.location import ParsedBrokerUrl

@@ -10,9 +10,8 @@ from uuid import uuid4
 
 from kombu.utils.json import dumps
 
-from celeriac import wire
 from celeriac.events import emit
-from celeriac.message import TaskMessage
+from celeriac.message import TaskMessage, wire
 from celeriac.transports.payload import eta_if_in_future
 from celeriac.transports.sqs.leases import queue_name_from_url
 from celeriac.transports.sqs.redrive import is_fifo

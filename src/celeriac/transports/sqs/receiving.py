@@ -16,7 +16,7 @@ from collections.abc import Callable
 from typing import Any
 
 from celeriac.events import emit
-from celeriac.stores.backoff import Backoff
+from celeriac.system.backoff import Backoff
 from celeriac.transports.sqs.errors import is_transient_error
 from celeriac.transports.sqs.leases import BATCH_MAX, VisibilityTimeoutRenewer
 

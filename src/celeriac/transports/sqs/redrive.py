@@ -12,7 +12,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any, NamedTuple
 
-from celeriac import wire
+from celeriac.message import wire
 from celeriac.transports.sqs.clients import ClientCache
 from celeriac.transports.sqs.errors import FAILURES
 

@@ -20,7 +20,7 @@ from django.utils import timezone
 from celeriac.errors import CeleriacError
 from celeriac.integrations.django.project import APP_PATH, project_app, project_plan
 from celeriac.integrations.project import celeriac_subprocess_environment
-from celeriac.tutorial import (
+from celeriac.onboarding.tutorial import (
     ROLES,
     STEPS,
     EnterPrompt,

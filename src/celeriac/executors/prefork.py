@@ -1,0 +1,87 @@
+"""Celery's prefork pool, with time limits that do not include the time spent storing a task's result."""
+
+from __future__ import annotations
+
+import mmap
+import os
+import socket
+import struct
+from typing import Any
+
+from billiard import pool as billiard_pool
+from celery import signals
+from celery.concurrency import prefork
+
+from celeriac.compat.prefork import JobTrackingPool
+from celeriac.executors.forking import configure_fork_start_method
+from celeriac.system.alive import process_may_be_alive
+from celeriac.system.loops import BackgroundLoop, describe_dead_or_stalled_loops
+from celeriac.system.pool_process import SLOT
+
+#: The id of a child process with a failed background loop, and a description of the failure.
+_FAILURE = struct.Struct("=q200s")
+_CHECK_INTERVAL_S = 2.0
+
+
+class TimeLimitHandler(billiard_pool.TimeoutHandler):
+    """billiard's timeout handler, which here ignores tasks whose function has already returned."""
+
+    def on_soft_timeout(self, job: Any) -> None:
+        if not _has_task_function_returned(job):
+            super().on_soft_timeout(job)
+
+    def on_hard_timeout(self, job: Any) -> None:
+        if not _has_task_function_returned(job):
+            super().on_hard_timeout(job)
+
+
+def _has_task_function_returned(job: Any) -> bool:
+    return any(SLOT.is_process_storing_result(pid) for pid in job.worker_pids())
+
+
+class Pool(JobTrackingPool):
+    """The process pool for a worker that has an event loop."""
+
+    TimeoutHandler = TimeLimitHandler
+
+
+class BlockingPool(billiard_pool.Pool):
+    """The process pool for a worker without an event loop."""
+
+    TimeoutHandler = TimeLimitHandler
+
+
+class TaskPool(prefork.TaskPool):
+    """The pool class that replaces Celery's for `-P prefork`."""
+
+    Pool = Pool
+    BlockingPool = BlockingPool
+
+    def __init__(self, *args: Any, **options: Any) -> None:
+        super().__init__(*args, **options)
+        # Shared with the children. One failure is enough to fail the probe, so they may overwrite each other's.
+        self._child_failure = mmap.mmap(-1, _FAILURE.size)
+
+    def on_start(self) -> None:
+        if self.forking_enable:
+            configure_fork_start_method()
+            signals.worker_process_init.connect(self._start_health_reporting_in_child, weak=False)
+        super().on_start()
+
+    @property
+    def failures(self) -> list[str]:
+        """The background loops that have died or stalled in a child. The worker's heartbeat reports them."""
+        pid, failure = _FAILURE.unpack_from(self._child_failure)
+        if not process_may_be_alive(socket.gethostname(), pid):
+            return []
+        return [failure.rstrip(b"\0").decode(errors="replace") + f" in process {pid}"]
+
+    def _start_health_reporting_in_child(self, **_: Any) -> None:
+        monitor = BackgroundLoop("health", self._write_loop_failures_to_shared_memory, _CHECK_INTERVAL_S)
+        monitor.start_with_first_other_loop()
+
+    def _write_loop_failures_to_shared_memory(self) -> None:
+        if failures := describe_dead_or_stalled_loops():
+            _FAILURE.pack_into(self._child_failure, 0, os.getpid(), "; ".join(failures).encode())
+        elif _FAILURE.unpack_from(self._child_failure)[0] == os.getpid():
+            _FAILURE.pack_into(self._child_failure, 0, 0, b"")

@@ -1,0 +1,137 @@
+"""Subclasses of the application's consumer class, one for the parent process and one for the slots."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import cache, partial
+from typing import Any
+
+from celery.worker.consumer.control import Control
+
+from celeriac.compat.worker import FixedPrefetchMixin
+from celeriac.executors.processes.commands import ControlCommandHandlers
+from celeriac.executors.processes.rate_limits import SharedTokenBucket
+
+
+class NonConsumingTaskConsumer:
+    """Wraps the parent's task consumer, so that it tracks its queues without consuming from them."""
+
+    def __init__(self, consumer: Any) -> None:
+        self._consumer = consumer
+        self.on_message: Callable[[Any], None] | None = None
+
+    def consume(self) -> None:
+        """Do nothing, because only the slots consume."""
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._consumer, name)
+
+
+@cache
+def build_parent_consumer_class(base: Any) -> Any:
+    """Return a subclass of `base` that handles remote control and events, but consumes no tasks."""
+
+    class ParentConsumer(FixedPrefetchMixin, base):
+        """The parent's consumer. Its prefetch count is fixed, because each slot has its own."""
+
+        #: The application's consumer class, from which the slots' class is derived.
+        base_class = base
+        task_consumer: Any
+
+        def __init__(self, *args: Any, **options: Any) -> None:
+            super().__init__(*args, **options)
+            self.pool.set_consumer(self)
+            control = self.blueprint.steps.get(Control.name)
+            if control is not None:
+                control.box.node.handlers = ControlCommandHandlers(self.pool)
+            # Celery sends no signal before it waits for the running tasks of a cold shutdown.
+            self.controller.wait_for_soft_shutdown = partial(
+                self.pool.wait_for_soft_shutdown, self.controller.wait_for_soft_shutdown
+            )
+
+        def loop_args(self) -> tuple[Any, ...]:
+            connection, consumer, *others = super().loop_args()[1:]
+            self.pool.require_supported_broker(connection)
+            return (self, connection, NonConsumingTaskConsumer(consumer), *others)
+
+        def register_with_event_loop(self, hub: Any) -> None:
+            super().register_with_event_loop(hub)
+            self.pool.monitor_slots_from_event_loop(hub)
+
+        def on_ready(self) -> None:
+            super().on_ready()
+            self.pool.let_slots_run_tasks()
+
+        def add_task_queue(
+            self,
+            queue: str,
+            exchange: str | None = None,
+            exchange_type: str | None = None,
+            routing_key: str | None = None,
+            **options: Any,
+        ) -> None:
+            binding = {
+                "exchange": exchange,
+                "exchange_type": exchange_type,
+                "routing_key": routing_key,
+                **options,
+            }
+            tasks: Any = self.task_consumer
+            self.task_consumer = NonConsumingTaskConsumer(tasks)
+            try:
+                super().add_task_queue(queue, **binding)
+            finally:
+                self.task_consumer = tasks
+            self.pool.send_command_to_all_slots("add_consumer", queue=queue, **binding)
+
+        def cancel_task_queue(self, queue: str) -> None:
+            super().cancel_task_queue(queue)
+            self.pool.send_command_to_all_slots("cancel_consumer", queue=queue)
+
+    return ParentConsumer
+
+
+@cache
+def build_slot_consumer_class(base: Any) -> Any:
+    """Return a subclass of `base` that only consumes tasks."""
+
+    class SlotBlueprint(base.Blueprint):
+        """The bootsteps of a slot. The application's own bootsteps run only in the parent."""
+
+        default_steps = (
+            "celery.worker.consumer.connection:Connection",
+            "celery.worker.consumer.tasks:Tasks",
+            "celery.worker.consumer.consumer:Evloop",
+        )
+
+        def __init__(self, steps: Any = None, **options: Any) -> None:
+            super().__init__((), **options)
+
+    class SlotConsumer(base):
+        """The consumer in a slot's process."""
+
+        Blueprint = SlotBlueprint
+
+        def register_with_event_loop(self, hub: Any) -> None:
+            super().register_with_event_loop(hub)
+            self.controller.register_wakeup_pipe_and_health_timer(hub)
+
+        def create_task_handler(self, *args: Any, **kwargs: Any) -> Callable[[Any], None]:
+            handle, timer = super().create_task_handler(*args, **kwargs), self.timer
+
+            def on_task_received(message: Any) -> None:
+                handle(message)
+                if timer.due_tasks:
+                    timer.run_due_tasks()
+
+            return on_task_received
+
+        def on_close(self) -> None:
+            self.controller.report_disconnected()
+            super().on_close()
+
+        def bucket_for_task(self, type: Any) -> Any:  # noqa: A002 - Celery's name
+            bucket = super().bucket_for_task(type)
+            return bucket and SharedTokenBucket(self.controller.rate_limits, type.name, bucket.fill_rate)
+
+    return SlotConsumer

@@ -1,0 +1,104 @@
+"""Task events of slots. The parent publishes them, so that they survive a slot and do not wait for a busy one."""
+
+from __future__ import annotations
+
+import pickle
+import time
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+from celery.utils.log import get_logger
+from celery.worker import state
+
+from celeriac.backends.buffer import BUFFER
+from celeriac.observe.task_events import TaskEventDispatcher
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from celery import Celery
+
+    from celeriac.executors.processes.shared_files import SharedQueue
+
+#: Room for the events of about 2,000 tasks.
+QUEUE_BYTES = 2 * 1024 * 1024
+#: The texts of a larger event are shortened, so that it fits into the queue.
+_EVENT_BYTES_MAX, _TEXT_CHARS_MAX = QUEUE_BYTES // 2, 32 * 1024
+#: How long a slot waits for the parent to make room, before it drops events.
+_FULL_TIMEOUT_S, _POLL_S = 2.0, 0.005
+#: The events that announce a state which may still be buffered.
+_OUTCOMES = frozenset(("task-succeeded", "task-retried"))
+
+logger = get_logger("celeriac.pools.processes.events")  # The name that logging settings use.
+
+
+class SlotEventDispatcher(TaskEventDispatcher):
+    """The event dispatcher of a slot, which passes events to the parent and has no connection."""
+
+    def __init__(self, app: Celery, hostname: str, queue: SharedQueue, *, task_events: bool) -> None:
+        groups = ["worker", "task"] if task_events else ["worker"]
+        super().__init__(app.connection_for_write(), hostname, False, app=app, groups=groups)
+        self.enabled, self.connection = True, None
+        self._queue = queue
+        self._adds_details = self._is_batching and issubclass(app.events.Dispatcher, TaskEventDispatcher)
+        self._is_dropping = False
+
+    def send(self, type: str, *_: Any, **fields: Any) -> None:  # noqa: A002 - Celery's name
+        """Pass an event to the parent. An outcome is passed on once its result is stored."""
+        if type.partition("-")[0] not in self.groups:
+            return
+        if self._adds_details:
+            self._enrich_event(type, fields)
+        fields["type"], fields["timestamp"] = type, time.time()
+        if type in _OUTCOMES:
+            BUFFER.call_after_write(partial(self._pass_to_parent, fields))
+        elif type == "task-revoked" and self._adds_details and "merged_into" not in fields:
+            # Its details arrive with the signal that follows it.
+            self._buffered_events.append(fields)
+        else:
+            self._pass_to_parent(fields)
+
+    def flush(self, errors: bool = True, groups: bool = True) -> None:
+        """Pass on the events that are waiting for their details."""
+        while self._buffered_events:
+            self._pass_to_parent(self._buffered_events.pop(0))
+
+    def _add_task_details_to_revoked_event(self, sender: Any = None, request: Any = None, **_: Any) -> None:
+        if self._buffered_events:
+            super()._add_task_details_to_revoked_event(sender, request)
+            self.flush()
+
+    def _pass_to_parent(self, event: dict[str, Any]) -> None:
+        encoded = pickle.dumps(event, pickle.HIGHEST_PROTOCOL)
+        if len(encoded) > _EVENT_BYTES_MAX:
+            event = {name: _shorten(value) for name, value in event.items()}
+            encoded = pickle.dumps(event, pickle.HIGHEST_PROTOCOL)
+        give_up_at = 0.0 if self._is_dropping else time.monotonic() + _FULL_TIMEOUT_S
+        while not self._queue.put(encoded):
+            if time.monotonic() >= give_up_at:
+                if not self._is_dropping:
+                    logger.warning("dropping task events, because the main process is not publishing them")
+                self._is_dropping = True
+                return
+            time.sleep(_POLL_S)
+        self._is_dropping = False
+
+
+def _shorten(value: object) -> object:
+    if not isinstance(value, str) or len(value) <= _TEXT_CHARS_MAX:
+        return value
+    return f"{value[: _TEXT_CHARS_MAX // 2]}…{value[-_TEXT_CHARS_MAX // 2 :]}"
+
+
+def publish_slot_events(dispatcher: Any, queues: Iterable[SharedQueue]) -> None:
+    """Send the slots' events with the parent's dispatcher. Without one, they stay queued."""
+    if dispatcher is None:
+        return
+    events = [pickle.loads(value) for queue in queues for value in queue.take_all()]  # noqa: S301
+    # A retry may have run in another slot.
+    events.sort(key=lambda event: event["timestamp"])
+    for event in events:
+        dispatcher.send(**event)
+    if events and (state.should_stop is not None or state.should_terminate is not None):
+        # The event loop, which normally flushes the dispatcher, has ended.
+        dispatcher.flush()

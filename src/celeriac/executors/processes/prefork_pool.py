@@ -1,0 +1,464 @@
+"""The parent's Celery pool, which starts slots, enforces their time limits and recovers from their crashes.
+
+The module's name must contain "prefork". That is how Celery's Django fixup recognizes a pool that forks, for which it
+closes Django's connection pools so that no two processes share a database session.
+"""
+
+from __future__ import annotations
+
+import signal
+import threading
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from multiprocessing.connection import wait
+from typing import Any
+
+from billiard.common import REMAP_SIGTERM, TERM_SIGNAL, human_status
+from celery import signals
+from celery.concurrency import prefork
+from celery.utils.log import get_logger
+from celery.worker import state
+
+from celeriac.compat.worker import cancel_running_requests
+from celeriac.errors import AppError
+from celeriac.executors.executor_choice import main_process_signal_handlers
+from celeriac.executors.forking import configure_fork_start_method
+from celeriac.executors.processes.events import publish_slot_events
+from celeriac.executors.processes.lease_renewer import SlotLeaseRenewer
+from celeriac.executors.processes.mirror import WorkerStateMirror
+from celeriac.executors.processes.recovery import DeadSlot, recover_dead_slot_messages
+from celeriac.executors.processes.slot import SlotProcessHandle, TerminationRequest
+from celeriac.executors.processes.slot_forker import SlotProcessForker
+from celeriac.executors.processes.slot_memory import Field, SlotHealth
+from celeriac.executors.processes.slot_worker import share_redis_connections
+from celeriac.plan.brokers import connection_capabilities
+from celeriac.system.backoff import Backoff
+from celeriac.system.loops import BackgroundLoop
+
+#: How often time limits are checked, which determines their precision, and events are collected.
+_WATCH_EVERY_S = 0.05
+#: How often to poll for exited slots, in addition to watching their sentinels.
+_MAINTAIN_EVERY_S = 0.25
+#: If a slot crashes this soon after starting and before its first task, its replacement is delayed with backoff.
+_EARLY_CRASH_S, _FIRST_PAUSE_S, _MAX_PAUSE_S = 2.0, 0.1, 10.0
+#: How long idle slots have to exit cleanly during a cold shutdown.
+_IDLE_EXIT_TIMEOUT_S = 0.5
+#: How long a stopping worker keeps trying to recover a dead slot's tasks while the broker is unavailable.
+_RECOVERY_TIMEOUT_S = 5.0
+#: How long a recycled slot still counts as ready while its new process connects.
+_RECYCLE_S = 10.0
+
+logger = get_logger("celeriac.pools.processes.pool")  # The name that logging settings use.
+
+
+class TaskPool(prefork.TaskPool):
+    """A pool with one process per slot. Slots consume their own tasks, so `apply_async` is never called."""
+
+    limit: int
+    signal_safe = False
+    uses_semaphore = False
+    #: The function with which `celeriac.app` derives the parent's consumer class from the worker's.
+    casting = "celeriac.executors.processes.consumer_classes:build_parent_consumer_class"
+
+    def __init__(self, *args: Any, **options: Any) -> None:
+        super().__init__(*args, **options)
+        self.slots: list[SlotProcessHandle] = []
+        self.mirror = WorkerStateMirror(self.app)
+        self._starter = SlotProcessForker(self.app, str(options["initargs"][1]), self.options)
+        self.is_stopping = False
+        self._is_killing_slots = False
+        self._is_cold_shutdown_waiting = False
+        #: Held by the watchdog while it updates the mirror for a main thread that is waiting in a signal handler.
+        self._mirror_lock = threading.RLock()
+        self._unrecovered_slots: list[DeadSlot] = []
+        self._consumer: Any = None
+        self._hub: Any = None
+        self._has_logged_error = False
+        self._watchdog = BackgroundLoop("time-limits", self._watch_slots, _WATCH_EVERY_S)
+        self._lease_keeper = SlotLeaseRenewer(self.app, lambda: self.slots)
+        self._next_start_at = 0.0
+        self._backoff = Backoff(_FIRST_PAUSE_S, _MAX_PAUSE_S)
+        #: The longest that a slot has needed for its `worker_process_init` handlers.
+        self._longest_start_s: float | None = None
+        self._starting_pids: set[int] = set()
+        #: The handlers that the slots have inherited for the signals that prefork sends in the main process.
+        self._signal_handlers: list[tuple[str, object]] = []
+        #: The monotonic time at which Celery started a cold shutdown.
+        self._cold_shutdown_since: float | None = None
+
+    # Celery's pool interface.
+
+    def on_start(self) -> None:
+        """Import the modules that the slots need, and fork the slots."""
+        configure_fork_start_method()
+        self._starter.preload_before_fork()
+        share_redis_connections()
+        self._signal_handlers = main_process_signal_handlers()
+        self._start_missing_slots()
+        for slot in self.slots:
+            slot.is_original = True
+        self._watchdog.start()
+        self._lease_keeper.start()
+
+    def on_close(self) -> None:
+        """Tell the slots to finish their current tasks and exit."""
+        self.is_stopping = True
+        for slot in self.slots:
+            slot.stop()
+
+    def on_stop(self) -> None:
+        """Wait for all slots to exit. The supervisor enforces the time limit for stopping."""
+        self.on_close()
+        if state.should_terminate is not None and state.should_terminate is not False:
+            self._cancel_tasks_after_shutdown_grace_period()
+        self._wait_for_all_slots_to_exit()
+
+    def on_terminate(self) -> None:
+        """Kill all slots. Their tasks are requeued without counting as crashes."""
+        self.on_close()
+        exit_deadline = time.monotonic() + _IDLE_EXIT_TIMEOUT_S
+        while any(slot.current_run() is None for slot in self.slots) and time.monotonic() < exit_deadline:
+            self._wait_for_any_slot_exit()
+            self.recover_and_replace_dead_slots()
+        self._is_killing_slots = True
+        for slot in self.slots:
+            slot.send_signal(signal.SIGKILL)
+        self._wait_for_all_slots_to_exit()
+
+    def terminate_job(self, pid: int, signal: int | None = None) -> None:
+        """Send a signal to the task that a process is running. Its request calls this to revoke or cancel it."""
+        if (run := self.mirror.runs.get(pid)) is not None:
+            run.slot.terminate(TerminationRequest(run.number, request=run.request), signal or TERM_SIGNAL)
+
+    def did_start_ok(self) -> bool:
+        return True
+
+    def register_with_event_loop(self, loop: Any) -> None:
+        """Do nothing. The parent's consumer calls `monitor_slots_from_event_loop` instead."""
+
+    @property
+    def num_processes(self) -> int:
+        return self.limit
+
+    def restart(self) -> None:
+        """Replace each slot after its current task."""
+        for slot in self.slots:
+            slot.restart()
+
+    def grow(self, n: int = 1) -> None:
+        """Add slots."""
+        self.limit += n
+        self._start_missing_slots()
+
+    def shrink(self, n: int = 1) -> None:
+        """Remove slots, idle ones first. A busy slot finishes its task before it exits."""
+        staying = [slot for slot in self.slots if not slot.is_retiring]
+        n = min(n, len(staying) - 1)
+        self.limit -= max(n, 0)
+        # The first slot stays, because it consumes the broadcast queues.
+        staying.sort(key=lambda slot: (slot.number == 1, slot.current_run() is not None, -slot.number))
+        for slot in staying[: max(n, 0)]:
+            slot.stop()
+            if slot.process is None and not slot.is_unsettled:
+                self._clean_up_exited_slot(slot)
+
+    @property
+    def info(self) -> dict[str, Any]:
+        options = self.options
+        return {
+            "implementation": f"{type(self).__module__}:{type(self).__name__}",
+            "max-concurrency": self.limit,
+            "processes": [slot.pid for slot in self.slots],
+            "max-tasks-per-child": options.get("maxtasksperchild") or "N/A",
+            "put-guarded-by-semaphore": False,
+            "timeouts": (options.get("soft_timeout") or 0, options.get("timeout") or 0),
+            "writes": "N/A",
+        }
+
+    @property
+    def consumers(self) -> int:
+        """The number of broker consumers that this worker has. The autoscaler uses it."""
+        return max(len(self.slots), 1)
+
+    @property
+    def not_ready_reason(self) -> str:
+        """Why none of the slots can consume, or "" if one can. The worker's heartbeat reports it."""
+        reasons = [_slot_not_ready_reason(slot) for slot in list(self.slots)]
+        return next(iter(reasons), "it has no slots") if all(reasons) else ""
+
+    @property
+    def failures(self) -> list[str]:
+        """The background loops that have died or stalled in a slot. The worker's heartbeat reports them."""
+        reports = ((slot, slot.memory.read_health()) for slot in list(self.slots))
+        return [
+            f"{health.failure} in slot {slot.number}"
+            for slot, health in reports
+            if health.failure and health.pid == slot.pid
+        ]
+
+    # The interface for the parent's consumer.
+
+    def set_consumer(self, consumer: Any) -> None:
+        """Store a reference to the parent's consumer."""
+        self._consumer = self.mirror.consumer = consumer
+
+    def require_supported_broker(self, connection: Any) -> None:
+        """Check that the broker allows the parent to settle a dead slot's messages.
+
+        Raises:
+            AppError: If it does not (APP-060).
+        """
+        if not connection_capabilities(connection).settles_for_slots:
+            raise AppError(
+                "APP-060",
+                f"the processes executor does not support the broker {connection.as_uri()}",
+                known=["sqlite://", "redis://", "rediss://", "sentinel://", "amqp://"],
+                fix='write executor = "prefork" for this pool',
+            )
+
+    def monitor_slots_from_event_loop(self, hub: Any) -> None:
+        """Monitor the slots from the parent's event loop. This is called again after each reconnection."""
+        self._hub = hub
+        hub.call_repeatedly(_MAINTAIN_EVERY_S, self.recover_and_replace_dead_slots)
+        hub.call_repeatedly(_WATCH_EVERY_S, self._publish_events)
+        for slot in self.slots:
+            self._watch_for_slot_exit(slot)
+        if state.revoked:
+            # The mingle step may have received revocations after the slots were forked.
+            revoked: Any = state.revoked
+            self.send_command_to_all_slots("revoke", task_ids=list(revoked))
+
+    def let_slots_run_tasks(self) -> None:
+        """Tell the slots that the worker has finished starting."""
+        self._starter.is_worker_ready = True
+        self._restart_slots_for_new_signal_handlers()
+        self.send_command_to_all_slots("ready")
+
+    def send_command_to_all_slots(self, command: str, **arguments: Any) -> None:
+        """Send a command to all slots."""
+        for slot in self.slots:
+            slot.send_command(command, **arguments)
+        self._watchdog.wake()
+
+    def refresh_worker_state(self, *, with_waiting: bool = False) -> None:
+        """Update Celery's worker state, and optionally ask the slots for the tasks that they have not started."""
+        queried = [slot for slot in self.slots if with_waiting and slot.query_waiting_tasks()]
+        if queried:
+            self._watchdog.wake()
+        self.mirror.update(self.slots, queried)
+        # The events of a task come before any that the parent sends about it.
+        self._publish_events()
+
+    def wait_for_soft_shutdown(self, wait: Callable[[], None]) -> None:
+        """Start no more tasks, and call Celery's `wait`, after which it cancels the tasks that are still running."""
+        self._cold_shutdown_since = time.monotonic()
+        self.on_close()
+        self.mirror.update(self.slots)
+        self._is_cold_shutdown_waiting = True
+        try:
+            wait()
+        finally:
+            self._is_cold_shutdown_waiting = False
+        with self._mirror_lock:
+            self.mirror.update(self.slots)
+
+    def recover_and_replace_dead_slots(self) -> None:
+        """Recover the tasks of dead slots, start replacements, and update Celery's worker state."""
+        for slot in list(self.slots):
+            if slot.process is None:
+                continue
+            slot.receive_file_descriptors()
+            if slot.exit_code() is not None:
+                self._on_slot_exit(slot)
+            else:
+                self._kill_if_stuck_at_startup(slot)
+                # This thread has already handled the worker's own copy of a signal that went to its process group.
+                if state.should_stop is None and state.should_terminate is None and not REMAP_SIGTERM:
+                    slot.terminate_if_signalled_externally()
+        self._recover_dead_slots()
+        if not self.is_stopping:
+            self._restart_slots_for_new_signal_handlers()
+            self._start_missing_slots()
+        self.refresh_worker_state()
+
+    def _publish_events(self) -> None:
+        try:
+            publish_slot_events(self._consumer.event_dispatcher, (slot.events for slot in self.slots))
+        except Exception as error:
+            # The event loop notices a lost connection by itself.
+            logger.warning("cannot publish the events of the slots: %r", error)
+
+    # Starting slots.
+
+    def _start_missing_slots(self) -> None:
+        while not self.is_stopping and state.should_stop is None and time.monotonic() >= self._next_start_at:
+            empty = next(
+                (item for item in self.slots if item.process is None and not item.is_unsettled), None
+            )
+            if empty is None:
+                if len([slot for slot in self.slots if not slot.is_retiring]) >= self.limit:
+                    return
+                numbers = {slot.number for slot in self.slots}
+                number = next(item for item in range(1, len(numbers) + 2) if item not in numbers)
+                empty = SlotProcessHandle(number, sorted(self.app.tasks))
+                self.slots.append(empty)
+            self._start_slot(empty)
+
+    def _start_slot(self, slot: SlotProcessHandle) -> None:
+        others = [other for other in self.slots if other is not slot]
+        signals.worker_before_create_process.send(sender=self)
+        self._starter.start(slot, others=others, consumer=self._consumer, hub=self._hub)
+        slot.is_original = False
+        self._starting_pids.add(slot.pid)
+        self._watch_for_slot_exit(slot)
+
+    def _kill_if_stuck_at_startup(self, slot: SlotProcessHandle) -> None:
+        """Apply `worker_proc_alive_timeout` to a later process, on top of the time that its predecessors needed.
+
+        Like prefork, the pool waits for its first processes indefinitely.
+        """
+        if slot.pid not in self._starting_pids:
+            return
+        spent_s, timeout_s = time.monotonic() - slot.started_at, self.app.conf.worker_proc_alive_timeout
+        if slot.memory[Field.INITIALIZED]:
+            self._starting_pids.discard(slot.pid)
+            self._longest_start_s = max(self._longest_start_s or 0.0, spent_s)
+            return
+        if slot.is_original or self._longest_start_s is None:
+            return
+        if spent_s > timeout_s + self._longest_start_s:
+            logger.error(
+                "%s did not start within worker_proc_alive_timeout (%s s)", slot.process.name, timeout_s
+            )
+            slot.send_signal(signal.SIGKILL)
+
+    def _restart_slots_for_new_signal_handlers(self) -> None:
+        """Fork the slots again if the application has connected a handler that only they can call."""
+        previous, self._signal_handlers = self._signal_handlers, main_process_signal_handlers()
+        if added := [name for name, handler in self._signal_handlers if (name, handler) not in previous]:
+            logger.warning(
+                "restarting the slots, because a %s handler was connected after they had started. It will run in "
+                'the slots. To run it in the main process, write executor = "prefork" for this pool.',
+                added[0],
+            )
+            self.restart()
+
+    def _watch_for_slot_exit(self, slot: SlotProcessHandle) -> None:
+        """Make the event loop check the slots as soon as this slot's process exits."""
+        if self._hub is None or slot.process is None or slot.process.exitcode is not None:
+            return
+        hub, sentinel = self._hub, slot.process.sentinel
+
+        def on_process_exit() -> None:
+            hub.remove_reader(sentinel)
+            self.recover_and_replace_dead_slots()
+
+        hub.add_reader(sentinel, on_process_exit)
+
+    # Handling exits.
+
+    def _on_slot_exit(self, slot: SlotProcessHandle) -> None:
+        code, run = slot.exit_code() or 0, slot.current_run()
+        slot.receive_file_descriptors()
+        consumer, termination = slot.memory.read_consumer_id(), slot.order
+        if self._hub is not None:
+            with suppress(Exception):
+                self._hub.remove_reader(slot.process.sentinel)
+        name = slot.process.name
+        slot.close_pipes_and_forget_process()
+        self._starting_pids.discard(slot.pid)
+        self._publish_events()
+        # The exit code proves nothing, because a library can call exit(0) in the middle of a task.
+        if slot.memory[Field.STOPPED]:
+            self._backoff.reset()
+            self._clean_up_exited_slot(slot)
+            return
+        slot.memory.write_health(SlotHealth())
+        if run is None or termination is None:
+            logger.error("Process %r pid:%r exited with %r", name, slot.pid, human_status(code))
+        if slot.memory.has_started_a_task or time.monotonic() - slot.started_at >= _EARLY_CRASH_S:
+            self._backoff.reset()
+        else:
+            self._next_start_at = time.monotonic() + self._backoff.next_delay_s()
+        slot.is_unsettled = True
+        self._unrecovered_slots.append(
+            DeadSlot(slot, slot.pid, code, run, consumer, termination, self._is_killing_slots)
+        )
+
+    def _clean_up_exited_slot(self, slot: SlotProcessHandle) -> None:
+        slot.is_unsettled = False
+        slot.release_broker_resources()
+        if slot.is_retiring or self.is_stopping:
+            self.slots.remove(slot)
+            self.mirror.keep_task_counts_of_removed_slot(slot)
+            slot.close()
+
+    def _recover_dead_slots(self) -> None:
+        while self._unrecovered_slots:
+            dead = self._unrecovered_slots[0]
+            try:
+                recover_dead_slot_messages(self.app, self._consumer, dead)
+            except Exception as error:  # retry until the broker is available again
+                if not self._has_logged_error:
+                    logger.warning(
+                        "cannot recover the tasks of process %d yet; retrying: %r", dead.pid, error
+                    )
+                self._has_logged_error = True
+                return
+            self._has_logged_error = False
+            self._unrecovered_slots.pop(0)
+            self._clean_up_exited_slot(dead.slot)
+
+    # Time limits and shutdown.
+
+    def _watch_slots(self) -> None:
+        now = time.monotonic()
+        for slot in list(self.slots):
+            if state.should_stop is not None and not self.is_stopping:
+                # The event loop may take a while to notice the shutdown.
+                slot.restart()
+            slot.enforce_time_limits(now)
+            if slot.request_flush_if_task_is_slow(now):
+                self._lease_keeper.wake()
+            slot.write_commands()
+        with self._mirror_lock:
+            if self._is_cold_shutdown_waiting:
+                # A second signal makes Celery cancel the running tasks before its wait has ended.
+                self.mirror.update(list(self.slots))
+
+    def _wait_for_any_slot_exit(self) -> None:
+        wait([slot.process.sentinel for slot in self.slots if slot.process is not None], _WATCH_EVERY_S)
+
+    def _cancel_tasks_after_shutdown_grace_period(self) -> None:
+        """Cancel the tasks that outlast the grace period of a cold shutdown.
+
+        Celery has already cancelled the tasks that it knew about, but may have missed one that had only just started.
+        """
+        now = time.monotonic()
+        give_up_at = (self._cold_shutdown_since or now) + self.app.conf.worker_soft_shutdown_timeout
+        while any(slot.current_run() is not None for slot in self.slots) and time.monotonic() < give_up_at:
+            self._wait_for_any_slot_exit()
+            self.recover_and_replace_dead_slots()
+        self.refresh_worker_state()
+        cancel_running_requests(self._consumer)
+
+    def _wait_for_all_slots_to_exit(self) -> None:
+        """Wait for the remaining slots to exit, and recover their tasks."""
+        while any(slot.process is not None for slot in self.slots):
+            self._wait_for_any_slot_exit()
+            self.recover_and_replace_dead_slots()
+        give_up_at = time.monotonic() + _RECOVERY_TIMEOUT_S
+        while self._unrecovered_slots and time.monotonic() < give_up_at:
+            self._recover_dead_slots()
+            time.sleep(_WATCH_EVERY_S)
+        self._watchdog.stop()
+        self._lease_keeper.stop()
+
+
+def _slot_not_ready_reason(slot: SlotProcessHandle) -> str:
+    health = slot.memory.read_health()
+    is_recycling = health.pid and time.monotonic() - slot.started_at < _RECYCLE_S
+    if health.pid == slot.pid or is_recycling:
+        return health.not_ready_reason
+    return "its slots have not started to consume"

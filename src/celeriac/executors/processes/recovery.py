@@ -1,0 +1,121 @@
+"""Recovery after a slot dies: its running task gets an outcome, and its prefetched tasks are requeued."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, NamedTuple, cast
+
+from billiard.common import human_status
+from billiard.einfo import ExceptionInfo
+from celery.exceptions import TimeLimitExceeded, WorkerLostError
+from celery.utils.log import get_logger
+
+from celeriac.executors.processes.message_copy import build_request, restore_message
+from celeriac.executors.processes.slot import SlotProcessHandle, TerminationRequest
+from celeriac.executors.processes.slot_memory import RunningTaskRecord
+from celeriac.plan.brokers import connection_capabilities
+from celeriac.transports.channel import LeasingChannel
+from celeriac.transports.driver import channel_extensions_or_default
+
+if TYPE_CHECKING:
+    from celery import Celery
+
+logger = get_logger("celeriac.pools.processes.recovery")  # The name that logging settings use.
+
+
+class DeadSlot(NamedTuple):
+    """A slot's process that exited abnormally.
+
+    Attributes:
+        run: The task that it was running, if any.
+        order: The parent's termination request, or None if the parent did not kill it.
+        is_dropped: Whether it was killed by a cold shutdown, which is not the task's fault.
+    """
+
+    slot: SlotProcessHandle
+    pid: int
+    exit_code: int
+    run: RunningTaskRecord | None
+    consumer: str
+    order: TerminationRequest | None
+    is_dropped: bool
+
+
+def recover_dead_slot_messages(app: Celery, consumer: Any, dead: DeadSlot) -> None:
+    """Settle all messages of a dead slot, and then release its lease or connection.
+
+    This raises the broker's error if the broker is unavailable. Calling it again does not settle any message twice.
+    """
+    with app.connection_for_write() as connection:
+        tag = dead.run.tag if dead.run is not None else ""
+        message: Any = None
+        others: list[Any] = []
+        channel: LeasingChannel | None = None
+        if dead.consumer and connection_capabilities(connection).inherits:
+            channel = cast(LeasingChannel, connection.default_channel)
+            message, others = channel.take_over_dead_consumer_messages(dead.consumer, tag)
+        if message is None and dead.run is not None:
+            message = _read_running_message_copy(app, dead, dead.run)
+        errors = (*connection.connection_errors, *connection.channel_errors)
+        if message is not None and dead.run is not None:
+            try:
+                _settle_running_message(app, consumer, dead, dead.run, message, errors)
+            except Exception:
+                # It comes from the application's Request or handler.
+                logger.exception("cannot record the outcome of %s[%s]", dead.run.name, dead.run.task_id)
+                if not message.acknowledged:
+                    message.reject_log_error(logger, errors, requeue=True)
+        for other in others:
+            other.reject_log_error(logger, errors, requeue=True)
+        if channel is not None:
+            channel.end_dead_consumer_lease(dead.consumer)
+    dead.slot.release_broker_resources()
+
+
+def _read_running_message_copy(app: Celery, dead: DeadSlot, run: RunningTaskRecord) -> Any:
+    wire = dead.slot.wire
+    message = restore_message(dead.slot.copy.read(), wire)
+    task = app.tasks.get(message.headers.get("task") or run.name)
+    if task is not None and not task.acks_late:
+        return restore_message(dead.slot.copy.read())
+    # Without a duplicate socket, the broker has either redelivered the message or received its acknowledgement.
+    return message if wire is not None else None
+
+
+def _settle_running_message(
+    app: Celery, consumer: Any, dead: DeadSlot, run: RunningTaskRecord, message: Any, errors: tuple[Any, ...]
+) -> None:
+    termination = dead.order if dead.order is not None and dead.order.number == run.number else None
+    is_bystander = termination is None and (dead.is_dropped or dead.order is not None)
+    if termination is not None and not termination.limit_s:
+        # The outcome is already announced. A revoked task was acknowledged then, and a cancelled one runs again.
+        if message.acknowledged:
+            return
+        if termination.request.was_revoked:
+            message.ack_log_error(logger, errors)
+        else:
+            message.reject_log_error(logger, errors, requeue=True)
+    elif is_bystander and not message.acknowledged:
+        # The process was killed for an unrelated reason, so requeue the task without counting a crash.
+        message.reject_log_error(logger, errors, requeue=True)
+    else:
+        if not message.acknowledged:
+            # Do this first, so that the crash counts even if the request cannot be built.
+            channel_extensions_or_default(message.channel).mark_started(message.delivery_tag)
+        request = build_request(app, consumer, message, errors)
+        request.time_start, request.worker_pid = run.began, dead.pid
+        request.acknowledged = message.acknowledged
+        if termination is None:
+            status = human_status(dead.exit_code)
+            lost = WorkerLostError(f"Worker exited prematurely: {status} Job: {run.number // 2}.")
+            request.on_failure(_build_exception_info(lost))
+        else:
+            # A prefork pool calls both, in this order.
+            request.on_failure(_build_exception_info(TimeLimitExceeded(termination.limit_s)))
+            request.on_timeout(False, termination.limit_s)
+
+
+def _build_exception_info(error: Exception) -> ExceptionInfo:
+    try:
+        raise error
+    except type(error):
+        return ExceptionInfo()

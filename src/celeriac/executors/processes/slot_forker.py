@@ -1,0 +1,87 @@
+"""Forking a slot's process, and closing the resources that it must not inherit."""
+
+from __future__ import annotations
+
+import gc
+from collections.abc import Iterable
+from typing import TYPE_CHECKING, Any
+
+from celery.worker.consumer.events import Events
+
+from celeriac.executors.processes.child import SlotProcessController
+from celeriac.executors.processes.consumer_classes import build_slot_consumer_class
+from celeriac.executors.processes.rate_limits import SharedRateLimitFile
+from celeriac.executors.processes.slot import SlotLink, SlotProcessHandle
+from celeriac.executors.processes.slot_worker import SlotWorker
+
+if TYPE_CHECKING:
+    from celery import Celery
+
+
+class SlotProcessForker:
+    """Forks the slots of one worker. `options` are Celery's pool options."""
+
+    def __init__(self, app: Celery, hostname: str, options: dict[str, Any]) -> None:
+        self._app, self._hostname, self._options = app, hostname, options
+        self._rate_limits = SharedRateLimitFile()
+        #: Whether new slots may run tasks at once, because the worker has finished starting.
+        self.is_worker_ready = False
+
+    def preload_before_fork(self) -> None:
+        """Create the objects that all slots need before forking, so that they share the memory."""
+        app = self._app
+        app.finalize()
+        _ = app.backend, app.amqp.queues, app.amqp.Producer, app.events.Dispatcher
+        # A garbage collection in a child would copy every shared page.
+        gc.collect()
+        gc.freeze()
+
+    def start(
+        self, slot: SlotProcessHandle, *, others: Iterable[SlotProcessHandle], consumer: Any, hub: Any
+    ) -> None:
+        """Fork a process for a slot.
+
+        Args:
+            slot: The slot.
+            others: The pool's other slots, whose descriptors the child closes.
+            consumer: The parent's consumer.
+            hub: The parent's event loop, if it exists yet.
+        """
+        others = list(others)
+
+        def close_inherited_resources() -> None:
+            # If a pipe stayed open here, its slot would not notice the parent's death.
+            slot.close_pipes()
+            for other in others:
+                other.close_pipes()
+                other.release_broker_resources()
+            if hub is not None:
+                hub.poller.close()
+
+        def build_worker(link: SlotLink) -> SlotWorker:
+            return SlotWorker(self._app, self._hostname, close_inherited_resources, lambda: consume(link))
+
+        def consume(link: SlotLink) -> int:
+            return SlotProcessController(
+                self._app,
+                self._hostname,
+                link,
+                consumer=build_slot_consumer_class(type(consumer).base_class),
+                options=self._options,
+                settings={
+                    "initial_prefetch_count": consumer.prefetch_multiplier,
+                    "prefetch_multiplier": consumer.prefetch_multiplier,
+                    "disable_rate_limits": bool(consumer.disable_rate_limits),
+                },
+                task_events=sends_task_events(consumer),
+                rate_limits=self._rate_limits,
+                is_worker_ready=self.is_worker_ready,
+            ).run_until_stopped()
+
+        slot.start(build_worker)
+
+
+def sends_task_events(consumer: Any) -> bool:
+    """Return whether the worker currently sends task events, which remote control can change."""
+    sender = consumer.event_dispatcher or consumer.blueprint.steps.get(Events.name)
+    return sender is not None and sender.enabled and (not sender.groups or "task" in sender.groups)

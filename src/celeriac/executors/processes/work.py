@@ -1,0 +1,192 @@
+"""The pool inside a slot, which runs one task at a time in the slot's main thread."""
+
+from __future__ import annotations
+
+import os
+import signal
+import sys
+import time
+from collections.abc import Callable
+from types import FrameType
+from typing import TYPE_CHECKING, Any
+
+from billiard.compat import mem_rss
+from billiard.einfo import ExceptionInfo
+from billiard.exceptions import SoftTimeLimitExceeded
+from celery.concurrency.base import BasePool
+from celery.utils.log import get_logger
+
+from celeriac.compat.billiard import has_received_termination_signal
+from celeriac.compat.worker import exit_like_prefork_child_on_signal
+from celeriac.executors.processes.slot_memory import Field, SlotSharedMemory
+from celeriac.executors.processes.slow_tasks import SlowTaskWorkReleaser
+
+if TYPE_CHECKING:
+    from celery import Celery
+
+logger = get_logger("celeriac.pools.processes.work")  # The name that logging settings use.
+
+
+class InlineSlotPool(BasePool):
+    """Runs each task immediately, and records it in shared memory so that the parent can enforce its limits.
+
+    Args:
+        memory: The slot's shared memory.
+        app: The Celery app.
+        slow_tasks: Releases the slot's batched work when a task is slow.
+        limits: The default soft and hard time limits in seconds, or 0 for none.
+        max_tasks: The number of tasks after which to recycle the process, or None.
+        max_memory_kib: The memory use above which to recycle the process, or None.
+        on_recycle: Called when one of these two limits is reached.
+    """
+
+    #: The body does not pass through a pipe, so it need not be converted.
+    body_can_be_buffer = True
+
+    def __init__(
+        self,
+        memory: SlotSharedMemory,
+        *,
+        app: Celery,
+        slow_tasks: SlowTaskWorkReleaser,
+        limits: tuple[float, float],
+        max_tasks: int | None,
+        max_memory_kib: int | None,
+        on_recycle: Callable[[], None],
+    ) -> None:
+        super().__init__(1, app=app)
+        self._memory, self._slow_tasks = memory, slow_tasks
+        self._soft_s, self._hard_s = limits
+        self._max_tasks, self._max_memory_kib = max_tasks, max_memory_kib
+        self._on_recycle = on_recycle
+        self._runs = 0
+        self._pid = os.getpid()
+        self._number = 0
+        self._timeout_callback: Callable[..., Any] | None = None
+        self._run_soft_s = 0.0
+        #: The parent's requests whose signals have arrived.
+        self._signalled_runs = {Field.SOFT_LIMITED_RUN: 0, Field.TERMINATED_RUN: 0}
+        #: The request that is being executed.
+        self.request: Any = None
+
+    @property
+    def num_processes(self) -> int:
+        return 1
+
+    def install_signal_handlers(self) -> None:
+        """Replace billiard's handlers with ones that first check which run a signal is meant for."""
+        for number in (signal.SIGUSR1, signal.SIGTERM, signal.SIGQUIT):
+            signal.signal(number, self._on_signal)
+
+    def _on_signal(self, signum: int, frame: FrameType | None) -> None:
+        if os.getpid() != self._pid:
+            # A process that a task has forked inherits this handler, and must not act for the slot.
+            signal.signal(signum, signal.SIG_DFL)
+            signal.raise_signal(signum)
+        elif signum == signal.SIGUSR1:
+            self._on_soft_limit_signal()
+        else:
+            self._on_terminate_signal(signum, frame)
+
+    def on_apply(
+        self,
+        target: Any,
+        args: Any = None,
+        kwargs: Any = None,
+        callback: Any = None,
+        accept_callback: Any = None,
+        timeout_callback: Any = None,
+        error_callback: Any = None,
+        soft_timeout: float | None = None,
+        timeout: float | None = None,
+        **_: Any,
+    ) -> None:
+        request, slow_tasks = self.request, self._slow_tasks
+        self._timeout_callback = timeout_callback
+        self._run_soft_s = soft_timeout or self._soft_s
+        accept_callback(self._pid, time.monotonic())
+        prefetched = slow_tasks.release_work_if_slow(request.type)
+        started_at = time.monotonic()
+        number = self._memory.next_run_number
+        slow_tasks.unlock_consumer_for_task_start()
+        try:
+            try:
+                self._number = number
+                self._memory.record_task_start(
+                    request.id,
+                    request.type,
+                    str(request.message.delivery_tag),
+                    self._run_soft_s,
+                    timeout or self._hard_s,
+                    prefetched,
+                )
+                outcome = target(*args, **kwargs or {})
+            finally:
+                self._number = 0
+                slow_tasks.lock_consumer_after_task_end()
+        except BaseException as error:
+            code = _exit_code_of(error)
+            self._exit_if_forked_by_task(code)
+            # An exiting process leaves the task marked as running, for the parent to recover.
+            if has_received_termination_signal():
+                raise
+            if isinstance(error, SystemExit | KeyboardInterrupt):
+                # Celery's `WorkerShutdown` would otherwise stop the consumer, and requeue the task uncounted.
+                sys.exit(code)
+            # Another exception, such as asyncio.CancelledError, fails the task as it does with prefork.
+            self._memory.record_task_end()
+            error_callback(ExceptionInfo())
+        else:
+            self._exit_if_forked_by_task(0)
+            if has_received_termination_signal():
+                self._end_process_that_survived_termination(number)
+            callback(outcome)
+            self._memory.record_task_end()
+        slow_tasks.record_run_time(request.type, time.monotonic() - started_at)
+        self._recycle_if_task_or_memory_limit_reached()
+
+    def _exit_if_forked_by_task(self, code: int) -> None:
+        """End a process that the task has forked, which would otherwise continue as a second copy of the slot."""
+        if os.getpid() != self._pid:
+            os._exit(code)
+
+    def _end_process_that_survived_termination(self, number: int) -> None:
+        if self._memory[Field.TIMED_OUT_RUN] == number:
+            sys.exit(1)
+        # billiard's handler works only once.
+        self._on_recycle()
+
+    def _recycle_if_task_or_memory_limit_reached(self) -> None:
+        self._runs += 1
+        if self._max_tasks and self._runs >= self._max_tasks:
+            self._on_recycle()
+        elif self._max_memory_kib and mem_rss() > self._max_memory_kib:
+            logger.info("child process exiting after exceeding memory limit (%dKiB)", self._max_memory_kib)
+            self._on_recycle()
+
+    def _on_soft_limit_signal(self) -> None:
+        if self._number and self._memory[Field.SOFT_LIMITED_RUN] == self._number:
+            self._note_signal_of_parent(Field.SOFT_LIMITED_RUN)
+            if self._timeout_callback is not None and self._run_soft_s:
+                self._timeout_callback(True, self._run_soft_s)
+            raise SoftTimeLimitExceeded()
+        if not self._note_signal_of_parent(Field.SOFT_LIMITED_RUN) and self._number:
+            raise SoftTimeLimitExceeded()
+
+    def _on_terminate_signal(self, signum: int, frame: FrameType | None) -> None:
+        is_from_parent = self._note_signal_of_parent(Field.TERMINATED_RUN)
+        if self._number and self._memory[Field.TERMINATED_RUN] == self._number:
+            exit_like_prefork_child_on_signal(signum, frame)
+        if not is_from_parent:
+            # Only the parent knows whether the signal went to the whole worker, in which case the task may finish.
+            self._memory[Field.EXTERNAL_SIGNAL] = signum
+
+    def _note_signal_of_parent(self, field: Field) -> bool:
+        """Return whether a request of the parent explains a signal. The run that it was for may have ended."""
+        previous, self._signalled_runs[field] = self._signalled_runs[field], self._memory[field]
+        return previous != self._signalled_runs[field]
+
+
+def _exit_code_of(error: BaseException) -> int:
+    code = (error.code or 0) if isinstance(error, SystemExit) else 1
+    return code if isinstance(code, int) else 1

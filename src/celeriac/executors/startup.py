@@ -1,0 +1,73 @@
+"""Set-up that every worker needs, whichever executor it uses. Only workers import this module."""
+
+from __future__ import annotations
+
+import os
+import signal
+import time
+from _thread import start_new_thread
+from typing import Any
+
+from billiard.common import REMAP_SIGTERM
+from celery import signals
+from celery.apps.worker import install_worker_term_handler
+from celery.concurrency import get_implementation
+
+from celeriac.compat.worker import make_shutdown_signal_lock_reentrant
+from celeriac.events import emit
+from celeriac.executors.time_limits import unenforced_time_limit_warnings
+
+_EXECUTORS_BY_MODULE = {
+    "celery.concurrency.thread": "threads",
+    "celery.concurrency.solo": "solo",
+    "celery.concurrency.gevent": "gevent",
+    "celery.concurrency.eventlet": "eventlet",
+    "celeriac.executors.asyncio.pool": "asyncio",
+}
+
+
+def on_worker_init(sender: Any, **_: Any) -> None:
+    """Finish setting up a worker once its logging and signal handlers are in place. Connected to `worker_init`."""
+    make_shutdown_signal_lock_reentrant()
+    signals.worker_ready.connect(_on_worker_ready, weak=False, dispatch_uid=__name__)
+
+
+def _on_worker_ready(sender: Any, **_: Any) -> None:
+    worker = sender.controller
+    if not hasattr(worker.app, "celeriac"):
+        return
+    if REMAP_SIGTERM == "SIGQUIT":
+        _install_warm_then_cold_sigterm_handler(worker)
+    _warn_of_unenforced_time_limits(worker)
+
+
+def _warn_of_unenforced_time_limits(worker: Any) -> None:
+    modules = (base.__module__ for base in get_implementation(worker.pool_cls).__mro__)
+    executor = next((_EXECUTORS_BY_MODULE[name] for name in modules if name in _EXECUTORS_BY_MODULE), None)
+    if executor is not None:
+        queues = worker.app.amqp.queues.consume_from
+        for warning in unenforced_time_limit_warnings(
+            worker.app, executor, queues, f"worker {worker.hostname}"
+        ):
+            emit("worker", "app.misconfigured", problem=warning)
+
+
+def _install_warm_then_cold_sigterm_handler(worker: Any) -> None:
+    """Make SIGTERM start a warm shutdown, which turns cold when the soft shutdown timeout expires.
+
+    Celery's own handler for `REMAP_SIGTERM=SIGQUIT` sleeps for the whole timeout, even if the tasks finish earlier.
+    """
+    conf = worker.app.conf
+
+    def start_cold_shutdown_timer(_worker: object) -> None:
+        timeout_s, conf.worker_soft_shutdown_timeout = conf.worker_soft_shutdown_timeout, 0
+        # A second SIGTERM finds a timeout of 0 and cancels the tasks, as it does in Celery. `Thread.start` would
+        # block, which gevent forbids in a signal handler.
+        start_new_thread(_send_sigquit_after, (timeout_s,))
+
+    install_worker_term_handler(worker, how="Warm", callback=start_cold_shutdown_timer, exitcode=os.EX_OK)
+
+
+def _send_sigquit_after(delay_s: float) -> None:
+    time.sleep(delay_s)
+    os.kill(os.getpid(), signal.SIGQUIT)

@@ -1,0 +1,136 @@
+"""The exact call of a task, which a worker reports so that an operator can run the task again.
+
+A call is reported only if it reveals nothing that the task's history would hide.
+"""
+
+from __future__ import annotations
+
+import ast
+from typing import Any, NamedTuple
+
+from celery.utils.saferepr import saferepr
+from kombu.utils import json as kombu_json
+
+from celeriac.flow.identity import key_from_task_arguments
+from celeriac.message import TaskMessage, wire
+from celeriac.plan.tables.tasks import Arguments
+from celeriac.redaction import redacted, redacted_values
+
+CALL_CHARS_MAX = 8 * 1024
+#: Larger messages are not examined. A body also contains the rest of the task's workflow.
+_BODY_BYTES_MAX = 64 * 1024
+#: Headers that describe one delivery, workflow or trace. A copy of the task gets its own.
+_DELIVERY_HEADERS = frozenset(
+    {
+        *("lang", "task", "id", "eta", "expires", "retries", "root_id", "parent_id", "group", "group_index"),
+        *("argsrepr", "kwargsrepr", "origin", "replaced_task_nesting", "compression", "redelivered"),
+        *(
+            "periodic_task_name",
+            "x-death",
+            "x-delivery-count",
+            "x-acquired-count",
+            "traceparent",
+            "tracestate",
+        ),
+        # These become options.
+        *("timelimit", "shadow", "ignore_result"),
+    }
+)
+_DELIVERY_HEADER_PREFIXES = (*wire.PREFIXES, "x-first-death-", "x-last-death-", "sentry-")
+_json: Any = kombu_json
+
+
+class ExactCall(NamedTuple):
+    """The arguments that a task received, and the options of `apply_async` that reproduce its message."""
+
+    args: list[Any]
+    kwargs: dict[str, Any]
+    options: dict[str, Any]
+
+    @property
+    def has_private_options(self) -> bool:
+        """Whether the options carry application data, which only `arguments = "full"` allows to be stored."""
+        return "key" in self.options or not wire.SET_BY_APPLICATION.issuperset(
+            self.options.get("headers", ())
+        )
+
+
+def encode_call(request: Any, allowed: Arguments) -> str | None:
+    """Return the call of a Celery request as JSON, or None if it must not be recorded or cannot be reproduced."""
+    message = request.message
+    headers, args, kwargs = message.headers, request.args, request.kwargs
+    if (
+        allowed == "none"
+        or message.content_type != "application/json"
+        or TaskMessage(headers=headers).calls is not None
+    ):
+        return None
+    if len(message.body) > _BODY_BYTES_MAX or (
+        allowed != "full" and str in map(type, (*args, *kwargs.values()))
+    ):
+        return None
+    # A sender hides arguments by replacing these two headers. Celery also shortens them.
+    if not (
+        _is_shown_in_full(headers.get("kwargsrepr"), kwargs)
+        and _is_shown_in_full(headers.get("argsrepr"), tuple(args), args)
+    ):
+        return None
+    call = ExactCall(args, kwargs, _options_of_request(request))
+    if allowed != "full" and call.has_private_options:
+        return None
+    try:
+        text: str = _json.dumps(call)
+    except (TypeError, ValueError, RecursionError):
+        return None
+    has_secret = redacted(text) != text or redacted_values(call) != list(call)
+    return None if has_secret or len(text) > CALL_CHARS_MAX else text
+
+
+def decode_call(text: str) -> ExactCall | None:
+    """Return the call that `encode_call` wrote, or None if the text is anything else."""
+    try:
+        match _json.loads(text):
+            case [list(args), dict(kwargs), dict(options)] if isinstance(options.get("headers", {}), dict):
+                return ExactCall(args, kwargs, options)
+    except (ValueError, TypeError, KeyError, ArithmeticError, RecursionError):
+        pass
+    return None
+
+
+def _is_shown_in_full(shown: object, *forms: object) -> bool:
+    if any(shown == repr(form) for form in forms):
+        return True
+    # Celery's own format differs from `repr` in how it quotes strings.
+    if any(shown == saferepr(form, maxlevels=0) for form in forms):
+        return True
+    # The sender formatted tuples and numeric keys before JSON turned them into lists and strings.
+    try:
+        return len(str(shown)) <= CALL_CHARS_MAX and bool(
+            _json.dumps(ast.literal_eval(str(shown))) == _json.dumps(forms[0])
+        )
+    except (ValueError, SyntaxError, TypeError, RecursionError, MemoryError):
+        return False
+
+
+def _options_of_request(request: Any) -> dict[str, Any]:
+    headers: dict[str, Any] = request.message.headers
+    time_limit, soft_time_limit = headers.get("timelimit") or (None, None)
+    options = {
+        "headers": {
+            name: value
+            for name, value in headers.items()
+            if name not in _DELIVERY_HEADERS
+            and (name in wire.SET_BY_APPLICATION or not name.startswith(_DELIVERY_HEADER_PREFIXES))
+            and (value or name not in ("stamps", "stamped_headers"))
+        },
+        "priority": request.message.properties.get("priority"),
+        "time_limit": time_limit,
+        "soft_time_limit": soft_time_limit,
+        "shadow": headers.get("shadow"),
+        "ignore_result": headers.get("ignore_result"),
+    }
+    if (key := TaskMessage(headers=headers).key) and key != key_from_task_arguments(
+        request.task, request.args, request.kwargs
+    ):
+        options["key"] = key
+    return {name: value for name, value in options.items() if value}

@@ -1,0 +1,381 @@
+"""Conversion of Celery's task events into run records, with only the arguments that the plan allows to be stored."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any
+
+import msgspec
+
+from celeriac.history.calls import CALL_CHARS_MAX, decode_call
+from celeriac.message.wire import parse_tags_header
+from celeriac.plan.tables.tasks import Arguments
+from celeriac.records import (
+    Description,
+    EventDetail,
+    PlannedStep,
+    Run,
+    RunError,
+    RunEvent,
+    RunState,
+    Tag,
+    escape_for_storage,
+)
+from celeriac.redaction import sanitize
+from celeriac.units import parse_timestamp, valid_timestamp
+
+ID_CHARS_MAX = 512
+NAME_CHARS_MAX = 512
+LETTER_CHARS_MAX = 64
+ERROR_CHARS_MAX = 4 * 1024
+TRACEBACK_CHARS_MAX = 16 * 1024
+LOG_LINES_MAX, LOG_CHARS_MAX = 20, 500
+STEPS_MAX = 30
+_NO_DETAIL = EventDetail()
+_DETAIL_FIELDS = frozenset(EventDetail.__struct_fields__)
+_COUNT_MAX = 2**31 - 2
+_TIMESTAMP_MAX = 1e11
+_DRAINING_BACKDATE_S = 0.001
+
+_STATES: dict[str, RunState | Callable[[Mapping[str, Any]], RunState]] = {
+    "task-sent": "sent",
+    "task-received": "received",
+    # It is dated to just before the start of its attempt, so that it does not change the state of the run.
+    "celeriac-draining": "received",
+    "task-started": "running",
+    "task-succeeded": "succeeded",
+    "task-failed": "failed",
+    "task-retried": "retrying",
+    "task-cancelled": "returned",
+    "task-revoked": lambda event: "expired" if event.get("expired") is True else "revoked",
+    "task-rejected": lambda event: "returned" if event.get("requeue") is True else "rejected",
+}
+_FULLY_DESCRIBED_EVENTS = frozenset({"task-sent", "task-received"})
+#: Celery reports a retry as `Retry(message, exception, when)`.
+_RETRY_REPR = re.compile(
+    r"""Retry\((?:Retry\(\.\.\.\)|None|'[^']*'|"[^"]*"), (?P<error>.*), """
+    r"(?:None|[\d.]+|datetime\.datetime\(.*\))\)",
+    re.DOTALL,
+)
+_EXCEPTION_NAME = re.compile(r"[A-Za-z_][\w.]{0,200}(?=\()", re.ASCII)
+
+
+class UnreadableEvent(ValueError):
+    """An event is malformed. The message is one of a few fixed reasons, so that errors can be counted by reason."""
+
+
+def decode_event_batch(body: bytes | str) -> Iterator[object]:
+    """Yield the events in a message, which holds one event or a batch.
+
+    Raises:
+        UnreadableEvent: If the body is not JSON.
+    """
+    decoded: Any
+    try:
+        decoded = msgspec.json.decode(body)
+    except (ValueError, RecursionError):
+        try:
+            # The standard decoder is slower, but accepts lone surrogates, NaN and invalid UTF-8.
+            decoded = json.loads(body if isinstance(body, str) else body.decode("utf-8", "replace"))
+        except (ValueError, RecursionError):
+            raise UnreadableEvent("it is not JSON") from None
+    yield from decoded if isinstance(decoded, list) else [decoded]
+
+
+def run_from_event(event: object, allowed: Arguments) -> Run | None:
+    """Convert a task event into a run, omitting invalid optional fields. Return None for any other kind of event.
+
+    Raises:
+        UnreadableEvent: If the event lacks a type, a task id or a timestamp.
+    """
+    if not isinstance(event, dict):
+        raise UnreadableEvent("it is not an event")
+    kind = event.get("type")
+    if not isinstance(kind, str):
+        raise UnreadableEvent("it has no type")
+    state = _STATES.get(kind)
+    if state is None:
+        return None
+    task_id = event.get("uuid")
+    if not isinstance(task_id, str) or not task_id:
+        raise UnreadableEvent("it names no task")
+    if len(task_id) > ID_CHARS_MAX:
+        raise UnreadableEvent("its task id is too long")
+    at = valid_timestamp(event.get("timestamp"))
+    if at is None:
+        raise UnreadableEvent("it has no time")
+    if kind == "celeriac-draining":
+        at -= _DRAINING_BACKDATE_S
+    if kind == "task-retried":
+        event = _with_cause_of_retry(event)
+    sent_at = valid_timestamp(event["sent_at"]) if "sent_at" in event else None
+    if kind == "task-sent":
+        # Celery emits this event after publishing. Celeriac's senders add the actual send time.
+        at = sent_at = at if sent_at is None else min(at, sent_at)
+    run_event = RunEvent(
+        at,
+        state if isinstance(state, str) else state(event),
+        None if kind == "task-sent" else _storable_name_or_none(event.get("hostname")),
+        _attempt_number_from_retries(event.get("retries")),
+        _count_or_zero(event["generation"]) if "generation" in event else 0,
+        sent_at,
+        _non_negative_float_or_none(event["runtime"]) if "runtime" in event else None,
+        None if event.keys().isdisjoint(_DETAIL_FIELDS) else _read_optional_event_fields(event, allowed),
+    )
+    return Run(
+        task_id=escape_for_storage(task_id)[:ID_CHARS_MAX],
+        history=(run_event,),
+        description=_read_task_description(event, at, allowed, is_full=kind in _FULLY_DESCRIBED_EVENTS),
+        mishap=_read_exception_from_event(event, at)
+        if "exception" in event or "traceback" in event
+        else None,
+    )
+
+
+def _with_cause_of_retry(event: dict[str, Any]) -> dict[str, Any]:
+    """Replace Celery's `Retry` wrapper by the exception inside it, and name that exception's class."""
+    error = event.get("exception")
+    if not isinstance(error, str):
+        return event
+    if len(error) <= ERROR_CHARS_MAX and (wrapped := _RETRY_REPR.fullmatch(error)):
+        error = wrapped["error"]
+    if error == "None":
+        return {**event, "exception": None}
+    name = _EXCEPTION_NAME.match(error)
+    return {**event, "exception": error, "retried_on": name and name[0]}
+
+
+def _read_task_description(
+    event: Mapping[str, Any], at: float, allowed: Arguments, *, is_full: bool
+) -> Description:
+    task, queue = _storable_name_or_none(event.get("name")), _storable_name_or_none(event.get("queue"))
+    if not is_full:
+        return Description(False, at if task else 0.0, task, queue)
+    replay_of = _storable_name_or_none(event.get("replay_of"))
+    return Description(
+        is_full=True,
+        at=at,
+        task=task,
+        queue=queue,
+        eta=valid_timestamp(parse_timestamp(event.get("eta"))),
+        expires_at=valid_timestamp(parse_timestamp(event.get("expires"))),
+        root_id=_storable_name_or_none(event.get("root_id")),
+        # A retry names itself as its parent.
+        parent_id=_storable_name_or_none(event.get("parent_id"))
+        if event.get("parent_id") != event.get("uuid")
+        else None,
+        group_id=_storable_name_or_none(event.get("group_id")),
+        replay_of=replay_of if replay_of and len(replay_of) <= LETTER_CHARS_MAX else None,
+        args=mask_arguments_for_storage(
+            _truncate_and_escape_for_storage(event.get("args"), ERROR_CHARS_MAX), allowed
+        ),
+        kwargs=mask_arguments_for_storage(
+            _truncate_and_escape_for_storage(event.get("kwargs"), ERROR_CHARS_MAX), allowed
+        ),
+    )
+
+
+def _read_optional_event_fields(event: Mapping[str, Any], allowed: Arguments) -> EventDetail | None:
+    if event.get("encrypted"):
+        allowed = "none"
+    result = event.get("result")
+    memory = _non_negative_float_or_none(event.get("memory_bytes"))
+    retained = event.get("retained_bytes")
+    detail = EventDetail(
+        result=mask_arguments_for_storage(escape_for_storage(sanitize(result)), allowed)
+        if isinstance(result, str)
+        else None,
+        # A log line is a string that may quote any argument, so nothing useful would remain after masking it.
+        logs=_read_log_lines(event["logs"]) if allowed == "full" and "logs" in event else (),
+        tags=tuple(map(Tag, parse_tags_header(event["tags"]))) if "tags" in event else (),
+        blocked=_storable_name_or_none(event.get("blocked")),
+        merged_into=_storable_name_or_none(event.get("merged_into")),
+        steps=_read_planned_steps(event["steps"]) if "steps" in event else (),
+        cpu_s=_non_negative_float_or_none(event.get("cpu_s")),
+        cpu_wait_s=_non_negative_float_or_none(event.get("cpu_wait_s")) or None,
+        memory_bytes=int(memory) if memory else None,
+        retained_bytes=retained if type(retained) is int and abs(retained) < _TIMESTAMP_MAX else None,
+        call=_read_exact_call(event, allowed) if "call" in event else None,
+        cause=_storable_name_or_none(event.get("cause")),
+        crashes=_count_or_zero(event.get("crashes")),
+        draining=event.get("draining") is True,
+        retried_on=_storable_name_or_none(event.get("retried_on")),
+    )
+    return None if detail == _NO_DETAIL else detail
+
+
+def _read_exact_call(event: Mapping[str, Any], allowed: Arguments) -> str | None:
+    """Return the call that the worker reported, unless it contains something that this plan masks."""
+    text = event["call"]
+    if not isinstance(text, str) or len(text) > CALL_CHARS_MAX or escape_for_storage(text) != text:
+        return None
+    if allowed == "full":
+        return text
+    call = decode_call(text)
+    if call is None or call.has_private_options:
+        return None
+    arguments = repr([call.args, call.kwargs])
+    return text if mask_arguments_for_storage(arguments, allowed) == arguments else None
+
+
+def _read_log_lines(value: object) -> tuple[tuple[float, str, str], ...]:
+    return tuple(
+        (at, escape_for_storage(level[:16]), escape_for_storage(sanitize(message)[:LOG_CHARS_MAX]))
+        for at, level, message in _validate_list_items_or_empty(value, tuple[float, str, str], LOG_LINES_MAX)
+        if valid_timestamp(at)
+    )
+
+
+def _read_planned_steps(value: object) -> tuple[PlannedStep, ...]:
+    return tuple(
+        PlannedStep(
+            step.stage,
+            _storable_name_or_none(step.task) or "?",
+            _storable_name_or_none(step.task_id),
+            step.count,
+        )
+        for step in _validate_list_items_or_empty(value, PlannedStep, STEPS_MAX)
+    )
+
+
+def _validate_list_items_or_empty(value: object, row_type: Any, limit: int) -> list[Any]:
+    """Convert a list from an event. Anything that has another shape is ignored."""
+    try:
+        return [msgspec.convert(row, row_type) for row in value[:limit]] if isinstance(value, list) else []
+    except ValueError:
+        return []
+
+
+def _read_exception_from_event(event: Mapping[str, Any], at: float) -> RunError | None:
+    # Redact before truncating, because the password in a truncated URL cannot be recognized.
+    error, traceback = (
+        sanitize(text) if isinstance(text, str) else None
+        for text in map(event.get, ("exception", "traceback"))
+    )
+    error = _truncate_and_escape_for_storage(error, ERROR_CHARS_MAX)
+    if traceback and len(traceback) > TRACEBACK_CHARS_MAX:
+        # Keep the end, which names the exception.
+        traceback = "…" + traceback[-TRACEBACK_CHARS_MAX:]
+    text = _truncate_and_escape_for_storage(traceback, TRACEBACK_CHARS_MAX + 1)
+    return RunError(at, error, text) if error or text else None
+
+
+def _storable_name_or_none(value: object) -> str | None:
+    if not isinstance(value, str):
+        return None
+    if value.isascii() and "\0" not in value:
+        return value[:NAME_CHARS_MAX] or None
+    return escape_for_storage(value[:NAME_CHARS_MAX])[:NAME_CHARS_MAX]
+
+
+def _truncate_and_escape_for_storage(value: object, chars_max: int) -> str | None:
+    return escape_for_storage(value[:chars_max]) if isinstance(value, str) else None
+
+
+def _count_or_zero(value: object) -> int:
+    return min(value, _COUNT_MAX) if type(value) is int and value > 0 else 0
+
+
+def _attempt_number_from_retries(retries: object) -> int | None:
+    if type(retries) is not int or retries < 0:
+        return None
+    return retries + 1 if retries < _COUNT_MAX else _COUNT_MAX
+
+
+def _non_negative_float_or_none(value: object) -> float | None:
+    if (type(value) is float or type(value) is int) and 0 <= value < _TIMESTAMP_MAX:
+        return float(value)
+    return None
+
+
+CHARS_MAX = 2048
+#: Longer numbers are masked, because they may be card, telephone or account numbers.
+_DIGITS_MAX = 9
+_NUMBER = r"[-+]?\b[0-9][0-9_.]*(?:[eE][-+]?[0-9]+)?j?\b"
+_WORD = r"\b(?:None|True|False|nan|inf)\b"
+_MARK = r"[()\[\]{},:=\s]"
+_SENSITIVE_WORDS = r"pass|pwd|secret|token|key|auth|credential|cookie|session|pin\b|cvv|iban|card|ssn"
+_TOKEN = re.compile(
+    r"""(?P<text>[bBuU]?(?:'(?:\\.|[^'\\])*(?:'|\Z)|"(?:\\.|[^"\\])*(?:"|\Z)))"""
+    rf"|(?P<number>{_NUMBER})|(?P<word>{_WORD})|(?P<mark>{_MARK}|\.\.\.)"
+    r"|(?P<other>[^()\[\]{},:=\s'\"]+)",
+    re.DOTALL,
+)
+#: Matches consecutive tokens that need no masking in one step: marks, harmless keys, short numbers and words.
+_TOKEN_OR_HARMLESS = re.compile(
+    rf"(?P<harmless>(?:{_MARK}++|\.\.\.|'(?=[a-z_])(?:(?!{_SENSITIVE_WORDS})[a-z0-9_.-]){{1,64}}+'(?=:)"
+    rf"|(?![-+0-9_.eE]{{{_DIGITS_MAX + 1}}}){_NUMBER}|{_WORD})+)|{_TOKEN.pattern}",
+    re.DOTALL,
+)
+#: An empty string, or one that is already masked. Masking twice must not change the length that is shown.
+_MASKED = re.compile(r"(?:…[0-9]{0,7})?")
+_NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_.-]{0,63}\Z")
+_SECRET = re.compile(_SENSITIVE_WORDS, re.IGNORECASE)
+
+
+def mask_arguments_for_storage(written: str | None, allowed: Arguments) -> str | None:
+    """Return the arguments in the form that the plan allows to be stored, or None if there is nothing to store.
+
+    `written` is their `repr`, which may be truncated at any point.
+    """
+    if written is None or allowed == "none":
+        return None
+    return _truncate_arguments_repr(
+        written if allowed == "full" else redacted_arguments(_truncate_arguments_repr(written))
+    )
+
+
+def redacted_arguments(written: str) -> str:
+    """Mask the strings in the `repr` of arguments, keeping numbers, booleans, dict keys and the structure.
+
+    A string is replaced by its length. Long numbers, other objects and values whose key suggests a secret are
+    replaced by "…".
+    """
+    pieces: list[str] = []
+    position = 0
+    # The nesting depth within the value of a secret key, or None outside such a value.
+    secret_depth: int | None = None
+    while token := (_TOKEN_OR_HARMLESS if secret_depth is None else _TOKEN).search(written, position):
+        kind, literal, position = token.lastgroup, token[0], token.end()
+        if kind == "harmless":
+            pieces.append(literal)
+        elif kind == "mark" and secret_depth is not None:
+            secret_depth += (literal in "([{") - (literal in ")]}")
+            if secret_depth < 0 or (literal == "," and secret_depth == 0):
+                secret_depth = None
+            pieces.append(literal)
+        elif (
+            kind == "text"
+            and _is_followed_by_colon(written, position)
+            and _NAME.match(_strip_quotes(literal))
+        ):
+            if secret_depth is None and _SECRET.search(literal):
+                secret_depth = 0
+            pieces.append(literal)
+        elif secret_depth is not None or kind == "other" or _has_too_many_digits(literal):
+            pieces.append("'…'" if kind == "text" else "…")
+        elif kind == "text":
+            content = _strip_quotes(literal)
+            pieces.append(literal if _MASKED.fullmatch(content) else f"'…{len(content)}'")
+        else:
+            pieces.append(literal)
+    return "".join(pieces)
+
+
+def _has_too_many_digits(literal: str) -> bool:
+    return len(literal) > _DIGITS_MAX and sum(map(str.isdigit, literal)) > _DIGITS_MAX
+
+
+def _strip_quotes(text: str) -> str:
+    quoted = text.lstrip("bBuU")
+    return quoted[1:-1] if len(quoted) > 1 and quoted[-1] == quoted[0] else quoted[1:]
+
+
+def _is_followed_by_colon(written: str, end: int) -> bool:
+    return written[end : end + 3].lstrip(" ").startswith(":")
+
+
+def _truncate_arguments_repr(written: str) -> str:
+    return written if len(written) <= CHARS_MAX else written[: CHARS_MAX - 1] + "…"

@@ -1,0 +1,420 @@
+"""Adoption of a project: import its app in a subprocess, generate a plan, and compare the app with and without it."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+import tempfile
+import threading
+from collections import deque
+from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
+from typing import IO, Any
+
+import msgspec
+
+from celeriac.errors import AdoptError
+from celeriac.onboarding.adopting.advice import Advice, collect_advice
+from celeriac.onboarding.adopting.comparison import (
+    ConfigDifference,
+    compare_app_snapshots,
+    settings_needed_to_preserve_behaviour,
+)
+from celeriac.onboarding.adopting.discovery import (
+    AppLocation,
+    CeleryCommandLine,
+    find_app_location,
+    find_celery_command_lines,
+    find_task_modules,
+)
+from celeriac.onboarding.adopting.snapshot import AppSnapshot, IncludeError, SnapshotFailure, SnapshotRequest
+from celeriac.onboarding.adopting.writing import (
+    PoolDraft,
+    draft_pools_from_worker_commands,
+    render_plan_toml,
+    split_comma_separated_option,
+)
+from celeriac.plan.brokers import BROKERS, scheme_of
+from celeriac.system.children import kill_process_group, popen_options_for_detached_child
+
+#: The default timeout for importing a project.
+DEADLINE_S = 60.0
+_LAST_LINES = 15
+#: This is run with -c, because -m would import the module twice.
+_PROGRAM = "import sys; from celeriac.onboarding.adopting.snapshot import main; main(sys.argv[1:])"
+_LONGEST_LINE = 500
+
+
+def snapshot_app_in_subprocess(
+    folder: Path,
+    request: SnapshotRequest | str,
+    *,
+    environ: Mapping[str, str] | None = None,
+    deadline_s: float = DEADLINE_S,
+) -> AppSnapshot:
+    """Import an app in a subprocess and return its snapshot.
+
+    Args:
+        folder: The directory to import it from.
+        request: What to import. A string is the app's import path.
+        environ: Additional environment variables.
+        deadline_s: How long the import may take.
+
+    Raises:
+        AdoptError: If the import fails, exits or times out.
+    """
+    request = SnapshotRequest(app=request) if isinstance(request, str) else request
+    app_path = request.app
+    read_end, write_end = os.pipe()
+    command = [sys.executable, "-c", _PROGRAM, str(write_end), msgspec.json.encode(request).decode()]
+    process = subprocess.Popen(  # noqa: S603 - our own program
+        command,
+        **popen_options_for_detached_child(
+            folder,
+            {"PYTHONHASHSEED": "0", **os.environ, "PYTHONUNBUFFERED": "1", **(environ or {})},
+            subprocess.PIPE,
+            write_end,
+        ),
+    )
+    os.close(write_end)
+    output_lines: deque[str] = deque(maxlen=_LAST_LINES)
+    reply: list[bytes] = []
+    assert process.stdout is not None
+    readers = [
+        threading.Thread(target=_capture_output_tail, args=(process.stdout, output_lines), daemon=True),
+        threading.Thread(target=_read_pipe_to_end, args=(read_end, reply), daemon=True),
+    ]
+    for reader in readers:
+        reader.start()
+    try:
+        process.wait(deadline_s)
+    except subprocess.TimeoutExpired:
+        raise AdoptError(
+            "ADOPT-006",
+            f'importing the app "{app_path}" took longer than {deadline_s:g} s. '
+            f"Its last output:\n{_format_output_tail(output_lines)}",
+            at=str(folder),
+            fix="allow more time with --timeout SECONDS, or find out what the import is waiting for",
+        ) from None
+    finally:
+        kill_process_group(process.pid)
+        process.wait()
+        for reader in readers:
+            reader.join(2.0)
+    if not reply or not reply[0].strip():
+        raise AdoptError(
+            "ADOPT-005",
+            f'importing the app "{app_path}" ended its process with '
+            f"{process.returncode}:\n{_format_output_tail(output_lines)}",
+            at=str(folder),
+            fix="pass --allow-connections, because adopt blocked a connection that the app tried to open"
+            if reply and reply[0]
+            else "fix the cause, because a worker would also exit when it imports the app",
+        )
+    return _decode_snapshot_or_raise_import_error(reply[0], folder, request)
+
+
+def _decode_snapshot_or_raise_import_error(
+    reply: bytes, folder: Path, request: SnapshotRequest
+) -> AppSnapshot:
+    app_path = request.app
+    decoded = msgspec.json.decode(reply)
+    if "snapshot" in decoded:
+        return msgspec.convert(decoded["snapshot"], AppSnapshot)
+    failure = msgspec.convert(decoded["failure"], SnapshotFailure)
+    message = failure.message.rstrip(".")
+    connection_note = (
+        f" (it tried to connect to {', '.join(failure.connected[:3])})" if failure.connected else ""
+    )
+    if failure.kind == IncludeError.__qualname__:
+        raise AdoptError(
+            "ADOPT-106",
+            f"the included module {message}{connection_note}.",
+            at=failure.at or str(folder),
+            fix="fix the module, or remove it from --include",
+        )
+    if failure.missing is not None:
+        raise AdoptError(
+            "ADOPT-004",
+            f'the app "{app_path}" cannot be imported: there is no module "{failure.missing}".',
+            at=failure.at,
+            fix=f"install the project's own requirements beside Celeriac, in {sys.prefix}, or name the app with -A",
+        )
+    raise AdoptError(
+        "ADOPT-003",
+        f'the app "{app_path}" cannot be imported: {failure.kind}: {message}{connection_note}.',
+        at=failure.at or str(folder),
+        fix="pass --allow-connections if the app needs these servers during its import"
+        if failure.connected and not request.allow_connections
+        else "set the environment variables that its workers have, or name another app with -A",
+    )
+
+
+def _capture_output_tail(stream: IO[bytes], output_lines: deque[str]) -> None:
+    while line := stream.readline(_LONGEST_LINE):
+        output_lines.append(line.decode(errors="replace").rstrip())
+
+
+def _read_pipe_to_end(descriptor: int, reply: list[bytes]) -> None:
+    with os.fdopen(descriptor, "rb") as stream:
+        reply.append(stream.read())
+
+
+def _format_output_tail(output_lines: deque[str]) -> str:
+    return "\n".join(f"    {line}" for line in output_lines) or "    nothing"
+
+
+class AdoptionResult(msgspec.Struct, frozen=True, kw_only=True):
+    """The outcome of adopting a project.
+
+    Attributes:
+        text: The generated plan.
+        folder: The directory from which the app is imported, and where the plan belongs.
+        app: The app's import path, as for `celery -A`.
+        found_at: The option or the line that named the app.
+        settings: The number of settings that were compared. `tasks` and `schedules` are counted likewise.
+        differences: What the plan changes. This is empty if the adoption succeeded.
+        advice: Suggested improvements.
+        connected: The addresses to which the import tried to connect.
+        sender_line: The Python statement that applies the plan in processes that send tasks, or None if the app
+            already applies one.
+        sender_file: The file to add it to, or None if the app is in an installed package or has a launcher.
+    """
+
+    text: str
+    folder: Path
+    app: str
+    found_at: str
+    pools: list[PoolDraft]
+    settings: int
+    tasks: int
+    schedules: int
+    differences: list[ConfigDifference]
+    advice: list[Advice]
+    connected: list[str]
+    sender_line: str | None = None
+    sender_file: str | None = None
+
+
+def adopt_project(
+    folder: Path,
+    app_path: str | None = None,
+    *,
+    includes: Sequence[str] = (),
+    allow_connections: bool = False,
+    timeout_s: float = DEADLINE_S,
+    on_found: Callable[[Path], object] = lambda _: None,
+) -> AdoptionResult:
+    """Generate a plan that preserves a project's behaviour. No file is written.
+
+    Args:
+        folder: The project's directory.
+        app_path: The app, as for `celery -A`. By default, it is discovered.
+        includes: Task modules to import in addition to those that the app and its worker commands import.
+        allow_connections: Whether the app may open network connections while it is imported.
+        timeout_s: How long each import of the app may take.
+        on_found: Called with the app's directory before the app is imported, which can take minutes.
+
+    Raises:
+        AdoptError: If no app is found, or if it cannot be imported.
+        PlanError: If its configuration cannot be expressed as a plan.
+    """
+    all_lines = find_celery_command_lines(folder)
+    location = find_app_location(folder, app_path, all_lines)
+    on_found(location.root)
+    lines = [
+        line
+        for line in all_lines
+        if line.app is None
+        or line.app.partition(":")[0] in location.path
+        # The module that replaces a launcher has another name than the app that it imports.
+        or (line.launcher is not None and app_path is not None)
+    ]
+    request = SnapshotRequest(
+        app=location.path,
+        includes=tuple(dict.fromkeys([*includes, *_collect_cli_option_values(lines, "include")])),
+        suspected=tuple(find_task_modules(location.root)),
+        queues=_collect_cli_option_values(lines, "queues"),
+        allow_connections=allow_connections,
+    )
+    before = snapshot_app_in_subprocess(location.root, request, deadline_s=timeout_s)
+    _require_supported_broker(before, location)
+    pools = draft_pools_from_worker_commands(before, lines)
+    variables = _find_env_variables_supplying_urls(before, location.root, request, timeout_s)
+    launched = [line for line in lines if line.launcher]
+
+    def draft_plan_and_snapshot_app(pins: Mapping[str, Any]) -> tuple[str, AppSnapshot]:
+        beats = int(_project_uses_beat(before, lines))
+        text = render_plan_toml(
+            before, location.path, pools, pins, beats=beats, imports=request.includes, environ=variables
+        )
+        return text, _snapshot_app_with_draft_plan(text, location.root, request, before, timeout_s)
+
+    _, unpinned = draft_plan_and_snapshot_app({})
+    pins = settings_needed_to_preserve_behaviour(
+        before, unpinned, has_pool_limits=any("time_limit" in pool.values for pool in pools)
+    )
+    from_options = {
+        name: value
+        for name, value in _celery_settings_from_cli_options(lines).items()
+        if name not in before.own
+    }
+    text, after = draft_plan_and_snapshot_app(pins | from_options)
+    differences = [
+        difference
+        for difference in compare_app_snapshots(before, after, location.root)
+        if difference.what not in from_options
+    ]
+    unstable: list[str] = []
+    if differences:
+        # A value that also differs between two imports without the plan was not changed by the plan.
+        control = snapshot_app_in_subprocess(location.root, request, deadline_s=timeout_s)
+        unstable = [difference.what for difference in compare_app_snapshots(before, control, location.root)]
+    sender_line, sender_file = _adopt_statement_for_senders(before, is_launched=bool(launched))
+    return AdoptionResult(
+        text=text,
+        folder=location.root,
+        app=location.path,
+        found_at=location.at,
+        pools=pools,
+        settings=len(before.settings),
+        tasks=len(before.tasks),
+        schedules=len(before.schedules),
+        differences=[
+            *_report_skipped_launcher_setup(before, launched, app_path),
+            *_report_workers_with_unknown_queues(lines),
+            *(difference for difference in differences if difference.what not in unstable),
+        ],
+        advice=collect_advice(before, lines, pools, pins | from_options, unstable),
+        connected=before.connected,
+        sender_line=sender_line,
+        sender_file=sender_file,
+    )
+
+
+def _find_env_variables_supplying_urls(
+    before: AppSnapshot, root: Path, request: SnapshotRequest, timeout_s: float
+) -> dict[str, str]:
+    """Return the environment variables from which the app takes its broker URL and its result backend URL.
+
+    An unrelated variable may hold the same URL. To tell them apart, the app is imported again with the name of each
+    candidate appended to its value as a URL fragment, which does not change the server's address.
+    """
+    confirmed = {
+        variable: url for variable, url in _broker_and_result_urls(before) if os.environ.get(variable) == url
+    }
+    urls = {
+        url for variable, url in _broker_and_result_urls(before) if variable not in confirmed and "://" in url
+    }
+    candidates = {name: value for name, value in os.environ.items() if value in urls}
+    if not candidates:
+        return confirmed
+    marked = {name: f"{value}#{name}" for name, value in candidates.items()}
+    try:
+        probed = snapshot_app_in_subprocess(root, request, environ=marked, deadline_s=timeout_s)
+    except AdoptError:
+        # The app rejected one of the values, so it reads that variable.
+        return confirmed | candidates if len(candidates) == 1 else confirmed
+    return confirmed | {
+        name: candidates[name] for name in marked if marked[name] in (probed.broker, probed.results)
+    }
+
+
+def _broker_and_result_urls(snapshot: AppSnapshot) -> list[tuple[str, str]]:
+    """Return the broker and result backend URLs, each with the variable that Celery itself reads it from."""
+    return [("CELERY_BROKER_URL", snapshot.broker), ("CELERY_RESULT_BACKEND", snapshot.results)]
+
+
+def _report_skipped_launcher_setup(
+    snapshot: AppSnapshot, launched: Sequence[CeleryCommandLine], app_path: str | None
+) -> list[ConfigDifference]:
+    """Report that the setup of each program that wraps Celery is skipped, unless the `-A` module replaces it."""
+    is_new = app_path is not None and all(line.app != app_path for line in launched)
+    if is_new and not _is_app_defined_in_site_packages(snapshot):
+        return []
+    names = dict.fromkeys(line.launcher for line in launched)
+    return [
+        ConfigDifference(what=f"the setup of {name}", before="runs", after="does not run") for name in names
+    ]
+
+
+def _report_workers_with_unknown_queues(lines: Sequence[CeleryCommandLine]) -> list[ConfigDifference]:
+    """Report the worker commands whose pools are a guess, because a variable hides their queues or nodes."""
+    return [
+        ConfigDifference(
+            what=f"the {option} of the worker at {line.at}", before=line.unknown[option], after="unknown"
+        )
+        for line in lines
+        for option in ("nodes", "queues")
+        if line.kind == "worker" and option in line.unknown
+    ]
+
+
+def _is_app_defined_in_site_packages(snapshot: AppSnapshot) -> bool:
+    return snapshot.file is not None and "site-packages" in Path(snapshot.file).parts
+
+
+def _adopt_statement_for_senders(
+    snapshot: AppSnapshot, *, is_launched: bool
+) -> tuple[str | None, str | None]:
+    """Return the statement that applies the plan in senders, and the project's file to add it to."""
+    if snapshot.has_plan:
+        return None, None
+    line = f"import celeriac; celeriac.adopt({snapshot.variable})"
+    # Senders do not import the module that replaces a launcher.
+    if is_launched or _is_app_defined_in_site_packages(snapshot):
+        return f"from {snapshot.module} import {snapshot.variable}; {line}", None
+    return line, snapshot.file
+
+
+def _collect_cli_option_values(lines: Sequence[CeleryCommandLine], option: str) -> tuple[str, ...]:
+    return tuple(dict.fromkeys(item for line in lines for item in split_comma_separated_option(line, option)))
+
+
+def _celery_settings_from_cli_options(lines: Sequence[CeleryCommandLine]) -> dict[str, Any]:
+    """Return the settings that are equivalent to command-line options for which a pool has no key."""
+    settings: dict[str, Any] = {}
+    for line in reversed(lines):
+        if scheduler := line.options.get("scheduler"):
+            settings["beat_scheduler"] = scheduler
+        if "task_events" in line.options:
+            settings["worker_send_task_events"] = True
+    return settings
+
+
+def _require_supported_broker(snapshot: AppSnapshot, location: AppLocation) -> None:
+    """Raise ADOPT-007 for a broker that plans do not support, such as a table in the project's database."""
+    scheme = scheme_of(snapshot.broker)
+    if scheme in BROKERS:
+        return
+    setting = "CELERY_BROKER_URL in Django's settings" if snapshot.is_django else "broker_url of the app"
+    raise AdoptError(
+        "ADOPT-007",
+        f'the broker type "{scheme}" is not supported, because Celeriac cannot keep its guarantees on it.',
+        at=f"{location.path}, {setting}",
+        known=BROKERS,
+        fix='set it to "sqlite:///.celeriac/broker.db", which also needs no server, to a postgresql:// URL '
+        "or to Redis; then adopt again",
+    )
+
+
+def _snapshot_app_with_draft_plan(
+    text: str, root: Path, request: SnapshotRequest, before: AppSnapshot, timeout_s: float
+) -> AppSnapshot:
+    # Plans never contain passwords. If the project's code has one in a URL, pass that URL in the environment.
+    environ = {
+        variable: url
+        for variable, url in _broker_and_result_urls(before)
+        if f"${{{variable}}}" in text and url
+    }
+    with tempfile.TemporaryDirectory() as directory:
+        draft = Path(directory) / "celeriac.toml"
+        draft.write_text(text)
+        with_plan = msgspec.structs.replace(request, plan=str(draft))
+        return snapshot_app_in_subprocess(root, with_plan, environ=environ, deadline_s=timeout_s)
+
+
+def _project_uses_beat(snapshot: AppSnapshot, lines: list[CeleryCommandLine]) -> bool:
+    is_started = any(line.kind == "beat" or "beat" in line.options for line in lines)
+    return is_started or bool(snapshot.schedules) or snapshot.has_database_schedules

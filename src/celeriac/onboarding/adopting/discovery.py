@@ -1,0 +1,410 @@
+"""Static discovery of a project's Celery app and worker commands. No project code is imported."""
+
+from __future__ import annotations
+
+import ast
+import os
+import re
+import shlex
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from functools import partial
+from importlib.util import find_spec
+from itertools import islice, takewhile
+from pathlib import Path
+
+import msgspec
+from celery.bin.beat import beat
+from celery.bin.worker import worker
+from ruamel.yaml import YAML
+from ruamel.yaml.error import YAMLError
+
+from celeriac.errors import AdoptError
+from celeriac.onboarding.adopting.launchers import find_program_that_wraps_celery
+from celeriac.onboarding.adopting.multi import expand_multi_command
+from celeriac.onboarding.adopting.services import (
+    ServiceCommand,
+    read_supervisord_commands,
+    read_systemd_commands,
+)
+from celeriac.onboarding.adopting.shell import find_celery_commands
+
+_SCRIPT_NAME_PREFIXES = ("Procfile", "Makefile", "Dockerfile", "start", "run", "justfile", "entrypoint")
+_SCRIPT_SUFFIXES = (".sh", ".yml", ".yaml", ".conf", ".service", ".ini", ".toml", ".json", ".mk", ".bash")
+_SKIPPED = {"node_modules", "venv", "env", "site-packages", "__pycache__", "docs", "tests", "build", "dist"}
+#: A directory that contains one of these is a virtual environment, whatever its name.
+_ENVIRONMENT_MARKERS = ("pyvenv.cfg", "conda-meta")
+_MAX_FILES = 20_000
+_MAX_FILE_BYTES = 500_000
+#: The options of `celery` itself that take a value, and may precede the subcommand.
+_GLOBAL_OPTIONS = ("-A", "--app", "-b", "--broker", "--result-backend", "--loader", "--config", "--workdir")
+#: An expansion whose value is unknown: `$NAME`, `${NAME}`, `${{ NAME }}` or `$(command)`, but not `${NAME:-default}`.
+_VARIABLE = re.compile(r"\$(?!\{[A-Za-z_]\w*:?-[^}]*\})[{(A-Za-z_]|`")
+_DEFAULT = re.compile(r"\$\{([A-Za-z_]\w*):?-([^}]*)\}")
+
+
+class CeleryCommandLine(msgspec.Struct, frozen=True, kw_only=True):
+    """A `celery worker` or `celery beat` command found in the project.
+
+    Attributes:
+        kind: "worker" or "beat".
+        app: The value of `-A`.
+        options: The options, by Celery's parameter names. Flags have the value "". A variable with a default is
+            written `${NAME:-default}`, as in a plan.
+        at: The file and line.
+        unknown: Options whose value is a variable without a default, and variables that may contain options.
+        replicas: The number of replicas, if Compose, supervisord or `celery multi` specifies it.
+        launcher: The Python program that runs the command, as in `nautobot-server celery worker`.
+    """
+
+    kind: str
+    app: str | None
+    options: dict[str, str]
+    at: str
+    unknown: dict[str, str] = {}
+    replicas: str | None = None
+    launcher: str | None = None
+
+
+def find_celery_command_lines(folder: Path) -> list[CeleryCommandLine]:
+    """Return the distinct worker and beat commands in a project's files."""
+    found: dict[tuple[object, ...], CeleryCommandLine] = {}
+    for path, text in _read_small_text_files(_find_script_and_config_files(folder)):
+        if "celery" not in text.lower():
+            continue
+        for number, line, replicas in _read_commands(folder, path, text):
+            for command in _parse_celery_commands_in_line(
+                line, f"{path.relative_to(folder)}:{number}", replicas
+            ):
+                options = (*command.options.items(), *command.unknown.items())
+                found.setdefault(
+                    (command.kind, command.app, command.launcher, tuple(sorted(options))), command
+                )
+    return list(found.values())
+
+
+def _read_commands(folder: Path, path: Path, text: str) -> Iterable[ServiceCommand]:
+    services: list[ServiceCommand] = []
+    if path.suffix in (".yml", ".yaml"):
+        services = _read_compose_service_commands(text)
+    elif path.suffix == ".service":
+        services = read_systemd_commands(
+            _join_continued_lines(text), partial(_find_project_copy, folder, path)
+        )
+    elif "[program:" in text:
+        services = read_supervisord_commands(text)
+    return services or _join_continued_lines(text)
+
+
+def _find_project_copy(folder: Path, unit: Path, installed: str) -> Path | None:
+    """Return the project's file that a unit refers to by its installed path: the one with the most similar path."""
+    wanted = Path(installed).parts[::-1]
+
+    def similarity(path: Path) -> tuple[int, bool]:
+        shared = takewhile(lambda pair: pair[0] == pair[1], zip(path.parts[::-1], wanted, strict=False))
+        return len(list(shared)), path.parent == unit.parent
+
+    copies = [
+        parent / wanted[0]
+        for parent, names in _walk_project_directories(folder)
+        if wanted and wanted[0] in names
+    ]
+    return max(copies, key=similarity, default=None)
+
+
+def _join_continued_lines(text: str) -> Iterator[tuple[int, str, None]]:
+    """Yield each line with its number, joining lines that are continued with a backslash."""
+    first_line_number = 0
+    parts: list[str] = []
+    for number, line in enumerate(text.splitlines(), start=1):
+        first_line_number = first_line_number if parts else number
+        parts.append(line.removesuffix("\\"))
+        if not line.endswith("\\"):
+            yield first_line_number, "  ".join(parts), None
+            parts = []
+    if parts:
+        yield first_line_number, "  ".join(parts), None
+
+
+def _read_compose_service_commands(text: str) -> list[tuple[int, str, str | None]]:
+    """Return the line number, command and replicas of each service in a Compose file, or [] for other YAML."""
+    found: list[tuple[int, str, str | None]] = []
+    try:
+        services = YAML().load(text)["services"]
+        for service in services.values():
+            for key in ("entrypoint", "command"):
+                words = service.get(key)
+                if words is None:
+                    continue
+                line = (
+                    shlex.join(map(str, words)) if isinstance(words, list) else " ".join(str(words).split())
+                )
+                replicas = (service.get("deploy") or {}).get("replicas", service.get("scale"))
+                number = service.lc.data[key][0] + 1 if key in service.lc.data else services.lc.line + 1
+                found.append((number, line, None if replicas is None else str(replicas)))
+    except (YAMLError, ValueError, KeyError, TypeError, AttributeError):
+        return []
+    return found
+
+
+def _walk_project_directories(
+    folder: Path, skipped: Collection[str] = ()
+) -> Iterator[tuple[Path, list[str]]]:
+    """Yield the project's own directories with their file names, without entering virtual environments."""
+    for parent, directories, files in os.walk(folder):
+        directories[:] = sorted(
+            name
+            for name in directories
+            if not (name.startswith(".") or name in _SKIPPED or name in skipped)
+            and not any(os.path.lexists(Path(parent, name, marker)) for marker in _ENVIRONMENT_MARKERS)
+        )
+        yield Path(parent), sorted(files)
+
+
+def _read_small_text_files(paths: Iterator[Path]) -> Iterator[tuple[Path, str]]:
+    for path in sorted(islice(paths, _MAX_FILES)):
+        try:
+            if path.is_file() and path.stat().st_size <= _MAX_FILE_BYTES:
+                yield path, path.read_text(errors="replace")
+        except OSError:
+            continue
+
+
+def _find_script_and_config_files(folder: Path) -> Iterator[Path]:
+    for parent, names in _walk_project_directories(folder, skipped=("test",)):
+        for name in names:
+            if (
+                name.startswith(_SCRIPT_NAME_PREFIXES) or name.endswith(_SCRIPT_SUFFIXES)
+            ) and not name.endswith(".py"):
+                yield parent / name
+
+
+def _parse_celery_commands_in_line(line: str, at: str, replicas: str | None) -> Iterator[CeleryCommandLine]:
+    for prefix, words in find_celery_commands(line):
+        position = _find_celery_subcommand_index(words)
+        if position is None:
+            continue
+        kind, before, after = words[position], words[:position], words[position + 1 :]
+        app = _find_cli_option_value(before, "-A", "--app") or _find_cli_option_value(after, "-A", "--app")
+        app = None if app is None or _VARIABLE.search(app) else expand_variable_defaults(app)
+        launcher = find_program_that_wraps_celery(prefix)
+        for options, count in _options_of_each_process(kind, after):
+            unknown = {name: value for name, value in options.items() if _VARIABLE.search(value or name)}
+            yield CeleryCommandLine(
+                kind="worker" if kind == "multi" else kind,
+                app=app,
+                options={name: value for name, value in options.items() if name not in unknown},
+                unknown=unknown,
+                replicas=count or replicas,
+                launcher=launcher,
+                at=at,
+            )
+
+
+def _options_of_each_process(kind: str, words: list[str]) -> Iterator[tuple[dict[str, str], str | None]]:
+    """Yield the options of each distinct process that a subcommand starts, with their number if there are several."""
+    if kind != "multi":
+        yield _parse_celery_cli_options(words, kind), None
+        return
+    for node in expand_multi_command(words):
+        options = _parse_celery_cli_options(list(node.arguments), "worker")
+        options["nodes" if _VARIABLE.search(node.name) else "hostname"] = node.name
+        yield options, str(node.replicas) if node.replicas > 1 else None
+
+
+def _find_celery_subcommand_index(words: list[str]) -> int | None:
+    """Return the index of the subcommand, or None if it is not `worker`, `multi` or `beat`."""
+    for index, word in enumerate(words):
+        is_value = index > 0 and words[index - 1] in _GLOBAL_OPTIONS
+        if not (is_value or word.startswith(("-", "$"))):
+            return index if word in ("worker", "multi", "beat") else None
+    return None
+
+
+def _parse_celery_cli_options(words: list[str], kind: str) -> dict[str, str]:
+    """Parse the options that Celery's command declares. Unknown options are ignored."""
+    declared: dict[str, tuple[str, bool]] = {}
+    for option in (worker if kind == "worker" else beat).params:
+        is_flag = bool(getattr(option, "is_flag", False) or getattr(option, "count", False))
+        declared.update(dict.fromkeys(option.opts, (str(option.name), is_flag)))
+    parsed: dict[str, str] = {}
+    following = iter(words)
+    for word in following:
+        flag, equals, value = word.partition("=")
+        if not flag.startswith("--") and len(flag) > 2 and flag[:2] in declared:
+            flag, equals, value = word[:2], "=", word[2:].removeprefix("=")
+        if flag not in declared:
+            if word.startswith("$") and _VARIABLE.match(word):
+                parsed[word] = ""
+            continue
+        name, is_flag = declared[flag]
+        parsed[name] = "" if is_flag else value if equals else next(following, "")
+    return {name: _DEFAULT.sub(r"${\1:-\2}", value) for name, value in parsed.items()}
+
+
+def expand_variable_defaults(text: str) -> str:
+    """Replace each `${NAME:-default}` with its default."""
+    return _DEFAULT.sub(r"\2", text)
+
+
+def _find_cli_option_value(words: list[str], short: str, long: str) -> str | None:
+    for at, word in enumerate(words):
+        if word.startswith(f"{long}="):
+            return word.partition("=")[2]
+        if word in (short, long) and at + 1 < len(words):
+            return words[at + 1]
+        if word.startswith(short) and len(word) > len(short) and not word.startswith("--"):
+            return word[len(short) :]
+    return None
+
+
+class AppLocation(msgspec.Struct, frozen=True, kw_only=True):
+    """The location of a Celery app.
+
+    Attributes:
+        root: The directory from which it is imported.
+        path: Its import path, as for `celery -A`.
+        at: The option or the line that named it.
+    """
+
+    root: Path
+    path: str
+    at: str
+
+
+def find_app_location(folder: Path, named: str | None, lines: Sequence[CeleryCommandLine]) -> AppLocation:
+    """Locate the app from `-A`, or else from the project's commands, or else from the module that creates it.
+
+    Raises:
+        AdoptError: ADOPT-001 if no app is found, or ADOPT-002 if there are several.
+    """
+    if named is not None:
+        return AppLocation(root=_find_import_root(folder, named) or folder, path=named, at="-A")
+    by_lines: dict[str, AppLocation] = {}
+    for line in lines:
+        if line.app is None:
+            continue
+        root = _find_import_root(folder, line.app) or (folder if _is_package_installed(line.app) else None)
+        if root is not None:
+            by_lines.setdefault(line.app, AppLocation(root=root, path=line.app, at=line.at))
+    found = list(by_lines.values()) or list(find_module_level_celery_apps(folder))
+    if len(found) == 1:
+        return found[0]
+    launched = next((line for line in lines if line.launcher), None)
+    if not found and launched is not None:
+        raise AdoptError(
+            "ADOPT-008",
+            f"{launched.launcher} sets up the Celery app and starts it, but Celeriac imports an app directly.",
+            at=launched.at,
+            fix="write a module that does the launcher's setup and then imports the app, and name it with -A; "
+            "docs/adopt.md has an example",
+        )
+    if not found:
+        raise AdoptError(
+            "ADOPT-001",
+            "no Celery app was found: no file runs `celery -A` with an importable app, and no module creates one.",
+            at=str(folder),
+            known=[f"{line.app} ({line.at}, not installed)" for line in lines if line.app],
+            fix="run adopt in the project's directory and virtual environment, and name the app with -A",
+        )
+    raise AdoptError(
+        "ADOPT-002",
+        f"{len(found)} Celery apps were found.",
+        at=str(folder),
+        known=[f"-A {command.path} ({command.at})" for command in found],
+        fix="name one of them with -A",
+    )
+
+
+def _is_package_installed(app_path: str) -> bool:
+    # Looking up a top-level name does not import it.
+    package = re.split("[.:]", app_path)[0]
+    return package.isidentifier() and find_spec(package) is not None
+
+
+def _find_import_root(folder: Path, app_path: str) -> Path | None:
+    """Return the nearest directory from which the app's module can be imported."""
+    module = app_path.partition(":")[0].split(".")
+    if not all(module):
+        return None
+    tails = [Path(*module[:length]) for length in range(len(module), 0, -1)]
+    candidates = sorted(
+        (parent for parent, _ in _walk_project_directories(folder)), key=lambda parent: len(parent.parts)
+    )
+    for tail in tails:
+        for candidate in candidates:
+            is_near = len(candidate.parts) - len(folder.parts) <= 3
+            files = ((candidate / tail).with_suffix(".py"), candidate / tail / "__init__.py")
+            if is_near and any(map(os.path.isfile, files)):
+                return candidate
+    return None
+
+
+def find_module_level_celery_apps(folder: Path) -> Iterator[AppLocation]:
+    """Yield the apps created at module level, by `app = Celery(…)` or by a factory function of the project."""
+    for path, tree in _parse_python_modules_containing(folder, containing="celery"):
+        for node in tree.body:
+            if (
+                isinstance(node, ast.Assign)
+                and _is_call_that_creates_celery_app(node.value)
+                and isinstance(node.targets[0], ast.Name)
+            ):
+                root = path.parent
+                while (root / "__init__.py").exists() and root != folder:
+                    root = root.parent
+                location = f"{path.relative_to(folder)}:{node.lineno}"
+                yield AppLocation(
+                    root=root, path=f"{_module_name_from_path(path, root)}:{node.targets[0].id}", at=location
+                )
+
+
+def find_task_modules(root: Path, *, containing: str = "task") -> list[str]:
+    """Return the modules below `root` that appear to define Celery tasks, and whose source contains a given word."""
+    return [
+        _module_name_from_path(path, root)
+        for path, tree in _parse_python_modules_containing(root, containing=containing)
+        if _module_defines_celery_tasks(tree)
+        and all(part.isidentifier() for part in _module_name_from_path(path, root).split("."))
+    ]
+
+
+def _parse_python_modules_containing(folder: Path, *, containing: str) -> Iterator[tuple[Path, ast.Module]]:
+    """Yield the parsed source of the project's own modules that contain a lowercase word, in any case."""
+    directories = _walk_project_directories(folder, skipped=("migrations",))
+    paths = (parent / name for parent, names in directories for name in names if name.endswith(".py"))
+    for path, text in _read_small_text_files(paths):
+        if containing in text.lower():
+            try:
+                yield path, ast.parse(text.removeprefix("\ufeff"))
+            except (SyntaxError, ValueError):
+                continue
+
+
+def _module_name_from_path(path: Path, root: Path) -> str:
+    return ".".join(path.relative_to(root).with_suffix("").parts).removesuffix(".__init__")
+
+
+def _module_defines_celery_tasks(module: ast.Module) -> bool:
+    decorators = {
+        ast.unparse(decorator.func if isinstance(decorator, ast.Call) else decorator)
+        for node in module.body
+        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)
+        for decorator in node.decorator_list
+    }
+    # Unless it is Celeriac's, a bare `@task` belongs to a library such as Invoke, Locust or Airflow.
+    imports_celeriac = any(
+        isinstance(node, ast.ImportFrom) and node.module == "celeriac" for node in module.body
+    )
+    return (imports_celeriac and "task" in decorators) or any(
+        decorator.endswith((".task", "shared_task", "periodic_task")) for decorator in decorators
+    )
+
+
+def _is_call_that_creates_celery_app(value: ast.expr) -> bool:
+    if not isinstance(value, ast.Call):
+        return False
+    name = value.func.attr if isinstance(value.func, ast.Attribute) else getattr(value.func, "id", "")
+    return name == "Celery" or (
+        name != "celery"
+        and "celery" in name.lower()
+        and name.lower().startswith(("make", "create", "init", "get"))
+    )

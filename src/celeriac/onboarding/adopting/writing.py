@@ -1,0 +1,289 @@
+"""Generation of the plan for an adopted project."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any
+
+import msgspec
+
+from celeriac.errors import redacted
+from celeriac.onboarding.adopting.comparison import queue_order_matching_kombu_default
+from celeriac.onboarding.adopting.discovery import CeleryCommandLine, expand_variable_defaults
+from celeriac.onboarding.adopting.snapshot import AppSnapshot
+from celeriac.plan.brokers import capabilities_of
+
+_NAME = re.compile(r"[^A-Za-z0-9._-]+")
+#: Worker options that have a pool key, mapped to that key and the format of its value.
+_POOL_KEY_BY_OPTION = {
+    "pool": ("executor", "text"),
+    "concurrency": ("concurrency", "number"),
+    "prefetch_multiplier": ("prefetch", "number"),
+    "time_limit": ("time_limit", "seconds"),
+    "soft_time_limit": ("soft_time_limit", "seconds"),
+    "max_tasks_per_child": ("max_tasks_per_child", "number"),
+    "max_memory_per_child": ("max_memory_per_child", "kibibytes"),
+}
+_EXECUTORS = ("prefork", "threads", "solo", "gevent", "eventlet")
+#: A number, or a variable whose default is a number.
+_NUMBER = re.compile(r"(?:[0-9]+(?:\.[0-9]+)?|\$\{\w+:-[0-9]+(?:\.[0-9]+)?\})")
+#: Worker options that are converted elsewhere, or that have no effect under `celeriac up`.
+_OPTIONS_HANDLED_SEPARATELY = {
+    *(
+        "queues",
+        "exclude_queues",
+        "include",
+        "autoscale",
+        "hostname",
+        "beat",
+        "scheduler",
+        "without_gossip",
+        "without_mingle",
+    ),
+    *("without_heartbeat", "loglevel", "task_events", "pidfile", "detach", "workdir"),
+}
+#: Celery's default executor, as TOML text.
+PREFORK = '"prefork"'
+#: The results URL for an app without a result backend.
+NO_RESULTS = "disabled://"
+
+
+class PoolDraft(msgspec.Struct, frozen=True, kw_only=True):
+    """A pool for the generated plan. `values` holds its keys in order, as TOML text, and `at` is their source."""
+
+    name: str
+    queues: tuple[str, ...]
+    values: dict[str, str]
+    at: str
+
+
+def draft_pools_from_worker_commands(
+    snapshot: AppSnapshot, lines: Sequence[CeleryCommandLine]
+) -> list[PoolDraft]:
+    """Return a pool for each distinct worker command, and one with no replicas for any unconsumed queues."""
+    default_queues = tuple(snapshot.queues)
+    drafts: list[PoolDraft] = []
+    for line in [line for line in lines if line.kind == "worker"]:
+        queue_names = split_comma_separated_option(line, "queues")
+        if excluded := split_comma_separated_option(line, "exclude_queues"):
+            queue_names = tuple(queue for queue in queue_names or default_queues if queue not in excluded)
+        values = dict(_pool_settings_from_worker_options(line.options))
+        if line.replicas is not None and line.replicas != "1" and _NUMBER.fullmatch(line.replicas):
+            values["replicas"] = _format_toml_number(line.replicas)
+        if any(
+            draft.queues == (queue_names or default_queues) and draft.values == values for draft in drafts
+        ):
+            continue
+        host = expand_variable_defaults(line.options.get("hostname", "")).partition("@")[0].partition("%")[0]
+        name = to_valid_plan_name(host or (queue_names[0] if queue_names else "default"))
+        taken = [draft.name for draft in drafts]
+        number = next((f"{name}-{n}" for n in range(2, 100) if f"{name}-{n}" not in taken), name)
+        drafts.append(
+            PoolDraft(
+                name=number if name in taken else name,
+                queues=queue_names or default_queues,
+                values=values,
+                at=line.at,
+            )
+        )
+    drafts = [
+        _pool_with_time_limit_disabled(draft)
+        if _must_pool_opt_out_of_default_time_limit(draft, drafts, snapshot)
+        else draft
+        for draft in drafts
+    ]
+    if not drafts:
+        all_queues = tuple(dict.fromkeys((*default_queues, *_queues_that_tasks_are_routed_to(snapshot))))
+        drafts.append(
+            PoolDraft(
+                name="default", queues=all_queues, values={}, at="no worker command was found in the project"
+            )
+        )
+    consumed = {queue for draft in drafts for queue in draft.queues}
+    unconsumed = tuple(
+        queue
+        for queue in dict.fromkeys((*default_queues, *_queues_that_tasks_are_routed_to(snapshot)))
+        if queue not in consumed
+    )
+    if unconsumed:
+        drafts.append(
+            PoolDraft(
+                name="unread",
+                queues=unconsumed,
+                values={"replicas": "0"},
+                at="no worker command was found for these queues",
+            )
+        )
+    if "worker_pool" not in snapshot.own:
+        # A pool without an executor may get another one than Celery's default.
+        for draft in drafts:
+            draft.values.setdefault("executor", PREFORK)
+    if order := queue_order_matching_kombu_default(snapshot):
+        for draft in drafts:
+            if len(draft.queues) > 1:
+                draft.values["queue_order"] = json.dumps(order)
+    return drafts
+
+
+def split_comma_separated_option(line: CeleryCommandLine, option: str) -> tuple[str, ...]:
+    """Return the items of a comma-separated option."""
+    return tuple(filter(None, expand_variable_defaults(line.options.get(option, "")).split(",")))
+
+
+def worker_options_without_plan_equivalent(line: CeleryCommandLine) -> dict[str, str]:
+    """Return the options of a worker command that are not carried over to its pool, by flag."""
+    taken = {
+        *_OPTIONS_HANDLED_SEPARATELY,
+        *(
+            name
+            for name, (key, _) in _POOL_KEY_BY_OPTION.items()
+            if key in dict(_pool_settings_from_worker_options(line.options))
+        ),
+    }
+    if "autoscale" in line.options:
+        taken.add("concurrency")
+    unsupported = {name: value for name, value in line.options.items() if name not in taken}
+    return {
+        name if name.startswith("$") else f"--{name.replace('_', '-')}": value
+        for name, value in (*unsupported.items(), *line.unknown.items())
+    }
+
+
+def render_plan_toml(
+    snapshot: AppSnapshot,
+    app_path: str,
+    pools: Sequence[PoolDraft],
+    pins: Mapping[str, Any],
+    *,
+    beats: int,
+    imports: Sequence[str],
+    environ: Mapping[str, str],
+) -> str:
+    """Return the plan as TOML.
+
+    `pins` are the Celery settings whose values must be preserved, and `beats` is the number of beat replicas.
+    `environ` holds the environment variables from which the app takes its URLs.
+    """
+    head = {
+        "name": to_valid_plan_name(snapshot.name),
+        "app": app_path,
+        "imports": list(imports),
+        "broker": url_or_env_variable_reference(snapshot.broker, environ, "CELERY_BROKER_URL"),
+        "results": url_or_env_variable_reference(
+            snapshot.results or NO_RESULTS, environ, "CELERY_RESULT_BACKEND"
+        ),
+    }
+    parts = ["# Written by `celeriac adopt`, to preserve the app's current behaviour.", ""]
+    parts += [
+        "[celeriac]",
+        *(f"{key} = {_format_toml_value(value)}" for key, value in head.items() if value),
+        "",
+    ]
+    for queue in dict.fromkeys(queue for pool in pools for queue in pool.queues):
+        parts += [f"[queues.{_format_toml_key(queue)}]"]
+        if capabilities_of(snapshot.broker).declares_bounds:
+            # Existing senders declare the queue too, and RabbitMQ refuses them if its type differs.
+            is_quorum = snapshot.declarations.get(queue, {}).get("queue type") == "quorum"
+            parts += [f'type = "{"quorum" if is_quorum else "classic"}"']
+    for pool in pools:
+        parts += [
+            "",
+            f"[pools.{_format_toml_key(pool.name)}]  # {pool.at}",
+            f"queues = {_format_toml_value(list(pool.queues))}",
+        ]
+        parts += [f"{key} = {value}" for key, value in pool.values.items()]
+    if beats:
+        parts += ["", "[beat]", f"replicas = {beats}"]
+    if pins:
+        parts += [
+            "",
+            "# Celery's defaults, where Celeriac's differ. Remove a line to use Celeriac's default.",
+            "[celery]",
+        ]
+        parts += [f"{name} = {_format_toml_value(value)}" for name, value in sorted(pins.items())]
+    return "\n".join([*parts, ""])
+
+
+def url_or_env_variable_reference(url: str, environ: Mapping[str, str], variable: str) -> str:
+    """Return the form of a URL for the plan: a variable reference if one holds it or if it has a password."""
+    # Try `variable` first, because the broker's and the result backend's variables may hold the same URL.
+    for name in (variable, *environ):
+        if environ.get(name) == url and "://" in url:
+            return f"${{{name}}}"
+    is_secret = redacted(url) != url and not re.search(r"//guest:guest@(localhost|127\.0\.0\.1)", url)
+    return f"${{{variable}}}" if is_secret else url
+
+
+def _pool_settings_from_worker_options(options: Mapping[str, str]) -> Iterator[tuple[str, str]]:
+    maximum, comma, minimum = options.get("autoscale", "").partition(",")
+    if _NUMBER.fullmatch(maximum):
+        at_least = (
+            _format_toml_number(minimum) if comma and _NUMBER.fullmatch(minimum) and minimum != "0" else "1"
+        )
+        yield "autoscale", f"{{ min = {at_least}, max = {_format_toml_number(maximum)} }}"
+    for option, (key, kind) in _POOL_KEY_BY_OPTION.items():
+        value = options.get(option, "").strip()
+        if option == "concurrency" and maximum:
+            continue
+        if kind == "text" and expand_variable_defaults(value) in _EXECUTORS:
+            yield key, f'"{value}"'
+        elif kind != "text" and _NUMBER.fullmatch(value):
+            yield (
+                key,
+                {"seconds": f'"{value}s"', "kibibytes": f'"{value}KiB"'}.get(kind)
+                or _format_toml_number(value),
+            )
+    for flag, key in (("without_gossip", "gossip"), ("without_mingle", "mingle")):
+        if flag in options:
+            yield key, "false"
+
+
+def _format_toml_number(text: str) -> str:
+    """Format a number as TOML. A variable reference must be quoted."""
+    return text if text.isdecimal() else json.dumps(text)
+
+
+def _must_pool_opt_out_of_default_time_limit(
+    draft: PoolDraft, drafts: Sequence[PoolDraft], snapshot: AppSnapshot
+) -> bool:
+    """Return whether a pool must opt out of the default time limit itself.
+
+    The app-wide setting cannot be used for that when other pools have time limits.
+    """
+    if snapshot.settings["task_time_limit"] or draft.values.get("executor", PREFORK) != PREFORK:
+        return False
+    has_none = not {"time_limit", "soft_time_limit"} & set(draft.values)
+    return has_none and any("time_limit" in other.values for other in drafts)
+
+
+def _pool_with_time_limit_disabled(draft: PoolDraft) -> PoolDraft:
+    return msgspec.structs.replace(draft, values={**draft.values, "time_limit": '"3650d"'})
+
+
+def _queues_that_tasks_are_routed_to(snapshot: AppSnapshot) -> list[str]:
+    return [task["queue"]["name"] for task in snapshot.tasks.values() if isinstance(task["queue"], dict)]
+
+
+def to_valid_plan_name(text: str) -> str:
+    """Convert any text to a valid name for a plan or a pool."""
+    return _NAME.sub("-", text).strip("-._") or "project"
+
+
+def _format_toml_key(name: str) -> str:
+    return name if re.fullmatch(r"[A-Za-z0-9_-]+", name) else json.dumps(name)
+
+
+def _format_toml_value(value: Any) -> str:
+    if isinstance(value, dict):
+        return (
+            "{ "
+            + ", ".join(
+                f"{_format_toml_key(str(key))} = {_format_toml_value(item)}" for key, item in value.items()
+            )
+            + " }"
+        )
+    if isinstance(value, list | tuple):
+        return "[" + ", ".join(map(_format_toml_value, value)) + "]"
+    return json.dumps(value)

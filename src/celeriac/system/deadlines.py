@@ -1,0 +1,123 @@
+"""Bounds on elapsed time: one budget for all steps of an operation, and a timeout for a call that may block."""
+
+from __future__ import annotations
+
+import math
+import queue
+import threading
+import time
+from collections.abc import Callable, Iterator
+from concurrent.futures import Future, wait
+from contextlib import contextmanager
+from contextvars import ContextVar, copy_context
+from functools import partial
+from typing import Any, TypeVar
+
+from celeriac.system.forks import ProcessLocal, delay_forks
+
+T = TypeVar("T")
+_Call = tuple[Callable[[], Any], Future[Any]]
+
+_IDLE_EXIT_S = 60.0
+
+_ends_at: ContextVar[float] = ContextVar("celeriac_deadline", default=math.inf)
+
+
+class DeadlineExceeded(TimeoutError):
+    """A call did not return in time. It may still take effect."""
+
+
+@contextmanager
+def deadline(timeout_s: float | None) -> Iterator[None]:
+    """Give the block one time budget, which connections and retry loops read with `time_left_s`.
+
+    A nested block cannot extend the budget, and None leaves it unchanged. Do not yield from a generator inside the
+    block, because the deadline would then apply to the generator's caller.
+    """
+    ends_at = math.inf if timeout_s is None else time.monotonic() + timeout_s
+    token = _ends_at.set(min(ends_at, _ends_at.get()))
+    try:
+        yield
+    finally:
+        _ends_at.reset(token)
+
+
+def time_left_s(at_most_s: float = math.inf) -> float:
+    """Return the seconds until the current deadline, between 0 and `at_most_s`."""
+    ends_at = _ends_at.get()
+    return at_most_s if ends_at == math.inf else max(min(ends_at - time.monotonic(), at_most_s), 0.0)
+
+
+def call_with_timeout(function: Callable[[], T], timeout_s: float) -> T:
+    """Call a function in a daemon thread and return its result, waiting no longer than the current deadline.
+
+    Use this where a driver's own timeouts do not cover every step, such as a DNS lookup.
+
+    Raises:
+        DeadlineExceeded: If the function has not returned in time. It keeps running.
+    """
+    with deadline(timeout_s):
+        try:
+            future = start_call(function)
+        except RuntimeError:  # No thread can be started while the interpreter is shutting down.
+            return function()
+        if wait([future], time_left_s(threading.TIMEOUT_MAX)).done:
+            return future.result()
+    raise DeadlineExceeded(f"no answer within {timeout_s:g}s")
+
+
+def start_call(function: Callable[[], T], *, own_thread: bool = False) -> Future[T]:
+    """Start a function in a daemon thread, with the caller's context variables and deadline.
+
+    A call that hangs holds up neither other calls nor the process's exit. Threads are reused, so set
+    `own_thread` if the function can leave thread-local state behind, such as one of Django's connections.
+    """
+    return _threads.get().submit(partial(copy_context().run, function), own_thread)
+
+
+class _DaemonThreadPool:
+    """Daemon threads that are started on demand, and exit when they are idle."""
+
+    def __init__(self) -> None:
+        self._idle: list[queue.Queue[_Call]] = []
+        self._lock = threading.Lock()
+
+    def submit(self, function: Callable[[], T], own_thread: bool) -> Future[T]:
+        future: Future[T] = Future()
+        future.set_running_or_notify_cancel()
+        with self._lock:
+            inbox = self._idle.pop() if self._idle and not own_thread else None
+        if inbox is None:
+            inbox = queue.Queue()
+            threading.Thread(
+                target=self._serve, args=(inbox, own_thread), name="celeriac-call", daemon=True
+            ).start()
+        inbox.put((function, future))
+        return future
+
+    def _serve(self, inbox: queue.Queue[_Call], only_once: bool) -> None:
+        while True:
+            try:
+                function, future = inbox.get(timeout=_IDLE_EXIT_S)
+            except queue.Empty:
+                with self._lock:
+                    if inbox in self._idle:
+                        self._idle.remove(inbox)
+                        return
+                continue
+            outcome: Callable[[Any], None]
+            try:
+                with delay_forks():
+                    outcome, value = future.set_result, function()
+            except BaseException as error:  # The caller raises it.
+                outcome, value = future.set_exception, error
+            if only_once:
+                outcome(value)
+                return
+            with self._lock:
+                self._idle.append(inbox)
+            outcome(value)
+            del function, future, outcome, value
+
+
+_threads = ProcessLocal(_DaemonThreadPool)
