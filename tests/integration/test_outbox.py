@@ -34,7 +34,7 @@ from celeriac.publish.outbox import claims
 from celeriac.publish.outbox.relay import OutboxRelay, drain_outbox, get_relay
 from celeriac.publish.outbox.store import Outbox as Store
 from celeriac.publish.outbox.store import OutboxLocked
-from celeriac.testing.bench import bench
+from celeriac.testing.harness import bench
 from servers.project import PLAN
 from servers.redis_faults import FaultyRedis
 from servers.refusing import AWAY

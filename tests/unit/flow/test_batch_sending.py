@@ -9,7 +9,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from celeriac.testing.bench import bench
 from celery import chain, chord, group
 
 from celeriac import Batch, Debounce, Plan, Policy, create_app, send_many
@@ -21,6 +20,7 @@ from celeriac.plan import Security, Sending
 from celeriac.security import message_guard_of
 from celeriac.security.encryption import new_key
 from celeriac.tasks.policy import apply_policies_to_all_tasks
+from celeriac.testing.harness import bench
 from servers.messages import take_all
 
 HOUR = timedelta(hours=1)

@@ -10,11 +10,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from celeriac.testing.bench import bench
 from kombu.exceptions import EncodeError
 
 from celeriac import Policy, create_app
 from celeriac.plan import Plan
+from celeriac.testing.harness import bench
 
 HALF = Fraction(1, 2)
 

@@ -5,11 +5,11 @@ from __future__ import annotations
 import logging
 
 import pytest
-from celeriac.tasks.retry import next_delay
 
 import celeriac
 from celeriac.errors import NotNow
 from celeriac.plan import Letters, Plan, Policy, Retry, check
+from celeriac.tasks.backoff import next_delay
 from celeriac.tasks.bases import DOUBLING, HEAVY, LIGHT, STEADY
 
 

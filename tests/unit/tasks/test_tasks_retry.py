@@ -5,7 +5,6 @@ from __future__ import annotations
 from datetime import timedelta
 
 import pytest
-from celeriac.tasks.retry import Died, exception_classes, next_delay
 from celery import Celery
 from celery.exceptions import Ignore, Reject, Retry
 from hypothesis import given
@@ -13,6 +12,8 @@ from hypothesis import strategies as st
 
 import celeriac
 from celeriac.errors import AppError
+from celeriac.tasks.backoff import exception_classes, next_delay
+from celeriac.tasks.outcomes import ProcessDied
 
 
 def shop(**tasks: celeriac.Policy) -> Celery:
@@ -142,7 +143,7 @@ def test_memory_errors_and_exits_count_as_crashes_only_in_a_worker():
 
     big.push_request(called_directly=False, is_eager=False)
     try:
-        with pytest.raises(Died):
+        with pytest.raises(ProcessDied):
             big.run()
     finally:
         big.pop_request()
