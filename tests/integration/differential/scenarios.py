@@ -256,6 +256,8 @@ def termination(worker):
     eventually(lambda: notes("exits"))
     SEEN["exit code after termination"] = notes("exits")
     worker.finish()
+    # The main process stores REVOKED while the task stores its failure, and the later one wins.
+    SEEN["usr1: result"] = SEEN["usr1: result"][0] in ("REVOKED", "FAILURE")
 
 
 def reconfiguration(worker):
