@@ -7,6 +7,7 @@ from typing import Any
 from unittest.mock import Mock
 
 import pytest
+from celery.app.task import Context
 from celery.exceptions import Ignore, Reject, Retry, TimeLimitExceeded, WorkerLostError
 
 from celeriac import Plan, Policy, Unique
@@ -45,7 +46,7 @@ def steps_of(outcome: Outcome, *, can_publish: bool = True) -> list[str]:
     holder = Mock(
         app=SimpleNamespace(celeriac=Runtime(Plan(), Mock(publish_dead_letter=publish), flow)),
         message=SimpleNamespace(headers={"task": "a", "id": "1"}, delivery_info={}),
-        context=None,
+        context=Context(),
         store_outcome=lambda outcome: steps.append("store"),
         settle_message=lambda requeue: steps.append("requeue" if requeue else "ack"),
     )
