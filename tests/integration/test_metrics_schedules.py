@@ -49,7 +49,8 @@ def test_lag_and_overdue_metrics_follow_a_frozen_beat(
         }
 
     # A scrape omits a source that is still being read.
-    assert eventually(schedules, every=0.1) == {"overdue_seconds": 0.0}, "no beat has seen it yet"
+    unseen = {"overdue_seconds": 0.0, "held_up_occurrences": 0.0}
+    assert eventually(schedules, every=0.1) == unseen, "no beat has seen it yet"
     beat = shop.start_celeriac("beat")
     eventually(lambda: "last_sent_timestamp_seconds" in schedules(), every=0.1)
 

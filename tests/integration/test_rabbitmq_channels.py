@@ -80,7 +80,8 @@ def test_closed_channel_reopens_and_recognizes_redeliveries(
     reader.got[0].ack()
     life = reader.channel.life
     # Acknowledging an unknown tag makes RabbitMQ close the channel and requeue the other two messages.
-    type(reader.channel).__mro__[2].basic_ack(reader.channel, 999)
+    plain = next(base for base in type(reader.channel).__mro__ if base.__module__ == "amqp.channel")
+    plain.basic_ack(reader.channel, 999)
     eventually(lambda: reader.reads(0)() and reader.channel.life is not life)
     reader.send(3, "id-3")
     eventually(lambda: reader.reads(4)() and reader.has_in_hand(reader.got[1:]))
