@@ -52,7 +52,7 @@ class Broker:
 
 LEASING = ["sqlite", "redis", "cluster", "postgres"]
 #: What RabbitMQ has no means for, or gives by the publisher, the worker or a queue's arguments: delays, bounds and
-#: priorities there are in `integration/test_rabbitmq_*.py` and `integration/test_sending_rabbitmq.py`.
+#: priorities there are in `integration/transports/rabbitmq` and `integration/publish/test_sending_rabbitmq.py`.
 leasing_only = pytest.mark.parametrize("broker", LEASING, indirect=True)
 RABBITMQ = ["rabbitmq-quorum", pytest.param("rabbitmq-classic", marks=pytest.mark.soak)]
 #: SQS has no fanout exchanges, message expiry, auto-delete queues or push delivery, and limits a message to 1 MiB.

@@ -86,7 +86,7 @@ def test_the_worker_process_of_the_plugin_ends_with_its_pytest(
 def test_fixture_processes_end_with_their_pytest(
     tmp_path: Path, eventually: Callable[..., object], redis_server: object
 ) -> None:
-    tests = Path(__file__).resolve().parents[1]
+    tests = Path(__file__).resolve().parents[2]
     (tmp_path / "conftest.py").write_text("from tests_conftest import *\n")
     (tmp_path / "tests_conftest.py").write_text((tests / "conftest.py").read_text())
     (tmp_path / "servers").symlink_to(tests / "servers")

@@ -20,7 +20,7 @@ from celeriac.errors import DeployError
 from celeriac.plan import Plan
 from servers.helm import helm_program
 
-ASSISTANT = Path(__file__).parents[1] / "unit" / "deploy" / "assistant.toml"
+ASSISTANT = Path(__file__).parents[2] / "unit" / "deploy" / "assistant.toml"
 FOUR_KINDS = """\
 [celeriac]
 name = "shop"

@@ -15,7 +15,7 @@ from ruamel.yaml import YAML
 from celeriac.deploy.targets import read_plan_with_variable_defaults, render
 from servers.custom_resources import schema_violations
 
-ROOT = Path(__file__).resolve().parents[2]
+ROOT = Path(__file__).resolve().parents[3]
 SCHEMAS = ROOT / "src" / "celeriac" / "deploy" / "schemas"
 ASSISTANT = ROOT / "tests" / "unit" / "deploy" / "assistant.toml"
 SCALED = """\

@@ -22,7 +22,7 @@ from servers.helm import helm_program
 from servers.programs import needed
 from servers.project import Project
 
-HOW_TO = Path(__file__).resolve().parents[2] / "docs" / "how-to"
+HOW_TO = Path(__file__).resolve().parents[3] / "docs" / "how-to"
 #: what a host has and a test has not: seen to be shell, and no more
 OF_THE_HOST = ("useradd", "runuser", "git", "chown", "python3", "/srv/shop/.venv/bin/pip", "docker")
 

@@ -20,7 +20,7 @@ from celeriac.errors import DeployError
 from celeriac.plan import Plan
 from servers.programs import needed
 
-PLAN = Path(__file__).resolve().parents[1] / "unit" / "deploy" / "assistant.toml"
+PLAN = Path(__file__).resolve().parents[2] / "unit" / "deploy" / "assistant.toml"
 VERSIONS = [f"1.{minor}" for minor in range(30, 38)]
 
 

@@ -15,7 +15,7 @@ from celeriac.deploy.targets import read_plan_with_variable_defaults
 from celeriac.errors import DeployError
 from servers.programs import FRUGAL_GO, needed
 
-ASSISTANT = (Path(__file__).resolve().parents[1] / "unit" / "deploy" / "assistant.toml").read_text()
+ASSISTANT = (Path(__file__).resolve().parents[2] / "unit" / "deploy" / "assistant.toml").read_text()
 #: nothing has a bound of its own, and nothing is scheduled
 BARE = """\
 [celeriac]

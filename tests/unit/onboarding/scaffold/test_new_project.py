@@ -30,7 +30,7 @@ from celeriac.origin import InstallSource
 from celeriac.plan import check, check_container_readiness, read_plan
 from celeriac.plan.extras import required_extras
 
-EXAMPLE = Path(__file__).resolve().parents[3] / "examples" / "worker-celery-etl"
+EXAMPLE = Path(__file__).resolve().parents[4] / "examples" / "worker-celery-etl"
 EVERY = [(template, broker) for template in TEMPLATES for broker in BROKERS]
 
 

@@ -19,7 +19,7 @@ from servers.redis_cluster import running_cluster
 from servers.redis_faults import FaultyRedis
 from servers.waiting import eventually
 
-MANUAL = Path(__file__).parents[2] / "docs/how-to/redis.md"
+MANUAL = Path(__file__).parents[4] / "docs/how-to/redis.md"
 DOCUMENTED_ACL = shlex.split(re.search(r"^ACL SETUSER .*", MANUAL.read_text(), re.MULTILINE)[0])
 
 

@@ -22,7 +22,7 @@ pytestmark = [pytest.mark.full, pytest.mark.timeout(480)]
 #: The examples that have a production environment. The others run on one host.
 EXAMPLES = [
     file
-    for file in sorted((Path(__file__).resolve().parents[2] / "examples").glob("*/celeriac.toml"))
+    for file in sorted((Path(__file__).resolve().parents[3] / "examples").glob("*/celeriac.toml"))
     if "[environments.production" in file.read_text()
 ]
 PLAN = """\
