@@ -126,6 +126,7 @@ nav:
       - docs/reference/plan.md
       - docs/reference/cli.md
       - docs/reference/api.md
+      - docs/reference/renamed.md
       - docs/reference/settings.md
       - docs/reference/sending.md
       - docs/reference/flow-control.md

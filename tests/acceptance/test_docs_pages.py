@@ -28,6 +28,11 @@ def test_the_api_reference_is_current():
     assert checked.returncode == 0, checked.stderr
 
 
+def test_the_list_of_renamed_names_is_current():
+    checked = run("scripts/renamed_reference.py", "--check")
+    assert checked.returncode == 0, checked.stderr
+
+
 def test_links_between_pages_are_not_broken():
     checked = run("scripts/check_links.py")
     assert checked.returncode == 0, checked.stderr

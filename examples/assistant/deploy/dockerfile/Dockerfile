@@ -7,7 +7,7 @@ RUN python -m venv /venv
 ENV PATH=/venv/bin:$PATH
 WORKDIR /app
 COPY wheels /tmp/wheels
-RUN pip install '/tmp/wheels/celeriac-0.1.0-py3-none-any.whl[flower,postgres,redis]'
+RUN pip install '/tmp/wheels/celeriac-0.2.0-py3-none-any.whl[flower,postgres,redis]'
 # Install dependencies first, so that this layer is rebuilt only when they change.
 COPY pyproject.toml ./
 RUN python -c "import tomllib; project = tomllib.load(open('pyproject.toml', 'rb'))['project']; print(*project.get('dependencies', []), sep='\n')" > /tmp/dependencies.txt \
