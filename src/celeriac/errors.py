@@ -39,24 +39,6 @@ Severity = Literal["error", "warning"]
 
 #: The exit code for a configuration error that a restart cannot fix (EX_CONFIG in sysexits.h).
 CANNOT_START = 78
-#: The errors that exit with CANNOT_START, such as a missing package.
-PERMANENT_ERROR_CODES = frozenset(
-    (
-        *(
-            "APP-012",
-            "APP-013",
-            "APP-036",
-            "APP-040",
-            "APP-041",
-            "APP-069",
-            "BROKER-035",
-            "BROKER-060",
-            "COORD-001",
-            "RECORD-005",
-        ),
-        *("RESULT-030", "SCHED-001", "SEC-003"),
-    )
-)
 
 
 def redacted(url: str) -> str:
@@ -74,6 +56,8 @@ class CeleriacError(Exception):
         known: The accepted values, if there is a list of them.
         fix: A suggested fix.
         sent_nothing: Whether this is the error of a send that certainly stored none of its tasks.
+        is_permanent: Whether the process cannot start until its installation or setup changes, so a restart is useless.
+        is_not_found: Whether the queue, run, schedule or page that was asked for does not exist.
     """
 
     sent_nothing: bool = False
@@ -86,6 +70,8 @@ class CeleriacError(Exception):
         at: str | None = None,
         known: Iterable[str] = (),
         fix: str | None = None,
+        is_permanent: bool = False,
+        is_not_found: bool = False,
     ) -> None:
         # Redact centrally, so that callers cannot forget to.
         safe_message = redaction.sanitize(message)
@@ -95,6 +81,7 @@ class CeleriacError(Exception):
         self.at = None if at is None else redaction.sanitize_line(at)
         self.known = tuple(map(redaction.sanitize_line, known))
         self.fix = None if fix is None else redaction.sanitize(fix)
+        self.is_permanent, self.is_not_found = is_permanent, is_not_found
 
     def __str__(self) -> str:
         lines = [f"{self.code} {self.message}"]
@@ -223,6 +210,10 @@ class CommandError(SuperviseError):
 
 class ConsoleError(CeleriacError):
     """The console cannot start, or rejected a request."""
+
+
+class ConsoleUnavailable(ConsoleError):
+    """The console cannot reach the broker or a database. A retry may succeed."""
 
 
 class NotAllowed(ConsoleError):

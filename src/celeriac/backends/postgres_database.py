@@ -32,6 +32,7 @@ if importlib.util.find_spec("psycopg") is None:
         "RESULT-030",
         "results on PostgreSQL need the driver psycopg, which is not installed.",
         fix=install_command("postgres"),
+        is_permanent=True,
     )
 
 import psycopg

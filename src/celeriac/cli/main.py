@@ -22,7 +22,6 @@ from celeriac.cli.output import echo
 from celeriac.control.acting import Actor, acting_as, operating_system_user
 from celeriac.errors import (
     CANNOT_START,
-    PERMANENT_ERROR_CODES,
     AlreadyRunning,
     CeleriacError,
     CommandError,
@@ -192,7 +191,7 @@ def exit_code_for_error(error: CeleriacError) -> int:
     """Return the process exit code for an error."""
     if isinstance(error, AlreadyRunning):
         return EXIT_ALREADY_RUNNING
-    if error.code in PERMANENT_ERROR_CODES:
+    if error.is_permanent:
         return CANNOT_START
     return EXIT_USAGE if isinstance(error, PlanError | CommandError | ScaffoldError) else EXIT_FAILED
 

@@ -93,15 +93,7 @@ def send_command(
         require_result_storage(app, task)
     options = {"countdown": countdown, "priority": priority}
     call = TaskCall(task, [parse_json_or_text(text) for text in args], parse_kwargs(kwargs), queue, options)
-    try:
-        sent = send_task(project.plan, app, call, unchecked=unchecked)
-    except CommandError as error:
-        if error.code != "UP-022" or wait in (None, _FOREVER):
-            raise
-        fix = (
-            f"check the task's signature. --wait took {wait:g} as its timeout, so put it after the arguments"
-        )
-        raise CommandError(error.code, error.message, fix=fix) from error
+    sent = send_task(project.plan, app, call, unchecked=unchecked, wait=wait)
     if wait is None:
         print_json({"task_id": sent.id, "task": task}) if as_json else echo(sent.id)
         return 0
@@ -133,8 +125,8 @@ def parse_kwargs(pairs: Sequence[str]) -> dict[str, Any]:
     return kwargs
 
 
-def send_task(plan: Plan, app: Celery, call: TaskCall, *, unchecked: bool) -> Any:
-    """Send a task and return its `AsyncResult`.
+def send_task(plan: Plan, app: Celery, call: TaskCall, *, unchecked: bool, wait: float | None = None) -> Any:
+    """Send a task and return its `AsyncResult`. `wait` is the value of --wait, which may have taken an argument.
 
     Raises:
         CommandError: UP-021 if the task is not registered, or UP-022 if it does not accept the arguments.
@@ -173,9 +165,10 @@ def send_task(plan: Plan, app: Celery, call: TaskCall, *, unchecked: bool) -> An
             fix="check that the broker and the result backend are reachable",
         ) from error
     except TypeError as error:
-        raise CommandError(
-            "UP-022", f"{task} does not take these arguments: {error}", fix="see the task's signature"
-        ) from error
+        fix = "see the task's signature"
+        if wait not in (None, _FOREVER):
+            fix = f"check the task's signature. --wait took {wait:g} as its timeout, so put it after the arguments"
+        raise CommandError("UP-022", f"{task} does not take these arguments: {error}", fix=fix) from error
 
 
 def require_result_storage(app: Celery, task: str) -> None:

@@ -111,6 +111,7 @@ def patch_for_green_executor(pool: str, arguments: Sequence[str]) -> None:
             "APP-012",
             f'pool "{pool}" needs a package that is not installed: {error}',
             fix=install_command(str(error.name)),
+            is_permanent=True,
         ) from error
 
 
@@ -240,6 +241,7 @@ def refuse_root_with_pickle(app: Celery) -> None:
             "anyone who can write to the broker could then run code as root.",
             at="accept_content",
             fix='run it as another user, or set accept_content = ["json"]; to override this, set C_FORCE_ROOT=1',
+            is_permanent=True,
         ) from error
 
 

@@ -40,7 +40,7 @@ from celeriac.console.pages import SECTIONS
 from celeriac.console.rendering import STATIC, jinja_environment
 from celeriac.console.users import SESSION_USER, Authenticator
 from celeriac.control.acting import acting_as, audited_action
-from celeriac.errors import CeleriacError, ConsoleError, NotAllowed
+from celeriac.errors import CeleriacError, ConsoleError, ConsoleUnavailable, NotAllowed
 from celeriac.origin import install_command
 from celeriac.plan import Console, Plan
 from celeriac.redaction import to_redacted_json
@@ -305,7 +305,7 @@ def _convert_broker_and_database_errors() -> Iterator[None]:
             isinstance(cause, OSError | KombuError)
             or type(cause).__module__.split(".")[0] in _CLIENT_PACKAGES
         ):
-            raise ConsoleError(
+            raise ConsoleUnavailable(
                 "CONSOLE-034",
                 f"The broker or a database is unavailable ({type(cause).__name__}).",
                 fix="open the Health page or run celeriac doctor to find out which one",

@@ -20,7 +20,7 @@ from celeriac.control.operations import BulkOperationService
 from celeriac.control.privacy import PrivacyRules
 from celeriac.control.runs import History
 from celeriac.control.search import TaskSearch
-from celeriac.errors import CeleriacError, ConsoleError
+from celeriac.errors import CeleriacError, ConsoleUnavailable
 from celeriac.plan import Plan
 from celeriac.records.stats import StatsStore
 from celeriac.redaction import sanitize
@@ -48,7 +48,7 @@ class ReadResult(NamedTuple, Generic[T]):
     def value_or_raise(self) -> T:
         """Return the value, or raise `ConsoleError` if the read failed."""
         if self.error is not None:
-            raise ConsoleError("CONSOLE-042", f"The page could not be loaded. {self.error}")
+            raise ConsoleUnavailable("CONSOLE-042", f"The page could not be loaded. {self.error}")
         return cast("T", self.value)
 
 

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from typing import Any, TypeVar
 
-from celeriac.errors import ConsoleError
+from celeriac.errors import ConsoleError, ConsoleUnavailable
 from celeriac.system.deadlines import start_call
 
 T = TypeVar("T")
@@ -47,7 +47,7 @@ class TimeLimitedHandlerRunner:
 
 
 def _store_timeout_error(consequence: str) -> ConsoleError:
-    return ConsoleError(
+    return ConsoleUnavailable(
         "CONSOLE-033",
         f"The broker or a database is not responding. {consequence}".strip(),
         fix="open the Health page or run celeriac doctor to find out which one",

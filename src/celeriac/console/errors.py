@@ -12,20 +12,20 @@ from celeriac.errors import (
     BrokerUnavailable,
     CeleriacError,
     ConsoleError,
+    ConsoleUnavailable,
     CoordinationUnavailable,
     NotAllowed,
     RecordsUnavailable,
 )
 
-_NOT_FOUND = frozenset(
-    {"CONSOLE-010", "CONSOLE-012", "LETTER-010", "RECORD-011", "RECORD-012", "SCHED-005", "BROKER-015"}
-)
-_UNAVAILABLE = frozenset({"CONSOLE-033", "CONSOLE-034", "CONSOLE-042"})
+_UNAVAILABLE = (BrokerUnavailable, ConsoleUnavailable, CoordinationUnavailable, RecordsUnavailable)
 
 
 def not_found_error(subject: str, page: str) -> ConsoleError:
     """Return the error for a URL whose page or item does not exist. `page` is where the user should go instead."""
-    return ConsoleError("CONSOLE-012", f"{subject} does not exist.", fix=f"go to the {page}")
+    return ConsoleError(
+        "CONSOLE-012", f"{subject} does not exist.", fix=f"go to the {page}", is_not_found=True
+    )
 
 
 def wants_json(headers: Headers) -> bool:
@@ -53,11 +53,9 @@ def http_status_for_error(error: CeleriacError) -> int:
     """Return the HTTP status for an error."""
     if isinstance(error, NotAllowed):
         return HTTPStatus.FORBIDDEN
-    if error.code in _NOT_FOUND:
+    if error.is_not_found:
         return HTTPStatus.NOT_FOUND
-    if error.code in _UNAVAILABLE or isinstance(
-        error, RecordsUnavailable | CoordinationUnavailable | BrokerUnavailable
-    ):
+    if isinstance(error, _UNAVAILABLE):
         return HTTPStatus.SERVICE_UNAVAILABLE
     return HTTPStatus.BAD_REQUEST
 

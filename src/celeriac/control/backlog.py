@@ -67,7 +67,11 @@ def read_backlog(plan: Plan, load: Callable[[], Celery], queue: str) -> Backlog:
             if queue not in counts.queues and not counts.gaps:
                 known = sorted({*plan.queues, *counts.queues})
                 raise BrokerError(
-                    "BROKER-015", f'there is no queue "{queue}".', known=known, fix="use one of these names"
+                    "BROKER-015",
+                    f'there is no queue "{queue}".',
+                    known=known,
+                    fix="use one of these names",
+                    is_not_found=True,
                 )
         listing = pending.scan(TaskFilter(), queue, limit=SCAN_MAX)
     tasks, arguments_of = listing.tasks, searchable_arguments(plan, load)

@@ -358,7 +358,11 @@ def _get_queue_report_or_raise(plan: Plan, app: Celery, queue: str) -> QueueRepo
     }
     if queue not in reports or is_control_or_event_queue(queue):
         raise BrokerError(
-            "BROKER-015", f'there is no queue "{queue}".', known=list(reports), fix="use one of these names"
+            "BROKER-015",
+            f'there is no queue "{queue}".',
+            known=list(reports),
+            fix="use one of these names",
+            is_not_found=True,
         )
     return reports[queue]
 

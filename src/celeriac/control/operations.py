@@ -151,6 +151,7 @@ class BulkOperationService:
                 "CONSOLE-010",
                 f'Bulk action "{operation_id}" does not exist.',
                 fix="see the audit log, because bulk actions are retained for only a week",
+                is_not_found=True,
             )
         operation = msgspec.json.decode(found.value, type=Operation)
         if not operation.is_over and time.time() - operation.seen_at > _PRESUMED_DEAD_AFTER_S:

@@ -125,7 +125,11 @@ def _require_pausable_queues(plan: Plan, load: Callable[[], Celery], queues: Seq
     for queue in queues:
         if queue not in found or is_control_or_event_queue(queue):
             raise BrokerError(
-                "BROKER-015", f'there is no queue "{queue}".', known=found, fix="name one of these"
+                "BROKER-015",
+                f'there is no queue "{queue}".',
+                known=found,
+                fix="name one of these",
+                is_not_found=True,
             )
 
 

@@ -79,6 +79,7 @@ def _validate_rebuild_and_get_api_url(plan: Plan, queue: str) -> str:
             f'there is no queue "{queue}".',
             known=list(plan.queues),
             fix="use one of these queues",
+            is_not_found=True,
         )
     api = management_url_of(plan)
     if api is None:

@@ -207,7 +207,9 @@ class History:
         fix = "see celeriac runs; celeriac why also searches the broker and the result backend"
         if not self.is_recording_enabled:
             fix = "add a table [records] to the plan; celeriac why also searches the broker and the result backend"
-        return RecordsError("RECORD-011", f'no run of a task "{prefix}" is on record.', fix=fix)
+        return RecordsError(
+            "RECORD-011", f'no run of a task "{prefix}" is on record.', fix=fix, is_not_found=True
+        )
 
     @cached_property
     def _runs(self) -> RunStore:

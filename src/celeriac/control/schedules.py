@@ -265,6 +265,7 @@ class ScheduleService:
                     f'there is no schedule "{name}".',
                     known=sorted(self._declared),
                     fix=f'write "{close[0]}"' if close else "declare it in the plan, the code or the admin",
+                    is_not_found=True,
                 )
         return [self._declared[name] for name in named or sorted(self._declared)]
 

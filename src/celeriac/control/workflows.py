@@ -111,6 +111,7 @@ def build_workflow(history: History, member_id: str) -> Workflow:
             "RECORD-012",
             f'no part of workflow "{member_id}" has been recorded.',
             fix="use the id of one of its tasks or groups, after a worker has received its first task",
+            is_not_found=True,
         )
     ordered = sorted(runs.values(), key=lambda run: run.outcome.began_at)[:_MAX_RUNS]
     nodes = _build_graph_nodes(_group_runs_into_steps(ordered))

@@ -28,9 +28,10 @@ from celeriac.backends.chords import (
 from celeriac.backends.order import NO_ATTEMPT
 from celeriac.deadletters.gaps import INCOMPLETE, missing_result_placeholder
 from celeriac.deadletters.publisher import dead_letter_queue
-from celeriac.errors import BrokerError, TaskError
+from celeriac.errors import TaskError
 from celeriac.events import emit
 from celeriac.message import TaskMessage
+from celeriac.pending import UnsupportedOperation
 from celeriac.plan import Plan
 from celeriac.runtime import runtime_of
 from celeriac.system.clock import SYSTEM, Clock
@@ -47,7 +48,6 @@ _CHECKS_PER_PERIOD = 5
 #: How long to wait for the workers to list their tasks.
 _REPLY_TIMEOUT_S = 1.5
 _MAX_CHORDS_PER_CHECK, _MAX_LISTED_IDS = 100, 10
-_NOT_SEARCHABLE = "BROKER-012"
 
 
 class MissingHeaderTask(NamedTuple):
@@ -84,9 +84,9 @@ class LostChordMonitor:
         while not self._stopping.wait(self._after_s / _CHECKS_PER_PERIOD):
             try:
                 self.complete_or_fail_stalled_chords()
+            except UnsupportedOperation:
+                return
             except Exception as error:  # Each store has its own exception classes. The next check retries.
-                if isinstance(error, BrokerError) and error.code == _NOT_SEARCHABLE:
-                    return
                 emit("deadletters", "chords.unseen", error=error)
 
     def stop(self) -> None:
@@ -189,7 +189,7 @@ def open_broker_admin(plan: Plan) -> BrokerAdmin:
     """Return the admin of the plan's broker.
 
     Raises:
-        BrokerError: BROKER-012, if the broker is not searchable.
+        UnsupportedOperation: If the broker is not searchable.
     """
     settings = BrokerSettings.from_plan(plan)
     if not settings.capabilities.has_view:

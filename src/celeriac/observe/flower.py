@@ -55,7 +55,9 @@ def run_flower(
         AppError: If Flower is not installed, lacks the required authentication, or cannot listen on its address.
     """
     if importlib.util.find_spec("flower") is None:
-        raise AppError("APP-013", "Flower is not installed.", fix=install_command("flower"))
+        raise AppError(
+            "APP-013", "Flower is not installed.", fix=install_command("flower"), is_permanent=True
+        )
     # Pass secrets in the environment, because other users can read a command line.
     for name, secret in (
         ("FLOWER_BASIC_AUTH", flower.auth),
@@ -166,6 +168,7 @@ def _require_auth_if_exposed(flower: Flower, arguments: list[str]) -> None:
             f"Flower has no password, so anyone who can connect to {flower.address} could read and revoke tasks.",
             at="[flower].auth",
             fix="set FLOWER_BASIC_AUTH, or the variable that auth refers to, to user:password",
+            is_permanent=True,
         )
 
 

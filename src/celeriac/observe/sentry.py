@@ -40,6 +40,7 @@ def enable_sentry(app: Celery, plan: Plan) -> None:
             f'the plan reports to Sentry, but there is no module "{error.name}"',
             at="[sentry]",
             fix=f"{install_command('sentry')}, or leave the dsn empty",
+            is_permanent=True,
         ) from error
     options: dict[str, Any] = {
         "dsn": plan.sentry.dsn,

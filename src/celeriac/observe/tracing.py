@@ -42,6 +42,7 @@ def enable_tracing(app: Celery, plan: Plan) -> None:
             f'the plan traces tasks, but there is no module "{error.name}"',
             at="[tracing]",
             fix=f"{install_command('otel')}, or remove the table",
+            is_permanent=True,
         ) from error
     Tracer(plan.tracing, provider).connect_signals()
 

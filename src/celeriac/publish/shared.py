@@ -9,8 +9,9 @@ from contextlib import contextmanager
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, NoReturn
 
+from amqp.exceptions import NotFound  # type: ignore[import-untyped]
 from kombu.entity import Queue
-from kombu.exceptions import ChannelError, OperationalError
+from kombu.exceptions import OperationalError
 
 from celeriac.errors import BrokerUnavailable
 from celeriac.message import TaskMessage
@@ -27,8 +28,6 @@ if TYPE_CHECKING:
 
 #: The socket timeout for closing a failed connection.
 _CLOSE_TIMEOUT_S = 0.5
-#: The AMQP reply code for a passive declaration of a missing queue.
-_NOT_FOUND = 404
 
 
 def create_publishing_connection(
@@ -150,10 +149,8 @@ class SharedPublisher:
             try:
                 with connection.channel() as channel:
                     channel.queue_declare(queue=queue, passive=True)
-            except ChannelError as error:
-                if error.code == _NOT_FOUND:
-                    return False
-                raise
+            except NotFound:
+                return False
             return True
 
     @cached_property

@@ -40,6 +40,7 @@ class SolarTimes(TimesWithBinarySearchForLatest):
                 "SCHED-001",
                 "solar schedules require the ephem package, which is not installed.",
                 fix=install_command("sun"),
+                is_permanent=True,
             ) from error
 
     def next_occurrence_after(self, moment: float) -> float | None:

@@ -156,6 +156,7 @@ def _cryptography_not_installed_error() -> SecurityError:
         "encrypting and signing tasks needs the package cryptography, which is not installed",
         at="[security]",
         fix=install_command("security"),
+        is_permanent=True,
     )
 
 

@@ -41,6 +41,7 @@ def open_redis(url: str, tag: str = "celeriac", options: Mapping[str, Any] | Non
             "COORD-001",
             "a redis:// URL needs the package redis, which is not installed.",
             fix=install_command("redis"),
+            is_permanent=True,
         )
     from redis import Redis  # noqa: PLC0415 - an extra
 

@@ -307,6 +307,7 @@ def _create_postgres_engine(url: PostgresUrl) -> Engine:
             "RECORD-005",
             "records on Postgres need the driver psycopg, which is not installed.",
             fix=install_command("postgres"),
+            is_permanent=True,
         )
     from celeriac.stores.postgres_connection import PostgresConnection  # noqa: PLC0415 - needs psycopg
 

@@ -2,7 +2,6 @@
 
 import subprocess
 import sys
-from pathlib import Path
 
 import click
 import pytest
@@ -10,13 +9,14 @@ import pytest
 from celeriac.cli import main
 from celeriac.errors import (
     CANNOT_START,
-    PERMANENT_ERROR_CODES,
     AlreadyRunning,
     BrokerError,
     CommandError,
+    CoordinationError,
     PlanError,
     RecordsError,
 )
+from celeriac.stores.redis import open_redis
 
 
 def test_help_imports_neither_celery_nor_the_plan():
@@ -108,10 +108,11 @@ def test_env_option_applies_the_environment_overrides(tmp_path, monkeypatch, cap
     assert "web-3" in capsys.readouterr().out
 
 
-def test_missing_package_has_its_own_exit_code():
-    documented = (Path(__file__).parents[3] / "docs" / "reference" / "errors.md").read_text()
-    assert [code for code in PERMANENT_ERROR_CODES if f"**{code}**" not in documented] == []
-    assert main.exit_code_for_error(RecordsError("RECORD-005", "there is no driver")) == CANNOT_START
+def test_missing_package_has_its_own_exit_code(monkeypatch):
+    with monkeypatch.context() as patch, pytest.raises(CoordinationError, match="COORD-001") as raised:
+        patch.setitem(sys.modules, "redis", None)
+        open_redis()
+    assert main.exit_code_for_error(raised.value) == CANNOT_START
     assert main.exit_code_for_error(RecordsError("RECORD-007", "the disk is full")) == 1
 
 

@@ -249,7 +249,7 @@ class TaskRunAdmin(ReadOnlyRecordsAdmin):
         try:
             view = history.show(object_id)
         except RecordsError as error:
-            if error.code != "RECORD-011":
+            if not error.is_not_found:
                 raise
             return None  # It was deleted between the two reads.
         row = run_record_to_model_instance(view.seen)

@@ -22,8 +22,6 @@ if importlib.util.find_spec("psycopg") is None:
 _READ_ONLY = ("session is read-only", "hot standby mode")
 #: The SQLSTATE classes of invalid and oversized values.
 _INVALID_DATA = ("22", "54")
-#: A missing privilege, a read-only server and exhausted connections.
-_REFUSALS = ("BROKER-652", "BROKER-653", "BROKER-654")
 
 
 def parse_broker_url_or_raise(url: str) -> PostgresUrl:
@@ -41,13 +39,6 @@ def parse_broker_url_or_raise(url: str) -> PostgresUrl:
 
 def to_broker_error(error: Exception, url: PostgresUrl) -> BrokerError:
     """Return the coded error for a psycopg exception. All but invalid data may pass, so workers retry them."""
-    coded = _classify_psycopg_error(error, url)
-    if isinstance(coded, BrokerUnavailable):
-        coded.is_refusal = coded.code in _REFUSALS
-    return coded
-
-
-def _classify_psycopg_error(error: Exception, url: PostgresUrl) -> BrokerError:
     state = getattr(error, "sqlstate", None) or ""
     text = str(error).strip() or type(error).__name__
     reason = redacted(text.splitlines()[0].rstrip("."))
@@ -56,7 +47,7 @@ def _classify_psycopg_error(error: Exception, url: PostgresUrl) -> BrokerError:
     if state == "25006" or (not state and any(phrase in text for phrase in _READ_ONLY)):
         return read_only_error(reason, url)
     if is_out_of_connections(error):
-        return BrokerUnavailable(
+        return _refusal(
             "BROKER-654",
             f"PostgreSQL has no free connection: {reason}.",
             at=url.at,
@@ -82,7 +73,7 @@ def unavailable_error(reason: str, url: PostgresUrl) -> BrokerUnavailable:
 
 
 def missing_privilege_error(reason: str, url: PostgresUrl) -> BrokerUnavailable:
-    return BrokerUnavailable(
+    return _refusal(
         "BROKER-652",
         f"the broker's PostgreSQL user lacks a privilege: {reason}.",
         at=url.at,
@@ -92,9 +83,15 @@ def missing_privilege_error(reason: str, url: PostgresUrl) -> BrokerUnavailable:
 
 
 def read_only_error(reason: str, url: PostgresUrl) -> BrokerUnavailable:
-    return BrokerUnavailable(
+    return _refusal(
         "BROKER-653",
         f"the PostgreSQL broker is read-only: {reason}.",
         at=url.at,
         fix="connect to the primary server, or turn off default_transaction_read_only",
     )
+
+
+def _refusal(code: str, message: str, *, at: str, fix: str) -> BrokerUnavailable:
+    error = BrokerUnavailable(code, message, at=at, fix=fix)
+    error.is_refusal = True
+    return error

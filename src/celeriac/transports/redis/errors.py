@@ -12,6 +12,7 @@ if importlib.util.find_spec("redis") is None:
         "BROKER-035",
         "a redis:// broker needs the package redis, which is not installed.",
         fix=install_command("redis"),
+        is_permanent=True,
     )
 
 from redis.backoff import NoBackoff

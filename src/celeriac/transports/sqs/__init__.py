@@ -17,4 +17,5 @@ if importlib.util.find_spec("boto3") is None:
         "BROKER-060",
         "an sqs:// broker needs the package boto3, which is not installed.",
         fix=install_command("sqs"),
+        is_permanent=True,
     )
