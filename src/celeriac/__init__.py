@@ -13,6 +13,7 @@ from celeriac.compat import renamed as _renamed
 
 if TYPE_CHECKING:
     from celeriac.app import add_hooks, adopt, breaker, create_app
+    from celeriac.app.decorator import TypedTask, task
     from celeriac.control.operator import Operator
     from celeriac.flow.waiting import tell, wait_for
     from celeriac.hooks import Run
@@ -33,7 +34,7 @@ if TYPE_CHECKING:
     from celeriac.publish import NotSent, PartlySent, send_many
     from celeriac.publish.outbox import outbox, outbox_table
     from celeriac.tasks import HeavyTask, Hooks, LightTask, ReportingTask, Task, result_of
-    from celeriac.tasks.typed import TaskResult, TypedTask, task
+    from celeriac.tasks.typed.results import TaskResult
 
 __version__ = "0.2.0"
 
@@ -132,12 +133,13 @@ _renamed.install()
 _EXPORT_MODULES = {
     "Operator": "celeriac.control.operator",
     "Run": "celeriac.hooks",
+    "TaskResult": "celeriac.tasks.typed.results",
     **dict.fromkeys(
         ("HeavyTask", "Hooks", "LightTask", "ReportingTask", "Task", "result_of"), "celeriac.tasks"
     ),
     **dict.fromkeys(("NotSent", "PartlySent", "send_many"), "celeriac.publish"),
     **dict.fromkeys(("tell", "wait_for"), "celeriac.flow.waiting"),
-    **dict.fromkeys(("TaskResult", "TypedTask", "task"), "celeriac.tasks.typed"),
+    **dict.fromkeys(("TypedTask", "task"), "celeriac.app.decorator"),
     **dict.fromkeys(("outbox", "outbox_table"), "celeriac.publish.outbox"),
     **dict.fromkeys(("add_hooks", "adopt", "breaker", "create_app"), "celeriac.app"),
 }

@@ -16,6 +16,8 @@ if TYPE_CHECKING:
 
 Args = Sequence[Any]
 Kwargs = Mapping[str, Any]
+#: The options of `apply_async`.
+Options = dict[str, Any]
 
 
 class TaskRequest(Protocol):

@@ -2,25 +2,22 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Protocol
 
+from celery import Celery
+
 from celeriac.errors import AppError
-from celeriac.hooks import HookList
+from celeriac.events import emit
+from celeriac.hooks import HookList, Hooks, connect_hooks
 from celeriac.plan import Plan, Policy, Sending, policy_for
+from celeriac.records import Letter
 
 if TYPE_CHECKING:
-    from celery import Celery
     from kombu.message import Message
 
     from celeriac.flow import FlowControl
-from collections.abc import Callable
-
-from celery import Celery
-
-from celeriac.events import emit
-from celeriac.hooks import Hooks, connect_hooks
-from celeriac.records import Letter
 
 #: The setting that holds the policies, so that the pickled app of a spawned pool process still has them.
 POLICIES_SETTING = "celeriac_policies"
@@ -88,7 +85,7 @@ def runtime_of(app: Celery) -> Runtime:
     Raises:
         AppError: If the app was neither created nor adopted by Celeriac.
     """
-    runtime = getattr(app, "celeriac", None)
+    runtime = find_runtime(app)
     if not isinstance(runtime, Runtime):
         raise AppError(
             "APP-020",
@@ -99,9 +96,14 @@ def runtime_of(app: Celery) -> Runtime:
     return runtime
 
 
+def find_runtime(app: Celery) -> Runtime | None:
+    """Return the app's runtime, or None if it has no plan."""
+    return getattr(app, "celeriac", None)
+
+
 def flow_of(app: Celery) -> FlowControl | None:
     """Return the app's flow control, or None if it has no plan."""
-    runtime: Runtime | None = getattr(app, "celeriac", None)
+    runtime = find_runtime(app)
     return None if runtime is None else runtime.gate
 
 
@@ -112,7 +114,7 @@ def plan_with_only_policies(plan: Plan) -> Plan:
 
 def plan_with_app_policies(app: Celery) -> Plan | None:
     """Return a plan with the app's policies, or None if it has none. This also works for an unpickled app."""
-    runtime = getattr(app, "celeriac", None)
+    runtime = find_runtime(app)
     if isinstance(runtime, Runtime):
         return runtime.plan
     plan = app.conf.get(POLICIES_SETTING)
@@ -127,13 +129,13 @@ def effective_task_policy(plan: Plan, app: Celery, task: str | None) -> Policy:
 
 def sending_settings(app: Celery) -> Sending:
     """Return the plan's `[sending]` settings, or the defaults for an unpickled app in a pool process."""
-    runtime = getattr(app, "celeriac", None)
+    runtime = find_runtime(app)
     return runtime.plan.sending if isinstance(runtime, Runtime) else Sending()
 
 
 def overflow_actions_by_queue(app: Celery) -> dict[str, str]:
     """Return the `when_full` setting of each queue that has a `max_length`."""
-    runtime = getattr(app, "celeriac", None)
+    runtime = find_runtime(app)
     if not isinstance(runtime, Runtime):
         return {}
     queues = runtime.plan.queues.items()

@@ -304,6 +304,27 @@ def test_rabbitmq_removes_a_whole_queue(subject: Subject) -> None:
     assert removal.ids == (ready,)
 
 
+@pytest.mark.parametrize("subject", ["rabbitmq"], indirect=True)
+def test_rabbitmq_keeps_only_the_tasks_that_an_interrupted_removal_has_not_revoked(
+    subject: Subject, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    sent = [subject.send(), subject.send()]
+    eventually(lambda: subject.counts() == {"default": 2})
+    backend_class = type(subject.app.backend)
+    mark_as_revoked = backend_class.mark_as_revoked
+
+    def fail_for_the_second(backend: Any, task_id: str, *args: Any, **kwargs: Any) -> None:
+        if task_id == sent[1]:
+            raise ResultsUnavailable("RESULT-020", "the result backend is unavailable")
+        mark_as_revoked(backend, task_id, *args, **kwargs)
+
+    with monkeypatch.context() as patch, pytest.raises(ResultsUnavailable):
+        patch.setattr(backend_class, "mark_as_revoked", fail_for_the_second)
+        subject.remove()
+    assert [subject.app.AsyncResult(task_id).state for task_id in sent] == ["REVOKED", "PENDING"]
+    assert eventually(subject.remove) == {sent[1]}
+
+
 @pytest.mark.parametrize("subject", ["spool"], indirect=True)
 def test_spool_removes_one_task_of_a_record(subject: Subject) -> None:
     with spooling(), subject.app.producer_or_acquire() as publisher, publisher.collect_batch():

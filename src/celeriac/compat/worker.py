@@ -5,15 +5,31 @@ from __future__ import annotations
 import threading
 from collections.abc import Iterable
 from types import FrameType
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from billiard import common
+from billiard.einfo import ExceptionInfo
 from celery import signals
 from celery.worker.request import Request as CeleryRequest
+from kombu.message import Message
 
 
 class Request(CeleryRequest):
     """Celery's request, with public access to the state that a subclass needs to handle task outcomes."""
+
+    if TYPE_CHECKING:  # Celery does not annotate the methods that the subclass extends.
+
+        def __init__(self, message: Message, *args: object, **kwargs: object) -> None: ...
+        def execute(self, loglevel: int | None = None, logfile: str | None = None) -> object: ...
+        def on_accepted(self, pid: int, time_accepted: float) -> None: ...
+        def on_failure(
+            self, exc_info: ExceptionInfo, send_failed_event: bool = True, return_ok: bool = False
+        ) -> None: ...
+        def on_timeout(self, soft: bool, timeout: float) -> None: ...
+        def send_event(self, type: str, **fields: object) -> None: ...  # noqa: A002 - Celery's name
+        def maybe_expire(self) -> bool | None: ...
+        def acknowledge(self) -> None: ...
+        def reject(self, requeue: bool = False) -> None: ...
 
     @property
     def context(self) -> Any:

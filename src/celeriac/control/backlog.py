@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from celeriac.app.pending import PendingTasks
+from celeriac.control.broker import unknown_queue_error
 from celeriac.control.privacy import searchable_arguments
-from celeriac.errors import BrokerError
 from celeriac.pending import PendingTask, TaskFilter
 from celeriac.plan import Plan
 
@@ -65,14 +65,7 @@ def read_backlog(plan: Plan, load: Callable[[], Celery], queue: str) -> Backlog:
         if queue not in plan.queues:
             counts = pending.count()
             if queue not in counts.queues and not counts.gaps:
-                known = sorted({*plan.queues, *counts.queues})
-                raise BrokerError(
-                    "BROKER-015",
-                    f'there is no queue "{queue}".',
-                    known=known,
-                    fix="use one of these names",
-                    is_not_found=True,
-                )
+                raise unknown_queue_error(queue, sorted({*plan.queues, *counts.queues}))
         listing = pending.scan(TaskFilter(), queue, limit=SCAN_MAX)
     tasks, arguments_of = listing.tasks, searchable_arguments(plan, load)
     by_argument = _largest_shares(

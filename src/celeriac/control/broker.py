@@ -357,6 +357,12 @@ def count_dead_letters(plan: Plan) -> Counter[str]:
     return counts
 
 
+def unknown_queue_error(queue: str, known: list[str]) -> BrokerError:
+    """Return the error for a queue that is not among the `known` ones."""
+    message = f'there is no queue "{queue}".'
+    return BrokerError("BROKER-015", message, known=known, fix="use one of these names", is_not_found=True)
+
+
 def _read_consumers(plan: Plan, admin: BrokerAdmin, load: LoadApp | None) -> list[ConsumerState]:
     named = map(name_consumer_after_its_worker, admin.consumers())
     # A process that only waits for events or for replies to remote control, such as this one, also holds a lease.

@@ -17,6 +17,7 @@ from celeriac.control.broker import (
     QueueReport,
     is_control_or_event_queue,
     queue_reports_without_dead_letter_counts,
+    unknown_queue_error,
 )
 from celeriac.control.results import read_backend_result
 from celeriac.control.worker_queries import open_remote_control, query_running_and_reserved_tasks
@@ -357,13 +358,7 @@ def _get_queue_report_or_raise(plan: Plan, app: Celery, queue: str) -> QueueRepo
         if report.name not in excluded
     }
     if queue not in reports or is_control_or_event_queue(queue):
-        raise BrokerError(
-            "BROKER-015",
-            f'there is no queue "{queue}".',
-            known=list(reports),
-            fix="use one of these names",
-            is_not_found=True,
-        )
+        raise unknown_queue_error(queue, list(reports))
     return reports[queue]
 
 

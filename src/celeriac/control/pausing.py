@@ -16,6 +16,7 @@ from celeriac.control.broker import (
     queue_reports_without_dead_letter_counts,
     read_paused_queues,
     require_celeriac_workers,
+    unknown_queue_error,
 )
 from celeriac.coordination import open_coordination
 from celeriac.errors import BrokerError, FlowError
@@ -124,13 +125,7 @@ def _require_pausable_queues(plan: Plan, load: Callable[[], Celery], queues: Seq
     ]
     for queue in queues:
         if queue not in found or is_control_or_event_queue(queue):
-            raise BrokerError(
-                "BROKER-015",
-                f'there is no queue "{queue}".',
-                known=found,
-                fix="name one of these",
-                is_not_found=True,
-            )
+            raise unknown_queue_error(queue, found)
 
 
 @contextmanager

@@ -12,7 +12,7 @@ from typing import Any
 from celery import Celery
 
 from celeriac.control.acting import audited_action
-from celeriac.control.broker import read_paused_queues
+from celeriac.control.broker import read_paused_queues, unknown_queue_error
 from celeriac.control.pausing import pause, resume
 from celeriac.errors import BrokerError
 from celeriac.plan import Plan
@@ -74,13 +74,7 @@ def rebuild_queue(
 
 def _validate_rebuild_and_get_api_url(plan: Plan, queue: str) -> str:
     if queue not in plan.queues:
-        raise BrokerError(
-            "BROKER-015",
-            f'there is no queue "{queue}".',
-            known=list(plan.queues),
-            fix="use one of these queues",
-            is_not_found=True,
-        )
+        raise unknown_queue_error(queue, list(plan.queues))
     api = management_url_of(plan)
     if api is None:
         raise BrokerError(

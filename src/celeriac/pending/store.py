@@ -129,7 +129,8 @@ class PendingStore(Protocol):
         """Remove the tasks that `scan` would yield, and yield their ids in batches.
 
         The store passes each batch to `revoke` and deletes only the tasks whose ids it returns. If `revoke`
-        raises, the store keeps the batch. A task whose id was yielded never runs.
+        raises, the store keeps every task that was not recorded as revoked. A task whose id was yielded never
+        runs.
         """
 
     def export(self, target: Celery) -> Iterator[Mapping[str, int]]:

@@ -13,6 +13,7 @@ from greenlet import getcurrent
 
 from celeriac.errors import TaskError
 from celeriac.tasks.event_loops import run_in_process_loop
+from celeriac.tasks.typed.waiting import wait_until_ready
 
 #: The asyncio executor's greenlets have a method with this name, which runs a coroutine on the pool's loop.
 DRIVER = "celeriac_run_coroutine"
@@ -75,8 +76,6 @@ async def result_of(result: Any, timeout: float | None = None) -> Any:
     Raises:
         TaskError: If the timeout expires (TASK-002). If the task failed, its exception is raised instead.
     """
-    from celeriac.tasks.typed.waiting import wait_until_ready  # noqa: PLC0415 - that package imports this module
-
     try:
         async with asyncio.timeout(timeout) as deadline:
             await wait_until_ready(result)

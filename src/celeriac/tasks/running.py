@@ -10,12 +10,10 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
 from contextlib import AbstractContextManager, ExitStack
 from datetime import timedelta
 from functools import wraps
 from types import CoroutineType
-from typing import Any
 
 import msgspec
 from celery import states
@@ -32,7 +30,7 @@ from celeriac.message import TaskMessage
 from celeriac.message.task import epoch_seconds
 from celeriac.plan import Policy
 from celeriac.protocols import Args, BoundTask, Kwargs, TaskRequest
-from celeriac.runtime import Runtime
+from celeriac.runtime import Runtime, find_runtime
 from celeriac.system.pool_process import SLOT
 from celeriac.tasks.backoff import retry_if_policy_allows
 from celeriac.tasks.batched import resolve_batch_task_arguments
@@ -42,7 +40,7 @@ from celeriac.tasks.event_loops import is_main_thread
 from celeriac.tasks.outcomes import ProcessDied
 from celeriac.tasks.pickled import unpickle_arguments
 from celeriac.tasks.sending import RUNNING_UNIQUE
-from celeriac.tasks.stages import NO_POLICY, Path, always
+from celeriac.tasks.stages import NO_POLICY, Path, always, policy_of
 
 _WRAPPED_MARKER = "celeriac_guarded"
 #: Marks a `NotNow` from an eager call. For the calling task, it is an ordinary error and not a deferral.
@@ -155,19 +153,19 @@ RUN_PATH = Path[Run](
 )
 
 
-def wrap_task_run(task: Any) -> None:
+def wrap_task_run(task: BoundTask) -> None:
     """Wrap `task.run` in the run path, unless it already is.
 
     Celery's `autoretry_for` wraps the result. Eager runs retry eagerly, and direct calls only run the function.
     """
-    function: Callable[..., Any] = task.run
-    if getattr(function, _WRAPPED_MARKER, False):
+    function = task.run
+    if hasattr(function, _WRAPPED_MARKER):
         return
 
     @wraps(function)
-    def run_with_policy(*args: Any, **kwargs: Any) -> Any:
+    def run_with_policy(*args: object, **kwargs: object) -> object:
         policy, request = task.policy or NO_POLICY, task.request
-        runtime: Runtime | None = None if request.called_directly else getattr(task.app, "celeriac", None)
+        runtime = None if request.called_directly else find_runtime(task.app)
         flow = None if runtime is None else runtime.gate
         run = Run(task, request, policy, runtime, flow, args, kwargs)
         try:
@@ -256,9 +254,7 @@ def _limits_of_callers(run: Run, flow: FlowControl) -> list[str] | None:
         limit.name
         for task, request in running
         if request is not run.request
-        for limit in flow.rules.permit_limits_for(
-            getattr(task, "policy", None) or NO_POLICY, _message_of(task, request)
-        )
+        for limit in flow.rules.permit_limits_for(policy_of(task), _message_of(task, request))
     ]
 
 

@@ -10,13 +10,12 @@ A plain call, which has no flow control and none of `_OWN_OPTIONS`, starts at st
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from contextvars import ContextVar
 from dataclasses import dataclass
 from functools import wraps
-from typing import Any
 
-from celery import states
+from celery import Task, states
 from celery.result import AsyncResult, EagerResult
 
 from celeriac.flow.identity import (
@@ -29,15 +28,16 @@ from celeriac.flow.identity import (
 from celeriac.message import TaskMessage, wire
 from celeriac.message.dependencies import dependency_headers, remove_inherited_after_option
 from celeriac.plan import Policy
-from celeriac.protocols import Args, BoundTask, Kwargs, TaskRequest
+from celeriac.protocols import Args, BoundTask, Kwargs, Options, TaskRequest
 from celeriac.publish.admission import CallMerged
 from celeriac.publish.fallback import CURRENT_OUTBOX_BLOCK
 from celeriac.tasks.batched import require_single_call_argument
 from celeriac.tasks.pickled import pickle_arguments
-from celeriac.tasks.stages import NO_POLICY, Path, always
+from celeriac.tasks.stages import NO_POLICY, Path, always, policy_of
 
 #: Builds and publishes the message for a call's args, kwargs and options, and returns its result.
-Send = Callable[[Args | None, Kwargs | None, dict[str, Any]], AsyncResult]
+Send = Callable[[Args | None, Kwargs | None, Options], AsyncResult]
+_SEND_PATH_MARKER = "has_send_path"
 _OWN_OPTIONS = frozenset({"key", "after", "headers"})
 #: The id of the running unique task. Unlike Celery's current task, it reaches the coroutines that the task starts.
 RUNNING_UNIQUE: ContextVar[str | None] = ContextVar("celeriac-running-unique", default=None)
@@ -57,7 +57,7 @@ class Call:
     policy: Policy
     args: Args | None
     kwargs: Kwargs | None
-    options: dict[str, Any]
+    options: Options
     task_id: str | None
     is_awaited: bool
     message: TaskMessage
@@ -146,10 +146,10 @@ SEND_PATH = Path[Call](
 )
 
 
-def is_plain_call(policy: Policy | None, options: Mapping[str, Any]) -> bool:
+def is_plain_call(policy: Policy | None, options: Options) -> bool:
     """Return whether no stage would change a call."""
     return _OWN_OPTIONS.isdisjoint(options) and (
-        policy is None or not (policy.pickle or policy_has_flow_control(policy))
+        policy is None or policy is NO_POLICY or not (policy.pickle or policy_has_flow_control(policy))
     )
 
 
@@ -158,13 +158,13 @@ def send_with_policy(
     send: Send,
     args: Args | None,
     kwargs: Kwargs | None,
-    options: dict[str, Any],
+    options: Options,
     task_id: str | None,
     *,
     has_links: bool,
 ) -> AsyncResult:
     """Send a call under its task's policy. Return its result, or that of the task into which it was merged."""
-    policy = getattr(task, "policy", None) or NO_POLICY
+    policy = policy_of(task)
     message = TaskMessage(headers=dict(options.get("headers") or {}))
     is_awaited = has_links or bool(options.get("chord") or options.get("chain"))
     call = Call(
@@ -182,12 +182,12 @@ def send_with_policy(
         return result
 
 
-def wrap_apply_async(task_class: Any) -> bool:
+def wrap_apply_async(task_class: type[Task]) -> bool:
     """Give a task class that does not derive from `celeriac.Task` the same send path. Return whether it is one."""
-    if getattr(task_class, "has_send_path", False) is True:
+    if hasattr(task_class, _SEND_PATH_MARKER):
         return False
     apply_async: Callable[..., AsyncResult] = task_class.apply_async
-    if getattr(apply_async, "has_send_path", False):
+    if hasattr(apply_async, _SEND_PATH_MARKER):
         return True
 
     @wraps(apply_async)
@@ -195,25 +195,27 @@ def wrap_apply_async(task_class: Any) -> bool:
         self: BoundTask,
         args: Args | None = None,
         kwargs: Kwargs | None = None,
-        *positional: Any,
-        **options: Any,
+        *positional: object,
+        **options: object,
     ) -> AsyncResult:
-        def send(args: Args | None, kwargs: Kwargs | None, options: dict[str, Any]) -> AsyncResult:
+        def send(args: Args | None, kwargs: Kwargs | None, options: Options) -> AsyncResult:
             return apply_async(self, args, kwargs, *positional, **options)
 
-        if is_plain_call(getattr(self, "policy", None), options):
+        if is_plain_call(policy_of(self), options):
             return apply_async(self, args, kwargs, *positional, **options)
-        named = dict(zip(("task_id", "producer", "link", "link_error"), positional, strict=False)) | options
+        named: Options = (
+            dict(zip(("task_id", "producer", "link", "link_error"), positional, strict=False)) | options
+        )
         has_links = bool(named.get("link") or named.get("link_error"))
         return send_with_policy(self, send, args, kwargs, options, named.get("task_id"), has_links=has_links)
 
-    apply_async_with_policy.has_send_path = True  # type: ignore[attr-defined]
+    setattr(apply_async_with_policy, _SEND_PATH_MARKER, True)
     if task_class.__module__ != "celery.app.task":
-        task_class.apply_async = apply_async_with_policy
+        task_class.apply_async = apply_async_with_policy  # type: ignore[method-assign, assignment]
     return True
 
 
-def _return_to_own_queue(options: dict[str, Any], request: TaskRequest) -> None:
+def _return_to_own_queue(options: Options, request: TaskRequest) -> None:
     """Bypass the exchange, which would copy the task to every bound queue, unless the caller chose a new route."""
     delivery = request.delivery_info or {}
     own_queue = delivery.get("queue") or (None if delivery.get("exchange") else delivery.get("routing_key"))

@@ -6,12 +6,18 @@ from collections.abc import Callable
 from typing import Generic, TypeVar
 
 from celeriac.plan import Policy
+from celeriac.protocols import BoundTask
 
 T = TypeVar("T")
 
 NO_POLICY = Policy()
 #: Only a process that keeps creating apps has more policies than this.
 _MAX_COMPOSED = 4096
+
+
+def policy_of(task: BoundTask) -> Policy:
+    """Return a task's policy. A task of another base class lacks the attribute until one is applied."""
+    return getattr(task, "policy", None) or NO_POLICY
 
 
 def always(_: Policy) -> bool:

@@ -29,7 +29,7 @@ class Task(celery.Task):
 
     def __init__(self) -> None:
         super().__init__()
-        wrap_task_run(self)
+        wrap_task_run(cast("BoundTask", self))
 
     @classmethod
     def on_bound(cls, app: Any) -> None:

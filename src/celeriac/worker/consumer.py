@@ -68,14 +68,14 @@ class Consumer(CeleryConsumer):
             guard.require_keys()
         set_default_time_limit(worker)
         self._receivers: dict[Driver, Receiver] = {}
-        super().__init__(on_task_request, **options)
+        super().__init__(on_task_request, **options)  # type: ignore[no-untyped-call]
         mingle: Any = self.blueprint.steps.get(Mingle.name)
         if mingle is not None:
             mingle.sync = partial(_mingle_unless_broker_blocks, mingle.sync)
 
     def connect(self) -> Any:
         """Open the connection from which the worker consumes."""
-        connection = super().connect()
+        connection = super().connect()  # type: ignore[no-untyped-call]
         transport_extensions_or_default(connection.transport).prepare_worker(self)
         queues: Any = self.app.amqp.queues
         self._receiver_for(connection).start(lambda: list(queues.consume_from.values()))
@@ -91,11 +91,11 @@ class Consumer(CeleryConsumer):
     def ensure_connected(self, conn: Any) -> Any:
         """Connect, and retry with growing pauses until the broker is usable."""
         transport_extensions_or_default(conn.transport).require_usable_broker()
-        return super().ensure_connected(conn)
+        return super().ensure_connected(conn)  # type: ignore[no-untyped-call]
 
     def connection_for_write(self, url: Any = None, heartbeat: Any = None) -> Any:
         """Open the connection on which the event loop publishes events."""
-        connection = super().connection_for_write(url, heartbeat)
+        connection = super().connection_for_write(url, heartbeat)  # type: ignore[no-untyped-call]
         transport_extensions_or_default(connection.transport).enable_background_reconnection()
         if isinstance(connection, Connection):
             # After a failed publish, kombu would change address and close the channel that the dispatcher keeps.
@@ -106,7 +106,7 @@ class Consumer(CeleryConsumer):
         """Stop consuming and close the connection."""
         for receiver in self._receivers.values():
             receiver.stop()
-        super().shutdown()
+        super().shutdown()  # type: ignore[no-untyped-call]
 
     @property
     def qos(self) -> Any:
@@ -132,7 +132,7 @@ class Consumer(CeleryConsumer):
         extend_custom_request_classes(self.app)
         for task in self.app.tasks.values():
             cap_soft_time_limit_at_hard_limit(task, self.controller.soft_time_limit)
-        super().update_strategies()
+        super().update_strategies()  # type: ignore[no-untyped-call]
         add_strategies_for_former_names(self.app, self.strategies)
         if trace.build_tracer is not getattr(celery_consumer, "build_tracer", None):
             # Instrumentation such as Sentry patched `build_tracer` after Celery imported it, so rebuild the
@@ -142,7 +142,7 @@ class Consumer(CeleryConsumer):
 
     def add_task_queue(self, queue: str, *args: Any, **options: Any) -> None:
         """Start consuming a queue. Select it too, because Celery 5.6 drops an already known queue on reconnect."""
-        super().add_task_queue(queue, *args, **options)
+        super().add_task_queue(queue, *args, **options)  # type: ignore[no-untyped-call]
         queues: Any = self.app.amqp.queues
         queues.select_add(queues[queue])
 
@@ -150,7 +150,7 @@ class Consumer(CeleryConsumer):
         """Return the message handler. It raises only for a lost connection, and never for a bad message."""
         if self._has_thread_safe_ack and not args:
             kwargs = task_handler_options_for_direct_acks(self) | kwargs
-        handle = super().create_task_handler(*args, **kwargs)
+        handle = super().create_task_handler(*args, **kwargs)  # type: ignore[no-untyped-call]
         guard = message_guard_of(self.app)
         connection_errors = (*self.connection_errors, *self.channel_errors, OperationalError)
         accept = self._receiver_for(self.connection).accept

@@ -9,9 +9,11 @@ from typing import Any
 
 from billiard.einfo import ExceptionInfo, ExceptionWithTraceback
 from celery.exceptions import Reject, TimeLimitExceeded, WorkerLostError
+from kombu.message import Message
 
 from celeriac.publish.errors import NotSent
 from celeriac.tasks.outcomes import ProcessDied
+from celeriac.transports.driver import CrashCounter
 
 #: The maximum number of tracked tasks. The oldest are evicted first.
 _MAX_TRACKED_TASKS = 10_000
@@ -29,6 +31,11 @@ def unfinished_delivery_count(message: Any) -> int:
     if type(count) is not int or count < 0:
         count = (message.headers or {}).get("x-delivery-count")
     return count if type(count) is int and count >= 0 else 0
+
+
+def crash_counter_of(message: Message) -> CrashCounter | None:
+    """Return the counter that a `Receiver` has attached to a redelivery, on a broker that counts no crashes."""
+    return getattr(message, "deaths", None)
 
 
 class LocalCrashCounter:
@@ -83,14 +90,14 @@ def requeue_cause(error: BaseException | None) -> str:
 def to_worker_lost_error(error: BaseException, exc_info: ExceptionInfo) -> ExceptionInfo:
     """Convert an error to Celery's `WorkerLostError`, keeping the original traceback."""
     cause = error.reason if isinstance(error, ProcessDied) else repr(error)
-    lost = worker_lost_info(f"Worker exited prematurely: {cause}.")
+    lost = exception_info(WorkerLostError(f"Worker exited prematurely: {cause}."))
     lost.traceback = exc_info.traceback
     return lost
 
 
-def worker_lost_info(text: str) -> ExceptionInfo:
-    """Return a `WorkerLostError` in the form in which a pool reports it."""
+def exception_info(error: Exception) -> ExceptionInfo:
+    """Return an error in the form in which a pool reports it."""
     try:
-        raise WorkerLostError(text)  # noqa: TRY301 - it needs a traceback
-    except WorkerLostError:
+        raise error
+    except type(error):
         return ExceptionInfo()

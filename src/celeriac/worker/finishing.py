@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
+from logging import Logger
 from typing import TYPE_CHECKING, Protocol
 
 from celeriac.events import emit
@@ -18,7 +19,7 @@ if TYPE_CHECKING:
 
 
 class Holder(Protocol):
-    """Whoever holds a message when it ends: a request, the consumer, or a command that revokes it.
+    """Whoever holds a message when it ends: a request, or a `BareMessage`.
 
     Attributes:
         context: The task's request, as result backends need it. None if the message is unreadable or untrusted.
@@ -44,6 +45,30 @@ class Holder(Protocol):
 
     def settle_message(self, *, requeue: bool) -> None:
         """Acknowledge the message, or return it to its queue."""
+
+
+class BareMessage:
+    """The holder of a message that has no request. It stores nothing, and logs its connection's `errors`."""
+
+    hostname, attempts_made, deliveries_lost = "", 1, 0
+    context: Context | None = None
+
+    def __init__(
+        self, app: Celery, message: Message, logger: Logger, errors: tuple[type[Exception], ...]
+    ) -> None:
+        self.app, self.message, self._logger, self._errors = app, message, logger, errors
+
+    def store_outcome(self, outcome: Outcome) -> None:
+        """Do nothing."""
+
+    def settle_message(self, *, requeue: bool) -> None:
+        """Acknowledge the message or return it to its queue, unless that has already happened."""
+        if self.message.acknowledged:
+            return
+        if requeue:
+            self.message.reject_log_error(self._logger, self._errors, requeue=True)
+        else:
+            self.message.ack_log_error(self._logger, self._errors)
 
 
 def finish(holder: Holder, outcome: Outcome) -> None:

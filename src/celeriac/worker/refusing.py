@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import traceback
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from celery.app.task import Context
 from celery.utils.log import get_logger
@@ -12,24 +12,19 @@ from celeriac.backends.chords import ChordBackend
 from celeriac.message import TaskMessage
 from celeriac.redaction import sanitize
 from celeriac.tasks.outcomes import Failed, Outcome
-from celeriac.worker.crashes import unfinished_delivery_count
-from celeriac.worker.finishing import finish, storing_failure
-
-if TYPE_CHECKING:
-    from celery import Celery
+from celeriac.worker.crashes import crash_counter_of, unfinished_delivery_count
+from celeriac.worker.finishing import BareMessage, finish, storing_failure
 
 logger = get_logger("celeriac.worker.consumer")
 
 
-class RefusedMessage:
-    """A message that becomes a dead letter without running. It is a `finishing.Holder`.
+class RefusedMessage(BareMessage):
+    """A message that becomes a dead letter without running.
 
     Args:
         fields: The request fields with which its task is failed, so that callers stop waiting. None stores nothing.
         result: The exception for the task's result, if it is not the dead letter's.
     """
-
-    attempts_made = 1
 
     def __init__(
         self,
@@ -38,9 +33,8 @@ class RefusedMessage:
         fields: dict[str, Any] | None = None,
         result: Exception | None = None,
     ) -> None:
-        self.app: Celery = consumer.app
-        self.hostname: str = consumer.hostname
-        self.message = message
+        super().__init__(consumer.app, message, logger, consumer.connection_errors)
+        self.hostname = consumer.hostname
         self.context = None if fields is None else Context(fields)
         self.deliveries_lost = unfinished_delivery_count(message)
         self._consumer = consumer
@@ -72,11 +66,7 @@ class RefusedMessage:
 
     def settle_message(self, *, requeue: bool) -> None:
         """Acknowledge the message, or return it to its queue."""
-        errors = self._consumer.connection_errors
-        if requeue:
-            self.message.reject_log_error(logger, errors, requeue=True)
-            return
-        self.message.ack_log_error(logger, errors)
-        if (crash_counter := getattr(self.message, "deaths", None)) is not None:
+        super().settle_message(requeue=requeue)
+        if not requeue and (crash_counter := crash_counter_of(self.message)) is not None:
             # Reset the crash count, because a replay has the same id and must get all of its attempts.
             crash_counter.forget(TaskMessage(headers=self.message.headers).id[:80] or "?")

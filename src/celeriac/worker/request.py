@@ -4,14 +4,11 @@ from __future__ import annotations
 
 from datetime import UTC, datetime, timedelta
 from functools import cache
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from billiard.einfo import ExceptionInfo
 from celery import signals, states
-from celery.exceptions import (
-    TimeLimitExceeded,
-    WorkerLostError,
-)
+from celery.exceptions import TimeLimitExceeded, WorkerLostError
 from celery.utils.serialization import get_pickled_exception
 from celery.worker import state
 from kombu.utils.encoding import safe_repr
@@ -22,7 +19,6 @@ from celeriac.compat import worker as compat
 from celeriac.events import emit
 from celeriac.flow import get_flow_control
 from celeriac.message import TaskMessage
-from celeriac.plan import Policy
 from celeriac.redaction import redacted, sanitize
 from celeriac.runtime import runtime_of
 from celeriac.tasks.outcomes import (
@@ -37,19 +33,22 @@ from celeriac.tasks.outcomes import (
     Succeeded,
     outcome_of,
 )
-from celeriac.transports.driver import CrashCounter, channel_extensions_or_default
+from celeriac.tasks.stages import policy_of
+from celeriac.transports.driver import channel_extensions_or_default
 from celeriac.worker.crashes import (
     LOCAL_CRASH_COUNTS,
+    crash_counter_of,
+    exception_info,
     requeue_cause,
     to_worker_lost_error,
     unfinished_delivery_count,
     unwrap_pool_exception,
-    worker_lost_info,
 )
 from celeriac.worker.finishing import finish, source_queue_name, storing_failure
 
 if TYPE_CHECKING:
     from celery import Celery
+    from kombu.message import Message
 
 
 #: Event fields that contain text produced by the task.
@@ -69,14 +68,13 @@ class Request(compat.Request):
     _requeued_after: BaseException | None = None
     _interruption: Interrupted | None = None
 
-    def __init__(self, message: Any, *args: Any, **kwargs: Any) -> None:
+    def __init__(self, message: Message, *args: object, **kwargs: object) -> None:
         super().__init__(message, *args, **kwargs)
         self.delivery_info["deliveries"] = unfinished_delivery_count(message)
         if self.delivery_info["exchange"] and "queue" in message.delivery_info:
             # A retry must return to this queue only, and not to every queue that is bound to the exchange.
             self.delivery_info["queue"] = message.delivery_info["queue"]
-        #: The crash counter for a redelivered message, on brokers that do not count crashes themselves.
-        self._crash_counter: CrashCounter | None = getattr(message, "deaths", None)
+        self._crash_counter = crash_counter_of(message)
 
     @property
     def eta(self) -> datetime | None:
@@ -93,7 +91,7 @@ class Request(compat.Request):
             # Flush the batched early ack. If the worker were killed before sending it, the task would run twice.
             self.message.channel.qos.request_ack_flush()
 
-    def execute(self, loglevel: int | None = None, logfile: str | None = None) -> Any:
+    def execute(self, loglevel: int | None = None, logfile: str | None = None) -> object:
         """Run the task in this process, without a pool."""
         self._mark_delivery_started()
         return super().execute(loglevel, logfile)
@@ -141,18 +139,18 @@ class Request(compat.Request):
             self._requeue_after_error(failure)
 
     @property
-    def argsrepr(self) -> Any:
+    def argsrepr(self) -> str | None:
         """The positional arguments for logs and events, with credentials redacted."""
-        text = super().argsrepr
+        text: str | None = super().argsrepr
         return text and redacted(text)
 
     @property
-    def kwargsrepr(self) -> Any:
+    def kwargsrepr(self) -> str | None:
         """The keyword arguments for logs and events, with credentials redacted."""
-        text = super().kwargsrepr
+        text: str | None = super().kwargsrepr
         return text and redacted(text)
 
-    def send_event(self, type: str, **fields: Any) -> None:  # noqa: A002 - Celery's name
+    def send_event(self, type: str, **fields: object) -> None:  # noqa: A002 - Celery's name
         """Send a task event. Credentials are redacted from its text fields, because events are widely visible."""
         if self._interruption is not None and type == "task-succeeded":
             return
@@ -161,8 +159,8 @@ class Request(compat.Request):
         if groups and "task" not in groups:
             return  # Celery's dispatcher would drop the event anyway.
         for name in _TEXT_EVENT_FIELDS:
-            if name in fields and isinstance(fields[name], str):
-                fields[name] = sanitize(fields[name])
+            if name in fields and isinstance(text := fields[name], str):
+                fields[name] = sanitize(text)
         if type == "task-rejected" and fields.get("requeue") and "blocked" not in fields:
             fields["cause"] = (
                 self._interruption.cause if self._interruption else requeue_cause(self._requeued_after)
@@ -177,8 +175,7 @@ class Request(compat.Request):
         if type(outcome) is Succeeded and not self.task.acks_late:
             self.settle_message(requeue=False)
         else:
-            self._outcome = _CONTINUED
-            finish(self, outcome)
+            self._finish(outcome)
 
     def reject(self, requeue: bool = False) -> None:
         """Requeue the message, or dead-letter it if `requeue` is false."""
@@ -198,10 +195,9 @@ class Request(compat.Request):
         assert self._interruption is not None
         state.task_ready(self)
         if not self.task.acks_late:
-            exc_info = worker_lost_info(f"The worker has stopped the task ({self._interruption.cause}).")
-            self._finish(
-                replace(self._failure("failed", unwrap_pool_exception(exc_info), exc_info), exc_info=exc_info)
-            )
+            error = WorkerLostError(f"The worker has stopped the task ({self._interruption.cause}).")
+            exc_info = exception_info(error)
+            self._finish(replace(self._failure("failed", error, exc_info), exc_info=exc_info))
         elif not self.acknowledged:
             if self._crash_counter is not None:
                 self._crash_counter.remove_latest_start_marker(self.id)
@@ -212,7 +208,7 @@ class Request(compat.Request):
         """Record that the task was revoked or has expired."""
         self._outcome = self._failure_or(Revoked(is_expired))
 
-    def maybe_expire(self) -> Any:
+    def maybe_expire(self) -> bool | None:
         """Revoke an expired task, unless a newer call has taken over its id. Flow control skips the old message."""
         message = TaskMessage(headers=self.message.headers)
         if (
@@ -382,10 +378,8 @@ class Request(compat.Request):
             # An unpicklable exception arrives as its nearest picklable base, but `exc_info` may have the real class.
             is_subclass = isinstance(exc_info.type, type) and issubclass(exc_info.type, type(error))
             kind, traceback = exc_info.type if is_subclass else None, exc_info.traceback
-        policy: Policy | None = getattr(self.task, "policy", None)
-        if reason != "poison" and policy is not None and policy.dead_letter is not None:
-            is_dead_letter = policy.dead_letter
-        else:
+        is_dead_letter = policy_of(self.task).dead_letter
+        if reason == "poison" or is_dead_letter is None:
             is_dead_letter = reason != "failed" or not issubclass(
                 kind or type(error), tuple(self.task.throws)
             )

@@ -27,7 +27,7 @@ from celeriac.message.validation import request_fields_for_result_backend, valid
 from celeriac.message.wire import MessageFilter
 from celeriac.pending import StoredMessage
 from celeriac.plan.brokers import connection_capabilities
-from celeriac.runtime import runtime_of
+from celeriac.runtime import flow_of
 from celeriac.security import message_guard_of
 from celeriac.tasks.outcomes import Outcome, Revoked
 from celeriac.worker.finishing import finish
@@ -50,7 +50,7 @@ class Control(CeleryControl):
             BrokerError, CoordinationError: If the pending tasks cannot be searched.
         """
         # Notify the workers first, so that they drop any of these tasks that they fetch from now on.
-        replies = super().broadcast(command, arguments, destination, *args, **kwargs)
+        replies = super().broadcast(command, arguments, destination, *args, **kwargs)  # type: ignore[no-untyped-call]
         if command in ("revoke", "terminate") and destination is None:
             ids = list(map(str, maybe_list((arguments or {}).get("task_id")) or ()))
             _revoke_blocked_tasks(self.app, ids)
@@ -89,7 +89,7 @@ def revoke_queued_tasks(
 
 def _revoke_blocked_tasks(app: Celery, ids: Sequence[str]) -> None:
     """Revoke those of the tasks that are in the coordination store."""
-    flow = runtime_of(app).gate if hasattr(app, "celeriac") else None
+    flow = flow_of(app)
     if flow is None or not flow.coordination_store_exists():
         return
 
@@ -129,8 +129,11 @@ def task_queue_names(app: Any, channel: Any, queues: Collection[str] | None) -> 
     return [name for name in names if name != dead_letter_queue and not name.endswith(_MAILBOX)]
 
 
-def record_messages_as_revoked(app: Celery, messages: Sequence[Any]) -> list[Any]:
-    """Record tasks as revoked and return their messages. Messages that cannot be decoded here are skipped."""
+def record_messages_as_revoked(app: Celery, messages: Sequence[Any], *, acks: bool = False) -> list[Any]:
+    """Finish tasks as revoked and return their messages. Messages that cannot be decoded here are skipped.
+
+    `acks` acknowledges each message. Otherwise, the caller deletes the whole batch from its store.
+    """
     if any(message.headers["task"] not in app.tasks for message in messages):
         # `celery control` does not import task modules. Importing them sets up Django, which may store the results.
         # Other backends work without them.
@@ -148,7 +151,7 @@ def record_messages_as_revoked(app: Celery, messages: Sequence[Any]) -> list[Any
             except Exception as unreadable:  # A worker may have the key that this process lacks.
                 emit("tasks", "task.revoke_left", task_id=message.headers["id"], error=repr(unreadable))
                 continue
-            finish(_WithdrawnMessage(app, message, dispatcher), Revoked())
+            finish(_WithdrawnMessage(app, message, dispatcher, acks=acks), Revoked())
             revoked.append(message)
     return revoked
 
@@ -158,8 +161,8 @@ class _WithdrawnMessage:
 
     hostname, attempts_made = "", 0
 
-    def __init__(self, app: Celery, message: Any, dispatcher: Any) -> None:
-        self.app, self.message, self._dispatcher = app, message, dispatcher
+    def __init__(self, app: Celery, message: Any, dispatcher: Any, *, acks: bool) -> None:
+        self.app, self.message, self._dispatcher, self._acks = app, message, dispatcher, acks
         self._task = TaskMessage(headers=request_fields_for_result_backend(message))
         # A redelivery that was deferred has stored STARTED, which only an attempt with the same count may overwrite.
         self.deliveries_lost = message.delivery_info.get("deliveries", 0) + self._task.crashes
@@ -183,4 +186,5 @@ class _WithdrawnMessage:
         signals.task_revoked.send(sender=self.app.tasks.get(task.name), request=self.context, **how)
 
     def settle_message(self, *, requeue: bool) -> None:
-        """Do nothing, because the store deletes a whole batch at once."""
+        if self._acks:
+            self.message.ack()

@@ -111,7 +111,7 @@ def test_env_option_applies_the_environment_overrides(tmp_path, monkeypatch, cap
 def test_missing_package_has_its_own_exit_code(monkeypatch):
     with monkeypatch.context() as patch, pytest.raises(CoordinationError, match="COORD-001") as raised:
         patch.setitem(sys.modules, "redis", None)
-        open_redis()
+        open_redis("redis://127.0.0.1")
     assert main.exit_code_for_error(raised.value) == CANNOT_START
     assert main.exit_code_for_error(RecordsError("RECORD-007", "the disk is full")) == 1
 

@@ -9,6 +9,7 @@ from unittest.mock import Mock
 import pytest
 from celery.app.task import Context
 from celery.exceptions import Ignore, Reject, Retry, TimeLimitExceeded, WorkerLostError
+from kombu.message import Message
 
 from celeriac import Plan, Policy, Unique
 from celeriac.errors import ResultsUnavailable
@@ -21,6 +22,7 @@ from celeriac.tasks.outcomes import (
     Crashed,
     Deferred,
     Failed,
+    Interrupted,
     Merged,
     Outcome,
     Revoked,
@@ -28,7 +30,7 @@ from celeriac.tasks.outcomes import (
     outcome_of,
 )
 from celeriac.tasks.running import RUN_PATH
-from celeriac.worker.finishing import finish
+from celeriac.worker.finishing import BareMessage, finish
 
 
 def steps_of(outcome: Outcome, *, can_publish: bool = True) -> list[str]:
@@ -70,6 +72,19 @@ def steps_of(outcome: Outcome, *, can_publish: bool = True) -> list[str]:
 )
 def test_each_outcome_is_finished_in_order(outcome: Outcome, steps: list[str]) -> None:
     assert steps_of(outcome) == steps
+
+
+@pytest.mark.parametrize(
+    ("outcome", "call"),
+    [(Continued(), "basic_ack"), (Interrupted("slot-stopped"), "basic_reject"), (Crashed(), "basic_reject")],
+)
+def test_a_message_without_a_request_is_settled_only_once(outcome: Outcome, call: str) -> None:
+    channel = Mock(no_ack_consumers=None)
+    holder = BareMessage(SimpleNamespace(), Message(b"", channel=channel), Mock(), ())
+    finish(holder, outcome)
+    finish(holder, Crashed())
+    [(name, _, options)] = channel.method_calls
+    assert (name, options.get("requeue", True)) == (call, True)
 
 
 def test_a_task_whose_dead_letter_cannot_be_published_keeps_its_claim_and_is_requeued() -> None:

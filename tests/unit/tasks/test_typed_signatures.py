@@ -59,7 +59,7 @@ MYPY_CONFIG = """\
 strict = True
 [mypy-celeriac.*]
 follow_imports = skip
-[mypy-celeriac,celeriac.tasks,celeriac.tasks.task,celeriac.tasks.typed.*]
+[mypy-celeriac,celeriac.app,celeriac.app.decorator,celeriac.tasks,celeriac.tasks.task,celeriac.tasks.typed.*]
 follow_imports = silent
 """
 

@@ -12,7 +12,7 @@ from kombu.entity import Queue
 from kombu.exceptions import KombuError
 from msgspec.structs import replace
 
-from celeriac.app.pending.revoking import FetchedKombuMessage
+from celeriac.app.pending.revoking import ConsumedMessage, FetchedKombuMessage
 from celeriac.app.pending.transfer import move_messages_between_brokers
 from celeriac.errors import CeleriacError
 from celeriac.message import TaskMessage, wire
@@ -341,13 +341,10 @@ def _fetch_and_revoke_queued_tasks(queue: Any, limit: int, revoke: Revoke) -> It
     for start in range(0, limit, _FETCH_SIZE):
         replies = [queue.get() for _ in range(min(_FETCH_SIZE, limit - start))]
         messages = [message for message in replies if message is not None]
-        tasks = [message for message in messages if _is_task_message(message)]
-        revoked = revoke([FetchedKombuMessage.of(message, queue.name) for message in tasks])
-        for message in messages:
-            if _is_task_message(message) and message.headers["id"] in revoked:
-                message.ack()
-            else:
-                skipped.append(message)
+        revoked = revoke(
+            [ConsumedMessage.of(message, queue.name) for message in filter(_is_task_message, messages)]
+        )
+        skipped += [message for message in messages if not message.acknowledged]
         if revoked:
             yield list(revoked)
         if len(messages) < len(replies):

@@ -34,13 +34,18 @@ class FetchedKombuMessage(TaskMessage):
         return cls(*content, routing_key=queue, message=message)
 
 
+class ConsumedMessage(FetchedKombuMessage):
+    """A message that this process has consumed. Revoking it acknowledges it."""
+
+
 def make_revoke_callback(app: Celery) -> Revoke:
     """Return a callback that stores REVOKED results, notifies chords and releases the tasks' limits."""
 
     def record_tasks_as_revoked(stored: Sequence[StoredMessage]) -> Collection[str]:
         messages = [to_kombu_message(message) for message in stored]
+        acks = all(isinstance(message, ConsumedMessage) for message in stored)
         try:
-            return {message.headers["id"] for message in record_messages_as_revoked(app, messages)}
+            return {message.headers["id"] for message in record_messages_as_revoked(app, messages, acks=acks)}
         except CeleriacError:
             raise
         except Exception as error:  # Each result backend has its own exception classes.

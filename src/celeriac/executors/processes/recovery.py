@@ -5,7 +5,6 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 from billiard.common import human_status
-from billiard.einfo import ExceptionInfo
 from celery.exceptions import TimeLimitExceeded, WorkerLostError
 from celery.utils.log import get_logger
 
@@ -13,13 +12,17 @@ from celeriac.executors.processes.message_copy import build_request, restore_mes
 from celeriac.executors.processes.slot import SlotProcessHandle, TerminationRequest
 from celeriac.executors.processes.slot_memory import RunningTaskRecord
 from celeriac.plan.brokers import connection_capabilities
+from celeriac.tasks.outcomes import Continued, Crashed, Interrupted
 from celeriac.transports.channel import LeasingChannel
 from celeriac.transports.driver import channel_extensions_or_default
+from celeriac.worker.crashes import exception_info
+from celeriac.worker.finishing import BareMessage, finish
 
 if TYPE_CHECKING:
     from celery import Celery
 
 logger = get_logger("celeriac.pools.processes.recovery")  # The name that logging settings use.
+_INTERRUPTED = Interrupted("slot-stopped")
 
 
 class DeadSlot(NamedTuple):
@@ -59,13 +62,12 @@ def recover_dead_slot_messages(app: Celery, consumer: Any, dead: DeadSlot) -> No
         if message is not None and dead.run is not None:
             try:
                 _settle_running_message(app, consumer, dead, dead.run, message, errors)
-            except Exception:
+            except Exception as error:
                 # It comes from the application's Request or handler.
                 logger.exception("cannot record the outcome of %s[%s]", dead.run.name, dead.run.task_id)
-                if not message.acknowledged:
-                    message.reject_log_error(logger, errors, requeue=True)
+                finish(BareMessage(app, message, logger, errors), Crashed(error))
         for other in others:
-            other.reject_log_error(logger, errors, requeue=True)
+            finish(BareMessage(app, other, logger, errors), _INTERRUPTED)
         if channel is not None:
             channel.end_dead_consumer_lease(dead.consumer)
     dead.slot.release_broker_resources()
@@ -87,16 +89,12 @@ def _settle_running_message(
     termination = dead.order if dead.order is not None and dead.order.number == run.number else None
     is_bystander = termination is None and (dead.is_dropped or dead.order is not None)
     if termination is not None and not termination.limit_s:
-        # The outcome is already announced. A revoked task was acknowledged then, and a cancelled one runs again.
-        if message.acknowledged:
-            return
-        if termination.request.was_revoked:
-            message.ack_log_error(logger, errors)
-        else:
-            message.reject_log_error(logger, errors, requeue=True)
+        # The parent's request has announced the outcome, and has finished a revoked task. A cancelled one runs again.
+        outcome = Continued() if termination.request.was_revoked else _INTERRUPTED
+        finish(BareMessage(app, message, logger, errors), outcome)
     elif is_bystander and not message.acknowledged:
         # The process was killed for an unrelated reason, so requeue the task without counting a crash.
-        message.reject_log_error(logger, errors, requeue=True)
+        finish(BareMessage(app, message, logger, errors), _INTERRUPTED)
     else:
         if not message.acknowledged:
             # Do this first, so that the crash counts even if the request cannot be built.
@@ -107,15 +105,8 @@ def _settle_running_message(
         if termination is None:
             status = human_status(dead.exit_code)
             lost = WorkerLostError(f"Worker exited prematurely: {status} Job: {run.number // 2}.")
-            request.on_failure(_build_exception_info(lost))
+            request.on_failure(exception_info(lost))
         else:
             # A prefork pool calls both, in this order.
-            request.on_failure(_build_exception_info(TimeLimitExceeded(termination.limit_s)))
+            request.on_failure(exception_info(TimeLimitExceeded(termination.limit_s)))
             request.on_timeout(False, termination.limit_s)
-
-
-def _build_exception_info(error: Exception) -> ExceptionInfo:
-    try:
-        raise error
-    except type(error):
-        return ExceptionInfo()

@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, Any, Concatenate, Generic, Literal, ParamSpec,
 
 from celery import Celery, shared_task
 from celery.local import Proxy
-from kombu.utils.imports import symbol_by_name
 
+from celeriac.app.loading import load_default_app
 from celeriac.compat.celery import current_task, has_user_created_app, unproxy
 from celeriac.publish.fallback import is_in_outbox_block
 from celeriac.tasks.typed.results import TaskResult, add_aget_to_result
@@ -131,6 +131,5 @@ def task(function: Callable[..., Any] | None = None, /, *, app: Celery | None = 
 
 def _resolve_shared_task(shared: Any) -> Any:
     if not has_user_created_app():
-        # Imported by name, because the app package is in a higher layer.
-        symbol_by_name("celeriac.app.loading:load_default_app")()
+        load_default_app()
     return unproxy(shared)
