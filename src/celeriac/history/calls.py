@@ -6,6 +6,7 @@ A call is reported only if it reveals nothing that the task's history would hide
 from __future__ import annotations
 
 import ast
+from collections.abc import Iterable
 from typing import Any, NamedTuple
 
 from celery.utils.saferepr import saferepr
@@ -65,9 +66,7 @@ def encode_call(request: Any, allowed: Arguments) -> str | None:
         or TaskMessage(headers=headers).calls is not None
     ):
         return None
-    if len(message.body) > _BODY_BYTES_MAX or (
-        allowed != "full" and str in map(type, (*args, *kwargs.values()))
-    ):
+    if len(message.body) > _BODY_BYTES_MAX or (allowed != "full" and _contains_text((args, kwargs))):
         return None
     # A sender hides arguments by replacing these two headers. Celery also shortens them.
     if not (
@@ -97,9 +96,27 @@ def decode_call(text: str) -> ExactCall | None:
     return None
 
 
+def _contains_text(values: Iterable[object]) -> bool:
+    """Return whether there is a string at any depth, other than a dictionary's key."""
+    pending = list(values)
+    while pending:
+        value = pending.pop()
+        if isinstance(value, str):
+            return True
+        if isinstance(value, dict):
+            pending += value.values()
+        elif isinstance(value, list | tuple):
+            pending += value
+    return False
+
+
 def _is_shown_in_full(shown: object, *forms: object) -> bool:
-    if any(shown == repr(form) for form in forms):
-        return True
+    for form in forms:
+        if shown == (written := repr(form)):
+            return True
+    # The checks below are slow, and Celery marks what it has left out.
+    if str(shown).count("...") > written.count("..."):
+        return False
     # Celery's own format differs from `repr` in how it quotes strings.
     if any(shown == saferepr(form, maxlevels=0) for form in forms):
         return True
