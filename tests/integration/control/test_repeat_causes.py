@@ -1,6 +1,7 @@
 """Real workers report why a task had to start again."""
 
 import json
+import re
 import signal
 
 import pytest
@@ -45,14 +46,20 @@ def facts(shop, task_id):
     return json.loads(shop.celeriac("why", task_id, "--json").stdout)["facts"]
 
 
-def start_charging(project, executor):
+def start_charging(project, executor, stop_signal=None):
     shop = project(plan=PLAN.format(executor=executor), tasks=TASKS)
     shop.start_celeriac("recorder")
     worker = shop.start_celeriac("worker", "web")
     # The recorder misses events until it has subscribed.
     eventually(lambda: send(shop, "shop.ping") and "succeeded" in shop.celeriac("runs").stdout, every=1)
-    task_id = send(shop, "shop.charge")
-    eventually(lambda: "running for" in facts(shop, task_id), every=0.3)
+    sender = shop.start_celeriac("send", "shop.charge", "--json")
+    eventually((shop.folder / "pid").exists)
+    if stop_signal:
+        # At once, before the worker's periodic work has noticed the task.
+        worker.signal(stop_signal)
+    task_id = eventually(lambda: re.search(r'"task_id": "([^"]+)"', sender.log))[1]
+    if not stop_signal:
+        eventually(lambda: "running for" in facts(shop, task_id), every=0.3)
     return shop, worker, task_id
 
 
@@ -80,14 +87,16 @@ def test_killed_worker_is_reported_as_a_lost_lease(project):
 @pytest.mark.parametrize("executor", ["processes", "prefork", "threads", "asyncio"])
 @pytest.mark.full(except_for=["processes"])
 def test_task_that_is_killed_after_the_grace_period_is_reported_as_a_deploy(project, executor):
-    shop, worker, task_id = start_charging(project, executor)
-    worker.signal(signal.SIGTERM)
+    shop, worker, task_id = start_charging(
+        project, executor, signal.SIGTERM if executor == "processes" else None
+    )
+    if executor != "processes":
+        worker.signal(signal.SIGTERM)
     eventually(
         lambda: '"draining": true' in shop.celeriac("runs", "show", task_id, "--json").stdout,
-        within=20,
         every=0.3,
     )
-    assert facts(shop, task_id)["history"].startswith("running since")
+    eventually(lambda: facts(shop, task_id)["history"].startswith("running since"), every=0.3)
     for process in worker.family():
         process.kill()
     shop.start_celeriac("worker", "web")

@@ -62,6 +62,11 @@ def build_parent_consumer_class(base: Any) -> Any:
             super().on_ready()
             self.pool.let_slots_run_tasks()
 
+        def stop(self) -> None:
+            # The bootsteps report the running tasks as they close, and one may have started since the last update.
+            self.pool.refresh_worker_state()
+            super().stop()
+
         def add_task_queue(
             self,
             queue: str,
