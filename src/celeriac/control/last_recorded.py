@@ -82,6 +82,8 @@ def describe_attempts_and_workers(record: RunRecord) -> str:
     attempts = record.outcome.attempts
     workers = workers_that_ran_task(record)
     times = {0: "without having been seen to run", 1: "once"}.get(attempts, f"{attempts} times")
+    if attempts and record.outcome.generation:
+        times += " since its replay"
     if not workers or attempts == 0:
         return times
     listed = " and ".join(part for part in (", ".join(workers[:-1]), workers[-1]) if part)

@@ -11,6 +11,7 @@ from __future__ import annotations
 import json
 import os
 import socket
+import time
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Any
 from uuid import uuid4
@@ -344,6 +345,9 @@ def _reset_for_replay(message: TaskMessage, letter_id: str) -> None:
     }
     message.generation += 1
     message.letter = letter_id
+    if message.sent is not None:
+        # The time as a dead letter is not time in the queue.
+        message.sent = time.time()
     # The old ETA has passed, and the old expiry time would make the worker discard the task.
     fresh: dict[str, Any] = {"retries": 0, "eta": None, "expires": None}
     if "task" in message.headers:

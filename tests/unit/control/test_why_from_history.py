@@ -56,6 +56,18 @@ def test_every_recorded_state_has_an_explanation(states, verdict, said):
     assert said in found[1]
 
 
+def test_runs_after_a_replay_are_counted_from_the_replay():
+    history = (
+        RunEvent(1.0, "running", "a"),
+        RunEvent(2.0, "dead", "a"),
+        RunEvent(3.0, "running", "b", generation=1),
+        RunEvent(4.0, "succeeded", "b", generation=1),
+    )
+    replayed = Run(task_id="t-1", history=history)
+    record = RunRecord(run=replayed, outcome=compute_run_outcome(replayed))
+    assert "once since its replay" in describe_recorded_state(record, is_broker_seen=True)[1]
+
+
 def test_error_ending_in_a_period_gets_no_second_one():
     mishap = RunError(2.0, "DoesNotExist: Job: 4.")
     _, failed, _ = describe_recorded_state(seen(("failed", "a"), mishap=mishap), is_broker_seen=True)

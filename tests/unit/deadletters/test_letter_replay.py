@@ -4,6 +4,7 @@ import os
 import subprocess
 import sys
 import threading
+import time
 
 import pytest
 from msgspec.structs import replace
@@ -54,6 +55,13 @@ def test_a_replay_sends_the_same_task_again_from_its_first_try(bench):
     assert wire.DEATH not in message.headers
     assert message.properties["priority"] == 5
     assert bench.records.get(letter.id).state == "replayed"
+
+
+def test_time_as_a_dead_letter_does_not_count_as_time_in_the_queue(bench):
+    letter = bench.letter(1, headers={wire.SENT: 1.0})
+    before = time.time()
+    bench.replayer.replay(letter.id)
+    assert bench.take().headers[wire.SENT] >= before
 
 
 def test_replay_drops_the_old_eta_and_expiry(bench):
