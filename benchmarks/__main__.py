@@ -15,6 +15,7 @@ import click
 from benchmarks import measures, publish, report, tables
 from benchmarks import systems as tuned
 from benchmarks.defaults import systems as defaults
+from benchmarks.defaults.servers import SharedServers
 from benchmarks.defaults.workloads import WORKLOADS
 from benchmarks.publish import IDLE_LOAD_PER_CORE
 
@@ -64,8 +65,9 @@ def main(
             "--publish needs a complete run: omit --quick, --only, --workload and --ignored"
         )
     scale = QUICK_SCALE if quick else 1.0
+    servers = SharedServers()
     selected = {
-        "defaults": _select_defaults(only, workloads or tuple(WORKLOADS), scale) if stored else {},
+        "defaults": _select_defaults(servers, only, workloads or tuple(WORKLOADS), scale) if stored else {},
         "tuned": {} if workloads else _select_tuned(only, scale, stored=stored),
     }
     selected = {
@@ -79,22 +81,27 @@ def main(
     # Convert SIGTERM to SystemExit, so that an interrupted run stops its workers.
     signal.signal(signal.SIGTERM, lambda number, _: sys.exit(128 + number))
     for kind, measurers in selected.items():
-        measured = measure_rounds(measurers, rounds)
+        with servers:
+            measured = measure_rounds(measurers, rounds)
         if kind == "defaults":
             click.echo(f"\n{tables.cpu_table(measured)}\n\n{tables.defaults_table(measured)}\n")
         else:
             click.echo(f"\n{tables.tuned_table(measured)}\n")
         if is_complete:
-            path = report.write_run(kind, {**report.describe_machine(load), "rounds": measured})
+            environment = report.describe_machine(load)
+            environment["versions"] |= servers.versions
+            path = report.write_run(kind, {**environment, "rounds": measured})
             click.echo(f"Wrote {path}")
             if publishes:
                 publish.publish_results(path)
 
 
-def _select_defaults(only: tuple[str, ...], workloads: tuple[str, ...], scale: float) -> Measurers:
+def _select_defaults(
+    servers: SharedServers, only: tuple[str, ...], workloads: tuple[str, ...], scale: float
+) -> Measurers:
     keys = {system.key for system in defaults.SYSTEMS}
     return {
-        system.name: partial(defaults.measure_supported_workloads, system, workloads, scale)
+        system.name: partial(defaults.measure_supported_workloads, system, servers, workloads, scale)
         for system in defaults.SYSTEMS
         if not only or system.key in only or _matches(system.name, tuple(set(only) - keys))
     }

@@ -11,8 +11,8 @@ import statistics
 import sys
 from collections import defaultdict
 from collections.abc import Sequence
-from contextlib import ExitStack
 
+from benchmarks.defaults.servers import SharedServers
 from benchmarks.defaults.systems import SYSTEMS, running_system
 from benchmarks.defaults.workloads import WORKLOADS
 from celeriac.compat.source_digests import VARIABLE
@@ -27,9 +27,9 @@ def main(rounds: int, paths: Sequence[str]) -> None:
     """Print the median of each round's additional CPU time, by fast path and workload."""
     on_redis = next(system for system in SYSTEMS if system.key == "redis")
     cpu_us: dict[tuple[str, str], list[float]] = defaultdict(list)
-    with ExitStack() as stack:
+    with SharedServers() as servers:
         systems = {
-            path: stack.enter_context(running_system(on_redis, **{VARIABLE: path}))
+            path: servers.enter_context(running_system(on_redis, servers, **{VARIABLE: path}))
             for path in (_ALL_ENABLED, *paths)
         }
         for _ in range(rounds):

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks import tables
+from benchmarks.defaults import systems as defaults
 from benchmarks.processes import ROOT
 from benchmarks.report import RESULTS
 
@@ -22,7 +23,18 @@ PERFORMANCE_PAGE = Path("docs/performance.md")
 BEATS_PAGE = Path("benchmarks/README.md")
 # The software that is named below each kind of table.
 _SOFTWARE = {
-    "defaults": ("python", "redis-server", "celery", "redis", "hiredis", "dramatiq", "taskiq", "huey"),
+    "defaults": (
+        "python",
+        "redis-server",
+        "postgresql",
+        "rabbitmq",
+        "celery",
+        "redis",
+        "hiredis",
+        "dramatiq",
+        "taskiq",
+        "huey",
+    ),
     "tuned": ("python", "redis-server", "celery", "redis", "hiredis", "dramatiq", "taskiq", "huey", "saq"),
     "beats": ("celery", "celery-redbeat", "django-celery-beat"),
 }
@@ -48,15 +60,29 @@ def render_sections(path: Path) -> dict[tuple[Path, str], str]:
     page = BEATS_PAGE if kind == "beats" else PERFORMANCE_PAGE
     sections = {(page, kind): f"{table}\n\n{_describe_run(path, run)}"}
     if kind == "defaults":
-        sections[Path("README.md"), "figures"] = (
-            "Every system here uses its default settings and stores results. The figures are end-to-end\n"
-            f"throughput on {run['machine']['cores']} cores, as multiples of stock Celery on Redis in the same run."
-            f"{_load_warning(run)}\n\n{table}\n\n"
-            "† Not at-least-once with these settings: killing a worker can lose tasks.\n"
-            "The last column is low for taskiq and huey because they poll for results.\n"
-            "[Performance](docs/performance.md) has the method, tuned results and tuning advice."
-        )
+        sections[Path("README.md"), "figures"] = _render_readme_figures(run)
     return sections
+
+
+def _render_readme_figures(run: dict[str, Any]) -> str:
+    omitted = {system.name for system in defaults.SYSTEMS if not system.is_in_readme}
+    rounds = {name: measurements for name, measurements in run["rounds"].items() if name not in omitted}
+    notes = ["† Not at-least-once with these settings: killing a worker can lose tasks."]
+    if defaults.QUICK_START.name in rounds:
+        notes.append("The quick start's plan uses SQLite and keeps task history.")
+    if defaults.STOCK_ON_RABBITMQ.name in rounds:
+        notes.append(
+            "The RabbitMQ rows are multiples of stock Celery on RabbitMQ, and store results in Redis."
+        )
+    notes += [
+        "The last column is low for taskiq and huey because they poll for results.",
+        "[Performance](docs/performance.md) has the method, tuned results and tuning advice.",
+    ]
+    return (
+        "Every system here uses its default settings and stores results. The figures are end-to-end\n"
+        f"throughput on {run['machine']['cores']} cores, as multiples of stock Celery on Redis in the same run."
+        f"{_load_warning(run)}\n\n{tables.defaults_table(rounds)}\n\n" + "\n".join(notes)
+    )
 
 
 def replace_section(page: Path, marker: str, text: str) -> None:

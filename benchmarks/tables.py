@@ -30,11 +30,12 @@ _CAN_LOSE_TASKS = {system.name for system in defaults.SYSTEMS if system.can_lose
 
 
 def defaults_table(rounds: Rounds) -> str:
-    """Return the median of each round's ratio to stock Celery, whose own row has its absolute rates."""
-    stock_rounds = rounds.get(defaults.STOCK.name, [])
+    """Return the median of each round's ratio to its baseline, whose own row has its absolute rates."""
     workloads = _measured_workloads(rounds)
     rows = []
     for name, measurements in rounds.items():
+        baseline = defaults.baseline_of(name)
+        stock_rounds = rounds.get(baseline, [])
         cells = []
         for workload in workloads:
             rates = [measurement[workload]["rate"] for measurement in measurements if workload in measurement]
@@ -47,7 +48,7 @@ def defaults_table(rounds: Rounds) -> str:
                 cells.append("not supported" if any(measurements) else "failed")
             elif not ratios:
                 cells.append(f"{statistics.median(rates):,.0f}/s")
-            elif name == defaults.STOCK.name:
+            elif name == baseline:
                 cells.append(f"1× ({statistics.median(rates):,.0f}/s)")
             else:
                 cells.append(_format_ratio(statistics.median(ratios)))
@@ -58,7 +59,7 @@ def defaults_table(rounds: Rounds) -> str:
 
 
 def cpu_table(rounds: Rounds) -> str:
-    """Return the median CPU time of the sender, the workers and Redis, in µs per task, chain or chord."""
+    """Return the median CPU time of the sender, the workers and the servers, in µs per task, chain or chord."""
     workloads = _measured_workloads(rounds)
     rows = []
     for name, measurements in rounds.items():
@@ -69,7 +70,7 @@ def cpu_table(rounds: Rounds) -> str:
             cells.append(" + ".join(f"{statistics.median(s[part] for s in samples):,.0f}" for part in parts))
         rows.append([name, *cells])
     headings = (WORKLOADS[workload].heading for workload in workloads)
-    return _markdown_table(["CPU µs: sender + workers + Redis", *headings], rows)
+    return _markdown_table(["CPU µs: sender + workers + servers", *headings], rows)
 
 
 def tuned_table(rounds: Rounds) -> str:

@@ -1,4 +1,4 @@
-"""The sending process: `python -m benchmarks.defaults.client APP WORKER_PID SERVER_PID`.
+"""The sending process: `python -m benchmarks.defaults.client APP WORKER_PID SERVER_PID...`.
 
 For each input line of the form `WORKLOAD SCALE`, it runs that workload and prints a line of JSON with the figures, or
 `null` if the app does not support the workload.
@@ -25,7 +25,7 @@ from benchmarks.processes import cpu_time_s
 
 WARM_UP_UNITS = 10
 # Some systems poll for results, so the sequential workload is limited by time as well as by count.
-SEQUENTIAL_LIMIT_S = 2.0
+SEQUENTIAL_LIMIT_S = 1.5
 # Workers count as idle when they use less than this share of a core for one interval.
 IDLE_SHARE, IDLE_INTERVAL_S, IDLE_TIMEOUT_S = 0.2, 0.1, 10.0
 
@@ -33,10 +33,10 @@ IDLE_SHARE, IDLE_INTERVAL_S, IDLE_TIMEOUT_S = 0.2, 0.1, 10.0
 class WorkloadClient:
     """Sends a workload through one app and verifies its results."""
 
-    def __init__(self, app: ModuleType, worker_pid: int, server_pid: int) -> None:
+    def __init__(self, app: ModuleType, worker_pid: int, server_pids: list[int]) -> None:
         self.app = app
         self.worker_pid = worker_pid
-        self.server_pid = server_pid
+        self.server_pids = server_pids
         self.ticks = Path(os.environ["BENCH_TICKS"])
         self.expected_runs = ticks.count_distinct(self.ticks)
 
@@ -51,7 +51,7 @@ class WorkloadClient:
         self._wait_until_idle()
 
     async def measure(self, workload: Workload, units: int) -> dict[str, float]:
-        """Return the units per second, the CPU time per unit in µs, and the number of duplicate runs.
+        """Return the units and their rate, the CPU time per unit in µs, and the number of duplicate runs.
 
         Raises:
             RuntimeError: If a result is wrong.
@@ -59,7 +59,7 @@ class WorkloadClient:
         """
         arguments = self._make_arguments(workload, units)
         finished_before, expected_before = ticks.read(self.ticks).finished, self.expected_runs
-        worker_s, server_s = cpu_time_s([self.worker_pid]), cpu_time_s([self.server_pid])
+        worker_s, server_s = cpu_time_s([self.worker_pid]), cpu_time_s(self.server_pids)
         sender_s, started = time.process_time(), time.monotonic()
         outcomes = await self._send(workload, arguments)
         sender_s, returned = time.process_time() - sender_s, time.monotonic()
@@ -67,7 +67,7 @@ class WorkloadClient:
         self._wait_until_idle()
         worker_s, server_s = (
             cpu_time_s([self.worker_pid]) - worker_s,
-            cpu_time_s([self.server_pid]) - server_s,
+            cpu_time_s(self.server_pids) - server_s,
         )
         for argument, outcome in zip(arguments, outcomes, strict=False):
             result = outcome if workload.is_sequential else await _resolve(self.app.read_result(outcome))
@@ -75,6 +75,7 @@ class WorkloadClient:
                 raise RuntimeError(f"{workload.sender} returned {result!r} instead of {expected!r}")
         runs = ticks.read(self.ticks).finished - finished_before
         return {
+            "units": len(outcomes),
             "rate": len(outcomes) / (max(last_run, returned) - started),
             "sender_us": sender_s / len(outcomes) * 1e6,
             "worker_us": worker_s / len(outcomes) * 1e6,
@@ -116,9 +117,11 @@ async def _resolve(value: Any) -> Any:
     return await value if inspect.iscoroutine(value) else value
 
 
-def _run_workload(module: str, name: str, scale: float, worker_pid: int, server_pid: int) -> dict[str, float]:
+def _run_workload(
+    module: str, name: str, scale: float, worker_pid: int, server_pids: list[int]
+) -> dict[str, float]:
     app, workload = importlib.import_module(module), WORKLOADS[name]
-    client = WorkloadClient(app, worker_pid, server_pid)
+    client = WorkloadClient(app, worker_pid, server_pids)
 
     async def run() -> dict[str, float]:
         await client.warm_up(workload)
@@ -134,7 +137,7 @@ def _run_workload(module: str, name: str, scale: float, worker_pid: int, server_
     raise RuntimeError(f"{module} awaited something although its read_result is synchronous")
 
 
-def main(module: str, worker_pid: str, server_pid: str) -> None:
+def main(module: str, worker_pid: str, *server_pids: str) -> None:
     """Run the workloads that standard input requests."""
     app = importlib.import_module(module)
     for line in sys.stdin:
@@ -143,7 +146,9 @@ def main(module: str, worker_pid: str, server_pid: str) -> None:
         if hasattr(app, WORKLOADS[name].sender):
             # Use a new process, because the subscriptions that one workload leaves behind slow Celery's next `get()`.
             with ProcessPoolExecutor(1, multiprocessing.get_context("fork")) as pool:
-                job = pool.submit(_run_workload, module, name, float(scale), int(worker_pid), int(server_pid))
+                job = pool.submit(
+                    _run_workload, module, name, float(scale), int(worker_pid), list(map(int, server_pids))
+                )
                 figures = job.result()
         print(json.dumps(figures), flush=True)
 

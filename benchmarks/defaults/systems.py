@@ -5,31 +5,34 @@ from __future__ import annotations
 import json
 import subprocess
 import sys
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
-from dataclasses import dataclass
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, nullcontext
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
-from tests.servers.redis_server import free_port, running_redis
+from tests.servers.redis_server import running_redis
 
 from benchmarks import ticks
-from benchmarks.defaults.workloads import WORKLOADS
+from benchmarks.defaults.servers import ServerKind, SharedServers
 from benchmarks.processes import child_environ, log_tail, running_processes, scratch_directory
 
 _APPS = "benchmarks.defaults.apps"
-# The README's quick-start plan, without its [records] table.
-PLAN = f"""\
+# The README's quick-start plan is _PLAN without any URL, followed by _RECORDS.
+_PLAN = f"""\
 [celeriac]
 imports = ["{_APPS}.with_celery"]
-{{broker}}
+{{urls}}
 
 [queues.default]
 
 [pools.web]
 queues = ["default"]
 """
-_REDIS_PLAN = PLAN.format(broker='broker = "${BENCH_REDIS_URL}"')
-_HISTORY = '\n[records]\n\n[metrics]\naddress = "127.0.0.1:${BENCH_METRICS_PORT}"\n'
+_RECORDS = '\n[records]\narguments = "full"\n'
+_LIMIT = f'\n[tasks."{_APPS}.with_celery.*"]\nconcurrency = 8\n'
+_SQLITE_PLAN = _PLAN.format(urls="")
+_SERVER_PLAN = _PLAN.format(urls='broker = "${BENCH_BROKER_URL}"')
+_RABBITMQ_PLAN = _PLAN.format(urls='broker = "${BENCH_BROKER_URL}"\nresults = "${BENCH_REDIS_URL}"')
 
 #: One workload's figures, which `WorkloadClient.measure` describes.
 Figures = dict[str, float]
@@ -44,35 +47,49 @@ class DefaultConfigSystem:
         app: The module in `benchmarks.defaults.apps`.
         command: A program in the current environment, and its arguments.
         plan: The text of celeriac.toml. It is empty for other task queues.
+        server: The broker's server, if that is not Redis.
+        variables: Additional environment variables.
+        share: The share of each workload's units that the system runs. A slow system runs fewer, so that all
+            measurements take a similar time.
         can_lose_tasks: Whether killing a worker can lose tasks with this configuration.
+        is_in_readme: Whether the README shows the row. The performance page shows all rows.
     """
 
     key: str
     name: str
-    app: str
-    command: tuple[str, ...]
+    app: str = "with_celery"
+    command: tuple[str, ...] = ("celeriac", "up")
     plan: str = ""
+    server: ServerKind | None = None
+    variables: Mapping[str, str] = field(default_factory=dict)
+    share: float = 1.0
     can_lose_tasks: bool = False
+    is_in_readme: bool = True
 
 
-STOCK = DefaultConfigSystem(
-    "celery",
-    "Stock Celery",
-    "with_celery",
-    ("celery", "-A", f"{_APPS}.with_celery", "worker", "--loglevel=INFO"),
-    can_lose_tasks=True,
+_CELERY_WORKER = ("celery", "-A", f"{_APPS}.with_celery", "worker", "--loglevel=INFO")
+STOCK = DefaultConfigSystem("celery", "Stock Celery", command=_CELERY_WORKER, share=0.3, can_lose_tasks=True)
+STOCK_ON_RABBITMQ = replace(STOCK, key="celery-rabbitmq", name="Stock Celery on RabbitMQ", server="rabbitmq")
+QUICK_START = DefaultConfigSystem(
+    "quickstart", "Celeriac, the quick start's plan", plan=_SQLITE_PLAN + _RECORDS, share=0.4
 )
+# Each baseline is measured between the systems that are compared with it.
 SYSTEMS = (
-    DefaultConfigSystem("redis", "Celeriac on Redis", "with_celery", ("celeriac", "up"), _REDIS_PLAN),
+    QUICK_START,
+    DefaultConfigSystem("sqlite", "Celeriac on SQLite", plan=_SQLITE_PLAN, share=0.5),
     DefaultConfigSystem(
-        "history",
-        "Celeriac on Redis, with history and metrics",
-        "with_celery",
-        ("celeriac", "up"),
-        _REDIS_PLAN + _HISTORY,
+        "postgres", "Celeriac on PostgreSQL", plan=_SERVER_PLAN, server="postgresql", share=0.4
+    ),
+    DefaultConfigSystem("redis", "Celeriac on Redis", plan=_SERVER_PLAN),
+    DefaultConfigSystem(
+        "history", "Celeriac on Redis, with history", plan=_SERVER_PLAN + _RECORDS, share=0.75
     ),
     DefaultConfigSystem(
-        "sqlite", "Celeriac on SQLite", "with_celery", ("celeriac", "up"), PLAN.format(broker="")
+        "limit",
+        "Celeriac on Redis, with `concurrency = 8`",
+        plan=_SERVER_PLAN + _LIMIT,
+        share=0.4,
+        is_in_readme=False,
     ),
     STOCK,
     DefaultConfigSystem("dramatiq", "dramatiq", "with_dramatiq", ("dramatiq", f"{_APPS}.with_dramatiq")),
@@ -86,28 +103,52 @@ SYSTEMS = (
         ("huey_consumer", f"{_APPS}.with_huey.huey", "-k", "process", "-w", "4"),
         can_lose_tasks=True,
     ),
+    DefaultConfigSystem(
+        "rabbitmq", "Celeriac on RabbitMQ", plan=_RABBITMQ_PLAN, server="rabbitmq", share=0.25
+    ),
+    STOCK_ON_RABBITMQ,
+    DefaultConfigSystem(
+        "celery-quorum",
+        "Stock Celery on RabbitMQ, with confirms, quorum queues and late acks",
+        command=_CELERY_WORKER,
+        server="rabbitmq",
+        variables={"BENCH_AT_LEAST_ONCE": "1"},
+        share=0.15,
+        is_in_readme=False,
+    ),
 )
 
 
+def baseline_of(name: str) -> str:
+    """Return the name of the system whose rates this system's rates are divided by."""
+    on_rabbitmq = any(system.name == name and system.server == "rabbitmq" for system in SYSTEMS)
+    return (STOCK_ON_RABBITMQ if on_rabbitmq else STOCK).name
+
+
 def measure_supported_workloads(
-    system: DefaultConfigSystem, workloads: Sequence[str] = tuple(WORKLOADS), scale: float = 1.0
+    system: DefaultConfigSystem, servers: SharedServers, workloads: Sequence[str], scale: float
 ) -> dict[str, Figures]:
     """Run the workloads that a system supports, and return the figures of each."""
-    with running_system(system) as run_workload:
+    with running_system(system, servers) as run_workload:
         return {name: figures for name in workloads if (figures := run_workload(name, scale)) is not None}
 
 
 @contextmanager
 def running_system(
-    system: DefaultConfigSystem, **variables: str
+    system: DefaultConfigSystem, servers: SharedServers, **variables: str
 ) -> Iterator[Callable[[str, float], Figures | None]]:
-    """Start a system with a new Redis server and directory, and with additional environment variables.
+    """Start a system with a new Redis server, broker and directory, and with additional environment variables.
 
     Yields:
         A function that takes a workload's name and scale. It returns None if the system lacks the workload, and raises
         `RuntimeError` if a task is lost, a result is wrong, or Celeriac runs a task twice.
     """
-    with scratch_directory() as directory, running_redis(directory) as redis:
+    with (
+        scratch_directory() as directory,
+        running_redis(directory) as redis,
+        servers.open_broker(system.server) if system.server else nullcontext() as broker,
+    ):
+        server_pids = [redis.pid, broker.pid] if broker else [redis.pid]
         (directory / "ticks").mkdir()
         (directory / "attempts").write_bytes(bytes(ticks.NUMBERS))
         if system.plan:
@@ -115,9 +156,10 @@ def running_system(
         environ = child_environ(
             {
                 "BENCH_REDIS_URL": redis.url,
-                "BENCH_METRICS_PORT": str(free_port()),
+                "BENCH_BROKER_URL": broker.url if broker else redis.url,
                 "BENCH_TICKS": str(directory / "ticks"),
                 "BENCH_ATTEMPTS": str(directory / "attempts"),
+                **system.variables,
                 **variables,
             }
         )
@@ -127,7 +169,7 @@ def running_system(
         with (
             running_processes([command], directory, environ) as (worker_pid,),
             subprocess.Popen(
-                [*client_command, str(worker_pid), str(redis.pid)],
+                [*client_command, str(worker_pid), *map(str, server_pids)],
                 cwd=directory,
                 env=environ,
                 stdin=subprocess.PIPE,
@@ -139,7 +181,7 @@ def running_system(
             def run_workload(name: str, scale: float) -> Figures | None:
                 assert client.stdin is not None
                 assert client.stdout is not None
-                print(name, scale, file=client.stdin, flush=True)
+                print(name, scale * system.share, file=client.stdin, flush=True)
                 reply = client.stdout.readline()
                 if not reply:
                     raise RuntimeError(f"{system.name} failed on {name}. Worker log:\n{log_tail(directory)}")

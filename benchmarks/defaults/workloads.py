@@ -16,7 +16,7 @@ class Workload:
     Attributes:
         heading: The column heading in the published table.
         sender: The name of the app's function that sends one unit.
-        units: The number of units in one measurement. It is the same for every system.
+        units: The number of units in one measurement, for a system whose share is 1.
         runs_per_unit: The number of task runs in one unit.
         make_argument: Returns the sender's argument from the number of the unit's first run.
         expected_result: Returns the correct result from the sender's argument.

@@ -7,6 +7,7 @@ import json
 import pytest
 from benchmarks import publish, tables
 from benchmarks.__main__ import measure_rounds
+from benchmarks.defaults.systems import SYSTEMS
 from benchmarks.processes import ROOT
 
 
@@ -39,6 +40,36 @@ def test_defaults_table_shows_the_median_of_the_ratios_in_each_round():
         "| taskiq | 2.0× | not supported |",
         "| huey † | failed | failed |",
     ]
+
+
+def test_rabbitmq_rows_are_compared_with_stock_celery_on_rabbitmq():
+    rounds = {
+        "Stock Celery": [rates(delay=100)],
+        "Celeriac on RabbitMQ": [rates(delay=600)],
+        "Stock Celery on RabbitMQ": [rates(delay=300)],
+    }
+    assert tables.defaults_table(rounds).splitlines()[3:] == [
+        "| Celeriac on RabbitMQ | 2.0× |",
+        "| Stock Celery on RabbitMQ † | 1× (300/s) |",
+    ]
+
+
+def test_performance_page_shows_every_system_and_the_readme_shows_every_broker(tmp_path):
+    run = {
+        "measured_at": "2030-01-02T00:00:00+00:00",
+        "machine": {"cores": 2, "cpu": "a CPU", "load_before": 0.0},
+        "versions": {},
+        "rounds": {system.name: [rates(delay=100)] for system in SYSTEMS},
+    }
+    path = tmp_path / "2030-01-02-0000-defaults.json"
+    path.write_text(json.dumps(run))
+
+    sections = {page.name: text for (page, _), text in publish.render_sections(path).items()}
+
+    assert all(f"| {system.name} " in sections["performance.md"] for system in SYSTEMS)
+    for row in ("quick start's plan", "on SQLite", "on PostgreSQL", "on Redis", "on RabbitMQ", "dramatiq"):
+        assert f"{row} |" in sections["README.md"]
+    assert "concurrency = 8" not in sections["README.md"]
 
 
 def test_publish_updates_both_pages_and_deletes_superseded_results(tmp_path):

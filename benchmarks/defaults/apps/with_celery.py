@@ -14,7 +14,14 @@ from benchmarks.defaults import bodies
 if Path("celeriac.toml").exists():
     from celeriac import task
 else:
-    app = Celery("tasks", broker=os.environ["BENCH_REDIS_URL"], backend=os.environ["BENCH_REDIS_URL"])
+    app = Celery("tasks", broker=os.environ["BENCH_BROKER_URL"], backend=os.environ["BENCH_REDIS_URL"])
+    if "BENCH_AT_LEAST_ONCE" in os.environ:
+        app.conf.update(
+            broker_transport_options={"confirm_publish": True},
+            task_default_queue_type="quorum",
+            task_acks_late=True,
+            task_reject_on_worker_lost=True,
+        )
     task = app.task
 
 

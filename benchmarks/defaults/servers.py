@@ -1,0 +1,64 @@
+"""The PostgreSQL and RabbitMQ servers, which start slowly and are therefore shared by a whole run."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from functools import cached_property
+from pathlib import Path
+from typing import Literal, NamedTuple
+
+import psycopg
+from tests.servers.postgres_server import DURABLE, PostgresServer, running_postgres
+from tests.servers.rabbitmq_server import RabbitMQNode, running_node
+
+from benchmarks.processes import scratch_directory
+
+ServerKind = Literal["postgresql", "rabbitmq"]
+
+
+class Broker(NamedTuple):
+    """The URL of an empty database or virtual host, and the process ID of its server."""
+
+    url: str
+    pid: int
+
+
+class SharedServers(ExitStack):
+    """Starts each server on first use, and stops it when the block ends.
+
+    Attributes:
+        versions: The version of each server that has been used.
+    """
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.versions: dict[str, str] = {}
+
+    @contextmanager
+    def open_broker(self, kind: ServerKind) -> Iterator[Broker]:
+        """Yield an empty broker. Delete it afterwards, so that its background work affects no other system."""
+        if kind == "postgresql":
+            url = self._postgres.new_database()
+            yield Broker(url, self._postgres.pid)
+            with psycopg.connect(self._postgres.url, autocommit=True) as connection:
+                connection.execute(f"DROP DATABASE {url.rpartition('/')[2]} WITH (FORCE)")
+        else:
+            url = self._rabbitmq.server.new_vhost()
+            yield Broker(url, self._rabbitmq.process.pid)
+            self._rabbitmq.server.ask("DELETE", f"vhosts/{url.rpartition('/')[2]}")
+
+    @cached_property
+    def _postgres(self) -> PostgresServer:
+        # /tmp is often in memory, where fsync is free.
+        server = self.enter_context(running_postgres(DURABLE, Path("/var/tmp")))
+        with psycopg.connect(server.url) as connection:
+            major, minor = divmod(connection.info.server_version, 10_000)
+        self.versions["postgresql"] = f"{major}.{minor}"
+        return server
+
+    @cached_property
+    def _rabbitmq(self) -> RabbitMQNode:
+        node = self.enter_context(running_node(self.enter_context(scratch_directory()), management=True))
+        self.versions["rabbitmq"] = node.server.ask("GET", "overview")["rabbitmq_version"]
+        return node
