@@ -17,8 +17,8 @@ PAGE = Path(__file__).resolve().parents[1] / "docs" / "reference" / "renamed.md"
 HEAD = """\
 # Renamed Python names
 
-These old names [keep working](../upgrading.md#compatibility-policy), and so does overriding a method under its old name.
-Type checkers see only the current names. `make docs` generates this page from the source.
+These old names [keep working](../upgrading.md#compatibility-policy), and so does overriding a method under its old
+name. Type checkers see only the current names. `make docs` generates this page from the source.
 """
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import io
 import itertools
 import json
+import re
 import subprocess
 import sys
 import tarfile
@@ -16,7 +17,8 @@ import pytest
 from servers.redis_server import running_redis
 from servers.waiting import eventually
 
-PREVIOUS_RELEASE = "e689fc88"
+#: The last commit of 0.1, and the oldest build that can run beside this code.
+PREVIOUS_RELEASE, OLDEST_BUILD = "3abea960", "e689fc88"
 REPOSITORY = Path(__file__).resolve().parents[2]
 
 PLAN = """
@@ -24,12 +26,13 @@ PLAN = """
 name = "shop"
 imports = ["shop_tasks"]
 broker = "${SHOP_BROKER}"
+results = "${SHOP_RESULTS}"
+coordination = "${SHOP_COORDINATION}"
 
 [queues.default]
 
 [pools.web]
 queues = ["default"]
-executor = "threads"
 concurrency = 4
 
 [records]
@@ -111,11 +114,11 @@ LATE = [f"late {label}" for label in ("paused", "dependent", "event", "header", 
 
 
 @pytest.fixture(scope="module")
-def previous_source(tmp_path_factory) -> Path:
-    command = ["git", "archive", PREVIOUS_RELEASE, "src"]
+def previous_source(request, tmp_path_factory) -> Path:
+    command = ["git", "archive", request.param, "src"]
     archive = subprocess.run(command, cwd=REPOSITORY, capture_output=True, check=False)
     if archive.returncode:
-        pytest.skip(f"this checkout's history does not include {PREVIOUS_RELEASE}")
+        pytest.skip(f"this checkout's history does not include {request.param}")
     directory = tmp_path_factory.mktemp("previous-release")
     with tarfile.open(fileobj=io.BytesIO(archive.stdout)) as files:
         files.extractall(directory, filter="data")
@@ -163,22 +166,30 @@ class Installation:
 
 
 @pytest.mark.timeout(600)
+@pytest.mark.full(except_for=[f"{PREVIOUS_RELEASE}-redis-old-new"])
+@pytest.mark.parametrize(("before", "after"), [("old", "new"), ("new", "old")])
 @pytest.mark.parametrize(
-    ("broker", "before", "after"),
+    ("previous_source", "broker"),
     [
-        ("redis", "old", "new"),
-        pytest.param("sqlite", "new", "old", marks=pytest.mark.full),
-        pytest.param("redis", "new", "old", marks=pytest.mark.full),
-        pytest.param("sqlite", "old", "new", marks=pytest.mark.full),
+        *((PREVIOUS_RELEASE, broker) for broker in ("redis", "sqlite", "postgres", "rabbitmq")),
+        *((OLDEST_BUILD, broker) for broker in ("redis", "sqlite")),
     ],
+    indirect=["previous_source"],
 )
 def test_releases_replace_each_other_with_tasks_in_flight(
-    project, previous_source, tmp_path, broker, before, after
+    request, project, previous_source, tmp_path, broker, before, after
 ):
     """From "old" to "new" is an upgrade, and from "new" to "old" is a rollback."""
     with running_redis(tmp_path) as redis:
-        url = redis.url if broker == "redis" else "sqlite:///.celeriac/broker.db"
-        site = Installation(project(plan=PLAN, tasks=TASKS, environ={"SHOP_BROKER": url}), previous_source)
+        environ = dict.fromkeys(("SHOP_BROKER", "SHOP_RESULTS", "SHOP_COORDINATION"), redis.url)
+        if broker == "sqlite":
+            environ = {name: f"sqlite:///.celeriac/{name.lower()}.db" for name in environ}
+        elif broker == "postgres":
+            environ = dict.fromkeys(environ, request.getfixturevalue("postgres_url"))
+        elif broker == "rabbitmq":
+            environ["SHOP_BROKER"] = request.getfixturevalue("rabbitmq_server").new_vhost()
+        shop = project(plan=PLAN, tasks=TASKS, environ=environ)
+        site = Installation(shop, previous_source)
         assert site.run("old", "-c", "import celeriac; print(celeriac.__file__)").startswith(
             str(previous_source)
         )
@@ -231,9 +242,13 @@ def gated():
 """
 
 
-def test_move_waits_for_a_limited_task_on_a_worker_of_the_previous_release(project, previous_source):
+@pytest.mark.full
+@pytest.mark.parametrize("previous_source", [OLDEST_BUILD], indirect=True)
+def test_move_waits_for_a_limited_task_on_a_worker_of_an_early_build(project, previous_source):
     old, new = "sqlite:///old/broker.db", "sqlite:///new/broker.db"
-    plan = PLAN.replace("[records]", "") + '"shop.gated" = { concurrency = 1 }\n'
+    plan = (
+        re.sub(r"\[records\]|(results|coordination) = .*", "", PLAN) + '"shop.gated" = { concurrency = 1 }\n'
+    )
     shop = project(plan=plan, tasks=TASKS + GATED_TASK, environ={"SHOP_BROKER": old})
     site = Installation(shop, previous_source)
     site.start_worker("old")

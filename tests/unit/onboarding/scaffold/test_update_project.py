@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from celeriac import __version__
 from celeriac.errors import ScaffoldError
 from celeriac.onboarding.scaffold import (
     ANSWERS_FILE,
@@ -112,10 +113,10 @@ def test_a_folder_that_was_not_generated_is_not_updated(tmp_path, content):
 def test_copier_renders_the_same_files_and_can_update_them(project, templates):
     copier = pytest.importorskip("copier")
     committed(templates)
-    git(templates, "tag", "v0.1.0")
+    git(templates, "tag", f"v{__version__}")
     said = {"name": ANSWERS.name, "template": "etl", "broker": "sqlite", "celeriac": "celeriac"}
     theirs = project.with_name("theirs")
-    copier.run_copy(str(templates), theirs, data=said, defaults=True, quiet=True, vcs_ref="v0.1.0")
+    copier.run_copy(str(templates), theirs, data=said, defaults=True, quiet=True, vcs_ref=f"v{__version__}")
     assert files(theirs) == files(project)
 
     edit(project / ANSWERS_FILE, '_src_path: "celeriac"', f'_src_path: "{templates}"')
@@ -123,7 +124,7 @@ def test_copier_renders_the_same_files_and_can_update_them(project, templates):
     committed(project)
     edit(templates / README, "## Run it", "## Run it now")
     git(templates, "commit", "-qam", "Later")
-    git(templates, "tag", "v0.2.0")
+    git(templates, "tag", "v999.0.0")
     copier.run_update(project, defaults=True, overwrite=True, quiet=True)
     readme = (project / "README.md").read_text()
     assert "## It is ours" in readme
