@@ -17,10 +17,13 @@ PING_AFTER_S = 5.0
 
 
 class Publication(NamedTuple):
-    """A published message. `data` is None for the server's confirmation that a subscription has taken effect."""
+    """A published message, or the server's confirmation that a subscription has taken effect."""
 
     channel: bytes
+    #: None for a confirmation.
     data: bytes | None
+    #: In the confirmation of a request with `reads_key`, the key's value. It is empty if the key does not exist.
+    stored: bytes | None = None
 
 
 class Subscriber:
@@ -28,14 +31,17 @@ class Subscriber:
 
     A subscribed connection sends nothing, so only a ping reveals that a NAT or a failover has dropped it.
 
-    After any `RedisError` or `OSError`, the connection is closed and nothing is subscribed. The owner then calls
-    `subscribe` again, and rereads whatever it may have missed.
+    After any exception, the connection is closed and nothing is subscribed. The owner then subscribes again, and
+    rereads whatever it may have missed.
     """
 
     def __init__(self, pool: Any) -> None:
         self._connection = create_unpooled_connection(pool)
         self._names: dict[str, set[bytes]] = {"SUBSCRIBE": set(), "PSUBSCRIBE": set()}
         self._received: list[Publication] = []
+        self._stored: bytes | None = None
+        #: Whether `receive` stopped at its limit. The rest may be buffered, so the descriptor does not show it.
+        self.has_backlog = False
         self._heard_at = 0.0
         self._pinged_at: float | None = None
 
@@ -58,8 +64,21 @@ class Subscriber:
                     if publication is not None and publication.data is None:
                         unconfirmed.discard(publication.channel)
 
-    def receive(self, timeout_s: float = 0.0) -> list[Publication]:
-        """Return what has arrived, waiting up to `timeout_s` if nothing has. Call this every second or so.
+    def request(self, added: Collection[bytes], removed: Collection[bytes], *, reads_key: bool) -> None:
+        """Change channels in one write, without waiting. This is for an owner that tracks them instead of `subscribe`.
+
+        `reads_key` also reads the key that is named like the one added channel. Redis permits that only on a connection
+        without other subscriptions, and runs commands that arrive together without interruption.
+        """
+        commands = (("UNSUBSCRIBE", removed), ("GET", added if reads_key else ()), ("SUBSCRIBE", added))
+        request = b"".join(encode_command([command, *names]) for command, names in commands if names)
+        with self._closing_on_error():
+            self._connection.send_packed_command([request], check_health=False)
+
+    def receive(self, limit: int = 100) -> list[Publication]:
+        """Return what has arrived, without waiting. Call this every second or so.
+
+        The limit keeps a steady stream of messages from blocking the caller.
 
         Raises:
             RedisError: If the connection is lost, or has not responded to a ping.
@@ -67,18 +86,17 @@ class Subscriber:
         with self._closing_on_error():
             if self.fileno() is None:
                 raise exceptions.ConnectionError("the subscription is not connected")
-            # The limit keeps a steady stream of messages from blocking the caller.
-            while len(self._received) < 100 and self._connection.can_read(0 if self._received else timeout_s):
+            while len(self._received) < limit and self._connection.can_read(0):
                 self._read_reply()
-                timeout_s = 0
             self._check_connection()
-        received, self._received = self._received, []
+        received, self._received, self.has_backlog = self._received, [], len(self._received) >= limit
         return received
 
     def close(self) -> None:
         """Close the connection, which ends all subscriptions."""
         self._connection.disconnect()
-        self._names, self._pinged_at = {command: set() for command in self._names}, None
+        self._names = {command: set() for command in self._names}
+        self._received, self._stored, self._pinged_at, self.has_backlog = [], None, None, False
 
     @contextmanager
     def _closing_on_error(self) -> Iterator[None]:
@@ -107,13 +125,16 @@ class Subscriber:
             # A user without permission for PING gets an error, which proves as much as a pong.
             if "ping" not in str(error).lower().replace("'", " ").split():
                 raise
-            reply = None
+            reply = b"PONG"
         self._heard_at, self._pinged_at = time.monotonic(), None
         match reply:
             case [b"message" | b"pmessage", *_, channel, data]:
                 publication = Publication(channel, data)
             case [b"subscribe" | b"psubscribe", channel, _]:
-                publication = Publication(channel, None)
+                publication, self._stored = Publication(channel, None, self._stored), None
+            case bytes() | None if reply != b"PONG":
+                self._stored = reply or b""
+                return None
             case _:
                 return None
         self._received.append(publication)

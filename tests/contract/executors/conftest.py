@@ -216,10 +216,6 @@ class Shop:
     def close(self) -> None:
         self.events.close()
         self.project.close()
-        # Without the fast paths, a result that is collected after Redis has stopped would try to unsubscribe.
-        consumer = getattr(self.app.backend, "result_consumer", None)
-        if consumer is not None and (subscription := consumer.detach_subscription()) is not None:
-            subscription.close()
         self.app.close()
 
 

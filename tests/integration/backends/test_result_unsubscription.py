@@ -18,9 +18,8 @@ def app(redis_server: Any) -> Any:
 
 
 def _wait_a_moment(result: Any) -> None:
-    # Without `on_message`, a single result would not use the shared subscription.
     with pytest.raises(NoResult):
-        result.get(timeout=0.05, on_message=lambda _: None)
+        result.get(timeout=0.05)
 
 
 def test_result_unsubscribes_when_its_last_reference_is_released(app: Any) -> None:

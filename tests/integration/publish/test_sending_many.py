@@ -15,7 +15,6 @@ from celery import Celery, chain, chord, group, signals
 from redis import Redis
 
 from celeriac import Plan, Queue, create_app, send_many
-from celeriac.compat import redis_results, source_digests
 from celeriac.errors import QueueFull
 from celeriac.plan import Sending
 from celeriac.publish.publisher import Publisher
@@ -187,10 +186,6 @@ def test_a_group_keeps_few_objects_for_each_of_its_tasks(
     assert min(afterwards) < 12
 
 
-@pytest.mark.skipif(
-    bool(source_digests.functions_with_changed_source(redis_results.COPIED)),
-    reason="the fast path is off with this version of Celery",
-)
 def test_results_are_not_subscribed_to_until_they_are_awaited(redis_app: Celery, redis: Redis) -> None:
     add = redis_app.tasks["many.add"]
     redis.config_resetstat()

@@ -3,18 +3,15 @@
 from __future__ import annotations
 
 import math
-import time
 import weakref
-from collections.abc import Callable, Generator, Iterator, Mapping
-from contextlib import closing
+from collections.abc import Iterator, Mapping
 from datetime import timedelta
 from functools import cached_property
 from types import MappingProxyType
 from typing import Any
 
 from celery import states
-from celery.exceptions import TimeoutError as ResultTimeoutError
-from celery.result import AsyncResult, GroupResult, ResultSet
+from celery.result import GroupResult
 from kombu.utils.encoding import bytes_to_str, str_to_bytes
 from redis import Redis
 
@@ -23,9 +20,8 @@ from celeriac.backends.buffer import BUFFER, PendingResultWrite
 from celeriac.backends.chords import ChordBackend
 from celeriac.backends.order import ResultWriteDecision, TaskAttempt
 from celeriac.backends.redis.chords import RedisChordStore
+from celeriac.backends.redis.consumer import ResultConsumer
 from celeriac.backends.redis.store import ResultScriptRunner, translating_errors, write_script_arguments
-from celeriac.backends.redis.watcher import REREAD_S, ResultWatcher
-from celeriac.backends.waiting import predecessor_ids
 from celeriac.compat import redis_results
 from celeriac.errors import ResultsUnavailable, redacted
 from celeriac.events import emit
@@ -40,16 +36,11 @@ from celeriac.stores.redis_connection import configure_pool
 from celeriac.stores.redis_errors import error_message
 from celeriac.stores.redis_pools import load_credential_provider
 from celeriac.system.deadlines import time_left_s
-from celeriac.system.forks import protect_inherited_from_gc, reset_after_fork, reset_if_forked
 
 #: The connect and read timeout, unless Celery's settings specify one.
 _TIMEOUT_S = 5.0
 #: The hash tag of all result keys on a cluster.
 _TAG = "results"
-#: How much each pending result lengthens the interval at which a waiting caller reads them again.
-_REREAD_PER_TASK_S = 0.001
-#: A wait that fails within this time was refused by the server, rather than ignored.
-_PROMPT_FAILURE_S = 0.02
 _CREDENTIALS = ("username", "password", "credential_provider")
 
 #: Under gevent and eventlet every greenlet has a backend. They share one client per app and URL.
@@ -64,6 +55,7 @@ class RedisBackend(ChordBackend, redis_results.RedisBackend):
     master, because a chord reads its parts' results atomically.
     """
 
+    ResultConsumer = ResultConsumer
     #: Celery strips the scheme from a URL that contains a plus sign, such as redis+cluster://.
     scheme = "redis"
     stores_result_with_part = True
@@ -78,7 +70,6 @@ class RedisBackend(ChordBackend, redis_results.RedisBackend):
             url if url.startswith("redis") and len(split_failover_urls(url)) > 1 else ""
         )
         super().__init__(*args, **kwargs)
-        reset_after_fork(self, RedisBackend._drop_inherited_subscription)
         self.apply_retry_defaults()
         for setting, parameter in (
             ("redis_socket_timeout", "socket_timeout"),
@@ -117,7 +108,7 @@ class RedisBackend(ChordBackend, redis_results.RedisBackend):
             return self._new_client(parameters)
         clients = _green_clients.setdefault(self.app, {})
         if self.place not in clients:
-            # `redis_max_connections` limits one backend, and every waiting greenlet needs a connection.
+            # `redis_max_connections` limits one backend, and any number of greenlets can use this client at once.
             clients[self.place] = self._new_client({**parameters, "max_connections": 2**31})
         return clients[self.place]
 
@@ -143,23 +134,6 @@ class RedisBackend(ChordBackend, redis_results.RedisBackend):
             return ";".join(map(redacted, split_failover_urls(self._routed_url)))
         return str(super().as_uri(include_password))
 
-    def _drop_inherited_subscription(self) -> None:
-        protect_inherited_from_gc(
-            self.result_consumer.detach_subscription(), self.__dict__.pop("_watcher", None)
-        )
-
-    @cached_property
-    def _watcher(self) -> ResultWatcher:
-        return ResultWatcher(self.client.connection_pool)
-
-    def add_pending_result(self, result: Any, weak: bool = False, start_drainer: bool = True) -> Any:
-        reset_if_forked()
-        return super().add_pending_result(result, weak, start_drainer)
-
-    def on_result_fulfilled(self, result: Any) -> None:
-        reset_if_forked()
-        super().on_result_fulfilled(result)
-
     @cached_property
     def chords(self) -> RedisChordStore:
         """The chord store."""
@@ -173,7 +147,7 @@ class RedisBackend(ChordBackend, redis_results.RedisBackend):
         )
 
     def on_connection_error(self, max_retries: Any, exc: Exception, intervals: Any, retries: int) -> float:
-        """Return the pause before Celery's subscription reconnects, or give up at the caller's deadline."""
+        """Return the pause before Celery repeats a write, or give up at the caller's deadline."""
         if not time_left_s():
             raise ResultsUnavailable(
                 "RESULT-020",
@@ -259,85 +233,10 @@ class RedisBackend(ChordBackend, redis_results.RedisBackend):
         return bytes_to_str(self.get_key_for_task(task_id)), f"{self._prefix}celeriac:run:{task_id}"
 
     def wait_for_results(
-        self,
-        result: Any,
-        timeout: float | None = None,
-        on_interval: Any = None,
-        on_message: Any = None,
-        **kwargs: Any,
+        self, result: Any, timeout: float | None, on_interval: Any, on_message: Any
     ) -> Iterator[None]:
-        """Wait as Celery does, and fail the members of a group if a task that precedes it fails."""
-        return observing_timeout(
-            self._poll_for_results(result, timeout, on_interval, on_message, kwargs), timeout
-        )
-
-    def _poll_for_results(
-        self, result: Any, timeout: float | None, on_interval: Any, on_message: Any, options: dict[str, Any]
-    ) -> Generator[None]:
-        reset_if_forked()
-        while on_message is None and timeout != 0 and self.result_consumer.is_only_pending(result):
-            started = time.monotonic()
-            if (yield from self._wait_for_single_result(result, timeout, on_interval)):
-                return
-            waited_s = time.monotonic() - started
-            # Celery's subscription handles a refused connection. On a server that does not respond, it would give up
-            # before a long timeout.
-            if timeout is None or waited_s < _PROMPT_FAILURE_S:
-                break
-            timeout -= waited_s
-            if timeout <= 0:
-                raise ResultTimeoutError("The operation timed out.")
-        before = predecessor_ids(result) if isinstance(result, ResultSet) else []
-        reread_at = time.monotonic() + REREAD_S
-
-        def mark_group_ready_if_all_resolved() -> list[str]:
-            pending = redis_results.task_ids_without_result(result)
-            if not pending and isinstance(result, ResultSet) and not result.on_ready.ready:
-                # Celery's barrier never fires if the members were resolved while the group was being constructed.
-                result.on_ready()
-            return pending
-
-        def check_predecessors_and_reread_results() -> None:
-            nonlocal reread_at
-            if on_interval is not None:
-                on_interval()
-            if failed := [meta for _, meta in self._find_failed_tasks(before)]:
-                for member in result.results:
-                    if not member.ready():
-                        self.result_consumer.on_state_change({**failed[0], "task_id": member.id}, None)
-            if time.monotonic() >= reread_at:
-                pending = mark_group_ready_if_all_resolved()
-                self.result_consumer.read_and_dispatch_stored_results(pending, ready_only=True)
-                reread_at = time.monotonic() + REREAD_S + _REREAD_PER_TASK_S * len(pending)
-
-        mark_group_ready_if_all_resolved()
-        yield from super().wait_for_results(
-            result,
-            timeout=timeout,
-            on_interval=check_predecessors_and_reread_results,
-            on_message=on_message,
-            **options,
-        )
-
-    def _wait_for_single_result(
-        self, result: AsyncResult, timeout: float | None, on_interval: Callable[[], object] | None
-    ) -> Generator[None, None, bool]:
-        """Yield after each poll. Return whether the task finished before the timeout and without a connection error."""
-        BUFFER.flush()
-        with closing(self._watcher.watch(self.get_key_for_task(result.id), timeout)) as payloads:
-            for payload in payloads:
-                if payload and not result.on_ready.ready:
-                    self.result_consumer.on_state_change(self.decode_result(payload), None)
-                if on_interval is not None:
-                    on_interval()
-                if result.on_ready.ready:
-                    return True
-                yield
-        return False
-
-    def _find_failed_tasks(self, task_ids: list[str]) -> list[tuple[str, dict[str, Any]]]:
-        metas = [(task_id, self.get_task_meta(task_id)) for task_id in task_ids]
-        return [(task_id, meta) for task_id, meta in metas if meta["status"] in states.PROPAGATE_STATES]
+        """Wait for a result or a group, yielding after each poll."""
+        return observing_timeout(self.result_consumer.wait(result, timeout, on_interval, on_message), timeout)
 
     # Groups.
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextvars
+import sys
 from collections.abc import Awaitable, Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
@@ -13,7 +14,6 @@ from celery.backends.base import DisabledBackend
 from celery.result import AsyncResult, EagerResult
 
 from celeriac.system.forks import ProcessLocal
-from celeriac.tasks.typed.notifications import redis_listener_for_backend
 
 T = TypeVar("T")
 
@@ -71,8 +71,11 @@ def _subscribe_to_result_changes(result: Any, wake: Callable[[], None]) -> Itera
     elif hasattr(backend, "notify_on_change"):
         with backend.notify_on_change(result.id, wake):
             yield True
-    elif (listener := redis_listener_for_backend(backend)) is not None:
-        with listener.subscribe(backend.get_key_for_task(result.id), wake):
+    # Celery imports redis-py with this module, so a process that does not use it should not import it.
+    elif (redis := sys.modules.get("celery.backends.redis")) and isinstance(backend, redis.RedisBackend):
+        from celeriac.backends.redis.listener import listener_for  # noqa: PLC0415 - imports redis
+
+        with listener_for(backend).notifying(backend.get_key_for_task(result.id), lambda *_: wake()):
             yield True
     else:
         yield False

@@ -11,11 +11,11 @@ from typing import TYPE_CHECKING, Any
 
 from celeriac.errors import BrokerError
 from celeriac.events import emit
+from celeriac.system.waker import EventLoopWaker
 from celeriac.transports import lease
 from celeriac.transports.postgres.database import BrokerDatabase
 from celeriac.transports.postgres.rows import to_postgres_array_literal
 from celeriac.transports.postgres.schema import NOW, PLANS_EXCHANGE
-from celeriac.transports.waker import EventLoopWaker
 
 if TYPE_CHECKING:
     from celeriac.transports.postgres.transport import Transport

@@ -28,6 +28,7 @@ from celeriac.errors import BrokerUnavailable
 from celeriac.events import emit
 from celeriac.plan.brokers import RABBITMQ, RABBITMQ_TLS
 from celeriac.system import silence
+from celeriac.system.waker import EventLoopWaker
 from celeriac.transports.lease import UPKEEP_INTERVAL_S
 from celeriac.transports.rabbitmq.alarms import ALARMS
 from celeriac.transports.rabbitmq.channel import Channel
@@ -36,7 +37,6 @@ from celeriac.transports.rabbitmq.reconnecting import Reconnector
 from celeriac.transports.rabbitmq.topology import TopologyManager
 from celeriac.transports.transport import EventLoopTransport
 from celeriac.transports.unacked import ACK_BATCH_WINDOW_S, load_pre_ack_buffer
-from celeriac.transports.waker import EventLoopWaker
 
 #: How long one loop iteration may deliver messages before the loop does its other work.
 _DELIVERY_SLICE_S = 0.020

@@ -22,12 +22,12 @@ import msgspec
 
 from celeriac.errors import BrokerUnavailable
 from celeriac.events import emit
+from celeriac.system.waker import EventLoopWaker
 from celeriac.transports import lease
 from celeriac.transports.redis.client import Client
 from celeriac.transports.redis.keys import KeyNames
 from celeriac.transports.redis.notifier import KeyTrackingClient
 from celeriac.transports.redis.scripts import INTRODUCE, REAP, RENEW
-from celeriac.transports.waker import EventLoopWaker
 
 #: How long a queue's redelivery counts are kept after the last change.
 MARKS_KEPT_S = 7 * 86_400

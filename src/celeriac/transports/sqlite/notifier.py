@@ -15,7 +15,7 @@ from pathlib import Path
 from urllib.parse import quote
 
 from celeriac.system.private_files import make_private_folder
-from celeriac.transports.waker import EventLoopWaker
+from celeriac.system.waker import EventLoopWaker
 
 
 class ConsumerWakeupPipe(EventLoopWaker):

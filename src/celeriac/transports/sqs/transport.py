@@ -12,10 +12,10 @@ from kombu.transport.SQS import Transport as KombuTransport
 from celeriac.compat.transports import consumer_callback_for_queue
 from celeriac.errors import BrokerUnavailable
 from celeriac.plan.brokers import SQS
+from celeriac.system.waker import EventLoopWaker
 from celeriac.transports.sqs.channel import Channel
 from celeriac.transports.sqs.errors import FAILURES
 from celeriac.transports.transport import EventLoopTransport
-from celeriac.transports.waker import EventLoopWaker
 
 
 class Transport(EventLoopTransport, KombuTransport):

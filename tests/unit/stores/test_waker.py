@@ -9,7 +9,7 @@ from collections.abc import Iterator
 import pytest
 
 from celeriac.system.polling import wait_until_readable
-from celeriac.transports.waker import EventLoopWaker
+from celeriac.system.waker import EventLoopWaker
 
 HIGH = 1500
 
