@@ -67,7 +67,8 @@ def pytest_configure(config: pytest.Config) -> None:
     if not getattr(config.option, "numprocesses", None):
         # The xdist controller starts no servers, so only its workers need a janitor.
         janitor.mark_descendants()
-    if is_soak(config):
+    # The xdist controller receives the reports of all its workers.
+    if is_soak(config) and not hasattr(config, "workerinput"):
         config.pluginmanager.register(SoakFigures())
 
 

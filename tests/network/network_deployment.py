@@ -8,6 +8,7 @@ import subprocess
 import sys
 import time
 import urllib.request
+from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
@@ -24,7 +25,7 @@ from servers.redis_server import free_port
 from servers.waiting import eventually
 
 LEASE_S = 6
-#: How long the test waits for anything. The promise of 30 s is measured, and only `make timing` enforces it.
+#: How long the test waits for anything. The promise of 30 s is measured, and `make timing` and the soak enforce it.
 PATIENCE_S = 150
 KINDS_OF_CALL = ("plain", "awaited", "delayed", "limited", "outbox")
 COMMANDS = {
@@ -107,6 +108,10 @@ class Host:
     def start(self) -> None:
         self.process: Running = self.project.start(*COMMANDS[self.name])
 
+    def restart(self) -> None:
+        self.project.close()
+        self.start()
+
     def is_ready(self) -> bool:
         return self.project.celeriac("probe", "--ready").returncode == 0
 
@@ -116,20 +121,25 @@ class Deployment:
 
     #: The test's own app, which reaches the servers directly.
     app: Any
+    runs: RunStore
 
-    def __init__(self, folder: Path, records_url: str) -> None:
+    def __init__(self, folder: Path) -> None:
         self.folder = folder
-        self.records_url = records_url
         self.console_port = free_port()
         self.hosts: dict[str, Host] = {}
+        self._events: defaultdict[str, list[dict[str, Any]]] = defaultdict(list)
+        self._bytes_read = 0
 
     def history(self, what: str, since: float = 0.0, host: str = "") -> list[dict[str, Any]]:
-        # The last line may be incomplete.
-        events = map(json.loads, (self.folder / "history").read_text().split("\n")[:-1])
+        with (self.folder / "history").open("rb") as history:
+            history.seek(self._bytes_read)
+            # The last line may be incomplete.
+            for line in history.read().split(b"\n")[:-1]:
+                self._bytes_read += len(line) + 1
+                event = json.loads(line)
+                self._events[event["what"]].append(event)
         return [
-            event
-            for event in events
-            if event["what"] == what and event["at"] > since and event["host"].startswith(host)
+            event for event in self._events[what] if event["at"] > since and event["host"].startswith(host)
         ]
 
     def calls(self, what: str, since: float = 0.0) -> set[str]:
@@ -137,7 +147,7 @@ class Deployment:
 
     def wait_until(self, condition: Callable[[], Any], description: str) -> Any:
         try:
-            return eventually(condition, within=PATIENCE_S, every=0.25)
+            return eventually(condition, within=PATIENCE_S, every=0.5)
         except AssertionError as error:
             logs = "".join(f"\n--- {name}\n{host.process.log[-2500:]}" for name, host in self.hosts.items())
             raise AssertionError(f"{description}: {error}{logs}") from None
@@ -167,12 +177,12 @@ class Deployment:
         return took_s
 
     def _has_run(self, kind: str, since: float) -> bool:
-        return any(call.startswith(kind) for call in self.calls("accepted", since) & self.calls("ran"))
+        calls = self.calls("accepted", since) & self.calls("ran", since - 60)
+        return any(call.startswith(kind) for call in calls)
 
     def _has_recorded(self, since: float) -> bool:
         task_ids = [event["task_id"] for event in self.history("ran", since) if "task_id" in event]
-        with closing(RunStore(self.records_url, self.folder)) as runs:
-            return any(runs.get(task_id) for task_id in task_ids[-10:])
+        return any(self.runs.get(task_id) for task_id in task_ids[:3] + task_ids[3:][-3:])
 
     def _is_console_showing_queues(self) -> bool:
         address = f"http://127.0.0.1:{self.console_port}/queues"
@@ -207,7 +217,7 @@ def running_deployment(
         names: The hosts to start.
     """
     urls = {"records": f"sqlite:///{folder}/records.db", **servers}
-    deployment = Deployment(folder, urls["records"])
+    deployment = Deployment(folder)
     (folder / "history").touch()
     _create_outbox(folder)
     clock = _compile_wrong_clock(folder) if skews_s else None
@@ -225,6 +235,7 @@ def running_deployment(
         (folder / "celeriac.toml").write_text(PLAN.format(**urls, **values).replace('"network_workload"', ""))
         deployment.app = celeriac.create_app(folder / "celeriac.toml")
         stack.callback(deployment.app.close)
+        deployment.runs = stack.enter_context(closing(RunStore(urls["records"], folder)))
         for name in names:
             links = {server: stack.enter_context(NetworkLink(url)) for server, url in servers.items()}
             environ = {"NETWORK_TEST_FOLDER": str(folder), "NETWORK_TEST_HOST": name, "C_FORCE_ROOT": "1"}

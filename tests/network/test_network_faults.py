@@ -12,6 +12,7 @@ import signal
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
 from typing import NamedTuple
 
 import pytest
@@ -24,6 +25,8 @@ BROKERS = ["redis", "postgres", "rabbitmq"]
 ROLES = ("worker-a", "beat", "recorder", "console", "web")
 #: Beats keep correct clocks, because a schedule is a wall-clock time.
 WRONG_CLOCKS = {"worker-a": 600, "worker-b": -600, "web": 30, "recorder": -600, "console": 600}
+#: Every role must work again this soon after the network has healed.
+RECOVERY_S = 30
 SEED = int(os.environ.get("CELERIAC_TEST_SEED", "1"))
 
 
@@ -78,8 +81,7 @@ def inject(deployment: Deployment, host: Host, name: str) -> None:
         if server in fault.servers:
             getattr(link, fault.method)(**fault.options)
     if name == "host vanishes":
-        host.project.close()
-        host.start()
+        host.restart()
 
 
 def heal(deployment: Deployment, host: Host) -> None:
@@ -114,26 +116,41 @@ def run_round(deployment: Deployment, faults: Round) -> float:
     return took_s[slowest]
 
 
-def check_history(deployment: Deployment) -> dict[str, int]:
-    """Stop sending, check the guarantees, and return the counts."""
+def count_outcomes(deployment: Deployment) -> dict[str, int]:
+    """Stop sending, wait for the accepted calls, and count what became of them."""
     (deployment.folder / "stop").touch()
     deployment.wait_until(lambda: deployment.calls("stopped") == set(KINDS_OF_CALL), "a sender hangs")
+    exited = [name for name, host in deployment.hosts.items() if not host.process.is_running()]
 
-    def have_all_run() -> bool:
-        assert not (missing := deployment.calls("accepted") - deployment.calls("ran")), sorted(missing)
-        return True
+    def wait_for_missing_calls() -> set[str]:
+        with suppress(AssertionError):
+            deployment.wait_until(lambda: deployment.calls("accepted") <= deployment.calls("ran"), "")
+        return deployment.calls("accepted") - deployment.calls("ran")
 
-    deployment.wait_until(have_all_run, "accepted calls are lost or stranded")
-    assert not deployment.calls("refused") & deployment.calls("ran")
-    assert not deployment.history("overlapped")
-    assert all(event["value"] == event["call"] for event in deployment.history("received"))
-    assert {event["error"] for event in deployment.history("gave up")} <= {"TimeoutError"}
-    assert [name for name, host in deployment.hosts.items() if not host.process.is_running()] == []
+    # A stranded call still exists, but runs only after a restart.
+    missing = lost = wait_for_missing_calls()
+    if missing:
+        for host in deployment.hosts.values():
+            host.restart()
+        lost = wait_for_missing_calls()
+    if missing or exited:
+        print(f"lost: {sorted(lost)}; stranded: {sorted(missing - lost)}; exited: {exited}")
     runs = Counter(event["call"] for event in deployment.history("ran"))
     return {
         "accepted": len(deployment.calls("accepted")),
-        "ran again": sum(count > 1 for count in runs.values()),
+        "ran_twice": sum(count > 1 for count in runs.values()),
+        "lost": len(lost),
+        "stranded": len(missing - lost),
+        "limits_exceeded": len(deployment.history("overlapped")),
+        "rejected_but_ran": len(deployment.calls("refused") & deployment.calls("ran")),
+        "unexpected_exits": len(exited),
     }
+
+
+def check_guarantees(deployment: Deployment, counts: Mapping[str, int]) -> None:
+    assert {name for name, count in counts.items() if count} <= {"accepted", "ran_twice"}, counts
+    assert all(event["value"] == event["call"] for event in deployment.history("received"))
+    assert {event["error"] for event in deployment.history("gave up")} <= {"TimeoutError"}
 
 
 def random_rounds(seed: object, names: list[str]) -> Iterator[Round]:
@@ -163,8 +180,8 @@ def test_sample_of_faults_loses_nothing(broker, clocks, servers, skews_s, tmp_pa
     with running_deployment(tmp_path, servers, skews_s) as deployment:
         deployment.wait_until_every_role_works()
         for _ in range(2):
-            time_budget(run_round(deployment, next(rounds)), 30)
-        check_history(deployment)
+            time_budget(run_round(deployment, next(rounds)), RECOVERY_S)
+        check_guarantees(deployment, count_outcomes(deployment))
         for event in deployment.history("gave up"):
             time_budget(event["waited_s"], 3.5)
 
@@ -175,15 +192,18 @@ def test_sample_of_faults_loses_nothing(broker, clocks, servers, skews_s, tmp_pa
 def test_every_role_survives_every_fault(
     broker, clocks, servers, skews_s, tmp_path, record_property: Callable
 ):
-    rounds, more = whole_matrix(), random_rounds((SEED, broker, clocks), list(FAULTS))
+    rounds, dice = whole_matrix(), random.Random(str((SEED, broker, clocks)))
     while sum(map(len, rounds)) < 100:
-        rounds.append(next(more))
+        rounds.append({role: dice.choice(list(FAULTS)) for role in (*ROLES, "worker-b")})
     with running_deployment(tmp_path, servers, skews_s) as deployment:
         deployment.wait_until_every_role_works()
         slowest_s = max(run_round(deployment, faults) for faults in rounds)
-        figures = {"faults": sum(map(len, rounds)), "slowest recovery in s": round(slowest_s, 1)}
-        for name, value in (figures | check_history(deployment)).items():
+        counts = count_outcomes(deployment)
+        figures = {"faults": sum(map(len, rounds)), **counts, "slowest_recovery_s": round(slowest_s, 1)}
+        for name, value in {"broker": broker, "clocks": clocks, **figures}.items():
             record_property(name, value)
+        check_guarantees(deployment, counts)
+        assert slowest_s <= RECOVERY_S
 
 
 @pytest.mark.timeout(900)
