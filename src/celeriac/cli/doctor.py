@@ -14,6 +14,7 @@ from click.shell_completion import CompletionItem
 from celeriac.cli.context import Project, pass_observing_project
 from celeriac.cli.output import describe_broker, echo, json_option, print_json, print_table
 from celeriac.errors import AppError, CeleriacError
+from celeriac.units import format_count
 
 if TYPE_CHECKING:
     from types import FrameType
@@ -160,10 +161,14 @@ def print_findings(report: DoctorReport) -> None:
         echo(f"not checked: {', '.join(rules)}: {why}", fg="yellow")
     problems = sum(finding.level == "trouble" for finding in report.findings)
     advice = len(report.findings) - problems
-    summary = f"{problems or 'no'} {'problem' if problems == 1 else 'problems'}" + (
-        f", {advice} to improve" if advice else ""
-    )
-    echo(f"{summary} ({report.judged} rules checked in {report.took_s:.1f}s)")
+    summary = [
+        format_count(problems, "problem") if problems else "incomplete" if report.unjudged else "no problems"
+    ]
+    if report.unjudged:
+        summary.append(f"{format_count(len(report.unjudged), 'rule')} could not be checked")
+    if advice:
+        summary.append(f"{advice} to improve")
+    echo(f"{', '.join(summary)} ({report.judged} rules checked in {report.took_s:.1f}s)")
 
 
 def _group_skipped_rules_by_reason(report: DoctorReport) -> dict[str, list[str]]:

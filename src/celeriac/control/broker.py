@@ -286,7 +286,7 @@ def list_live_consumers(plan: Plan, load: LoadApp | None = None) -> list[Consume
 
 
 def all_consumers(plan: Plan, load: LoadApp | None = None) -> list[ConsumerState]:
-    """Return all consumers, including dead ones whose lease has not expired, sorted by name.
+    """Return all consumers, including dead ones that the broker still lists, sorted by name.
 
     Args:
         plan: The plan.
@@ -345,7 +345,7 @@ def queue_consumer_count(plan: Plan, readers: Mapping[str, int], queue: str) -> 
 
 def is_consumer_alive(consumer: ConsumerState) -> bool:
     """Return whether a consumer's process is alive. One on another host counts as alive until its lease expires."""
-    return process_may_be_alive(consumer.host, consumer.pid)
+    return not consumer.is_expired and process_may_be_alive(consumer.host, consumer.pid)
 
 
 def count_dead_letters(plan: Plan) -> Counter[str]:

@@ -68,6 +68,7 @@ class ConsumerState(msgspec.Struct, frozen=True, kw_only=True):
         unacked: The number of messages it is holding, or None if unknown.
         running: The number of those messages that it has started.
         processed: The number of tasks that it has accepted since it started, if known.
+        is_expired: Whether its lease has run out, because it has died, is frozen or cannot reach the broker.
     """
 
     id: str
@@ -78,6 +79,7 @@ class ConsumerState(msgspec.Struct, frozen=True, kw_only=True):
     unacked: int | None
     running: int
     processed: int | None = None
+    is_expired: bool = False
 
 
 class MessageLocation(msgspec.Struct, frozen=True, kw_only=True):
@@ -133,7 +135,7 @@ class BrokerAdmin(Protocol):
         """
 
     def consumers(self) -> list[ConsumerState]:
-        """Return the consumers that hold a lease, including dead ones whose lease has not expired."""
+        """Return the consumers that hold a lease, including dead ones that have not been removed yet."""
 
     def workers_without_lease(self) -> list[str]:
         """Return the names of workers that have a remote control queue but no lease, such as stock Celery workers.

@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from celeriac.cli.doctor import print_findings
 from celeriac.doctor import DoctorRule, run_rules, select_rules
 from celeriac.doctor.rules import RULES
 from celeriac.doctor.snapshot import LazyBackgroundReading, ReadingUnavailable
@@ -41,7 +42,7 @@ def test_reading_is_cached_and_its_error_is_redacted():
     assert gap.value.why == "cannot reach redis://ann:***@host"
 
 
-def test_failing_rule_does_not_affect_the_others(tmp_path):
+def test_failing_rule_does_not_affect_the_others(tmp_path, capsys):
     def broken(_snapshot):
         raise ZeroDivisionError("by zero")
         yield
@@ -52,6 +53,9 @@ def test_failing_rule_does_not_affect_the_others(tmp_path):
     assert [(it.rule, it.why) for it in examined.unjudged] == [("broken", "ZeroDivisionError: by zero")]
     assert examined.judged == 1
     assert examined.is_healthy
+    print_findings(examined)
+    summary = capsys.readouterr().out.splitlines()[-1]
+    assert summary.startswith("incomplete, 1 rule could not be checked (1 rules checked")
 
 
 def test_rules_are_selected_by_code_or_name_and_typos_get_a_suggestion():

@@ -117,6 +117,8 @@ def show_overview(context: ConsoleContext, request: PageRequest) -> PageContent:
         title = f"{format_count(failures, 'task')} failed in the last hour without a dead letter."
         conditions.append(Problem(title=title, link="/failures"))
     sentences = [*_summarize(overview), *(condition.title for condition in conditions)]
+    if skipped := len(doctor_report.value.unjudged if doctor_report.value else ()):
+        sentences.append(f"{format_count(skipped, 'health check')} could not run.")
     advice = (
         finding
         for finding in findings

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from celeriac.control.broker import is_consumer_alive
+from celeriac.system.alive import process_may_be_alive
 from celeriac.control.worker_queries import pool_of_worker
 from celeriac.doctor.finding import (
     Finding,
@@ -163,7 +164,7 @@ def check_hung_workers(snapshot: SystemSnapshot) -> Iterator[Finding]:
 
 @rule(code="DOC-206", name="tasks-held", level="trouble", reads=("holders",), needs_plan=False)
 def check_tasks_held_by_dead_workers(snapshot: SystemSnapshot) -> Iterator[Finding]:
-    """A dead worker is still holding tasks.
+    """A worker that has died or lost its lease is still holding tasks.
 
     Any live worker requeues them within seconds. Without one, they stay reserved.
     """
@@ -172,9 +173,10 @@ def check_tasks_held_by_dead_workers(snapshot: SystemSnapshot) -> Iterator[Findi
     for consumer in holders:
         if consumer in alive or not consumer.unacked:
             continue
+        fate = "has let its lease expire" if process_may_be_alive(consumer.host, consumer.pid) else "has died"
         yield Finding(
             at=f"worker {consumer.name}",
-            message=f"its process {consumer.pid} has died while holding {format_count(consumer.unacked, 'task')}",
+            message=f"its process {consumer.pid} {fate} while holding {format_count(consumer.unacked, 'task')}",
             fix="check again in a few seconds; a live worker will requeue them"
             if alive
             else "start any worker of the plan (celeriac up), which will requeue them",

@@ -34,10 +34,11 @@ _DEFERRED = f"""
 SELECT queue, deferred_by, count(*), min(first_sent) FROM {{schema}}.celeriac_messages
 WHERE due > (SELECT {NOW}) AND deferred_by IS NOT NULL GROUP BY 1, 2 ORDER BY 1, 2
 """
-_CONSUMERS = """
-SELECT c.id, c.name, c.host, c.pid, c.queues, held.total, held.running FROM {schema}.celeriac_consumers AS c, LATERAL (
+_CONSUMERS = f"""
+SELECT c.id, c.name, c.host, c.pid, c.queues, held.total, held.running, c.expires < {NOW}
+FROM {{schema}}.celeriac_consumers AS c, LATERAL (
     SELECT count(*) AS total, count(*) FILTER (WHERE m.id = ANY(c.running)) AS running
-    FROM {schema}.celeriac_messages AS m WHERE m.owner = c.id
+    FROM {{schema}}.celeriac_messages AS m WHERE m.owner = c.id
 ) AS held ORDER BY c.name, c.id
 """
 _FIND = """
@@ -100,8 +101,9 @@ class PostgresAdmin(SqlAdmin):
                 queues=tuple(sorted(queues)),
                 unacked=unacked,
                 running=running,
+                is_expired=is_expired,
             )
-            for number, name, host, pid, queues, unacked, running in rows
+            for number, name, host, pid, queues, unacked, running, is_expired in rows
         ]
 
     def find(self, task_id: str, queue: str | None = None) -> MessageLocation | None:

@@ -221,7 +221,7 @@ class RedisAdmin:
         return dict(zip(readers, counts, strict=True))
 
     def consumers(self) -> list[ConsumerState]:
-        """Return the consumers that hold a lease, including dead ones whose lease has not expired."""
+        """Return the consumers that hold a lease, including dead ones that have not been removed yet."""
         server, keys = self._get_client_and_key_names()
         replies = server.run_pipeline((("ZRANGE", keys.consumers, 0, -1), ("SMEMBERS", keys.queues)))
         queues = {*(name.decode() for name in replies[1]), *self._configured_queues}
@@ -232,15 +232,16 @@ class RedisAdmin:
             else []
         )
         ids = sorted({reader.decode() for readers in (replies[0], *leases) for reader in readers})
-        fields = ("name", "host", "pid", "queues", "running")
-        details = (
-            server.run_pipeline([("HMGET", keys.consumer_key(consumer_id), *fields) for consumer_id in ids])
-            if ids
-            else []
-        )
+        fields = ("name", "host", "pid", "queues", "running", "grace_ms")
+        commands = [
+            command
+            for key in map(keys.consumer_key, ids)
+            for command in (("HMGET", key, *fields), ("PTTL", key))
+        ]
+        details = server.run_pipeline(commands) if ids else []
         known = {
-            consumer_id: detail
-            for consumer_id, detail in zip(ids, details, strict=True)
+            consumer_id: (*detail, ttl_ms)
+            for consumer_id, detail, ttl_ms in zip(ids, details[::2], details[1::2], strict=True)
             if detail[0] is not None
         }
         queues_by_consumer = {
@@ -259,8 +260,10 @@ class RedisAdmin:
                 queues=queues_by_consumer[consumer_id],
                 unacked=sum(held[queue, consumer_id] for queue in queues_by_consumer[consumer_id]),
                 running=len(_parse_running_messages(running)),
+                # Workers of earlier releases do not say by how much their entry outlives their lease.
+                is_expired=grace_ms is not None and ttl_ms < int(grace_ms),
             )
-            for consumer_id, (name, host, pid, _, running) in known.items()
+            for consumer_id, (name, host, pid, _, running, grace_ms, ttl_ms) in known.items()
         ]
         return sorted(states, key=lambda state: (state.name, state.id))
 

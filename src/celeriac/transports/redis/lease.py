@@ -167,6 +167,8 @@ class Lease(lease.Lease):
             "pid": str(os.getpid()),
             "queues": "\n".join((*self._queues, *self._broadcast_queues)),
             "running": msgspec.json.encode(self._reported_running),
+            # The entry outlives the lease by this much, so that the holder of unacknowledged messages has a name.
+            "grace_ms": str(self._lease_ms * 2),
         }
         self._write_consumer_info(*(part for pair in fields.items() for part in pair))
 

@@ -762,6 +762,15 @@ def test_restored_messages_stay_ahead_of_later_ones(broker: Broker, monkeypatch)
 # Inspecting and editing.
 
 
+def test_admin_marks_a_consumer_whose_lease_has_expired(broker: Broker) -> None:
+    connection = broker.connect()
+    send(connection, "task")
+    get(connection)
+    expire(broker, silence(connection))
+    with broker.admin() as admin:
+        assert [(consumer.is_expired, consumer.unacked) for consumer in admin.consumers()] == [(True, 1)]
+
+
 def test_admin_describes_every_state(broker: Broker) -> None:
     connection = broker.connect(consumer_name="web-1@host")
     for name in ("running", "fetched", "first", "second"):

@@ -14,6 +14,7 @@ from kombu import Connection, Queue
 from redis import Redis
 
 from celeriac import NotSent, Plan, create_app
+from celeriac.control.broker import count_consumers_by_queue, is_consumer_alive
 from celeriac.plan import Sending
 from celeriac.transports.location import to_kombu_url_and_transport
 from celeriac.transports.redis.admin import RedisAdmin
@@ -153,10 +154,22 @@ def test_queue_statistics_do_not_scan_the_keyspace(server: RedisServer, view: Re
         assert sum(each["calls"] for each in asked.values()) < 200
         assert (jobs.unacked, jobs.consumers, consumer.unacked, consumer.queues) == (1, 1, 1, ("jobs",))
         client.delete("celeriac:consumers")  # Workers of earlier releases do not write this key.
-        assert view.consumers() == [consumer]
+        assert [each.id for each in view.consumers()] == [consumer.id]
     worker.connection.release()
     Worker.living.clear()
     assert view.consumers() == []
+
+
+def test_consumer_is_not_alive_once_its_lease_has_expired(server: RedisServer, view: RedisAdmin) -> None:
+    worker = Worker(server.url, lease=600)
+    (consumer,) = view.consumers()
+    assert is_consumer_alive(consumer)
+    worker.dies()
+    with Redis.from_url(server.url) as client:
+        key = f"celeriac:consumer:{consumer.id}"
+        client.pexpire(key, client.pttl(key) - 601_000)
+    assert [is_consumer_alive(each) for each in view.consumers()] == [False]
+    assert not count_consumers_by_queue(view)
 
 
 def test_deduplication_key_of_a_deferred_task_expires_within_an_hour(server: RedisServer) -> None:
