@@ -98,7 +98,8 @@ class InactiveBrokerStore:
         admin = self.broker.admin
         if admin.is_searchable:
             has_workers = any(
-                not consumer.is_expired and process_may_be_alive(consumer.host, consumer.pid) for consumer in admin.consumers()
+                not consumer.is_expired and process_may_be_alive(consumer.host, consumer.pid)
+                for consumer in admin.consumers()
             )
         else:
             has_workers = any(queue.consumers for queue in self.broker.queue_states.values())

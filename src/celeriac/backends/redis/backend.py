@@ -55,7 +55,7 @@ class RedisBackend(ChordBackend, redis_results.RedisBackend):
     master, because a chord reads its parts' results atomically.
     """
 
-    ResultConsumer = ResultConsumer
+    ResultConsumer: Any = ResultConsumer
     #: Celery strips the scheme from a URL that contains a plus sign, such as redis+cluster://.
     scheme = "redis"
     stores_result_with_part = True
@@ -221,6 +221,7 @@ class RedisBackend(ChordBackend, redis_results.RedisBackend):
         """Delete a result."""
         BUFFER.flush()
         super().forget(task_id)
+        self.result_consumer.cancel_for(task_id)
         self.delete(self.keys_of_task(task_id)[1])
 
     def encode_part_outcome(self, task_id: str, state: str, value: Any) -> Payload:

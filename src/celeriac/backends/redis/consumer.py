@@ -96,7 +96,8 @@ class ResultConsumer(redis_results.ResultConsumer):
             self._inbox.wake_others()
             repeat_in_thread(self._drain_in_background, self._wanted, self._background)
 
-    start = consume_from
+    def start(self, initial_task_id: str, **kwargs: Any) -> None:
+        self.consume_from(initial_task_id)
 
     def cancel_for(self, task_id: str) -> None:
         # This must not block, because the garbage collector can call it at any point.
@@ -144,6 +145,7 @@ class ResultConsumer(redis_results.ResultConsumer):
                         on_interval()
                     if isinstance(result, ResultSet):
                         self._fail_group_after_failed_task(result)
+                        yield  # Before 5.7, Celery cannot handle a nested group after the last step.
                     if result.on_ready.ready:
                         return
                     if read_at >= ends_at:

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from celeriac.control.broker import is_consumer_alive
-from celeriac.system.alive import process_may_be_alive
 from celeriac.control.worker_queries import pool_of_worker
 from celeriac.doctor.finding import (
     Finding,
@@ -21,6 +20,7 @@ from celeriac.doctor.finding import (
 from celeriac.doctor.snapshot import SystemSnapshot
 from celeriac.plan import Plan, policy_for
 from celeriac.redaction import shell_quote
+from celeriac.system.alive import process_may_be_alive
 from celeriac.units import format_count, format_elapsed_seconds
 from celeriac_probe import heartbeats
 
