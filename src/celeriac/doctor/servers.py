@@ -18,6 +18,7 @@ from celeriac.plan import Plan
 from celeriac.plan.brokers import capabilities_of
 from celeriac.stores import REDIS_SCHEMES
 from celeriac.stores.sql import close_engine, open_connection, open_engine
+from celeriac.transports.driver import transport_extensions_or_default
 
 #: How long to wait for replies. A worker that is running a task in its main loop misses this and is omitted.
 _REPLY_TIMEOUT_S = 1.5
@@ -84,7 +85,7 @@ def find_queues_with_mismatched_arguments(plan: Plan, load: Callable[[], Celery]
                 # The passive declaration raises for a missing queue, so no queue is created.
                 channel.queue_declare(queue.name, passive=True)
                 queue(channel).queue_declare()
-        return dict(getattr(connection.transport, "mismatched_queue_errors", {}))
+        return dict(transport_extensions_or_default(connection.transport).mismatched_queue_errors)
 
 
 def registered_tasks_by_worker(app: Celery, workers: Sequence[str]) -> dict[str, set[str]]:

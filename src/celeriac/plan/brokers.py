@@ -6,6 +6,8 @@ This module imports no driver, so a plan can be validated without any client lib
 from __future__ import annotations
 
 import re
+import string
+from collections.abc import Callable
 from datetime import timedelta
 from pathlib import Path
 from typing import Any, Literal
@@ -28,6 +30,8 @@ class BrokerCapabilities(msgspec.Struct, frozen=True, kw_only=True):
         is_ours: Celeriac's transport serves it and accepts Celeriac's transport options.
         has_server: Clients reach it over a network. If not, it is a file, which connecting would create.
         is_local: Processes on other hosts cannot use it.
+        is_in_process: Its messages never leave the process that sent them.
+        runs_inline: Sending a task runs it, so nothing may hold a message back for later.
         shares_server: Its server is the default store for results, and other stores there use its connection options.
         shares_database: Its SQL database can hold every other store, and its driver is a `DatabaseDriver`.
         uses_stock_lists: Its queues are the lists of kombu's Redis transport, so either transport can serve them.
@@ -45,6 +49,7 @@ class BrokerCapabilities(msgspec.Struct, frozen=True, kw_only=True):
         batches: It stores a batch of messages atomically.
         confirms: It confirms messages only if the transport option `confirm_publish` is set.
         makes_queues: Publishing to a missing queue creates the queue instead of dropping the message.
+        expires_queues: It deletes a temporary queue that is no longer used.
         bounded: It enforces a queue's `max_length`.
         declares_bounds: Length limits and priorities are arguments of the queue declaration, as in AMQP.
         priorities: It delivers the highest priority first.
@@ -56,6 +61,9 @@ class BrokerCapabilities(msgspec.Struct, frozen=True, kw_only=True):
         returns_at_once: A dead worker's messages are redelivered without waiting for a visibility timeout.
         max_in_hand: How long a message may stay unacknowledged by default.
         max_in_hand_setting: The broker setting that changes `max_in_hand`.
+        max_in_hand_ceiling: How long a message may stay unacknowledged with any settings.
+        stored_queue_name: Returns the name under which it stores a queue.
+        max_queue_name_chars: The greatest length of such a name, if a valid plan can exceed it.
         max_size_bytes: The default message size limit.
         timeouts: The transport options that set the client's timeouts.
         extra: The package extra that installs the client library.
@@ -67,6 +75,8 @@ class BrokerCapabilities(msgspec.Struct, frozen=True, kw_only=True):
     is_ours: bool = False
     has_server: bool = True
     is_local: bool = False
+    is_in_process: bool = False
+    runs_inline: bool = False
     shares_server: bool = False
     shares_database: bool = False
     uses_stock_lists: bool = False
@@ -84,6 +94,7 @@ class BrokerCapabilities(msgspec.Struct, frozen=True, kw_only=True):
     batches: bool = False
     confirms: bool = False
     makes_queues: bool = True
+    expires_queues: bool = True
     bounded: bool = False
     declares_bounds: bool = False
     priorities: bool = True
@@ -95,10 +106,20 @@ class BrokerCapabilities(msgspec.Struct, frozen=True, kw_only=True):
     returns_at_once: bool = True
     max_in_hand: timedelta | None = None
     max_in_hand_setting: str = ""
+    max_in_hand_ceiling: timedelta | None = None
+    stored_queue_name: Callable[[str], str] = str
+    max_queue_name_chars: int | None = None
     max_size_bytes: int | None = None
     timeouts: tuple[str, ...] = ()
     extra: str | None = None
     scaler: Literal["redis", "rabbitmq", "postgresql"] | None = None
+
+
+def _sqs_queue_name(name: str) -> str:
+    """Replace punctuation as kombu does."""
+    stem = name.removesuffix(".fifo")
+    characters = {ord(char): "_" for char in string.punctuation} | {ord("."): "-", ord("-"): "-"}
+    return stem.translate(characters) + name.removeprefix(stem)
 
 
 SQLITE = BrokerCapabilities(
@@ -204,13 +225,19 @@ SQS = BrokerCapabilities(
     priorities=False,
     broadcasts=False,
     purges_slowly=True,
+    expires_queues=False,
+    max_in_hand_ceiling=timedelta(hours=12),
+    stored_queue_name=_sqs_queue_name,
+    max_queue_name_chars=80,
     # SQS accepts 1 MiB, and encoding nearly doubles the size of a body.
     max_size_bytes=512 * 1024,
     timeouts=("connect_timeout", "read_timeout"),
     extra="sqs",
 )
-MEMORY = BrokerCapabilities(name="memory", is_local=True, transfers=False)
+MEMORY = BrokerCapabilities(name="memory", is_local=True, is_in_process=True, transfers=False)
 FILESYSTEM = BrokerCapabilities(name="filesystem", is_local=True, transfers=False)
+#: The transport of `celeriac.testing`. A plan cannot name it, so it is not in the registry.
+INLINE = BrokerCapabilities(name="celeriac-inline", is_in_process=True, runs_inline=True)
 
 
 class BrokerScheme(msgspec.Struct, frozen=True):
@@ -222,6 +249,9 @@ class BrokerScheme(msgspec.Struct, frozen=True):
         transport: The kombu transport class as "module:name", or None if kombu finds it by the scheme.
         alias: The scheme that is passed to kombu, which treats any text before a plus sign as a transport name.
         discovers_servers: The URL's addresses are used to discover the servers, and are not failover alternatives.
+        stock_transport: The `broker_transport` that selects kombu's own Redis transport for such a URL, if any does.
+        numbers_databases: The URL's path is a database number, and kombu parses its query.
+        needs_cert_reqs: The server's certificate is checked only if the URL sets `ssl_cert_reqs`.
     """
 
     name: str
@@ -229,6 +259,9 @@ class BrokerScheme(msgspec.Struct, frozen=True):
     transport: str | None = None
     alias: str | None = None
     discovers_servers: bool = False
+    stock_transport: str | None = None
+    numbers_databases: bool = False
+    needs_cert_reqs: bool = False
 
 
 _REDIS_MODULE = "celeriac.transports.redis.transport"
@@ -237,13 +270,31 @@ _POSTGRES_TRANSPORT = "celeriac.transports.postgres.transport:Transport"
 
 REGISTRY = (
     BrokerScheme("sqlite", SQLITE),
-    BrokerScheme("redis", REDIS, f"{_REDIS_MODULE}:Transport"),
-    BrokerScheme("rediss", REDIS, f"{_REDIS_MODULE}:Transport"),
     BrokerScheme(
-        "redis+socket", REDIS_WITHOUT_KEDA_SCALER, f"{_REDIS_MODULE}:Transport", alias="celeriac-redis+socket"
+        "redis", REDIS, f"{_REDIS_MODULE}:Transport", stock_transport="redis", numbers_databases=True
     ),
     BrokerScheme(
-        "sentinel", REDIS_WITHOUT_KEDA_SCALER, f"{_REDIS_MODULE}:SentinelTransport", discovers_servers=True
+        "rediss",
+        REDIS,
+        f"{_REDIS_MODULE}:Transport",
+        stock_transport="rediss",
+        numbers_databases=True,
+        needs_cert_reqs=True,
+    ),
+    BrokerScheme(
+        "redis+socket",
+        REDIS_WITHOUT_KEDA_SCALER,
+        f"{_REDIS_MODULE}:Transport",
+        alias="celeriac-redis+socket",
+        stock_transport="redis",
+    ),
+    BrokerScheme(
+        "sentinel",
+        REDIS_WITHOUT_KEDA_SCALER,
+        f"{_REDIS_MODULE}:SentinelTransport",
+        discovers_servers=True,
+        stock_transport="sentinel",
+        numbers_databases=True,
     ),
     BrokerScheme(
         "redis+cluster",
@@ -281,7 +332,7 @@ _CAPABILITIES_BY_DRIVER_TYPE = {
     "filesystem": FILESYSTEM,
 }
 #: The values of `broker_transport` that select kombu's own Redis transport.
-STOCK_REDIS_TRANSPORTS = ("redis", "rediss", "sentinel")
+STOCK_REDIS_TRANSPORTS = tuple(scheme.name for scheme in REGISTRY if scheme.stock_transport == scheme.name)
 _SCHEME = re.compile(r"([A-Za-z][A-Za-z0-9+.-]*)://")
 _LOCAL_STORES = ("file", "cache")
 _REDIS_URL = re.compile(r"(?P<server>rediss?://[^?;]+)(?:\?(?P<options>[^;]*))?\Z")
@@ -310,6 +361,14 @@ def find_broker_scheme(url: str) -> BrokerScheme | None:
     return _SCHEMES.get(name) or _SCHEMES.get(name.removeprefix("celeriac-"))
 
 
+def describe_scheme(url: str) -> BrokerScheme:
+    """Return the registry entry for a URL, or an entry with the defaults if its scheme is not registered."""
+    if scheme := find_broker_scheme(url):
+        return scheme
+    name = scheme_of(url)
+    return BrokerScheme(name, INLINE if name == INLINE.name else BrokerCapabilities(name=name))
+
+
 def capabilities_of(url: str, transport: Any = None) -> BrokerCapabilities:
     """Return the capabilities of the broker at a URL.
 
@@ -317,10 +376,7 @@ def capabilities_of(url: str, transport: Any = None) -> BrokerCapabilities:
         url: The broker URL.
         transport: The `broker_transport` setting, which can select kombu's own Redis transport.
     """
-    if transport in STOCK_REDIS_TRANSPORTS:
-        return STOCK_REDIS
-    scheme = find_broker_scheme(url)
-    return scheme.capabilities if scheme else BrokerCapabilities(name=scheme_of(url))
+    return STOCK_REDIS if transport in STOCK_REDIS_TRANSPORTS else describe_scheme(url).capabilities
 
 
 def connection_capabilities(connection: Any) -> BrokerCapabilities:

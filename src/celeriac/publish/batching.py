@@ -8,7 +8,14 @@ from typing import Any
 from kombu.exceptions import OperationalError
 
 from celeriac.message import TaskMessage
-from celeriac.transports.confirmed import publish_and_await_confirms, publish_to_exchange, publish_to_queue
+from celeriac.transports.confirmed import (
+    has_publisher_confirms,
+    publish_and_await_confirms,
+    publish_to_exchange,
+    publish_to_queue,
+    returns_unroutable_messages,
+)
+from celeriac.transports.driver import BatchingChannel
 
 #: The limits of one batch. The server does nothing else while it stores a batch.
 MAX_BATCH_MESSAGES = 1000
@@ -49,10 +56,10 @@ def publish_batch(channel: Any, messages: Sequence[TaskMessage], declare: Callab
     for entity in {id(entity): entity for message in messages for entity in message.declare}.values():
         declare(channel, entity)
     routed_messages = list(_pair_messages_with_publish_arguments(channel, messages))
-    if _has_publisher_confirms(channel):
+    if has_publisher_confirms(channel):
         publish_and_await_confirms(channel, routed_messages)
         return
-    if hasattr(channel, "create_publish_batch") and channel.supports_batch_publish:
+    if isinstance(channel, BatchingChannel) and channel.supports_batch_publish:
         batch = channel.create_publish_batch(max_size=len(messages) + 1)
         try:
             for message, arguments in routed_messages:
@@ -69,17 +76,12 @@ def _publish_single_message(channel: Any, message: TaskMessage, declare: Callabl
     for entity in message.declare:
         declare(channel, entity)
     built, arguments = _to_channel_message(channel, message), _basic_publish_arguments(channel, message)
-    if not _has_publisher_confirms(channel):
+    if not has_publisher_confirms(channel):
         channel.basic_publish(built, **arguments)
     elif not message.exchange:
         publish_to_queue(channel, built, arguments, message.declare)
     else:
         publish_to_exchange(channel, built, arguments, is_task=message.is_task)
-
-
-def _has_publisher_confirms(channel: Any) -> bool:
-    """Return whether this is a RabbitMQ channel with publisher confirms."""
-    return hasattr(channel, "publish_messages_buffered") and bool(channel.connection.confirm_publish)
 
 
 def _pair_messages_with_publish_arguments(
@@ -103,7 +105,7 @@ def _pair_messages_with_publish_arguments(
 def _basic_publish_arguments(channel: Any, message: TaskMessage) -> dict[str, Any]:
     """Return the arguments of `basic_publish`. On RabbitMQ, direct sends are mandatory, to detect a missing queue."""
     arguments = {"exchange": message.exchange, "routing_key": message.routing_key, **message.arguments}
-    if not message.exchange and hasattr(channel, "confirm_select"):
+    if not message.exchange and returns_unroutable_messages(channel):
         arguments["mandatory"] = True
         if any(_has_exchange_named_after_queue(entity, message.routing_key) for entity in message.declare):
             # Use the queue's own exchange, so that tasks can be redirected while the queue is being recreated.

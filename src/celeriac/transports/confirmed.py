@@ -7,7 +7,10 @@ from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from typing import Any
 
+from amqp import Channel  # type: ignore[import-untyped]
 from amqp.exceptions import RecoverableConnectionError  # type: ignore[import-untyped]
+
+from celeriac.transports.driver import ChannelExtensions
 
 _BLOCKED = "RabbitMQ is blocking publishers because of a memory or disk alarm"
 _UNCONFIRMED = "RabbitMQ did not confirm the messages in time"
@@ -29,6 +32,17 @@ class PartlyRejected(Exception):
 
 class Unroutable(LookupError):
     """An exchange has no queue for a mandatory message."""
+
+
+def returns_unroutable_messages(channel: object) -> bool:
+    """Return whether a channel speaks AMQP, in which a missing queue is reported only for a mandatory message."""
+    return isinstance(channel, Channel)
+
+
+def has_publisher_confirms(channel: Any) -> bool:
+    """Return whether a channel must publish with the functions of this module."""
+    is_ours = returns_unroutable_messages(channel) and isinstance(channel, ChannelExtensions)
+    return is_ours and bool(channel.connection.confirm_publish)
 
 
 def publish_to_exchange(channel: Any, message: Any, arguments: Mapping[str, Any], *, is_task: bool) -> None:

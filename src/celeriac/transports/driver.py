@@ -145,10 +145,12 @@ class ChannelExtensions:
     Attributes:
         has_thread_safe_acks: Whether any thread may acknowledge or reject a message at any time.
         events_queue: The queue that collects task events on a broker without broadcasts.
+        life: An object that is replaced whenever the channel reopens itself, or None if it never does.
     """
 
     has_thread_safe_acks: bool = False
     events_queue: str | None = None
+    life: object = None
 
     @property
     def consumer_id(self) -> str:
@@ -206,6 +208,11 @@ class TransportExtensions:
         """The task queues that this connection should be consuming from, but cannot."""
         return []
 
+    @property
+    def mismatched_queue_errors(self) -> dict[str, str]:
+        """The server's error for each queue that exists with other arguments than it was declared with."""
+        return {}
+
     def enable_background_reconnection(self) -> None:
         """Reconnect in the background although this connection does not consume, if the transport can."""
 
@@ -214,6 +221,24 @@ class TransportExtensions:
 
     def prepare_worker(self, consumer: Any) -> None:
         """Prepare to deliver tasks to a worker. Called with Celery's consumer before it starts consuming."""
+
+
+@runtime_checkable
+class BatchingChannel(Protocol):
+    """A channel with the interface for batches that kombu has since 5.7."""
+
+    supports_batch_publish: bool
+
+    def create_publish_batch(self, max_size: int) -> Any:
+        """Return a batch that has `publish`, `flush` and `close`."""
+
+
+@runtime_checkable
+class SlowlyPurgingChannel(Protocol):
+    """The channel of Celeriac's transport for a broker that has the capability `purges_slowly`."""
+
+    def purge_ready_messages(self, queue: str) -> int:
+        """Delete only the ready messages, which endangers no later send, and return their number."""
 
 
 @runtime_checkable

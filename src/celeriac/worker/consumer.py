@@ -124,7 +124,8 @@ class Consumer(CeleryConsumer):
 
     @property
     def _has_thread_safe_ack(self) -> bool:
-        return getattr(self.connection and self.connection.default_channel, "has_thread_safe_acks", False)
+        channel = self.connection and self.connection.default_channel
+        return channel_extensions_or_default(channel).has_thread_safe_acks
 
     def update_strategies(self) -> None:
         """Apply policies to newly registered tasks, then build the strategies of all tasks."""

@@ -228,8 +228,7 @@ class SlotProcessController:
 
     def _send_broker_socket_to_parent(self, channel: Any) -> None:
         """Send the parent a duplicate of the broker socket, once per connection."""
-        # A RabbitMQ channel reconnects by itself, and then has a new `connection_token`.
-        connection_token = getattr(channel, "life", channel)
+        connection_token = channel_extensions_or_default(channel).life or channel
         if connection_token is not self._shared_connection_token:
             self._shared_connection_token = connection_token
             self._send_file_descriptor_to_parent(BROKER_SOCKET, channel.connection.sock.fileno())

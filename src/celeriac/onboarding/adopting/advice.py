@@ -8,10 +8,11 @@ from typing import Any
 import msgspec
 
 from celeriac.app.settings import SETTINGS
-from celeriac.onboarding.adopting.comparison import uses_redis_broker, uses_task_priorities
+from celeriac.onboarding.adopting.comparison import uses_task_priorities
 from celeriac.onboarding.adopting.discovery import CeleryCommandLine
 from celeriac.onboarding.adopting.snapshot import AppSnapshot
 from celeriac.onboarding.adopting.writing import PREFORK, PoolDraft, worker_options_without_plan_equivalent
+from celeriac.plan.brokers import capabilities_of
 
 #: Settings that projects often define but Celery never reads, each with the plan key that has the intended effect.
 _FIX_BY_INEFFECTIVE_SETTING = {
@@ -190,7 +191,7 @@ def _advice_on_time_limits(snapshot: AppSnapshot, pools: Sequence[PoolDraft]) ->
 
 
 def _advice_on_redis_broker(snapshot: AppSnapshot, pins: Mapping[str, Any]) -> Iterator[Advice]:
-    if not uses_redis_broker(snapshot):
+    if not capabilities_of(snapshot.broker).uses_stock_lists:
         return
     if "broker_transport" not in {*pins, *snapshot.own}:
         yield make_advice(

@@ -9,7 +9,7 @@ import msgspec
 
 from celeriac.errors import redacted
 from celeriac.onboarding.adopting.snapshot import AppSnapshot
-from celeriac.plan.brokers import capabilities_of, make_sqlite_url_absolute, scheme_of
+from celeriac.plan.brokers import describe_scheme, make_sqlite_url_absolute
 from celeriac.transports.order import is_custom_queue_order_strategy
 
 #: Settings that are not compared by value. Either Celeriac needs them to install itself, or their effect is compared
@@ -79,28 +79,26 @@ def settings_needed_to_preserve_behaviour(
     if "task_queues" not in before.own and _queue_declaration_differences(before, after):
         # Celery then derives the queues from its own settings, such as task_default_exchange.
         pins["task_queues"] = []
-    if not uses_kombu_redis(before):
+    if (stock_transport := _replaced_stock_transport(before)) is None:
         return pins
     options = _transport_options(before)
     if is_custom_queue_order_strategy(options.get("queue_order_strategy", "round_robin")):
-        pins[_TRANSPORT] = scheme_of(before.broker).partition("+")[0]
+        pins[_TRANSPORT] = stock_transport
     else:
         pins[_OPTIONS] = {name: value for name, value in _KOMBU_PRIORITIES.items() if name not in options}
     return pins
 
 
-def uses_kombu_redis(snapshot: AppSnapshot) -> bool:
-    """Return whether the app uses kombu's Redis transport, which a plan replaces with Celeriac's."""
-    return (
-        uses_redis_broker(snapshot)
-        and _TRANSPORT not in snapshot.own
-        and "cluster" not in scheme_of(snapshot.broker)
-    )
+def _replaced_stock_transport(snapshot: AppSnapshot) -> str | None:
+    """Return the name of kombu's transport if a plan replaces it with one that orders messages differently."""
+    return None if _TRANSPORT in snapshot.own else describe_scheme(snapshot.broker).stock_transport
 
 
 def queue_order_matching_kombu_default(snapshot: AppSnapshot) -> str | None:
     """Return the `queue_order` that preserves kombu's default, or None if the app sets its own order."""
-    is_default = uses_kombu_redis(snapshot) and "queue_order_strategy" not in _transport_options(snapshot)
+    is_default = _replaced_stock_transport(snapshot) and "queue_order_strategy" not in _transport_options(
+        snapshot
+    )
     return "round_robin" if is_default else None
 
 
@@ -111,11 +109,6 @@ def _transport_options(snapshot: AppSnapshot) -> dict[str, Any]:
 def _queue_declaration_differences(before: AppSnapshot, after: AppSnapshot) -> list[ConfigDifference]:
     shared = {name: after.declarations[name] for name in before.declarations if name in after.declarations}
     return _differences_between_named_entries("queue", before.declarations, shared)
-
-
-def uses_redis_broker(snapshot: AppSnapshot) -> bool:
-    """Return whether the app's broker is Redis."""
-    return capabilities_of(snapshot.broker).uses_stock_lists
 
 
 def uses_task_priorities(snapshot: AppSnapshot) -> bool:

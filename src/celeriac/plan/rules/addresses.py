@@ -11,6 +11,7 @@ from celeriac.plan.brokers import (
     BROKERS,
     STOCK_REDIS_TRANSPORTS,
     capabilities_of,
+    describe_scheme,
     is_host_local_store,
     is_postgres_url,
     scheme_of,
@@ -82,7 +83,7 @@ def has_shared_broker_but_local_coordination(plan: Plan) -> bool:
 def validate_broker_and_store_urls(plan: Plan, report: ProblemReport) -> None:
     """Report URLs that are malformed or unsupported, and limits that the broker cannot enforce."""
     _check_url_passwords_escaped(plan, report)
-    _check_redis_urls(plan, report)
+    _check_database_numbers_and_parameters(plan, report)
     _check_postgres_urls(plan, report)
     _check_broker_url(plan, report)
     _check_broker_transport_setting(plan, report)
@@ -171,7 +172,7 @@ def _check_url_passwords_escaped(plan: Plan, report: ProblemReport) -> None:
             return  # The other settings may default to this URL.
 
 
-def _check_redis_urls(plan: Plan, report: ProblemReport) -> None:
+def _check_database_numbers_and_parameters(plan: Plan, report: ProblemReport) -> None:
     """Reject a database that is not a number, and broker query parameters that kombu does not accept."""
     settings = {
         "broker": ";".join(plan.broker_urls),
@@ -180,9 +181,7 @@ def _check_redis_urls(plan: Plan, report: ProblemReport) -> None:
     }
     for key, value in settings.items():
         for url in split_failover_urls(value):
-            if scheme_of(url) not in ("redis", "rediss", "sentinel") or _has_unescaped_password(
-                url, is_list=True
-            ):
+            if not describe_scheme(url).numbers_databases or _has_unescaped_password(url, is_list=True):
                 continue
             address, _, query = url.partition("://")[2].partition("?")
             names = {name for name, _ in parse_qsl(query) if not name.startswith("ssl_")}
@@ -263,7 +262,7 @@ def _has_unescaped_password(url: str, *, is_list: bool) -> bool:
         not all(_HOST_AND_PORT.fullmatch(host) for host in re.split("[,;]", hosts))
         or "@" in parts.fragment
         or re.search(r"(?:\A|&)(?![\w.-]+=)[^&]*@", parts.query)
-        or re.search("@" if parts.scheme in ("redis", "rediss") else "@.*[:/]", parts.path)
+        or re.search("@" if describe_scheme(url).numbers_databases else "@.*[:/]", parts.path)
     )
 
 
@@ -340,7 +339,7 @@ def _check_tls_certificate_verification(plan: Plan, report: ProblemReport) -> No
     if plan.results not in plan.broker_urls:
         urls_by_path.append((("results",), plan.results))
     for path, url in urls_by_path:
-        if scheme_of(url) == "rediss" and "ssl_cert_reqs=" not in url.partition("?")[2]:
+        if describe_scheme(url).needs_cert_reqs and "ssl_cert_reqs=" not in url.partition("?")[2]:
             report.add(
                 path,
                 "PLAN-085",
@@ -370,7 +369,7 @@ def _check_sqlite_version(plan: Plan, report: ProblemReport) -> None:
         "coordination": (plan.coordination,),
     }
     for key, urls in {**urls_by_key, "state": (plan.state,)}.items():
-        if any(scheme_of(url) == "sqlite" for url in urls):
+        if not all(capabilities_of(url).has_server for url in urls):
             report.add(
                 (key,),
                 "PLAN-195",

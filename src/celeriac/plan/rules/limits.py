@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import string
 from datetime import timedelta
 
-from celeriac.plan.brokers import SQS, capabilities_of, scheme_of, split_failover_urls
+from celeriac.plan.brokers import BrokerCapabilities, capabilities_of, scheme_of, split_failover_urls
 from celeriac.plan.model import Plan
 from celeriac.plan.report import PlanPath, ProblemReport, truncate_text
 from celeriac.plan.tables.queues import Pool
@@ -17,15 +16,6 @@ from celeriac.units import format_duration
 _SUPPORTS_HARD_LIMITS = ("prefork", "processes", "asyncio", "gevent")
 _SUPPORTS_SOFT_LIMITS = ("prefork", "processes", "asyncio")
 _CHILD_PROCESS_KEYS = ("autoscale", "max_tasks_per_child", "max_memory_per_child")
-
-
-_NAME_CHARS_MAX = 80
-#: The maximum visibility timeout on SQS.
-_SQS_MAX_VISIBILITY = timedelta(hours=12)
-#: The character replacements that kombu applies to SQS queue names.
-_SQS_NAME_TRANSLATION = {
-    ord(item): "-" if item == "." else "_" for item in string.punctuation if item not in "-_"
-}
 
 
 def validate_time_limits_and_executors(plan: Plan, report: ProblemReport) -> None:
@@ -42,9 +32,10 @@ def validate_time_limits_and_executors(plan: Plan, report: ProblemReport) -> Non
         for pool_name, pool in pools_by_queue.get(policy.queue or plan.default_queue, []):
             _check_task_time_limits_against_pool(report, path, policy, pool_name, pool)
     _warn_of_time_limits_above_broker_ack_timeout(plan, report)
-    for broker, check in _BROKER_CHECKS.items():
-        if broker in map(capabilities_of, plan.broker_urls):
-            check(plan, report)
+    for broker in dict.fromkeys(map(capabilities_of, plan.broker_urls)):
+        _check_stored_queue_names(plan, report, broker)
+        _warn_of_time_limits_above_ceiling(plan, report, broker)
+        _check_features_supported(plan, report, broker)
 
 
 def _check_pool_time_limits_and_concurrency(report: ProblemReport, name: str, pool: Pool) -> None:
@@ -227,16 +218,13 @@ def _collect_pool_and_task_time_limits(plan: Plan) -> list[tuple[PlanPath, timed
     return time_limits
 
 
-def _check_settings_unsupported_on_sqs(plan: Plan, report: ProblemReport) -> None:
-    """Report settings that SQS does not support."""
-    _check_sqs_queue_names(plan, report)
-    _warn_of_time_limits_above_sqs_visibility(plan, report)
+def _check_features_supported(plan: Plan, report: ProblemReport, broker: BrokerCapabilities) -> None:
     for glob, policy in plan.tasks.items():
-        if policy.priority is not None:
+        if policy.priority is not None and not broker.priorities:
             report.add(
                 ("tasks", glob, "priority"),
                 "PLAN-182",
-                "SQS does not support priorities, so this setting has no effect.",
+                f"{broker.name} does not support priorities, so this setting has no effect.",
                 fix="route these tasks to a dedicated queue and pool",
                 severity="warning",
                 needs=[("broker",)],
@@ -245,66 +233,67 @@ def _check_settings_unsupported_on_sqs(plan: Plan, report: ProblemReport) -> Non
         ("flowers", name): flower for name, flower in plan.flowers.items()
     }
     for path, flower in flowers.items():
-        if flower is not None:
+        if flower is not None and not broker.broadcasts:
             report.add(
                 path,
                 "PLAN-184",
-                "Flower cannot see workers on SQS, because SQS does not support broadcast messages.",
+                f"Flower cannot see workers on {broker.name}, "
+                f"because {broker.name} does not support broadcast messages.",
                 fix="remove this table, and use [records] for task history and [metrics] for monitoring",
                 needs=[("broker",)],
             )
-    if scheme_of(plan.results) == "rpc":
+    if scheme_of(plan.results) == "rpc" and not broker.expires_queues:
         report.add(
             ("results",),
             "PLAN-185",
-            "the rpc result backend would leave behind an SQS queue for every process that waits for a result.",
+            f"the rpc result backend would leave behind one {broker.name} queue "
+            "for every process that waits for a result.",
             fix="set results to a redis:// or postgresql:// URL, or to disabled://",
             needs=[("broker",)],
         )
 
 
-def _check_sqs_queue_names(plan: Plan, report: ProblemReport) -> None:
+def _check_stored_queue_names(plan: Plan, report: ProblemReport, broker: BrokerCapabilities) -> None:
+    if broker.max_queue_name_chars is None:
+        return
     options = plan.celery.get("broker_transport_options")
     prefix = str(options.get("queue_name_prefix", "")) if isinstance(options, dict) else ""
     first: dict[str, str] = {}
     for name in [*plan.queues, plan.letters.queue]:
-        suffix = ".fifo" if name.endswith(".fifo") else ""
-        sqs_name = f"{prefix}{name.removesuffix(suffix)}".translate(_SQS_NAME_TRANSLATION) + suffix
+        stored = broker.stored_queue_name(prefix + name)
         path = ("letters", "queue") if name == plan.letters.queue else ("queues", name)
-        if len(sqs_name) > _NAME_CHARS_MAX:
+        if len(stored) > broker.max_queue_name_chars:
             report.add(
                 path,
                 "PLAN-181",
-                f'the SQS queue name "{truncate_text(sqs_name)}" has {len(sqs_name)} characters, but at most '
-                f"{_NAME_CHARS_MAX} are allowed.",
+                f'the {broker.name} queue name "{truncate_text(stored)}" has {len(stored)} characters, but at most '
+                f"{broker.max_queue_name_chars} are allowed.",
                 fix="choose a shorter name, or a shorter queue_name_prefix",
                 needs=[("broker",)],
             )
-        elif first.setdefault(sqs_name, name) != name:
+        elif first.setdefault(stored, name) != name:
             report.add(
                 path,
                 "PLAN-180",
-                f'this queue and "{truncate_text(first[sqs_name])}" both map to the SQS queue name '
-                f'"{truncate_text(sqs_name)}".',
-                fix="rename one of them; dots become dashes on SQS",
+                f'this queue and "{truncate_text(first[stored])}" both map to the {broker.name} queue name '
+                f'"{truncate_text(stored)}".',
+                fix=f"rename one of them; dots become dashes on {broker.name}",
                 needs=[("broker",)],
             )
 
 
-def _warn_of_time_limits_above_sqs_visibility(plan: Plan, report: ProblemReport) -> None:
+def _warn_of_time_limits_above_ceiling(plan: Plan, report: ProblemReport, broker: BrokerCapabilities) -> None:
+    if (ceiling := broker.max_in_hand_ceiling) is None:
+        return
     for name, pool in plan.pools.items():
-        if pool.time_limit is not None and pool.time_limit > _SQS_MAX_VISIBILITY:
+        if pool.time_limit is not None and pool.time_limit > ceiling:
             report.add(
                 ("pools", name, "time_limit"),
                 "PLAN-186",
-                f"a task may run for {format_duration(pool.time_limit)}, but SQS redelivers it after "
-                f"{format_duration(_SQS_MAX_VISIBILITY)}.",
-                fix=f"use a time limit of at most {format_duration(_SQS_MAX_VISIBILITY)}, and split the work "
+                f"a task may run for {format_duration(pool.time_limit)}, but {broker.name} redelivers it after "
+                f"{format_duration(ceiling)}.",
+                fix=f"use a time limit of at most {format_duration(ceiling)}, and split the work "
                 f"into shorter tasks",
                 severity="warning",
                 needs=[("broker",)],
             )
-
-
-#: The checks that concern only one kind of broker.
-_BROKER_CHECKS = {SQS: _check_settings_unsupported_on_sqs}

@@ -8,6 +8,7 @@ from typing import Any, ParamSpec, TypeVar
 
 from celeriac.errors import SendingError
 from celeriac.message import TaskMessage
+from celeriac.plan.brokers import capabilities_of
 from celeriac.publish.fallback import CURRENT_OUTBOX_BLOCK, is_new_task_message
 from celeriac.publish.outbox.relay import get_relay
 from celeriac.publish.outbox.transactions import (
@@ -15,9 +16,6 @@ from celeriac.publish.outbox.transactions import (
     CallerTransaction,
     wrap_caller_transaction,
 )
-
-#: The broker of inline tests. Their tasks run immediately, so they cannot wait for a commit.
-_INLINE_BROKER = "celeriac-inline:"
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -100,7 +98,7 @@ class _TransactionMessageStore:
         """Write messages in the transaction, or return False if they must be published immediately."""
         if not self.is_open or not all(_belongs_in_outbox(app, message) for message in messages):
             return False
-        if str(app.conf.broker_url).startswith(_INLINE_BROKER):
+        if capabilities_of(str(app.conf.broker_url)).runs_inline:
             return False
         self.transaction.insert_messages(messages, get_relay(app))
         return True
