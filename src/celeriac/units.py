@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import time
+from collections.abc import Sequence
 from datetime import UTC, datetime, timedelta
 from typing import NamedTuple
 
@@ -136,6 +137,17 @@ def format_count(count: int, noun: str, singular_verb: str = "", plural_verb: st
     return (f"1 {noun} {singular_verb}" if count == 1 else f"{count:,} {noun}s {plural_verb}").strip()
 
 
+def format_names(names: Sequence[str], at_most: int) -> str:
+    """Format a list such as "a, b and 3 more"."""
+    more = f" and {len(names) - at_most} more" if len(names) > at_most else ""
+    return ", ".join(names[:at_most]) + more
+
+
+def truncate(text: str, chars: int) -> str:
+    """Shorten text to `chars` characters, ending in an ellipsis. Redact it before, not afterwards."""
+    return text if len(text) <= chars else f"{text[: chars - 1]}…"
+
+
 def format_local_time(at: float | None) -> str:
     """Format epoch seconds as a local date and time with its zone. None becomes "-"."""
     return (
@@ -158,6 +170,22 @@ def format_duration(span: timedelta) -> str:
         if milliseconds and milliseconds % factor == 0:
             return f"{milliseconds // factor}{unit}"
     return f"{milliseconds}ms" if milliseconds else "0s"
+
+
+def format_approximate_duration(span: timedelta) -> str:
+    """Format a duration such as "about 3h". One of less than two minutes is exact."""
+    seconds = span.total_seconds()
+    for unit in ("d", "h", "m"):
+        if seconds >= 2 * _DURATION_UNITS_S[unit]:
+            return f"about {seconds / _DURATION_UNITS_S[unit]:.0f}{unit}"
+    return format_duration(span)
+
+
+def format_latency(seconds: float | None) -> str:
+    """Format a measured time, as in "250ms" or "12.5s". None becomes "-"."""
+    if seconds is None:
+        return "-"
+    return f"{max(seconds, 0) * 1000:.0f}ms" if seconds < 1 else f"{seconds:.1f}s"
 
 
 def format_elapsed_seconds(seconds: float | None) -> str:

@@ -17,8 +17,12 @@ from celeriac.app.settings import (
     broker_transport_options_from_plan,
     build_kombu_queues,
 )
-from celeriac.compat.celery import clear_cached_pool_and_backend, has_used_broker
-from celeriac.compat.settings import ChangeNotifyingDict, call_on_setting_change
+from celeriac.compat.celery import (
+    ChangeNotifyingDict,
+    call_on_setting_change,
+    clear_cached_pool_and_backend,
+    has_used_broker,
+)
 from celeriac.flow import FlowControl
 from celeriac.plan import Plan
 from celeriac.plan.brokers import capabilities_of, make_sqlite_url_absolute

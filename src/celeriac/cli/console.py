@@ -25,9 +25,10 @@ def console_command(project: Project, address: str | None) -> None:
     only local connections unless the plan configures authentication. If no address is given and the default port is in
     use, it takes the next free one.
     """
-    from celeriac.app.history import record_task_history_in_background
+    from celeriac.app.pending.monitor import count_ready_tasks
     from celeriac.console import asgi
     from celeriac.console.serving import open_listening_socket, serve
+    from celeriac.history.background import record_task_history_in_background
     from celeriac.plan import Console
     from celeriac.plan.topology import parse_host_and_port
     from celeriac.supervise.parent_link import notify_ready
@@ -53,6 +54,8 @@ def console_command(project: Project, address: str | None) -> None:
     with ExitStack() as stack:
         if plan.observing:
             # Without a plan there is no recorder process.
-            wait_until_listening = stack.enter_context(record_task_history_in_background(plan, project.app()))
+            wait_until_listening = stack.enter_context(
+                record_task_history_in_background(plan, project.app(), count_ready_tasks)
+            )
             wait_until_listening()
         serve(asgi(plan, project.app), listener, print_url_and_notify_ready)

@@ -22,7 +22,7 @@ from celeriac.cli.output import echo, format_elapsed_seconds, print_name_value_p
 from celeriac.errors import BrokerError
 from celeriac.message.wire import REASONS
 from celeriac.redaction import sanitize, sanitize_line, to_redacted_json
-from celeriac.units import format_local_time, parse_duration
+from celeriac.units import format_local_time, parse_duration, truncate
 
 if TYPE_CHECKING:
     from celeriac.control.letters import DeadLetterService, LetterView
@@ -220,8 +220,7 @@ _NAME_CHARS = 14
 def _truncate_to_first_line(text: str, chars: int) -> str:
     """Shorten text to its first line, and that to `chars` characters."""
     # Redact before truncating, because the password in a truncated URL cannot be recognized.
-    line = sanitize_line(text.partition("\n")[0])
-    return line if len(line) <= chars else line[: chars - 1] + "…"
+    return truncate(sanitize_line(text.partition("\n")[0]), chars)
 
 
 def summarize_letter_error(letter: Letter) -> str:

@@ -90,8 +90,9 @@ COMMANDS = {name: summary for group in COMMAND_GROUPS.values() for name, summary
 _MODULES = {
     "status": ("queues", "limits", "breakers", "spool", "outbox"),
     "up": ("restart",),
-    "cancel": ("purge",),
-    "pause": ("resume",),
+    "cancel": ("purge", "reschedule"),
+    "pause": ("resume", "tell"),
+    "move": ("rebuild",),
     "runs": ("why",),
     "plan": ("render", "check"),
     "host": ("drain", "probe"),

@@ -1,4 +1,4 @@
-"""`celeriac pause` and `celeriac resume`: temporarily stop workers from running queues, tasks or keys."""
+"""`celeriac pause`, `resume` and `tell`: hold back queues, tasks or keys, and release tasks that are waiting."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from celeriac.cli.completion import complete_queue_names
 from celeriac.cli.context import Project, pass_observing_project, pass_project
 from celeriac.cli.output import echo, json_option, print_json
 from celeriac.cli.schedule import FutureTimeParam
+from celeriac.units import format_count
 
 
 def _complete_pause_targets(ctx: click.Context, param: click.Parameter, incomplete: str) -> list[str]:
@@ -69,3 +70,22 @@ def _print_pause_changes(
     for target in targets:
         label = target.replace(":", " ", 1)
         echo(f"{done} {label}" if target in changed else f"{label} was {unchanged_text}")
+
+
+@click.command()
+@click.argument("event")
+@click.option("--key", default="", help="The key that the tasks are waiting for, such as an order number.")
+@json_option
+@pass_project
+def tell_command(project: Project, event: str, key: str, as_json: bool) -> None:
+    """Report EVENT, and release the tasks that are waiting for it.
+
+    Tasks that start waiting for it within the next 24 hours run immediately.
+    """
+    from celeriac.flow.waiting import tell
+
+    sent = tell(event, key=key, app=project.app())
+    if as_json:
+        print_json({"sent": sent})
+    else:
+        echo(f"{format_count(sent, 'task')} sent.")

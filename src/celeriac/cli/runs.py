@@ -24,7 +24,7 @@ from celeriac.cli.output import (
     print_name_value_pairs,
     print_table,
 )
-from celeriac.units import parse_duration
+from celeriac.units import parse_duration, truncate
 
 if TYPE_CHECKING:
     from celeriac.control.runs import History
@@ -279,8 +279,7 @@ def _format_short_run_error(record: RunRecord) -> str | None:
     run_error = record.run.mishap
     if run_error is None or run_error.error is None or record.outcome.state not in (*FAILED, "retrying"):
         return None
-    error = redaction.sanitize_line(run_error.error)
-    return error if len(error) <= _ERROR_CHARS else f"{error[: _ERROR_CHARS - 1]}…"
+    return truncate(redaction.sanitize_line(run_error.error), _ERROR_CHARS)
 
 
 def _format_local_time_with_ms(at: float) -> str:

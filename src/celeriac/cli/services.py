@@ -31,8 +31,9 @@ def recorder_command(project: Project) -> None:
     """
     import os
 
-    from celeriac.app.history import record_task_history_in_background
+    from celeriac.app.pending.monitor import count_ready_tasks
     from celeriac.deadletters import DeadLetterRecorder, LostChordMonitor
+    from celeriac.history.background import record_task_history_in_background
     from celeriac.observe.logs import set_up_logs
     from celeriac.publish.shared import SharedPublisher
     from celeriac.records import DeadLetterStore
@@ -46,7 +47,7 @@ def recorder_command(project: Project) -> None:
     letters = plan.letters
     with (
         closing(DeadLetterStore(plan.state, plan.folder)) as records,
-        record_task_history_in_background(plan, project.app()) as wait_for_run_recorder,
+        record_task_history_in_background(plan, project.app(), count_ready_tasks) as wait_for_run_recorder,
     ):
 
         def notify_ready_once_recording() -> None:

@@ -12,7 +12,7 @@ import click
 from celeriac.cli.completion import complete_queue_names, complete_task_names
 from celeriac.cli.context import Project, pass_observing_project
 from celeriac.cli.output import echo, json_option, print_json, print_table
-from celeriac.units import format_count
+from celeriac.units import format_count, format_latency
 
 if TYPE_CHECKING:
     from celery import Celery
@@ -71,7 +71,7 @@ def stats_command(
                 f"{row.failure_rate:.1%}",
                 _format_percentiles(row.run_s),
                 _format_percentiles(row.wait_s),
-                _format_seconds(row.cpu_s),
+                format_latency(row.cpu_s),
                 row.peak_memory_bytes and f"{row.peak_memory_bytes / MIB:.0f} MiB",
             ]
             for row in tasks
@@ -88,10 +88,4 @@ def _load_app(project: Project) -> Celery:
 
 
 def _format_percentiles(percentiles: Percentiles) -> str:
-    return "/".join(map(_format_seconds, (percentiles.p50, percentiles.p95, percentiles.p99)))
-
-
-def _format_seconds(seconds: float | None) -> str:
-    if seconds is None:
-        return "-"
-    return f"{seconds * 1000:.0f}ms" if seconds < 1 else f"{seconds:.1f}s"
+    return "/".join(map(format_latency, (percentiles.p50, percentiles.p95, percentiles.p99)))

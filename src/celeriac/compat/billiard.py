@@ -1,11 +1,13 @@
-"""Access to billiard's termination flag, which has public functions only since billiard 4.3."""
+"""Wrappers for billiard's private API."""
 
 from __future__ import annotations
 
+import multiprocessing.process
 from typing import Any
 
 from billiard import common
 
+#: The termination flag has public functions only since billiard 4.3.
 _common: Any = common
 
 
@@ -17,3 +19,9 @@ def has_received_termination_signal() -> bool:
 def clear_termination_signal_flag() -> None:
     """Reset the flag, which a child process inherits from its parent."""
     _common._should_have_exited[0] = False
+
+
+def convert_authkey_to_stdlib_class(process: Any) -> None:
+    """Replace billiard's key class, which the "spawn" and "forkserver" methods of `multiprocessing` cannot pickle."""
+    standard_module: Any = multiprocessing.process
+    process._config["authkey"] = standard_module.AuthenticationString(process.authkey)

@@ -2,10 +2,15 @@
 
 from __future__ import annotations
 
+import sys
 import threading
+import weakref
+from collections.abc import Callable, Mapping
+from types import FrameType
 from typing import Any
 
 from celery import Celery, _state
+from celery import canvas as stock
 from celery.app.defaults import _OLD_SETTING_KEYS, SETTING_KEYS
 from celery.canvas import _chain, _chord
 from celery.schedules import crontab
@@ -136,3 +141,75 @@ def disconnect_app(app: Any) -> None:
     app._local = threading.local()
     for task in app.tasks.values():
         task.__trace__ = None
+
+
+def signal_receivers(signal: Any) -> list[object]:
+    """Return the receivers of a Celery signal, for all senders."""
+    receivers = (item() if isinstance(item, weakref.ref) else item for _, item in tuple(signal.receivers))
+    return [receiver for receiver in receivers if receiver is not None]
+
+
+def import_path_of(implementation: object) -> str:
+    """Return "module:name" for a function, a class or an instance's class. An import path is returned as it is."""
+    if isinstance(implementation, str):
+        return implementation
+    named: Any = implementation if hasattr(implementation, "__qualname__") else type(implementation)
+    return f"{named.__module__}:{named.__qualname__}"
+
+
+class ChangeNotifyingDict(dict[str, Any]):
+    """A dict that calls a function after items are set. Its copies and pickles are plain dicts."""
+
+    def __init__(self, items: Any = (), on_change: Callable[[], None] = lambda: None) -> None:
+        super().__init__(items)
+        self._on_change = on_change
+
+    def __setitem__(self, key: str, value: Any) -> None:
+        super().__setitem__(key, value)
+        self._on_change()
+
+    def update(self, *args: Any, **kwargs: Any) -> None:
+        super().update(*args, **kwargs)
+        self._on_change()
+
+    def setdefault(self, key: str, default: Any = None) -> Any:
+        if key not in self:
+            self[key] = default
+        return self[key]
+
+    def __reduce__(self) -> tuple[type[dict[str, Any]], tuple[Mapping[str, Any]]]:
+        return dict, (dict(self),)
+
+
+def call_on_setting_change(conf: Any, on_change: Callable[[], None]) -> None:
+    """Call a function after each assignment to the settings of a configured app.
+
+    Celery's own observers see only `conf.update()`.
+    """
+    # An assignment to `conf.changes` would create a setting of that name.
+    conf.maps[0] = vars(conf)["changes"] = ChangeNotifyingDict(conf.changes, on_change)
+
+
+#: The Celery function that acquires a producer and sends a group's tasks in sequence.
+_GROUP_SENDER_CODE = getattr(getattr(stock.group, "_apply_tasks", None), "__code__", None)
+#: How many frames above the pool's `acquire` to search for that function. Celery 5.6 needs one fewer.
+_MAX_STACK_DEPTH = 3
+
+
+def is_called_while_sending_group() -> bool:
+    """Return whether the producer pool's `acquire`, which must be the caller, was called to send a group.
+
+    The producer can then publish the group as one batch, which is atomic if the broker supports that. For 500
+    tasks, this is 10 times as fast on SQLite and 1.5 times as fast on Redis.
+
+    Celery has no extension point for this, so the function inspects the call stack. If a Celery version sends
+    groups from another function, their tasks are sent individually.
+    """
+    caller: FrameType | None = sys._getframe(2)
+    for _ in range(_MAX_STACK_DEPTH):
+        if caller is None:
+            break
+        if caller.f_code is _GROUP_SENDER_CODE:
+            return True
+        caller = caller.f_back
+    return False

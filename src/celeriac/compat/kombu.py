@@ -73,3 +73,14 @@ class FixedSizeProducerPool(ProducerPool):
 def connection_parameters(connection: Connection) -> dict[str, Any]:
     """Return the arguments for creating another connection with the same settings."""
     return dict(connection._info(resolve=False))
+
+
+class ConnectionWithOpenHook(Connection):
+    """A kombu connection whose subclasses can override `open_connection`."""
+
+    def open_connection(self) -> Any:
+        """Make one attempt to connect, and return the transport's connection."""
+        return super()._establish_connection()
+
+    def _establish_connection(self) -> Any:
+        return self.open_connection()

@@ -17,7 +17,7 @@ from markupsafe import Markup, escape
 
 from celeriac.records import FailureSummary, Letter
 from celeriac.redaction import escape_json_control_characters, sanitize, sanitize_line
-from celeriac.units import format_count, format_elapsed_seconds, format_local_time
+from celeriac.units import format_count, format_elapsed_seconds, format_latency, format_local_time, truncate
 
 STATIC = Path(__file__).parent / "static"
 #: A time as `celeriac why` prints it, or a task id.
@@ -91,8 +91,7 @@ def format_failure_title(failure: Letter | FailureSummary) -> str:
 def truncate_to_one_line(value: object, max_chars: int = _LINE_MAX_CHARS) -> str:
     """Shorten a value to one line."""
     # Credentials are hidden first, because a password cannot be recognized in half a URL.
-    line = sanitize_line(value)
-    return line if len(line) <= max_chars else f"{line[: max_chars - 1]}…"
+    return truncate(sanitize_line(value), max_chars)
 
 
 def truncate_multiline_text(value: object) -> str:
@@ -111,7 +110,7 @@ def format_duration(seconds: float | None) -> str:
     """Format seconds, such as "250ms" or "3m 5s". An unknown duration is a dash."""
     if seconds is None:
         return "–"
-    return f"{max(seconds, 0) * 1000:.0f}ms" if seconds < 1 else format_elapsed_seconds(seconds)
+    return format_latency(seconds) if seconds < 1 else format_elapsed_seconds(seconds)
 
 
 def format_size(size_bytes: int | None) -> str:

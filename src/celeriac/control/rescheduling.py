@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
 
 import msgspec
+from celery import Celery
 
 from celeriac.app.pending import PendingTasks
 from celeriac.compat.sending import describe_argument_mismatch
@@ -21,8 +23,11 @@ from celeriac.records import Letter
 from celeriac.redaction import shell_quote
 from celeriac.security import message_guard_of
 from celeriac.units import format_local_time, parse_timestamp
-from celeriac.worker.delayed import rewrite_delayed_task
-from celeriac.worker.revoking import can_remove_queued_messages
+from celeriac.worker.revoking import (
+    can_remove_queued_messages,
+    open_channel_if_messages_removable,
+    task_queue_names,
+)
 
 if TYPE_CHECKING:
     from celery import Celery
@@ -154,3 +159,29 @@ def _require_valid_arguments(app: Celery, letter: Letter) -> None:
             f"{call.task} does not take these arguments: {why}. Nothing was changed.",
             fix="change args and kwargs to match the task's signature",
         )
+
+
+def rewrite_delayed_task(app: Celery, task_id: str, change: Callable[[Any], TaskMessage]) -> Any:
+    """Atomically replace the message of a delayed task.
+
+    Args:
+        app: The Celery app.
+        task_id: The task to change.
+        change: Builds the replacement from the current kombu message. Its ETA is the new due time, and a body of
+            None keeps the stored one byte for byte. It is called again after a concurrent change.
+
+    Returns:
+        The previous message, or None if the task is not delayed, was revoked, or the broker cannot access
+            individual messages.
+
+    Raises:
+        BrokerError: If the broker is unreachable. The task is then either unchanged or fully replaced.
+    """
+    with open_channel_if_messages_removable(app) as channel:
+        names = [] if channel is None else task_queue_names(app, channel, None)
+        while (
+            channel is not None and (message := channel.find_delayed_task_message(names, task_id)) is not None
+        ):
+            if channel.replace_delayed_message(message, change(message)):
+                return message
+        return None

@@ -10,7 +10,7 @@ from celeriac.control.results import BackendResult
 from celeriac.pending import PendingTask
 from celeriac.redaction import shell_quote
 from celeriac.system.alive import process_may_be_alive
-from celeriac.units import format_count, format_local_time, parse_timestamp
+from celeriac.units import format_count, format_local_time, format_names, parse_timestamp
 
 if TYPE_CHECKING:
     from celeriac.control.delay_reasons import RateReservation
@@ -94,8 +94,7 @@ def _describe_queue_position(ahead: int) -> str:
 def _describe_permit_holders(task: PendingTask) -> str:
     if not task.holders:
         return " No task holds a permit at the moment."
-    others = len(task.holders) - _MAX_LISTED_HOLDERS
-    names = ", ".join(task.holders[:_MAX_LISTED_HOLDERS]) + (f" and {others} more" if others > 0 else "")
+    names = format_names(task.holders, _MAX_LISTED_HOLDERS)
     in_use = f"{len(task.holders)} of {task.capacity}" if task.capacity else str(len(task.holders))
     return f" Permits in use: {in_use}, held by {names}."
 

@@ -11,7 +11,7 @@ from uuid import UUID, uuid4, uuid5
 from celeriac.message import TaskMessage, wire
 from celeriac.records import Letter, escape_for_storage
 from celeriac.system.clock import SYSTEM, Clock
-from celeriac.units import valid_timestamp
+from celeriac.units import truncate, valid_timestamp
 
 if TYPE_CHECKING:
     from kombu.message import Message
@@ -136,8 +136,7 @@ def to_storable_name(value: object) -> str | None:
     """Return a value as a string that fits a name column, or None if it is not a non-empty string."""
     if not isinstance(value, str) or not value:
         return None
-    cleaned = escape_for_storage(value[: NAME_CHARS_MAX + 1])
-    return cleaned if len(cleaned) <= NAME_CHARS_MAX else cleaned[: NAME_CHARS_MAX - 1] + "…"
+    return truncate(escape_for_storage(value[: NAME_CHARS_MAX + 1]), NAME_CHARS_MAX)
 
 
 def _storable_id_or_none(value: object) -> str | None:

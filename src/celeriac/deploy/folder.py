@@ -12,6 +12,7 @@ from pathlib import Path
 import msgspec
 
 from celeriac.errors import DeployError
+from celeriac.units import format_count
 
 #: Stores the SHA-256 of each file as it was last rendered, by "TARGET:PROJECT" and path.
 CHECKSUMS_FILE = ".celeriac-rendered.json"
@@ -86,7 +87,7 @@ class RenderedFolder:
         if edited and not force:
             raise DeployError(
                 "DEPLOY-002",
-                f"{len(edited)} file{'s were' if len(edited) > 1 else ' was'} edited after rendering: "
+                f"{format_count(len(edited), 'file', 'was', 'were')} edited after rendering: "
                 f"{', '.join(edited)}",
                 at=str(self._folder),
                 fix="review the edits with --diff and move them into the plan, or overwrite them with --force",

@@ -10,6 +10,7 @@ import msgspec
 
 from celeriac.errors import redacted
 from celeriac.plan import Plan
+from celeriac.units import format_count, format_names
 
 #: "trouble" means that tasks are stuck, failing or being lost, or soon will be. "advice" is for information.
 Level = Literal["trouble", "advice"]
@@ -133,13 +134,13 @@ def format_once_or_n_times(count: int) -> str:
 
 def format_waiting_count(count: int, noun: str = "task") -> str:
     """Format "1 task is waiting" or "3 tasks are waiting"."""
-    return f"1 {noun} is waiting" if count == 1 else f"{count} {noun}s are waiting"
+    return format_count(count, noun, "is waiting", "are waiting")
 
 
 def format_short_name_list(names: Sequence[str]) -> str:
     """Format up to four names as part of a sentence."""
     if len(names) > _MAX_LISTED_NAMES:
-        return f"{', '.join(names[:_MAX_LISTED_NAMES])} and {len(names) - _MAX_LISTED_NAMES} more"
+        return format_names(names, _MAX_LISTED_NAMES)
     return " and ".join(part for part in (", ".join(names[:-1]), *names[-1:]) if part)
 
 

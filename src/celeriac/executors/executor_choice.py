@@ -17,7 +17,7 @@ from celery.concurrency import ALIASES
 from celery.worker.control import Panel
 from kombu.utils.imports import symbol_by_name
 
-from celeriac.compat.signals import import_path_of, signal_receivers
+from celeriac.compat.celery import import_path_of, signal_receivers
 from celeriac.events import emit
 from celeriac.plan import Plan, Pool
 from celeriac.plan.brokers import connection_capabilities

@@ -13,7 +13,7 @@ from billiard import set_start_method  # type: ignore[attr-defined]
 from billiard.process import current_process
 from celery import signals
 
-from celeriac.compat.subprocesses import convert_authkey_to_stdlib_class
+from celeriac.compat.billiard import convert_authkey_to_stdlib_class
 
 _PARENT_POLL_S = 0.5
 

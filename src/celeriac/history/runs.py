@@ -24,7 +24,7 @@ from celeriac.records import (
     escape_for_storage,
 )
 from celeriac.redaction import sanitize
-from celeriac.units import parse_timestamp, valid_timestamp
+from celeriac.units import parse_timestamp, truncate, valid_timestamp
 
 ID_CHARS_MAX = 512
 NAME_CHARS_MAX = 512
@@ -378,4 +378,4 @@ def _is_followed_by_colon(written: str, end: int) -> bool:
 
 
 def _truncate_arguments_repr(written: str) -> str:
-    return written if len(written) <= CHARS_MAX else written[: CHARS_MAX - 1] + "…"
+    return truncate(written, CHARS_MAX)

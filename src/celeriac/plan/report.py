@@ -8,6 +8,7 @@ from collections.abc import Iterable
 from typing import Protocol
 
 from celeriac.errors import PlanError, Severity
+from celeriac.units import truncate
 
 #: The path of a value in a plan, such as ("pools", "web", "queues", 0). Integers are list indexes.
 PlanPath = tuple[str | int, ...]
@@ -176,4 +177,4 @@ def truncate_known_values(known: Iterable[str]) -> tuple[str, ...]:
 
 def truncate_text(text: str, length: int = 60) -> str:
     """Truncate text for an error message."""
-    return text if len(text) <= length else f"{text[: length - 1]}…"
+    return truncate(text, length)

@@ -16,6 +16,7 @@ from celeriac.message import TaskMessage
 from celeriac.publish.errors import CommandNotSent, NotSent, PartlySent
 from celeriac.publish.spool import Spool
 from celeriac.runtime import overflow_actions_by_queue
+from celeriac.units import format_names
 
 if TYPE_CHECKING:
     from celery import Celery
@@ -238,6 +239,4 @@ def is_new_task_message(message: TaskMessage) -> bool:
 
 
 def _format_task_names_and_ids(messages: Sequence[TaskMessage]) -> str:
-    names = [f"{message.name}[{message.id}]" for message in messages[:_MAX_NAMED_TASKS]]
-    more = len(messages) - len(names)
-    return ", ".join(names) + (f" and {more} more" if more else "")
+    return format_names([f"{message.name}[{message.id}]" for message in messages], _MAX_NAMED_TASKS)

@@ -12,7 +12,7 @@ from typing import Any
 from kombu.connection import ConnectionPool
 from kombu.exceptions import LimitExceeded
 
-from celeriac.compat.canvas import is_called_while_sending_group
+from celeriac.compat.celery import is_called_while_sending_group
 from celeriac.compat.kombu import FixedSizeProducerPool
 from celeriac.publish.admission import ATTEMPTS_PER_DEADLINE
 from celeriac.publish.publisher import COLLECTING, Publisher

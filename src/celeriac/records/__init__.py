@@ -7,8 +7,15 @@ a retry may succeed.
 
 from typing import TYPE_CHECKING, Any
 
-from celeriac.records.faults import FailureSummary, fault_id
-from celeriac.records.letter import Letter, LetterCount, LetterFilter, State, escape_for_storage
+from celeriac.records.letter import (
+    FailureSummary,
+    Letter,
+    LetterCount,
+    LetterFilter,
+    State,
+    escape_for_storage,
+    fault_id,
+)
 from celeriac.records.run import (
     COUNTED_MAX,
     FINAL,

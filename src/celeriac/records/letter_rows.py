@@ -16,8 +16,7 @@ from kombu.utils import json as kombu_json
 from msgspec.structs import replace
 from sqlalchemy import Connection, func, select
 
-from celeriac.records.faults import fault_id
-from celeriac.records.letter import Letter
+from celeriac.records.letter import Letter, fault_id
 from celeriac.records.schema import letters
 from celeriac.stores.sql import insert_function_for_dialect
 

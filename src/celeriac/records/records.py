@@ -24,8 +24,7 @@ from sqlalchemy import (
 )
 
 from celeriac.records.database import RecordsDatabase, sql_glob_condition, sql_prefix_condition
-from celeriac.records.faults import FailureSummary
-from celeriac.records.letter import Letter, LetterCount, LetterFilter, State
+from celeriac.records.letter import FailureSummary, Letter, LetterCount, LetterFilter, State
 from celeriac.records.letter_rows import insert_letters_if_new, letter_from_row, letter_to_row, settled_at
 from celeriac.records.runs import mark_runs_dead
 from celeriac.records.schema import letters

@@ -18,6 +18,7 @@ from celeriac.plan.postgres import PostgresUrl
 from celeriac.stores.postgres import CROWD_GROW_AFTER_S, should_open_connection
 from celeriac.stores.postgres_connection import AutocommitConnection, NoAnswerError
 from celeriac.stores.postgres_listener import NotificationListener
+from celeriac.system.backoff import Backoff
 from celeriac.system.deadlines import time_left_s
 from celeriac.system.forks import ProcessLocal, protect_inherited_from_gc, reset_after_fork, reset_if_forked
 from celeriac.system.polling import wait_until_readable
@@ -139,12 +140,12 @@ class ConnectionPool:
                 return slot
             waiter = _Waiter(limits, Queue())
             waiters.append(waiter)
-        started_at, wait_s = time.monotonic(), CROWD_GROW_AFTER_S
+        started_at, backoff = time.monotonic(), Backoff(CROWD_GROW_AFTER_S, _LONGEST_WAIT_S)
         try:
             while True:
                 with suppress(Empty):
-                    return waiter.inbox.get(timeout=wait_s)
-                wait_s, waited_s = min(wait_s * 2, _LONGEST_WAIT_S), time.monotonic() - started_at
+                    return waiter.inbox.get(timeout=backoff.next_delay_s())
+                waited_s = time.monotonic() - started_at
                 with self._lock:
                     may_grow = should_open_connection(waited_s, sum(map(len, self._waiters.values())))
                     if waiter.inbox.empty() and (slot := self._take(limits, may_grow=may_grow)):

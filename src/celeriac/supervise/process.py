@@ -17,6 +17,7 @@ from celeriac.events import emit
 from celeriac.plan import Process
 from celeriac.supervise.child import ChildProcess
 from celeriac.supervise.output import PrefixedOutput
+from celeriac.system.backoff import Backoff
 from celeriac.units import format_duration
 
 FIRST_RESTART_DELAY = timedelta(seconds=0.5)
@@ -45,12 +46,15 @@ class RestartBackoff:
 
     def __init__(self) -> None:
         self.failures = 0
+        self._backoff = Backoff(FIRST_RESTART_DELAY.total_seconds(), MAX_RESTART_DELAY.total_seconds())
 
     def next_delay(self, ran: timedelta) -> timedelta:
         """Return how long to wait after a run that lasted `ran`."""
-        self.failures = 1 if ran >= HEALTHY_RUN_DURATION else self.failures + 1
-        doublings: int = min(self.failures - 1, 16)
-        return min(FIRST_RESTART_DELAY * (1 << doublings), MAX_RESTART_DELAY)
+        if ran >= HEALTHY_RUN_DURATION:
+            self.failures = 0
+            self._backoff.reset()
+        self.failures += 1
+        return timedelta(seconds=self._backoff.next_delay_s())
 
 
 class SupervisedProcess:

@@ -1,21 +1,26 @@
-"""Exponential backoff between attempts to reach a server."""
+"""Exponential backoff between attempts, for example to reach a server or to restart a process."""
 
 from __future__ import annotations
+
+
+def doubled_delay_s(previous_s: float, first_s: float, longest_s: float) -> float:
+    """Return the delay that follows `previous_s`, which is 0 before the first failure."""
+    return min(max(previous_s * 2, first_s), longest_s)
 
 
 class Backoff:
     """A delay that starts at `first_s` and doubles after each failure, up to `longest_s`."""
 
     def __init__(self, first_s: float, longest_s: float) -> None:
-        self._first_s = min(first_s, longest_s)
+        self._first_s = first_s
         self._longest_s = longest_s
-        self._delay_s = self._first_s
+        self._delay_s = 0.0
 
     def next_delay_s(self) -> float:
         """Count a failure, and return how long to wait before the next attempt."""
-        delay_s, self._delay_s = self._delay_s, min(self._delay_s * 2, self._longest_s)
-        return delay_s
+        self._delay_s = doubled_delay_s(self._delay_s, self._first_s, self._longest_s)
+        return self._delay_s
 
     def reset(self) -> None:
         """Return to the first delay, because an attempt has succeeded."""
-        self._delay_s = self._first_s
+        self._delay_s = 0.0

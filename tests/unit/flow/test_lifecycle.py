@@ -27,7 +27,7 @@ from kombu.exceptions import EncodeError
 from celeriac import Batch, Breaker, Debounce, Plan, Policy, Unique, create_app, send_many, tell, wait_for
 from celeriac.app.pending import PendingTasks, predecessors
 from celeriac.control.broker import queue_reports_without_dead_letter_counts
-from celeriac.control.rescheduling import reschedule
+from celeriac.control.rescheduling import reschedule, rewrite_delayed_task
 from celeriac.control.why import explain
 from celeriac.coordination.permits import LimitDueForSweep
 from celeriac.errors import CommandError, CoordinationUnavailable, QueueFull
@@ -47,7 +47,6 @@ from celeriac.publish.publisher import Publisher
 from celeriac.security.encryption import new_key
 from celeriac.tasks.policy import apply_policies_to_all_tasks
 from celeriac.testing.inline import InlineWorker
-from celeriac.worker.delayed import rewrite_delayed_task
 from servers.messages import take_all
 from servers.redis_server import running_redis
 from servers.waiting import eventually

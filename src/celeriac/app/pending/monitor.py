@@ -15,6 +15,12 @@ if TYPE_CHECKING:
     from celery import Celery
 
 
+def count_ready_tasks(plan: Plan, app: Celery) -> PendingCounts:
+    """Count the tasks that are ready for a worker, on connections that are closed afterwards."""
+    with PendingTasks(plan, lambda: app) as pending:
+        return pending.count(["ready"])
+
+
 class PendingTaskCounter:
     """Counts all stores concurrently, so that a store that hangs cannot hide the others. Thread-safe."""
 

@@ -173,7 +173,7 @@ def _flow_conditions(context: ConsoleContext) -> Iterator[Problem]:
     if paused := sum(
         not target.startswith("queue:") for target in reads.read_active_pauses(context).value or ()
     ):
-        title = f"{format_count(paused, 'task or key pause')} {'is' if paused == 1 else 'are'} active."
+        title = f"{format_count(paused, 'task or key pause', 'is', 'are')} active."
         yield Problem(title=title, link="/limits")
 
 
@@ -194,7 +194,7 @@ def _summarize(overview: Overview) -> Iterator[str]:
         yield f"Could not check: {', '.join(overview.troubles)}."
     if overview.faults is not None and overview.faults.total:
         total = overview.faults.total
-        yield f"{format_count(total, 'dead task')} {'needs' if total == 1 else 'need'} attention."
+        yield f"{format_count(total, 'dead task', 'needs', 'need')} attention."
     if overview.findings:
         yield f"The health checks found {format_count(len(overview.findings), 'problem')}."
 

@@ -21,7 +21,7 @@ from celeriac.doctor.snapshot import SystemSnapshot
 from celeriac.plan import Plan, policy_for
 from celeriac.redaction import shell_quote
 from celeriac.system.alive import process_may_be_alive
-from celeriac.units import format_count, format_elapsed_seconds
+from celeriac.units import format_count, format_elapsed_seconds, format_names
 from celeriac_probe import heartbeats
 
 _NEARLY_FULL = 0.9
@@ -276,11 +276,10 @@ def check_workers_know_routed_tasks(snapshot: SystemSnapshot) -> Iterator[Findin
             if name not in known and (policy_for(plan, name).queue or plan.default_queue) in pool.queues
         )
         if missing:
-            more = f" and {len(missing) - _MAX_NAMED_TASKS} more" if len(missing) > _MAX_NAMED_TASKS else ""
             yield Finding(
                 at=f"worker {worker}",
                 subject=Subject("worker", worker),
-                message=f"it does not know {', '.join(missing[:_MAX_NAMED_TASKS])}{more}, which it would receive",
+                message=f"it does not know {format_names(missing, _MAX_NAMED_TASKS)}, which it would receive",
                 fix="restart it, because its code differs from the code on this host",
                 facts={"lacks": len(missing), "knows": sum(not name.startswith("celery.") for name in known)},
             )

@@ -26,6 +26,7 @@ from celeriac.integrations.django.project import project_app
 from celeriac.records import Letter as Recorded
 from celeriac.records import LetterCount, LetterFilter
 from celeriac.redaction import sanitize_line
+from celeriac.units import format_count
 
 _ID = re.compile(r"[0-9a-fA-F-]{4,64}\Z")
 
@@ -170,13 +171,13 @@ def render_action_confirmation_page(
     batch_size = min(number, MAX_LETTERS_PER_ACTION)
     context = {
         **admin.admin_site.each_context(request),
-        "title": f"{action.verb} {format_dead_letter_count(number)}?",
+        "title": f"{action.verb} {format_count(number, 'dead letter')}?",
         "opts": admin.opts,
         "media": admin.media,
         "verb": action.verb,
         "meaning": action.meaning,
         "number": batch_size,
-        "letters": format_dead_letter_count(batch_size),
+        "letters": format_count(batch_size, "dead letter"),
         "left": number - batch_size,
         "limit": f"The oldest {batch_size:,} are processed now. For the rest, repeat this or run"
         f" manage.py celeriac dead {action.name} --all.",
@@ -211,18 +212,15 @@ def apply_action_to_dead_letters(
         left = len(ids) - len(outcome.done) - len(outcome.failed)
         more = f" {left:,} left." if left else ""
         admin.message_user(
-            request, f"{action.done} {format_dead_letter_count(len(outcome.done))}.{more}", messages.SUCCESS
+            request,
+            f"{action.done} {format_count(len(outcome.done), 'dead letter')}.{more}",
+            messages.SUCCESS,
         )
     for failure in outcome.failed[:_MAX_FAILURES_SHOWN]:
         admin.message_user(request, redact_and_escape_text(failure.error), messages.ERROR)
     if len(outcome.failed) > _MAX_FAILURES_SHOWN:
         rest = len(outcome.failed) - _MAX_FAILURES_SHOWN
         admin.message_user(request, f"… and {rest:,} more failed.", messages.ERROR)
-
-
-def format_dead_letter_count(number: int) -> str:
-    """Format a count, such as "3 dead letters"."""
-    return "1 dead letter" if number == 1 else f"{number:,} dead letters"
 
 
 def _count_by_task_reason_and_queue(rows: DeadLetterQuerySet) -> list[tuple[str, ...]]:

@@ -19,14 +19,13 @@ from ruamel.yaml import YAML
 from ruamel.yaml.error import YAMLError
 
 from celeriac.errors import AdoptError
-from celeriac.onboarding.adopting.launchers import find_program_that_wraps_celery
 from celeriac.onboarding.adopting.multi import expand_multi_command
 from celeriac.onboarding.adopting.services import (
     ServiceCommand,
     read_supervisord_commands,
     read_systemd_commands,
 )
-from celeriac.onboarding.adopting.shell import find_celery_commands
+from celeriac.onboarding.adopting.shell import find_celery_commands, find_program_that_wraps_celery
 
 _SCRIPT_NAME_PREFIXES = ("Procfile", "Makefile", "Dockerfile", "start", "run", "justfile", "entrypoint")
 _SCRIPT_SUFFIXES = (".sh", ".yml", ".yaml", ".conf", ".service", ".ini", ".toml", ".json", ".mk", ".bash")

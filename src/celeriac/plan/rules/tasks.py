@@ -10,7 +10,7 @@ from celeriac.plan.brokers import scheme_of
 from celeriac.plan.model import Plan, is_glob
 from celeriac.plan.report import ProblemReport, truncate_text
 from celeriac.plan.tables.tasks import Policy, Retry
-from celeriac.units import format_duration
+from celeriac.units import format_approximate_duration, format_duration
 
 _DOTTED_PATH = re.compile(r"[^\W\d]\w*(\.[^\W\d]\w*)+\Z")
 
@@ -113,7 +113,7 @@ def _check_retries_fit_within_expiry(report: ProblemReport, glob: str, policy: P
     longest = max_total_retry_delay(retry)
     if policy.expires is None or (longest is not None and longest <= policy.expires):
         return
-    span = "are unlimited" if longest is None else f"may take {_format_approximate_duration(longest)}"
+    span = "are unlimited" if longest is None else f"may take {format_approximate_duration(longest)}"
     report.add(
         ("tasks", glob, "expires"),
         "PLAN-045",
@@ -123,14 +123,6 @@ def _check_retries_fit_within_expiry(report: ProblemReport, glob: str, policy: P
         severity="warning",
         needs=[("tasks", glob, "retry")],
     )
-
-
-def _format_approximate_duration(span: timedelta) -> str:
-    seconds = span.total_seconds()
-    for unit, size in (("d", 86_400), ("h", 3600), ("m", 60)):
-        if seconds >= 2 * size:
-            return f"about {seconds / size:.0f}{unit}"
-    return format_duration(span)
 
 
 def _check_task_result_settings(plan: Plan, report: ProblemReport) -> None:

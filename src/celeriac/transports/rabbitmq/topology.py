@@ -20,6 +20,7 @@ from amqp.protocol import queue_declare_ok_t  # type: ignore[import-untyped]
 
 from celeriac.compat.amqp import NonBlockingPassiveDeclare
 from celeriac.events import emit
+from celeriac.system.backoff import doubled_delay_s
 from celeriac.transports.rabbitmq.identity import get_or_assign_queue_token, queue_still_has_token
 
 if TYPE_CHECKING:
@@ -353,7 +354,7 @@ class TopologyManager:
         earlier = self._outages.get(queue)
         if earlier is None:
             emit("broker", "rabbitmq.queue_unavailable", queue=queue, error=error)
-        delay_s = min(max(earlier.delay_s * 2 if earlier else 0.0, shortest_s), longest_s)
+        delay_s = doubled_delay_s(earlier.delay_s if earlier else 0.0, shortest_s, longest_s)
         self._outages[queue] = _QueueOutage(str(error), delay_s, time.monotonic() + delay_s)
 
 

@@ -3,7 +3,7 @@
 import sqlalchemy as sa
 from alembic import op
 
-from celeriac.records.faults import fault_id
+from celeriac.records.letter import fault_id
 
 revision = "0003"
 down_revision = "0002"

@@ -8,9 +8,9 @@ from contextlib import closing, contextmanager
 
 from celery import Celery
 
-from celeriac.app.pending import PendingTasks
 from celeriac.events import emit
 from celeriac.history.recorder import RunRecorder
+from celeriac.pending import PendingCounts
 from celeriac.plan import Plan
 from celeriac.records.runs import RunStore
 from celeriac.records.stats import StatsStore
@@ -20,8 +20,12 @@ _TIMEOUT_S = 8.0
 
 
 @contextmanager
-def record_task_history_in_background(plan: Plan, app: Celery) -> Iterator[Callable[[], object]]:
+def record_task_history_in_background(
+    plan: Plan, app: Celery, count_ready: Callable[[Plan, Celery], PendingCounts]
+) -> Iterator[Callable[[], object]]:
     """Record task history and queue depths during the block, if the plan has `[records]`.
+
+    `count_ready` counts the ready tasks. It is an argument because the stores of pending tasks are in a higher layer.
 
     Yields:
         A function that waits until the recorder is listening for events.
@@ -39,7 +43,7 @@ def record_task_history_in_background(plan: Plan, app: Celery) -> Iterator[Calla
             threading.Thread(target=recorder.run, args=(is_listening.set,), name="runs", daemon=True),
             threading.Thread(
                 target=_record_queue_depths_periodically,
-                args=(plan, app, stats, is_stopping),
+                args=(plan, lambda: count_ready(plan, app), stats, is_stopping),
                 name="depths",
                 daemon=True,
             ),
@@ -56,12 +60,11 @@ def record_task_history_in_background(plan: Plan, app: Celery) -> Iterator[Calla
 
 
 def _record_queue_depths_periodically(
-    plan: Plan, app: Celery, stats: StatsStore, is_stopping: threading.Event
+    plan: Plan, count_ready: Callable[[], PendingCounts], stats: StatsStore, is_stopping: threading.Event
 ) -> None:
     while not is_stopping.is_set():
         try:
-            with PendingTasks(plan, lambda: app) as pending:
-                counts = pending.count(["ready"])
+            counts = count_ready()
             # An unknown depth is left out, so that the chart has a gap instead of a zero.
             depths = {queue: counts.total(queue, "ready") for queue in {*plan.queues, *counts.queues}}
             stats.record_queue_depths({queue: depth for queue, depth in depths.items() if depth is not None})
