@@ -376,7 +376,7 @@ def app_error_from_import_exception(error: Exception, plan: Plan) -> AppError:
 
 def _missing_module_error(name: str, plan: Plan) -> AppError:
     from celeriac.app.loading import list_top_level_project_modules
-    from celeriac.cli.output import closest_match
+    from celeriac.plan.report import closest_match
 
     known = list_top_level_project_modules(plan.folder)
     close = None if "." in name else closest_match(name, known)

@@ -130,7 +130,7 @@ class LazyCommandGroup(click.Group):
         try:
             return super().resolve_command(ctx, args)
         except click.UsageError as error:
-            from celeriac.cli.output import closest_match
+            from celeriac.plan.report import closest_match
 
             close = closest_match(args[0], COMMANDS)
             if close:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import atexit
-import difflib
 import json
 import os
 import sys
@@ -30,7 +29,6 @@ if TYPE_CHECKING:
     from celeriac.plan import Plan
 
 __all__ = [
-    "closest_match",
     "describe_broker",
     "echo",
     "echo_unredacted",
@@ -193,11 +191,6 @@ def _print_wrapped_table(
 def describe_broker(plan: Plan) -> str:
     """Return the redacted broker URL, with the reason it was selected if the plan lists several."""
     return redacted_url(plan.broker) + (f" ({plan.because})" if plan.because else "")
-
-
-def closest_match(word: str, known: Iterable[str]) -> str | None:
-    """Return the known word that is most similar to a misspelled one, or None."""
-    return next(iter(difflib.get_close_matches(word, list(known), n=1, cutoff=0.6)), None)
 
 
 #: How often progress is printed when the output is not a terminal.

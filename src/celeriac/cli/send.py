@@ -13,7 +13,7 @@ import click
 from celeriac import redaction
 from celeriac.cli.completion import complete_queue_names, complete_task_names
 from celeriac.cli.context import Project, pass_project
-from celeriac.cli.output import closest_match, echo, echo_unredacted, json_option, print_json
+from celeriac.cli.output import echo, echo_unredacted, json_option, print_json
 from celeriac.errors import CeleriacError, CommandError, SuperviseError
 from celeriac.redaction import shell_quote
 
@@ -135,6 +135,7 @@ def send_task(plan: Plan, app: Celery, call: TaskCall, *, unchecked: bool, wait:
     from kombu.exceptions import OperationalError
 
     from celeriac.control.submitting import app_task_names, submit
+    from celeriac.plan.report import closest_match
 
     task = call.task
 

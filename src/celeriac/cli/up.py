@@ -254,7 +254,7 @@ def select_autoscaled_pools(plan: Plan, only: Sequence[str]) -> list[str]:
 
 def unknown_pool_error(name: str, plan: Plan, at: str, others: Sequence[str] = ()) -> CommandError:
     """Return the error for an unknown pool name, with a suggestion if one is similar."""
-    from celeriac.cli.output import closest_match
+    from celeriac.plan.report import closest_match
 
     known = [*plan.pools, *others]
     close = closest_match(name, known)

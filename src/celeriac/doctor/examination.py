@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterable, Sequence
-from difflib import get_close_matches
 from typing import TYPE_CHECKING
 
 import msgspec
@@ -19,6 +18,7 @@ from celeriac.doctor.snapshot import (
 )
 from celeriac.errors import CeleriacError, CommandError
 from celeriac.plan import Plan
+from celeriac.plan.report import closest_match
 
 if TYPE_CHECKING:
     from celery import Celery
@@ -107,12 +107,12 @@ def select_rules(named: Sequence[str]) -> tuple[DoctorRule, ...]:
     for name in named:
         if not any(name in (rule.code, rule.name) for rule in RULES):
             known = [rule.name for rule in RULES]
-            close = get_close_matches(name, [*known, *(rule.code for rule in RULES)], n=1)
+            close = closest_match(name, [*known, *(rule.code for rule in RULES)])
             raise CommandError(
                 "UP-060",
                 f'there is no rule "{name}".',
                 known=known,
-                fix=f'write "{close[0]}"' if close else "see docs/reference/doctor.md",
+                fix=f'write "{close}"' if close else "see docs/reference/doctor.md",
             )
     return tuple(rule for rule in RULES if not named or {rule.code, rule.name} & set(named))
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import difflib
 from collections import Counter
 from collections.abc import Iterable
+from itertools import islice
 from typing import Protocol
 
 from celeriac.errors import PlanError, Severity
@@ -16,8 +17,10 @@ PlanPath = tuple[str | int, ...]
 #: Bounds the output and the work for a badly broken file.
 _MAX_PROBLEMS = 100
 _MAX_KNOWN = 30
-#: Fuzzy matching is slow for long names.
+#: Fuzzy matching is slow for long names, and for a large plan with many problems.
 _MAX_FUZZY_MATCH_CHARS = 64
+_MAX_FUZZY_MATCH_NAMES = 1000
+_MIN_SIMILARITY = 0.6
 
 
 class PlanLocations(Protocol):
@@ -154,16 +157,23 @@ def _omitted_problems_error(count: int, severity: Severity, at: str) -> PlanErro
 
 def closest_match(name: str, known: Iterable[str]) -> str | None:
     """Return the known name that is most similar to `name`, or None if none is close."""
-    if len(name) > _MAX_FUZZY_MATCH_CHARS:
-        return None
-    candidates = [candidate for candidate in known if len(candidate) <= _MAX_FUZZY_MATCH_CHARS]
-    close = difflib.get_close_matches(name, candidates[:1000], n=1)
-    return close[0] if close else None
+    score, closest = max(((_similarity(name, other), other) for other in known), default=(0.0, None))
+    return closest if score >= _MIN_SIMILARITY else None
+
+
+def _similarity(name: str, other: str) -> float:
+    # A shared module path would make any two task names similar.
+    while (dot := name.find(".")) >= 0 and other.startswith(name[: dot + 1]):
+        name, other = name[dot + 1 :], other[dot + 1 :]
+    if max(len(name), len(other)) > _MAX_FUZZY_MATCH_CHARS:
+        return 0.0
+    matcher = difflib.SequenceMatcher(None, other, name)
+    return matcher.ratio() if matcher.quick_ratio() >= _MIN_SIMILARITY else 0.0
 
 
 def spelling_suggestion_or_fix(name: str, known: Iterable[str], otherwise: str) -> str:
     """Return the fix for an unknown name: a spelling suggestion if there is one, followed by `otherwise`."""
-    close = closest_match(name, known)
+    close = closest_match(name, islice(known, _MAX_FUZZY_MATCH_NAMES))
     return f'write "{close}", or {otherwise}' if close else otherwise
 
 

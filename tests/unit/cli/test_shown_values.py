@@ -7,10 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from celeriac.cli.output import closest_match, format_elapsed_seconds, print_json, print_table
+from celeriac.cli.output import format_elapsed_seconds, print_json, print_table
 from celeriac.cli.send import parse_json_or_text, parse_kwargs
 from celeriac.errors import CommandError
 from celeriac.plan import Queue
+from celeriac.plan.report import closest_match
 
 
 @pytest.mark.parametrize(
@@ -50,6 +51,15 @@ def test_table_cells_are_not_interpreted_as_markup(capsys):
 def test_spelling_is_suggested_only_for_a_close_match():
     assert closest_match("shop.ad", ["shop.add", "shop.fail"]) == "shop.add"
     assert closest_match("xyz", ["shop.add"]) is None
+
+
+def test_a_shared_module_does_not_make_two_task_names_similar():
+    known = ["shop.billing.tasks.add", "shop.billing.tasks.send_invoice"]
+
+    assert closest_match("shop.billing.tasks.cleanup", known) is None
+    assert closest_match("shop.billing.tasks.send_invoices", known) == known[1]
+    assert closest_match("shop.biling.tasks.add", known) == known[0]
+    assert closest_match("billing.tasks.add", known) == known[0]
 
 
 @pytest.mark.parametrize(

@@ -6,13 +6,13 @@ import hashlib
 import json
 import re
 from collections.abc import Iterable, Mapping
-from difflib import get_close_matches
 from pathlib import Path
 
 import msgspec
 
 from celeriac.errors import ScaffoldError
 from celeriac.origin import read_install_source
+from celeriac.plan.report import closest_match
 
 ANSWERS_FILE = ".copier-answers.yml"
 
@@ -165,8 +165,8 @@ def validate_template_options(answers: TemplateOptions) -> TemplateOptions:
 
 def _suggest_spelling_fix(word: str, known: Iterable[str]) -> str:
     known = list(known)
-    close = get_close_matches(word, known, n=1)
-    return f'write "{close[0]}"' if close else "choose one of them"
+    close = closest_match(word, known)
+    return f'write "{close}"' if close else "choose one of them"
 
 
 def _strip_worker_and_celery_from_name(name: str) -> str:

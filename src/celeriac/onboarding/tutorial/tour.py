@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from difflib import get_close_matches
 
 from celeriac.errors import TutorialError
 from celeriac.onboarding.tutorial.processes import exit_if_signalled
 from celeriac.onboarding.tutorial.session import TutorialSession
 from celeriac.onboarding.tutorial.steps import failures, queues, schedules
+from celeriac.plan.report import closest_match
 
 
 @dataclass(frozen=True)
@@ -73,13 +73,13 @@ def select_steps(names: Sequence[str]) -> tuple[TutorialStep, ...]:
     known = [step.name for step in STEPS]
     for name in names:
         if name not in known:
-            close = get_close_matches(name, known, n=1)
+            close = closest_match(name, known)
             raise TutorialError(
                 "TUTOR-002",
                 f'there is no step "{name}".',
                 at="--step",
                 known=known,
-                fix=f'write "{close[0]}"' if close else "use one of the known steps",
+                fix=f'write "{close}"' if close else "use one of the known steps",
             )
     return tuple(step for step in STEPS if not names or step.name in names)
 
