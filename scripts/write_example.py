@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from celeriac.onboarding.scaffold import read_copier_answers_file
+from celeriac.onboarding.scaffold.answers import read_copier_answers_file
 from celeriac.onboarding.scaffold.files import render_project_files
 
 FOLDER = Path(__file__).resolve().parents[1] / "examples" / "worker-celery-etl"

@@ -7,11 +7,11 @@ from dataclasses import dataclass
 from typing import Protocol
 
 from benchmarks.autoscale.arrivals import ArrivalPattern
-from celeriac.executors.autoscale import (
+from celeriac.executors.autoscale import ScalingBounds
+from celeriac.executors.autoscale.controller import ArrivalRateAndDurationEstimator
+from celeriac.executors.autoscale.decision import (
     ArrivalRateAndDuration,
-    ArrivalRateAndDurationEstimator,
     QueueBacklog,
-    ScalingBounds,
     ScalingState,
     ScalingTiming,
     WorkloadDemand,

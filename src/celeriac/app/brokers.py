@@ -15,7 +15,7 @@ from celeriac.app.choice import BrokerSelection, new_broker_selection
 from celeriac.errors import AppError, redacted
 from celeriac.events import emit
 from celeriac.plan import Plan
-from celeriac.transports.registry import PROBE_TIMEOUT_S, check_writable, probe_broker
+from celeriac.transports.registry import check_writable, probe_broker
 from celeriac.transports.settings import CONNECTION_SETTINGS, BrokerSettings
 
 #: Forces the selection of a broker, given by its redacted URL. `up` sets it for its children.
@@ -186,13 +186,6 @@ def _install_broker_mismatch_warning(plan: Plan, selection: BrokerSelection) -> 
             emit("app", "broker.differs", broker=selection.broker, theirs=active.broker, pid=active.pid)
 
     signals.before_task_publish.connect(warn_if_workers_use_other_broker, weak=False)
-
-
-def broker_unreachable_reason(
-    url: str, folder: Path, timeout_s: float = PROBE_TIMEOUT_S, options: Mapping[str, Any] | None = None
-) -> str | None:
-    """Return the reason why the broker at `url` cannot be reached, or None if it responds."""
-    return probe_broker(BrokerSettings(url, folder, {"broker_transport_options": options}), timeout_s)
 
 
 def supports_remote_control(app: Celery) -> bool:

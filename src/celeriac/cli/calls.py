@@ -3,20 +3,21 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Iterator, Sequence
-from typing import TYPE_CHECKING, Any, TypeVar
+from collections.abc import Iterator, Sequence
+from typing import TYPE_CHECKING, Any
 
 import click
 
 from celeriac.cli.letters import require_type
+from celeriac.cli.output import combine_options
 from celeriac.redaction import shell_quote
 
 if TYPE_CHECKING:
     from celeriac.deadletters import CallEdit, DecodedCall
 
-F = TypeVar("F", bound=Callable[..., Any])
 
-_OPTIONS = (
+#: The options that `call_edit_from_options` reads.
+add_call_edit_options = combine_options(
     click.option("--args", "args_json", metavar="JSON", help="New positional arguments, like '[\"a\", 1]'."),
     click.option(
         "--kwargs", "kwargs_json", metavar="JSON", help="New keyword arguments, like '{\"price\": 12}'."
@@ -29,13 +30,6 @@ _OPTIONS = (
         help="Set one argument to a JSON or text value, such as args.0=5 or kwargs.row.price=12. May be repeated.",
     ),
 )
-
-
-def add_call_edit_options(command: F) -> F:
-    """Add the options that `call_edit_from_options` reads to a command."""
-    for option in reversed(_OPTIONS):
-        command = option(command)
-    return command
 
 
 def call_edit_from_options(

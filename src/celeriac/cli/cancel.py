@@ -13,7 +13,14 @@ from celeriac.cli.calls import add_call_edit_options, call_edit_from_options
 from celeriac.cli.completion import complete_queue_names, complete_task_names
 from celeriac.cli.context import Project, pass_observing_project, pass_project
 from celeriac.cli.letters import DurationParam
-from celeriac.cli.output import confirm_bulk_action, echo, json_option, print_json, progress_reporter
+from celeriac.cli.output import (
+    confirm_bulk_action,
+    echo,
+    json_option,
+    print_json,
+    progress_reporter,
+    yes_option,
+)
 from celeriac.cli.schedule import FutureTimeParam
 from celeriac.redaction import shell_quote
 from celeriac.units import format_count
@@ -48,7 +55,7 @@ _UUID_PREFIX = re.compile(r"[0-9a-f]{6,8}|(?=.{9,35}$)[0-9a-f]{8}-[0-9a-f-]*")
 )
 @click.option("--running", is_flag=True, help="With a filter, also cancel tasks that workers are holding.")
 @click.option("--dry-run", is_flag=True, help="Print how many tasks would be cancelled, and change nothing.")
-@click.option("--yes", "-y", is_flag=True, help="Do not ask for confirmation.")
+@yes_option
 @json_option
 @pass_observing_project
 def cancel_command(
@@ -144,7 +151,7 @@ def _print_warnings(problems: Sequence[str]) -> None:
 @click.command()
 @click.argument("queue", shell_complete=complete_queue_names)
 @click.option("--dry-run", is_flag=True, help="Print how many tasks would be deleted, and change nothing.")
-@click.option("--yes", "-y", is_flag=True, help="Do not ask for confirmation.")
+@yes_option
 @json_option
 @pass_observing_project
 def purge_command(project: Project, queue: str, *, dry_run: bool, yes: bool, as_json: bool) -> int:

@@ -32,6 +32,7 @@ from celeriac.cli.output import (
     print_json,
     print_table,
     progress_reporter,
+    yes_option,
 )
 from celeriac.redaction import shell_quote
 from celeriac.system.private_files import make_private_file
@@ -160,7 +161,6 @@ def _has_no_filter_options(options: dict[str, Any]) -> bool:
 
 
 _ALL_OPTION = click.option("--all", "everything", is_flag=True, help="Select all unresolved letters.")
-_YES_OPTION = click.option("--yes", "-y", is_flag=True, help="Do not ask for confirmation.")
 _DRY_RUN_OPTION = click.option(
     "--dry-run", is_flag=True, help="Show what would happen, without changing anything."
 )
@@ -204,7 +204,7 @@ _MAX_PRINTED_FAILURES = 20
     "--force", is_flag=True, help="Repeat interrupted replays, even if their tasks may have been sent."
 )
 @_DRY_RUN_OPTION
-@_YES_OPTION
+@yes_option
 @json_option
 @pass_project
 def replay_dead_letters(
@@ -260,7 +260,7 @@ def replay_dead_letters(
 @add_filter_options
 @_ALL_OPTION
 @_DRY_RUN_OPTION
-@_YES_OPTION
+@yes_option
 @json_option
 @pass_project
 def discard_dead_letters(

@@ -8,17 +8,23 @@ import os
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from datetime import timedelta
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import click
 
 from celeriac.cli.completion import complete_queue_names, complete_task_names
 from celeriac.cli.context import Project
-from celeriac.cli.output import echo, format_elapsed_seconds, print_name_value_pairs, print_table
+from celeriac.cli.output import (
+    combine_options,
+    echo,
+    format_elapsed_seconds,
+    print_name_value_pairs,
+    print_table,
+)
 from celeriac.errors import BrokerError
 from celeriac.message.wire import REASONS
 from celeriac.redaction import sanitize, sanitize_line, to_redacted_json
@@ -29,8 +35,6 @@ if TYPE_CHECKING:
     from celeriac.deadletters import CallEdit
     from celeriac.records import Letter, LetterFilter
 
-
-F = TypeVar("F", bound=Callable[..., Any])
 
 STATES = ("waiting", "replaying", "replayed", "discarded")
 
@@ -49,7 +53,8 @@ class DurationParam(click.ParamType):
             self.fail(str(error), param, ctx)
 
 
-_OPTIONS = (
+#: A command must pass the values of these options to `letter_filter_from_options`.
+add_filter_options = combine_options(
     click.option(
         "--task",
         metavar="GLOB",
@@ -65,20 +70,11 @@ _OPTIONS = (
 )
 
 
-def add_filter_options(function: F) -> F:
-    """Add the filter options to a command, which must pass their values to `letter_filter_from_options`."""
-    for option in reversed(_OPTIONS):
-        function = option(function)
-    return function
-
-
-def add_state_option(function: F) -> F:
-    """Add the `--state` option to a command."""
-    return click.option(
-        "--state",
-        type=click.Choice([*STATES, "all"]),
-        help="Filter by state. The default is waiting and replaying.",
-    )(function)
+add_state_option = click.option(
+    "--state",
+    type=click.Choice([*STATES, "all"]),
+    help="Filter by state. The default is waiting and replaying.",
+)
 
 
 def letter_filter_from_options(state: str | None = None, **options: Any) -> LetterFilter:

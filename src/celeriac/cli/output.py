@@ -10,6 +10,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from datetime import timedelta
+from functools import reduce
 from typing import TYPE_CHECKING, Any, TextIO, TypeVar
 
 import click
@@ -46,6 +47,14 @@ _COLUMN_GAP = "   "
 _MAX_WRAPPED_ROWS = 500
 
 F = TypeVar("F", bound=Callable[..., Any])
+
+
+def combine_options(*options: Callable[[Any], Any]) -> Callable[[F], F]:
+    """Return one decorator that adds the options to a command, in this order."""
+    return lambda command: reduce(lambda decorated, option: option(decorated), reversed(options), command)
+
+
+yes_option = click.option("--yes", "-y", is_flag=True, help="Do not ask for confirmation.")
 
 
 def json_option(function: F) -> F:

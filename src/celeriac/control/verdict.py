@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import time
-from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any, Literal
 
 from celeriac.control.results import BackendResult
@@ -262,11 +261,8 @@ def strip_final_punctuation(error: str) -> str:
 
 def _format_finish_time(done: object) -> str:
     # Backends return text or a datetime, with or without a time zone.
-    try:
-        moment = datetime.fromisoformat(str(done))
-    except ValueError:
-        return str(done)
-    return format_local_time((moment if moment.tzinfo else moment.replace(tzinfo=UTC)).timestamp())
+    at = parse_timestamp(str(done))
+    return str(done) if at is None else format_local_time(at)
 
 
 def _format_n_times_suffix(count: int) -> str:

@@ -13,6 +13,7 @@ from celeriac.deploy.secrets import contains_secret
 from celeriac.deploy.units import celeriac_render_command_text, has_purge_at_start_queues
 from celeriac.plan import Plan, Variable
 from celeriac.plan.reading import URL_OVERRIDE_VARIABLES
+from celeriac.plan.rules.deploying import VARIABLE_KEYS
 from celeriac.plan.topology import FLOWER, flower_settings_by_process_name
 from celeriac.redaction import has_named_secret
 
@@ -27,14 +28,12 @@ _KINDS: dict[str, ServerKind] = {
 }
 #: The plan keys that contain a server URL.
 _URL_KEYS = ("broker", "results", "state", "coordination")
-_LOCAL_HOSTS = ("localhost", "127.0.0.1", "::1")
+LOCAL_HOSTS = ("localhost", "127.0.0.1", "::1")
 PASSWORD_VARIABLES: dict[ServerKind, str] = {
     "redis": "REDIS_PASSWORD",
     "rabbitmq": "RABBITMQ_PASSWORD",
     "postgres": "POSTGRES_PASSWORD",
 }
-#: The `[deploy]` keys that list the application's own variables.
-_APPLICATION_VARIABLE_KEYS = ("variables", "secrets", "optional")
 _PORTS: dict[ServerKind, int] = {"redis": 6379, "rabbitmq": 5672, "postgres": 5432}
 
 
@@ -87,7 +86,7 @@ def _iter_servers_with_localhost_urls(plan: Plan) -> Iterator[ComposeManagedServ
         if kind is None:
             continue
         parts = urlsplit(url)
-        if parts.hostname in (*_LOCAL_HOSTS, kind, None):
+        if parts.hostname in (*LOCAL_HOSTS, kind, None):
             schema = re.search(r"(?:\A|&)(schema=\w+)", parts.query)
             yield ComposeManagedServer(
                 key=key,
@@ -125,7 +124,7 @@ def env_variables_to_forward(
     for variable in _env_variables_not_referenced_by_plan(plan):
         found.setdefault(variable.name, variable)
     known = {env_variable_for_url_key(plan, key) for key in overridden_keys}
-    for key in _APPLICATION_VARIABLE_KEYS:
+    for key in VARIABLE_KEYS:
         for name in getattr(plan.deploy, key):
             before = found.get(name, Variable(name=name, default=""))
             if name != "CELERIAC_ENV":

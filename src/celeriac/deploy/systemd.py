@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import re
-
 from celeriac.deploy.units import (
     DeploymentUnit,
     deployment_units,
@@ -15,10 +13,9 @@ from celeriac.deploy.units import (
 from celeriac.deploy.yaml import CommentedValue
 from celeriac.errors import CANNOT_START
 from celeriac.plan import Plan
+from celeriac.plan.rules.deploying import USER_NAME
 from celeriac.plan.topology import to_dns_label
 
-#: A user name that both useradd and systemd accept.
-_USER = re.compile(r"[a-z_][a-z0-9_-]{0,31}\Z")
 _SERVICE = """[Unit]
 Description={title} of {name}
 PartOf={name}.target
@@ -122,7 +119,7 @@ def host_project_folder(plan: Plan) -> str:
 def system_user_name(plan: Plan) -> str:
     """Return the system user that runs the processes."""
     name = plan.name.lower().replace(".", "-")
-    return plan.deploy.user or (name if _USER.match(name) else f"u-{to_dns_label(plan.name, 30)}")
+    return plan.deploy.user or (name if USER_NAME.match(name) else f"u-{to_dns_label(plan.name, 30)}")
 
 
 def _service_unit_file(plan: Plan, unit: DeploymentUnit) -> str:

@@ -7,17 +7,7 @@ The rules in `rules/` share the readings of one `SystemSnapshot`. Each reading i
 and they share one deadline. If a reading fails, only the rules that need it are skipped.
 """
 
-from celeriac.doctor.examination import DoctorReport, SkippedRule, run_rules, select_rules
-from celeriac.doctor.finding import DoctorRule, Finding, Level, Remedy, Subject
+from celeriac.doctor.examination import DoctorReport, run_rules, select_rules
+from celeriac.doctor.finding import Finding, Remedy, Subject
 
-__all__ = [
-    "DoctorReport",
-    "DoctorRule",
-    "Finding",
-    "Level",
-    "Remedy",
-    "SkippedRule",
-    "Subject",
-    "run_rules",
-    "select_rules",
-]
+__all__ = ["DoctorReport", "Finding", "Remedy", "Subject", "run_rules", "select_rules"]

@@ -14,6 +14,7 @@ from celeriac.app.pending.revoking import to_kombu_message
 from celeriac.compat.sending import describe_argument_mismatch
 from celeriac.deadletters import DecodedCall, Letter
 from celeriac.errors import WrongCall
+from celeriac.message.codec import body_to_bytes
 from celeriac.pending import StoredMessage
 from celeriac.tasks.batched import is_batched, require_single_call_argument
 
@@ -38,7 +39,7 @@ class Call(NamedTuple):
 def as_letter(stored: StoredMessage) -> Letter:
     """Return a pending message in the form that `decode_call` reads."""
     message: Any = to_kombu_message(stored)
-    body = message.body.encode() if isinstance(message.body, str) else bytes(message.body or b"")
+    body = body_to_bytes(message.body)
     return Letter(
         id="",
         reason="",

@@ -154,3 +154,8 @@ def republishable(
         queue,
         arguments={"mandatory": bool(exchange), "immediate": False},
     )
+
+
+def body_to_bytes(body: Any) -> bytes:
+    """Return a message's body as bytes. Text is encoded as UTF-8, even if it contains lone surrogates."""
+    return body.encode("utf-8", "surrogatepass") if isinstance(body, str) else bytes(body or b"")

@@ -11,7 +11,7 @@ from celeriac.pending.results import (
     TaskScanResult,
     UnavailableStore,
 )
-from celeriac.pending.states import BlockedReason, FinishedState, PendingState, TaskState
+from celeriac.pending.states import BlockedReason, FinishedState, PendingState
 from celeriac.pending.store import (
     PendingCount,
     PendingStore,
@@ -37,7 +37,6 @@ __all__ = [
     "TaskLookupResult",
     "TaskRemovalResult",
     "TaskScanResult",
-    "TaskState",
     "UnavailableStore",
     "UnsupportedOperation",
 ]

@@ -13,7 +13,6 @@ PendingState = Literal[
 
 FinishedState = Literal["succeeded", "failed", "dead", "revoked", "expired", "merged"]
 
-TaskState = Literal[PendingState, FinishedState]
 
 BlockedReason = Literal[
     "concurrency",

@@ -74,16 +74,10 @@ def read_plan(
         ["CELERIAC_ENV", *URL_OVERRIDE_VARIABLES.values(), *(variable.name for variable in referenced)],
     )
     environment = env or variables.get("CELERIAC_ENV") or None
-    overrides = {key: name for key, name in URL_OVERRIDE_VARIABLES.items() if variables.get(name)}
     report = ProblemReport(document.key_locations(environment))
     report.merge(layout_report)
     unexpanded = _merge_environment_overrides(document, environment, report)
-    values = expand_variables(
-        {key: unexpanded[key] for key in unexpanded if key not in overrides}, variables, (), report
-    )
-    values.update(
-        {key: VariableExpandedString(variables[name], f"${{{name}}}") for key, name in overrides.items()}
-    )
+    values = _apply_variables(unexpanded, variables, report)
     fields = PlanValueConverter(report).convert_plan(values)
     folder = document.source.parent
     plan = Plan(
@@ -203,18 +197,24 @@ def plan_from_mapping(
     """
     variables = os.environ if environ is None else environ
     report = ProblemReport(PythonPlanLocations())
-    overrides = {key: name for key, name in URL_OVERRIDE_VARIABLES.items() if variables.get(name)}
-    unexpanded = _to_toml_types(values)
-    expanded = expand_variables(
-        {key: unexpanded[key] for key in unexpanded if key not in overrides}, variables, (), report
-    )
-    expanded.update(
-        {key: VariableExpandedString(variables[name], f"${{{name}}}") for key, name in overrides.items()}
-    )
+    expanded = _apply_variables(_to_toml_types(values), variables, report)
     plan = Plan(**PlanValueConverter(report).convert_plan(expanded), folder=folder)
     run_validation_rules(plan, report)
     report.raise_errors()
     return plan
+
+
+def _apply_variables(
+    values: Mapping[str, Any], variables: Mapping[str, str], report: ProblemReport
+) -> dict[str, Any]:
+    """Expand the variables in a plan's values, and replace the URLs that the environment overrides."""
+    overrides = {
+        key: VariableExpandedString(variables[name], f"${{{name}}}")
+        for key, name in URL_OVERRIDE_VARIABLES.items()
+        if variables.get(name)
+    }
+    kept = {key: value for key, value in values.items() if key not in overrides}
+    return {**expand_variables(kept, variables, (), report), **overrides}
 
 
 def _to_toml_types(value: Any) -> Any:

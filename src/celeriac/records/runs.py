@@ -428,11 +428,6 @@ _decoder = msgspec.json.Decoder(tuple[RunEvent, ...])
 _encode = msgspec.json.Encoder().encode
 
 
-def run_to_row(run: Run) -> dict[str, Any]:
-    """Convert a run to a row of `schema.runs`."""
-    return dict(zip(_names, _to_column_values(run, compute_run_outcome(run)), strict=True))
-
-
 def _to_column_values(run: Run, outcome: RunOutcome) -> tuple[Any, ...]:
     return (
         run.task_id,

@@ -12,6 +12,7 @@ from kombu.serialization import dumps, loads, prepare_accept_content
 
 from celeriac.errors import MessageRefused, SecurityError
 from celeriac.message import TaskMessage, wire
+from celeriac.message.codec import body_to_bytes
 from celeriac.plan import Plan, Policy, Security, uses_message_security
 from celeriac.security.encryption import KeyRing, parse_key_ring, serialize_authenticated_headers
 from celeriac.security.signing import SigningIdentity, TrustedSenders, load_signing_identity
@@ -171,7 +172,7 @@ class MessageGuard:
         headers = _without_security_headers(plain.headers)
         tasks = self._strip_security_headers_and_list_tasks(headers, self._deserialize_body_or_none(plain))
         encoded = EncodedBody(
-            _to_bytes(plain.body), plain.content_type or "", plain.content_encoding or "binary", None
+            body_to_bytes(plain.body), plain.content_type or "", plain.content_encoding or "binary", None
         )
         done = self._encrypt_and_sign(tasks, encoded, headers, plain.properties)
         return TaskMessage(done.body, done.content_type, done.content_encoding, headers, plain.properties)
@@ -217,7 +218,7 @@ class MessageGuard:
 
     def _verify_and_decrypt(self, received: TaskMessage) -> tuple[TaskMessage, str | None]:
         """Return the decrypted message and the name of its signer, which is None if no signature was required."""
-        headers, body_bytes = received.headers, _to_bytes(received.body)
+        headers, body_bytes = received.headers, body_to_bytes(received.body)
         sender = None
         if self._trusted_senders is not None and not (
             received.signature is None and self._accepts_unprotected_messages
@@ -280,10 +281,6 @@ class MessageGuard:
             return loads(message.body, message.content_type, message.content_encoding, accept)
         except Exception:  # the worker's own check reports deserialization errors
             return None
-
-
-def _to_bytes(body: Any) -> bytes:
-    return body.encode("utf-8", "surrogatepass") if isinstance(body, str) else bytes(body or b"")
 
 
 def _serialize_received_authenticated_headers(received: TaskMessage) -> bytes:

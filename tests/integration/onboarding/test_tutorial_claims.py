@@ -7,14 +7,9 @@ from rich.console import Console
 
 from celeriac import create_app
 from celeriac.errors import TutorialError
-from celeriac.onboarding.tutorial import (
-    TaskCall,
-    TutorialScreen,
-    TutorialSession,
-    TutorialTasks,
-    run_steps,
-    select_steps,
-)
+from celeriac.onboarding.tutorial import TaskCall, TutorialScreen, run_steps, select_steps
+from celeriac.onboarding.tutorial.roles import TutorialTasks
+from celeriac.onboarding.tutorial.session import TutorialSession
 
 
 @pytest.fixture

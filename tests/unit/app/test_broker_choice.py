@@ -10,9 +10,10 @@ from pathlib import Path
 import pytest
 
 from celeriac.app import brokers, choice
-from celeriac.app.brokers import broker_unreachable_reason
 from celeriac.errors import AppError, PlanError
 from celeriac.plan import Plan, check, read_plan
+from celeriac.transports.registry import probe_broker
+from celeriac.transports.settings import BrokerSettings
 from servers.redis_server import free_port
 
 FILE = "sqlite:///.celeriac/broker.db"
@@ -78,8 +79,8 @@ def test_falls_back_to_the_next_broker_with_a_warning(tmp_path, nobody, caplog):
 
 def test_silent_server_times_out(tmp_path):
     with socket.create_server(("127.0.0.1", 0)) as mute:
-        trouble = broker_unreachable_reason(
-            f"redis://127.0.0.1:{mute.getsockname()[1]}/0", tmp_path, timeout_s=0.3
+        trouble = probe_broker(
+            BrokerSettings(f"redis://127.0.0.1:{mute.getsockname()[1]}/0", tmp_path, {}), 0.3
         )
     assert trouble is not None
 

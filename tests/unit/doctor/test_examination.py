@@ -11,7 +11,8 @@ from pathlib import Path
 import pytest
 
 from celeriac.cli.doctor import print_findings
-from celeriac.doctor import DoctorRule, run_rules, select_rules
+from celeriac.doctor import run_rules, select_rules
+from celeriac.doctor.finding import DoctorRule
 from celeriac.doctor.rules import RULES
 from celeriac.doctor.snapshot import LazyBackgroundReading, ReadingUnavailable
 from celeriac.errors import CommandError

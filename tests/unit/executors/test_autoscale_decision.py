@@ -7,12 +7,11 @@ from itertools import pairwise
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from celeriac.executors.autoscale import (
+from celeriac.executors.autoscale import ScalingBounds, ScalingDecision
+from celeriac.executors.autoscale.controller import ArrivalRateAndDurationEstimator
+from celeriac.executors.autoscale.decision import (
     ArrivalRateAndDuration,
-    ArrivalRateAndDurationEstimator,
     QueueBacklog,
-    ScalingBounds,
-    ScalingDecision,
     ScalingState,
     ScalingTiming,
     WorkloadDemand,

@@ -14,7 +14,8 @@ from celeriac.observe.task_events import TaskEventDispatcher
 from celeriac.observe.task_lines import LogLine
 from celeriac.plan import Plan, Records
 from celeriac.records import Tag
-from celeriac.records.runs import run_to_row
+from celeriac.records.run import compute_run_outcome
+from celeriac.records.runs import _to_column_values
 
 SECRET = "zoe.private"
 RULES = [("full", False, True), ("full", True, False), ("redacted", False, False), ("none", False, False)]
@@ -25,7 +26,7 @@ RULES = [("full", False, True), ("full", True, False), ("redacted", False, False
 def test_recorder_stores_text_only_with_full_arguments(arguments, is_encrypted, is_stored, field):
     event = {"type": "task-failed", "uuid": "a", "timestamp": 5.0, "encrypted": is_encrypted, "tags": ["Eu"]}
     run = run_from_event(event | field, arguments)
-    assert (SECRET in str(run_to_row(run))) == is_stored
+    assert (SECRET in str(_to_column_values(run, compute_run_outcome(run)))) == is_stored
     assert run.history[0].detail.tags == (Tag("eu"),)
 
 

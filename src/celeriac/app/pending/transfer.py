@@ -22,7 +22,7 @@ from celeriac.app.pending.revoking import FetchedKombuMessage
 from celeriac.deadletters.publisher import dead_letter_queue
 from celeriac.errors import BrokerUnavailable, CeleriacError
 from celeriac.message import TaskMessage
-from celeriac.message.codec import republishable
+from celeriac.message.codec import body_to_bytes, republishable
 from celeriac.publish.shared import SharedPublisher
 from celeriac.transports.driver import EditableChannel
 from celeriac.transports.generic import summarize_error
@@ -120,8 +120,7 @@ def _consume_messages_in_batches(
 def _copy_message_for_target_broker(fetched: FetchedKombuMessage, *, deduplicates: bool) -> TaskMessage:
     message = fetched.message
     headers = remove_delivery_history_headers(message.headers or {})
-    body = message.body
-    body = body.encode("utf-8", "surrogatepass") if isinstance(body, str) else bytes(body or b"")
+    body = body_to_bytes(message.body)
     if deduplicates:
         moved, stored_as = TaskMessage(headers=headers), message.delivery_info.get("sent_as")
         if stored_as is None:

@@ -17,7 +17,7 @@ from urllib.parse import urlsplit
 
 import msgspec
 
-from celeriac.deploy.env import PASSWORD_VARIABLES, env_variable_for_url_key
+from celeriac.deploy.env import LOCAL_HOSTS, PASSWORD_VARIABLES, env_variable_for_url_key
 from celeriac.deploy.kubernetes.objects import kubernetes_app_name, namespace, service_name
 from celeriac.deploy.units import DeploymentUnit, deployment_units
 from celeriac.deploy.yaml import CommentedValue
@@ -27,7 +27,6 @@ from celeriac.plan.brokers import BROKERS, capabilities_of, scheme_of
 from celeriac.plan.workers import max_worker_concurrency
 from celeriac.transports.registry import load_driver
 
-_LOCAL_HOSTS = ("localhost", "127.0.0.1", "::1")
 #: The secret's key for the Redis address. It is only read if the plan's URL points to localhost.
 REDIS_ADDRESS = "REDIS_ADDRESS"
 #: The secret's key for the Redis ACL user. It is only read if the plan's broker URL has a user name.
@@ -183,7 +182,7 @@ def _redis_triggers(plan: Plan, unit: DeploymentUnit) -> PoolTriggers:
     secrets = {"password": PASSWORD_VARIABLES["redis"]}
     if parts.username:
         secrets["username"] = REDIS_USERNAME
-    if parts.hostname in (*_LOCAL_HOSTS, None):
+    if parts.hostname in (*LOCAL_HOSTS, None):
         secrets["address"] = REDIS_ADDRESS
     else:
         # KEDA runs in another namespace, so a short service name must be qualified.

@@ -6,32 +6,7 @@ workers of a pool. benchmarks/README.md compares it with other algorithms.
 
 from __future__ import annotations
 
-from celeriac.executors.autoscale.controller import (
-    ArrivalRateAndDurationEstimator,
-    QueueSample,
-    ScalingController,
-)
-from celeriac.executors.autoscale.decision import (
-    ArrivalRateAndDuration,
-    QueueBacklog,
-    ScalingBounds,
-    ScalingDecision,
-    ScalingState,
-    ScalingTiming,
-    WorkloadDemand,
-    decide_scaling,
-)
+from celeriac.executors.autoscale.controller import QueueSample, ScalingController
+from celeriac.executors.autoscale.decision import ScalingBounds, ScalingDecision
 
-__all__ = [
-    "ArrivalRateAndDuration",
-    "ArrivalRateAndDurationEstimator",
-    "QueueBacklog",
-    "QueueSample",
-    "ScalingBounds",
-    "ScalingController",
-    "ScalingDecision",
-    "ScalingState",
-    "ScalingTiming",
-    "WorkloadDemand",
-    "decide_scaling",
-]
+__all__ = ["QueueSample", "ScalingBounds", "ScalingController", "ScalingDecision"]

@@ -10,15 +10,7 @@ The options and each file's digest are saved in `.copier-answers.yml`, which cop
 
 from __future__ import annotations
 
-from celeriac.onboarding.scaffold.answers import (
-    ANSWERS_FILE,
-    BROKERS,
-    TEMPLATES,
-    TemplateOptions,
-    default_celeriac_requirement,
-    read_copier_answers_file,
-    validate_template_options,
-)
+from celeriac.onboarding.scaffold.answers import TEMPLATES, TemplateOptions, default_celeriac_requirement
 from celeriac.onboarding.scaffold.files import (
     FileChange,
     generate_project_from_template,
@@ -26,14 +18,10 @@ from celeriac.onboarding.scaffold.files import (
 )
 
 __all__ = [
-    "ANSWERS_FILE",
-    "BROKERS",
     "TEMPLATES",
     "FileChange",
     "TemplateOptions",
     "default_celeriac_requirement",
     "generate_project_from_template",
-    "read_copier_answers_file",
     "update_project_from_template",
-    "validate_template_options",
 ]

@@ -9,26 +9,17 @@ from __future__ import annotations
 
 from celeriac.onboarding.tutorial.processes import install_exit_signal_handlers
 from celeriac.onboarding.tutorial.projects import existing_project_session, sample_project_session
-from celeriac.onboarding.tutorial.roles import ROLES, TaskCall, TutorialTasks, parse_tutorial_task_settings
-from celeriac.onboarding.tutorial.screen import (
-    ContinuePrompt,
-    EnterPrompt,
-    NonInteractivePrompt,
-    TutorialScreen,
-)
-from celeriac.onboarding.tutorial.session import TutorialSession
+from celeriac.onboarding.tutorial.roles import ROLES, TaskCall, parse_tutorial_task_settings
+from celeriac.onboarding.tutorial.screen import EnterPrompt, NonInteractivePrompt, TutorialScreen
 from celeriac.onboarding.tutorial.tour import STEPS, run_steps, select_steps
 
 __all__ = [
     "ROLES",
     "STEPS",
-    "ContinuePrompt",
     "EnterPrompt",
     "NonInteractivePrompt",
     "TaskCall",
     "TutorialScreen",
-    "TutorialSession",
-    "TutorialTasks",
     "existing_project_session",
     "install_exit_signal_handlers",
     "parse_tutorial_task_settings",

@@ -25,13 +25,13 @@ from celeriac_probe.dotenv import decode_file_bytes
 _LABEL = re.compile(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?\Z")
 #: Source: the grammar of references in the distribution project, without digests
 _IMAGE = re.compile(r"[a-z0-9][a-z0-9._/:-]*[a-z0-9](:[A-Za-z0-9_][A-Za-z0-9_.-]{0,127})?\Z")
-_USER = re.compile(r"[a-z_][a-z0-9_-]{0,31}\Z")
+USER_NAME = re.compile(r"[a-z_][a-z0-9_-]{0,31}\Z")
 #: Paths without spaces or other characters that are special in unit files and shells.
 _RELATIVE_FOLDER = re.compile(r"[A-Za-z0-9_][A-Za-z0-9._-]*(/[A-Za-z0-9._-]+)*\Z")
 _FOLDER = re.compile(r"(/[A-Za-z0-9._+@-]+)+\Z")
 
 #: The keys that list the application's own environment variables.
-_VARIABLE_KEYS = ("variables", "secrets", "optional")
+VARIABLE_KEYS = ("variables", "secrets", "optional")
 _VARIABLE_REFERENCE = re.compile(r"\$\{([A-Za-z_][A-Za-z0-9_]*)")
 _VARIABLE = re.compile(r"[A-Za-z_][A-Za-z0-9_]*\Z")
 #: A variable in a `.env` file, including one that is commented out.
@@ -99,7 +99,7 @@ def _check_image_namespace_user_and_folder_syntax(report: ProblemReport, deploy:
     syntax_rules = (
         ("image", _IMAGE, "image name", 'use the form "registry.example/shop:1.4"'),
         ("namespace", _LABEL, "namespace", "use up to 63 lowercase letters, digits and dashes"),
-        ("user", _USER, "user name", "use up to 32 lowercase letters, digits, dashes and underscores"),
+        ("user", USER_NAME, "user name", "use up to 32 lowercase letters, digits, dashes and underscores"),
         (
             "folder",
             _FOLDER,
@@ -136,7 +136,7 @@ def _check_volume_folders_are_inside_project(report: ProblemReport, deploy: Depl
 
 
 def _check_env_variable_names(report: ProblemReport, deploy: Deploy) -> None:
-    for key in _VARIABLE_KEYS:
+    for key in VARIABLE_KEYS:
         for index, name in enumerate(getattr(deploy, key)):
             if not _VARIABLE.match(name):
                 report.add(
@@ -182,7 +182,7 @@ def _warn_of_console_without_authentication(plan: Plan, report: ProblemReport) -
 
 def _warn_of_storage_not_shared_between_hosts(plan: Plan, report: ProblemReport) -> None:
     """Warn about local files in a plan whose broker is shared between hosts."""
-    for key in _VARIABLE_KEYS:
+    for key in VARIABLE_KEYS:
         for index, name in enumerate(getattr(plan.deploy, key)):
             if os.environ.get(name, "").startswith("sqlite:"):
                 report.add(
@@ -220,7 +220,7 @@ def _warn_of_storage_not_shared_between_hosts(plan: Plan, report: ProblemReport)
 
 def _warn_of_dotenv_variables_not_passed_to_containers(plan: Plan, report: ProblemReport) -> None:
     """Warn about variables in `.env` that are not passed to containers."""
-    known = {name for key in _VARIABLE_KEYS for name in getattr(plan.deploy, key)}
+    known = {name for key in VARIABLE_KEYS for name in getattr(plan.deploy, key)}
     if plan.source is not None:
         # Search the whole file, because a variable may be used only by another environment.
         known.update(_VARIABLE_REFERENCE.findall(decode_file_bytes(plan.source.read_bytes())))

@@ -2,17 +2,16 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Mapping
 
 from celeriac.plan.model import Plan
 from celeriac.plan.report import PlanPath, ProblemReport, truncate_text
 from celeriac.plan.rules.addresses import has_shared_broker_but_local_coordination
 from celeriac.plan.rules.names import NAME
+from celeriac.plan.rules.tasks import DOTTED_PATH
 from celeriac.plan.tables.tasks import Breaker, Policy, SharedLimit, Unique
 from celeriac.units import format_duration, parse_duration, parse_rate
 
-_DOTTED_PATH = re.compile(r"[^\W\d]\w*(\.[^\W\d]\w*)+\Z")
 _USE_SHARED_STORE = "if you use several machines, set coordination to a Redis or PostgreSQL URL"
 
 
@@ -70,7 +69,7 @@ def _check_breaker_name_and_exceptions(report: ProblemReport, path: PlanPath, br
             fix="list some exceptions, or remove `on` to count all of them",
         )
     for index, exception in enumerate(breaker.on):
-        if not _DOTTED_PATH.match(exception):
+        if not DOTTED_PATH.match(exception):
             report.add(
                 (*path, "on", index),
                 "PLAN-071",

@@ -12,7 +12,7 @@ from celeriac.plan.report import ProblemReport, truncate_text
 from celeriac.plan.tables.tasks import Policy, Retry
 from celeriac.units import format_approximate_duration, format_duration
 
-_DOTTED_PATH = re.compile(r"[^\W\d]\w*(\.[^\W\d]\w*)+\Z")
+DOTTED_PATH = re.compile(r"[^\W\d]\w*(\.[^\W\d]\w*)+\Z")
 
 
 #: Celeriac's result backends, which support per-task settings.
@@ -94,7 +94,7 @@ def _check_retry_backoff_and_exceptions(report: ProblemReport, glob: str, retry:
             fix="list exception classes, or remove `on` to retry all exceptions",
         )
     for index, exception in enumerate(retry.on):
-        if not _DOTTED_PATH.match(exception) and not _is_builtin_exception(exception):
+        if not DOTTED_PATH.match(exception) and not _is_builtin_exception(exception):
             report.add(
                 (*path, "on", index),
                 "PLAN-039",

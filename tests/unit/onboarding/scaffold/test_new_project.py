@@ -15,16 +15,18 @@ from celeriac.deploy import compose
 from celeriac.deploy.units import writable_folders
 from celeriac.errors import ScaffoldError
 from celeriac.onboarding.scaffold import (
-    BROKERS,
     TEMPLATES,
     TemplateOptions,
     default_celeriac_requirement,
     generate_project_from_template,
+)
+from celeriac.onboarding.scaffold import answers as catalogue
+from celeriac.onboarding.scaffold.answers import (
+    BROKERS,
+    WORKER_TEMPLATES,
     read_copier_answers_file,
     validate_template_options,
 )
-from celeriac.onboarding.scaffold import answers as catalogue
-from celeriac.onboarding.scaffold.answers import WORKER_TEMPLATES
 from celeriac.onboarding.scaffold.files import TEMPLATES_FOLDER, render_project_files
 from celeriac.origin import InstallSource
 from celeriac.plan import check, check_container_readiness, read_plan

@@ -9,12 +9,12 @@ import pytest
 from celeriac import __version__
 from celeriac.errors import ScaffoldError
 from celeriac.onboarding.scaffold import (
-    ANSWERS_FILE,
     TemplateOptions,
     generate_project_from_template,
     update_project_from_template,
 )
 from celeriac.onboarding.scaffold import files as rendering
+from celeriac.onboarding.scaffold.answers import ANSWERS_FILE
 
 ANSWERS = TemplateOptions(name="worker-celery-etl", template="etl")
 README = "etl/README.md.jinja"
