@@ -38,6 +38,7 @@ from celeriac.transports.admin import (
     is_control_or_event_queue,
     name_consumer_after_its_worker,
 )
+from celeriac.transports.driver import SlowlyPurgingChannel
 from celeriac.transports.generic import broker_unreachable_error, summarize_error
 from celeriac.transports.payload import eta_if_in_future
 from celeriac.transports.registry import load_driver, open_admin
@@ -237,8 +238,8 @@ class BrokerPendingStore:
         if not (remaining or self._capabilities.purges_slowly):
             return 0
         with self._open_channel(BrokerSettings.from_app(self._load_app(), self._plan)) as channel:
-            if spares_new_tasks and hasattr(channel, "purge_ready_messages"):
-                return int(channel.purge_ready_messages(queue))
+            if spares_new_tasks and isinstance(channel, SlowlyPurgingChannel):
+                return channel.purge_ready_messages(queue)
             purged = int(channel.queue_purge(queue) or 0)
         # kombu's own SQS transport returns the sum of ten counts.
         return purged if self._capabilities.is_ours else min(purged, remaining)
