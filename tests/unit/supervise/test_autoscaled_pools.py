@@ -20,7 +20,7 @@ from datetime import timedelta
 from pathlib import Path
 
 from celeriac.plan import Process
-from celeriac.executors.autoscale import ScalingDecision, ScalingState
+from celeriac.executors.autoscale.decision import ScalingDecision, ScalingState
 from celeriac.supervise import supervisor
 from celeriac.supervise.autoscale import AutoscaledPoolGroup
 from celeriac.supervise.instance import SupervisorLock
