@@ -100,11 +100,11 @@ def run_web_process() -> None:
             plain.delay(call)
 
     senders = {
-        "plain": (0.3, plain.delay),
-        "awaited": (0.3, plain.delay),
-        "delayed": (1.0, lambda call: plain.apply_async((call,), countdown=1)),
-        "limited": (1.5, limited.delay),
-        "outbox": (1.0, send_through_outbox),
+        "plain": (0.6, plain.delay),
+        "awaited": (0.6, plain.delay),
+        "delayed": (2.0, lambda call: plain.apply_async((call,), countdown=1)),
+        "limited": (2.0, limited.delay),
+        "outbox": (2.0, send_through_outbox),
     }
     for kind, (every_s, send) in senders.items():
         threading.Thread(target=send_repeatedly, args=(kind, every_s, send)).start()
