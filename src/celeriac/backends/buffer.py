@@ -77,6 +77,8 @@ class ResultBuffer:
         self._buffered: list[tuple[ResultStore, PendingResultWrite]] = []
         #: The disk syncs that must precede the next write and the next acknowledgement.
         self._syncs: set[Callable[[], None]] = set()
+        #: Whether one of them is a deferred write, which others are waiting for.
+        self._has_deferred_write = False
         self._after_write: list[Callable[[], object]] = []
         self._is_writing = False
         #: When the oldest buffered result was added.
@@ -126,6 +128,7 @@ class ResultBuffer:
         """Buffer a result, or write it if buffering is off. Errors of the store are propagated."""
         reset_if_forked()
         if not self._buffering_depth:
+            self._finish_deferred_writes()
             store.write([outcome])
             return
         now = self._clock()
@@ -153,6 +156,32 @@ class ResultBuffer:
                 return
         sync()
 
+    def defer_write(self, write: Callable[[], None]) -> None:
+        """Call `write` before the next results are written, and as soon as a result that was added now would be."""
+        reset_if_forked()
+        now = self._clock()
+        with self._lock:
+            if is_buffering := self._buffering_depth > 0:
+                if not self._has_unwritten:
+                    self._oldest_added_at = now
+                self._syncs.add(write)
+                self._has_deferred_write, self._newest_added_at = True, now
+        if not is_buffering:
+            write()
+        elif not self._not_empty.is_set():
+            self._not_empty.set()
+
+    def _finish_deferred_writes(self) -> None:
+        """Make the writes that were deferred before buffering ended, because the next result may depend on them."""
+        if self._flusher is not None:
+            with self._write_lock:
+                if self._has_deferred_write:
+                    self.flush()
+
+    @property
+    def _has_unwritten(self) -> bool:
+        return bool(self._buffered) or self._has_deferred_write
+
     def call_after_write(self, callback: Callable[[], object]) -> None:
         """Call `callback` once the results that were added so far are stored, and before they are acknowledged."""
         with self._lock:
@@ -172,6 +201,7 @@ class ResultBuffer:
                     waiting, self._buffered = self._buffered, []
                     syncs, self._syncs = self._syncs, set()
                     callbacks, self._after_write = self._after_write, []
+                    had_deferred_write, self._has_deferred_write = self._has_deferred_write, False
                     self._is_writing = True
                 try:
                     for sync in syncs:
@@ -182,6 +212,7 @@ class ResultBuffer:
                         # Writes are idempotent, so the whole batch can be repeated.
                         self._buffered = waiting + self._buffered
                         self._syncs |= syncs
+                        self._has_deferred_write |= had_deferred_write
                         self._after_write[:0] = callbacks
                     raise
                 finally:
@@ -242,17 +273,17 @@ class ResultBuffer:
         while True:
             self._not_empty.wait()
             # Keep polling while results arrive. Waking this thread for each one would delay the task that adds it.
-            time.sleep(_LINGER_S if self._buffered else _POLL_INTERVAL_S)
-            if not self._buffered:
+            time.sleep(_LINGER_S if self._has_unwritten else _POLL_INTERVAL_S)
+            if not self._has_unwritten:
                 if self._clock() - self._newest_added_at < _POLL_FOR_S:
                     continue
                 # Clear before checking again, so that a concurrent `put` is not missed.
                 self._not_empty.clear()
-                if not self._buffered:
+                if not self._has_unwritten:
                     continue
                 self._not_empty.set()
             # Wait longer than `put` does, so that the two rarely compete.
-            while self._buffered and (left_s := self._next_flush_time() - self._clock()) > 0:
+            while self._has_unwritten and (left_s := self._next_flush_time() - self._clock()) > 0:
                 # Under load, waking every 2 ms would take the GIL from the task that is running.
                 time.sleep(max(left_s, _POLL_INTERVAL_S - _LINGER_S))
             try:

@@ -7,10 +7,14 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager
+from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
+from celeriac.backends.buffer import BUFFER
+from celeriac.backends.postgres_chords import PostgresChordStore
 from celeriac.backends.postgres_notifier import get_notifier
 from celeriac.backends.sql import SqlBackend
+from celeriac.backends.sql_chords import SqlChordStore
 from celeriac.backends.waiting import ResultChangeSubscription
 
 if TYPE_CHECKING:
@@ -20,11 +24,34 @@ if TYPE_CHECKING:
 class PostgresBackend(SqlBackend):
     """Stores results, groups and chords in PostgreSQL. Expiry uses the server's clock."""
 
+    stores_result_with_part = True
+
     def __init__(self, app: Celery, url: str | None = None, **kwargs: Any) -> None:
         # Celery creates a backend for each thread. All of them share the connections.
         self._notifier = get_notifier(url or "")
         database = self._notifier.database
         super().__init__(app, url, database, database.at, **kwargs)
+
+    @cached_property
+    def chords(self) -> SqlChordStore:
+        """The chord store."""
+        return PostgresChordStore(
+            self._notifier.database,
+            self.decode_result,
+            keep_s=self.keep_chords_s,
+            keep_fired_s=self.keep_fired_s,
+        )
+
+    def can_defer_writes_to(self, pool: object) -> bool:
+        """Return whether results are being buffered for this pool's database, so that both share any outage."""
+        return pool is self._notifier.database.pool and BUFFER.has_room
+
+    def write_before_outcome(self, write: Callable[[], None]) -> None:
+        """Call `write` soon, and before the running task's outcome is stored and its message is acknowledged.
+
+        It is repeated for as long as it raises `ResultsUnavailable`.
+        """
+        BUFFER.defer_write(write)
 
     def as_uri(self, include_password: bool = False) -> str:
         """Return the URL for a worker's banner. Celery's own method cannot parse one with several hosts."""

@@ -83,10 +83,11 @@ def _build_postgres_dialect(url: PostgresUrl) -> SqlDialect:
     )
 
 
-def _build_result_upsert_statement(dialect: SqlDialect) -> str:
+def build_results_statement(dialect: SqlDialect, queries: str = "", condition: str = "true") -> str:
     """Return the statement that stores the results of `_encode_batch`.
 
-    Its value lists the stored ids, and says whether a process may be listening.
+    Its value lists the stored ids, and says whether a process may be listening. `queries` are further WITH queries,
+    each followed by a comma, which can read `incoming`. The results are stored only if `condition` holds.
 
     A single statement is atomic. Rows are written in key order, so that two writers cannot deadlock. A writer that
     acquires `LISTENER_LOCK` knows that nobody listens, and delays a new listener's first read until the commit.
@@ -94,7 +95,7 @@ def _build_result_upsert_statement(dialect: SqlDialect) -> str:
     upsert = upsert_results_statement(
         dialect,
         "SELECT task_id, state, ready, substr(CAST($2 AS bytea), start, size), line, generation, retries, deliveries, "
-        "clock_timestamp() + keep_s * interval '1 second' FROM incoming ORDER BY task_id",
+        f"clock_timestamp() + keep_s * interval '1 second' FROM incoming WHERE {condition} ORDER BY task_id",
     )
     return f"""
 WITH incoming AS (
@@ -102,7 +103,7 @@ WITH incoming AS (
         task_id text, state text, ready boolean, start integer, size integer, line text, generation bigint,
         retries bigint, deliveries bigint, keep_s float8
     )
-), stored AS ({upsert} RETURNING r.task_id)
+), {queries} stored AS ({upsert} RETURNING r.task_id)
 SELECT json_build_array(ARRAY(SELECT task_id FROM stored), NOT pg_try_advisory_xact_lock({LISTENER_LOCK}))
 """
 
@@ -166,9 +167,9 @@ class PostgresDatabase:
         self.at = self._url.at
         self.dialect = _build_postgres_dialect(self._url)
         self.step = AdaptiveBatchSize(_DELETE_BATCH_S, _MAX_DELETE_ROWS)
-        self._write_statement = _build_result_upsert_statement(self.dialect)
-        self._pool = get_shared_connection_pool(self._url)
-        self.listener = self._pool.listener
+        self._write_statement = build_results_statement(self.dialect)
+        self.pool = get_shared_connection_pool(self._url)
+        self.listener = self.pool.listener
         self._has_tables = False
 
     @contextmanager
@@ -183,11 +184,17 @@ class PostgresDatabase:
             yield _make_statement_executor(session)
 
     def write(self, outcomes: Sequence[PendingResultWrite]) -> list[PendingResultWrite]:
+        return self.write_with(self._write_statement, outcomes)
+
+    def write_with(
+        self, statement: str, outcomes: Sequence[PendingResultWrite], *parameters: str | bytes
+    ) -> list[PendingResultWrite]:
+        """Like `write`, but with a statement of `build_results_statement` whose own parameters start at $3."""
         refused: list[PendingResultWrite] = []
         for batch in _split_into_batches_of_distinct_tasks(outcomes):
-            values = _encode_batch(batch)
+            values = (*_encode_batch(batch), *parameters)
             with self._session() as session:
-                ids, has_listener = msgspec.json.decode(session.fetch_value(self._write_statement, *values))
+                ids, has_listener = msgspec.json.decode(session.fetch_value(statement, *values))
                 if ids and has_listener:
                     _notify_finished_tasks(
                         session, [outcome.task_id for outcome in batch if outcome.is_ready]
@@ -208,11 +215,11 @@ class PostgresDatabase:
 
     def close(self) -> None:
         """Close the connections, unless the broker is using them too."""
-        self._pool.remove_user(self)
+        self.pool.remove_user(self)
 
     @contextmanager
     def _session(self) -> Iterator[AutocommitConnection]:
-        with self._translate_errors(), self._pool.borrow_connection(self, _LIMITS) as session:
+        with self._translate_errors(), self.pool.borrow_connection(self, _LIMITS) as session:
             if not self._has_tables:
                 _ensure_tables(session, self._url)
                 self._has_tables = True

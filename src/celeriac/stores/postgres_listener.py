@@ -48,11 +48,15 @@ class NotificationListener:
     """Calls subscribers from one thread, which runs while there are any. It is thread-safe and fork-safe.
 
     Notifications are missed during an outage and do not pass through a pooler, so subscribers must also poll.
+
+    Attributes:
+        unsubscribed_at: When a subscriber last left, such as a caller that has received its result.
     """
 
     def __init__(self, url: PostgresUrl) -> None:
         self._url = url
         self._is_pooled = False
+        self.unsubscribed_at = float("-inf")
         self._session: AutocommitConnection | None = None
         self._reset_after_fork()
         reset_after_fork(self, NotificationListener._reset_after_fork)
@@ -87,7 +91,7 @@ class NotificationListener:
         with self._lock:
             if subscriber in self._subscribers.get(channel, ()):
                 self._subscribers[channel].remove(subscriber)
-                self._left_at[channel] = time.monotonic()
+                self._left_at[channel] = self.unsubscribed_at = time.monotonic()
 
     def dispatch(self, channel: NotificationChannel, payload: str | None) -> None:
         """Call this process's subscribers of a channel."""

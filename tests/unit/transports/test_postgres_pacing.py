@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from celeriac.transports.postgres.pacing import STREAM_PAUSE_S, FetchSchedule
+from celeriac.transports.postgres.pacing import COALESCE_S, STREAM_PAUSE_S, BurstDetector, FetchSchedule
 
 LIMIT = 100
 
@@ -29,16 +29,46 @@ def test_stream_is_fetched_after_a_pause():
     assert pause_after(notified(0.005), 10, size=6) == pytest.approx(STREAM_PAUSE_S)
 
 
+def test_announced_burst_is_fetched_after_a_pause_however_small_the_batches_are():
+    schedule = notified(0.01)
+    schedule.record_burst(9.99)
+    assert pause_after(schedule, 10, size=1) == pytest.approx(STREAM_PAUSE_S)
+    assert pause_after(schedule, 10, size=LIMIT) == 0
+    assert pause_after(schedule, 10.1, size=1) == pytest.approx(COALESCE_S)
+
+
+@pytest.mark.parametrize("commit_s", [0.0005, 0.02])
+@pytest.mark.parametrize(
+    ("commits_between", "sends", "is_burst"), [(0.5, 40, True), (0.5, 10, False), (2, 99, False)]
+)
+def test_only_a_long_run_of_immediate_sends_is_a_burst(commit_s, commits_between, sends, is_burst):
+    detector = BurstDetector()
+    starts = [number * commit_s * (1 + commits_between) for number in range(sends)]
+    assert [detector.record_send(start, start + commit_s) for start in starts][-1] == is_burst
+
+
 def test_backlog_is_fetched_without_a_pause():
     assert pause_after(notified(0.005), 10, size=LIMIT) == 0
 
 
 def test_chain_is_fetched_without_a_pause():
-    assert pause_after(notified(0.005), 10, size=1) == 0
+    schedule = notified(0.005)
+    pause_after(schedule, 10, size=1)
+    assert schedule.record_notification(10.001)
+    assert schedule.next_fetch_at(is_listening=True, is_competing=True) <= 10.001
+
+
+def test_emptied_queue_is_fetched_again_once_the_unannounced_messages_have_arrived():
+    schedule = FetchSchedule()
+    assert pause_after(schedule, 10, size=1) == pytest.approx(COALESCE_S)
+    assert schedule.is_pausing
+    assert schedule.next_fetch_at(is_listening=False, is_competing=True) <= 10
+    pause_after(schedule, 10 + COALESCE_S, size=0)
+    assert not schedule.is_pausing
 
 
 def test_senders_that_wait_for_their_results_end_the_pauses():
-    assert pause_after(notified(STREAM_PAUSE_S, senders=8), 10, size=8) == 0
+    assert pause_after(notified(STREAM_PAUSE_S, senders=8), 10, size=8) == pytest.approx(COALESCE_S)
 
 
 def test_requeue_ends_a_pause():

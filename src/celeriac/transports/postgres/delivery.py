@@ -117,8 +117,10 @@ class PostgresDeliverer(delivery.MessageDeliverer[FetchedMessage]):
         self.request_fetch()
 
     def _next_fetch_time(self) -> float:
+        notifier = self._channel.connection.notifier
+        self.schedule.record_burst(notifier.last_burst_at(self._channel.consumed_queue_names))
         return self.schedule.next_fetch_at(
-            is_listening=self._channel.connection.notifier.is_listening,
+            is_listening=notifier.is_listening,
             is_competing=not self._channel.has_only_no_ack_queues(),
         )
 
@@ -141,7 +143,7 @@ class PostgresDeliverer(delivery.MessageDeliverer[FetchedMessage]):
     def _flush_acks_unless_pool_busy(self) -> None:
         """Write pending acknowledgements, unless the fetch at the end of a pause will carry them."""
         is_fetch_scheduled = self._channel.has_event_loop and self._channel.next_due_time is not None
-        if self.is_stopped or not (is_fetch_scheduled and self.schedule.is_accumulating):
+        if self.is_stopped or not (is_fetch_scheduled and self.schedule.is_pausing):
             super()._flush_acks_unless_pool_busy()
             return
         # Callers must not wait for their results during the pause. The fetch repeats a failed write, and reports it.

@@ -2,16 +2,20 @@
 
 A transaction that notifies holds a server-wide lock until its commit has reached the disk. Notifications are therefore
 sent after the commit, in a transaction that writes nothing. A process notifies each queue at most once in `COALESCE_S`,
-and consumers fetch a second time that long after each notification.
+and consumers fetch a second time that long after each notification. A sender that has waited for a result since its
+last notification notifies again, because it probably waits for this task too. A sender announces a burst in a second
+notification, and consumers then fetch larger batches.
 """
 
 from __future__ import annotations
 
+import math
 import threading
 import time
 import zlib
 from collections.abc import Iterable
 from contextlib import suppress
+from typing import NamedTuple
 from weakref import WeakKeyDictionary
 
 from celeriac.errors import BrokerError
@@ -24,6 +28,21 @@ from celeriac.stores.postgres_listener import NotificationChannel, NotificationL
 from celeriac.stores.postgres_pool import ConnectionPool
 
 _QUEUES_REMEMBERED = 1000
+#: The prefix of a payload that announces a burst. Earlier releases ignore it as the name of an unknown queue.
+_BURST = "\x01"
+
+
+class _Relay(NamedTuple):
+    """Passes queue names to a subscriber, and records the announcements of bursts."""
+
+    notifier: QueueNotifier
+    subscriber: Subscriber
+
+    def __call__(self, payload: str | None) -> None:
+        if payload is not None and payload.startswith(_BURST):
+            self.notifier.record_burst(payload.removeprefix(_BURST))
+        else:
+            self.subscriber(payload)
 
 
 class QueueNotifier:
@@ -33,31 +52,45 @@ class QueueNotifier:
         self._listener = listener
         self.channel = NotificationChannel(f"celeriac_broker_{zlib.crc32(str(schema).encode()):08x}")
         self._notified_at: dict[str, float] = {}
+        self._burst_at: dict[str, float] = {}
 
     @property
     def is_listening(self) -> bool:
         """Whether notifications arrive. They do not behind a pooler or during an outage."""
         return self._listener.is_listening(self.channel)
 
-    def notify(self, database: BrokerDatabase, queues: Iterable[str]) -> None:
+    def notify(self, database: BrokerDatabase, queues: Iterable[str], *, is_burst: bool = False) -> None:
         """Wake the consumers of these queues. A failure is ignored, because they also poll."""
         now = time.monotonic()
-        names = {name for name in queues if now - self._notified_at.get(name, -1.0) >= COALESCE_S}
+        coalesces_from = max(now - COALESCE_S, self._listener.unsubscribed_at)
         if len(self._notified_at) > _QUEUES_REMEMBERED:
             self._notified_at.clear()
-        for name in names:
-            self._notified_at[name] = now
-            with suppress(BrokerError), database.borrow_connection() as session:
-                session.fetch_value("SELECT pg_notify($1, $2)", self.channel.name, name)
-            if not self.is_listening:
-                self._listener.dispatch(self.channel, name)
+        for name in set(queues):
+            self._listener.dispatch(self.channel, name)
+            if self._notified_at.get(name, -math.inf) <= coalesces_from:
+                self._notified_at[name] = now
+                with suppress(BrokerError), database.borrow_connection() as session:
+                    if is_burst:
+                        statement = "SELECT pg_notify($1, $2), pg_notify($1, $3)"
+                        session.fetch_value(statement, self.channel.name, _BURST + name, name)
+                    else:
+                        session.fetch_value("SELECT pg_notify($1, $2)", self.channel.name, name)
+
+    def record_burst(self, queue: str) -> None:
+        if len(self._burst_at) > _QUEUES_REMEMBERED:
+            self._burst_at.clear()
+        self._burst_at[queue] = time.monotonic()
+
+    def last_burst_at(self, queues: Iterable[str]) -> float:
+        """Return when a sender last announced a burst to one of these queues."""
+        return max((self._burst_at.get(queue, -math.inf) for queue in queues), default=-math.inf)
 
     def subscribe(self, subscriber: Subscriber) -> None:
-        self._listener.subscribe(self.channel, subscriber)
+        self._listener.subscribe(self.channel, _Relay(self, subscriber))
 
     def unsubscribe(self, subscriber: Subscriber) -> None:
         """Remove a subscriber. It is not called after this returns."""
-        self._listener.unsubscribe(self.channel, subscriber)
+        self._listener.unsubscribe(self.channel, _Relay(self, subscriber))
 
 
 _notifiers: WeakKeyDictionary[ConnectionPool, dict[str | None, QueueNotifier]] = WeakKeyDictionary()

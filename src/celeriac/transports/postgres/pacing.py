@@ -20,6 +20,29 @@ _STREAM_NOTIFICATIONS, _STREAM_WINDOW_S = 16, 0.12
 _STREAM_FETCHES, _STREAM_BATCH = 8, 4
 #: The interval between fetches during a stream. The two commits of each batch compete with those of the senders.
 STREAM_PAUSE_S = 0.015
+#: Messages also arrive in a stream for this long after a sender has announced a burst. Batch sizes cannot reveal one
+#: sender's burst on a slow disk: consumers that fetch at once slow it down so much that no batch forms.
+_BURST_LASTS_S = 0.03
+#: The score at which a sender announces a burst, and the highest score.
+_BURST_SCORE, _MAX_BURST_SCORE = 24, 48
+
+
+class BurstDetector:
+    """Recognizes a sender that spends most of its time waiting for its own commits.
+
+    A caller that waits for results does not, because a task takes at least two more commits.
+    """
+
+    def __init__(self) -> None:
+        self._score = 0
+        self._continues_until = -math.inf
+
+    def record_send(self, started_at: float, ended_at: float) -> bool:
+        """Record a send, and return whether it is part of a burst."""
+        is_immediate = started_at < self._continues_until
+        self._score = min(self._score + 1, _MAX_BURST_SCORE) if is_immediate else self._score // 2
+        self._continues_until = ended_at + (ended_at - started_at)
+        return self._score >= _BURST_SCORE
 
 
 class FetchSchedule:
@@ -28,7 +51,7 @@ class FetchSchedule:
     def __init__(self) -> None:
         #: The number of consecutive empty fetches.
         self._empty_fetches = 0
-        self._fetched_at = self._notified_at = -math.inf
+        self._fetched_at = self._notified_at = self._burst_at = -math.inf
         self._due_at = math.inf
         #: When the latest notifications arrived. Those of several senders at nearly the same time count once.
         self._notification_times = deque([-math.inf] * _STREAM_NOTIFICATIONS, _STREAM_NOTIFICATIONS)
@@ -46,6 +69,10 @@ class FetchSchedule:
             self._notification_times.append(now)
         # A pause ends with a fetch anyway. One that begins with this notification has no timer yet.
         return not (was_accumulating and self.is_accumulating)
+
+    def record_burst(self, announced_at: float) -> None:
+        """Record when a sender last announced a burst to a consumed queue."""
+        self._burst_at = announced_at
 
     def record_start(self, now: float) -> None:
         """Record the start of a fetch. Unless `record_batch` follows, it counts as empty."""
@@ -67,18 +94,27 @@ class FetchSchedule:
     @property
     def is_accumulating(self) -> bool:
         """Whether the consumer is keeping up with a stream of messages, and pauses to get larger batches."""
-        return (
-            self._has_emptied_queues
-            and self._small_batches < _STREAM_FETCHES
-            and self._fetched_at - self._notification_times[0] < _STREAM_WINDOW_S
+        return self._has_emptied_queues and (
+            self._fetched_at - self._burst_at < _BURST_LASTS_S
+            or (
+                self._small_batches < _STREAM_FETCHES
+                and self._fetched_at - self._notification_times[0] < _STREAM_WINDOW_S
+            )
         )
+
+    @property
+    def is_pausing(self) -> bool:
+        """Whether the next fetch is only a few milliseconds away, so that acknowledgements can wait for it."""
+        return self.is_accumulating or (self._has_emptied_queues and not self._empty_fetches)
 
     def next_fetch_at(self, *, is_listening: bool, is_competing: bool) -> float:
         """Return when the next fetch is due. `is_competing` says whether other consumers may share the queues."""
         if self.is_accumulating:
             return self._fetched_at + STREAM_PAUSE_S
         if not self._empty_fetches:
-            return -math.inf
+            # An immediate fetch from emptied queues would be a commit for the acknowledgements alone.
+            is_unchanged = self._has_emptied_queues and is_listening and self._notified_at < self._fetched_at
+            return self._fetched_at + COALESCE_S if is_unchanged else -math.inf
         poll_s = POLL_INTERVAL_S if is_listening else min(_POLL_MIN_S * self._empty_fetches, _POLL_MAX_S)
         next_at, notified_at = min(self._fetched_at + poll_s, self._due_at), self._notified_at
         if notified_at + COALESCE_S <= self._fetched_at:

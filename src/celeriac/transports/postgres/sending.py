@@ -3,13 +3,18 @@
 from __future__ import annotations
 
 import os
+import threading
 import time
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import msgspec
 
+from celeriac.errors import BrokerError, ResultsUnavailable
+from celeriac.system.forks import ProcessLocal
+from celeriac.transports.follow_ups import find_continued_task
+from celeriac.transports.postgres.pacing import BurstDetector
 from celeriac.transports.postgres.rows import (
     ATTEMPT,
     MessageColumns,
@@ -34,6 +39,8 @@ if TYPE_CHECKING:
 _UNCOUNTED_SHARE, _UNCOUNTED_S = 0.01, 1.0
 #: How long a count's position is used to start the next count.
 _POSITION_KEPT_S = 60.0
+#: The limits within which the server cannot reject a deferred follow-up for its content.
+_MAX_DEFERRED_BYTES, _MAX_DEFERRED_QUEUE_NAME = 65_536, 255
 
 _SEND = "SELECT {schema}.celeriac_send($1, $2)"
 #: Converts the due times of the request from the sender's clock to the server's.
@@ -52,6 +59,8 @@ _WAIT_FOR_STANDBY = "WITH filler AS (INSERT INTO {schema}.celeriac_receipts VALU
 
 #: The queues of a message, each with its TTL. A reply must expire even if its queue is deleted during the send.
 Route = dict[str, float | None]
+#: A message's columns, envelope and body.
+EncodedMessage = tuple[MessageColumns, bytes, bytes | None]
 
 
 class _BoundedQueueCount(NamedTuple):
@@ -62,17 +71,35 @@ class _BoundedQueueCount(NamedTuple):
     position: object
 
 
+class _FollowUps:
+    """The retries and chain steps of one process that have not been stored yet.
+
+    Attributes:
+        unconfirmed: The receipt and the messages of the send that is in progress or has failed.
+    """
+
+    def __init__(self) -> None:
+        self.waiting: deque[EncodedMessage] = deque()
+        self.unconfirmed: tuple[str, list[EncodedMessage]] | None = None
+        self.lock = threading.RLock()
+
+
 class MessageWriter:
     """Stores one kombu connection's messages and notifies their consumers.
 
     The server keeps a receipt for each send. After a failure the send's id stays attached to its messages, so that
     the server recognizes them if they are published again. The next send deletes the receipt of a confirmed one.
+
+    If a worker's results are in the same database, it stores the follow-ups of a batch of tasks with one commit, just
+    before their results.
     """
 
     def __init__(self, transport: Transport) -> None:
         self._transport = transport
         self._counts: dict[str, _BoundedQueueCount] = {}
         self._confirmed: str | None = None
+        self._bursts = BurstDetector()
+        self._follow_ups = ProcessLocal(_FollowUps)
 
     def send(self, outgoing: Sequence[OutgoingMessage]) -> None:
         """Store all messages or none, waiting if a blocking queue is full.
@@ -82,13 +109,91 @@ class MessageWriter:
             Unroutable: If no queue is bound for a message.
             BrokerError: If the server is unavailable or rejects the statement.
         """
+        if self._defer_if_follow_up(outgoing):
+            return
         routes = self._find_destination_queues(outgoing)
         queues = {queue for route in routes for queue in route}
         if queues:
+            started_at = time.monotonic()
             retry_while_queue_full(
                 lambda: self._insert_messages(outgoing, routes), self._transport.room_patience_s
             )
-            self._transport.notify_queue_consumers(queues)
+            is_burst = self._bursts.record_send(started_at, time.monotonic())
+            self._transport.notifier.notify(self._transport.database, queues, is_burst=is_burst)
+
+    def _defer_if_follow_up(self, outgoing: Sequence[OutgoingMessage]) -> bool:
+        task = find_continued_task(outgoing)
+        can_defer = None if task is None else getattr(task.backend, "can_defer_writes_to", None)
+        if can_defer is None or not can_defer(self._transport.database.pool):
+            return False
+        message, queue = outgoing[0], outgoing[0].routing_key
+        if (
+            message.exchange
+            or ATTEMPT in message.message["properties"]
+            or (
+                message.is_subject_to_max_length
+                and self._transport.queue_bounds.get(queue, {}).get("max_length")
+            )
+            or not (queue.isprintable() and len(queue) <= _MAX_DEFERRED_QUEUE_NAME)
+        ):
+            return False
+        columns, *_ = encoded = encode_message_columns_and_content(
+            message.message, queue, self._transport.clock.wall()
+        )
+        if columns.envelope_size + (columns.body_size or 0) > _MAX_DEFERRED_BYTES:
+            return False
+        self._follow_ups.get().waiting.append(encoded)
+        task.backend.write_before_outcome(self._store_follow_ups)
+        return True
+
+    def _store_follow_ups(self) -> None:
+        follow_ups = self._follow_ups.get()
+        with follow_ups.lock:
+            if follow_ups.unconfirmed is not None:
+                self._store_unconfirmed(follow_ups, *follow_ups.unconfirmed, is_retry=True)
+            if batch := list(follow_ups.waiting.copy()):
+                # Remove them last. A signal in between can then repeat a message, but cannot lose it.
+                follow_ups.unconfirmed = os.urandom(16).hex(), batch
+                for _ in batch:
+                    follow_ups.waiting.popleft()
+                self._store_unconfirmed(follow_ups, *follow_ups.unconfirmed, is_retry=False)
+
+    def _store_unconfirmed(
+        self, follow_ups: _FollowUps, receipt: str, batch: Sequence[EncodedMessage], *, is_retry: bool
+    ) -> None:
+        try:
+            self._call_send(receipt, batch, {}, is_retry=is_retry)
+        except BrokerError as error:
+            raise ResultsUnavailable(
+                "RESULT-033",
+                f"results wait until the retries and chain steps of their tasks can be stored: {error.message}",
+                at=self._transport.database.url.at,
+                fix=error.fix,
+            ) from error
+        follow_ups.unconfirmed = None
+        self._transport.notify_queue_consumers({columns.queue for columns, _, _ in batch})
+
+    def _call_send(
+        self, receipt: str, batch: Sequence[EncodedMessage], options: dict[str, Any], *, is_retry: bool
+    ) -> bytes:
+        """Run `celeriac_send` and return its reply."""
+        messages = [columns for columns, _, _ in batch]
+        request = {
+            "receipt": receipt,
+            "confirmed": self._confirmed,
+            "messages": messages,
+            "now": self._transport.clock.wall(),
+            **options,
+        }
+        is_delayed = any(columns.due is not None for columns in messages)
+        reply = self._transport.database.fetch_value_creating_tables(
+            (_WAIT_FOR_STANDBY if is_retry else "") + (_SEND_DELAYED if is_delayed else _SEND),
+            to_json(request),
+            b"".join(part or b"" for _, *content in batch for part in content),
+        )
+        # The receipt of a retried send stays until it expires, because the first attempt may still be on its way.
+        self._confirmed = None if is_retry else receipt
+        return reply
 
     def _find_destination_queues(self, outgoing: Sequence[OutgoingMessage]) -> list[Route]:
         bindings = {
@@ -119,8 +224,7 @@ class MessageWriter:
         attempt = earlier or (os.urandom(16).hex(), 1, len(outgoing))
         receipt = hash_to_uuid(f"send {attempt[0]} {attempt[1]}")
         now, bounds = self._transport.clock.wall(), self._transport.queue_bounds
-        messages: list[MessageColumns] = []
-        content: list[bytes] = []
+        batch: list[EncodedMessage] = []
         adds: Counter[str] = Counter()
         for message, route in zip(outgoing, routes, strict=True):
             for copy, queue in enumerate(route):
@@ -129,32 +233,20 @@ class MessageWriter:
                 )
                 if columns.ttl_s is None:
                     columns.ttl_s = route[queue]
-                messages.append(columns)
-                content += (envelope, body or b"")
+                batch.append((columns, envelope, body))
                 if queue in bounds and bounds[queue].get("max_length") and message.is_subject_to_max_length:
                     adds[queue] += 1
-        request: dict[str, Any] = {
-            "receipt": receipt,
-            "confirmed": self._confirmed,
-            "messages": messages,
-            "now": now,
-        }
+        options: dict[str, Any] = {}
         if limits := self._queue_length_limits_to_check(adds):
-            request["limits"] = limits
+            options["limits"] = limits
         if not any(message.is_persistent for message in outgoing):
-            request["transient"] = True
-        is_delayed = any(columns.due is not None for columns in messages)
-        statement = (_WAIT_FOR_STANDBY if earlier else "") + (_SEND_DELAYED if is_delayed else _SEND)
+            options["transient"] = True
         try:
-            encoded_reply = self._transport.database.fetch_value_creating_tables(
-                statement, to_json(request), b"".join(content)
-            )
+            encoded_reply = self._call_send(receipt, batch, options, is_retry=bool(earlier))
         except BaseException:
             for message in outgoing:
                 message.message["properties"][ATTEMPT] = attempt
             raise
-        # The receipt of a retried send stays until it expires, because the first attempt may still be on its way.
-        self._confirmed = None if earlier else receipt
         reply = msgspec.json.decode(encoded_reply)
         for queue, count in reply["lengths"].items():
             room = bounds[queue]["max_length"] - count["length"] - adds[queue]

@@ -8,6 +8,7 @@ from typing import Any
 
 from celeriac.errors import BrokerError, QueueFull
 from celeriac.system.clock import Clock
+from celeriac.transports.follow_ups import find_continued_task
 from celeriac.transports.message_rows import payload_to_message_row
 from celeriac.transports.sending import (
     BlockingQueueFull,
@@ -17,7 +18,6 @@ from celeriac.transports.sending import (
 )
 from celeriac.transports.sql import SqlChannel
 from celeriac.transports.sqlite import messages, notifier, queues
-from celeriac.transports.sqlite.follow_ups import find_sync_deferrer
 from celeriac.transports.sqlite.group_commit import get_group_commit_for_file
 from celeriac.transports.sqlite.store import BrokerFileConnection
 
@@ -159,7 +159,10 @@ class MessageWriter:
         touched = retry_while_queue_full(lambda: self._insert_via_group_commit(outgoing), self._timeout_s)
         store = self._store
         needs_sync = bool(touched) and store.is_durable and any(message.is_persistent for message in outgoing)
-        defer_sync = find_sync_deferrer(outgoing) if needs_sync else None
+        # A follow-up precedes its task's acknowledgement in the log, so a power failure cannot undo only the follow-up.
+        # Its sync must still precede the task's result, which other result backends write immediately.
+        task = find_continued_task(outgoing) if needs_sync else None
+        defer_sync = None if task is None else getattr(task.backend, "sync_before_outcome", None)
         if (
             needs_sync
             and defer_sync is None

@@ -705,6 +705,19 @@ def test_notification_follows_the_commit(broker: Broker) -> None:
         assert [notice.payload for notice in listener.notifies(timeout=60, stop_after=1)] == ["jobs"]
 
 
+def test_burst_is_announced_to_the_consumers_of_its_queue(broker: Broker, monkeypatch: Any) -> None:
+    monkeypatch.setattr(pacing.BurstDetector, "record_send", lambda *_: True)
+    reader = broker.connect()
+    messages, notifier = consume(reader, Queue("jobs")), reader.transport.notifier
+    eventually(lambda: notifier.is_listening)
+
+    send(broker.connect(), "x")
+
+    eventually(lambda: notifier.last_burst_at(["other", "jobs"]) > -math.inf)
+    assert notifier.last_burst_at(["other"]) == -math.inf
+    assert receive(reader, messages, 1) == ["x"]
+
+
 # Clocks, backlogs and restored dumps.
 
 

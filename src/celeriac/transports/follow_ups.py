@@ -1,15 +1,14 @@
-"""Shared disk syncs for the messages with which a worker continues a task: its retry, or its chain's next step.
+"""Recognizes the messages with which a worker continues a task: its retry, or its chain's next step.
 
-Such a message is committed before the task's acknowledgement, in the same log. A power failure that undoes the message
-therefore undoes the acknowledgement too, and the redelivered task sends the message again. The message only has to
-reach the disk before the task's result, which is in another file, so one sync per batch of results is enough.
+If such a message is lost before the task's result is stored, the task is redelivered and sends it again. It therefore
+only has to be durable before that result and the acknowledgement, and a batch of tasks can share one commit.
 
-Every other message, including one that a task's own code sends, is synced before the send returns.
+Every other message, including one that a task's own code sends, is durable before the send returns.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import Any
 
 from celeriac.compat.celery import current_task
@@ -17,11 +16,8 @@ from celeriac.message import wire
 from celeriac.transports.sending import OutgoingMessage
 
 
-def find_sync_deferrer(outgoing: Sequence[OutgoingMessage]) -> Callable[[Callable[[], None]], None] | None:
-    """Return a function that defers a disk sync until just before the running task's result is stored.
-
-    Return None unless the message is that task's retry or next step. The caller must then sync immediately.
-    """
+def find_continued_task(outgoing: Sequence[OutgoingMessage]) -> Any:
+    """Return the running task if this send is its retry or next step and precedes its acknowledgement, or else None."""
     task = current_task()
     if (
         task is not None
@@ -29,8 +25,7 @@ def find_sync_deferrer(outgoing: Sequence[OutgoingMessage]) -> Callable[[Callabl
         and len(outgoing) == 1
         and _is_retry_or_next_chain_step(outgoing[0], task.request)
     ):
-        # Other result backends write immediately.
-        return getattr(task.backend, "sync_before_outcome", None)
+        return task
     return None
 
 
