@@ -141,7 +141,13 @@ class PostgresDeliverer(delivery.MessageDeliverer[FetchedMessage]):
         return ()
 
     def _flush_acks_unless_pool_busy(self) -> None:
-        """Write pending acknowledgements, unless the fetch at the end of a pause will carry them."""
+        """Write pending acknowledgements, unless the next fetch is near and will carry them."""
+        channel = self._channel
+        is_between_batches = self._should_fetch and not (self._prefetched or self.is_stopped)
+        if is_between_batches and channel.will_next_fetch_send_acks and channel.qos.can_consume():
+            # Commits here would also count as the batch's run time, which keeps batches small on a slow disk.
+            channel.wake()
+            return
         is_fetch_scheduled = self._channel.has_event_loop and self._channel.next_due_time is not None
         if self.is_stopped or not (is_fetch_scheduled and self.schedule.is_pausing):
             super()._flush_acks_unless_pool_busy()

@@ -15,7 +15,7 @@ import time
 import zlib
 from collections.abc import Iterable
 from contextlib import suppress
-from typing import NamedTuple
+from dataclasses import dataclass
 from weakref import WeakKeyDictionary
 
 from celeriac.errors import BrokerError
@@ -32,7 +32,8 @@ _QUEUES_REMEMBERED = 1000
 _BURST = "\x01"
 
 
-class _Relay(NamedTuple):
+@dataclass(frozen=True)
+class _Relay:
     """Passes queue names to a subscriber, and records the announcements of bursts."""
 
     notifier: QueueNotifier

@@ -547,6 +547,24 @@ def test_pause_writes_the_results_and_leaves_the_acks_to_the_next_fetch(
     assert broker.count("messages") == 1
 
 
+def test_loop_that_yields_between_batches_leaves_the_acks_to_the_next_fetch(
+    broker: Broker, monkeypatch: Any
+) -> None:
+    monkeypatch.setattr("celeriac.transports.delivery._DELIVERY_SLICE_S", -1)
+    connection = broker.connect()
+    channel = connection.default_channel
+    send(connection, "first", "second")
+    Consumer(
+        connection, [Queue("jobs")], on_message=lambda message: message.ack(), prefetch_count=1
+    ).consume()
+    silence(connection)
+    monkeypatch.setattr(connection.transport, "loop_thread", threading.get_ident())
+    monkeypatch.setattr(channel.qos, "waits_for_end_of_delivery", True)
+
+    assert (channel.deliver_available_messages(), broker.count("messages")) == (1, 2)
+    assert (channel.deliver_available_messages(), broker.count("messages")) == (1, 1)
+
+
 def outcome(task_id: str, payload: bytes = b"{}") -> PendingResultWrite:
     return PendingResultWrite(task_id, "SUCCESS", payload, TaskAttempt(None, None, None, None), None)
 
