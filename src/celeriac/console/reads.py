@@ -17,7 +17,7 @@ from celeriac.control.schedules import ScheduleReport, open_schedule_service
 from celeriac.control.workers import live_workers
 from celeriac.coordination import open_document_reader
 from celeriac.doctor import DoctorReport, run_rules
-from celeriac.flow.overrides import Pause, active_pauses, pauses_document_key
+from celeriac.flow.overrides import Pause, read_pauses_in_force
 from celeriac.pending import PendingCounts
 from celeriac.plan import check
 from celeriac.records import FailureSummary, LetterFilter
@@ -150,7 +150,7 @@ def read_active_pauses(context: ConsoleContext) -> ReadResult[dict[str, Pause]]:
 
     def read_pauses() -> dict[str, Pause]:
         with closing(open_document_reader(context.plan.coordination, context.plan.folder)) as reader:
-            return active_pauses(reader.read(pauses_document_key(context.plan.name)))
+            return read_pauses_in_force(reader, context.plan.name)
 
     return context.cached_read("pauses", read_pauses)
 

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any, Protocol
 from urllib.parse import quote
 
+from celeriac.coordination.clock import StoreClock
 from celeriac.coordination.protocol import Coordination
 from celeriac.errors import CoordinationUnavailable
 from celeriac.system.forks import no_fork
@@ -18,6 +19,8 @@ _VALUE_QUERY = "SELECT value FROM celeriac_documents WHERE key = ? AND lapses_at
 
 class DocumentReader(Protocol):
     """Reads documents that have no expiry."""
+
+    clock: StoreClock
 
     def read(self, key: str) -> bytes | None:
         """Return a document's value, or None if it does not exist. Raise `CoordinationError` on failure."""
@@ -34,6 +37,7 @@ class SQLiteDocumentReader:
 
     def __init__(self, path: Path) -> None:
         self._path = path
+        self.clock = StoreClock()
 
     def read(self, key: str) -> bytes | None:
         row = self._fetch_first_row(_VALUE_QUERY, key)
@@ -75,6 +79,7 @@ class ServerDocumentReader:
 
     def __init__(self, store: Coordination) -> None:
         self._store = store
+        self.clock = store.clock
 
     def read(self, key: str) -> bytes | None:
         found = self._store.load_document(key)

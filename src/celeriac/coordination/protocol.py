@@ -7,6 +7,7 @@ from datetime import timedelta
 from secrets import randbits
 from typing import NamedTuple, Protocol, runtime_checkable
 
+from celeriac.coordination.clock import StoreClock
 from celeriac.coordination.permits import PermitStore
 from celeriac.coordination.rate_limit import RateSpec
 
@@ -62,6 +63,10 @@ class Coordination(Protocol):
     @property
     def redacted_url(self) -> str:
         """The store's URL, with the password hidden."""
+
+    @property
+    def clock(self) -> StoreClock:
+        """The clock for the times that callers keep in documents and messages."""
 
     @property
     def permits(self) -> PermitStore:

@@ -15,6 +15,7 @@ from typing import Any
 
 from redis.exceptions import RedisError
 
+from celeriac.coordination.clock import StoreClock
 from celeriac.coordination.permits import PermitStore
 from celeriac.coordination.permits_redis import RedisPermitStore
 from celeriac.coordination.permits_scripts import to_ms
@@ -210,6 +211,9 @@ return math.max(place - now, 0)
 """
 )
 
+#: KEYS: any, by which a cluster routes the call.
+_TIME = "return redis.call('TIME')"
+
 
 class RedisCoordination:
     """Implements `Coordination` on a Redis server, or on one master of a Redis Cluster."""
@@ -220,7 +224,7 @@ class RedisCoordination:
         self._runner = ScriptRunner(self._client.connection_pool)
         self._url = url
         self._prefix = redis_key_prefix_from_url(url)
-        reads = {"current": _CURRENT, "load": _LOAD, "place": _TIME_UNTIL_RESERVATION}
+        reads = {"current": _CURRENT, "load": _LOAD, "place": _TIME_UNTIL_RESERVATION, "time": _TIME}
         writes = {
             "acquire": _ACQUIRE, "renew": _RENEW, "claim": _CLAIM, "unclaim": _UNCLAIM, "swap": _SWAP, "add": _ADD,
             "turn": _REQUEST_RATE_SLOT,
@@ -228,6 +232,7 @@ class RedisCoordination:
         scripts = reads | {name: ALSO_WHEN_FULL + text for name, text in writes.items()}
         self._scripts = {name: LuaScript(text) for name, text in scripts.items()}
         self.permits: PermitStore = RedisPermitStore(self._run_script, self._redis_key)
+        self.clock = StoreClock(self._read_server_time)
 
     @property
     def redacted_url(self) -> str:
@@ -345,6 +350,10 @@ class RedisCoordination:
     def time_until_reservation(self, key: str, who: str) -> timedelta | None:
         wait = int(self._run_named_script("place", [self._redis_key("place", f"{key}:{who}")]))
         return None if wait < 0 else timedelta(microseconds=wait)
+
+    def _read_server_time(self) -> float:
+        seconds, microseconds = self._run_named_script("time", [self._redis_key("lease", "")])
+        return int(seconds) + int(microseconds) / 1e6
 
     def _redis_key(self, kind: str, name: str) -> str:
         return f"{self._prefix}{{celeriac}}:{kind}:{name}"

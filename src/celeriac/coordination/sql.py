@@ -29,6 +29,7 @@ from sqlalchemy import (
 )
 from sqlalchemy.exc import DBAPIError
 
+from celeriac.coordination.clock import StoreClock
 from celeriac.coordination.permits import PermitStore
 from celeriac.coordination.permits_sql import DatabaseAccessors, SqlPermitStore
 from celeriac.coordination.protocol import (
@@ -97,6 +98,7 @@ class SqlCoordination:
         self._clock_offset_s = 0.0
         self._pruned_at = clock.steady()
         self._has_permits = False
+        self.clock = StoreClock(None if self._is_sqlite else self._read_server_time, clock)
 
     @property
     def permits(self) -> PermitStore:
@@ -336,6 +338,10 @@ class SqlCoordination:
         if self._is_sqlite:
             return self._clock.steady() + self._clock_offset_s
         return float(connection.execute(select(self._current_time_sql_expression())).scalar_one())
+
+    def _read_server_time(self) -> float:
+        with self._translate_errors(), open_connection(self._engine) as connection:
+            return self._read_database_time(connection)
 
     @contextmanager
     def _read_connection(self) -> Iterator[Connection]:

@@ -31,6 +31,8 @@ from celeriac.publish.admission import ATTEMPTS_PER_DEADLINE, CallMerged, Delive
 
 T = TypeVar("T")
 _FULL_POLL_S = 0.1
+#: After a larger correction, continuing from the last place would put this sender behind all others.
+_MAX_CORRECTION_US = 1_000_000
 #: How long a sender caches which queues have blocked tasks: normally, and after the store was unavailable.
 _BLOCKED_CHECK_S, _BLOCKED_CHECK_RETRY_S = 0.1, 30.0
 
@@ -70,7 +72,10 @@ class FlowAdmission:
         # RabbitMQ would drop an expired message silently. A worker must see it, to release what waits for it.
         message.properties.pop("expiration", None)
         if message.place is None:
-            message.place = self._last_position_us = max(time.time_ns() // 1000, self._last_position_us + 1)
+            offset_s = self._clock_offset_s(give_up_at)
+            message.place = self._next_place(offset_s)
+            if message.until is not None:
+                message.until += offset_s
         message.ticket = message.ticket or permit_ticket_of_task_id(message.id)
         if not message.is_awaiting_claim:
             return None
@@ -85,6 +90,24 @@ class FlowAdmission:
             emit("flow", "limit.blind", task=message.name, error=str(error))
             return None
         return _apply_decision(decision, message)
+
+    def _clock_offset_s(self, give_up_at: float) -> float:
+        if self._context.store_is_sqlite_file:  # Its clock is this host's, and its driver may not be needed.
+            return 0.0
+        try:
+            clock = self._context.clock
+        except CeleriacError:  # The next step reports an unusable store, and an unavailable one.
+            return 0.0
+        if clock.is_stale:
+            with suppress(CoordinationError):
+                self._run_before_publishing(clock.measure, give_up_at)
+        return clock.last_offset_s
+
+    def _next_place(self, offset_s: float) -> int:
+        """Return the store's time in microseconds. A small correction of the offset does not reorder calls."""
+        now_us, last_us = time.time_ns() // 1000 + round(offset_s * 1e6), self._last_position_us
+        self._last_position_us = place = last_us + 1 if 0 <= last_us - now_us < _MAX_CORRECTION_US else now_us
+        return place
 
     def release(self, messages: Sequence[TaskMessage], give_up_at: float) -> None:
         """Release the claims and reservations of calls that were not sent."""

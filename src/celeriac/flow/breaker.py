@@ -16,7 +16,7 @@ from celeriac.coordination import ABSENT, Coordination
 from celeriac.errors import BreakerOpen, CoordinationError, FlowError
 from celeriac.events import emit
 from celeriac.plan import Breaker
-from celeriac.system.clock import SYSTEM, Clock
+from celeriac.system.clock import Clock
 from celeriac.system.loops import BackgroundLoop
 
 #: If a breaker is unused for this long, its stored state expires, which closes it.
@@ -48,10 +48,10 @@ class SharedBreaker:
     Every admitted call must be ended with `record_success`, `record_failure` or `record_inconclusive`.
     """
 
-    def __init__(self, settings: Breaker, store: Coordination, clock: Clock = SYSTEM) -> None:
+    def __init__(self, settings: Breaker, store: Coordination, clock: Clock | None = None) -> None:
         self.settings = settings
         self._store = store
-        self._clock = clock
+        self._now = clock.wall if clock else store.clock.now
         self._key = f"breaker:{settings.name}"
 
     def admit_call(self) -> AdmittedCall:
@@ -67,7 +67,7 @@ class SharedBreaker:
                     return AdmittedCall(state, version)
                 if self._store.load_document(self._state_timer_key(state)) is not None:
                     raise self._breaker_open_error(state)
-                probing = state.transitioned_to("probing", self._clock.wall())
+                probing = state.transitioned_to("probing", self._now())
                 probe = HalfOpenProbeLease(self._store, self._state_timer_key(probing), self._probe_lease_ttl)
                 version = self._write_state_if_unchanged(version, probing)
                 if version:
@@ -106,9 +106,7 @@ class SharedBreaker:
         with self._suppress_store_outages():
             call.probe.stop_renewing()
             # An open state whose timer does not exist counts as cooled down.
-            self._write_state_if_unchanged(
-                call.version, call.standing.transitioned_to("open", self._clock.wall())
-            )
+            self._write_state_if_unchanged(call.version, call.standing.transitioned_to("open", self._now()))
 
     def read_state(self) -> BreakerState:
         """Return the breaker's state."""
@@ -139,7 +137,7 @@ class SharedBreaker:
         return False
 
     def _transition_to(self, current: BreakerState, version: int, state: str) -> bool:
-        next_state = current.transitioned_to("open" if state == "open" else "closed", self._clock.wall())
+        next_state = current.transitioned_to("open" if state == "open" else "closed", self._now())
         if state == "open":
             # Write the timer first, because an open breaker without one would allow a probe immediately.
             self._store.compare_and_swap(
@@ -168,7 +166,7 @@ class SharedBreaker:
     def _breaker_open_error(self, state: BreakerState) -> BreakerOpen:
         cool_down_s = self.settings.cool_down.total_seconds()
         if state.state == "open":
-            wait_s = max(state.since + cool_down_s - self._clock.wall(), 0.0)
+            wait_s = max(state.since + cool_down_s - self._now(), 0.0)
         else:
             wait_s = min(max(cool_down_s / 4, _MIN_RECHECK_S), _MAX_RECHECK_S)
         # Add jitter, so that the waiting tasks do not all return at the same time.
@@ -228,7 +226,7 @@ class BreakerState(msgspec.Struct, frozen=True, kw_only=True):
     Attributes:
         turn: Increases with every change. A failure only counts in the turn in which its call began.
         timer: The name of a document that exists while the breaker cools down, or while its probe is running.
-        since: The time of the change in epoch seconds, by the clock of the process that made it.
+        since: The time of the change in epoch seconds, on the store's clock.
     """
 
     state: State = "closed"

@@ -22,7 +22,7 @@ from msgspec.structs import replace
 from celeriac.coordination import ABSENT, Coordination
 from celeriac.errors import CoordinationUnavailable
 from celeriac.flow.key_names import digest_if_too_long
-from celeriac.system.clock import SYSTEM, Clock
+from celeriac.system.clock import Clock
 
 T = TypeVar("T")
 Ending = Literal["succeeded", "failed", "revoked"]
@@ -167,11 +167,17 @@ def claim_document_key(name: str) -> str:
 
 
 class UniquenessClaimStore:
-    """The claims in one coordination store. Every method raises `CoordinationError` if it is unavailable."""
+    """The claims in one coordination store. Every method raises `CoordinationError` if it is unavailable.
 
-    def __init__(self, store: Callable[[], Coordination], clock: Clock = SYSTEM) -> None:
+    All times are on the store's clock, or on `clock` if that is given.
+    """
+
+    def __init__(self, store: Callable[[], Coordination], clock: Clock | None = None) -> None:
         self._store = store
         self._clock = clock
+
+    def _now(self) -> float:
+        return self._store().clock.now() if self._clock is None else self._clock.wall()
 
     def request_claim(
         self,
@@ -192,7 +198,7 @@ class UniquenessClaimStore:
             is_own: Whether the caller itself is about to publish a claim's task.
             timeout_s: How long to wait for another sender to publish. A call must not join a task that is never sent.
         """
-        now = self._clock.wall()
+        now = self._now()
         new_claim = UniquenessClaim(
             call.task_id, is_exclusive=call.is_exclusive, since=now, newest_at=now, due=now
         )
@@ -239,7 +245,7 @@ class UniquenessClaimStore:
             The revision with which to publish the message instead, if the claim has ended in the meantime. Also
             whether this is the first message for the task that runs next.
         """
-        now = self._clock.wall()
+        now = self._now()
 
         def compute_claim_update(
             claim: UniquenessClaim | None,
@@ -292,7 +298,7 @@ class UniquenessClaimStore:
 
     def claim_for_replayed_task(self, name: str, task_id: str, edition: int, queue: str) -> None:
         """Claim a name for a replayed task, unless another task has it."""
-        now = self._clock.wall()
+        now = self._now()
         replayed = UniquenessClaim(
             task_id, edition, is_sent=True, since=now, newest_at=now, due=now, queue=queue, ran_before=True
         )
@@ -309,7 +315,7 @@ class UniquenessClaimStore:
             revision: None for an exclusive call, which is never outdated.
             starts: False only checks for a newer message, before the task has acquired its permits.
         """
-        now = self._clock.wall()
+        now = self._now()
 
         def compute_claim_update(  # noqa: PLR0911
             claim: UniquenessClaim | None,
@@ -342,7 +348,7 @@ class UniquenessClaimStore:
 
     def end_claim(self, name: str, rule: DuplicateCallRule, task_id: str, ending: Ending) -> bytes:
         """End the claim of a finished task. Return the held message that must be published now, if there is one."""
-        now = self._clock.wall()
+        now = self._now()
 
         def compute_claim_update(claim: UniquenessClaim | None) -> tuple[UniquenessClaim | None, bytes]:
             if claim is None or claim.task_id != task_id or claim.ends_at:
@@ -399,7 +405,7 @@ class UniquenessClaimStore:
 
     def supersede_older_revisions(self, task_id: str, revision: int, latest_due: float) -> None:
         """Keep the older revisions of a task from running once it has no claim."""
-        ttl = _HISTORY_TTL + timedelta(seconds=max(latest_due - self._clock.wall(), 0))
+        ttl = _HISTORY_TTL + timedelta(seconds=max(latest_due - self._now(), 0))
         key, store = _oldest_revision_key(task_id), self._store()
         document = store.load_document(key)
         store.compare_and_swap(
@@ -456,7 +462,7 @@ class UniquenessClaimStore:
                 return result
             ttl: timedelta | None = _DELETION_TTL
             if updated is not None:
-                remaining = timedelta(seconds=updated.ends_at - self._clock.wall())
+                remaining = timedelta(seconds=updated.ends_at - self._now())
                 ttl = max(remaining, _DELETION_TTL) if updated.ends_at else None
             value = b"" if updated is None else _encode(updated)
             if (

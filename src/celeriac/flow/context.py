@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Sequence
+from contextlib import suppress
+from datetime import UTC, datetime
 from functools import cached_property
 from typing import Any
 
@@ -12,6 +14,7 @@ from celery.backends.base import DisabledBackend
 from kombu.exceptions import ChannelError
 
 from celeriac.coordination import Coordination, open_coordination
+from celeriac.coordination.clock import StoreClock
 from celeriac.coordination.permits import PermitStore
 from celeriac.flow.identity import CustomHeaderFingerprinter
 from celeriac.flow.key_names import StoreKeyNames
@@ -69,6 +72,23 @@ class FlowContext:
     def permits(self) -> PermitStore:
         """The store's permit queues."""
         return self.store.permits
+
+    @property
+    def clock(self) -> StoreClock:
+        """The store's clock. Every time that flow control stores or compares is on it."""
+        return self.store.clock
+
+    def place_of(self, message: TaskMessage) -> int:
+        """Return a message's place in permit queues. One that was sent without flow control is last."""
+        return int(self.clock.now() * 1e6) if message.place is None else message.position_us
+
+    def with_store_eta(self, message: TaskMessage) -> TaskMessage:
+        """Return a message for storing, whose ETA is on the store's clock instead of this host's."""
+        return _shift_eta(message, self.clock.offset_s()) if message.headers.get("eta") else message
+
+    def with_host_eta(self, message: TaskMessage) -> TaskMessage:
+        """Return a stored message for publishing, whose ETA is on this host's clock."""
+        return _shift_eta(message, -self.clock.offset_s()) if message.headers.get("eta") else message
 
     @cached_property
     def application_headers(self) -> CustomHeaderFingerprinter:
@@ -148,3 +168,12 @@ class FlowContext:
     @cached_property
     def _publisher(self) -> SharedPublisher:
         return SharedPublisher(self.app)
+
+
+def _shift_eta(message: TaskMessage, by_s: float) -> TaskMessage:
+    # Encryption and signatures cover the header.
+    if by_s and message.due_at and message.seal is None and message.signature is None:
+        message = message.copy()
+        with suppress(ValueError, OverflowError):
+            message.headers["eta"] = datetime.fromtimestamp(message.due_at + by_s, UTC).isoformat()
+    return message

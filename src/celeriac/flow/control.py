@@ -30,7 +30,7 @@ from celeriac.flow.unique import UniqueTaskCoordinator
 from celeriac.message import TaskMessage
 from celeriac.plan import Breaker, Plan, Policy
 from celeriac.runtime import runtime_of
-from celeriac.system.clock import SYSTEM, Clock
+from celeriac.system.clock import Clock
 
 
 class FlowControl:
@@ -38,12 +38,16 @@ class FlowControl:
 
     Args:
         store: The coordination store, if it is already open.
-        clock: The clock of the circuit breakers.
+        clock: The clock of the circuit breakers, if it is not the store's.
         app: The Celery app. Without one, breakers and rates can be used, but no task can be parked or published.
     """
 
     def __init__(
-        self, plan: Plan, store: Coordination | None = None, clock: Clock = SYSTEM, app: Celery | None = None
+        self,
+        plan: Plan,
+        store: Coordination | None = None,
+        clock: Clock | None = None,
+        app: Celery | None = None,
     ) -> None:
         self._clock = clock
         self._breakers = {

@@ -6,7 +6,6 @@ awaited task is recorded in the store, because the result backend may never have
 
 from __future__ import annotations
 
-import time
 from collections.abc import Mapping, Sequence
 from datetime import timedelta
 
@@ -178,7 +177,7 @@ class TaskDependencyTracker:
             return None
         name, ticket = self._timer_queue_name_and_ticket(message)
         group = self._names.parked_group_label(ParkedTaskGroup("until", "", message.queue))
-        delay = timedelta(seconds=max(deadline - time.time(), 0.001))
+        delay = timedelta(seconds=max(deadline - self._context.clock.now(), 0.001))
         return ParkTaskRequest(
             ConcurrencyPermitRequest(name, 0, ticket, int(deadline * 1e6)),
             group,
@@ -289,7 +288,9 @@ def _mark_message_timed_out(message: TaskMessage) -> TaskMessage:
     """Return the message without its dependencies. A worker fails it if it timed out, or discards it if it expired."""
     message, waits = message.copy(), message.after
     message.after = []
-    if waits and message.until == dependency_wait_deadline(message):
+    if waits:
+        # An expired task is marked too, because a worker whose clock is behind would otherwise run it.
         awaited = describe_dependency(*parse_dependency_header_item(waits[0]))
-        message.unmet = f"{awaited} did not arrive before the timeout"
+        end = "the timeout" if message.until == dependency_wait_deadline(message) else "the task expired"
+        message.unmet = f"{awaited} did not arrive before {end}"
     return message

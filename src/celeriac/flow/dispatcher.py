@@ -130,7 +130,10 @@ class PermitDispatcher:
         if not blocked:
             return []
         handoffs: list[ParkedMessage] = []
-        unparked = [BlockedMessage(with_deduplication_key(message), limit) for message, limit in blocked]
+        unparked = [
+            BlockedMessage(self._context.with_store_eta(with_deduplication_key(message)), limit)
+            for message, limit in blocked
+        ]
         timers = [
             timer
             for blocked_message in unparked
@@ -172,7 +175,7 @@ class PermitDispatcher:
             by_queue: dict[str, list[tuple[ParkedMessage, TaskMessage]]] = defaultdict(list)
             for handoff in handoffs:
                 try:
-                    message = decode_stored_message(handoff.message)
+                    message = self._context.with_host_eta(decode_stored_message(handoff.message))
                 except ValueError as error:
                     emit(
                         "flow", "limit.unsent", task_id=handoff.ticket, limit=handoff.limit, error=str(error)

@@ -128,7 +128,7 @@ class TaskRunLimitEnforcer:
             raise _must_queue_error(limit, f"{limit.family} is paused")
 
     def _acquire_permits(self, run: _RunAttempt, held: Collection[str]) -> None:
-        ticket, position = ticket_of(run.message), run.message.position_us
+        ticket, position = ticket_of(run.message), self._context.place_of(run.message)
         for limit in self._rules.permit_limits_for(run.policy, run.message):
             if limit.name in held:
                 continue

@@ -215,7 +215,7 @@ def _copy_pauses_and_overrides(source: FlowContext, target: FlowControl) -> None
     # A repeated move must not undo a `resume` or a `limits --reset` in the new store.
     for name, pause in source.steering.active_pauses().items():
         if target.store.load_document(_override_copied_marker_key(source, name, pause)) is None:
-            new.pause(name, pause.until)
+            new.pause(name, pause.until and pause.until - source.clock.offset_s())
             _mark_override_as_copied(source, target.context, name, pause)
     for name, change in old.limit_overrides().items():
         if target.store.load_document(_override_copied_marker_key(source, name, change)) is None:
@@ -253,7 +253,7 @@ def _move_parked_tasks(
         ]
         applied = source.permits.transfer_parked_tasks(transfers, RESEND_AFTER)
         entries = [entry.handoff for entry, is_applied in zip(transfers, applied, strict=True) if is_applied]
-    messages = [_decode_for_target_broker(target, entry.message) for entry in entries]
+    messages = [source.with_host_eta(_decode_for_target_broker(target, entry.message)) for entry in entries]
     dependencies = TaskDependencyTracker(source)
     for message in messages:
         for kind, subject in map(parse_dependency_header_item, message.after):
@@ -303,6 +303,7 @@ def _move_uniqueness_claim(
             target.unique.park_duplicate_marker(name, call.message)
     else:
         publish += later_messages.values()
+    publish = [source.with_host_eta(message) for message in publish]
     target.dispatcher.publish_or_park(publish)
     if own_call is not None:
         target.unique.confirm_published(publish[0])

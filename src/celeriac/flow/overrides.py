@@ -9,12 +9,13 @@ import time
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from fnmatch import fnmatchcase
+from functools import partial
 from typing import Literal, TypeVar
 
 import msgspec
 from msgspec.structs import replace
 
-from celeriac.coordination import ABSENT, Coordination, open_document_reader
+from celeriac.coordination import ABSENT, Coordination, DocumentReader, open_document_reader
 from celeriac.errors import CeleriacError, FlowError
 from celeriac.flow.identity import short_sha256_digest
 from celeriac.flow.key_names import StoreKeyNames
@@ -30,7 +31,7 @@ KINDS: tuple[Kind, ...] = ("queue", "task", "key")
 
 
 class Pause(msgspec.Struct, frozen=True, kw_only=True):
-    """A pause. Times are epoch seconds, and without `until` it lasts until it is resumed."""
+    """A pause. Times are epoch seconds on the store's clock, and without `until` it lasts until it is resumed."""
 
     since: float
     until: float | None = None
@@ -77,9 +78,14 @@ def active_pauses(value: bytes | None, now: float | None = None) -> dict[str, Pa
     }
 
 
-def _decode_active_and_ended_pauses(value: bytes | None) -> dict[str, Pause]:
+def read_pauses_in_force(reader: DocumentReader, plan_name: str) -> dict[str, Pause]:
+    """Return a plan's pauses that are in force. Raises `CoordinationError` or `FlowError`."""
+    value = reader.read(pauses_document_key(plan_name))
+    return active_pauses(value, reader.clock.now()) if value else {}
+
+
+def _decode_active_and_ended_pauses(value: bytes | None, now: float) -> dict[str, Pause]:
     """Return a document's pauses, including ended pauses of tasks and keys, whose tasks may still be parked."""
-    now = time.time()
     return {
         name: pause
         for name, pause in _decode_document(value, Pause).items()
@@ -113,20 +119,20 @@ class PauseAndOverrideStore:
         self._store = store
 
     def pause(self, what: str, until: float | None = None) -> bool:
-        """Pause a target. Return False if it already had this pause."""
+        """Pause a target until a time on this host's clock. Return False if it already had this pause."""
+        offset_s = self._store.clock.offset_s()
+        now, ends_at = time.time() + offset_s, until and until + offset_s
 
         def add_pause(current: dict[str, Pause]) -> dict[str, Pause]:
             before = current.get(what)
-            since = before.since if before is not None and before.is_active(time.time()) else time.time()
-            return {**current, what: Pause(since=since, until=until)}
+            since = before.since if before is not None and before.is_active(now) else now
+            return {**current, what: Pause(since=since, until=ends_at)}
 
-        return self._update_document(
-            pauses_document_key(self._plan_name), _decode_active_and_ended_pauses, add_pause
-        )
+        return self._update_pauses(now, add_pause)
 
     def resume(self, what: str) -> bool:
         """End a pause. Return False if the target was not paused."""
-        now = time.time()
+        now = self._store.clock.now()
 
         def end_pause(current: dict[str, Pause]) -> dict[str, Pause]:
             pause = current.get(what)
@@ -137,23 +143,20 @@ class PauseAndOverrideStore:
                 else {**current, what: replace(pause, until=now)}
             )
 
-        return self._update_document(
-            pauses_document_key(self._plan_name), _decode_active_and_ended_pauses, end_pause
-        )
+        return self._update_pauses(now, end_pause)
 
     def remove_ended_pause(self, target: str) -> None:
         """Remove a pause that has ended."""
+        now = self._store.clock.now()
 
         def remove_pause_if_ended(current: dict[str, Pause]) -> dict[str, Pause]:
             return {
                 name: other_pause
                 for name, other_pause in current.items()
-                if name != target or other_pause.is_active(time.time())
+                if name != target or other_pause.is_active(now)
             }
 
-        self._update_document(
-            pauses_document_key(self._plan_name), _decode_active_and_ended_pauses, remove_pause_if_ended
-        )
+        self._update_pauses(now, remove_pause_if_ended)
 
     def limit_overrides(self) -> OverridesByName:
         """Return the overrides, including those that were made for an earlier plan."""
@@ -172,6 +175,10 @@ class PauseAndOverrideStore:
             lambda value: _decode_document(value, LimitOverride),
             set_override,
         )
+
+    def _update_pauses(self, now: float, change: Callable[[dict[str, Pause]], dict[str, Pause]]) -> bool:
+        read = partial(_decode_active_and_ended_pauses, now=now)
+        return self._update_document(pauses_document_key(self._plan_name), read, change)
 
     def _update_document(
         self,
@@ -204,7 +211,7 @@ class PauseAndOverrideCache:
     def __init__(self, plan: Plan) -> None:
         self._plan = plan
         self.reader = ProcessLocal(lambda: open_document_reader(plan.coordination, plan.folder))
-        self._next_read = 0.0
+        self._next_read = self._clock_offset_s = 0.0
         self._pauses: dict[str, Pause] = {}
         self._overrides: OverridesByName = {}
         #: What `plan_uses_task_dependencies` returns, as of the last read.
@@ -215,7 +222,7 @@ class PauseAndOverrideCache:
         self._refresh_if_stale()
         if not self._pauses:
             return None
-        now = time.time()
+        now = time.time() + self._clock_offset_s
         for target, pause in self._pauses.items():
             kind, _, name = target.partition(":")
             if kind == "key":
@@ -229,12 +236,12 @@ class PauseAndOverrideCache:
 
     def active_pauses(self) -> dict[str, Pause]:
         """Return the pauses by target, as of the last read."""
-        now = time.time()
+        now = time.time() + self._clock_offset_s
         return {target: pause for target, pause in self._pauses.items() if pause.is_active(now)}
 
     def ended_pause_targets(self) -> list[str]:
         """Return the targets of pauses that ended long enough ago for every process to have noticed."""
-        before = time.time() - 3 * READ_EVERY_S
+        before = time.time() + self._clock_offset_s - 3 * READ_EVERY_S
         return [target for target, pause in self._pauses.items() if not pause.is_active(before)]
 
     def effective_concurrency_and_rate(
@@ -253,7 +260,9 @@ class PauseAndOverrideCache:
         """Read the documents now. Raises `CoordinationError` or `FlowError` if they cannot be read."""
         self._next_read = time.monotonic() + READ_EVERY_S
         reader, name = self.reader.get(), self._plan.name
-        self._pauses = _decode_active_and_ended_pauses(reader.read(pauses_document_key(name)))
+        if pauses := reader.read(pauses_document_key(name)):
+            self._clock_offset_s = reader.clock.offset_s()
+        self._pauses = _decode_active_and_ended_pauses(pauses, time.time() + self._clock_offset_s)
         self._overrides = _decode_document(reader.read(overrides_document_key(name)), LimitOverride)
         self.outcomes_are_tracked = (
             self.outcomes_are_tracked or reader.read(StoreKeyNames(name).document_key("after")) == b"after"

@@ -34,6 +34,7 @@ class PausedQueuePoller:
         self._key = pauses_document_key(plan_name)
         self._reader = ProcessLocal(lambda: open_document_reader(url, folder))
         self._value: bytes | None = None
+        self._clock_offset_s = 0.0
         self._has_read_pauses = threading.Event()
         self._loop = BackgroundLoop(
             "pauses",
@@ -54,10 +55,13 @@ class PausedQueuePoller:
 
     def paused_queues(self) -> dict[str, Pause] | None:
         """Return the paused queues, or None before the first answer."""
-        return pauses_by_queue(active_pauses(self._value)) if self._has_read_pauses.is_set() else None
+        now = time.time() + self._clock_offset_s
+        return pauses_by_queue(active_pauses(self._value, now)) if self._has_read_pauses.is_set() else None
 
     def _poll_paused_queues(self) -> None:
-        value = self._reader.get().read(self._key)
+        reader = self._reader.get()
+        if value := reader.read(self._key):
+            self._clock_offset_s = reader.clock.offset_s()
         active_pauses(value)  # An unreadable document must not replace the last good one.
         self._value = value
         self._has_read_pauses.set()

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
@@ -80,7 +79,7 @@ class BlockedTaskStore:
         """Count the blocked tasks by queue and reason, without reading their messages."""
         if not self._coordination_store_exists():
             return []
-        names, permits, now = self._names, self._context.permits, time.time()
+        names, permits, now = self._names, self._context.permits, self._context.clock.now()
         self._context.steering.refresh()
         counts: Counter[tuple[str, BlockedReason]] = Counter()
         due: Counter[tuple[str, BlockedReason]] = Counter()
@@ -148,7 +147,7 @@ class BlockedTaskStore:
             return replace(pending, due_at=pause.until if pause else None)
         batch = self._context.policy_for_task(task.message.name).batch
         if kind == "batch" and batch is not None and (first := permits.first_parked_messages(limit, 1)):
-            opened_at = decode_stored_message(first[0].message).position_us / 1e6
+            opened_at = self._sent_at(decode_stored_message(first[0].message))
             return replace(pending, capacity=batch.size, due_at=opened_at + batch.wait.total_seconds())
         return pending
 
@@ -229,6 +228,10 @@ class BlockedTaskStore:
             )
         return max(parked // batch.size, 1) if age_s >= batch.wait.total_seconds() else 0
 
+    def _sent_at(self, message: TaskMessage) -> float:
+        """Return when a task was sent, on this host's clock."""
+        return message.position_us / 1e6 - self._context.clock.offset_s()
+
     def _due_batch_queues(self) -> Sequence[LimitDueForSweep]:
         return self._context.permits.limits_due_for_sweep(
             [self._names.permit_queue_name("batch", "")], _MAX_DUE
@@ -256,7 +259,7 @@ class BlockedTaskStore:
             )
         for task in tasks:
             message = task.message
-            is_selected = selection.matches(message.id, message.name, message.position_us / 1e6)
+            is_selected = selection.matches(message.id, message.name, self._sent_at(message))
             if is_selected and queue in (None, task.message.queue):
                 yield task
 
@@ -347,7 +350,7 @@ class BlockedTaskStore:
             queue=task.message.queue,
             state="blocked",
             store=self.name,
-            sent_at=message.position_us / 1e6,
+            sent_at=self._sent_at(message),
             due_at=due_at,
             reason=self._blocked_reason(task),
             blocked_by=blocked_by,

@@ -166,11 +166,12 @@ class BlockedTaskSweeper:
             return
         key = self._names.document_key(CLAIMS_MARKED)
         found = context.store.load_document(key)
-        if found is None or time.time() - float(found.value) > (
+        now = context.clock.now()
+        if found is None or now - float(found.value) > (
             _MARK_CLAIMS_EVERY_S if self._has_marked_claims else 60
         ):
             self._unique.add_missing_duplicate_markers()
-            context.store.compare_and_swap(key, found.version if found else ABSENT, str(time.time()).encode())
+            context.store.compare_and_swap(key, found.version if found else ABSENT, str(now).encode())
         self._has_marked_claims = True
 
     def _is_undeclared_limit(self, kind: str, family: str) -> bool:
@@ -211,7 +212,7 @@ class BlockedTaskSweeper:
             return _SweepResult(
                 [] if due.limit in in_force else permits.release_next_parked_tasks(due.limit, UNLIMITED)
             )
-        delay = min(max(_oldest_parked_task_age(due) / 4, timedelta(seconds=2)), _MAX_POLL_DELAY)
+        delay = min(max(self._oldest_parked_task_age(due) / 4, timedelta(seconds=2)), _MAX_POLL_DELAY)
         if kind == "event":
             is_over = self._dependencies.has_event_happened(due.limit)
             return (
@@ -231,7 +232,7 @@ class BlockedTaskSweeper:
         if due.has_work:
             return _SweepResult(dispatch())
         if due.overdue_s is None:
-            delay = min(max(_oldest_parked_task_age(due) / 4, RESEND_AFTER), _MAX_DELAY)
+            delay = min(max(self._oldest_parked_task_age(due) / 4, RESEND_AFTER), _MAX_DELAY)
             return self._result_with_postponed_sweep(delay)._replace(handoffs=dispatch())
         queue = self._names.parse_group_label(due.group).queue if due.group else ""
         is_paused = f"queue:{queue}" in self._context.steering.active_pauses()
@@ -250,7 +251,7 @@ class BlockedTaskSweeper:
             return _SweepResult([])
         message = decode_stored_message(first[0].message)
         if kind == "until":
-            remaining_s = dependency_wait_deadline(message) - time.time()
+            remaining_s = dependency_wait_deadline(message) - self._context.clock.now()
             if remaining_s > 0:
                 return _SweepResult([], timedelta(seconds=remaining_s))
             return _SweepResult(permits.release_next_parked_tasks(due.limit, UNLIMITED))
@@ -280,8 +281,8 @@ class BlockedTaskSweeper:
         was_sent = task_id in message.after_ignored
         if (
             task_id
-            and _oldest_parked_task_age(due) > _SEARCH_AFTER
-            and self.is_gone(task_id, message.position_us / 1e6, was_sent)
+            and self._oldest_parked_task_age(due) > _SEARCH_AFTER
+            and self.is_gone(task_id, message.position_us / 1e6 - self._context.clock.offset_s(), was_sent)
         ):
             return _SweepResult(self._dependencies.release_orphaned_dependents(due.limit, task_id))
         return self._result_with_postponed_sweep(delay)
@@ -297,6 +298,5 @@ class BlockedTaskSweeper:
         # The jitter keeps queues that were filled together from being due together.
         return _SweepResult([], delay + timedelta(seconds=2 * average_s * random()))  # noqa: S311
 
-
-def _oldest_parked_task_age(due: LimitDueForSweep) -> timedelta:
-    return timedelta(seconds=time.time() - (due.first_place or 0) / 1e6)
+    def _oldest_parked_task_age(self, due: LimitDueForSweep) -> timedelta:
+        return timedelta(seconds=self._context.clock.now() - (due.first_place or 0) / 1e6)

@@ -122,18 +122,19 @@ class UniqueTaskCoordinator:
     def request_claim(
         self, message: TaskMessage, is_unsent: Callable[[str], bool], timeout_s: float
     ) -> DuplicateCallDecision:
-        """Decide what to do with a new call.
+        """Decide what to do with a new call. The decision's time is on this host's clock.
 
         Args:
             is_unsent: Whether the caller itself is about to publish a task id.
             timeout_s: How long to wait for another sender to publish.
         """
         name, rule = self._claim_name_and_rule(message)
+        offset_s = self._context.clock.offset_s()
         call = NewUniqueCall(
             message.id,
             message.merge is None,
             message.headers.get("parent_id"),
-            message.due_at,
+            message.due_at and message.due_at + offset_s,
         )
         while True:
             decision = self.claims.request_claim(
@@ -146,7 +147,7 @@ class UniqueTaskCoordinator:
                 timeout_s=timeout_s,
             )
             if decision.action != "recover":
-                return decision
+                return decision._replace(not_after=decision.not_after - offset_s)
             self._end_claim_of_lost_task(name, rule, decision.task_id)
 
     def store_duplicate_call_in_claim(self, message: TaskMessage) -> bool:
@@ -154,7 +155,7 @@ class UniqueTaskCoordinator:
         name, rule = self._claim_name_and_rule(message)
 
         def encode_with_revision(revision: int) -> bytes:
-            stored = message.copy()
+            stored = self._context.with_store_eta(message).copy()
             stored.revision, stored.merge = revision, "claimed"
             return encode_stored_message(stored)
 
@@ -182,13 +183,13 @@ class UniqueTaskCoordinator:
 
     def confirm_published(self, message: TaskMessage) -> None:
         """Record that a call, or a retry, has been published or parked."""
-        eta = message.due_at
+        eta, offset_s = message.due_at, self._context.clock.offset_s()
         published = PublishedMessageInfo(
             message.id,
             message.revision or 0,
             message.queue,
-            due=max(eta, time.time()),
-            expires_at=message.expires_at,
+            due=max(eta, time.time()) + offset_s,
+            expires_at=message.expires_at and message.expires_at + offset_s,
             has_countdown=bool(eta) and not message.deferrals,
         )
         self.claims.confirm_published(self._claim_name_and_rule(message)[0], published)
@@ -220,7 +221,7 @@ class UniqueTaskCoordinator:
             may_be_superseded = message.merge is not None and not message.generation
             if decision.runs and starts and may_be_superseded and rule.on_conflict in ("replace", "again"):
                 newer_id = self.claims.record_newest_started_call(
-                    name, task_id, message.position_us, is_holder=decision.is_holder
+                    name, task_id, self._context.place_of(message), is_holder=decision.is_holder
                 )
         except Exception as error:  # The task itself has not failed.
             raise Blocked(
@@ -343,7 +344,7 @@ class UniqueTaskCoordinator:
     def _publish_waiting_duplicate(self, name: str, held: bytes) -> None:
         """Publish the duplicate call that a claim has released. If that fails, it stays in the claim."""
         if held:
-            message = decode_stored_message(held)
+            message = self._context.with_host_eta(decode_stored_message(held))
             self._dispatcher.publish_or_park([message])
             message.claim = name
             self.confirm_published(message)
@@ -356,7 +357,7 @@ class UniqueTaskCoordinator:
         return self._rules.uniqueness_claim_name(policy, message), duplicate_rule_from_policy(policy)
 
     def _has_claiming_task_ended(self, name: str, claim: UniquenessClaim) -> bool:
-        if 0 < claim.expires_at < time.time() and not self._is_claim_holder_running(name):
+        if 0 < claim.expires_at < self._context.clock.now() and not self._is_claim_holder_running(name):
             return True
         if claim.ran_before:
             return False
@@ -372,7 +373,7 @@ class UniqueTaskCoordinator:
         return self._context.permits.read_limit_usage([name])[0].running > 0
 
     def _may_claiming_task_be_lost(self, name: str, claim: UniquenessClaim) -> bool:
-        late_s = time.time() - claim.due
+        late_s = self._context.clock.now() - claim.due
         if late_s < _LOST_IF_EMPTY_S or self._is_claim_holder_running(name):
             return False
         if (

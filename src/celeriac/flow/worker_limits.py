@@ -5,7 +5,6 @@ Workers share one document, which maps each declaration to its expiry.
 
 from __future__ import annotations
 
-import time
 from collections.abc import Collection
 from contextlib import suppress
 
@@ -22,7 +21,7 @@ _ANY_WORKER = "worker"
 
 def announce_worker_limits(context: FlowContext, families: Collection[str]) -> set[str]:
     """Renew this worker's declarations when they are half expired, and return those of all live workers."""
-    key, now = context.names.document_key("declared"), time.time()
+    key, now = context.names.document_key("declared"), context.clock.now()
     found = context.store.load_document(key)
     live = _unexpired_declarations(found.value if found else None, now)
     own = {*families, _ANY_WORKER}
@@ -36,8 +35,9 @@ def announce_worker_limits(context: FlowContext, families: Collection[str]) -> s
 def is_any_worker_sweeping_store(context: FlowContext) -> bool:
     """Return whether a worker is sweeping this process's coordination store."""
     with suppress(CoordinationError):
-        value = context.steering.reader.get().read(context.names.document_key("declared"))
-        return _ANY_WORKER in _unexpired_declarations(value, time.time())
+        reader = context.steering.reader.get()
+        value = reader.read(context.names.document_key("declared"))
+        return _ANY_WORKER in _unexpired_declarations(value, reader.clock.now())
     return False
 
 

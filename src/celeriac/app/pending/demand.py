@@ -7,7 +7,7 @@ from contextlib import closing
 
 from celeriac.coordination import open_document_reader
 from celeriac.errors import CeleriacError
-from celeriac.flow.overrides import Pause, active_pauses, pauses_by_queue, pauses_document_key
+from celeriac.flow.overrides import Pause, pauses_by_queue, read_pauses_in_force
 from celeriac.pending import PendingCounts
 from celeriac.plan import Plan
 
@@ -16,7 +16,7 @@ def read_paused_queues(plan: Plan) -> dict[str, Pause] | None:
     """Return the queues that are currently paused, or None if the coordination store is unavailable."""
     try:
         with closing(open_document_reader(plan.coordination, plan.folder)) as reader:
-            return pauses_by_queue(active_pauses(reader.read(pauses_document_key(plan.name))))
+            return pauses_by_queue(read_pauses_in_force(reader, plan.name))
     except CeleriacError:
         return None
 
