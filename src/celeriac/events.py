@@ -285,7 +285,7 @@ VOCABULARY: dict[str, tuple[int, str]] = {
     ),
     "limit.unleft": (
         logging.ERROR,
-        "could not release a permit for {limit}; it expires in {lease_s:.0f}s: {error}",
+        "could not release a permit for {limit}; retrying, and it expires in {lease_s:.0f}s: {error}",
     ),
     "limit.lapsed": (
         logging.ERROR,

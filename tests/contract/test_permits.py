@@ -62,7 +62,7 @@ class Queue:
         return self.permits.acquire(self.applicant(task), run, ttl).permit
 
     def release(self, task: str, reserve_for: timedelta = timedelta()) -> list[ParkedMessage]:
-        return self.permits.release(Permit(self.name, self.ticket(task), "1"), reserve_for)
+        return self.permits.release(Permit(self.name, self.ticket(task), "1"), reserve_for=reserve_for)
 
     def read_limit_usage(self) -> tuple[int, ...]:
         """Return the numbers of running, reserved and parked tasks."""
@@ -140,6 +140,22 @@ def test_a_task_takes_over_the_permit_of_its_dead_run(queue: Queue, permits: Per
     assert permits.release(dead) == []
     assert not queue.acquire("b")
     assert permits.renew([again, dead], LONG) == [True, False]
+
+
+def test_a_late_release_does_not_free_the_permit_of_a_later_run(queue: Queue) -> None:
+    assert queue.acquire("a")
+    queue.release("a")
+    assert queue.acquire("a", run="2")
+    assert queue.park("b") == []
+    assert queue.release("a") == queue.release("a", reserve_for=LONG) == []
+    assert queue.read_limit_usage() == (1, 0, 1)
+
+
+def test_permits_of_several_limits_are_released_together(permits: PermitStore) -> None:
+    wide, narrow = Queue(permits, 2), Queue(permits)
+    held = [wide.acquire("a"), narrow.acquire("a"), wide.acquire("b")]
+    assert wide.park("cde") == narrow.park("b") == []
+    assert sorted(permits.release(*held)) == sorted([wide.stored("c"), wide.stored("d"), narrow.stored("b")])
 
 
 def test_a_permit_ends_with_its_lease(queue: Queue, eventually: Eventually) -> None:

@@ -193,8 +193,11 @@ class PermitStore(Protocol):
     def renew(self, permits: Sequence[Permit], ttl: timedelta) -> list[bool]:
         """Extend leases. Return False for each permit that has been lost."""
 
-    def release(self, permit: Permit, reserve_for: timedelta = timedelta()) -> list[ParkedMessage]:
-        """Release a permit, optionally keeping it reserved for the same task, and return the next hand-offs."""
+    def release(self, *permits: Permit, reserve_for: timedelta = timedelta()) -> list[ParkedMessage]:
+        """Release permits, optionally keeping them reserved for the same tasks, and return the next hand-offs.
+
+        A permit that has already been released or has expired is ignored.
+        """
 
     def cancel_reservation(self, limit: str, ticket: str, place: int) -> list[ParkedMessage]:
         """Remove a task's reservation, and return the next hand-offs."""

@@ -31,6 +31,8 @@ from celeriac.stores.scripts import EncodedScriptKeys, LuaScript
 T = TypeVar("T")
 #: Limits per script call. A script blocks the server while it runs.
 _CHUNK = 500
+#: The encoded keys of a call are cached if it concerns one limit, and at most this many of its tasks.
+_CACHED_REPEATS = 16
 
 
 class _ParkedTaskIndexEntry(NamedTuple):
@@ -137,10 +139,14 @@ class RedisPermitStore:
             )
         return renewed
 
-    def release(self, permit: Permit, reserve_for: timedelta = timedelta()) -> list[ParkedMessage]:
-        return _parse_parked_messages(
-            self._run_permit_script("release", [permit.limit], *permit, _to_ms_or_zero(reserve_for))
-        )
+    def release(self, *permits: Permit, reserve_for: timedelta = timedelta()) -> list[ParkedMessage]:
+        handoffs: list[ParkedMessage] = []
+        for chunk in _split_into_chunks(permits):
+            limits = [permit.limit for permit in chunk]
+            handoffs += _parse_parked_messages(
+                self._run_permit_script("release", limits, _to_ms_or_zero(reserve_for), *_flatten(chunk))
+            )
+        return handoffs
 
     def cancel_reservation(self, limit: str, ticket: str, place: int) -> list[ParkedMessage]:
         return _parse_parked_messages(self._run_permit_script("cancel", [limit], limit, ticket, place))
@@ -328,7 +334,8 @@ class RedisPermitStore:
         return (stored for stored, rank in self._load_messages_with_rank(pairs) if rank >= 0)
 
     def _run_permit_script(self, script: str, limits: Sequence[str], *arguments: Any) -> Any:
-        keys = self._cached_keys(*limits) if len(limits) <= 1 else self._redis_keys_for_script(*limits)
+        is_common = len(limits) <= _CACHED_REPEATS and len(set(limits)) <= 1
+        keys = self._cached_keys(*limits) if is_common else self._redis_keys_for_script(*limits)
         return self._run_script(SCRIPTS[script], keys, arguments)
 
     def _redis_keys_for_script(self, *limits: str) -> EncodedScriptKeys:

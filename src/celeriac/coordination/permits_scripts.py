@@ -329,16 +329,26 @@ end
 return renewed
 """
 
-#: ARGV: name, ticket, run, reservation time. Returns hand-offs.
+#: ARGV: reservation time, then name, ticket and run of each permit. Returns hand-offs.
 _RELEASE = """
-local name, ticket, run, ttl = unpack(ARGV)
-local running, runs, called, _, messages = keys_of(1)
-if redis.call('HGET', runs, ticket) == run then
-  drop_permit(ticket, running, runs)
-  if ttl ~= '0' and redis.call('HEXISTS', messages, ticket) == 0 then redis.call('ZADD', called, now + ttl, ticket) end
+local ttl, out, numbers = ARGV[1], {}, {}
+for number = 1, limit_count do
+  local name, ticket, run = unpack(ARGV, number * 3 - 1, number * 3 + 1)
+  local running, runs, called, _, messages = keys_of(number)
+  if redis.call('HGET', runs, ticket) == run then
+    drop_permit(ticket, running, runs)
+    if ttl ~= '0' and redis.call('HEXISTS', messages, ticket) == 0 then
+      redis.call('ZADD', called, now + ttl, ticket)
+    end
+  end
+  numbers[name] = number
 end
-local out = {}
-if redis.call('EXISTS', messages) == 1 then dispatch(name, 1, out) else delete_if_unused(name, 1) end
+for number = 1, limit_count do
+  local name, _, _, _, _, messages = ARGV[number * 3 - 1], keys_of(number)
+  if numbers[name] == number then
+    if redis.call('EXISTS', messages) == 1 then dispatch(name, number, out) else delete_if_unused(name, number) end
+  end
+end
 return out
 """
 

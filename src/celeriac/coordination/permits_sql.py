@@ -391,17 +391,21 @@ class SqlPermitStore:
                 limit.delete_if_unused()
         return renewed
 
-    def release(self, permit: Permit, reserve_for: timedelta = timedelta()) -> list[ParkedMessage]:
-        name, ticket, run = permit
-        with self._transaction_locking_limits({name: None}) as (connection, locked):
-            limit = locked[name]
-            row = limit.running.get(ticket)
-            if row is not None and row.run == run:
+    def release(self, *held: Permit, reserve_for: timedelta = timedelta()) -> list[ParkedMessage]:
+        names = dict.fromkeys(permit.limit for permit in held)
+        with self._transaction_locking_limits(names) as (connection, locked):
+            for name, ticket, run in held:
+                limit = locked[name]
+                row = limit.running.get(ticket)
+                if row is None or row.run != run:
+                    continue
                 limit.delete_row(row)
                 stored = _STORED.where(_row.limit_name == name, _row.who == ticket, _row.message.is_not(None))
                 if reserve_for and connection.execute(stored).first() is None:
                     limit.add_reservations([ticket], reserve_for)
-            return limit.release_tasks_for_free_permits()
+            return [
+                handoff for limit in locked.values() for handoff in limit.release_tasks_for_free_permits()
+            ]
 
     def cancel_reservation(self, limit: str, ticket: str, place: int) -> list[ParkedMessage]:
         with self._transaction_locking_limits({limit: None}) as (_, locked):

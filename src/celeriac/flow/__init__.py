@@ -4,7 +4,7 @@
 
     control
     admission (sender) | execution (worker) | sweeper (background)
-    unique | outcomes
+    unique | outcomes | releases
     dispatcher
     batches | dependencies | rules | leases | claims
     context | held_permits

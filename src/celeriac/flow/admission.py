@@ -15,12 +15,13 @@ from datetime import UTC, datetime
 from functools import partial
 from typing import TypeVar
 
+from celeriac.coordination.permits import ParkedMessage
 from celeriac.errors import CeleriacError, CoordinationError, QueueFull
 from celeriac.events import emit
 from celeriac.flow.claims import DuplicateCallDecision
 from celeriac.flow.context import FlowContext
 from celeriac.flow.dependencies import TaskDependencyTracker
-from celeriac.flow.dispatcher import PermitDispatcher, ReadyAndBlockedMessages
+from celeriac.flow.dispatcher import BlockedMessage, PermitDispatcher, ReadyAndBlockedMessages
 from celeriac.flow.key_names import REASONS
 from celeriac.flow.messages import has_foreign_ticket, permit_ticket_of_task_id, with_deduplication_key
 from celeriac.flow.store_timeout import StoreTimeoutRunner
@@ -28,9 +29,12 @@ from celeriac.flow.unique import UniqueTaskCoordinator
 from celeriac.flow.worker_limits import is_any_worker_sweeping_store
 from celeriac.message import TaskMessage
 from celeriac.publish.admission import ATTEMPTS_PER_DEADLINE, CallMerged, Delivery
+from celeriac.stores import REDIS_SCHEMES
 
 T = TypeVar("T")
 _FULL_POLL_S = 0.1
+#: How long a sender assumes that a limit is still full. If it is not, parking a task releases it at once.
+_FULL_FOR_S = 0.25
 #: After a larger correction, continuing from the last place would put this sender behind all others.
 _MAX_CORRECTION_US = 1_000_000
 #: How long a sender caches which queues have blocked tasks: normally, and after the store was unavailable.
@@ -54,13 +58,18 @@ class FlowAdmission:
         self._deadline_s = context.plan.sending.deadline.total_seconds()
         # A file does not stop responding, but a busy machine can keep it locked for seconds.
         is_file = context.store_is_sqlite_file
-        self._runner = StoreTimeoutRunner(self._deadline_s * (0.9 if is_file else 0.5), is_file=is_file)
+        is_redis = context.plan.coordination.partition(":")[0].partition("+")[0] in REDIS_SCHEMES
+        self._runner = StoreTimeoutRunner(
+            self._deadline_s * (0.9 if is_file else 0.5), is_file=is_file, has_deadlines=is_redis
+        )
         self._broker_share_s = self._deadline_s * (0.1 if is_file else 1 / ATTEMPTS_PER_DEADLINE)
         self._last_position_us = 0
         queues = context.plan.queues.items()
         self.bounded_queues = frozenset(name for name, queue in queues if queue.max_length is not None)
         self._queues_with_blocked: set[str] = set()
         self._next_blocked_check = 0.0
+        self._full_limits: set[str] = set()
+        self._full_until = 0.0
 
     def claim(
         self, message: TaskMessage, is_unsent: Callable[[str], bool] | None, give_up_at: float
@@ -170,12 +179,13 @@ class FlowAdmission:
     def _reserve(self, messages: Sequence[TaskMessage], delivery: Delivery) -> ReadyAndBlockedMessages:
         def reserve_in_store() -> ReadyAndBlockedMessages:
             self._dependencies.register_awaited_tasks(copies)
-            return self._dispatcher.reserve_permits_and_route(copies)
+            return self._dispatcher.reserve_permits_and_route(copies, full=full)
 
         if not messages:
             return ReadyAndBlockedMessages()
         # The helper thread gets copies, because it may still be changing them after a timeout.
         copies = [message.copy() for message in messages]
+        full = self._full_limits if time.monotonic() < self._full_until else ()
         try:
             routing = self._run_before_publishing(reserve_in_store, delivery.give_up_at, len(messages))
         except CoordinationError as error:
@@ -203,10 +213,20 @@ class FlowAdmission:
             return
         delivery.accept(messages)
         self._queues_with_blocked.update(message.queue for message in messages)
+        self._remember_full_limits(blocked, handoffs)
         if handoffs:
             with suppress(CoordinationError):  # The sweeper completes them.
                 publish = partial(self._dispatcher.publish_released_tasks, handoffs)
                 self._run(publish, delivery.give_up_at, len(handoffs))
+
+    def _remember_full_limits(
+        self, parked: Sequence[BlockedMessage], handoffs: Sequence[ParkedMessage]
+    ) -> None:
+        """Let the next sends park their tasks without first asking for a reservation that they would not get."""
+        if (now := time.monotonic()) >= self._full_until:
+            self._full_limits, self._full_until = set(), now + _FULL_FOR_S
+        self._full_limits.update(item.limit.name for item in parked)
+        self._full_limits.difference_update(item.limit for item in handoffs)
 
     def _hold(self, message: TaskMessage, delivery: Delivery) -> None:
         """Store a duplicate call in its claim, or send it if the claim has ended in the meantime."""

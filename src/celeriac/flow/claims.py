@@ -29,6 +29,7 @@ Ending = Literal["succeeded", "failed", "revoked"]
 
 _MAX_ATTEMPTS = 500
 _POLL_S = 0.02
+_MAX_SEEN = 256
 _DELETION_TTL = timedelta(milliseconds=1)
 #: How long an outdated message is recognized after it was due.
 _HISTORY_TTL = timedelta(days=1)
@@ -157,6 +158,11 @@ class PublishedMessageInfo(NamedTuple):
     has_countdown: bool = False
 
 
+class _ClaimVersion(NamedTuple):
+    version: int = ABSENT
+    claim: UniquenessClaim | None = None
+
+
 _encode = msgspec.msgpack.Encoder().encode
 decode_claim = msgspec.msgpack.Decoder(UniquenessClaim).decode
 
@@ -175,6 +181,8 @@ class UniquenessClaimStore:
     def __init__(self, store: Callable[[], Coordination], clock: Clock | None = None) -> None:
         self._store = store
         self._clock = clock
+        #: The version and content in which this process last saw each claim.
+        self._seen: dict[str, _ClaimVersion] = {}
 
     def _now(self) -> float:
         return self._store().clock.now() if self._clock is None else self._clock.wall()
@@ -227,7 +235,9 @@ class UniquenessClaimStore:
                 return new_claim, DuplicateCallDecision("send", call.task_id)
             return _issue_new_revision(replace(claim, due=now, has_begun=False))
 
-        while (decision := self._update_claim_atomically(name, compute_claim_update)).action == "wait":
+        guess = None if self._seen.get(name, _ClaimVersion()).claim else _ClaimVersion()
+        while (decision := self._update_claim_atomically(name, compute_claim_update, guess)).action == "wait":
+            guess = None
             if awaited != decision[1:3]:
                 awaited, give_up_at = decision[1:3], time.monotonic() + timeout_s
             time.sleep(_POLL_S)
@@ -284,7 +294,7 @@ class UniquenessClaimStore:
                 has_countdown=published.has_countdown,
             ), None
 
-        self._update_claim_atomically(name, compute_claim_update)
+        self._update_claim_atomically(name, compute_claim_update, self._seen.get(name))
 
     def remove_unsent_claim(self, name: str, task_id: str) -> None:
         """Remove the claim of a call that could not be sent, unless another call now relies on it."""
@@ -361,7 +371,10 @@ class UniquenessClaimStore:
             ends_at = claim.since + rule.lasts_s
             return (replace(claim, ends_at=ends_at) if ending == "succeeded" and ends_at > now else None), b""
 
-        return self._update_claim_atomically(name, compute_claim_update)
+        # Ending a later revision writes another document, which must not be done on a guess.
+        seen = self._seen.get(name)
+        guess = seen if seen and seen.claim and not seen.claim.edition else None
+        return self._update_claim_atomically(name, compute_claim_update, guess)
 
     def remove_waiting_duplicate(self, name: str, task_id: str) -> bytes | None:
         """Remove the task that is to run next, and return its message. Return None if it is not held."""
@@ -386,8 +399,7 @@ class UniquenessClaimStore:
 
     def load_claim(self, name: str) -> UniquenessClaim | None:
         """Return a claim, if it exists."""
-        document = self._store().load_document(claim_document_key(name))
-        return decode_claim(document.value) if document is not None and document.value else None
+        return self._read_version(name).claim
 
     def import_claim(self, name: str, claim: UniquenessClaim) -> bool:
         """Store a claim from another store. Return False if a different task holds the name here."""
@@ -448,29 +460,48 @@ class UniquenessClaimStore:
         last = self.oldest_runnable_revision(task_id)
         return last and last + 1
 
+    def _read_version(self, name: str) -> _ClaimVersion:
+        document = self._store().load_document(claim_document_key(name))
+        found = _ClaimVersion()
+        if document is not None:
+            found = _ClaimVersion(document.version, decode_claim(document.value) if document.value else None)
+        self._remember(name, found)
+        return found
+
+    def _remember(self, name: str, found: _ClaimVersion) -> None:
+        if len(self._seen) >= _MAX_SEEN:
+            self._seen.clear()
+        self._seen[name] = found
+
     def _update_claim_atomically(
         self,
         name: str,
         compute_claim_update: Callable[[UniquenessClaim | None], tuple[UniquenessClaim | None, T]],
+        guess: _ClaimVersion | None = None,
     ) -> T:
+        """Apply a change to a claim, and return its result.
+
+        Args:
+            guess: What the store probably has, which saves reading it. The write fails if that is wrong.
+        """
         store, key = self._store(), claim_document_key(name)
-        for attempt in range(_MAX_ATTEMPTS):
-            document = store.load_document(key)
-            claim = decode_claim(document.value) if document is not None and document.value else None
+        for attempt in range(0 if guess is None else -1, _MAX_ATTEMPTS):
+            is_guess = attempt < 0
+            version, claim = guess if guess and is_guess else self._read_version(name)
             updated, result = compute_claim_update(claim)
             if updated == claim:
+                if is_guess:
+                    continue
                 return result
             ttl: timedelta | None = _DELETION_TTL
             if updated is not None:
                 remaining = timedelta(seconds=updated.ends_at - self._now())
                 ttl = max(remaining, _DELETION_TTL) if updated.ends_at else None
             value = b"" if updated is None else _encode(updated)
-            if (
-                store.compare_and_swap(key, ABSENT if document is None else document.version, value, ttl)
-                != ABSENT
-            ):
+            if (version := store.compare_and_swap(key, version, value, ttl)) != ABSENT:
+                self._remember(name, _ClaimVersion(version, updated))
                 return result
-            if attempt:
+            if attempt > 0:
                 time.sleep(_POLL_S * random())  # noqa: S311 - jitter
         raise CoordinationUnavailable(
             "COORD-009", f"{key} is being changed by too many processes at once.", fix="try again in a moment"

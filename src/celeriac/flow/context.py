@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import threading
 from collections.abc import Sequence
 from contextlib import suppress
@@ -25,6 +26,7 @@ from celeriac.plan.brokers import capabilities_of
 from celeriac.publish.batching import split_into_batches
 from celeriac.publish.shared import SharedPublisher
 from celeriac.runtime import effective_task_policy
+from celeriac.system.deadlines import call_with_timeout, time_left_s
 from celeriac.system.forks import ProcessLocal
 from celeriac.transports.driver import channel_extensions_or_default
 
@@ -163,7 +165,15 @@ class FlowContext:
 
     def read_result_state(self, task_id: str) -> str:
         """Return a task's state in the result backend, whose errors propagate."""
-        return str(self.app.backend.get_state(task_id)) if self.has_result_backend else states.PENDING
+        if not self.has_result_backend:
+            return str(states.PENDING)
+
+        def read_state() -> str:
+            return str(self.app.backend.get_state(task_id))
+
+        # Other backends than Celeriac's do not observe a sender's deadline.
+        timeout_s = math.inf if self.store_is_sqlite_file else time_left_s()
+        return read_state() if timeout_s == math.inf else call_with_timeout(read_state, timeout_s)
 
     @cached_property
     def _publisher(self) -> SharedPublisher:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import time
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Container, Sequence
 from dataclasses import dataclass, field
 from datetime import timedelta
 from typing import NamedTuple
@@ -83,12 +83,13 @@ class PermitDispatcher:
         self._dependencies = dependencies
 
     def reserve_permits_and_route(
-        self, messages: Sequence[TaskMessage], sources: Sequence[str] = ()
+        self, messages: Sequence[TaskMessage], sources: Sequence[str] = (), full: Container[str] = ()
     ) -> ReadyAndBlockedMessages:
         """Reserve permits for messages, and find the limit that blocks each of the others. Nothing is parked yet.
 
         Args:
             sources: For messages that are being handed off, the limit that each has just passed.
+            full: The limits that are assumed to have no free permit.
 
         Raises:
             CoordinationError: If the store is unavailable.
@@ -101,7 +102,8 @@ class PermitDispatcher:
             for index, limits in enumerate(remaining):
                 if limits:
                     limit = limits.pop(0)
-                    requests_by_ttl[reservation_ttl(limit.kind)].append((index, limit))
+                    ttl = timedelta() if limit.name in full else reservation_ttl(limit.kind)
+                    requests_by_ttl[ttl].append((index, limit))
             for ttl, indexed_limits in requests_by_ttl.items():
                 requests = [_build_permit_request(messages[index], limit) for index, limit in indexed_limits]
                 granted = (

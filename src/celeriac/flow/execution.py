@@ -21,10 +21,11 @@ from celeriac.flow.dependencies import (
 from celeriac.flow.dispatcher import PermitDispatcher, reservation_ttl
 from celeriac.flow.exceptions import OUTAGE_WAIT, Blocked, Superseded
 from celeriac.flow.key_names import REASONS, PermitQueueSpec
-from celeriac.flow.leases import HeldPermitLeases
+from celeriac.flow.leases import HeldPermitLeases, new_run_id
 from celeriac.flow.messages import (
     ticket_of,
 )
+from celeriac.flow.releases import PermitReleaser
 from celeriac.flow.rules import TaskLimitResolver
 from celeriac.flow.unique import UniqueTaskCoordinator, duplicate_rule_from_policy
 from celeriac.message import TaskMessage
@@ -67,6 +68,7 @@ class TaskRunLimitEnforcer:
         self._unique = unique
         self._guard_with = guard_with
         self.leases = HeldPermitLeases(context)
+        self._releaser = PermitReleaser(context, dispatcher)
 
     @contextmanager
     def run_within_limits(
@@ -132,13 +134,21 @@ class TaskRunLimitEnforcer:
         for limit in self._rules.permit_limits_for(run.policy, run.message):
             if limit.name in held:
                 continue
+            if limit.name not in run.unused:
+                self._releaser.flush()  # Without a reservation, it may need a finished task's permit.
             run.unused = [name for name in run.unused if name != limit.name]
+            run_id = new_run_id()
             try:
                 permit = self.leases.acquire(
-                    ConcurrencyPermitRequest(limit.name, limit.capacity, ticket, position), run.message.id
+                    ConcurrencyPermitRequest(limit.name, limit.capacity, ticket, position),
+                    run.message.id,
+                    run_id,
                 )
             except CoordinationError as error:
                 run.unused = []
+                self._releaser.release_if_granted(
+                    Permit(limit.name, ticket, run_id), OUTAGE_WAIT + reservation_ttl(limit.kind)
+                )
                 emit("flow", "limit.blind", task=run.message.name, error=error.message)
                 raise Blocked(
                     "FLOW-013",
@@ -172,15 +182,22 @@ class TaskRunLimitEnforcer:
         """Release the permits. A deferred task keeps them as reservations, so that no later task overtakes it."""
         permits, run.permits = run.permits, []
         unused, run.unused = run.unused, []
-        handoffs = []
+        by_reservation: dict[timedelta, list[Permit]] = {}
         for limit, permit in permits:
+            self.leases.stop_renewing(permit)
             # A shared limit is only held back if its other tasks could not run either.
             stays_reserved = limit.kind != "limit" or run.is_waiting_for_shared_rate
             reserve_for = timedelta()
             if refusal is not None and stays_reserved and permit.ticket == ticket_of(run.message):
                 reserve_for = refusal.wait + reservation_ttl(limit.kind)
-            handoffs += self.leases.release(permit, reserve_for)
-        self._dispatcher.publish_released_tasks(handoffs)
+            by_reservation.setdefault(reserve_for, []).append(permit)
+        # With a capacity of one, the whole limit would wait for the batch.
+        may_wait = refusal is None and all(limit.capacity > 1 for limit, _ in permits)
+        for reserve_for, released in by_reservation.items():
+            if may_wait:
+                self._releaser.release_with_results(released)
+            else:
+                self._releaser.release(released, reserve_for)
         if unused:
             self._dispatcher.cancel_reservations(run.message, unused)
 

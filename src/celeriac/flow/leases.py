@@ -1,4 +1,4 @@
-"""Acquires, renews and releases permits.
+"""Acquires and renews permits.
 
 A pool process only acquires and releases. The worker's main process renews its permits, because a task that holds the
 GIL would stop a thread in the same process from doing so.
@@ -13,8 +13,7 @@ import time
 from datetime import timedelta
 from uuid import uuid4
 
-from celeriac.coordination.permits import ConcurrencyPermitRequest, ParkedMessage, Permit
-from celeriac.errors import CoordinationError
+from celeriac.coordination.permits import ConcurrencyPermitRequest, Permit
 from celeriac.events import emit
 from celeriac.flow.context import FlowContext
 from celeriac.flow.held_permits import HeldPermit, SharedPermitTable
@@ -56,10 +55,9 @@ class HeldPermitLeases:
         """Start renewing permits."""
         self._loop.start()
 
-    def acquire(self, applicant: ConcurrencyPermitRequest, task_id: str) -> Permit | None:
+    def acquire(self, applicant: ConcurrencyPermitRequest, task_id: str, run: str) -> Permit | None:
         """Return a permit, or None if the task must wait. Raises `CoordinationError` during an outage."""
         store = self._context.permits
-        run = f"{socket.gethostname()[:100]}:{os.getpid()}:{uuid4().hex}"
         # Measure from before the request, so that a slow reply cannot extend the lease.
         requested_at = time.monotonic()
         permit, rival = store.acquire(applicant, run, LEASE)
@@ -70,14 +68,9 @@ class HeldPermitLeases:
             self._record(permit, HeldPermit(permit, task_id, os.getpid(), requested_at))
         return permit
 
-    def release(self, permit: Permit, reserve_for: timedelta) -> list[ParkedMessage]:
-        """Release a permit, and return the next hand-offs. During an outage, the lease is left to expire."""
+    def stop_renewing(self, permit: Permit) -> None:
+        """Stop renewing the permit of a task that has ended."""
         self._record(permit, None)
-        try:
-            return self._context.permits.release(permit, reserve_for)
-        except CoordinationError as error:
-            emit("flow", "limit.unleft", limit=permit.limit, lease_s=validity_s(), error=error.message)
-            return []
 
     def seconds_left(self) -> dict[HeldPermit, float | None]:
         """Return how long each permit is certain to last, or None for one that the store has already taken away."""
@@ -117,6 +110,11 @@ class HeldPermitLeases:
             renewed_at[permit] = requested_at if is_renewed else None
             if not is_renewed and permit in still_held:
                 emit("flow", "limit.lapsed", limit=permit.limit, task_id=still_held[permit].task_id)
+
+
+def new_run_id() -> str:
+    """Return a unique name for a run, from which a process on the same host can tell whether it has died."""
+    return f"{socket.gethostname()[:100]}:{os.getpid()}:{uuid4().hex}"
 
 
 def validity_s() -> float:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from datetime import timedelta
+from functools import lru_cache
 
 from celeriac.errors import FlowError
 from celeriac.flow.context import FlowContext
@@ -22,6 +23,7 @@ class TaskLimitResolver:
         self._context = context
         self._plan = context.plan
         self._names = context.names
+        self._matching_plan_task_pattern = lru_cache(maxsize=4096)(self._find_plan_task_pattern)
 
     def pause_blocking_task(
         self, policy: Policy, task: str, key: str, queue: str = ""
@@ -130,7 +132,7 @@ class TaskLimitResolver:
         """Return the name under which a task's own limits are counted: the task name, or its plan entry and key."""
         return task if policy.key is None else f"{self._matching_plan_task_pattern(task)}={key}"
 
-    def _matching_plan_task_pattern(self, task: str) -> str:
+    def _find_plan_task_pattern(self, task: str) -> str:
         return matching_task_pattern(self._plan, task) or task
 
     def _task_concurrency_and_rate(self, policy: Policy, task: str) -> tuple[int | None, str | None]:

@@ -17,6 +17,7 @@ T = TypeVar("T")
 _SKIP_S = 2.0
 #: An operation gets this share of its timeout even at the deadline, so that a failed send can release its claims.
 _MIN_SHARE = 0.1
+_CONNECTED_S = 1.0
 
 
 class StoreTimeoutRunner:
@@ -26,12 +27,15 @@ class StoreTimeoutRunner:
         timeout_s: The most time that one operation may take, for every 100 messages.
         is_file: Whether the store is a SQLite file. Operations then run in the calling thread, because they can only
             wait for another process's lock.
+        has_deadlines: Whether an open connection to the store observes deadlines. Operations then only need another
+            thread if they may have to look up the server and connect, which is assumed after an idle second.
     """
 
-    def __init__(self, timeout_s: float, *, is_file: bool = False) -> None:
+    def __init__(self, timeout_s: float, *, is_file: bool = False, has_deadlines: bool = False) -> None:
         self._timeout_s = timeout_s
         self._is_file = is_file
-        self._skip_until = 0.0
+        self._has_deadlines = has_deadlines
+        self._skip_until = self._connected_until = 0.0
 
     @property
     def is_skipping(self) -> bool:
@@ -50,16 +54,21 @@ class StoreTimeoutRunner:
         timeout_s = min(self._timeout_s * (1 + messages // 100), give_up_at - started_at)
         timeout_s = max(timeout_s, self._timeout_s * _MIN_SHARE)
         try:
-            if not self._is_file:
-                return call_with_timeout(operation, timeout_s)
-            with deadline(timeout_s):
-                return operation()
+            if self._is_file or started_at < self._connected_until:
+                with deadline(timeout_s):
+                    result = operation()
+            else:
+                result = call_with_timeout(operation, timeout_s)
         except (DeadlineExceeded, CoordinationUnavailable) as error:
+            self._connected_until = 0.0
             if time.monotonic() - started_at >= 0.9 * min(timeout_s, LOCK_WAIT_S):
                 self._skip_until = time.monotonic() + _SKIP_S
             if isinstance(error, CoordinationUnavailable):
                 raise
             raise _timeout_error(timeout_s) from None
+        if self._has_deadlines:
+            self._connected_until = started_at + _CONNECTED_S
+        return result
 
 
 def _timeout_error(timeout_s: float) -> CoordinationUnavailable:

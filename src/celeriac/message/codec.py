@@ -16,8 +16,9 @@ from kombu.compression import compress
 from kombu.entity import Exchange, Queue
 from kombu.message import Message
 from kombu.messaging import Producer
-from kombu.utils.json import dumps, loads
+from kombu.utils.json import dumps
 
+from celeriac.compat.json import decode_json
 from celeriac.message import wire
 from celeriac.message.task import TaskMessage
 
@@ -31,6 +32,10 @@ _DROPPED_PROPERTIES = wire.SINGLE_SEND_PROPERTIES.union(
 _PERSISTENT = 2
 #: The property that Celeriac's channels set on a message whose confirmation was lost.
 ATTEMPT = "celeriac-attempt"
+#: Converting a queue takes longer than the rest of a message, and nearly all messages have one of a few queues.
+_MAX_CACHED_QUEUES = 256
+_encoded_queues: dict[int, tuple[Queue, dict[str, Any]]] = {}
+_decoded_queues: dict[str, Queue] = {}
 
 
 class UnreadableRecord(ValueError):
@@ -63,16 +68,25 @@ def _encode_message(message: TaskMessage, idempotency_key: str) -> dict[str, Any
         },
         "exchange": message.exchange,
         "routing_key": message.routing_key,
-        "declare": [entity.as_dict(recurse=True) for entity in message.declare if isinstance(entity, Queue)],
+        "declare": [_encode_queue(entity) for entity in message.declare if isinstance(entity, Queue)],
         "exchanges": [entity.as_dict() for entity in message.declare if isinstance(entity, Exchange)],
         "arguments": {name: value for name, value in message.arguments.items() if value},
     }
 
 
+def _encode_queue(queue: Queue) -> dict[str, Any]:
+    # The entry keeps the queue alive, so its id is not reused.
+    if (entry := _encoded_queues.get(id(queue))) is None:
+        if len(_encoded_queues) >= _MAX_CACHED_QUEUES:
+            _encoded_queues.clear()
+        entry = _encoded_queues[id(queue)] = queue, queue.as_dict(recurse=True)
+    return entry[1]
+
+
 def decode_record(payload: bytes) -> list[TaskMessage]:
     """Deserialize a record. Raise `UnreadableRecord` for any invalid input."""
     try:
-        return [_decode_message(entry) for entry in loads(payload)]
+        return [_decode_message(entry) for entry in decode_json(payload)]
     except (ValueError, TypeError, KeyError, AttributeError, RecursionError) as error:
         raise UnreadableRecord(f"the record cannot be read: {error!r}") from error
 
@@ -100,8 +114,13 @@ def _decode_message(fields: dict[str, Any]) -> TaskMessage:
 
 
 def _decode_queue(fields: dict[str, Any]) -> Queue:
-    queue_options = {name: value for name, value in fields.items() if name not in ("exchange", "bindings")}
-    return Queue(exchange=Exchange(**fields["exchange"]) if fields["exchange"] else None, **queue_options)
+    if (queue := _decoded_queues.get(key := repr(fields))) is None:
+        if len(_decoded_queues) >= _MAX_CACHED_QUEUES:
+            _decoded_queues.clear()
+        options = {name: value for name, value in fields.items() if name not in ("exchange", "bindings")}
+        exchange = Exchange(**fields["exchange"]) if fields["exchange"] else None
+        queue = _decoded_queues[key] = Queue(exchange=exchange, **options)
+    return queue
 
 
 def rewrite_envelope(envelope: bytes, new: TaskMessage) -> bytes:

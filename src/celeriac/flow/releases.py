@@ -1,0 +1,98 @@
+"""Releases the permits of finished tasks, and publishes the tasks that are next.
+
+A worker that batches its results releases permits with the same batch, before the results and the acknowledgements.
+If it dies first, the tasks are redelivered, as if they had still been running.
+
+A release names its run, so one that is repeated or arrives late cannot free the permit of another.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Sequence
+from contextlib import suppress
+from datetime import timedelta
+
+from celeriac.backends.buffer import BUFFER
+from celeriac.coordination.permits import Permit
+from celeriac.errors import CoordinationError
+from celeriac.events import emit
+from celeriac.flow.context import FlowContext
+from celeriac.flow.dispatcher import PermitDispatcher
+from celeriac.flow.leases import validity_s
+from celeriac.system.backoff import Backoff
+from celeriac.system.forks import ProcessLocal
+from celeriac.system.loops import BackgroundLoop
+
+_FIRST_RETRY_S, _LONGEST_RETRY_S = 0.1, 2.0
+_IDLE_S = 3600.0
+#: Only the first requests of an outage are likely to have reached the store.
+_MAX_IN_DOUBT = 100
+
+
+class _Unreleased:
+    """The permits that one process has yet to release."""
+
+    def __init__(self) -> None:
+        self.batch: deque[Permit] = deque()
+        self.failed: deque[tuple[Sequence[Permit], timedelta]] = deque()
+        self.backoff = Backoff(_FIRST_RETRY_S, _LONGEST_RETRY_S)
+
+
+class PermitReleaser:
+    """Releases permits, and keeps trying in the background while the store is unavailable."""
+
+    def __init__(self, context: FlowContext, dispatcher: PermitDispatcher) -> None:
+        self._context = context
+        self._dispatcher = dispatcher
+        self._unreleased = ProcessLocal(_Unreleased)
+        self._loop = BackgroundLoop("releases", self._retry, _LONGEST_RETRY_S)
+
+    def release(self, permits: Sequence[Permit], reserve_for: timedelta = timedelta()) -> None:
+        """Release permits now, and keep them reserved for their tasks for `reserve_for`."""
+        try:
+            self._release(permits, reserve_for)
+        except CoordinationError as error:
+            for limit in dict.fromkeys(permit.limit for permit in permits):
+                emit("flow", "limit.unleft", limit=limit, lease_s=validity_s(), error=error.message)
+            self._retry_later(permits, reserve_for)
+
+    def release_if_granted(self, permit: Permit, reserve_for: timedelta) -> None:
+        """Release a permit that was requested without a reply, once the store is available."""
+        if len(self._unreleased.get().failed) < _MAX_IN_DOUBT:
+            self._retry_later([permit], reserve_for)
+
+    def release_with_results(self, permits: Sequence[Permit]) -> None:
+        """Release permits before this process next writes its results, or now if it does not batch them."""
+        self._unreleased.get().batch.extend(permits)
+        BUFFER.defer_write(self.flush)
+
+    def flush(self) -> None:
+        """Release the permits that are waiting for the next batch of results."""
+        batch, permits = self._unreleased.get().batch, []
+        with suppress(IndexError):  # Another thread may take the last one.
+            while batch:
+                permits.append(batch.popleft())
+        if permits:
+            self.release(permits)
+
+    def _release(self, permits: Sequence[Permit], reserve_for: timedelta) -> None:
+        handoffs = self._context.permits.release(*permits, reserve_for=reserve_for)
+        self._dispatcher.publish_released_tasks(handoffs)
+
+    def _retry_later(self, permits: Sequence[Permit], reserve_for: timedelta) -> None:
+        self._unreleased.get().failed.append((permits, reserve_for))
+        self._loop.start()
+        self._loop.wake()
+
+    def _retry(self) -> float:
+        unreleased = self._unreleased.get()
+        while unreleased.failed:
+            try:
+                self._release(*unreleased.failed[0])
+            except CoordinationError:
+                unreleased.failed.rotate(-1)  # One that the store refuses must not hold up the others.
+                return unreleased.backoff.next_delay_s()
+            unreleased.failed.popleft()
+        unreleased.backoff.reset()
+        return _IDLE_S

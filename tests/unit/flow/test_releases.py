@@ -1,0 +1,195 @@
+"""Permits are released in batches and after outages, and a send makes as few requests as it can."""
+
+from __future__ import annotations
+
+import threading
+from collections import Counter
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from celeriac import Plan, Policy, Unique, create_app
+from celeriac.backends.buffer import ResultBuffer
+from celeriac.coordination.permits_sql import SqlPermitStore
+from celeriac.coordination.sql import SqlCoordination
+from celeriac.errors import CoordinationUnavailable, NotNow
+from celeriac.flow import get_flow_control
+from celeriac.flow.store_timeout import StoreTimeoutRunner
+from celeriac.message import TaskMessage
+from servers.messages import take_all
+from servers.waiting import eventually
+
+OUTAGE = CoordinationUnavailable("COORD-003", "the store is down")
+
+
+class Limited:
+    """An app with one task, whose messages the test takes and runs itself."""
+
+    def __init__(self, app: Any, policy: Policy) -> None:
+        self.app, self.policy, self.flow = app, policy, get_flow_control(app)
+        self.task = app.task(name="job", shared=False)(lambda number: None)
+
+    def send(self, *numbers: int) -> list[str]:
+        return [self.task.delay(number).id for number in numbers]
+
+    def take(self) -> list[TaskMessage]:
+        return [TaskMessage(headers=dict(message.headers)) for message in take_all(self.app)]
+
+    def run(self, message: TaskMessage) -> None:
+        with self.flow.apply_limits_to_task_run(self.policy, message):
+            pass
+
+    def usage(self) -> tuple[int, ...]:
+        """Return the numbers of running, reserved and parked tasks."""
+        name = self.flow.context.names.permit_queue_name("task", "job")
+        return self.flow.store.permits.read_limit_usage([name])[0][2:]
+
+
+Make = Callable[[Policy], Limited]
+
+
+@pytest.fixture
+def make(tmp_path: Path) -> Iterator[Make]:
+    with ExitStack() as apps:
+
+        def make_limited(policy: Policy) -> Limited:
+            broker = f"sqlite:///{tmp_path}/broker.db?durability=relaxed"
+            app = create_app(Plan(folder=tmp_path, broker=broker, tasks={"job": policy}))
+            return Limited(apps.enter_context(app), policy)
+
+        yield make_limited
+
+
+@pytest.fixture
+def buffer(monkeypatch: pytest.MonkeyPatch) -> ResultBuffer:
+    """A worker's buffer of results, which only the test flushes."""
+    monkeypatch.setattr(ResultBuffer, "_flush_forever", lambda self: None)
+    monkeypatch.setattr("celeriac.flow.releases.BUFFER", buffer := ResultBuffer())
+    buffer.begin()
+    return buffer
+
+
+def count_calls(monkeypatch: pytest.MonkeyPatch, owner: type, *names: str) -> Counter[str]:
+    def counting(name: str, method: Callable[..., Any]) -> Callable[..., Any]:
+        def call(*args: Any, **kwargs: Any) -> Any:
+            calls[name] += 1
+            return method(*args, **kwargs)
+
+        return call
+
+    calls: Counter[str] = Counter()
+    for name in names:
+        monkeypatch.setattr(owner, name, counting(name, getattr(owner, name)))
+    return calls
+
+
+def test_a_failed_release_is_repeated_until_the_next_task_is_published(
+    make: Make, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def fail_three_times(*args: Any, **kwargs: Any) -> Any:
+        if next(failures, False):
+            raise OUTAGE
+        return release(*args, **kwargs)
+
+    limited, failures, release = make(Policy(concurrency=1)), iter([True] * 3), SqlPermitStore.release
+    ids = limited.send(1, 2)
+    monkeypatch.setattr(SqlPermitStore, "release", fail_three_times)
+    limited.run(*limited.take())
+    assert [message.id for message in eventually(limited.take)] == ids[1:]
+
+
+def test_a_permit_whose_grant_was_not_received_becomes_a_reservation_again(
+    make: Make, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def lose_reply(*args: Any) -> None:
+        acquire(*args)
+        raise OUTAGE
+
+    limited, acquire = make(Policy(concurrency=1)), SqlPermitStore.acquire
+    limited.send(1, 2)
+    (first,) = limited.take()
+    with monkeypatch.context() as patched, pytest.raises(NotNow):  # noqa: PT012
+        patched.setattr(SqlPermitStore, "acquire", lose_reply)
+        limited.run(first)
+    eventually(lambda: limited.usage() == (0, 1, 1))
+    limited.run(first)
+
+
+def test_tasks_that_finish_together_share_one_release_and_one_confirmation(
+    make: Make, buffer: ResultBuffer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    limited = make(Policy(concurrency=3))
+    ids = limited.send(*range(7))
+    calls = count_calls(monkeypatch, SqlPermitStore, "release", "confirm_released_tasks_published")
+    for message in limited.take():
+        limited.run(message)
+    assert limited.usage() == (3, 0, 4)
+    buffer.flush()
+    assert [message.id for message in limited.take()] == ids[3:6]
+    assert calls == {"release": 1, "confirm_released_tasks_published": 1}
+
+
+def test_a_task_is_not_refused_because_of_finished_ones(make: Make, buffer: ResultBuffer) -> None:
+    limited = make(Policy(concurrency=2))
+    for number in range(5):
+        limited.run(TaskMessage(headers={"task": "job", "id": str(number)}))
+    buffer.flush()
+    assert limited.usage() == (0, 0, 0)
+
+
+@pytest.mark.usefixtures("buffer")
+def test_a_limit_of_one_does_not_wait_for_the_batch(make: Make) -> None:
+    limited = make(Policy(concurrency=1))
+    ids = limited.send(1, 2)
+    limited.run(*limited.take())
+    assert [message.id for message in limited.take()] == ids[1:]
+
+
+def test_a_send_to_a_full_limit_is_one_request_and_still_finds_a_free_permit(
+    make: Make, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("celeriac.flow.admission._FULL_FOR_S", 3600)
+    limited = make(Policy(concurrency=1))
+    limited.send(1, 2)
+    calls = count_calls(monkeypatch, SqlPermitStore, "reserve_permits", "park_tasks")
+    limited.send(3)
+    assert calls == {"park_tasks": 1}
+    for _ in range(3):
+        limited.run(*limited.take())
+    ids = limited.send(4)
+    (fourth,) = limited.take()
+    assert [fourth.id] == ids
+    limited.run(fourth)
+    calls.clear()
+    limited.send(5)
+    assert calls == {"reserve_permits": 1}
+
+
+def test_a_new_unique_call_is_claimed_without_reading_and_a_wrong_guess_is_corrected(
+    make: Make, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    first, second = (make(Policy(unique=Unique())) for _ in range(2))
+    calls = count_calls(monkeypatch, SqlCoordination, "load_document", "compare_and_swap")
+    ids = first.send(1)
+    assert calls == {"compare_and_swap": 2}
+    assert second.send(1) == ids
+    second.run(*second.take())
+    assert first.send(1) != ids
+
+
+def test_a_store_that_has_just_responded_is_called_without_another_thread(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    def fail() -> None:
+        raise OUTAGE
+
+    monkeypatch.setattr("celeriac.flow.store_timeout._CONNECTED_S", 3600)
+    runner, own = StoreTimeoutRunner(3600, has_deadlines=True), threading.get_ident()
+    assert [runner.run(threading.get_ident) == own for _ in range(2)] == [False, True]
+    with pytest.raises(CoordinationUnavailable):
+        runner.run(fail)
+    monkeypatch.setattr(runner, "_skip_until", 0.0)
+    assert runner.run(threading.get_ident) != own
