@@ -20,6 +20,8 @@ from celeriac.coordination.permits import (
     PermitStore,
     make_second_ticket_for_task,
 )
+from celeriac.errors import CoordinationError
+from celeriac.system.deadlines import deadline
 
 Eventually = Callable[..., object]
 
@@ -149,6 +151,38 @@ def test_a_late_release_does_not_free_the_permit_of_a_later_run(queue: Queue) ->
     assert queue.park("b") == []
     assert queue.release("a") == queue.release("a", reserve_for=LONG) == []
     assert queue.read_limit_usage() == (1, 0, 1)
+
+
+@pytest.mark.parametrize("coordination_url", ["redis"], indirect=True)
+def test_a_request_that_arrives_after_its_senders_deadline_stores_nothing(
+    queue: Queue, coordination: Coordination, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    sent_at = coordination.clock.now() - 60
+    monkeypatch.setattr(coordination.clock, "now", lambda: sent_at)
+    for send in (queue.reserve, queue.park):
+        with deadline(60), pytest.raises(CoordinationError, match="after its deadline"):
+            send("a")
+    assert queue.read_limit_usage() == (0, 0, 0)
+
+
+@pytest.mark.parametrize("coordination_url", ["postgres"], indirect=True)
+def test_a_transaction_that_outlives_its_senders_deadline_stores_nothing(
+    queue: Queue, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("celeriac.coordination.permits_sql.time_left_s", lambda: 0.0)
+    for send in (queue.reserve, queue.park):
+        with pytest.raises(CoordinationError, match="after its deadline"):
+            send("a")
+    assert queue.read_limit_usage() == (0, 0, 0)
+
+
+def test_a_late_cancellation_does_not_erase_a_hand_off(queue: Queue, permits: PermitStore) -> None:
+    assert queue.park("a") == [queue.stored("a")]
+    assert permits.cancel_reservation(queue.name, queue.ticket("a"), None) == []
+    assert permits.released_unconfirmed_tasks(queue.name) == [queue.stored("a")]
+    permits.confirm_released_tasks_published([(queue.stored("a"), LONG)])
+    permits.cancel_reservation(queue.name, queue.ticket("a"), None)
+    assert queue.read_limit_usage() == (0, 0, 0)
 
 
 def test_permits_of_several_limits_are_released_together(permits: PermitStore) -> None:

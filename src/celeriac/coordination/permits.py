@@ -199,8 +199,11 @@ class PermitStore(Protocol):
         A permit that has already been released or has expired is ignored.
         """
 
-    def cancel_reservation(self, limit: str, ticket: str, place: int) -> list[ParkedMessage]:
-        """Remove a task's reservation, and return the next hand-offs."""
+    def cancel_reservation(self, limit: str, ticket: str, place: int | None) -> list[ParkedMessage]:
+        """Remove a task's reservation, and return the next hand-offs.
+
+        An unconfirmed hand-off of the message with this `place` is removed too. With None, every hand-off stays.
+        """
 
     def release_next_parked_tasks(
         self, limit: str, capacity: int | None = None, *, expire: bool = False

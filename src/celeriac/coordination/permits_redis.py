@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import math
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from datetime import timedelta
@@ -10,6 +11,7 @@ from functools import lru_cache
 from itertools import islice
 from typing import Any, NamedTuple, TypeVar
 
+from celeriac.coordination.clock import StoreClock
 from celeriac.coordination.permits import (
     AcquirePermitResult,
     Classify,
@@ -26,7 +28,9 @@ from celeriac.coordination.permits import (
     summarize_parked_positions,
 )
 from celeriac.coordination.permits_scripts import LIMIT_KEYS, SCRIPTS, SHARED_KEYS, to_ms
+from celeriac.stores.redis import ANSWER_TIMEOUT_S
 from celeriac.stores.scripts import EncodedScriptKeys, LuaScript
+from celeriac.system.deadlines import time_left_s
 
 T = TypeVar("T")
 #: Limits per script call. A script blocks the server while it runs.
@@ -58,15 +62,18 @@ class RedisPermitStore:
     Args:
         run: Runs a script with keys and arguments.
         key: Returns the Redis key for a kind of data and a name.
+        clock: The server's clock.
     """
 
     def __init__(
         self,
         run: Callable[[LuaScript, EncodedScriptKeys, Sequence[Any]], Any],
         key: Callable[[str, str], str],
+        clock: StoreClock,
     ) -> None:
         self._run_script = run
         self._key = key
+        self._clock = clock
         self._cached_keys = lru_cache(maxsize=1000)(self._redis_keys_for_script)
         self._shared_keys = [key("permits", name) for name in SHARED_KEYS]
 
@@ -74,7 +81,12 @@ class RedisPermitStore:
         granted: list[bool] = []
         for chunk in _split_into_chunks(applicants):
             limits = [request.limit for request in chunk]
-            granted += map(bool, self._run_permit_script("reserve", limits, to_ms(ttl), *_flatten(chunk)))
+            granted += map(
+                bool,
+                self._run_permit_script(
+                    "reserve", limits, to_ms(ttl), *_flatten(chunk), self._give_up_at_ms()
+                ),
+            )
         return granted
 
     def park_tasks(self, entries: Sequence[ParkTaskRequest], *, is_new: bool = True) -> ParkTasksResult:
@@ -86,7 +98,7 @@ class RedisPermitStore:
                 arguments += (*request, member.encode(), message, to_ms(sweep_after))
             limits = [entry.applicant.limit for entry in chunk]
             conflicts, handoffs = self._run_permit_script(
-                "park" if is_new else "park_accepted", limits, *arguments
+                "park" if is_new else "park_accepted", limits, *arguments, self._give_up_at_ms()
             )
             result.conflicts.extend(number * _CHUNK + index for index in conflicts)
             result.handoffs.extend(_parse_parked_messages(handoffs))
@@ -148,8 +160,9 @@ class RedisPermitStore:
             )
         return handoffs
 
-    def cancel_reservation(self, limit: str, ticket: str, place: int) -> list[ParkedMessage]:
-        return _parse_parked_messages(self._run_permit_script("cancel", [limit], limit, ticket, place))
+    def cancel_reservation(self, limit: str, ticket: str, place: int | None) -> list[ParkedMessage]:
+        places = () if place is None else (place,)
+        return _parse_parked_messages(self._run_permit_script("cancel", [limit], limit, ticket, *places))
 
     def release_next_parked_tasks(
         self, limit: str, capacity: int | None = None, *, expire: bool = False
@@ -332,6 +345,12 @@ class RedisPermitStore:
 
     def _load_parked_messages(self, pairs: Iterable[tuple[str, str]]) -> Iterator[ParkedMessage]:
         return (stored for stored, rank in self._load_messages_with_rank(pairs) if rank >= 0)
+
+    def _give_up_at_ms(self) -> int:
+        """Return the server's time at which the caller stops waiting for a reply, or 0 if it has no deadline."""
+        if time_left_s() == math.inf:
+            return 0
+        return math.ceil((self._clock.now() + time_left_s(ANSWER_TIMEOUT_S)) * 1000)
 
     def _run_permit_script(self, script: str, limits: Sequence[str], *arguments: Any) -> Any:
         is_common = len(limits) <= _CACHED_REPEATS and len(set(limits)) <= 1

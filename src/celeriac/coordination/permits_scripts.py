@@ -100,7 +100,7 @@ local function unreserve(name, number, ticket, place)
   if not redis.call('ZSCORE', called, ticket) then return false end
   local message = redis.call('HGET', messages, ticket)
   if message then
-    if not string.find(message, place, 1, true) then return false end
+    if not (place and string.find(message, place, 1, true)) then return false end
     drop_handoff(name, ticket, messages)
   end
   redis.call('ZREM', called, ticket)
@@ -189,6 +189,13 @@ local function each_group(prefix, visit)
 end
 """
 )
+
+#: Precedes a sender's scripts, whose last argument is the time at which the sender gives up, or 0. It then publishes
+#: the task without the store or reports an error, and a late reservation would hold up the key until it expires.
+_UNLESS_LATE = """
+local give_up_at = tonumber(ARGV[#ARGV])
+if give_up_at > 0 and now > give_up_at then return redis.error_reply('ERR the request arrived after its deadline') end
+"""
 
 #: ARGV: ttl, then name, capacity, ticket, place of each applicant. Returns 1 or 0 for each.
 _RESERVE = """
@@ -352,7 +359,7 @@ end
 return out
 """
 
-#: ARGV: name, ticket, place. Returns hand-offs.
+#: ARGV: name, ticket, optional place. Returns hand-offs.
 _CANCEL = """
 local out = {}
 if unreserve(ARGV[1], 1, ARGV[2], ARGV[3]) then dispatch(ARGV[1], 1, out) end
@@ -513,11 +520,11 @@ return total
 """
 
 #: Redis refuses this when its memory is full, so that senders cannot add work.
-_ADDING = {"park": _PARK}
+_ADDING = {"park": _UNLESS_LATE + _PARK}
 #: These must work when memory is full, or workers could not drain the backlog.
 _DRAINING = {
-    "reserve": _RESERVE,
-    "park_accepted": _PARK,
+    "reserve": _UNLESS_LATE + _RESERVE,
+    "park_accepted": _UNLESS_LATE + _PARK,
     "transfer": _TRANSFER,
     "confirm": _CONFIRM,
     "acquire": _ACQUIRE,

@@ -31,6 +31,8 @@ from celeriac.coordination.permits import (
     summarize_parked_positions,
 )
 from celeriac.coordination.tables import IS_HANDOFF, IS_PARKED, limits, permits
+from celeriac.errors import CoordinationUnavailable
+from celeriac.system.deadlines import time_left_s
 
 if TYPE_CHECKING:
     from sqlalchemy import Select
@@ -161,10 +163,12 @@ class _RowLockedLimit:
         self._execute(_DELETE_ROW, self._row_key_parameters(row.ticket, is_running=row.is_running))
         del (self.running if row.is_running else self.reserved)[row.ticket]
 
-    def remove_reservation(self, ticket: str, place: int) -> bool:
+    def remove_reservation(self, ticket: str, place: int | None) -> bool:
         """Remove a reservation. A hand-off of another message with this ticket stays: it has another place."""
         row = self.reserved.get(ticket)
-        if row is None or (row.has_message and str(place).encode() not in self.read_parked_message(ticket)):
+        if row is None:
+            return False
+        if row.has_message and (place is None or str(place).encode() not in self.read_parked_message(ticket)):
             return False
         self.delete_row(row)
         return True
@@ -260,6 +264,7 @@ class SqlPermitStore:
                 for name, limit in locked.items():
                     limit.add_reservations(tickets[name], ttl)
                     limit.delete_if_unused()
+                _raise_if_caller_gave_up(connection)
         return granted
 
     def park_tasks(self, entries: Sequence[ParkTaskRequest], *, is_new: bool = True) -> ParkTasksResult:
@@ -294,6 +299,7 @@ class SqlPermitStore:
                 for name, limit in locked.items():
                     limit.upsert_rows(list(rows[name].values()))
                     result.handoffs.extend(limit.release_tasks_for_free_permits())
+                _raise_if_caller_gave_up(connection)
         return result
 
     def transfer_parked_tasks(
@@ -407,7 +413,7 @@ class SqlPermitStore:
                 handoff for limit in locked.values() for handoff in limit.release_tasks_for_free_permits()
             ]
 
-    def cancel_reservation(self, limit: str, ticket: str, place: int) -> list[ParkedMessage]:
+    def cancel_reservation(self, limit: str, ticket: str, place: int | None) -> list[ParkedMessage]:
         with self._transaction_locking_limits({limit: None}) as (_, locked):
             locked[limit].remove_reservation(ticket, place)
             return locked[limit].release_tasks_for_free_permits()
@@ -622,6 +628,17 @@ class SqlPermitStore:
                 connection,
                 {name: _RowLockedLimit(self._database, connection, name, capacities[name]) for name in names},
             )
+
+
+def _raise_if_caller_gave_up(connection: Connection) -> None:
+    """Roll back a request that has outlived its sender's deadline, and whose task may already have run."""
+    # A sender uses SQLite from its own thread, so it is still waiting.
+    if not time_left_s() and connection.dialect.name != "sqlite":
+        raise CoordinationUnavailable(
+            "COORD-006",
+            "the coordination store is unavailable: the request ended after its deadline.",
+            fix="check the server, or raise [sending].deadline",
+        )
 
 
 def _split_into_chunks(items: Sequence[T]) -> Iterator[Sequence[T]]:

@@ -231,8 +231,8 @@ class RedisCoordination:
         }  # fmt: skip
         scripts = reads | {name: ALSO_WHEN_FULL + text for name, text in writes.items()}
         self._scripts = {name: LuaScript(text) for name, text in scripts.items()}
-        self.permits: PermitStore = RedisPermitStore(self._run_script, self._redis_key)
         self.clock = StoreClock(self._read_server_time)
+        self.permits: PermitStore = RedisPermitStore(self._run_script, self._redis_key, self.clock)
 
     @property
     def redacted_url(self) -> str:

@@ -24,6 +24,7 @@ from celeriac.flow.dependencies import TaskDependencyTracker
 from celeriac.flow.dispatcher import BlockedMessage, PermitDispatcher, ReadyAndBlockedMessages
 from celeriac.flow.key_names import REASONS
 from celeriac.flow.messages import has_foreign_ticket, permit_ticket_of_task_id, with_deduplication_key
+from celeriac.flow.releases import PermitReleaser
 from celeriac.flow.store_timeout import StoreTimeoutRunner
 from celeriac.flow.unique import UniqueTaskCoordinator
 from celeriac.flow.worker_limits import is_any_worker_sweeping_store
@@ -50,11 +51,13 @@ class FlowAdmission:
         dispatcher: PermitDispatcher,
         dependencies: TaskDependencyTracker,
         unique: UniqueTaskCoordinator,
+        releaser: PermitReleaser,
     ) -> None:
         self._context = context
         self._dispatcher = dispatcher
         self._dependencies = dependencies
         self._unique = unique
+        self._releaser = releaser
         self._deadline_s = context.plan.sending.deadline.total_seconds()
         # A file does not stop responding, but a busy machine can keep it locked for seconds.
         is_file = context.store_is_sqlite_file
@@ -125,14 +128,20 @@ class FlowAdmission:
             for message in messages:
                 if message.claim is not None and not message.is_repeat:
                     self._unique.remove_unsent_claim(message)
+            cancel_reservations()
+
+        def cancel_reservations() -> None:
             for message in messages:
-                self._dispatcher.cancel_reservations(message, message.reserved)
+                self._dispatcher.cancel_reservations(message, message.reserved, is_late=True)
 
         messages = [message for message in messages if message.claim is not None or message.reserved]
         if messages and self._is_store_visible_to_workers(messages):
-            # Both are only hints: the next call takes over an unconfirmed claim, and a reservation expires.
-            with suppress(CoordinationError):
+            try:
                 self._run(release_in_store, give_up_at, len(messages))
+            except CoordinationError:
+                # The next call takes over an unconfirmed claim, but a reservation would hold up its key for a minute.
+                if any(message.reserved for message in messages):
+                    self._releaser.retry_later(cancel_reservations)
 
     def has_blocked_tasks(self, messages: Sequence[TaskMessage], give_up_at: float) -> bool:
         """Return whether one of these messages goes to a queue whose blocked tasks count against its `max_length`."""

@@ -24,6 +24,7 @@ from celeriac.flow.identity import is_unique_or_debounced, policy_has_flow_contr
 from celeriac.flow.messages import permit_ticket_of_task_id
 from celeriac.flow.outcomes import TaskOutcomeRecorder
 from celeriac.flow.rates import SharedRateLimiter
+from celeriac.flow.releases import PermitReleaser
 from celeriac.flow.rules import TaskLimitResolver
 from celeriac.flow.sweeper import BlockedTaskSweeper
 from celeriac.flow.unique import UniqueTaskCoordinator
@@ -60,11 +61,12 @@ class FlowControl:
         self.dependencies = dependencies = TaskDependencyTracker(context)
         self.dispatcher = dispatcher = PermitDispatcher(context, rules, self.batches, dependencies)
         self.unique = unique = UniqueTaskCoordinator(context, rules, dispatcher)
-        self.admission = FlowAdmission(context, dispatcher, dependencies, unique)
+        self._releaser = releaser = PermitReleaser(context, dispatcher)
+        self.admission = FlowAdmission(context, dispatcher, dependencies, unique, releaser)
         self.outcomes = TaskOutcomeRecorder(context, dependencies, dispatcher)
         self.sweeper = BlockedTaskSweeper(context, rules, dispatcher, self.batches, dependencies, unique)
         self._execution = TaskRunLimitEnforcer(
-            context, rules, dispatcher, dependencies, unique, self.guard_with_breaker
+            context, rules, releaser, dependencies, unique, self.guard_with_breaker
         )
         self.leases = self._execution.leases
 
@@ -157,7 +159,7 @@ class FlowControl:
             return
         limits = self.rules.permit_limits_for(self.context.policy_for_task(message.name), message)
         names = dict.fromkeys([*message.reserved, *(limit.name for limit in limits)])
-        self.dispatcher.cancel_reservations(message, list(names))
+        self._releaser.cancel_reservations(message, list(names))
         self.unique.release_claim(message, "revoked" if ending == "revoked" else "failed")
 
     def record_revoked(self, task_ids: Sequence[str]) -> None:

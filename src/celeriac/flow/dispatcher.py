@@ -21,7 +21,6 @@ from celeriac.coordination.permits import (
     ParkTaskRequest,
     make_second_ticket_for_task,
 )
-from celeriac.errors import CoordinationError
 from celeriac.events import emit
 from celeriac.flow.batches import BatchCollector
 from celeriac.flow.context import FlowContext
@@ -207,20 +206,28 @@ class PermitDispatcher:
         )
         return sum(handoff.limit == limit for handoff in completed)
 
-    def cancel_reservations(self, message: TaskMessage, limits: Sequence[str]) -> None:
-        """Cancel a task's unused permit reservations, and publish the tasks that are next in those queues."""
-        try:
-            self.publish_released_tasks(self._cancel_stored_reservations(message, limits))
-        except CoordinationError as error:
-            emit("flow", "limit.blind", task=message.name, error=error.message)
+    def cancel_reservations(
+        self, message: TaskMessage, limits: Sequence[str], *, is_late: bool = False
+    ) -> None:
+        """Cancel a task's unused permit reservations, and publish the tasks that are next in those queues.
 
-    def _cancel_stored_reservations(self, message: TaskMessage, limits: Sequence[str]) -> list[ParkedMessage]:
+        Args:
+            is_late: Whether the task may have been parked again since. Its hand-off may then be the only copy.
+
+        Raises:
+            CoordinationError: If the store is unavailable.
+        """
+        place = None if is_late else message.position_us
+        self.publish_released_tasks(self._cancel_stored_reservations(message, limits, place))
+
+    def _cancel_stored_reservations(
+        self, message: TaskMessage, limits: Sequence[str], place: int | None
+    ) -> list[ParkedMessage]:
         own_limits = [limit for limit in limits if limit.startswith(self._names.prefix)]
-        ticket, position = ticket_of(message), message.position_us
         return [
             handoff
             for limit in own_limits
-            for handoff in self._context.permits.cancel_reservation(limit, ticket, position)
+            for handoff in self._context.permits.cancel_reservation(limit, ticket_of(message), place)
         ]
 
     def _publish_released_task_batch(
@@ -295,7 +302,7 @@ class PermitDispatcher:
         handoffs: list[ParkedMessage] = []
         for message, limit in blocked:
             if limit.kind not in PERMIT_KINDS:
-                handoffs += self._cancel_stored_reservations(message, message.reserved)
+                handoffs += self._cancel_stored_reservations(message, message.reserved, message.position_us)
         for limit, message in {limit: message for message, limit in blocked}.items():
             if limit.kind == "batch":
                 handoffs += self._batches.build_full_batches(limit)

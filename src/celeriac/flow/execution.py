@@ -18,7 +18,7 @@ from celeriac.flow.dependencies import (
     describe_dependency,
     parse_dependency_header_item,
 )
-from celeriac.flow.dispatcher import PermitDispatcher, reservation_ttl
+from celeriac.flow.dispatcher import reservation_ttl
 from celeriac.flow.exceptions import OUTAGE_WAIT, Blocked, Superseded
 from celeriac.flow.key_names import REASONS, PermitQueueSpec
 from celeriac.flow.leases import HeldPermitLeases, new_run_id
@@ -56,19 +56,18 @@ class TaskRunLimitEnforcer:
         self,
         context: FlowContext,
         rules: TaskLimitResolver,
-        dispatcher: PermitDispatcher,
+        releaser: PermitReleaser,
         dependencies: TaskDependencyTracker,
         unique: UniqueTaskCoordinator,
         guard_with: Callable[[Breaker], AbstractContextManager[None]],
     ) -> None:
         self._context = context
         self._rules = rules
-        self._dispatcher = dispatcher
+        self._releaser = releaser
         self._dependencies = dependencies
         self._unique = unique
         self._guard_with = guard_with
         self.leases = HeldPermitLeases(context)
-        self._releaser = PermitReleaser(context, dispatcher)
 
     @contextmanager
     def run_within_limits(
@@ -199,7 +198,7 @@ class TaskRunLimitEnforcer:
             else:
                 self._releaser.release(released, reserve_for)
         if unused:
-            self._dispatcher.cancel_reservations(run.message, unused)
+            self._releaser.cancel_reservations(run.message, unused)
 
 
 def _must_queue_error(limit: PermitQueueSpec, explanation: str) -> Blocked:

@@ -9,9 +9,10 @@ A release names its run, so one that is repeated or arrives late cannot free the
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from datetime import timedelta
+from functools import partial
 
 from celeriac.backends.buffer import BUFFER
 from celeriac.coordination.permits import Permit
@@ -20,6 +21,7 @@ from celeriac.events import emit
 from celeriac.flow.context import FlowContext
 from celeriac.flow.dispatcher import PermitDispatcher
 from celeriac.flow.leases import validity_s
+from celeriac.message import TaskMessage
 from celeriac.system.backoff import Backoff
 from celeriac.system.forks import ProcessLocal
 from celeriac.system.loops import BackgroundLoop
@@ -35,12 +37,12 @@ class _Unreleased:
 
     def __init__(self) -> None:
         self.batch: deque[Permit] = deque()
-        self.failed: deque[tuple[Sequence[Permit], timedelta]] = deque()
+        self.failed: deque[Callable[[], None]] = deque()
         self.backoff = Backoff(_FIRST_RETRY_S, _LONGEST_RETRY_S)
 
 
 class PermitReleaser:
-    """Releases permits, and keeps trying in the background while the store is unavailable."""
+    """Releases permits and reservations, and keeps trying in the background while the store is unavailable."""
 
     def __init__(self, context: FlowContext, dispatcher: PermitDispatcher) -> None:
         self._context = context
@@ -55,12 +57,21 @@ class PermitReleaser:
         except CoordinationError as error:
             for limit in dict.fromkeys(permit.limit for permit in permits):
                 emit("flow", "limit.unleft", limit=limit, lease_s=validity_s(), error=error.message)
-            self._retry_later(permits, reserve_for)
+            self.retry_later(partial(self._release, permits, reserve_for))
 
     def release_if_granted(self, permit: Permit, reserve_for: timedelta) -> None:
         """Release a permit that was requested without a reply, once the store is available."""
         if len(self._unreleased.get().failed) < _MAX_IN_DOUBT:
-            self._retry_later([permit], reserve_for)
+            self.retry_later(partial(self._release, [permit], reserve_for))
+
+    def cancel_reservations(self, message: TaskMessage, limits: Sequence[str]) -> None:
+        """Cancel the reservations of a task that will not use them."""
+        cancel = partial(self._dispatcher.cancel_reservations, message, limits)
+        try:
+            cancel()
+        except CoordinationError as error:
+            emit("flow", "limit.blind", task=message.name, error=error.message)
+            self.retry_later(partial(cancel, is_late=True))
 
     def release_with_results(self, permits: Sequence[Permit]) -> None:
         """Release permits before this process next writes its results, or now if it does not batch them."""
@@ -80,8 +91,9 @@ class PermitReleaser:
         handoffs = self._context.permits.release(*permits, reserve_for=reserve_for)
         self._dispatcher.publish_released_tasks(handoffs)
 
-    def _retry_later(self, permits: Sequence[Permit], reserve_for: timedelta) -> None:
-        self._unreleased.get().failed.append((permits, reserve_for))
+    def retry_later(self, release: Callable[[], None]) -> None:
+        """Call `release` in the background until it no longer raises `CoordinationError`."""
+        self._unreleased.get().failed.append(release)
         self._loop.start()
         self._loop.wake()
 
@@ -89,7 +101,7 @@ class PermitReleaser:
         unreleased = self._unreleased.get()
         while unreleased.failed:
             try:
-                self._release(*unreleased.failed[0])
+                unreleased.failed[0]()
             except CoordinationError:
                 unreleased.failed.rotate(-1)  # One that the store refuses must not hold up the others.
                 return unreleased.backoff.next_delay_s()

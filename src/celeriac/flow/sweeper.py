@@ -26,7 +26,7 @@ from celeriac.coordination.permits import (
 from celeriac.flow.batches import BatchCollector
 from celeriac.flow.context import FlowContext
 from celeriac.flow.dependencies import TaskDependencyTracker, dependency_wait_deadline
-from celeriac.flow.dispatcher import RESERVATION, PermitDispatcher
+from celeriac.flow.dispatcher import PermitDispatcher
 from celeriac.flow.identity import policy_has_flow_control
 from celeriac.flow.key_names import PERMIT_KINDS
 from celeriac.flow.legacy import CLAIMS_MARKED, group_and_position_of_legacy_message
@@ -238,7 +238,7 @@ class BlockedTaskSweeper:
         is_paused = f"queue:{queue}" in self._context.steering.active_pauses()
         if is_paused or (queue and due.overdue_s < _LOST_AFTER_S and queue_length(queue) != 0):
             return self._result_with_postponed_sweep(
-                min(max(timedelta(seconds=due.overdue_s), RESERVATION), _MAX_DELAY)
+                min(max(timedelta(seconds=due.overdue_s), RESEND_AFTER), _MAX_DELAY)
             )
         return _SweepResult(dispatch(expire=True))
 

@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -19,10 +20,15 @@ from celeriac.errors import CoordinationUnavailable, NotNow
 from celeriac.flow import get_flow_control
 from celeriac.flow.store_timeout import StoreTimeoutRunner
 from celeriac.message import TaskMessage
+from celeriac.publish import NotSent
+from celeriac.publish.admission import Delivery
 from servers.messages import take_all
 from servers.waiting import eventually
 
 OUTAGE = CoordinationUnavailable("COORD-003", "the store is down")
+
+
+def job(number: int) -> None: ...
 
 
 class Limited:
@@ -30,7 +36,7 @@ class Limited:
 
     def __init__(self, app: Any, policy: Policy) -> None:
         self.app, self.policy, self.flow = app, policy, get_flow_control(app)
-        self.task = app.task(name="job", shared=False)(lambda number: None)
+        self.task = app.task(name="job", shared=False)(job)
 
     def send(self, *numbers: int) -> list[str]:
         return [self.task.delay(number).id for number in numbers]
@@ -111,11 +117,24 @@ def test_a_permit_whose_grant_was_not_received_becomes_a_reservation_again(
     limited, acquire = make(Policy(concurrency=1)), SqlPermitStore.acquire
     limited.send(1, 2)
     (first,) = limited.take()
-    with monkeypatch.context() as patched, pytest.raises(NotNow):  # noqa: PT012
+    with monkeypatch.context() as patched, pytest.raises(NotNow):
         patched.setattr(SqlPermitStore, "acquire", lose_reply)
         limited.run(first)
     eventually(lambda: limited.usage() == (0, 1, 1))
     limited.run(first)
+
+
+def test_the_reservation_of_a_refused_send_is_cancelled_after_the_outage(
+    make: Make, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    limited = make(Policy(concurrency=1))
+    with monkeypatch.context() as patched:
+        patched.setattr(Delivery, "publish", Mock(side_effect=NotSent("SEND-001", "the broker is down")))
+        patched.setattr(SqlPermitStore, "cancel_reservation", Mock(side_effect=OUTAGE))
+        with pytest.raises(NotSent):
+            limited.send(1)
+        assert limited.usage() == (0, 1, 0)
+    eventually(lambda: limited.usage() == (0, 0, 0))
 
 
 def test_tasks_that_finish_together_share_one_release_and_one_confirmation(
