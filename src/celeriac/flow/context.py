@@ -30,8 +30,6 @@ from celeriac.system.deadlines import call_with_timeout, time_left_s
 from celeriac.system.forks import ProcessLocal
 from celeriac.transports.driver import channel_extensions_or_default
 
-_IN_PROCESS_BROKERS = ("memory:", "celeriac-inline:")
-
 
 class FlowContext:
     """The resources of one plan. Nothing connects before it is used.
@@ -105,9 +103,8 @@ class FlowContext:
     @cached_property
     def store_may_be_unreachable_for_workers(self) -> bool:
         """Whether workers on other machines can reach the broker, but not the coordination store."""
-        broker = str(self.app.conf.broker_write_url or "")
-        is_local = broker.startswith(_IN_PROCESS_BROKERS) or not capabilities_of(broker).has_server
-        return self.store_is_sqlite_file and not is_local
+        broker = capabilities_of(str(self.app.conf.broker_write_url or ""))
+        return self.store_is_sqlite_file and broker.has_server and not broker.is_in_process
 
     def policy_for_task(self, task: str) -> Policy:
         """Return the policy of a task by its name."""

@@ -19,6 +19,7 @@ from celeriac.flow.overrides import Pause, active_pauses, pauses_by_queue, pause
 from celeriac.runtime import runtime_of
 from celeriac.system.forks import ProcessLocal
 from celeriac.system.loops import BackgroundLoop
+from celeriac.transports.driver import transport_extensions_or_default
 
 _POLL_INTERVAL_S = 1.0
 #: How long a starting worker waits for the first read of the pauses.
@@ -116,7 +117,7 @@ class PauseStep(bootsteps.StartStopStep):
             self._cancelled_queues.add(queue)
             consumer.cancel_task_queue(queue)
             self._log_queue_paused(queue)
-        if not getattr(consumer.connection.transport, "reaches_server", True):
+        if not transport_extensions_or_default(consumer.connection.transport).reaches_server:
             # Declaring a queue now would close the connection, and lose its record of the redeliveries that must not
             # run again.
             return
