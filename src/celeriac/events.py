@@ -182,6 +182,7 @@ VOCABULARY: dict[str, tuple[int, str]] = {
         logging.ERROR,
         "could not store the failure of task {task}[{task_id}]: {error}",
     ),
+    "task.stopped": (logging.WARNING, "stopping task {task}[{task_id}], because {why}"),
     "task.stray_error": (logging.ERROR, "unexpected error while handling a message of {queue}: {error}"),
     "task.revoke_left": (
         logging.WARNING,
@@ -290,10 +291,6 @@ VOCABULARY: dict[str, tuple[int, str]] = {
     "limit.lapsed": (
         logging.ERROR,
         "task {task_id} has lost its permit for {limit}; the limit may be exceeded",
-    ),
-    "limit.stopped": (
-        logging.WARNING,
-        "stopping task {task}[{task_id}], because its permit for {limit} cannot be renewed",
     ),
     "process.ended": (logging.WARNING, "{name} ended unexpectedly, {how}, after {ran}"),
     "process.restarting": (logging.INFO, "{name} restarts in {delay}"),

@@ -575,6 +575,52 @@ def test_messages_of_a_dead_consumer_can_be_inherited_and_settled(broker: Broker
 
 
 @leasing_only
+@pytest.mark.parametrize("has_finished_elsewhere", [False, pytest.param(True, marks=pytest.mark.full)])
+def test_consumer_learns_which_messages_it_has_lost(broker: Broker, has_finished_elsewhere: bool) -> None:
+    if broker.url.startswith("sqlite"):
+        broker.url += "?lease=500ms"
+    stalled = broker.connect(lease=0.5)
+    send(stalled, "lost")
+    reader = Reader(stalled, acks=False, prefetch=1)
+    reader.drain(1)
+    channel, tag = reader.consumer.channel, reader.messages[0].delivery_tag
+    consumer = channel.consumer_id
+    assert channel.renew_other_consumer_lease(consumer, tag)
+    assert channel.find_requeued([tag]) == {}
+    with channel.lease._renewal_lock:
+        other = Reader(broker.connect(lease=0.5), acks=has_finished_elsewhere)
+        assert other.drain(1) == ["lost"]
+        other.consumer.channel.qos.write_acks()
+        assert channel.lease_status(tag).left_s < 0
+        assert not channel.renew_other_consumer_lease(consumer, tag)
+    eventually(lambda: channel.lease_status(tag).is_taken)
+    other.connection.release()
+    send(stalled, "next")
+    reader.messages[0].reject(requeue=True)
+    reader.drain(2)
+    assert not channel.lease_status(reader.messages[1].delivery_tag).is_taken
+
+
+@pytest.mark.parametrize("broker", ["redis", "postgres"], indirect=True)
+def test_message_that_the_server_has_lost_does_not_count_as_taken(
+    broker: Broker, request: pytest.FixtureRequest
+) -> None:
+    connection = broker.connect(lease=0.5)
+    send(connection, "only copy")
+    reader = Reader(connection, acks=False)
+    reader.drain(1)
+    channel, tag = reader.consumer.channel, reader.messages[0].delivery_tag
+    consumer = channel.consumer_id
+    with channel.lease._renewal_lock:
+        if broker.url.startswith("redis"):
+            request.getfixturevalue("redis_server").flush()
+        else:
+            channel.database.execute_creating_tables("DROP SCHEMA {schema} CASCADE")
+    eventually(lambda: channel.consumer_id != consumer)
+    assert channel.find_requeued([tag]) == {tag: False}
+
+
+@leasing_only
 def test_inheriting_from_a_reaped_consumer_returns_nothing(broker: Broker) -> None:
     connection = broker.connect()
     assert connection.default_channel.take_over_dead_consumer_messages("9999999", "1-9999999-jobs") == (

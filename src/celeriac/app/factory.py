@@ -16,6 +16,7 @@ from kombu.utils.imports import symbol_by_name
 
 from celeriac.app.connection_settings import BrokerSettingsDeriver, broker_dependent_settings
 from celeriac.app.settings import (
+    CANCEL_ON_CONNECTION_LOSS,
     SOFT_SHUTDOWN,
     build_beat_schedule,
     default_celery_settings,
@@ -27,6 +28,7 @@ from celeriac.compat.celery import (
     clear_cached_pool_and_backend,
     copy_amqp_options_and_queues,
     default_and_current_apps,
+    replace_default,
 )
 from celeriac.deadletters import LetterPublisher
 from celeriac.errors import AppError, SecurityError
@@ -241,7 +243,8 @@ def _install_celeriac_on_app(app: Celery, plan: Plan) -> Celery:
     )
     install_pause_watcher(app)
     install_sweeper(app)
-    app.steps["worker"].add("celeriac.executors.lost_permits:PermitKeeper")
+    app.steps["worker"].add("celeriac.executors.lost_leases:LeaseGuard")
+    app.steps["worker"].add("celeriac.executors.draining:DrainingControl")
     app.steps["worker"].add("celeriac.app.pending.predecessors:LostDependencyDetectorBootstep")
     if plan.records is not None:
         enable_task_events(app)
@@ -299,6 +302,9 @@ def _apply_plan_settings_to_app(app: Celery, plan: Plan) -> None:
     }
     if not conf.value_set_for(SOFT_SHUTDOWN):
         limit_shutdown_to_one_grace_period(app)
+    if CANCEL_ON_CONNECTION_LOSS not in plan.celery:
+        # A worker distinguishes this default from the same value set by the app.
+        replace_default(conf, CANCEL_ON_CONNECTION_LOSS, settings.pop(CANCEL_ON_CONNECTION_LOSS))
     _apply_settings_not_set_by_app(conf, settings, plan)
     if plan == Plan(folder=plan.folder) and conf.broker_url == settings["broker_url"]:
         emit("app", "app.no_plan", folder=plan.folder.absolute(), broker=conf.broker_url)

@@ -14,6 +14,7 @@ from celeriac.plan.model import queues_receiving_prioritized_tasks, rabbitmq_que
 from celeriac.schedule import PlannedSchedule
 
 SOFT_SHUTDOWN = "worker_soft_shutdown_timeout"
+CANCEL_ON_CONNECTION_LOSS = "worker_cancel_long_running_tasks_on_connection_loss"
 
 
 class DefaultSetting(NamedTuple):
@@ -93,9 +94,10 @@ SETTINGS: tuple[DefaultSetting, ...] = (
         "After a channel error, such as a failover or consumer timeout, the worker reconnects instead of exiting.",
     ),
     DefaultSetting(
-        "worker_cancel_long_running_tasks_on_connection_loss",
+        CANCEL_ON_CONNECTION_LOSS,
         True,
-        "The broker redelivers running tasks when a connection is lost, so the original runs are cancelled.",
+        "A run is cancelled when the broker has delivered its task again. If the app sets this itself, `True` cancels "
+        "as soon as the broker is lost, and `False` never does.",
     ),
     DefaultSetting(
         "worker_autoscaler",

@@ -300,6 +300,7 @@ def find_plan_and_app_problems(project: Project, no_app: bool) -> list[CeleriacE
     """Return the problems of the plan and, unless `no_app` is set, of its app."""
     from celeriac.app.misrouting import check_tasks_owned_by_other_apps
     from celeriac.compat.sending import describe_argument_mismatch
+    from celeriac.executors.interruptible import find_limits_that_pools_can_exceed
     from celeriac.executors.time_limits import find_time_limits_ignored_by_pools
     from celeriac.plan import check, check_schedule_arguments
     from celeriac.tasks.former_names import former_names_of, validate_former_names
@@ -326,6 +327,7 @@ def find_plan_and_app_problems(project: Project, no_app: bool) -> list[CeleriacE
         *check(plan, set(tasks), installed=True, former_names=former_names_of(app)),
         *check_schedule_arguments(plan, argument_errors),
         *find_time_limits_ignored_by_pools(plan, app),
+        *find_limits_that_pools_can_exceed(plan, app),
         *check_tasks_owned_by_other_apps(app, plan),
         *_warnings_for_missing_pools_or_tasks(plan, tasks),
     ]

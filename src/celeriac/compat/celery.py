@@ -181,6 +181,11 @@ class ChangeNotifyingDict(dict[str, Any]):
         return dict, (dict(self),)
 
 
+def replace_default(conf: Any, name: str, value: object) -> None:
+    """Replace Celery's default of a setting for one app, so that `value_set_for` still reports only the app's own."""
+    conf.maps[-1][name] = value
+
+
 def call_on_setting_change(conf: Any, on_change: Callable[[], None]) -> None:
     """Call a function after each assignment to the settings of a configured app.
 

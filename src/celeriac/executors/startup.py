@@ -15,15 +15,8 @@ from celery.concurrency import get_implementation
 
 from celeriac.compat.worker import make_shutdown_signal_lock_reentrant
 from celeriac.events import emit
+from celeriac.executors.executor_choice import executor_of_pool_class
 from celeriac.executors.time_limits import unenforced_time_limit_warnings
-
-_EXECUTORS_BY_MODULE = {
-    "celery.concurrency.thread": "threads",
-    "celery.concurrency.solo": "solo",
-    "celery.concurrency.gevent": "gevent",
-    "celery.concurrency.eventlet": "eventlet",
-    "celeriac.executors.asyncio.pool": "asyncio",
-}
 
 
 def on_worker_init(sender: Any, **_: Any) -> None:
@@ -42,9 +35,8 @@ def _on_worker_ready(sender: Any, **_: Any) -> None:
 
 
 def _warn_of_unenforced_time_limits(worker: Any) -> None:
-    modules = (base.__module__ for base in get_implementation(worker.pool_cls).__mro__)
-    executor = next((_EXECUTORS_BY_MODULE[name] for name in modules if name in _EXECUTORS_BY_MODULE), None)
-    if executor is not None:
+    executor = executor_of_pool_class(get_implementation(worker.pool_cls))
+    if executor is not None and executor != "prefork":
         queues = worker.app.amqp.queues.consume_from
         for warning in unenforced_time_limit_warnings(
             worker.app, executor, queues, f"worker {worker.hostname}"

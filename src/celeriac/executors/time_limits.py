@@ -44,7 +44,7 @@ def longest_time_limit_in_app(plan: Plan, app: Celery, pool: str) -> timedelta |
     for entry in app.conf.beat_schedule.values():
         options, task = entry.get("options") or {}, app.tasks.get(entry.get("task"))
         if (queue := options.get("queue")) is None:
-            reaches_pool = task is None or _may_task_be_routed_to_queues(app, task, queues)
+            reaches_pool = task is None or may_task_be_routed_to_queues(app, task, queues)
         else:
             reaches_pool = getattr(queue, "name", queue) in queues
         if reaches_pool:
@@ -61,7 +61,7 @@ def longest_time_limit_in_app(plan: Plan, app: Celery, pool: str) -> timedelta |
     limits += [
         getattr(task, key)
         for name, task in app.tasks.items()
-        if has_router_function or name in scheduled or _may_task_be_routed_to_queues(app, task, queues)
+        if has_router_function or name in scheduled or may_task_be_routed_to_queues(app, task, queues)
         for key in ENFORCED_BY
     ]
     return max(filter(None, map(time_limit_from_setting, limits)), default=None)
@@ -85,13 +85,11 @@ def unenforced_time_limit_warnings(
             for task in tasks
             if (getattr(task, limit) or app.conf[f"task_{limit}"])
             and (executor not in executors or (executor == "asyncio" and not is_async_function(task.run)))
-            and _may_task_be_routed_to_queues(app, task, queues)
+            and may_task_be_routed_to_queues(app, task, queues)
         ]
         if not names:
             continue
-        listed = ", ".join(names[:_MAX_NAMES])
-        if len(names) > _MAX_NAMES:
-            listed += f" and {len(names) - _MAX_NAMES} more tasks"
+        listed = list_task_names(names)
         reason = "enforces it only for `async def` tasks" if executor == "asyncio" else "cannot enforce it"
         yield PlanError(
             "PLAN-244",
@@ -102,7 +100,14 @@ def unenforced_time_limit_warnings(
         )
 
 
-def _may_task_be_routed_to_queues(app: Any, task: Any, queues: Collection[str]) -> bool:
+def list_task_names(names: list[str]) -> str:
+    """Return the first few names, and the number of the others."""
+    others = f" and {len(names) - _MAX_NAMES} more tasks" if len(names) > _MAX_NAMES else ""
+    return ", ".join(names[:_MAX_NAMES]) + others
+
+
+def may_task_be_routed_to_queues(app: Any, task: Any, queues: Collection[str]) -> bool:
+    """Return whether the app's routes may send a task to one of the queues."""
     options = {"queue": task.queue} if getattr(task, "queue", None) else {}
     try:
         return app.amqp.router.route(options, task.name, (), {}, task)["queue"].name in queues

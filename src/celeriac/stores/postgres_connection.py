@@ -395,4 +395,5 @@ def _has_timed_out(server: _ServerState, waited_s: float, timeout_s: float) -> b
         return True
     if waited_s < silence.STOPPING_TIMEOUT_S or not silence.is_stopping():
         return False
-    return silence.is_given_up(server) or (waited_s >= _STOPPING_TIMEOUT_S and timeout_s <= _USUAL_TIMEOUT_S)
+    is_too_slow = waited_s >= _STOPPING_TIMEOUT_S and timeout_s <= _USUAL_TIMEOUT_S
+    return silence.is_given_up(server) or (is_too_slow and not silence.is_storing_last_outcome())

@@ -10,8 +10,8 @@ from typing import Any
 
 from celery import signals as celery_signals
 
-#: One byte for each possible Linux process id. The kernel allocates only the pages that are written.
-_BYTES = 1 << 22
+#: The number of possible Linux process ids. Each gets a byte. The kernel allocates only the pages that are written.
+PID_LIMIT = 1 << 22
 #: The index of the worker's shutdown flag. No process has this id.
 _STOPPING = 0
 #: After the flags comes the monotonic time until which the result store counts as unavailable.
@@ -23,13 +23,13 @@ _FAILURE_COUNTS_S = 25.0
 class PoolProcessState:
     """Flags that a worker shares with its pool processes: whether it is stopping, and which are storing a result.
 
-    `is_pool_process` is true in a pool process.
+    `is_pool_process` is true in a pool process, and `pid` is then its index in the shared memory.
     """
 
     def __init__(self) -> None:
         self.is_pool_process = False
-        self._shared = mmap.mmap(-1, _BYTES + _TIME.size)
-        self._pid = self._depth = 0
+        self._shared = mmap.mmap(-1, PID_LIMIT + _TIME.size)
+        self.pid = self._depth = 0
         # Celery's signals are untyped.
         signals: Any = celery_signals
         signals.worker_init.connect(lambda **_: self._set_worker_stopping(stopping=False), weak=False)
@@ -39,7 +39,7 @@ class PoolProcessState:
     @property
     def is_own_process(self) -> bool:
         """Whether this is a pool process, and not one that its task has forked."""
-        return self.is_pool_process and self._pid == os.getpid() % _BYTES
+        return self.is_pool_process and self.pid == os.getpid() % PID_LIMIT
 
     @property
     def is_storing_result(self) -> bool:
@@ -54,33 +54,33 @@ class PoolProcessState:
     @property
     def is_waiting_for_result_store(self) -> bool:
         """Whether one of the worker's processes keeps failing to store the results of finished tasks."""
-        return bool(time.monotonic() < _TIME.unpack_from(self._shared, _BYTES)[0])
+        return bool(time.monotonic() < _TIME.unpack_from(self._shared, PID_LIMIT)[0])
 
     def report_result_store(self, *, is_available: bool) -> None:
         """Record that a write of results has failed and will be retried, or that such a retry has succeeded."""
-        _TIME.pack_into(self._shared, _BYTES, 0 if is_available else time.monotonic() + _FAILURE_COUNTS_S)
+        _TIME.pack_into(self._shared, PID_LIMIT, 0 if is_available else time.monotonic() + _FAILURE_COUNTS_S)
 
     def _set_worker_stopping(self, *, stopping: bool) -> None:
         self._shared[_STOPPING] = stopping
 
     def _register_pool_process(self, **_: Any) -> None:
-        self.is_pool_process, self._pid = True, os.getpid() % _BYTES
-        self._shared[self._pid] = 0
+        self.is_pool_process, self.pid = True, os.getpid() % PID_LIMIT
+        self._shared[self.pid] = 0
 
     def __enter__(self) -> None:
         """Mark this process as storing the outcome of a task that has already returned."""
         if self.is_pool_process:
             self._depth += 1
-            self._shared[self._pid] = 1
+            self._shared[self.pid] = 1
 
     def __exit__(self, *_: object) -> None:
         if self.is_pool_process:
             self._depth -= 1
-            self._shared[self._pid] = self._depth > 0
+            self._shared[self.pid] = self._depth > 0
 
     def is_process_storing_result(self, pid: int) -> bool:
         """Return whether a pool process is storing an outcome, in which case time limits no longer apply."""
-        return self._shared[pid % _BYTES] == 1
+        return self._shared[pid % PID_LIMIT] == 1
 
 
 #: Created at import, before any pool forks.

@@ -1,7 +1,7 @@
 """Shorter timeouts for servers that have stopped responding, once the process has been told to stop.
 
 A process makes a dozen calls while it exits. If each waited for its full timeout, an outage would delay the exit by
-more than a minute.
+more than a minute. A worker keeps the usual timeouts until its last task has ended.
 """
 
 from __future__ import annotations
@@ -13,6 +13,8 @@ from celeriac.system.stopping import has_received_stop_signal
 
 #: How long a stopping process waits for a silent server. One reply restores the usual timeout.
 STOPPING_TIMEOUT_S = 0.3
+#: The time for the result and the acknowledgement of a worker's last task.
+_LAST_OUTCOME_S = 6.0
 
 _silent_servers: set[Hashable] = set()
 
@@ -38,7 +40,15 @@ def is_given_up(server: Hashable) -> bool:
 
 
 def is_stopping() -> bool:
-    """Return whether this process, or the worker that it belongs to, has been told to stop."""
+    """Return whether this process, or the worker that it belongs to, has been told to stop and runs no more tasks."""
     from celeriac.system.pool_process import SLOT  # noqa: PLC0415 - imports Celery
+    from celeriac.system.running_tasks import RUNNING  # noqa: PLC0415
 
-    return has_received_stop_signal() or SLOT.is_worker_stopping
+    return (has_received_stop_signal() or SLOT.is_worker_stopping) and not RUNNING.has_any
+
+
+def is_storing_last_outcome() -> bool:
+    """Return whether a stopping worker's last task has just ended, so that a slow server still deserves patience."""
+    from celeriac.system.running_tasks import RUNNING  # noqa: PLC0415 - imports Celery
+
+    return RUNNING.idle_s < _LAST_OUTCOME_S

@@ -9,6 +9,7 @@
 
 from __future__ import annotations
 
+import sys
 import time
 from contextlib import AbstractContextManager, ExitStack
 from datetime import timedelta
@@ -17,7 +18,7 @@ from types import CoroutineType
 
 import msgspec
 from celery import states
-from celery.exceptions import TaskPredicate
+from celery.exceptions import Reject, TaskPredicate
 
 from celeriac.compat.billiard import has_received_termination_signal
 from celeriac.errors import AppError, NotNow, Unmet
@@ -32,6 +33,7 @@ from celeriac.plan import Policy
 from celeriac.protocols import Args, BoundTask, Kwargs, TaskRequest
 from celeriac.runtime import Runtime, find_runtime
 from celeriac.system.pool_process import SLOT
+from celeriac.system.running_tasks import RUNNING
 from celeriac.tasks.backoff import retry_if_policy_allows
 from celeriac.tasks.batched import resolve_batch_task_arguments
 from celeriac.tasks.coroutines import is_event_loop_running, run_coroutine
@@ -168,17 +170,24 @@ def wrap_task_run(task: BoundTask) -> None:
         runtime = None if request.called_directly else find_runtime(task.app)
         flow = None if runtime is None else runtime.gate
         run = Run(task, request, policy, runtime, flow, args, kwargs)
+        # A worker's `Request` has the same object, which identifies this delivery.
+        key = id(request.delivery_info)
         try:
             try:
-                for stage in RUN_PATH.stages_for(policy):
-                    stage(run)
-                positional, named = run.batch or (run.args, run.kwargs)
-                returned = function(*positional, **named)
-                # A caller inside an event loop awaits the coroutine itself.
-                if type(returned) is CoroutineType and not (
-                    request.called_directly and is_event_loop_running()
-                ):
-                    returned = run_coroutine(returned)
+                is_tracked = not (request.called_directly or request.is_eager) and RUNNING.begin(key)
+                try:
+                    for stage in RUN_PATH.stages_for(policy):
+                        stage(run)
+                    positional, named = run.batch or (run.args, run.kwargs)
+                    returned = function(*positional, **named)
+                    # A caller inside an event loop awaits the coroutine itself.
+                    if type(returned) is CoroutineType and not (
+                        request.called_directly and is_event_loop_running()
+                    ):
+                        returned = run_coroutine(returned)
+                finally:
+                    if is_tracked and RUNNING.end(key):
+                        _discard_outcome()
             except BaseException as error:
                 if run.held is not None:
                     run.held.__exit__(type(error), error, error.__traceback__)
@@ -196,6 +205,12 @@ def wrap_task_run(task: BoundTask) -> None:
 
     setattr(run_with_policy, _WRAPPED_MARKER, True)
     task.run = run_with_policy
+
+
+def _discard_outcome() -> None:
+    """Keep an interrupted task that has caught its termination from succeeding, failing or being retried."""
+    if isinstance(sys.exception(), Exception | None):
+        raise SystemExit(1) if SLOT.is_pool_process else Reject("interrupted", requeue=True)
 
 
 def _conclude(run: Run, error: Exception | SystemExit) -> None:

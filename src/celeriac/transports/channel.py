@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import threading
 from abc import abstractmethod
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
 from celeriac.compat.transports import Channel
 from celeriac.errors import BrokerUnavailable
 from celeriac.events import emit
+from celeriac.transports.driver import HELD, TAKEN, LeaseStatus
 from celeriac.transports.order import QueueOrder
 from celeriac.transports.payload import MalformedEnvelope
 from celeriac.transports.unacked import AckingChannel, UnackedMessageTracker
@@ -36,6 +37,10 @@ class LeasingChannel(AckingChannel, Channel):
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
         self._no_ack_queues: set[str] = set()
+        self._last_consumer_id = ""
+        #: The tags of the messages that were held when the lease expired, and of those that were then requeued.
+        self._doubtful: set[str] = set()
+        self._taken: set[str] = set()
 
     # Implemented by drivers.
 
@@ -51,6 +56,13 @@ class LeasingChannel(AckingChannel, Channel):
     def _take_dead_consumer_messages(self, consumer: str) -> Iterable[tuple[str, Any]]:
         """Return a dead consumer's messages with their delivery tags, oldest first."""
 
+    @abstractmethod
+    def find_requeued(self, delivery_tags: Collection[str]) -> dict[str, bool]:
+        """Return whether each message of an expired lease was requeued, leaving out those that are still held.
+
+        A message that the server has lost was not requeued. Its running task is the only copy, and must finish.
+        """
+
     # Implemented by drivers for the parent of the `processes` executor, which acts for its slots.
 
     def takeover_guard(self) -> HasFileno | None:
@@ -62,8 +74,8 @@ class LeasingChannel(AckingChannel, Channel):
         """End a dead consumer's lease, after `take_over_dead_consumer_messages`."""
 
     @abstractmethod
-    def renew_other_consumer_lease(self, consumer: str, running: str) -> float:
-        """Extend the lease of another process on this host, unless it has expired. Return its length in seconds.
+    def renew_other_consumer_lease(self, consumer: str, running: str) -> bool:
+        """Extend the lease of another process on this host. Return False if it has expired.
 
         `running` is the delivery tag of the task that the process is running, which it may be too busy to report.
         """
@@ -91,6 +103,7 @@ class LeasingChannel(AckingChannel, Channel):
         if no_ack:
             self._no_ack_queues.add(queue)
         self.connection.take_lease(self).register_queue(queue)
+        self._last_consumer_id = self._last_consumer_id or self.consumer_id
         self._delivery.request_fetch()
 
     def basic_cancel(self, consumer_tag: str) -> None:
@@ -108,6 +121,7 @@ class LeasingChannel(AckingChannel, Channel):
 
     def basic_get(self, queue: str, no_ack: bool = False, **kwargs: Any) -> Any:
         self.connection.take_lease(self)
+        self._last_consumer_id = self._last_consumer_id or self.consumer_id
         while (item := self._fetch_one(queue, no_ack=no_ack)) is not None:
             message = self._to_kombu_message(item)
             if message is not None:
@@ -188,10 +202,28 @@ class LeasingChannel(AckingChannel, Channel):
         return self._delivery.poll_interval_s
 
     def run_periodic_maintenance(self) -> None:
-        """Requeue stalled prefetched messages and write acknowledgements. The lease thread calls this."""
+        """Requeue stalled prefetched messages, write acks and notice lost messages. The lease thread calls this."""
         self._delivery.requeue_stalled_prefetched()
         if self.existing_qos is not None:
             self.existing_qos.write_acks()
+            self._check_messages_of_expired_lease()
+
+    def _check_messages_of_expired_lease(self) -> None:
+        if self._last_consumer_id not in ("", consumer_id := self.consumer_id):
+            self._doubtful.update(self.qos.unacked_tags)
+            self._last_consumer_id = consumer_id
+        if self._doubtful or self._taken:
+            unacked = set(self.qos.unacked_tags)
+            self._doubtful &= unacked
+            found = self.find_requeued(self._doubtful) if self._doubtful else {}
+            self._doubtful -= found.keys()
+            self._taken = self._taken & unacked | {tag for tag, is_requeued in found.items() if is_requeued}
+
+    def lease_status(self, delivery_tag: str) -> LeaseStatus:
+        if delivery_tag in self._taken:
+            return TAKEN
+        lease = self.lease
+        return HELD if lease is None else LeaseStatus(lease.length_s - lease.age_s, lease.length_s)
 
     # Called by a process that runs tasks in its event loop.
 

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import math
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, ClassVar, Protocol, runtime_checkable
+from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple, Protocol, runtime_checkable
 
 if TYPE_CHECKING:
     from kombu.entity import Queue
@@ -45,6 +46,10 @@ class Driver(ABC):
     def create_receiver(self, app: Any, publish: Callable[..., None], management_url: str | None) -> Receiver:
         """Return the hooks for a process that consumes, without connecting. `publish` is `SharedPublisher.publish`."""
         return Receiver()
+
+    def create_crash_counter(self, app: Any) -> CrashCounter | None:
+        """Return a crash counter without connecting, or None if the broker counts crashes itself."""
+        return None
 
     def deduplicating_transport(self, transport: type[Any]) -> type[Any] | None:
         """Return a subclass of kombu's own transport that has the capability `stores_once`, if there is one."""
@@ -138,6 +143,27 @@ class CrashCounter(Protocol):
     def forget(self, task_id: str) -> None:
         """Delete the count of a finished task."""
 
+    def has_later_start(self, message: Any) -> bool:
+        """Return whether a redelivery of a running task's message has started, and has not finished."""
+
+
+class LeaseStatus(NamedTuple):
+    """How certain a consumer is that it still holds a message. The defaults leave no doubt.
+
+    Attributes:
+        left_s: How long the broker will certainly not deliver the message again.
+        length_s: The length of the lease, or 0 on a broker without leases.
+        is_taken: Whether the broker is known to have requeued the message for other consumers.
+    """
+
+    left_s: float = math.inf
+    length_s: float = 0.0
+    is_taken: bool = False
+
+
+#: The message is safe, the connection that delivered it is lost, or it has been requeued.
+HELD, DISCONNECTED, TAKEN = LeaseStatus(), LeaseStatus(0.0), LeaseStatus(0.0, is_taken=True)
+
 
 class ChannelExtensions:
     """The base class of Celeriac's channels. The defaults describe a plain kombu channel.
@@ -172,6 +198,10 @@ class ChannelExtensions:
 
     def unmark_started(self, delivery_tag: Any) -> None:
         """Undo `mark_started`, so that requeuing the message does not count towards its crash limit."""
+
+    def lease_status(self, delivery_tag: Any) -> LeaseStatus:
+        """Return whether this consumer still holds an unacknowledged message, without asking the broker."""
+        return HELD
 
     def queue_length_for_limit_check(self, queue: str) -> int | None:
         """Return the queue length to compare with `max_length`, or None to use the size that a declaration reports."""

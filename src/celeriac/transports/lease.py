@@ -57,6 +57,16 @@ class Lease(ABC):
             on_error=_report_lease_error,
         )
 
+    @property
+    def length_s(self) -> float:
+        """How long the consumer may be silent."""
+        return self._lease_s
+
+    @property
+    @abstractmethod
+    def age_s(self) -> float:
+        """The time since the last successful renewal was requested."""
+
     @abstractmethod
     def register_queue(self, queue: str) -> None:
         """Register as a consumer of a queue."""

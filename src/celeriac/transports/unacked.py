@@ -228,6 +228,11 @@ class UnackedMessageTracker(QoS):
         return bool(self._held)
 
     @property
+    def unacked_tags(self) -> list[str]:
+        """The delivery tags of the messages that have not been acked or rejected."""
+        return list(self._held)
+
+    @property
     def has_buffered_acks(self) -> bool:
         """Whether any acks or rejections are buffered."""
         return bool(self._acked or self._rejected)

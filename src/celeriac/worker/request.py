@@ -54,6 +54,8 @@ if TYPE_CHECKING:
 #: Event fields that contain text produced by the task.
 _TEXT_EVENT_FIELDS = ("result", "exception", "traceback")
 _CONTINUED = Continued()
+#: The cause of an interruption after which another delivery of the message reports the task's state.
+TAKEN_OVER = "taken-over"
 
 
 class Request(compat.Request):
@@ -100,6 +102,8 @@ class Request(compat.Request):
         self, exc_info: ExceptionInfo, send_failed_event: bool = True, return_ok: bool = False
     ) -> None:
         """Handle an unsuccessful run. `return_ok` is True if the pool process has already stored the outcome."""
+        if self._interruption is not None:
+            return
         error, self._outcome = unwrap_pool_exception(exc_info), self._failure_or(_CONTINUED)
         try:
             outcome = outcome_of(error, is_from_task=return_ok)
@@ -152,7 +156,7 @@ class Request(compat.Request):
 
     def send_event(self, type: str, **fields: object) -> None:  # noqa: A002 - Celery's name
         """Send a task event. Credentials are redacted from its text fields, because events are widely visible."""
-        if self._interruption is not None and type == "task-succeeded":
+        if self._interruption and (type == "task-succeeded" or self._interruption.cause == TAKEN_OVER):
             return
         eventer = self.eventer
         groups = eventer and eventer.groups
@@ -171,7 +175,9 @@ class Request(compat.Request):
         """Finish the task. A task without `acks_late` is only acknowledged here at first, when it starts."""
         outcome = self._outcome
         if self._interruption is not None:
-            return  # The gevent pool reports a task that it has killed as a success.
+            # A green pool reports a task that it has killed as a success, for which Celery would skip the redelivery.
+            state.successful_requests.discard(self.id)
+            return
         if type(outcome) is Succeeded and not self.task.acks_late:
             self.settle_message(requeue=False)
         else:
@@ -182,13 +188,10 @@ class Request(compat.Request):
         if not self.acknowledged:
             self._finish(self._failure_or(Crashed() if requeue else self._failure("rejected")))
 
-    def interrupt(self, cause: str) -> bool:
-        """Record that this worker is about to stop the task. Return False if it has already stopped it."""
-        if self.was_cancelled_by_worker:
-            return False
+    def interrupt(self, cause: str) -> None:
+        """Record that this worker is about to stop the task, so that whatever its pool reports is ignored."""
         self.mark_cancelled()
         self._interruption = Interrupted(cause)
-        return True
 
     def finish_interrupted(self) -> None:
         """Requeue the interrupted task. One without `acks_late` must not run twice, and fails instead."""

@@ -136,7 +136,7 @@ def test_task_that_holds_the_gil_keeps_its_permit(project, store, executor):
 
 
 @pytest.mark.full(except_for=["processes", "asyncio"])
-@pytest.mark.parametrize("executor", ["processes", "prefork", "gevent", "asyncio"])
+@pytest.mark.parametrize("executor", ["processes", "prefork", "gevent", "eventlet", "asyncio"])
 def test_task_is_stopped_and_requeued_uncounted_when_its_permit_cannot_be_renewed(project, store, executor):
     shop = Shop(project, store, executor)
     shop.start("shop.limited_async" if executor == "asyncio" else "shop.limited")
@@ -176,7 +176,7 @@ def test_stopped_task_that_was_acknowledged_early_becomes_a_dead_letter(project,
 
 @pytest.mark.full
 def test_policy_lets_a_task_continue_without_its_permit(project, store):
-    shop = Shop(project, store, "processes", 'on_permit_loss = "continue"')
+    shop = Shop(project, store, "processes", 'on_lease_loss = "continue"')
     shop.start("shop.limited")
     with store.frozen():
         time.sleep(LEASE_S * 2)

@@ -318,7 +318,7 @@ def cancel_task(context: ConsoleContext, request: PageRequest) -> ActionResult:
     if outcome.told:
         message = (
             "The task was revoked, but has not been confirmed as stopped. "
-            "A task that is running in a thread or on a draining worker cannot be interrupted, and will run to its end."
+            "A task that is running in a thread cannot be interrupted, and will run to its end."
         )
     elif outcome.count:
         message = "Cancelled."

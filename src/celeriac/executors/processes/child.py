@@ -236,6 +236,8 @@ class SlotProcessController:
     def _send_consumer_id_and_lock_to_parent(self, channel: Any) -> None:
         """Send the parent this consumer's id and lock, so that it can settle our messages after a crash."""
         self._consumer_id = channel_extensions_or_default(channel).consumer_id
+        if self._consumer_id and isinstance(channel, LeasingChannel):
+            self._memory[Field.LEASE_MS] = round(channel.lease.length_s * 1000)
         self._memory.set_consumer_id(self._consumer_id)
         guard = (
             channel.takeover_guard() if self._consumer_id and isinstance(channel, LeasingChannel) else None

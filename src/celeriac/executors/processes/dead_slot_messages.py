@@ -8,6 +8,7 @@ specification: basic.ack, basic.reject, channel.close and channel.close-ok.
 
 from __future__ import annotations
 
+import select
 import socket
 import struct
 import time
@@ -30,6 +31,17 @@ class DuplicatedRabbitMQSocket:
 
     def __init__(self, descriptor: int) -> None:
         self._socket = socket.socket(fileno=descriptor)
+
+    @property
+    def is_closed_by_broker(self) -> bool:
+        """Whether the connection has ended. This reads none of the slot's data."""
+        poller = select.poll()
+        try:
+            # Only Linux reports that the other side has closed its half.
+            poller.register(self._socket, getattr(select, "POLLRDHUP", select.POLLHUP))
+        except ValueError:  # The slot has exited.
+            return False
+        return bool(poller.poll(0))
 
     def channel(self, number: int) -> AckOnlyChannel:
         """Return the channel with this number."""

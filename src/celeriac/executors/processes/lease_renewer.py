@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import time
 from collections.abc import Callable, Iterable
 from contextlib import suppress
@@ -13,6 +14,7 @@ from celeriac.executors.processes.slot_memory import RunningTaskRecord
 from celeriac.executors.processes.slow_tasks import SLOW_S
 from celeriac.system.loops import BackgroundLoop
 from celeriac.transports.channel import LeasingChannel
+from celeriac.transports.driver import HELD, TAKEN, LeaseStatus
 from celeriac.transports.lease import UPKEEP_INTERVAL_S
 
 if TYPE_CHECKING:
@@ -28,8 +30,10 @@ class SlotLeaseRenewer:
     def __init__(self, app: Celery, slots: Callable[[], Iterable[SlotProcessHandle]]) -> None:
         self._app, self._slots = app, slots
         self._connection: Any = None
-        #: The consumer id of each slot, and the time at which its lease should be renewed.
+        #: The consumer id of each slot, and the time before its last successful renewal.
         self._renewals: dict[int, tuple[str, float]] = {}
+        #: The latest run of each slot whose lease has expired, and what became of its message.
+        self._expired: dict[int, tuple[RunningTaskRecord, LeaseStatus]] = {}
         #: The process id and the run behind which each slot's messages were last requeued.
         self._requeued: dict[int, tuple[int, int]] = {}
         self._loop = BackgroundLoop(
@@ -50,23 +54,45 @@ class SlotLeaseRenewer:
     def stop(self) -> None:
         self._loop.stop()
 
+    def lease_status(self, slot: SlotProcessHandle, run_number: int) -> LeaseStatus:
+        """Return the status of the lease on a run's message. Any thread may call this."""
+        leased = slot.leased_run()
+        if leased is None or leased[0].number != run_number:
+            return HELD
+        run, consumer, lease_s = leased
+        expired_run, status = self._expired.get(slot.number, (None, HELD))
+        if expired_run == run:
+            return status
+        # The slot was renewing its own lease until the task started.
+        renewed_at = max(self._renewed_at(slot, consumer), run.since - lease_s / 5)
+        return LeaseStatus(renewed_at + lease_s - time.monotonic(), lease_s)
+
+    def _renewed_at(self, slot: SlotProcessHandle, consumer: str) -> float:
+        renewed_consumer, renewed_at = self._renewals.get(slot.number, ("", 0.0))
+        return renewed_at if renewed_consumer == consumer else -math.inf
+
     def _maintain_slot_leases(self) -> None:
         try:
             for slot in list(self._slots()):
-                if (running := slot.consumer_id_and_current_run()) is not None:
-                    consumer, run = running
-                    self._renew_lease_if_due(slot, consumer, run)
-                    self._requeue_prefetched_if_task_is_slow(slot, run)
+                if (leased := slot.leased_run()) is not None:
+                    self._renew_lease_if_due(slot, *leased)
+                    self._requeue_prefetched_if_task_is_slow(slot, leased[0])
         except Exception:
             self._close_broker_connection()
             raise
 
-    def _renew_lease_if_due(self, slot: SlotProcessHandle, consumer: str, run: RunningTaskRecord) -> None:
+    def _renew_lease_if_due(
+        self, slot: SlotProcessHandle, run: RunningTaskRecord, consumer: str, lease_s: float
+    ) -> None:
         now = time.monotonic()
-        renewed_consumer, due_at = self._renewals.get(slot.number, ("", 0.0))
-        if consumer != renewed_consumer or now >= due_at:
-            lease_s = self._get_broker_channel().renew_other_consumer_lease(consumer, run.tag)
-            self._renewals[slot.number] = consumer, now + min(lease_s / 5, 1.0)
+        has_expired = run in self._expired.get(slot.number, ())
+        if has_expired or now - self._renewed_at(slot, consumer) < min(lease_s / 5, 1.0):
+            return
+        channel = self._get_broker_channel()
+        if channel.renew_other_consumer_lease(consumer, run.tag):
+            self._renewals[slot.number] = consumer, now
+        elif (is_requeued := channel.find_requeued([run.tag]).get(run.tag)) is not None:
+            self._expired[slot.number] = run, TAKEN if is_requeued else HELD
 
     def _requeue_prefetched_if_task_is_slow(self, slot: SlotProcessHandle, run: RunningTaskRecord) -> None:
         is_stalled = run.prefetched and time.monotonic() - run.since > SLOW_S

@@ -35,6 +35,7 @@ from celeriac.executors.processes.slot_worker import share_redis_connections
 from celeriac.plan.brokers import connection_capabilities
 from celeriac.system.backoff import Backoff
 from celeriac.system.loops import BackgroundLoop
+from celeriac.transports.driver import DISCONNECTED, HELD, LeaseStatus
 
 #: How often time limits are checked, which determines their precision, and events are collected.
 _WATCH_EVERY_S = 0.05
@@ -130,6 +131,15 @@ class TaskPool(prefork.TaskPool):
         """Send a signal to the task that a process is running. Its request calls this to revoke or cancel it."""
         if (run := self.mirror.runs.get(pid)) is not None:
             run.slot.terminate(TerminationRequest(run.number, request=run.request), signal or TERM_SIGNAL)
+
+    def lease_status(self, request: Any) -> LeaseStatus:
+        """Return the status of the lease on a running task's message. Any thread may call this."""
+        run = self.mirror.runs.get(request.worker_pid)
+        if run is None or run.request is not request:
+            return HELD
+        if (wire := run.slot.wire) is not None:
+            return DISCONNECTED if wire.is_closed_by_broker else HELD
+        return self._lease_keeper.lease_status(run.slot, run.number)
 
     def did_start_ok(self) -> bool:
         return True

@@ -171,12 +171,13 @@ class SlotProcessHandle:
         self.send_command("flush")
         return True
 
-    def consumer_id_and_current_run(self) -> tuple[str, RunningTaskRecord] | None:
-        """Return the consumer id and the running task, or None if the slot is idle or holds no lease."""
+    def leased_run(self) -> tuple[RunningTaskRecord, str, float] | None:
+        """Return the running task, the consumer id and the length of its lease, or None without a task or a lease."""
         with self._close_lock:
             run = self.current_run()
-            consumer = self.memory.read_consumer_id() if run is not None else ""
-        return (consumer, run) if run is not None and consumer else None
+            if run is None or not (consumer := self.memory.read_consumer_id()):
+                return None
+            return run, consumer, self.memory[Field.LEASE_MS] / 1000
 
     @contextmanager
     def lock_prefetched_messages(self, run: RunningTaskRecord) -> Iterator[Sequence[tuple[str, str]]]:

@@ -39,6 +39,8 @@ class Field(IntEnum):
     EXTERNAL_SIGNAL = _FIELDS_AT + 48
     #: The number of queries that the process has answered.
     ANSWERS = _FIELDS_AT + 56
+    #: The length of the process's lease at the broker, in milliseconds.
+    LEASE_MS = _FIELDS_AT + 64
 
 
 _COUNTS_AT = max(Field) + _NUMBER.size

@@ -136,8 +136,9 @@ class Policy(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
         apply per value instead of per task, across all tasks that match this entry. Batches are also grouped by this
         value.
     limit: The name of a shared limit declared under `[limits]`.
-    on_permit_loss: What happens to a running task if its worker cannot renew its permit for `concurrency`, `limit` or
-        `unique`. By default it is stopped and requeued. With "continue" it keeps running, which can exceed the limit.
+    on_lease_loss: What happens to a running task whose worker is cut off. By default it is stopped before its permit
+        for `concurrency`, `limit` or `unique` expires, or once the broker has delivered its message again. "stop" also
+        stops it before the lease on its message expires. With "continue" it keeps running, which can exceed a limit.
     unique: Deduplication of calls.
     debounce: Merging of a burst of calls into one run.
     batch: Processing of several calls in one run.
@@ -172,7 +173,7 @@ class Policy(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     pickle: bool | None = None
     dead_letter: bool | None = None
     former_names: tuple[str, ...] | None = None
-    on_permit_loss: Literal["stop", "continue"] | None = None
+    on_lease_loss: Literal["stop", "continue"] | None = None
 
 
 class Spool(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import Any
 
 from celeriac.errors import BrokerError, BrokerUnavailable
@@ -31,6 +31,15 @@ WITH letter AS (
     WHERE {schema}.celeriac_ack(%(held)s) = 1 OR %(is_deleted)s RETURNING id
 )
 INSERT INTO {schema}.celeriac_payloads SELECT id, %(is_text)s, %(envelope)s, %(body)s::bytea FROM letter
+"""
+#: A missing row was deleted by its next consumer if its id has been issued. Otherwise, the database was restored or
+#: recreated. A role that may not read the sequence cannot tell.
+_FIND_REQUEUED = """
+SELECT held.claim, held.id, m.id IS NOT NULL OR held.id <= coalesce((
+    SELECT last_value FROM pg_sequences WHERE schemaname = %s AND sequencename = 'celeriac_messages_id_seq'
+), 0)
+FROM unnest(%s::bigint[], %s::bigint[]) AS held (claim, id) LEFT JOIN {schema}.celeriac_messages AS m USING (id)
+WHERE m.claim IS DISTINCT FROM held.claim
 """
 _TAKE_OVER = f"""
 WITH held AS (SELECT id, claim FROM {{schema}}.celeriac_messages WHERE owner = %(dead)s FOR UPDATE), m AS (
@@ -130,6 +139,13 @@ class Channel(LeasingChannel, MessageEditingChannel):
         self._delivery.allow_immediate_query()
         self.connection.notify_queue_consumers(queue for (queue,) in requeued)
 
+    def find_requeued(self, delivery_tags: Collection[str]) -> dict[str, bool]:
+        columns = zip(*map(UnackedMessageRef.from_tag, delivery_tags), strict=True)
+        rows = self.database.execute_creating_tables(
+            _FIND_REQUEUED, (self.database.url.schema, *map(to_postgres_array_literal, columns))
+        )
+        return {UnackedMessageRef(claim, number).tag: is_requeued for claim, number, is_requeued in rows}
+
     def return_to_queue(self, messages: Sequence[UnackedMessageRef]) -> None:
         self.requeue(messages, was_delivered=True)
 
@@ -176,11 +192,10 @@ class Channel(LeasingChannel, MessageEditingChannel):
         """The id by which another process can take over this one's messages, or "" before it consumes."""
         return str(self.lease.consumer) if self.lease is not None else ""
 
-    def renew_other_consumer_lease(self, consumer: str, running: str) -> float:
-        """Extend another consumer's lease if it still exists, and return the length of a lease in seconds."""
+    def renew_other_consumer_lease(self, consumer: str, running: str) -> bool:
         ids = to_postgres_array_literal([UnackedMessageRef.from_tag(running).id])
         reply = renew_lease_and_reap_expired(self.connection, self.database, int(consumer), ids)
-        return reply["lease_s"] or self.database.options.lease
+        return reply["lease_s"] is not None
 
     def requeue_other_consumer_prefetched(self, undelivered: Sequence[tuple[str, str]]) -> None:
         """Requeue another consumer's prefetched messages, given by queue and delivery tag."""

@@ -103,6 +103,10 @@ class Lease(lease.Lease):
         """Whether a renewal has succeeded within the last half of the lease."""
         return time.monotonic() - self._renewed_at < max(self._lease_s / 2, 2.0)
 
+    @property
+    def age_s(self) -> float:
+        return time.monotonic() - self._renewed_at
+
     def _register_consumer(self) -> None:
         consumer, queues = random_bigint(), list(self._queues)
         values = {

@@ -19,6 +19,7 @@ from amqp.exceptions import ChannelError, RecoverableConnectionError  # type: ig
 
 from celeriac.compat.amqp import ReopenableChannel
 from celeriac.events import emit
+from celeriac.transports.driver import DISCONNECTED, HELD, LeaseStatus
 from celeriac.transports.rabbitmq.deliveries import (
     DeliveryTracker,
     RedeliveryKind,
@@ -335,6 +336,8 @@ class Channel(AckingChannel, ReopenableChannel):
     def on_closed(self) -> None:
         with self._deliveries_lock:
             self._deliveries.invalidate_tags_after_channel_close()
+            if self.owner is not None and self.owner.link is not None and not self.owner.link.connected:
+                self._deliveries.record_connection_loss()
         self.life = object()
         self.callbacks.clear()
         self._server_prefetch_count = 0
@@ -520,6 +523,9 @@ class Channel(AckingChannel, ReopenableChannel):
     def current_broker_tag(self, delivery_tag: int) -> int:
         """Return RabbitMQ's current tag for a delivery, or 0 if it has none."""
         return self._deliveries.current_broker_tag(delivery_tag) or 0
+
+    def lease_status(self, delivery_tag: int) -> LeaseStatus:
+        return DISCONNECTED if self._deliveries.is_lost_with_connection(delivery_tag) else HELD
 
     def _send_acks(self, tags: Sequence[int]) -> None:
         # Never use AMQP's "multiple" flag. It would also acknowledge any delivery that this class has not seen.

@@ -11,6 +11,7 @@ import threading
 from collections.abc import Callable
 from typing import Any
 
+from amqp.exceptions import NotFound  # type: ignore[import-untyped]
 from kombu.connection import Connection
 
 from celeriac.events import emit
@@ -66,6 +67,21 @@ class RabbitMQCrashCounter:
     def forget(self, task_id: str) -> None:
         """Delete the crash count of a task that has finished."""
         self._run_on_channel(lambda channel: channel.queue_delete(_MARKER_PREFIX + task_id))
+
+    def has_later_start(self, message: Any) -> bool:
+        """Return whether a task has more markers than it had once this delivery of it had started."""
+
+        def count_markers(channel: Any) -> int:
+            try:
+                return channel.queue_declare(_MARKER_PREFIX + task_id, passive=True).message_count
+            except NotFound:
+                return 0
+
+        task_id, info = message.headers.get("id"), message.delivery_info
+        if not isinstance(task_id, str):
+            return False
+        known = max(info.get("deliveries", 0), 1) if info.get("redelivered") else 0
+        return (self._run_on_channel(count_markers) or 0) > known
 
     def _run_on_channel(self, action: Callable[[Any], Any]) -> Any:
         """Run `action` on a channel, reconnecting once if necessary. Return None if that fails."""

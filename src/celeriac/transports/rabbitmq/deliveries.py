@@ -61,7 +61,7 @@ class DeliveryTracker:
 
     def __init__(self) -> None:
         # RabbitMQ's tags restart at 1 on a reopened channel. A delivery's number is its tag plus `_offset`.
-        self._last_number = self._offset = 0
+        self._last_number = self._offset = self._last_disconnected = 0
         self._held: dict[int, _UnackedDelivery] = {}
         self._held_counts: Counter[str] = Counter()
         self._replacement_tags: dict[int, int] = {}
@@ -137,6 +137,17 @@ class DeliveryTracker:
         self._offset = self._last_number
         self._replacement_tags.clear()
         self.expect_redeliveries()
+
+    def record_connection_loss(self) -> None:
+        """Record that the channel has closed because its connection was lost."""
+        self._last_disconnected = self._last_number
+
+    def is_lost_with_connection(self, number: int) -> bool:
+        """Return whether a delivery's connection was lost, and the message has not come back. This needs no lock.
+
+        A consumer timeout does not count. Each redelivery would reach it too, so the first run must finish.
+        """
+        return number <= self._last_disconnected and number not in self._replacement_tags
 
     def _expect_redelivery_of_acked(self, identity: MessageIdentity) -> None:
         self._awaited_acks[_hashable_identity(identity)] = None

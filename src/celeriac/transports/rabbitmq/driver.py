@@ -6,9 +6,10 @@ from collections.abc import Callable
 from typing import Any, ClassVar
 
 from celeriac.transports.admin import BrokerAdmin
-from celeriac.transports.driver import Driver, QueueRebuilder, Receiver
+from celeriac.transports.driver import CrashCounter, Driver, QueueRebuilder, Receiver
 from celeriac.transports.rabbitmq import rebuilding
 from celeriac.transports.rabbitmq.admin import RabbitMQAdmin
+from celeriac.transports.rabbitmq.crashes import RabbitMQCrashCounter
 from celeriac.transports.rabbitmq.receiver import RabbitMQReceiver
 from celeriac.transports.settings import BrokerSettings
 
@@ -27,6 +28,9 @@ class RabbitMQDriver(Driver):
 
     def create_receiver(self, app: Any, publish: Callable[..., None], management_url: str | None) -> Receiver:
         return RabbitMQReceiver(app, publish, management_url)
+
+    def create_crash_counter(self, app: Any) -> CrashCounter:
+        return RabbitMQCrashCounter(app.connection_for_write)
 
     def queue_rebuilder(self) -> QueueRebuilder:
         return rebuilding

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import suppress
 from itertools import groupby
 from typing import Any
@@ -188,6 +188,19 @@ class LeasingChannel(Leasing, PublishingChannel):
         if held.number:
             self.remove_acked([held])
 
+    def find_requeued(self, delivery_tags: Collection[str]) -> dict[str, bool]:
+        tags_by_lease: dict[tuple[str, str], list[str]] = {}
+        for tag in delivery_tags:
+            _, consumer, queue = tag.split("-", 2)
+            tags_by_lease.setdefault((queue, consumer), []).append(tag)
+        found: dict[str, bool] = {}
+        # A consumer has one lease for each queue, and they expire separately.
+        for (queue, consumer), tags in tags_by_lease.items():
+            if self._server.run_command("ZSCORE", self.keys.leases_key(queue), consumer) is None:
+                started = self.keys.started_messages_key(queue, consumer)
+                found |= dict.fromkeys(tags, bool(self._server.run_command("SISMEMBER", started, "requeued")))
+        return found
+
     def return_to_queue(self, helds: Sequence[UnackedMessageRef]) -> None:
         self._delivery.requeue_held_messages(helds, "0")
 
@@ -266,23 +279,23 @@ class LeasingChannel(Leasing, PublishingChannel):
         """The id by which another process can take over this one's messages, or "" before it consumes."""
         return self.lease.consumer if self.lease is not None else ""
 
-    def renew_other_consumer_lease(self, consumer: str, running: str) -> float:
-        lease_s: float = self.connection.lease_s
-        lease_ms, keys = round(lease_s * 1000), self.keys
-        queues = self._read_queues_of_consumer(consumer)
+    def renew_other_consumer_lease(self, consumer: str, running: str) -> bool:
+        lease_ms, keys = round(self.connection.lease_s * 1000), self.keys
+        queues, held = self._read_queues_of_consumer(consumer), self.held_message_for_tag(running)
         if queues:
-            held = self.held_message_for_tag(running)
             report = msgspec.json.encode([(held.queue, held.number)])
             with suppress(BrokerError):  # A full server refuses it, but still renews the lease.
                 self._server.run_command("HSET", keys.consumer_key(consumer), "running", report)
             self._server.run_script(
                 INTRODUCE, [keys.consumer_key(consumer), keys.consumers], (consumer, lease_ms * 3)
             )
-        for queue in queues:
-            self._server.run_script(
+        replies = {
+            queue: self._server.run_script(
                 RENEW, [keys.leases_key(queue), keys.lease_renewal_time_key(queue)], (consumer, lease_ms, 0)
             )
-        return lease_s
+            for queue in {held.queue, *queues}
+        }
+        return bool(replies[held.queue][0] == b"1")
 
     def requeue_other_consumer_prefetched(self, undelivered: Sequence[tuple[str, str]]) -> None:
         self._delivery.requeue_held_messages(

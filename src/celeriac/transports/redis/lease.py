@@ -73,6 +73,10 @@ class Lease(lease.Lease):
         """Whether a renewal has succeeded within the last half of the lease."""
         return self._is_recent_enough_for_lease(self._renewed_at)
 
+    @property
+    def age_s(self) -> float:
+        return time.monotonic() - min(tuple(self._renewed_at_by_queue.values()), default=self._renewed_at)
+
     def is_queue_reachable(self, queue: str) -> bool:
         """Return whether the server of a queue has responded recently."""
         return self._is_recent_enough_for_lease(self._renewed_at_by_queue.get(queue, 0.0))
@@ -123,7 +127,10 @@ class Lease(lease.Lease):
             self._renewal_client.run_pipeline(
                 [
                     *self._consumer_removal_commands(consumer),
-                    *(("DEL", self._keys.started_messages_key(queue, consumer)) for queue in self._queues),
+                    *(
+                        ("EXPIRE", self._keys.started_messages_key(queue, consumer), MARKS_KEPT_S)
+                        for queue in self._queues
+                    ),
                 ]
             )
             for queue in self._queues:

@@ -138,6 +138,14 @@ class Channel(LeasingChannel, PublishingChannel):
         with self.store.write_transaction() as db:
             return messages.delete_acked_messages(db, acked)
 
+    def find_requeued(self, delivery_tags: Collection[str]) -> dict[str, bool]:
+        with self.store.read_connection() as db:
+            return {
+                tag: True
+                for tag in delivery_tags
+                if not messages.is_consumer_registered(db, self.held_message_for_tag(tag)[0])
+            }
+
     def return_to_queue(self, held: list[tuple[int, int]]) -> None:
         with self.store.write_transaction() as db:
             messages.requeue(db, held, redelivered=True)
@@ -183,11 +191,9 @@ class Channel(LeasingChannel, PublishingChannel):
             else None
         )
 
-    def renew_other_consumer_lease(self, consumer: str, running: str) -> float:
+    def renew_other_consumer_lease(self, consumer: str, running: str) -> bool:
         with self.store.write_transaction() as db:
-            consumers.renew_lease(db, int(consumer), self.connection.clock)
-            row = db.execute("SELECT lease_s FROM consumers WHERE id = ?", (int(consumer),)).fetchone()
-        return float(row[0] if row else self.store.location.lease_s)
+            return consumers.renew_lease(db, int(consumer), self.connection.clock)
 
     def requeue_other_consumer_prefetched(self, undelivered: Sequence[tuple[str, str]]) -> None:
         with self.store.write_transaction() as db:

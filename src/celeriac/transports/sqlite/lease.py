@@ -52,6 +52,10 @@ class Lease(lease.Lease):
         self._reap_dead_consumers()
         self._loop.start()
 
+    @property
+    def age_s(self) -> float:
+        return self._clock.steady() - self._renewed
+
     def _register_consumer(self) -> tuple[int, RunningMessageIdsFile]:
         with self._store.write_transaction() as db:
             number = consumers.register_consumer(

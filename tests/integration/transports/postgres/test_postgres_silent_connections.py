@@ -17,11 +17,13 @@ from sqlalchemy.exc import OperationalError
 from celeriac.coordination import open_coordination
 from celeriac.errors import CoordinationUnavailable
 from celeriac.plan.postgres import parse_url
-from celeriac.stores import postgres_listener, sql
+from celeriac.stores import postgres_connection, postgres_listener, sql
 from celeriac.stores.postgres_connection import AutocommitConnection, NoAnswerError
 from celeriac.stores.postgres_listener import NotificationChannel, NotificationListener
-from celeriac.system import silence
+from celeriac.system import running_tasks, silence
 from celeriac.system.deadlines import deadline
+from celeriac.system.pool_process import SLOT
+from celeriac.system.running_tasks import RunningTasks
 from servers.network_proxy import NetworkLink
 from servers.waiting import eventually
 
@@ -109,6 +111,28 @@ def test_stopping_process_gives_up_waiting_once_another_wait_has_timed_out(
         fetching.execute("SELECT 1")
     with pytest.raises(psycopg.OperationalError, match="timeout"):
         AutocommitConnection.open(url, NEVER_S, NEVER_S)
+
+
+def test_stopping_worker_waits_for_a_slow_server_until_its_last_outcome_is_stored(
+    postgres_url: str, monkeypatch
+) -> None:
+    running = RunningTasks()
+    monkeypatch.setattr(running_tasks, "RUNNING", running)
+    monkeypatch.setattr(postgres_connection, "_STOPPING_TIMEOUT_S", 0.3)
+    monkeypatch.setattr(postgres_connection, "_USUAL_TIMEOUT_S", NEVER_S)
+    monkeypatch.setattr(silence, "_LAST_OUTCOME_S", NEVER_S)
+    monkeypatch.setattr(silence, "_silent_servers", set())
+    connection = AutocommitConnection.open(parse_url(postgres_url), NEVER_S, NEVER_S)
+    running.begin(1)
+    SLOT._set_worker_stopping(stopping=True)
+    assert not silence.is_stopping()
+    connection.execute("SELECT pg_sleep(0.7)")
+    running.end(1)
+    assert silence.is_stopping()
+    connection.execute("SELECT pg_sleep(0.7)")
+    monkeypatch.setattr(silence, "_LAST_OUTCOME_S", 0.0)
+    with pytest.raises(NoAnswerError):
+        connection.execute("SELECT pg_sleep(60)")
 
 
 @pytest.fixture

@@ -31,4 +31,9 @@ if #numbers > 0 then
   redis.call('EXPIRE', KEYS[15], ARGV[3])
 end
 redis.call('DEL', KEYS[13], KEYS[14])
+if #numbers > 0 and ARGV[2] ~= '' then
+  -- A consumer that is still alive can then tell that its messages were requeued, and not lost with the server's data.
+  redis.call('SADD', KEYS[14], 'requeued')
+  redis.call('EXPIRE', KEYS[14], ARGV[3])
+end
 return { #numbers, counted }

@@ -1,0 +1,58 @@
+"""Which tasks an executor can interrupt, and the limits that a partition can exceed because it cannot."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+from celery import Celery
+
+from celeriac.errors import PlanError
+from celeriac.executors.time_limits import list_task_names, may_task_be_routed_to_queues
+from celeriac.plan import Plan, Policy, pool_with_profile_defaults
+from celeriac.tasks.coroutines import is_async_function
+from celeriac.tasks.stages import policy_of
+
+
+def can_interrupt(executor: str | None, task: Any) -> bool:
+    """Return whether an executor can stop a running task. `executor` is None for an unknown pool class."""
+    if executor == "asyncio":
+        return is_async_function(task.run)
+    return executor in ("processes", "prefork", "gevent", "eventlet")
+
+
+def find_limits_that_pools_can_exceed(plan: Plan, app: Celery) -> Iterator[PlanError]:
+    """Yield a warning for each pool that cannot stop a task when its permit expires."""
+    if plan.coordination.startswith("sqlite"):
+        return  # No network lies between a worker and a file.
+    for name, pool in plan.pools.items():
+        executor = pool_with_profile_defaults(pool).executor or "prefork"
+        if pool.app not in (None, plan.app):
+            continue
+        names = [
+            task.name
+            for _, task in sorted(app.tasks.items())
+            if _must_stop_without_permit(plan, policy_of(task))
+            and not can_interrupt(executor, task)
+            and may_task_be_routed_to_queues(app, task, pool.queues)
+        ]
+        if names:
+            kind = "synchronous" if executor == "asyncio" else "running"
+            yield PlanError(
+                "PLAN-256",
+                f'pool "{name}" can exceed the limits of {list_task_names(names)} while it is cut off from the '
+                f"coordination store, because the {executor} executor cannot stop a {kind} task.",
+                at=f"[pools.{name}]",
+                fix='route these tasks to a pool with executor = "prefork", or accept the risk with '
+                'on_lease_loss = "continue" in their policy',
+                severity="warning",
+            )
+
+
+def _must_stop_without_permit(plan: Plan, policy: Policy) -> bool:
+    shared = plan.limits.get(policy.limit or "")
+    return policy.on_lease_loss != "continue" and (
+        policy.concurrency is not None
+        or (shared is not None and shared.concurrency is not None)
+        or (policy.unique is not None and policy.unique.until != "start")
+    )

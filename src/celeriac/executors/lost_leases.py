@@ -1,0 +1,199 @@
+"""Stops a running task whose permit is about to expire, or whose message has gone to another worker.
+
+The task is terminated like one that a cold shutdown cancels, so its `finally` blocks run, and is killed if it ignores
+that. Its outcome is `Interrupted`: it stores no result, sends no further step and spends no retry.
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+import threading
+import time
+from collections.abc import Iterator
+from contextlib import suppress
+from typing import Any, NamedTuple, Protocol, runtime_checkable
+from weakref import WeakSet
+
+from billiard.common import TERM_SIGNAL
+from celery import bootsteps
+from celery.concurrency import prefork
+from celery.worker import state
+
+from celeriac.compat.worker import snapshot_request_set
+from celeriac.events import emit
+from celeriac.executors.executor_choice import executor_of_pool_class
+from celeriac.executors.interruptible import can_interrupt
+from celeriac.flow.held_permits import HeldPermit
+from celeriac.flow.leases import validity_s
+from celeriac.runtime import flow_of
+from celeriac.system.loops import BackgroundLoop
+from celeriac.system.running_tasks import RUNNING
+from celeriac.tasks.stages import policy_of
+from celeriac.transports.driver import LeaseStatus, channel_extensions_or_default
+from celeriac.transports.registry import driver_of
+from celeriac.worker.request import TAKEN_OVER
+
+CANCEL_ON_CONNECTION_LOSS = "worker_cancel_long_running_tasks_on_connection_loss"
+#: As shares of a lease: how much is left when the task is terminated, and how long the task has to end before it is
+#: killed. For a permit, those are 5 s and 3 s.
+_TERMINATE_AT, _KILL_AFTER = 1 / 6, 1 / 10
+#: The interval between checks, as a share of a permit's validity: 0.25 s.
+_CHECK_EVERY = 1 / 120
+#: How long a task has to end if another worker has its message, and the interval between attempts to kill a task.
+_GRACE_S, _KILL_EVERY_S = 3.0, 1.0
+#: How often to ask a broker without leases whether the tasks of a lost connection have started elsewhere.
+_ASK_EVERY_S = 3.0
+
+
+@runtime_checkable
+class ConsumingPool(Protocol):
+    """A pool whose processes fetch their own messages."""
+
+    def lease_status(self, request: Any) -> LeaseStatus:
+        """Return the status of the lease on a running task's message."""
+
+
+class _Loss(NamedTuple):
+    """A reason to stop a task. `cause` goes into its event, and `why` into the log."""
+
+    request: Any
+    cause: str
+    why: str
+    grace_s: float
+
+
+class LeaseGuard(bootsteps.StartStopStep):
+    """The worker bootstep that renews the pool's permits, and stops the tasks that lose a permit or their message."""
+
+    def __init__(self, worker: Any, **options: Any) -> None:
+        super().__init__(worker, **options)
+        self._worker = worker
+        flow = flow_of(worker.app)
+        self.enabled = flow is not None
+        if flow is None:
+            return
+        self._permits = flow.leases
+        self._permits.share_with_children()
+        #: When to kill each task that has been terminated.
+        self._kill_at: dict[Any, float] = {}
+        #: The same for the processes that hold an expiring permit although their task was revoked or cancelled.
+        self._abandoned: dict[HeldPermit, float] = {}
+        self._started_elsewhere: WeakSet[Any] = WeakSet()
+        # It never waits for a server, unlike the threads that renew.
+        self._loop = BackgroundLoop("lost-leases", self._check, validity_s() * _CHECK_EVERY)
+        self._asking = BackgroundLoop("redeliveries", self._find_tasks_started_elsewhere, _ASK_EVERY_S)
+
+    def start(self, worker: Any) -> None:
+        """Start the loops. They run until the process exits, because a stopping worker still has running tasks."""
+        app, pool = worker.app, worker.pool
+        self._executor = executor_of_pool_class(type(pool))
+        self._has_processes = isinstance(pool, prefork.TaskPool)
+        self._consuming_pool = pool if isinstance(pool, ConsumingPool) else None
+        self._default_action = None
+        if app.conf.value_set_for(CANCEL_ON_CONNECTION_LOSS):
+            self._default_action = "stop" if app.conf[CANCEL_ON_CONNECTION_LOSS] else "continue"
+        self._crashes = driver_of(app.connection_for_read()).create_crash_counter(app)
+        self._permits.start()
+        self._loop.start()
+
+    def _check(self) -> None:
+        for loss in (*self._lost_permits(), *self._lost_messages()):
+            self._terminate(loss)
+        now = time.monotonic()
+        for request, kill_at in list(self._kill_at.items()):
+            if not RUNNING.is_ignoring_interruption(*self._identify(request)):
+                del self._kill_at[request]
+            elif now >= kill_at:
+                self._kill_at[request] = now + _KILL_EVERY_S
+                self._send_signal(request, signal.SIGKILL)
+        for held, kill_at in self._abandoned.items():
+            if now >= kill_at:
+                with suppress(ProcessLookupError):
+                    os.kill(held.pid, signal.SIGKILL)
+
+    # Deciding.
+
+    def _lost_permits(self) -> Iterator[_Loss]:
+        grace_s, abandoned = validity_s() * _KILL_AFTER, {}
+        for held, left_s in self._permits.seconds_left().items():
+            if left_s is not None and left_s > validity_s() * _TERMINATE_AT:
+                continue
+            request = _request_holding(held)
+            if request is not None and policy_of(request.task).on_lease_loss != "continue":
+                why = f"its permit for {held.permit.limit} cannot be renewed"
+                yield _Loss(request, "permit-lost", why, grace_s)
+            elif request is None and held.pid != os.getpid():
+                abandoned[held] = self._abandoned.get(held, time.monotonic() + grace_s)
+        self._abandoned = abandoned
+
+    def _lost_messages(self) -> Iterator[_Loss]:
+        for request, status in self._endangered_requests():
+            action = policy_of(request.task).on_lease_loss or self._default_action
+            if action == "continue":
+                continue
+            if status.is_taken or request in self._started_elsewhere:
+                yield _Loss(request, TAKEN_OVER, "the broker has delivered its message again", _GRACE_S)
+            elif action == "stop":
+                grace_s = status.length_s * _KILL_AFTER or _GRACE_S
+                yield _Loss(request, "disconnected", "its worker has lost contact with the broker", grace_s)
+            elif self._crashes is not None:
+                self._asking.start()
+
+    def _endangered_requests(self) -> Iterator[tuple[Any, LeaseStatus]]:
+        """Yield the running tasks whose message may soon be delivered again, or has been."""
+        for request in snapshot_request_set(state.active_requests):
+            if request.acknowledged or not request.task.acks_late:
+                continue
+            if self._consuming_pool is not None:
+                status = self._consuming_pool.lease_status(request)
+            else:
+                message = request.message
+                status = channel_extensions_or_default(message.channel).lease_status(message.delivery_tag)
+            if status.left_s <= status.length_s * _TERMINATE_AT:
+                yield request, status
+
+    def _find_tasks_started_elsewhere(self) -> None:
+        assert self._crashes is not None
+        for request, _ in self._endangered_requests():
+            if request not in self._started_elsewhere and self._crashes.has_later_start(request.message):
+                self._started_elsewhere.add(request)
+
+    # Stopping.
+
+    def _terminate(self, loss: _Loss) -> None:
+        request = loss.request
+        if request.was_cancelled_by_worker or not can_interrupt(self._executor, request.task):
+            return
+        if not RUNNING.interrupt(*self._identify(request)):
+            return  # Its function has returned, and its outcome is being stored.
+        request.interrupt(loss.cause)
+        self._kill_at[request] = time.monotonic() + loss.grace_s
+        self._send_signal(request, TERM_SIGNAL)
+        emit("tasks", "task.stopped", task=request.name, task_id=request.id, why=loss.why)
+        # The broker may be unreachable.
+        threading.Thread(target=request.finish_interrupted, name="celeriac-requeue", daemon=True).start()
+
+    def _identify(self, request: Any) -> tuple[int, int | None]:
+        return id(request.delivery_info), request.worker_pid if self._has_processes else None
+
+    def _send_signal(self, request: Any, number: int) -> None:
+        pool, pid = self._worker.pool, request.worker_pid
+        if pool.is_green:
+            # eventlet waits for the task to end.
+            threading.Thread(target=pool.terminate_job, args=(pid, number), daemon=True).start()
+        elif self._has_processes and self._consuming_pool is None:
+            # After `terminate_job`, prefork would revoke a later task that the process had just started.
+            with suppress(ProcessLookupError):
+                os.kill(pid, number)
+        else:
+            pool.terminate_job(pid, number)
+
+
+def _request_holding(held: HeldPermit) -> Any:
+    """Return the request of the task that holds a permit. In a pool process, it may have called that task inline."""
+    is_in_child = held.pid != os.getpid()
+    for request in snapshot_request_set(state.active_requests):
+        if request.worker_pid == held.pid if is_in_child else request.id == held.task_id:
+            return request
+    return None
