@@ -72,11 +72,15 @@ def test_add_consumer_and_cancel_consumer_change_the_queues(shop: Any) -> None:
     eventually(
         lambda: [queue["name"] for queue in shop.inspect("active_queues")] == ["default"], within=WITHIN_S
     )
-    left = shop.send("add", 1, 1, queue="spare")
-    assert shop.send("add", 2, 2).get(timeout=WITHIN_S) == 4
-    assert left.state == "PENDING"
-    with shop.app.connection_for_write() as connection:
-        assert connection.default_channel.queue_purge("spare") == 1
+
+    def leaves_a_task() -> bool:
+        left = shop.send("add", 1, 1, queue="spare")
+        assert shop.send("add", 2, 2).get(timeout=WITHIN_S) == 4
+        with shop.app.connection_for_write() as connection:
+            return bool(connection.default_channel.queue_purge("spare") == 1 and left.state == "PENDING")
+
+    # A slot may fetch once more before the command has reached it.
+    eventually(leaves_a_task, within=WITHIN_S)
 
 
 def test_pool_grows_and_shrinks(shop: Any) -> None:
