@@ -136,7 +136,7 @@ class MessageDeliverer(ABC, Generic[Item]):
         return self._delivering_thread_id == threading.get_ident()
 
     def deliver_available(self) -> int:
-        """Deliver the available messages for up to about 20 ms, and return their number."""
+        """Deliver the available messages for about 20 ms, and return their number."""
         if self.is_delivering_in_this_thread:
             return 0
         channel, started, delivered = self._channel, time.monotonic(), 0
@@ -152,8 +152,10 @@ class MessageDeliverer(ABC, Generic[Item]):
                     continue
                 self._pass_message_to_consumer(item)
                 delivered += 1
+                # A slow fetch must not use up its batch's time, because yielding within a batch costs two writes.
+                since = max(started, self._fetched_at) if self._prefetched else started
                 # kombu counts the replies to a remote control command by its calls of `drain_events`.
-                if time.monotonic() - started > _DELIVERY_SLICE_S or self._queue_of_message(item).endswith(
+                if time.monotonic() - since > _DELIVERY_SLICE_S or self._queue_of_message(item).endswith(
                     REPLY_SUFFIX
                 ):
                     channel.wake()

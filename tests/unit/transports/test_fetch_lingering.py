@@ -88,6 +88,16 @@ def test_messages_that_come_quickly_one_by_one_are_fetched_together(time):
     assert arrivals.fetches < arrivals.ran / 4
 
 
+def test_slow_fetch_does_not_interrupt_its_own_batch(time, monkeypatch):
+    def fetch_slowly(wall: float) -> list[int]:
+        time.now += 0.1
+        return [1] * 10
+
+    arrivals = Arrivals(time, every_s=1)
+    monkeypatch.setattr(arrivals, "_fetch_batch", fetch_slowly)
+    assert arrivals.deliver_available() == 10
+
+
 def test_single_message_is_fetched_immediately(time):
     arrivals = Arrivals(time, every_s=0.005)
     run(arrivals, 1000)
