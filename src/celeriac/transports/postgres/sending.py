@@ -165,10 +165,10 @@ class MessageWriter:
             self._call_send(receipt, batch, {}, is_retry=is_retry)
         except BrokerError as error:
             raise ResultsUnavailable(
-                "RESULT-033",
+                "RESULT-036",
                 f"results wait until the retries and chain steps of their tasks can be stored: {error.message}",
                 at=self._transport.database.url.at,
-                fix=error.fix,
+                fix="check that the server is running, and that this user may write to the broker's tables",
             ) from error
         follow_ups.unconfirmed = None
         self._transport.notify_queue_consumers({columns.queue for columns, _, _ in batch})

@@ -27,6 +27,9 @@ PLAN = """\
 broker = "{url}"
 {results}
 
+[sending]
+deadline = "3m"
+
 [queues.default]
 
 [queues.bounded]
@@ -162,7 +165,7 @@ def test_chain_step_is_committed_at_once_if_results_are_elsewhere(app, tables):
 def test_follow_ups_whose_reply_is_lost_hold_back_the_results_and_are_stored_once(app, tables, proxy, buffer):
     run_in_worker(app, "echo", "first", chain=next_step(app, "in doubt"))
     proxy.lose_reply_to(b"in doubt")
-    with pytest.raises(ResultsUnavailable, match="RESULT-033"):
+    with pytest.raises(ResultsUnavailable, match="RESULT-036"):
         buffer.flush()
     assert tables.count("results") == 0
     run_in_worker(app, "echo", "second", chain=next_step(app))
