@@ -74,6 +74,10 @@ VOCABULARY: dict[str, tuple[int, str]] = {
         logging.INFO,
         "queue {queue} exists with other arguments than the plan's, and is used as it is: {error}",
     ),
+    "broker.clock_unknown": (
+        logging.WARNING,
+        "cannot read the broker's clock, so delays and expiry times may depend on this host's: {error}",
+    ),
     "rabbitmq.deaths_unknown": (
         logging.WARNING,
         "cannot share crash counts through RabbitMQ, so each worker counts a task's crashes separately: {error}",

@@ -220,7 +220,7 @@ def running_deployment(
     deployment = Deployment(folder)
     (folder / "history").touch()
     _create_outbox(folder)
-    clock = _compile_wrong_clock(folder) if skews_s else None
+    clock = compile_wrong_clock(folder) if skews_s else None
     is_amqp = urls["broker"].startswith("amqp")
     settings = (
         f"broker_heartbeat = {LEASE_S}" if is_amqp else f"broker_transport_options = {{ lease = {LEASE_S} }}"
@@ -255,7 +255,7 @@ def _create_outbox(folder: Path) -> None:
     engine.dispose()
 
 
-def _compile_wrong_clock(folder: Path) -> Path:
+def compile_wrong_clock(folder: Path) -> Path:
     compiler, library = shutil.which("cc"), folder / "wrong_clock.so"
     if compiler is None or sys.platform != "linux":
         pytest.skip("wrong clocks need Linux and a C compiler")

@@ -67,11 +67,8 @@ def servers(broker: str, request: pytest.FixtureRequest, tmp_path_factory) -> It
 
 
 @pytest.fixture
-def skews_s(broker: str, clocks: str) -> dict[str, int]:
-    if clocks == "right":
-        return {}
-    # RabbitMQ has no clock that clients can use, so a worker that is behind runs delayed tasks late.
-    return WRONG_CLOCKS | {"worker-b": 25} if broker == "rabbitmq" else WRONG_CLOCKS
+def skews_s(clocks: str) -> dict[str, int]:
+    return {} if clocks == "right" else WRONG_CLOCKS
 
 
 def inject(deployment: Deployment, host: Host, name: str) -> None:

@@ -103,6 +103,7 @@ class TaskMessage(msgspec.Struct):
     # Delivery.
     once = _Header[str](wire.ONCE, str)
     sent = _Header[float](wire.SENT, int, float)
+    clock = _Header[str](wire.CLOCK, str)
     schedule = _Header[str](wire.SCHEDULE, str)
     slot = _Header[float](wire.SLOT, int, float)
     moves = _Header[int](wire.MOVES, int)

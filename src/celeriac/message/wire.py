@@ -34,6 +34,8 @@ CHORD = "celeriac-chord"
 SUCCESSORS = "celeriac-successors"
 #: On a task: when it was sent, in epoch seconds. It is used to measure the wait time.
 SENT = "celeriac-sent"
+#: On a task with an `eta` or `expires`: its sender's offset from the broker's clock. See `transports.host_clock`.
+CLOCK = "celeriac-clock"
 #: On a task: a list of labels that its sender chose, by which the console can find it.
 TAGS = "celeriac-tags"
 #: On a task that beat sent: the schedule's name, and the occurrence in epoch seconds.
@@ -123,6 +125,7 @@ is_dead_letter: Callable[[Mapping[str, Any]], bool] = methodcaller("__contains__
 is_replay: Callable[[Mapping[str, Any]], bool] = methodcaller("__contains__", GENERATION)
 is_revoked: Callable[[Mapping[str, Any]], bool] = methodcaller("__contains__", REVOKED)
 batch_calls: Callable[[Mapping[str, Any]], list[str] | None] = methodcaller("get", CALLS)
+has_sender_clock: Callable[[Mapping[str, Any]], bool] = methodcaller("__contains__", CLOCK)
 sent_time: Callable[[Mapping[str, Any]], object] = methodcaller("get", SENT)
 idempotency_key: Callable[[Mapping[str, Any]], object] = methodcaller("get", ONCE)
 pop_idempotency_key: Callable[[dict[str, Any]], object] = methodcaller("pop", ONCE, None)

@@ -21,14 +21,16 @@ from kombu.exceptions import OperationalError
 from celeriac.errors import BrokerUnavailable, QueueFull, SendingError
 from celeriac.message import TaskMessage, wire
 from celeriac.plan.brokers import connection_capabilities
-from celeriac.publish.admission import Admission, Delivery
+from celeriac.publish.admission import ATTEMPTS_PER_DEADLINE, Admission, Delivery
 from celeriac.publish.batching import OnPublished, publish_batch, split_into_batches
-from celeriac.publish.fallback import CURRENT_OUTBOX_BLOCK, UnsentMessageHandler
+from celeriac.publish.fallback import CURRENT_OUTBOX_BLOCK, UnsentMessageHandler, is_in_outbox_block
 from celeriac.publish.validation import ValidatingProducer, is_task_message, max_message_size
 from celeriac.runtime import flow_of
 from celeriac.security import message_guard_of
 from celeriac.system.deadlines import deadline, time_left_s
 from celeriac.transports.confirmed import PartlyRejected
+from celeriac.transports.host_clock import clock_offset, stamp_sender_clock
+from celeriac.transports.registry import driver_of, measure_clock_offset
 
 if TYPE_CHECKING:
     from celery import Celery
@@ -148,6 +150,8 @@ class Publisher(ValidatingProducer):
         if self.admission is not None and wire.has_limit_key(message.headers):
             self._send_limited(self.admission, message, serializer, compression, retry, retry_policy or {})
             return
+        if message.headers.get("eta") or message.headers.get("expires"):
+            self._stamp_clock(message)
         self.encode_message(message, serializer, compression)
         # A control command must not wait for the end of a batch, because its caller may be waiting for a reply.
         if self._collected is not None and message.is_task:
@@ -177,6 +181,7 @@ class Publisher(ValidatingProducer):
         messages = [message] if merged is None or message.merged_into is None else []
         try:
             if messages:
+                self._stamp_clock(message)
                 self.encode_message(message, serializer, compression)
         except Exception:
             admission.release(messages, self._start_send())
@@ -192,6 +197,20 @@ class Publisher(ValidatingProducer):
             self._merged_callbacks.append(message.done)
         if merged is not None:
             raise merged
+
+    def _stamp_clock(self, message: TaskMessage) -> None:
+        """Record this host's clock in a task whose `eta` or `expires` a worker would compare with its own."""
+        connection, started_at = self.connection, time.monotonic()
+        if not (message.is_task and any(map(message.headers.get, driver_of(connection).host_timed_headers))):
+            return
+        if self.is_overflow or is_in_outbox_block():
+            offset = clock_offset(connection, None)  # A transaction must not wait for the broker.
+        else:
+            with deadline(self.deadline_s / ATTEMPTS_PER_DEADLINE):
+                offset = measure_clock_offset(connection, message.queue)
+            if (spent_s := time.monotonic() - started_at) > _PAUSE_S:
+                self.waited_s += spent_s
+        stamp_sender_clock(message, offset)
 
     def encode_message(self, message: TaskMessage, serializer: str | None, compression: str | None) -> None:
         """Validate, serialize, encrypt, sign and compress a message. Only "x-" headers may change afterwards."""
@@ -336,7 +355,7 @@ class Publisher(ValidatingProducer):
         """
         fallback = self.fallback
         sent: list[TaskMessage] = []
-        tries = 0
+        tries, was_queue_missing = 0, False
         while waiting:
             batch = waiting[0]
             if not in_doubt and fallback.store_instead_of_publishing(batch):
@@ -361,10 +380,10 @@ class Publisher(ValidatingProducer):
                 rejected_indexes = set(refused.places)
                 sent += [message for index, message in enumerate(batch) if index not in rejected_indexes]
                 waiting[0] = [batch[index] for index in refused.places]
-                if (
-                    self._should_wait_and_retry_rejected(refused, waiting[0])
-                    and time.monotonic() < give_up_at
-                ):
+                # A queue that is still being created can reject messages too.
+                was_queue_missing |= refused.lacks_queue
+                may_wait = self._should_wait_and_retry_rejected(refused, waiting[0]) or was_queue_missing
+                if may_wait and time.monotonic() < give_up_at:
                     time.sleep(_PAUSE_S)
                     continue
                 if refused.lacks_queue:

@@ -153,6 +153,10 @@ class Connection(FailoverConnection):
 class _PooledFailoverConnection(FailoverConnection, PooledConnection):
     """A connection that belongs to a pool."""
 
+    def clone(self, **kwargs: Any) -> Any:
+        """Return a connection with the same settings, outside the pool. kombu's method raises TypeError."""
+        return FailoverConnection(**connection_parameters(self) | kwargs)
+
 
 class _FailoverConnectionPool(ConnectionPool):
     def new(self) -> _PooledFailoverConnection:

@@ -15,6 +15,7 @@ if TYPE_CHECKING:
     from celeriac.plan import Plan
     from celeriac.plan.postgres import PostgresUrl
     from celeriac.transports.admin import BrokerAdmin
+    from celeriac.transports.host_clock import ServerTime
     from celeriac.transports.settings import BrokerSettings
 
 #: The name used for connection checks. No queue or key of this name is kept.
@@ -29,9 +30,12 @@ class Driver(ABC):
 
     Attributes:
         readings: The functions that take a plan and report on the server, as "module:name", by the reading's name.
+        host_timed_headers: The time headers that a worker compares with its own clock. If there are any, the driver
+            implements `read_server_time`.
     """
 
     readings: ClassVar[Mapping[str, str]] = {}
+    host_timed_headers: ClassVar[tuple[str, ...]] = ()
 
     @abstractmethod
     def open_admin(self, settings: BrokerSettings) -> BrokerAdmin:
@@ -42,6 +46,10 @@ class Driver(ABC):
 
         A broker that cannot be tested without publishing a message does nothing.
         """
+
+    def read_server_time(self, connection: Any, queue: str) -> ServerTime:
+        """Return the time of a kombu connection's server, or raise its error. `queue` is one that the caller uses."""
+        raise NotImplementedError
 
     def create_receiver(self, app: Any, publish: Callable[..., None], management_url: str | None) -> Receiver:
         """Return the hooks for a process that consumes, without connecting. `publish` is `SharedPublisher.publish`."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from contextlib import suppress
-from functools import cache
+from functools import cache, partial
 from typing import Any, TypeVar
 
 from kombu.utils.imports import symbol_by_name
@@ -19,6 +19,7 @@ from celeriac.system.deadlines import DeadlineExceeded, call_with_timeout
 from celeriac.transports.admin import BrokerAdmin
 from celeriac.transports.driver import PROBE_QUEUE, DatabaseDriver, Driver
 from celeriac.transports.generic import summarize_error
+from celeriac.transports.host_clock import ClockOffset, clock_offset
 from celeriac.transports.settings import BrokerSettings
 
 T = TypeVar("T")
@@ -58,6 +59,14 @@ def open_admin(settings: BrokerSettings) -> BrokerAdmin:
 def driver_of(connection: Any) -> Driver:
     """Return the driver of a kombu connection's broker, without connecting."""
     return load_driver(connection_capabilities(connection))
+
+
+def measure_clock_offset(connection: Any, queue: str) -> ClockOffset | None:
+    """Return this host's offset from the clock of a kombu connection's broker, or None if it is unknown."""
+    driver = driver_of(connection)
+    if not driver.host_timed_headers:
+        return None
+    return clock_offset(connection, partial(driver.read_server_time, connection, queue))
 
 
 def check_writable(connection: Any) -> None:

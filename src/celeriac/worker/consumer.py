@@ -27,7 +27,7 @@ from celeriac.message.validation import (
     salvage_request_fields,
     validate_task_message,
 )
-from celeriac.message.wire import crash_count_from_headers, is_revoked
+from celeriac.message.wire import crash_count_from_headers, has_sender_clock, is_revoked
 from celeriac.publish.shared import SharedPublisher
 from celeriac.runtime import runtime_of
 from celeriac.security import message_guard_of
@@ -44,7 +44,8 @@ from celeriac.transports.driver import (
     channel_extensions_or_default,
     transport_extensions_or_default,
 )
-from celeriac.transports.registry import driver_of
+from celeriac.transports.host_clock import with_corrected_expiry
+from celeriac.transports.registry import driver_of, measure_clock_offset
 from celeriac.transports.settings import management_url_of
 from celeriac.worker.finishing import source_queue_name
 from celeriac.worker.refusing import RefusedMessage
@@ -166,6 +167,9 @@ class Consumer(CeleryConsumer):
                 if guard is not None:
                     guard.unprotect_in_place(message)
                     message.is_verified = True
+                if has_sender_clock(message.headers):
+                    own_offset = partial(measure_clock_offset, self.connection, source_queue_name(message))
+                    message.headers = with_corrected_expiry(message.headers, own_offset)
                 handle(message)
             except connection_errors:
                 raise

@@ -38,6 +38,7 @@ from celeriac.stores import redis as redis_store
 from celeriac.stores import sql as sql_store
 from celeriac.system import deadlines
 from celeriac.system.forks import ProcessLocal
+from celeriac.transports import host_clock
 from celeriac.transports.sqlite import group_commit
 from celeriac.worker.crashes import LOCAL_CRASH_COUNTS
 from simulation.history import Observation
@@ -94,6 +95,7 @@ def install() -> None:
         ),
         attribute(deadlines, "_threads", lambda: ProcessLocal(deadlines._DaemonThreadPool)),
         attribute(postgres_pool, "_pools", WeakValueDictionary),
+        attribute(host_clock, "_measurements", dict),
         attribute(postgres_notifier, "_notifiers", WeakValueDictionary),
         attribute(group_commit, "_gatherings", dict),
         attribute(state, "should_stop"),

@@ -12,7 +12,11 @@ from typing import Any
 import pytest
 from botocore.exceptions import ClientError, EndpointConnectionError
 
-from celeriac.transports.sqs.envelope import sqs_delay_for_eta, visibility_timeout_until_eta
+from celeriac.transports.sqs.envelope import (
+    seconds_until_due,
+    sqs_delay_for_eta,
+    visibility_timeout_until_due,
+)
 from celeriac.transports.sqs.leases import VisibilityTimeoutRenewer
 from servers.waiting import eventually
 
@@ -174,12 +178,12 @@ def test_a_task_waits_at_sqs_for_as_long_as_sqs_can(
     monkeypatch.setattr("celeriac.transports.sqs.envelope.time", SimpleNamespace(time=now.timestamp))
     headers = {"eta": (now + timedelta(seconds=due_in)).isoformat()}
     assert sqs_delay_for_eta(headers) == delay
-    assert visibility_timeout_until_eta(headers) == hiding
+    assert visibility_timeout_until_due(seconds_until_due(headers)) == hiding
 
 
 @pytest.mark.parametrize("eta", [None, "", "soon", 5, [], "2026-13-01"])
 def test_a_time_that_cannot_be_read_delays_nothing(eta: object) -> None:
-    assert sqs_delay_for_eta({"eta": eta}) is visibility_timeout_until_eta({"eta": eta}) is None
+    assert (sqs_delay_for_eta({"eta": eta}), seconds_until_due({"eta": eta})) == (None, 0)
 
 
 def test_renewal_thread_survives_an_unexpected_error(client: Client, leases: MakeLeases) -> None:

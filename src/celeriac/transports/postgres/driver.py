@@ -3,6 +3,7 @@
 # ruff: noqa: PLC0415 - psycopg is optional
 from __future__ import annotations
 
+import time
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any, ClassVar
 
@@ -10,6 +11,7 @@ from celeriac.plan import Plan
 from celeriac.plan.postgres import DEFAULT_SCHEMA, PostgresUrl, parse_broker_url
 from celeriac.transports.admin import BrokerAdmin
 from celeriac.transports.driver import DatabaseDriver
+from celeriac.transports.host_clock import ServerTime
 from celeriac.transports.postgres import schema as sql
 from celeriac.transports.settings import BrokerSettings
 
@@ -33,6 +35,7 @@ class PostgresDriver(DatabaseDriver):
     """The driver for `postgresql://` and `django://` URLs."""
 
     readings: ClassVar = {"postgres": "celeriac.transports.postgres.readings:read_state"}
+    host_timed_headers = ("expires",)
 
     def open_admin(self, settings: BrokerSettings) -> BrokerAdmin:
         from celeriac.transports.postgres import errors  # first, because it reports a missing psycopg
@@ -46,6 +49,13 @@ class PostgresDriver(DatabaseDriver):
         url = errors.parse_broker_url_or_raise(settings.url)
         options = ConnectionOptions(connect_timeout=3.0, max_connections=1)
         return PostgresAdmin(BrokerDatabase(url, options, ConnectionPool(url)))
+
+    def read_server_time(self, connection: Any, queue: str) -> ServerTime:
+        database: BrokerDatabase = connection.default_channel.database
+        with database.borrow_connection() as session:
+            asked_at = time.time()
+            ((seconds,),) = session.execute(f"SELECT {sql.NOW}").fetchall()
+        return ServerTime(asked_at, seconds)
 
     def backlog_sources(self, plan: Plan, queues: Sequence[str]) -> list[str]:
         return [sql.build_backlog_count_query(parse_broker_url(plan.broker).schema or DEFAULT_SCHEMA, queues)]

@@ -19,7 +19,9 @@ from kombu.entity import Queue
 from celeriac.events import emit
 from celeriac.system.forks import ProcessLocal
 from celeriac.system.loops import BackgroundLoop
+from celeriac.transports.host_clock import ClockOffset, clock_offset, corrected_delay_s
 from celeriac.transports.payload import eta_if_in_future, remove_delivery_history_headers
+from celeriac.transports.rabbitmq.clock import read_server_time
 from celeriac.transports.rabbitmq.delay_queues import (
     PREFIX,
     DelayQueues,
@@ -28,6 +30,8 @@ from celeriac.transports.rabbitmq.reconnecting import connection_with_timeouts
 
 #: The header in which a quorum queue counts how often it has requeued a message.
 DELIVERY_COUNT = "x-delivery-count"
+#: Since RabbitMQ 4.3, this header counts all deliveries, and `DELIVERY_COUNT` only those that ended in a failure.
+ACQUIRED_COUNT = "x-acquired-count"
 #: A task is republished at this delivery count, which is half of RabbitMQ 4's default delivery limit.
 _RENEW_AT_COUNT = 10
 #: After a slow failure, the worker keeps early tasks for a while, so that timeouts do not stall its event loop.
@@ -82,6 +86,7 @@ class RabbitMQTaskDelayer:
         management_url: str | None = None,
     ) -> None:
         self._publish = publish
+        self._client = ProcessLocal(connect)
         self._delay_queues = ProcessLocal(
             lambda: DelayQueues(lambda: connection_with_timeouts(connect), queue_type, management_url)
         )
@@ -115,10 +120,10 @@ class RabbitMQTaskDelayer:
         """
         headers = message.headers
         delay_s, is_near_delivery_limit = 0, False
+        due_s = 0.0 if headers.get("eta") is None else self._seconds_until_due(message)
         # A temporary queue, such as a Broadcast queue, may no longer exist when the task is due.
-        if (headers.get("eta") is not None or DELIVERY_COUNT in headers) and not _is_temporary_queue(queue):
-            now = time.time()
-            delay_s = int((eta_if_in_future(headers, now) or now) - now)
+        if (due_s or DELIVERY_COUNT in headers) and not _is_temporary_queue(queue):
+            delay_s = int(due_s)
             count = headers.get(DELIVERY_COUNT)
             is_near_delivery_limit = isinstance(count, int) and count >= _RENEW_AT_COUNT
         if (delay_s >= 1 or is_near_delivery_limit) and self._try_republish(message, queue.name, delay_s):
@@ -126,6 +131,19 @@ class RabbitMQTaskDelayer:
             return True
         _route_retries_to_queue(message, queue)
         return False
+
+    def _seconds_until_due(self, message: Any) -> float:
+        """Return the seconds until a task is due. If this host's clock would be wrong about that, tell the worker."""
+        due_s = corrected_delay_s(message.headers, self._own_clock_offset)
+        if due_s is not None:
+            message.delivery_info["due_in_s"] = due_s
+            return due_s
+        now = time.time()
+        return (eta_if_in_future(message.headers, now) or now) - now
+
+    def _own_clock_offset(self) -> ClockOffset | None:
+        client = self._client.get()
+        return clock_offset(client, lambda: read_server_time(client))
 
     def _try_republish(self, message: Any, queue: str, delay_s: int) -> bool:
         if (started_at := time.monotonic()) < self._retry_at:

@@ -7,7 +7,8 @@ from typing import Any, ClassVar
 
 from celeriac.transports.admin import BrokerAdmin
 from celeriac.transports.driver import CrashCounter, Driver, QueueRebuilder, Receiver
-from celeriac.transports.rabbitmq import rebuilding
+from celeriac.transports.host_clock import ServerTime
+from celeriac.transports.rabbitmq import clock, rebuilding
 from celeriac.transports.rabbitmq.admin import RabbitMQAdmin
 from celeriac.transports.rabbitmq.crashes import RabbitMQCrashCounter
 from celeriac.transports.rabbitmq.receiver import RabbitMQReceiver
@@ -22,9 +23,13 @@ class RabbitMQDriver(Driver):
         "expiries": "celeriac.transports.rabbitmq.readings:read_queue_expiry_policies",
         "permissions": "celeriac.transports.rabbitmq.readings:forbidden_delay_queue_names",
     }
+    host_timed_headers = ("eta", "expires")
 
     def open_admin(self, settings: BrokerSettings) -> BrokerAdmin:
         return RabbitMQAdmin(settings)
+
+    def read_server_time(self, connection: Any, queue: str) -> ServerTime:
+        return clock.read_server_time(connection)
 
     def create_receiver(self, app: Any, publish: Callable[..., None], management_url: str | None) -> Receiver:
         return RabbitMQReceiver(app, publish, management_url)

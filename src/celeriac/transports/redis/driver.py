@@ -3,6 +3,7 @@
 # ruff: noqa: PLC0415 - redis is optional
 from __future__ import annotations
 
+import time
 from collections.abc import Sequence
 from typing import Any, ClassVar
 
@@ -10,6 +11,7 @@ from celeriac.plan import Plan
 from celeriac.plan.brokers import cluster_node_urls
 from celeriac.transports.admin import BrokerAdmin
 from celeriac.transports.driver import PROBE_QUEUE, Driver
+from celeriac.transports.host_clock import ServerTime
 from celeriac.transports.redis.deduplicating import make_deduplicating_redis_transport
 from celeriac.transports.redis.envelope import sent_time_from_tag
 from celeriac.transports.redis.keys import KeyNames
@@ -23,6 +25,7 @@ class RedisDriver(Driver):
         "redis": "celeriac.transports.redis.admin:read_state",
         "cluster": "celeriac.transports.redis.admin:read_cluster_nodes",
     }
+    host_timed_headers = ("expires",)
 
     def open_admin(self, settings: BrokerSettings) -> BrokerAdmin:
         import celeriac.transports.redis.errors  # noqa: F401 - reports a missing redis package before it is imported
@@ -34,6 +37,11 @@ class RedisDriver(Driver):
         # Redis rejects this write if it is out of memory, is a replica, or has too few replicas.
         # On a cluster, this client is connected to the master that stores the bindings, so use their key pattern.
         channel.client.set(channel.keyprefix_queue % PROBE_QUEUE, "", px=1)
+
+    def read_server_time(self, connection: Any, queue: str) -> ServerTime:
+        client, asked_at = connection.default_channel.client, time.time()
+        seconds, microseconds = client.time()
+        return ServerTime(asked_at, seconds + microseconds / 1e6)
 
     def deduplicating_transport(self, transport: Any) -> type[Any]:
         return make_deduplicating_redis_transport(transport)

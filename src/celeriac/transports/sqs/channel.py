@@ -13,12 +13,14 @@ from kombu.transport import virtual
 
 from celeriac.errors import BrokerError
 from celeriac.events import emit
+from celeriac.message import wire
+from celeriac.transports.host_clock import clock_offset, corrected_delay_s
 from celeriac.transports.payload import MalformedEnvelope, decode_envelope, to_dead_letter
 from celeriac.transports.sqs.envelope import (
     MAX_VISIBILITY_TIMEOUT_S,
     received_properties,
     seconds_until_due,
-    visibility_timeout_until_eta,
+    visibility_timeout_until_due,
 )
 from celeriac.transports.sqs.errors import FAILURES, to_broker_error
 from celeriac.transports.sqs.leases import LEASE_S, VisibilityTimeoutRenewer, queue_name_from_url
@@ -248,19 +250,31 @@ class Channel(PublishingChannel):
         if payload is None:
             return
         if is_leased:
-            if (invisible_s := self._seconds_to_hide(url, message, payload["headers"])) is not None:
+            due_s = self._seconds_until_due(queue, payload)
+            if (invisible_s := self._seconds_to_hide(url, message, due_s)) is not None:
                 self._settler.give_back(url, message, invisible_s)
                 return
             self._unsettled[message["ReceiptHandle"]] = url, message
         self.connection.enqueue_delivery(self, queue, payload)
 
-    def _seconds_to_hide(self, url: str, message: dict[str, Any], headers: dict[str, Any]) -> int | None:
-        invisible_s = visibility_timeout_until_eta(headers)
+    def _seconds_until_due(self, queue: str, payload: dict[str, Any]) -> float:
+        """Return the seconds until a task is due. If this host's clock would be wrong about that, tell the worker."""
+        headers = payload["headers"]
+        if wire.has_sender_clock(headers):
+            # Measure for `expires` too, so that the worker's event loop does not have to.
+            offset = clock_offset(self.connection.client, partial(self.read_server_time, queue))
+            if (due_s := corrected_delay_s(headers, lambda: offset)) is not None:
+                payload["properties"]["delivery_info"]["due_in_s"] = due_s
+                return due_s
+        return seconds_until_due(headers)
+
+    def _seconds_to_hide(self, url: str, message: dict[str, Any], due_s: float) -> int | None:
+        invisible_s = visibility_timeout_until_due(due_s)
         if invisible_s is None or not self._is_fifo_with_redrive_policy(url):
             return invisible_s
         # After the last receive, SQS would move the message away, and a copy of it cannot be delayed.
         is_last = receive_count(message) >= (self._attributes.max_receives(url) or 0)
-        return None if is_last or seconds_until_due(headers) <= FIFO_HOLD_MAX_S else invisible_s
+        return None if is_last or due_s <= FIFO_HOLD_MAX_S else invisible_s
 
     def _to_kombu_payload(
         self, url: str, queue: str, message: dict[str, Any], *, is_leased: bool
@@ -278,6 +292,8 @@ class Channel(PublishingChannel):
         properties = payload["properties"] = received_properties(payload["properties"], message)
         properties["delivery_tag"] = handle
         properties["delivery_info"]["queue"] = queue
+        # A message that was moved or replayed can carry the value of an earlier delivery.
+        properties["delivery_info"].pop("due_in_s", None)
         if is_leased:
             # Logs can include the delivery information, so it must not contain the task's arguments.
             sqs_message = {name: value for name, value in message.items() if name != "Body"}

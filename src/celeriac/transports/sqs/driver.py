@@ -7,14 +7,21 @@ from typing import Any
 
 from celeriac.transports.admin import BrokerAdmin, QueueState
 from celeriac.transports.generic import CountOnlyBrokerAdmin, GenericDriver
+from celeriac.transports.host_clock import ServerTime
 from celeriac.transports.settings import BrokerSettings
 
 
 class SqsDriver(GenericDriver):
     """The driver for `sqs://` URLs."""
 
+    host_timed_headers = ("eta", "expires")
+
     def open_admin(self, settings: BrokerSettings) -> BrokerAdmin:
         return SqsAdmin(settings)
+
+    def read_server_time(self, connection: Any, queue: str) -> ServerTime:
+        server_time: ServerTime = connection.default_channel.read_server_time(queue)
+        return server_time
 
 
 class SqsAdmin(CountOnlyBrokerAdmin):

@@ -34,9 +34,8 @@ def sqs_delay_for_eta(headers: Mapping[str, Any]) -> int | None:
     return min(int(seconds_until_due(headers)), LONGEST_DELAY_S) or None
 
 
-def visibility_timeout_until_eta(headers: Mapping[str, Any]) -> int | None:
+def visibility_timeout_until_due(due_s: float) -> int | None:
     """Return how many whole seconds to hide a received message for, or None if it is due soon."""
-    due_s = seconds_until_due(headers)
     return min(int(due_s), MAX_VISIBILITY_TIMEOUT_S) if due_s > DUE_SOON_S else None
 
 

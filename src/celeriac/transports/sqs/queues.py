@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Mapping
 from concurrent.futures import Future, wait
+from email.utils import parsedate_to_datetime
 from functools import cached_property, partial
 from typing import Any
 
+from botocore.exceptions import ClientError
 from kombu.transport.virtual.exchange import TopicExchange
 
 from celeriac.compat import sqs_transport as stock
 from celeriac.errors import BrokerError
 from celeriac.transports.driver import ChannelExtensions
+from celeriac.transports.host_clock import ServerTime
 from celeriac.transports.sqs.clients import AccessKey, ClientCache
 from celeriac.transports.sqs.envelope import MAX_VISIBILITY_TIMEOUT_S, seconds_until_due, send_request
 from celeriac.transports.sqs.errors import FAILURES, is_missing_queue, to_broker_error
@@ -135,6 +139,17 @@ class PublishingChannel(ChannelExtensions, stock.Channel):
             raise to_broker_error(error, queue) from error
         ready, delayed, held = (int(response[name]) for name in _COUNT_ATTRIBUTES)
         return ready, delayed, held
+
+    def read_server_time(self, queue: str) -> ServerTime:
+        """Return the date of a response about a queue. A refusal has one too, so this needs no permission."""
+        name = self.canonical_queue_name(queue)
+        client, asked_at = self._clients.quick(self.predefined_queues.get(name, {}).get("url")), time.time()
+        try:
+            response = client.get_queue_url(QueueName=name)
+        except ClientError as error:
+            response = error.response
+        date = parsedate_to_datetime(response["ResponseMetadata"]["HTTPHeaders"]["date"])
+        return ServerTime(asked_at, date.timestamp(), 1.0)
 
     def _size(self, queue: str) -> int:
         return self.message_counts(queue)[0]

@@ -1,0 +1,66 @@
+"""Reading RabbitMQ's clock, which AMQP reveals only as the time at which a message was dead-lettered.
+
+All clients dead-letter through one queue, so that they read the clock of the same node.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from datetime import UTC
+from typing import Any
+
+from amqp import Channel, Message  # type: ignore[import-untyped]
+
+from celeriac.system.deadlines import call_with_timeout
+from celeriac.transports.host_clock import ServerTime
+from celeriac.transports.rabbitmq.alarms import ALARMS
+from celeriac.transports.rabbitmq.reconnecting import connection_with_timeouts
+
+#: The queue, and its dead-letter exchange. The documented permissions for crash counts cover this name.
+_CLOCK = "celeriac.started.clock"
+_ARGUMENTS = {
+    "x-queue-type": "classic",
+    "x-message-ttl": 0,
+    "x-dead-letter-exchange": _CLOCK,
+    "x-expires": 86_400_000,
+}
+_TIMEOUT_S = 10.0
+
+
+def read_server_time(client: Any) -> ServerTime:
+    """Return the time of a kombu connection's server. This uses a connection of its own, and raises its errors."""
+    if ALARMS.get().is_server_blocking():
+        raise TimeoutError("RabbitMQ is blocking publishers")
+    connection = connection_with_timeouts(client.clone)
+    return call_with_timeout(lambda: _read_and_disconnect(connection), _TIMEOUT_S)
+
+
+def _read_and_disconnect(connection: Any) -> ServerTime:
+    try:
+        connection.ensure_connection(max_retries=0)
+        # Celeriac's channel would make the connection reconnect in the background.
+        channel = Channel(connection.connection, auto_decode=False)
+        channel.open()
+        server_time = _dead_letter_a_message(channel)
+    except BaseException:
+        connection.collect()
+        raise
+    connection.release()
+    return server_time
+
+
+def _dead_letter_a_message(channel: Any) -> ServerTime:
+    own_queue = f"{_CLOCK}.{os.urandom(8).hex()}"
+    letters: list[Any] = []
+    channel.exchange_declare(_CLOCK, "fanout", durable=True, auto_delete=False)
+    channel.queue_declare(_CLOCK, durable=True, auto_delete=False, arguments=_ARGUMENTS)
+    channel.queue_declare(own_queue, exclusive=True, arguments={"x-queue-type": "classic"})
+    channel.queue_bind(own_queue, _CLOCK)
+    channel.basic_consume(own_queue, no_ack=True, callback=letters.append)
+    asked_at = time.time()
+    channel.basic_publish(Message(b"", correlation_id=own_queue), routing_key=_CLOCK)
+    while not (own := [letter for letter in letters if letter.properties.get("correlation_id") == own_queue]):
+        channel.connection.drain_events(timeout=_TIMEOUT_S)
+    died_at = own[0].headers["x-death"][0]["time"]
+    return ServerTime(asked_at, died_at.replace(tzinfo=UTC).timestamp(), 1.0)
