@@ -17,6 +17,8 @@ from celeriac.records.stats import StatsStore
 
 _SAMPLE_EVERY_S = 15.0
 _TIMEOUT_S = 8.0
+#: A sample that takes longer is waiting for an unavailable server, and is not worth delaying the exit.
+_LAST_SAMPLE_S = 1.0
 
 
 @contextmanager
@@ -55,8 +57,8 @@ def record_task_history_in_background(
         finally:
             recorder.stop()
             is_stopping.set()
-            for thread in threads:
-                thread.join(_TIMEOUT_S)
+            for thread, timeout_s in zip(threads, (_TIMEOUT_S, _LAST_SAMPLE_S), strict=True):
+                thread.join(timeout_s)
 
 
 def _record_queue_depths_periodically(

@@ -10,6 +10,7 @@ from typing import Any
 from amqp import Channel  # type: ignore[import-untyped]
 from amqp.exceptions import RecoverableConnectionError  # type: ignore[import-untyped]
 
+from celeriac.system import silence
 from celeriac.transports.driver import ChannelExtensions
 
 _BLOCKED = "RabbitMQ is blocking publishers because of a memory or disk alarm"
@@ -144,6 +145,8 @@ class PublisherConfirmChannel:
         connection = self._channel.connection
         arguments = messages[0][1] if messages else {}
         timeout_s = arguments.get("confirm_timeout") or arguments.get("timeout") or connection.read_timeout
+        if silence.is_given_up(connection.host):
+            timeout_s = silence.STOPPING_TIMEOUT_S
         started_at, was_blocked = time.monotonic(), False
         while self._unconfirmed:
             if connection.is_blocked and not was_blocked:
@@ -151,9 +154,12 @@ class PublisherConfirmChannel:
                 was_blocked, timeout_s = True, connection.blocked_timeout_s or timeout_s
             remaining_s = None if timeout_s is None else started_at + timeout_s - time.monotonic()
             if remaining_s is not None and remaining_s <= 0:
+                if not was_blocked:
+                    silence.record_timeout(connection.host)
                 raise RecoverableConnectionError(_BLOCKED if was_blocked else _UNCONFIRMED)
             with suppress(TimeoutError):
                 connection.drain_events(timeout=remaining_s)
+        silence.record_reply(connection.host)
 
     def close(self) -> None:
         """Close the channel."""
