@@ -178,7 +178,7 @@ class BatchCollector:
             },
             arguments={},
         )
-        batch.calls, batch.ticket = [call.id for call in calls], batch_id
+        batch.calls, batch.ticket, batch.clock = [call.id for call in calls], batch_id, latest.clock
         task = app.tasks.get(batch.name)
         self._context.encode_message(
             batch,

@@ -6,7 +6,6 @@ import math
 import threading
 from collections.abc import Sequence
 from contextlib import suppress
-from datetime import UTC, datetime
 from functools import cached_property
 from typing import Any
 
@@ -29,6 +28,7 @@ from celeriac.runtime import effective_task_policy
 from celeriac.system.deadlines import call_with_timeout, time_left_s
 from celeriac.system.forks import ProcessLocal
 from celeriac.transports.driver import channel_extensions_or_default
+from celeriac.transports.host_clock import shift_eta
 
 
 class FlowContext:
@@ -182,5 +182,5 @@ def _shift_eta(message: TaskMessage, by_s: float) -> TaskMessage:
     if by_s and message.due_at and message.seal is None and message.signature is None:
         message = message.copy()
         with suppress(ValueError, OverflowError):
-            message.headers["eta"] = datetime.fromtimestamp(message.due_at + by_s, UTC).isoformat()
+            shift_eta(message, by_s)
     return message

@@ -55,12 +55,21 @@ class _Measurement(NamedTuple):
 
 
 class _Stamp(NamedTuple):
-    """The value of `wire.CLOCK`. It names its `eta`, because an older worker copies the header to a retry."""
+    """The value of `wire.CLOCK`.
+
+    Attributes:
+        due_at: When the task is due on the sender's clock.
+        eta: The `eta` header that this applies to. An older worker copies the stamp to a retry with another one.
+    """
 
     low_s: float
     high_s: float
     due_at: float
     delay_s: float
+    eta: float
+
+    def __str__(self) -> str:
+        return " ".join(f"{value:.3f}" for value in self)
 
 
 #: A forked child keeps its parent's measurements.
@@ -100,18 +109,23 @@ def stamp_sender_clock(message: TaskMessage, offset: ClockOffset | None) -> None
         message.clock = None
         return
     due_at = message.due_at
-    stamp = _Stamp(*offset, due_at, max(due_at - time.time(), 0.0))
-    message.clock = " ".join(f"{value:.3f}" for value in stamp)
+    message.clock = str(_Stamp(*offset, due_at, max(due_at - time.time(), 0.0), due_at))
+
+
+def shift_eta(message: TaskMessage, by_s: float) -> None:
+    """Express a message's `eta` on another clock, without changing when it is due."""
+    stamp = _read_stamp_of_eta(message)
+    message.headers["eta"] = datetime.fromtimestamp(message.due_at + by_s, UTC).isoformat()
+    if stamp is not None:
+        message.clock = str(stamp._replace(eta=message.due_at))
 
 
 def corrected_delay_s(headers: dict[str, Any], own_offset: OffsetSource) -> float | None:
     """Return the seconds until a task is due on its sender's clock, or None if this host's clock decides."""
-    message = TaskMessage(headers=headers)
-    stamp = _read_stamp(message)
-    if stamp is None or not stamp.due_at or abs(stamp.due_at - message.due_at) > 0.001:
+    stamp = _read_stamp_of_eta(TaskMessage(headers=headers))
+    if stamp is None or (not (skew_s := _skew_s(stamp, own_offset)) and stamp.eta == stamp.due_at):
         return None
-    skew_s = _skew_s(stamp, own_offset)
-    return max(min(stamp.due_at + skew_s - time.time(), stamp.delay_s), 0.0) if skew_s else None
+    return max(min(stamp.due_at + skew_s - time.time(), stamp.delay_s), 0.0)
 
 
 def with_corrected_expiry(headers: dict[str, Any], own_offset: OffsetSource) -> dict[str, Any]:
@@ -132,6 +146,11 @@ def with_corrected_expiry(headers: dict[str, Any], own_offset: OffsetSource) -> 
 def _skew_s(stamp: _Stamp, own_offset: OffsetSource) -> float:
     own = own_offset()
     return 0.0 if own is None else own.skew_from(ClockOffset(stamp.low_s, stamp.high_s))
+
+
+def _read_stamp_of_eta(message: TaskMessage) -> _Stamp | None:
+    stamp = _read_stamp(message)
+    return stamp if stamp is not None and stamp.eta and abs(stamp.eta - message.due_at) <= 0.001 else None
 
 
 def _read_stamp(message: TaskMessage) -> _Stamp | None:

@@ -66,6 +66,13 @@ def test_delay_is_never_short_and_at_most_two_seconds_long(hosts, sender_s, work
     assert left_s - 0.01 <= host_clock.corrected_delay_s(headers, hosts.offset) <= min(left_s + 2, 60.01)
 
 
+def test_eta_that_a_third_host_has_converted_to_its_clock_is_still_due_on_time(hosts):
+    message = TaskMessage(headers=hosts.send(eta=60))
+    host_clock.shift_eta(message, 600)
+    hosts.elapsed_s = 20
+    assert host_clock.corrected_delay_s(message.headers, hosts.offset) == pytest.approx(40, abs=0.01)
+
+
 def test_wrong_broker_clock_changes_nothing(hosts):
     hosts.broker_skew_s = 600.3
     headers = hosts.send(eta=60, expires=90)
@@ -97,7 +104,7 @@ def test_stamp_does_not_apply_to_the_retry_of_an_older_worker(hosts):
     assert host_clock.corrected_delay_s(retry, hosts.offset) is None
 
 
-@pytest.mark.parametrize("stamp", ["", "1 2", "a b c d", "nan nan nan nan", "1e300 1e300 0 0", 5])
+@pytest.mark.parametrize("stamp", ["", "1 2", "a b c d e", "nan nan nan nan nan", "1e300 1e300 0 0 0", 5])
 def test_invalid_stamp_is_ignored(hosts, stamp):
     headers = hosts.send(eta=60, expires=90) | {"celeriac-clock": stamp}
     assert host_clock.corrected_delay_s(headers, hosts.offset) is None
