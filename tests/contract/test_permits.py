@@ -162,6 +162,8 @@ def test_a_request_that_arrives_after_its_senders_deadline_stores_nothing(
     for send in (queue.reserve, queue.park):
         with deadline(60), pytest.raises(CoordinationError, match="after its deadline"):
             send("a")
+    with pytest.raises(CoordinationError, match="after its deadline"):
+        queue.acquire("a")
     assert queue.read_limit_usage() == (0, 0, 0)
 
 

@@ -134,8 +134,10 @@ class RedisPermitStore:
         self, applicant: ConcurrencyPermitRequest, run: str, ttl: timedelta, dead_run: str = ""
     ) -> AcquirePermitResult:
         alias = make_second_ticket_for_task(applicant.ticket, run)
+        # A permit that is granted after the reply has timed out would block the limit until it expires.
+        give_up_at_ms = math.ceil((self._clock.now() + ANSWER_TIMEOUT_S) * 1000)
         ticket, rival = self._run_permit_script(
-            "acquire", [applicant.limit], *applicant, run, to_ms(ttl), dead_run, alias
+            "acquire", [applicant.limit], *applicant, run, to_ms(ttl), dead_run, alias, give_up_at_ms
         )
         return AcquirePermitResult(
             Permit(applicant.limit, ticket.decode(), run) if ticket else None, rival.decode()

@@ -190,8 +190,8 @@ end
 """
 )
 
-#: Precedes a sender's scripts, whose last argument is the time at which the sender gives up, or 0. It then publishes
-#: the task without the store or reports an error, and a late reservation would hold up the key until it expires.
+#: Precedes the scripts whose last argument is the time at which the caller gives up, or 0. Nobody would use a later
+#: reservation or permit, which would hold up the key until it expires.
 _UNLESS_LATE = """
 local give_up_at = tonumber(ARGV[#ARGV])
 if give_up_at > 0 and now > give_up_at then return redis.error_reply('ERR the request arrived after its deadline') end
@@ -527,7 +527,7 @@ _DRAINING = {
     "park_accepted": _UNLESS_LATE + _PARK,
     "transfer": _TRANSFER,
     "confirm": _CONFIRM,
-    "acquire": _ACQUIRE,
+    "acquire": _UNLESS_LATE + _ACQUIRE,
     "renew": _RENEW,
     "release": _RELEASE,
     "cancel": _CANCEL,
