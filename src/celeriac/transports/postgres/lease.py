@@ -119,7 +119,8 @@ class Lease(lease.Lease):
             "lease_s": self._lease_s,
         }
         self._database.execute_creating_tables(_REGISTER, values)
-        self.consumer, self._stored_queues = consumer, queues
+        # Reaping may have deleted temporary queues, such as the mailbox. Saving the names declares them again.
+        self.consumer, self._stored_queues = consumer, []
 
     def register_queue(self, queue: str) -> None:
         with self._state_lock:
@@ -142,6 +143,10 @@ class Lease(lease.Lease):
                 self._database.execute_creating_tables(
                     "SELECT * FROM {schema}.celeriac_leave_queues(%s)", (left,)
                 )
+            # Until it was listed, a temporary queue could be deleted with the lease of its previous consumer.
+            self._transport.redeclare_queues_and_bindings(
+                queue for queue in queues if queue not in self._stored_queues
+            )
             self._stored_queues = queues
 
     def _wake_channels_for_queue(self, queue: str | None) -> None:
@@ -173,8 +178,6 @@ class Lease(lease.Lease):
                     lost,
                 )
                 if reply["lease_s"] is None:
-                    # Reaping deleted this consumer's temporary queues, such as its mailbox.
-                    self._transport.redeclare_queues_and_bindings(self._queues)
                     self._register_consumer()
                     emit("broker", "broker.lease_lapsed", consumer=self._name, returned="all that it held")
                 self._save_consumed_queue_names()

@@ -455,6 +455,17 @@ def test_late_ack_is_refused_and_the_consumer_registers_again(broker: Broker, ca
     assert receive(frozen, commands, 1) == ["ping"]
 
 
+def test_mailbox_survives_the_reaping_of_its_previous_consumer(broker: Broker) -> None:
+    vanished, successor = broker.connect(), broker.connect()
+    mailbox = Queue("mailbox", Exchange("control", type="fanout"), auto_delete=True)
+    consume(vanished, mailbox)
+    expire(broker, silence(vanished))
+    # The successor declares the mailbox, and reaps the old lease when it takes its own.
+    commands = consume(successor, mailbox)
+    successor.Producer().publish("ping", exchange=mailbox.exchange)
+    assert receive(successor, commands, 1) == ["ping"]
+
+
 def test_outage_does_not_expire_a_lease(broker: Broker) -> None:
     first, second = broker.connect(), broker.connect()
     send(first, "running")
