@@ -30,6 +30,7 @@ nav:
   - Write tasks:
       - docs/how-to/tasks.md
       - docs/how-to/retries.md
+      - docs/how-to/resumable-tasks.md
       - docs/how-to/async-tasks.md
       - docs/how-to/hooks.md
       - docs/how-to/results.md
@@ -130,6 +131,7 @@ nav:
       - docs/reference/settings.md
       - docs/reference/sending.md
       - docs/reference/flow-control.md
+      - docs/reference/resumable-tasks.md
       - docs/reference/results.md
       - docs/reference/dead-letters.md
       - docs/reference/beat.md

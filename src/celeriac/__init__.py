@@ -33,6 +33,7 @@ if TYPE_CHECKING:
     )
     from celeriac.publish import NotSent, PartlySent, send_many
     from celeriac.publish.outbox import outbox, outbox_table
+    from celeriac.steps import aeach, asleep, astep, each, sleep, step, step_key
     from celeriac.tasks import HeavyTask, Hooks, LightTask, ReportingTask, Task, result_of
     from celeriac.tasks.typed.results import TaskResult
 
@@ -63,13 +64,20 @@ __all__ = [
     "Unique",
     "add_hooks",
     "adopt",
+    "aeach",
+    "asleep",
+    "astep",
     "breaker",
     "create_app",
+    "each",
     "outbox",
     "outbox_table",
     "read_plan",
     "result_of",
     "send_many",
+    "sleep",
+    "step",
+    "step_key",
     "task",
     "tell",
     "wait_for",
@@ -138,6 +146,7 @@ _EXPORT_MODULES = {
         ("HeavyTask", "Hooks", "LightTask", "ReportingTask", "Task", "result_of"), "celeriac.tasks"
     ),
     **dict.fromkeys(("NotSent", "PartlySent", "send_many"), "celeriac.publish"),
+    **dict.fromkeys(("aeach", "asleep", "astep", "each", "sleep", "step", "step_key"), "celeriac.steps"),
     **dict.fromkeys(("tell", "wait_for"), "celeriac.flow.waiting"),
     **dict.fromkeys(("TypedTask", "task"), "celeriac.app.decorator"),
     **dict.fromkeys(("outbox", "outbox_table"), "celeriac.publish.outbox"),

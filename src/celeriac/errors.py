@@ -145,6 +145,10 @@ class Unmet(TaskError):
     """A task did not run because a dependency failed or an awaited event timed out."""
 
 
+class StepError(TaskError):
+    """`step`, `each` or `sleep` was used incorrectly. A retry policy does not retry it."""
+
+
 class DeployError(CeleriacError):
     """Deployment files cannot be rendered or written."""
 

@@ -252,6 +252,17 @@ VOCABULARY: dict[str, tuple[int, str]] = {
         "could not send the handler task {handler} for dead letter {letter}, and will not retry: {error}",
     ),
     "task.held": (logging.INFO, "task {task}[{task_id}] waits at the broker for {wait_s:.1f}s: {why}"),
+    "task.suspended": (logging.INFO, "task {task}[{task_id}] is suspended: {why}"),
+    "steps.cancelled": (
+        logging.INFO,
+        "task {task}[{task_id}] has stopped at a checkpoint, because it was cancelled",
+    ),
+    "steps.waiting": (logging.WARNING, "task {task}[{task_id}] is waiting to store a checkpoint: {error}"),
+    "steps.unstored": (logging.WARNING, "could not update the checkpoints of task {task_id}: {error}"),
+    "steps.missing": (
+        logging.WARNING,
+        "the checkpoints of task {task}[{task_id}] are not in the coordination store, so it starts again",
+    ),
     "task.in_line": (logging.INFO, "task {task}[{task_id}] waits for its turn: {why}"),
     "breaker.opened": (
         logging.ERROR,
@@ -435,6 +446,7 @@ _THROTTLED_EVENTS = frozenset(
         "sqs.role_not_refreshed",
         "sqs.not_copied",
         "pulse.unwritten",
+        "steps.waiting",
         "schedule.store_unavailable",
         "schedule.tables_unavailable",
     )

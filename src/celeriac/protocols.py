@@ -30,6 +30,7 @@ class TaskRequest(Protocol):
     properties: dict[str, Any] | None
     delivery_info: dict[str, Any] | None
     retries: int
+    replaced_task_nesting: int
     expires: object
     ignore_result: bool
     called_directly: bool
@@ -48,6 +49,8 @@ class BoundTask(Protocol):
     name: str
     policy: Policy | None
     ignore_result: bool
+    serializer: str
+    throws: Sequence[type[BaseException]]
     run: Callable[..., Any]
 
     @property

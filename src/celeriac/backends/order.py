@@ -21,7 +21,7 @@ from typing import Any, NamedTuple
 
 from celery.app.task import Context
 
-from celeriac.message.wire import attempt_counters, has_attempt_counters
+from celeriac.message.wire import attempt_counters, has_attempt_counters, resume_from_headers
 
 # Caps counts from message headers, which are untrusted.
 _MAX_COUNT = 2**31
@@ -39,7 +39,8 @@ class TaskAttempt(NamedTuple):
     """One execution of a task.
 
     Attributes:
-        line: The lineage: the parent task, the replacement depth and the edition of a unique task.
+        line: The lineage: the parent task, the replacement depth, the edition of a unique task, and the
+            suspensions of a resumable one, each of which may reset its crash count.
         generation: The number of dead-letter replays.
         retries: The number of retries since the last replay.
         deliveries: The number of worker crashes since the last retry.
@@ -80,8 +81,10 @@ def attempt_of_request(task_id: str, request: Any) -> TaskAttempt:
     line = "" if parent in (None, task_id) else parent
     nesting = getattr(request, "replaced_task_nesting", request_dict.get("replaced_task_nesting"))
     edition = _clamp_count(revision)
+    line = f"{line}:{_clamp_count(nesting)}{f':{edition}' if edition else ''}"
+    resume = resume_from_headers(headers) or resume_from_headers(request_dict)
     return TaskAttempt(
-        line=f"{line}:{_clamp_count(nesting)}{f':{edition}' if edition else ''}",
+        line=f"{line}+{resume.suspensions}" if resume and resume.suspensions else line,
         generation=_clamp_count(generation),
         retries=_clamp_count(getattr(request, "retries", request_dict.get("retries"))),
         deliveries=_clamp_count(_dict_or_empty(getattr(request, "delivery_info", None)).get("deliveries")),

@@ -50,6 +50,11 @@ class Request(CeleryRequest):
         """Record that this worker is about to stop the task, so that the end of its process is not a failure."""
         self._already_cancelled = True
 
+    def announce_terminated(self) -> None:
+        """Store and report the revocation of a running task and acknowledge it, unless that has already happened."""
+        if not self._already_revoked:
+            self._announce_revoked("terminated", True, None, False)
+
     def on_revoked(self, *, is_expired: bool) -> None:
         """Handle a revoked or expired task. This hook runs before the message is acknowledged."""
 

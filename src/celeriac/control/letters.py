@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import base64
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import closing
 from datetime import timedelta
 from functools import cached_property
 from typing import TYPE_CHECKING, Any
@@ -25,11 +26,15 @@ from celeriac.deadletters import (
     edit_letter_call,
     get_letter_or_raise,
 )
-from celeriac.errors import BrokerError, CeleriacError, LetterError
+from celeriac.errors import BrokerError, CeleriacError, CoordinationError, LetterError
+from celeriac.events import emit
+from celeriac.flow.context import FlowContext
+from celeriac.message.wire import UNAUTHENTICATED_REASONS
 from celeriac.plan import Plan
 from celeriac.records import DeadLetterStore, FailureSummary, Letter, LetterCount, LetterFilter, State
 from celeriac.runtime import make_dead_letter_callback
 from celeriac.security import message_guard_of
+from celeriac.steps.ending import delete_checkpoints_of_letters
 from celeriac.system.clock import SYSTEM, Clock
 from celeriac.units import format_count
 
@@ -278,12 +283,13 @@ class DeadLetterService:
         force: bool = False,
         dry_run: bool = False,
         change: CallEdit | None = None,
+        from_step: str | None = None,
         on_progress: Callable[[], object] = lambda: None,
     ) -> LetterOperationResult:
         """Send the tasks of these dead letters again, continuing after any failure.
 
-        See `DeadLetterReplayer.replay` for `queue` and `force`. With `change`, the letters are edited first as by
-        `edit_all`, and only those that were edited are replayed.
+        See `DeadLetterReplayer.replay` for `queue`, `force` and `from_step`. With `change`, the letters are edited
+        first as by `edit_all`, and only those that were edited are replayed.
 
         Raises:
             LetterError: If the plan does not declare `queue`.
@@ -298,17 +304,28 @@ class DeadLetterService:
         if change is not None:
             edited = self.edit_all(ids, change, dry_run=dry_run)
             sent = self.replay(
-                edited.done, queue=queue, force=force, dry_run=dry_run, on_progress=on_progress
+                edited.done,
+                queue=queue,
+                force=force,
+                dry_run=dry_run,
+                from_step=from_step,
+                on_progress=on_progress,
             )
             return LetterOperationResult(done=sent.done, failed=edited.failed + sent.failed)
         replayer = DeadLetterReplayer(self._app, self._records, self._clock)
         try:
             if dry_run:
                 return _apply_to_each_letter(
-                    ids, lambda letter_id: replayer.get_replayable_letter(letter_id, force=force), on_progress
+                    ids,
+                    lambda letter_id: replayer.get_replayable_letter(
+                        letter_id, force=force, from_step=from_step
+                    ),
+                    on_progress,
                 )
             with audited_action(self._plan, "replay", describe_by_id_or_count(tuple(ids), "letter")) as entry:
-                outcomes = zip(ids, replayer.replay_all(ids, queue=queue, force=force), strict=True)
+                outcomes = zip(
+                    ids, replayer.replay_all(ids, queue=queue, force=force, from_step=from_step), strict=True
+                )
                 outcome = _collect_successes_and_failures(
                     (
                         (letter_id, result if isinstance(result, LetterError) else None)
@@ -393,13 +410,31 @@ class DeadLetterService:
         for start in range(0, len(ids), _PAGE_SIZE):
             batch = ids[start : start + _PAGE_SIZE]
             done = self._records.discard_all(batch)
+            self._delete_checkpoints(list(done))
             yield from (
                 (letter_id, None if letter_id in done else _run_catching_error(self._discard_one, letter_id))
                 for letter_id in batch
             )
 
     def _discard_one(self, letter_id: str) -> None:
-        self._records.discard(self._require_unresolved_letter(letter_id).id)
+        if self._records.discard(self._require_unresolved_letter(letter_id).id):
+            self._delete_checkpoints([letter_id])
+
+    def _delete_checkpoints(self, ids: Sequence[str]) -> None:
+        letters = self._records.get_all(ids).values()
+        # An untrusted message can name any task.
+        messages = [
+            letter.to_message()
+            for letter in letters
+            if letter.task_id and letter.reason not in UNAUTHENTICATED_REASONS
+        ]
+        if not messages:
+            return
+        try:
+            with closing(FlowContext(self._plan)) as context:
+                delete_checkpoints_of_letters(context, messages)
+        except CoordinationError as error:
+            emit("deadletters", "steps.unstored", task_id=messages[0].id, error=error.message)
 
 
 def _apply_to_each_letter(

@@ -32,6 +32,7 @@ from celeriac.plan import Plan
 from celeriac.plan.brokers import find_broker_scheme
 from celeriac.plan.postgres import parse_broker_url
 from celeriac.schedule.ledger import LedgerEntry, ScheduleLedger
+from celeriac.steps.ending import copy_journals
 from celeriac.transports.settings import BrokerSettings
 from celeriac.units import format_count
 
@@ -106,11 +107,15 @@ def move_between_brokers(
         ) as has_workers,
     ):
         schedules = _move_schedule_state(old, new)
+        new_flow = get_flow_control(new_app).context
+        copy_journals(old_flow, new_flow)
         export = pending.export(new_app, on_progress)
         if has_workers:
             # They have parked the limited tasks that they received in the meantime.
             late = pending.export(new_app, on_progress)
             export = TaskExportResult(dict(Counter(export.queues) + Counter(late.queues)), late.gaps)
+        # Workers of the old broker may have stored more checkpoints in the meantime.
+        copy_journals(old_flow, new_flow)
         entry.outcome = (
             f"{format_count(sum(export.queues.values()), 'message')}, "
             f"{format_count(len(schedules), 'schedule')}"

@@ -30,6 +30,7 @@ from celeriac.records import Letter
 from celeriac.redaction import shell_quote
 from celeriac.runtime import flow_of
 from celeriac.security import message_guard_of
+from celeriac.steps.ending import step_names
 from celeriac.system.alive import lease_holder_may_be_alive
 from celeriac.system.clock import SYSTEM, Clock
 
@@ -69,7 +70,9 @@ class DeadLetterReplayer:
         self._clock = clock
         self._publisher = SharedPublisher(app)
 
-    def replay(self, letter_id: str, *, queue: str | None = None, force: bool = False) -> ReplayResult:
+    def replay(
+        self, letter_id: str, *, queue: str | None = None, force: bool = False, from_step: str | None = None
+    ) -> ReplayResult:
         """Publish a dead letter's task again, and return once the broker has confirmed it.
 
         The task keeps its id, so its chain, group, chord and AsyncResult continue. Its retry count is reset, and its
@@ -79,34 +82,41 @@ class DeadLetterReplayer:
             letter_id: The complete id of the letter.
             queue: The destination. The default is the queue that the task came from.
             force: Repeat an interrupted replay on a broker that cannot deduplicate it.
+            from_step: The step from which a resumable task runs again, or `steps.START`. By default it continues
+                after its last checkpoint.
 
         Raises:
             LetterError: If the letter does not exist, is already resolved, is malformed, or could not be sent.
         """
-        [outcome] = self.replay_all([letter_id], queue=queue, force=force)
+        [outcome] = self.replay_all([letter_id], queue=queue, force=force, from_step=from_step)
         if isinstance(outcome, LetterError):
             raise outcome
         return outcome
 
     def replay_all(
-        self, ids: Sequence[str], *, queue: str | None = None, force: bool = False
+        self,
+        ids: Sequence[str],
+        *,
+        queue: str | None = None,
+        force: bool = False,
+        from_step: str | None = None,
     ) -> Iterator[ReplayResult | LetterError]:
         """Replay many letters. Yield, in order, what `replay` would return or raise for each."""
         for start in range(0, len(ids), _BATCH_SIZE):
             batch = ids[start : start + _BATCH_SIZE]
-            outcomes = self._replay_batch(batch, queue, force=force)
+            outcomes = self._replay_batch(batch, queue, from_step, force=force)
             yield from (outcomes[letter_id] for letter_id in batch)
 
     def _replay_batch(
-        self, ids: Sequence[str], queue: str | None, *, force: bool
+        self, ids: Sequence[str], queue: str | None, from_step: str | None, *, force: bool
     ) -> dict[str, ReplayResult | LetterError]:
         token = f"{socket.gethostname()}:{os.getpid()}:{uuid4().hex}"
         outcomes: dict[str, ReplayResult | LetterError] = {}
-        claimed = self._claim_letters(ids, queue, token, outcomes, force=force)
+        claimed = self._claim_letters(ids, queue, token, outcomes, force=force, from_step=from_step)
         # Read the letters again, because they could be edited until they were claimed.
         found = self._records.get_all(list(claimed))
         letters = {letter_id: found[letter_id] for letter_id in ids if letter_id in found}
-        outcomes |= self._publish_claimed_letters(letters, token)
+        outcomes |= self._publish_claimed_letters(letters, token, from_step)
         settled = self._records.mark_all_replayed(
             [letter_id for letter_id in letters if letter_id not in outcomes], token
         )
@@ -127,6 +137,7 @@ class DeadLetterReplayer:
         outcomes: dict[str, ReplayResult | LetterError],
         *,
         force: bool,
+        from_step: str | None,
     ) -> set[str]:
         """Claim the letters that can be replayed, and add an error to `outcomes` for the others."""
         found, claimed = self._records.get_all(ids), set()
@@ -134,7 +145,7 @@ class DeadLetterReplayer:
         queue_errors: dict[str, LetterError | None] = {}
         for letter_id in ids:
             try:
-                letter = self._require_replayable(found.get(letter_id), letter_id, force=force)
+                letter = self._require_replayable(found.get(letter_id), letter_id, from_step, force=force)
                 target = queue or letter.replayed_to or letter.queue
                 if target not in queue_errors:
                     queue_errors[target] = self._error_if_queue_unusable(letter, target)
@@ -151,15 +162,19 @@ class DeadLetterReplayer:
             claimed |= self._records.claim_all(letter_ids, token, target)
         return claimed
 
-    def get_replayable_letter(self, letter_id: str, *, force: bool = False) -> Letter:
+    def get_replayable_letter(
+        self, letter_id: str, *, force: bool = False, from_step: str | None = None
+    ) -> Letter:
         """Return a letter if it can be replayed now.
 
         Raises:
             LetterError: If it cannot.
         """
-        return self._require_replayable(self._records.get(letter_id), letter_id, force=force)
+        return self._require_replayable(self._records.get(letter_id), letter_id, from_step, force=force)
 
-    def _require_replayable(self, letter: Letter | None, letter_id: str, *, force: bool) -> Letter:
+    def _require_replayable(
+        self, letter: Letter | None, letter_id: str, from_step: str | None, *, force: bool
+    ) -> Letter:
         if letter is None:
             raise _letter_not_found_error(letter_id)
         if letter.state in ("replayed", "discarded"):
@@ -177,7 +192,20 @@ class DeadLetterReplayer:
                 f"--kwargs '{{…}}'",
             ) from error
         self._require_no_unfinished_duplicate_task(letter)
+        if from_step:
+            self._require_stored_step(letter, from_step)
         return letter
+
+    def _require_stored_step(self, letter: Letter, name: str) -> None:
+        flow = flow_of(self._app)
+        known = [] if flow is None else step_names(flow, letter.to_message())
+        if name not in known:
+            raise LetterError(
+                "LETTER-040",
+                f'dead letter {letter.id} has no stored step "{name}".',
+                known=known[:20],
+                fix="replay it from a step that it has stored, from its start, or from where it stopped",
+            )
 
     def _require_no_unfinished_duplicate_task(self, letter: Letter) -> None:
         """Raise `LetterError` if the task is unique and a duplicate is pending or running."""
@@ -240,13 +268,16 @@ class DeadLetterReplayer:
             fix="start a worker that consumes from it, or specify another queue with --to",
         )
 
-    def _publish_claimed_letters(self, letters: dict[str, Letter], token: str) -> dict[str, LetterError]:
+    def _publish_claimed_letters(
+        self, letters: dict[str, Letter], token: str, from_step: str | None
+    ) -> dict[str, LetterError]:
         """Publish claimed letters. Return an error for each that was not sent or not confirmed."""
         failed: dict[str, LetterError] = {}
         messages: dict[str, TaskMessage] = {}
         for letter_id, letter in letters.items():
             try:
                 messages[letter_id] = self._build_replay_message(letter)
+                messages[letter_id].rewind = from_step
             except _NOT_SENT_ERRORS as error:
                 failed[letter_id] = self._release_claim_of_unsent_letter(letter_id, token, str(error))
         if messages and self._publisher.capabilities.batches:

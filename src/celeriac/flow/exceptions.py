@@ -31,11 +31,32 @@ class Blocked(NotNow):
         return self
 
 
+class Suspension(NotNow):
+    """A resumable task has stopped at a checkpoint, and must be sent again.
+
+    Attributes:
+        cause: "sleep", "shutdown", "pause", "crash" or "test".
+        wakes: The key of the sleep that the next message ends.
+        has_progressed: Whether it has stored a checkpoint since its last crash.
+    """
+
+    cause = wakes = ""
+    has_progressed = False
+
+
+class Cancelled(Ignore):
+    """A resumable task has learned at a checkpoint that it was cancelled."""
+
+
 class TaskDeferred(Ignore):
     """The task has been republished to run later. The arguments are an explanation and the reason."""
 
     def __str__(self) -> str:
         return str(self.args[0])
+
+
+class TaskSuspended(TaskDeferred):
+    """A resumable task has been republished to continue later. The arguments are an explanation and the cause."""
 
 
 class Superseded(Ignore):
@@ -46,7 +67,9 @@ class Superseded(Ignore):
 
 
 def deferral_reason(refusal: NotNow) -> str:
-    """Return why a task is deferred: a `BlockedReason`, or "limit" if the application has raised `NotNow`."""
+    """Return why a task is deferred: a `BlockedReason`, a suspension's cause, or "limit" for a plain `NotNow`."""
+    if isinstance(refusal, Suspension):
+        return refusal.cause
     if isinstance(refusal, Blocked):
         return refusal.reason
     return "breaker" if isinstance(refusal, BreakerOpen) else "limit"

@@ -19,7 +19,7 @@ from celeriac.flow.dependencies import (
     parse_dependency_header_item,
 )
 from celeriac.flow.dispatcher import reservation_ttl
-from celeriac.flow.exceptions import OUTAGE_WAIT, Blocked, Superseded
+from celeriac.flow.exceptions import OUTAGE_WAIT, Blocked, Superseded, Suspension
 from celeriac.flow.key_names import REASONS, PermitQueueSpec
 from celeriac.flow.leases import HeldPermitLeases, new_run_id
 from celeriac.flow.messages import (
@@ -186,6 +186,9 @@ class TaskRunLimitEnforcer:
             self.leases.stop_renewing(permit)
             # A shared limit is only held back if its other tasks could not run either.
             stays_reserved = limit.kind != "limit" or run.is_waiting_for_shared_rate
+            if isinstance(refusal, Suspension):
+                # Only a limit of one promises order. Any other would be idle while the task sleeps.
+                stays_reserved = limit.capacity == 1 or (stays_reserved and not refusal.wait)
             reserve_for = timedelta()
             if refusal is not None and stays_reserved and permit.ticket == ticket_of(run.message):
                 reserve_for = refusal.wait + reservation_ttl(limit.kind)

@@ -56,7 +56,7 @@ _POLL_S = 0.2
 def export_blocked_tasks(source: FlowContext, app: Celery) -> Iterator[Mapping[str, int]]:
     """Move the pauses, overrides, parked tasks and held calls of `source`. Yield each batch's size by queue."""
     target = get_flow_control(app)
-    if _is_same_store(source, target.context):
+    if is_same_store(source, target.context):
         return
     _copy_pauses_and_overrides(source, target)
     permits, prefix = source.permits, source.names.prefix
@@ -120,7 +120,7 @@ def pause_limited_tasks_during_export(
     def has_workers() -> bool:
         return is_any_worker_sweeping_store(source) or has_consumers()
 
-    if not limited or not has_workers() or _is_same_store(source, target):
+    if not limited or not has_workers() or is_same_store(source, target):
         yield False
         return
     source.steering.refresh()
@@ -194,7 +194,7 @@ def _mark_override_as_copied(
     target.store.compare_and_swap(_override_copied_marker_key(source, name, item), ABSENT, b"1")
 
 
-def _is_same_store(source: FlowContext, target: FlowContext) -> bool:
+def is_same_store(source: FlowContext, target: FlowContext) -> bool:
     """Return whether both use the same store. This writes a test document, because their URLs may differ."""
     if (
         target.store_is_sqlite_file != source.store_is_sqlite_file

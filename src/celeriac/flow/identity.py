@@ -148,6 +148,11 @@ def deduplication_key(
     return short_sha256_digest(_canonical_json(arguments, keeps_types=bool(policy.pickle)))
 
 
+def digest_of_arguments(arguments: object) -> str:
+    """Return a digest that is the same for arguments that a task receives as equal values."""
+    return short_sha256_digest(_canonical_json(arguments))
+
+
 def require_key_argument(task: BoundTask, key: str) -> None:
     """Raise `AppError` unless the task accepts the argument that `key` starts with."""
     name = key.partition(".")[0]

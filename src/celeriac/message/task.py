@@ -108,6 +108,7 @@ class TaskMessage(msgspec.Struct):
     slot = _Header[float](wire.SLOT, int, float)
     moves = _Header[int](wire.MOVES, int)
     successors = _Header[str](wire.SUCCESSORS, str)
+    rewind = _Header[str](wire.REWIND, str)
     # Protection. These may hold anything, because an invalid value must not pass for a missing one.
     seal = _Header[object](wire.SEALED, object)
     signature = _Header[object](wire.SIGNED, object)
@@ -160,6 +161,15 @@ class TaskMessage(msgspec.Struct):
     @crashes.setter
     def crashes(self, count: int) -> None:
         self.headers[wire.DEATHS] = [self.generation, self.retries, count]
+
+    @property
+    def resume(self) -> wire.Resume | None:
+        """Where a resumable task continues, or None if this message was sent before its first checkpoint."""
+        return wire.resume_from_headers(self.headers)
+
+    @resume.setter
+    def resume(self, resume: wire.Resume) -> None:
+        self.headers[wire.RESUME] = list(resume)
 
     @property
     def tags(self) -> tuple[str, ...]:

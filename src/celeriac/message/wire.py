@@ -82,12 +82,17 @@ SEALED = "celeriac-sealed"
 SIGNED = "celeriac-signed"
 #: On a task that was moved between brokers: how often, so that moving it back never repeats an idempotency key.
 MOVES = "x-celeriac-moves"
+#: On a task that has checkpoints: a `Resume`.
+RESUME = "x-celeriac-resume"
+#: On a replayed task: the step from which it runs again, or "" for its start.
+REWIND = "x-celeriac-rewind"
 
 #: Every header above starts with one of these.
 PREFIXES = ("celeriac-", "x-celeriac-")
 #: These describe one call. Its retries keep them, and no other task may inherit them.
 CALL_HEADERS = frozenset(
     {KEY, EQUAL, CLAIM, MERGE, EDITION, TICKET, PLACE, RESERVED, HELD, BLOCKED, DEATHS, CALLS, ALONE, UNMET}
+    | {RESUME, REWIND}
 )
 #: Together with its id and retries, these tell the messages of one task apart. Hand-off keys depend on their order.
 COUNTERS = (PLACE, EDITION, GENERATION, HELD, DEATHS)
@@ -123,6 +128,7 @@ class Queried:
 has_limit_key: Callable[[Mapping[str, Any]], bool] = methodcaller("__contains__", KEY)
 is_dead_letter: Callable[[Mapping[str, Any]], bool] = methodcaller("__contains__", DEATH)
 is_replay: Callable[[Mapping[str, Any]], bool] = methodcaller("__contains__", GENERATION)
+is_resumed: Callable[[Mapping[str, Any]], bool] = methodcaller("__contains__", RESUME)
 is_revoked: Callable[[Mapping[str, Any]], bool] = methodcaller("__contains__", REVOKED)
 batch_calls: Callable[[Mapping[str, Any]], list[str] | None] = methodcaller("get", CALLS)
 has_sender_clock: Callable[[Mapping[str, Any]], bool] = methodcaller("__contains__", CLOCK)
@@ -181,10 +187,32 @@ def crash_count_from_headers(headers: Mapping[str, Any]) -> int:
     return 0
 
 
+class Resume(NamedTuple):
+    """Where a resumable task continues.
+
+    Attributes:
+        journal: The id of its checkpoints.
+        suspensions: How often it has stopped at a checkpoint.
+        wakes: The key of the latest sleep, which is over when the message is delivered.
+    """
+
+    journal: str
+    suspensions: int
+    wakes: str
+
+
+def resume_from_headers(headers: Mapping[str, Any]) -> Resume | None:
+    """Return the `RESUME` header, or None if it is missing or invalid."""
+    match headers.get(RESUME):
+        case [str(journal), int(suspensions), str(wakes)] if suspensions >= 0:
+            return Resume(journal, suspensions, wakes)
+    return None
+
+
 def has_attempt_counters(request: Any) -> bool:
-    """Return whether a Celery request with headers has a generation or a revision."""
+    """Return whether a Celery request with headers has a generation, a revision or checkpoints."""
     headers = request.headers if isinstance(request.headers, dict) else ()
-    return GENERATION in headers or EDITION in headers or hasattr(request, GENERATION)
+    return GENERATION in headers or EDITION in headers or RESUME in headers or hasattr(request, GENERATION)
 
 
 def attempt_counters(

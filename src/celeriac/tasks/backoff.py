@@ -9,7 +9,7 @@ from typing import Any
 
 from kombu.utils.imports import symbol_by_name
 
-from celeriac.errors import AppError, WrongCall
+from celeriac.errors import AppError, StepError, WrongCall
 from celeriac.events import emit
 from celeriac.plan import Retry
 from celeriac.protocols import BoundTask
@@ -68,17 +68,24 @@ def is_retry_logged(retry: Any) -> bool:
     return getattr(retry, _LOGGED_MARKER, False)
 
 
-def retry_if_policy_allows(task: BoundTask, error: Exception) -> None:
-    """Raise Celery's `Retry` if the task's policy retries this error, and otherwise do nothing."""
+def will_retry(task: BoundTask, error: Exception) -> bool:
+    """Return whether the running task's policy retries this error."""
     request = task.request
     policy: Retry | None = task.policy.retry if task.policy is not None else None
     if policy is None or request.called_directly or not isinstance(error, exception_classes(policy.on)):
+        return False
+    return not isinstance(error, WrongCall | StepError) and (
+        policy.limit is None or request.retries < policy.limit
+    )
+
+
+def retry_if_policy_allows(task: BoundTask, error: Exception) -> None:
+    """Raise Celery's `Retry` if the task's policy retries this error, and otherwise do nothing."""
+    policy: Retry | None = task.policy.retry if task.policy is not None else None
+    if policy is None or not will_retry(task, error):
         return
-    if isinstance(error, WrongCall):
-        return
+    request = task.request
     attempt = request.retries + 1
-    if policy.limit is not None and attempt > policy.limit:
-        return
     # Jitter does not need a cryptographic random number.
     delay = next_delay(attempt, policy, random())  # noqa: S311
     retry = task.retry(exc=error, countdown=delay.total_seconds(), throw=False)

@@ -2,17 +2,21 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import NoReturn
 from uuid import uuid4
 
+from celery import states
+from celery.app.task import Context
 from celery.exceptions import Reject
 
 from celeriac.errors import CoordinationError, NotNow
 from celeriac.events import emit
-from celeriac.flow.exceptions import OUTAGE_WAIT, TaskDeferred, deferral_reason
+from celeriac.flow.exceptions import OUTAGE_WAIT, Suspension, TaskDeferred, TaskSuspended, deferral_reason
 from celeriac.flow.identity import short_sha256_digest
 from celeriac.message import TaskMessage, wire
 from celeriac.protocols import BoundTask
+from celeriac.transports.payload import remove_delivery_history_headers
 
 
 def defer(task: BoundTask, message: TaskMessage, refusal: NotNow) -> NoReturn:
@@ -28,10 +32,13 @@ def defer(task: BoundTask, message: TaskMessage, refusal: NotNow) -> NoReturn:
     if crashes := delivery.get("deliveries"):
         message.crashes = crashes
     message.once = _hand_off_key(message, delivery.get("queue") or delivery.get("routing_key"))
+    if isinstance(refusal, Suspension):
+        _advance_resumable_task(task, message, refusal)
     wait_s = refusal.wait.total_seconds()
 
     def republish(countdown: float) -> None:
-        headers = message.own_headers()
+        # A quorum queue's delivery count would pass for crashes of the new message.
+        headers = remove_delivery_history_headers(message.own_headers())
         task.signature_from_request(
             request, countdown=countdown, retries=request.retries, headers=headers
         ).apply_async()
@@ -44,12 +51,32 @@ def defer(task: BoundTask, message: TaskMessage, refusal: NotNow) -> NoReturn:
     except Exception as error:
         raise Reject(f"it cannot run yet, and deferring it failed: {error!r}", requeue=True) from error
     fields = {"task": task.name, "task_id": request.id, "why": refusal.message, "times": times}
+    if isinstance(refusal, Suspension):
+        emit("tasks", "task.suspended", wait_s=wait_s, cause=reason, **fields)
+        raise TaskSuspended(refusal.message, reason) from None
     if wait_s:
         emit("tasks", "task.held", wait_s=wait_s, **fields)
     else:
         emit("tasks", "task.in_line", **fields)
     # Celery formats the whole traceback of an `Ignore`, which takes milliseconds with its causes.
     raise TaskDeferred(refusal.message, reason) from None
+
+
+def _advance_resumable_task(task: BoundTask, message: TaskMessage, suspension: Suspension) -> None:
+    """Turn a suspended task's message into its next one."""
+    assert message.resume is not None
+    journal, suspensions, wakes = message.resume
+    message.resume = wire.Resume(journal, suspensions + 1, suspension.wakes or wakes)
+    attempt = [journal, message.generation, message.retries, suspensions]
+    message.once = wire.HELD_ONCE + short_sha256_digest(repr(attempt))
+    if message.crashes and suspension.has_progressed:
+        message.crashes = 0
+        # The redelivery has stored STARTED with its crash count. Before 0.2, a worker that gets the next message
+        # would take that for a later attempt, and could not store its result.
+        if not (task.request.ignore_result or task.ignore_result):
+            request = Context({**vars(task.request), "headers": message.own_headers(), "delivery_info": {}})
+            with suppress(Exception):
+                task.backend.store_result(message.id, None, states.STARTED, request=request)
 
 
 def _hand_off_key(message: TaskMessage, queue: str | None) -> str:

@@ -19,8 +19,10 @@ from celery.exceptions import (
 )
 
 from celeriac.errors import ResultsUnavailable
-from celeriac.flow.exceptions import Superseded, TaskDeferred
+from celeriac.flow.exceptions import Cancelled, Superseded, TaskDeferred, TaskSuspended
+from celeriac.protocols import BoundTask
 from celeriac.publish.errors import NotSent
+from celeriac.tasks.stages import policy_of
 
 
 class ProcessDied(Reject):
@@ -42,6 +44,12 @@ class Deferred(msgspec.Struct, frozen=True):
     """The task must wait, and has been sent again. `reason` is a `BlockedReason`."""
 
     reason: str
+
+
+class Suspended(msgspec.Struct, frozen=True):
+    """A resumable task has stopped at a checkpoint, and has been sent again. `cause` is that of its `Suspension`."""
+
+    cause: str
 
 
 class Merged(msgspec.Struct, frozen=True):
@@ -93,7 +101,7 @@ class Crashed(msgspec.Struct, frozen=True):
     is_process_lost: bool = False
 
 
-Outcome = Succeeded | Continued | Deferred | Merged | Revoked | Failed | Interrupted | Crashed
+Outcome = Succeeded | Continued | Deferred | Suspended | Merged | Revoked | Failed | Interrupted | Crashed
 
 
 def outcome_of(error: BaseException, *, is_from_task: bool) -> Outcome:  # noqa: PLR0911 - one for each kind of end
@@ -113,6 +121,10 @@ def outcome_of(error: BaseException, *, is_from_task: bool) -> Outcome:  # noqa:
             return (
                 Crashed(error, "rejected") if isinstance(error.reason, NotSent) else Failed("rejected", error)
             )
+        case Cancelled():
+            return Revoked()
+        case TaskSuspended():
+            return Suspended(error.args[1])
         case TaskDeferred():
             return Deferred(error.args[1])
         case Superseded():
@@ -120,3 +132,11 @@ def outcome_of(error: BaseException, *, is_from_task: bool) -> Outcome:  # noqa:
         case Terminated() | Ignore() | Retry():
             return Continued()
     return Failed("failed", error)
+
+
+def is_dead_letter(task: BoundTask, reason: str, kind: type[BaseException]) -> bool:
+    """Return whether a task that has failed with this reason and class of exception becomes a dead letter."""
+    declared = policy_of(task).dead_letter
+    if reason == "poison" or declared is None:
+        return reason != "failed" or not issubclass(kind, tuple(task.throws))
+    return declared

@@ -12,6 +12,7 @@ from __future__ import annotations
 import sys
 import time
 from contextlib import AbstractContextManager, ExitStack
+from contextvars import Token
 from datetime import timedelta
 from functools import wraps
 from types import CoroutineType
@@ -27,19 +28,20 @@ from celeriac.flow import FlowControl
 from celeriac.flow.exceptions import Blocked, Superseded
 from celeriac.flow.identity import deduplication_key, key_from_task_arguments, policy_has_flow_control
 from celeriac.hooks import run_from_request
-from celeriac.message import TaskMessage
+from celeriac.message import TaskMessage, wire
 from celeriac.message.task import epoch_seconds
 from celeriac.plan import Policy
 from celeriac.protocols import Args, BoundTask, Kwargs, TaskRequest
 from celeriac.runtime import Runtime, find_runtime
+from celeriac.steps.run import CURRENT_RUN, ResumableRun, TaskRun, steps_of
 from celeriac.system.pool_process import SLOT
 from celeriac.system.running_tasks import RUNNING
-from celeriac.tasks.backoff import retry_if_policy_allows
+from celeriac.tasks.backoff import retry_if_policy_allows, will_retry
 from celeriac.tasks.batched import resolve_batch_task_arguments
 from celeriac.tasks.coroutines import is_event_loop_running, run_coroutine
 from celeriac.tasks.deferring import defer
 from celeriac.tasks.event_loops import is_main_thread
-from celeriac.tasks.outcomes import ProcessDied
+from celeriac.tasks.outcomes import ProcessDied, is_dead_letter
 from celeriac.tasks.pickled import unpickle_arguments
 from celeriac.tasks.sending import RUNNING_UNIQUE
 from celeriac.tasks.stages import NO_POLICY, Path, always, policy_of
@@ -57,6 +59,7 @@ class Run(msgspec.Struct):
         runtime, flow: None if the task is called directly, or its app has no plan.
         args, kwargs: The arguments of the call.
         batch: The arguments of the function, if they differ because the task has a batch.
+        steps: Its checkpoints, once it uses any.
     """
 
     task: BoundTask
@@ -68,6 +71,8 @@ class Run(msgspec.Struct):
     kwargs: Kwargs
     batch: tuple[Args, Kwargs] | None = None
     held: ExitStack | None = None
+    steps: ResumableRun | None = None
+    offered: Token[TaskRun | None] | None = None
 
     @property
     def is_in_worker(self) -> bool:
@@ -78,6 +83,17 @@ class Run(msgspec.Struct):
         """Enter a context, and leave it when the function has returned or raised."""
         self.held = self.held or ExitStack()
         self.held.enter_context(context)
+
+    def ends_without_dead_letter(self, error: Exception) -> bool:
+        """Return whether an exception of the function fails the task for good, and leaves nothing to replay."""
+        is_retried = isinstance(error, tuple(getattr(self.task, "autoretry_for", ())))
+        if (
+            is_retried
+            or isinstance(error, TaskPredicate | NotNow | MemoryError)
+            or will_retry(self.task, error)
+        ):
+            return False
+        return not is_dead_letter(self.task, "failed", type(error))
 
     def message(self) -> TaskMessage:
         """Return the run's headers, adding those that are missing because the sender did not know the policy."""
@@ -145,6 +161,17 @@ def _acquire_limits(run: Run) -> None:
     run.hold(flow.apply_limits_to_task_run(run.policy, message, expires_in))
 
 
+def _offer_steps(run: Run) -> None:
+    """Let the function use checkpoints. They are read at its first step, or now if the message names some."""
+    request, outer = run.request, CURRENT_RUN.get()
+    # The steps of a task that is called as a function belong to its caller.
+    if request.called_directly or (outer is not None and outer.request is request):
+        return
+    run.offered = CURRENT_RUN.set(run)
+    if request.headers and wire.is_resumed(request.headers) and (steps := steps_of(run)) is not None:
+        steps.open_or_defer()
+
+
 RUN_PATH = Path[Run](
     (_mark_unique, lambda policy: policy.unique),
     (_ask_hooks, always),
@@ -152,6 +179,7 @@ RUN_PATH = Path[Run](
     (_open_batch, lambda policy: policy.batch),
     (_check_for_limits, lambda policy: not policy_has_flow_control(policy)),
     (_acquire_limits, policy_has_flow_control),
+    (_offer_steps, always),
 )
 
 
@@ -197,6 +225,9 @@ def wrap_task_run(task: BoundTask) -> None:
         except (Exception, SystemExit) as error:
             _conclude(run, error)
             raise
+        finally:
+            if run.offered is not None:
+                CURRENT_RUN.reset(run.offered)
         if flow is not None and flow.steering.outcomes_are_tracked:
             _record_success(run, flow)
         if request.chain:

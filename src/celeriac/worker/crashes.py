@@ -45,14 +45,18 @@ class LocalCrashCounter:
     """
 
     def __init__(self) -> None:
-        self._counts: OrderedDict[str, int] = OrderedDict()
+        self._counts: OrderedDict[str, tuple[int, int]] = OrderedDict()
         self._lock = Lock()
 
-    def record_crash(self, task_id: str, reported: int) -> int:
-        """Record a crash and return the task's total. `reported` is the broker's count of earlier crashes."""
+    def record_crash(self, task_id: str, reported: int, suspensions: int = 0) -> int:
+        """Record a crash and return the task's total. `reported` is the broker's count of earlier crashes.
+
+        The crashes before a resumable task's latest suspension count only as far as its message reports them.
+        """
         with self._lock:
-            count = max(self._counts.pop(task_id, 0), reported) + 1
-            self._counts[task_id] = count
+            count, counted_at = self._counts.pop(task_id, (0, 0))
+            count = max(count if counted_at == suspensions else 0, reported) + 1
+            self._counts[task_id] = count, suspensions
             if len(self._counts) > _MAX_TRACKED_TASKS:
                 self._counts.popitem(last=False)
             return count

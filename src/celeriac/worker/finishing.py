@@ -10,7 +10,8 @@ from typing import TYPE_CHECKING, Protocol
 from celeriac.events import emit
 from celeriac.message import TaskMessage
 from celeriac.runtime import flow_of, runtime_of
-from celeriac.tasks.outcomes import Crashed, Failed, Interrupted, Outcome, Revoked, Succeeded
+from celeriac.steps.ending import delete_checkpoints
+from celeriac.tasks.outcomes import Crashed, Failed, Interrupted, Merged, Outcome, Revoked, Succeeded
 
 if TYPE_CHECKING:
     from celery import Celery
@@ -77,7 +78,7 @@ def finish(holder: Holder, outcome: Outcome) -> None:
     1. Store and announce the outcome. A retry or a deferral has already been sent from the slot.
     2. Publish the dead letter of a failed task.
     3. If the task will never succeed, release its dependents, its reservations and its claim, unless the message
-       is untrusted.
+       is untrusted. Delete its checkpoints, unless a dead letter needs them.
     4. Acknowledge the message, or requeue it after a crash or an interruption, or if step 2 or 3 has failed.
     5. Report a success to the task's dependents, in the background.
 
@@ -111,7 +112,22 @@ def finish(holder: Holder, outcome: Outcome) -> None:
                 error=repr(error),
             )
             requeue = True
+    if flow is not None and not requeue and _may_leave_checkpoints(holder, message, outcome):
+        delete_checkpoints(flow, message, is_cancelled=isinstance(outcome, Revoked))
     holder.settle_message(requeue=requeue)
+
+
+def _may_leave_checkpoints(holder: Holder, message: TaskMessage, outcome: Outcome) -> bool:
+    """Return whether a task that may have checkpoints has ended for good, without a run that could delete them."""
+    is_killed = isinstance(outcome, Failed) and (outcome.reason == "timeout" or outcome.exc_info is not None)
+    has_ended = isinstance(outcome, Revoked | Merged) or (
+        isinstance(outcome, Failed) and not outcome.is_dead_letter
+    )
+    # A task's first message does not show whether it has checkpoints.
+    may_have_run = is_killed or bool(
+        holder.deliveries_lost or holder.message.delivery_info.get("redelivered")
+    )
+    return has_ended and holder.context is not None and (message.resume is not None or may_have_run)
 
 
 @contextmanager

@@ -21,6 +21,7 @@ from celeriac.flow import get_flow_control
 from celeriac.message import TaskMessage
 from celeriac.redaction import redacted, sanitize
 from celeriac.runtime import runtime_of
+from celeriac.steps.ending import has_started
 from celeriac.tasks.outcomes import (
     Continued,
     Crashed,
@@ -31,9 +32,10 @@ from celeriac.tasks.outcomes import (
     Outcome,
     Revoked,
     Succeeded,
+    Suspended,
+    is_dead_letter,
     outcome_of,
 )
-from celeriac.tasks.stages import policy_of
 from celeriac.transports.driver import channel_extensions_or_default
 from celeriac.worker.crashes import (
     LOCAL_CRASH_COUNTS,
@@ -110,6 +112,9 @@ class Request(compat.Request):
             if isinstance(outcome, Crashed):
                 self._on_crash(outcome, exc_info, send_failed_event)
                 return
+            if isinstance(outcome, Revoked):
+                self.announce_terminated()
+                return
             if not isinstance(outcome, Failed):
                 self._outcome = self._failure_or(outcome)
             else:
@@ -165,7 +170,7 @@ class Request(compat.Request):
         for name in _TEXT_EVENT_FIELDS:
             if name in fields and isinstance(text := fields[name], str):
                 fields[name] = sanitize(text)
-        if type == "task-rejected" and fields.get("requeue") and "blocked" not in fields:
+        if type == "task-rejected" and fields.get("requeue") and not fields.keys() & {"blocked", "cause"}:
             fields["cause"] = (
                 self._interruption.cause if self._interruption else requeue_cause(self._requeued_after)
             )
@@ -220,6 +225,10 @@ class Request(compat.Request):
             and get_flow_control(self.app).unique.has_newer_message(message)
         ):
             return False
+        # A resumable task expires only until its first start. Its later messages have no expiry time.
+        is_redelivered = self.delivery_info["deliveries"] or self.delivery_info.get("redelivered")
+        if is_redelivered and message.has_expired and has_started(get_flow_control(self.app), message):
+            return False
         return super().maybe_expire()
 
     # What `finish` needs.
@@ -239,6 +248,8 @@ class Request(compat.Request):
         match outcome:
             case Deferred(reason):
                 self.send_event("task-rejected", requeue=True, blocked=reason)
+            case Suspended(cause):
+                self.send_event("task-rejected", requeue=True, cause=f"checkpoint-{cause}")
             case Merged(task_id) if task_id != self.id:
                 self.send_event(
                     "task-revoked", terminated=False, signum=None, expired=False, merged_into=task_id
@@ -326,7 +337,10 @@ class Request(compat.Request):
     def _count_crash(self, error: BaseException) -> bool:
         """Count a delivery without an outcome, and return whether the plan allows another."""
         max_deliveries = runtime_of(self.app).plan.letters.after
-        crash_count = LOCAL_CRASH_COUNTS.record_crash(self.id, self.delivery_info["deliveries"])
+        resume = TaskMessage(headers=self.message.headers).resume
+        crash_count = LOCAL_CRASH_COUNTS.record_crash(
+            self.id, self.delivery_info["deliveries"], resume.suspensions if resume else 0
+        )
         self.delivery_info["deliveries"] = crash_count
         if crash_count < max_deliveries:
             self._requeued_after = error
@@ -381,12 +395,8 @@ class Request(compat.Request):
             # An unpicklable exception arrives as its nearest picklable base, but `exc_info` may have the real class.
             is_subclass = isinstance(exc_info.type, type) and issubclass(exc_info.type, type(error))
             kind, traceback = exc_info.type if is_subclass else None, exc_info.traceback
-        is_dead_letter = policy_of(self.task).dead_letter
-        if reason == "poison" or is_dead_letter is None:
-            is_dead_letter = reason != "failed" or not issubclass(
-                kind or type(error), tuple(self.task.throws)
-            )
-        return Failed(reason, error, traceback, kind, is_dead_letter=is_dead_letter)
+        is_kept = is_dead_letter(self.task, reason, kind or type(error))
+        return Failed(reason, error, traceback, kind, is_dead_letter=is_kept)
 
     def _failure_or(self, outcome: Outcome) -> Outcome:
         """Return `outcome`, unless the task has failed and its dead letter has yet to be written."""

@@ -29,6 +29,7 @@ from celeriac.pending import StoredMessage
 from celeriac.plan.brokers import connection_capabilities
 from celeriac.runtime import flow_of
 from celeriac.security import message_guard_of
+from celeriac.steps.ending import cancel_journals
 from celeriac.tasks.outcomes import Outcome, Revoked
 from celeriac.worker.finishing import finish
 
@@ -88,7 +89,7 @@ def revoke_queued_tasks(
 
 
 def _revoke_blocked_tasks(app: Celery, ids: Sequence[str]) -> None:
-    """Revoke those of the tasks that are in the coordination store."""
+    """Revoke those of the tasks that are in the coordination store, and stop the resumable ones."""
     flow = flow_of(app)
     if flow is None or not flow.coordination_store_exists():
         return
@@ -100,6 +101,7 @@ def _revoke_blocked_tasks(app: Celery, ids: Sequence[str]) -> None:
         ]
 
     flow.record_revoked(ids)
+    cancel_journals(flow.context, ids)
     with closing(BlockedTaskStore(flow.context.plan, lambda: app)) as blocked:
         for _ in blocked.remove(MessageFilter(ids=frozenset(ids)), None, record_tasks_as_revoked):
             pass

@@ -27,6 +27,7 @@ from celeriac.tasks.outcomes import (
     Outcome,
     Revoked,
     Succeeded,
+    Suspended,
     outcome_of,
 )
 from celeriac.tasks.running import RUN_PATH
@@ -49,6 +50,7 @@ def steps_of(outcome: Outcome, *, can_publish: bool = True) -> list[str]:
         app=SimpleNamespace(celeriac=Runtime(Plan(), Mock(publish_dead_letter=publish), flow)),
         message=SimpleNamespace(headers={"task": "a", "id": "1"}, delivery_info={}),
         context=Context(),
+        deliveries_lost=0,
         store_outcome=lambda outcome: steps.append("store"),
         settle_message=lambda requeue: steps.append("requeue" if requeue else "ack"),
     )
@@ -62,6 +64,7 @@ def steps_of(outcome: Outcome, *, can_publish: bool = True) -> list[str]:
         (Succeeded(), ["ack", "dependents"]),
         (Continued(), ["store", "ack"]),
         (Deferred("rate"), ["store", "ack"]),
+        (Suspended("sleep"), ["store", "ack"]),
         (Merged("2"), ["store", "ack"]),
         (Revoked(), ["store", "release revoked", "ack"]),
         (Revoked(is_expired=True), ["store", "release expired", "ack"]),

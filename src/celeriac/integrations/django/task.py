@@ -14,8 +14,10 @@ from weakref import WeakSet
 
 from asgiref.sync import sync_to_async
 from celery.contrib.django.task import DjangoTask
+from django.db import connections
 from django.db.backends.signals import connection_created
 
+from celeriac.steps.api import TRANSACTION_CHECKS
 from celeriac.tasks import HeavyTask as PlainHeavyTask
 from celeriac.tasks import LightTask as PlainLightTask
 from celeriac.tasks import ReportingTask as PlainReportingTask
@@ -65,11 +67,21 @@ def _track_connection_opened_by_task(connection: Any, **_: Any) -> None:
         _opened_connections.add(connection)
 
 
+def _is_in_transaction() -> bool:
+    """Return whether an atomic block is open, other than those in which Django's `TestCase` runs a test."""
+    return any(
+        not getattr(block, "_from_testcase", False)
+        for connection in connections.all(initialized_only=True)
+        for block in connection.atomic_blocks
+    )
+
+
 connection_created.connect(_track_connection_opened_by_task, dispatch_uid="celeriac.integrations.django.task")
 
 
 # Every Django project that uses Celeriac imports this module for its task base class.
 AROUND.append(close_database_connections_after_task)
+TRANSACTION_CHECKS.append(_is_in_transaction)
 
 
 class Task(PolicyTask, DjangoTask):

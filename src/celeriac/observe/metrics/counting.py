@@ -18,6 +18,7 @@ from celery import Celery, signals, states
 
 from celeriac import events
 from celeriac.events import emit
+from celeriac.flow.exceptions import Cancelled, TaskSuspended
 from celeriac.message import wire
 from celeriac.observe.metrics.counts import MappedCounterFile
 from celeriac.observe.metrics.names import (
@@ -97,7 +98,9 @@ class TaskMetrics:
             # Clock skew between hosts can make the latency negative.
             self._counts.add_to_histogram(WAIT, max(time.time() - ready_at, 0.0), queue)
 
-    def record_run_time_and_outcome(self, task: Any, state: str | None = None, **_: Any) -> None:
+    def record_run_time_and_outcome(
+        self, task: Any, state: str | None = None, retval: object = None, **_: Any
+    ) -> None:
         """Record a task's outcome and run time."""
         request = task.request
         if request.is_eager:
@@ -107,7 +110,7 @@ class TaskMetrics:
             self._counts.add_to_histogram(RUN, time.perf_counter() - began, task.name)
         if state in _OUTCOME_METRICS:
             self._counts.increment(_OUTCOME_METRICS[state], task.name)
-        elif state in _DROPPED:
+        elif state in _DROPPED and not isinstance(retval, TaskSuspended | Cancelled):
             self._counts.increment(DROPS, task.name, _DROPPED[state])
 
     def count_revoked_task(self, sender: Any = None, expired: bool = False, **_: Any) -> None:

@@ -1,0 +1,126 @@
+"""Finds, deletes and moves the journals of tasks from outside their runs."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from datetime import timedelta
+
+from celeriac.coordination import ABSENT, tables_exist
+from celeriac.errors import CoordinationError
+from celeriac.events import emit
+from celeriac.flow import FlowControl
+from celeriac.flow.context import FlowContext
+from celeriac.flow.export import is_same_store
+from celeriac.flow.identity import short_sha256_digest
+from celeriac.message import TaskMessage
+from celeriac.steps.claiming import Delivery, find_journal
+from celeriac.steps.journal import Attempt, Head, JournalStore, Slot
+from celeriac.steps.progress import progress_of
+from celeriac.system.forks import ProcessLocal
+from celeriac.system.loops import BackgroundLoop
+
+_RETRY_EVERY_S = 5.0
+_COPY_REMEMBERED = timedelta(days=30)
+
+_unfinished: ProcessLocal[deque[Callable[[], None]]] = ProcessLocal(lambda: deque(maxlen=10_000))
+
+
+def _retry_unfinished() -> None:
+    requests = _unfinished.get()
+    with suppress(CoordinationError):
+        while requests:
+            requests[0]()
+            requests.popleft()
+
+
+_retrying = BackgroundLoop("checkpoints", _retry_unfinished, _RETRY_EVERY_S, first_delay_s=1.0)
+
+
+def retry_in_background(request: Callable[[], None]) -> None:
+    """Repeat the deletion of a journal until the store is available, or the process exits."""
+    _unfinished.get().append(request)
+    _retrying.start()
+
+
+def journal_of(flow: FlowControl, message: TaskMessage) -> Slot | None:
+    """Return the journal of a message that may have run, unless its task has ended. This never creates the store."""
+    if not flow.coordination_store_exists():
+        return None
+    slots = [slot for slot in JournalStore(flow.context).slots(message.id) if _is_live(slot.head)]
+    return find_journal(slots, Delivery(message, is_redelivered=True))
+
+
+def has_started(flow: FlowControl, message: TaskMessage) -> bool:
+    """Return whether a redelivered task has checkpoints. During an outage, assume that it has none."""
+    with suppress(CoordinationError):
+        return journal_of(flow, message) is not None
+    return False
+
+
+def step_names(flow: FlowControl, message: TaskMessage) -> list[str]:
+    """Return the names of a message's stored steps. Raises `CoordinationError` during an outage."""
+    slot = journal_of(flow, message)
+    if slot is None or slot.head is None:
+        return []
+    return [step.name for step in progress_of(JournalStore(flow.context), slot.head).steps]
+
+
+def delete_checkpoints(flow: FlowControl, message: TaskMessage, *, is_cancelled: bool = False) -> None:
+    """Delete the checkpoints of a message that will not run again, unless a later message has claimed them."""
+
+    def delete() -> None:
+        slot = journal_of(flow, message)
+        if slot is not None and slot.head is not None and slot.head.attempt <= Attempt.of(message):
+            JournalStore(flow.context).delete(slot, is_cancelled=is_cancelled)
+
+    try:
+        delete()
+    except CoordinationError as error:
+        emit("tasks", "steps.unstored", task_id=message.id, error=error.message)
+        retry_in_background(delete)
+
+
+def delete_checkpoints_of_letters(context: FlowContext, messages: Sequence[TaskMessage]) -> None:
+    """Delete the checkpoints of discarded dead letters. Raises `CoordinationError` during an outage."""
+    if not tables_exist(context.plan.coordination, context.plan.folder):
+        return
+    store = JournalStore(context)
+    for message, slots in zip(messages, store.slots_of_each([item.id for item in messages]), strict=True):
+        slot = find_journal(
+            [item for item in slots if _is_live(item.head)], Delivery(message, is_redelivered=True)
+        )
+        if slot is not None and slot.head is not None and slot.head.attempt <= Attempt.of(message):
+            store.delete(slot)
+
+
+def cancel_journals(context: FlowContext, task_ids: Sequence[str]) -> list[str]:
+    """Make resumable tasks stop at their next checkpoint, and return the ids of those that have a journal.
+
+    A dead letter keeps its checkpoints. Raises `CoordinationError` during an outage.
+    """
+    store, cancelled = JournalStore(context), []
+    for task_id, slots in zip(task_ids, store.slots_of_each(task_ids), strict=True):
+        for slot in slots:
+            if slot.head is not None and slot.head.state in ("running", "suspended"):
+                store.delete(slot, is_cancelled=True)
+                cancelled.append(task_id)
+    return cancelled
+
+
+def copy_journals(source: FlowContext, target: FlowContext) -> None:
+    """Copy all checkpoints to the store of another broker. Raises `CoordinationError` during an outage."""
+    if not tables_exist(source.plan.coordination, source.plan.folder) or is_same_store(source, target):
+        return
+    old, new = JournalStore(source), JournalStore(target)
+    for slot in old.all_slots():
+        # A repeated move must not bring back the journal of a task that has since finished there.
+        marker = f"moved:{short_sha256_digest(f'{slot.key} {slot.version}')}"
+        if target.store.load_document(marker) is None:
+            old.copy_to(new, slot)
+            target.store.compare_and_swap(marker, ABSENT, b"", _COPY_REMEMBERED)
+
+
+def _is_live(head: Head | None) -> bool:
+    return head is not None and not head.has_ended

@@ -1,0 +1,248 @@
+"""The stored form of a task's checkpoints: a *journal* of documents in the coordination store.
+
+A checkpoint is one conditional write of the journal's head, whose version is the fencing token. Once the head has
+grown, its finished steps move to a segment. A segment contains only what a head has already committed, so it needs no
+fence of its own.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from datetime import timedelta
+from typing import Literal, NamedTuple
+
+import msgspec
+from msgspec.structs import replace
+
+from celeriac.coordination import ABSENT, ConditionalWrite, Coordination, VersionedValue
+from celeriac.flow.context import FlowContext
+from celeriac.flow.key_names import digest_if_too_long
+from celeriac.message import TaskMessage
+from celeriac.steps.values import StoredValue
+
+#: In place of a step's name: the start of the task.
+START = ""
+#: How long the journal of a task that has returned remains. Its worker may die before it acknowledges the message.
+KEPT_AFTER_RETURN = timedelta(minutes=10)
+#: How long a cancelled task's head remains after the task was due, to stop a message that could not be removed.
+_KEPT_AFTER_CANCEL = timedelta(days=1)
+_AT_ONCE = timedelta(milliseconds=1)
+#: How many calls that share a task id can have checkpoints at the same time.
+_SLOTS = 4
+_SEGMENT_BYTES = 4096
+_CHUNK = 200
+
+Kind = Literal["step", "each", "sleep"]
+State = Literal["running", "suspended", "failed", "finished", "cancelled"]
+
+
+class Attempt(NamedTuple):
+    """Orders the messages of one call. A journal passes only to a later message."""
+
+    generation: int
+    retries: int
+    suspensions: int
+    deferrals: int
+
+    @classmethod
+    def of(cls, message: TaskMessage) -> Attempt:
+        """Return the attempt of a message."""
+        suspensions = message.resume.suspensions if message.resume else 0
+        return cls(message.generation, message.retries, suspensions, message.deferrals or 0)
+
+
+class Entry(msgspec.Struct, frozen=True, omit_defaults=True):
+    """A step, a loop or a sleep. Times are epoch seconds.
+
+    Attributes:
+        order: Its position among the entries, by when they started.
+        value: A step's result, or a loop's cursor.
+        shown: The cursor as operators see it.
+        done: The number of finished items.
+    """
+
+    name: str
+    kind: Kind
+    order: int
+    started_at: float
+    duration_s: float = 0.0
+    finished_at: float | None = None
+    value: StoredValue | None = None
+    shown: str | None = None
+    done: int = 0
+    total: int | None = None
+    wake_at: float | None = None
+
+    @property
+    def size(self) -> int:
+        """Roughly how many bytes it occupies."""
+        return 80 + len(self.name) + (len(self.value.body) if self.value else 0)
+
+
+class Head(msgspec.Struct, frozen=True, kw_only=True):
+    """The part of a journal that changes.
+
+    Attributes:
+        id: A random name for the call, which its later messages carry.
+        fingerprint: A digest of the call's name and arguments.
+        place, sent: The headers of the first message, which tell it from another call with the same task id.
+        attempt, owner: The latest message that has claimed the journal, and a random name for its run.
+        cause: Why the task is suspended.
+        has_progressed: Whether the latest run has stored a checkpoint.
+        epoch: How often an operator has replayed the task from an earlier step.
+        segments: The number of segments.
+        recent: The finished entries that are in no segment.
+        unfinished: The loops and sleeps in progress.
+    """
+
+    id: str
+    task: str
+    fingerprint: str
+    place: int | None
+    sent: float | None
+    attempt: Attempt
+    owner: str
+    started_at: float
+    resumed_at: float
+    checkpoint_at: float
+    state: State = "running"
+    cause: str = ""
+    has_progressed: bool = False
+    runs: int = 1
+    epoch: int = 0
+    segments: int = 0
+    recent: tuple[Entry, ...] = ()
+    unfinished: tuple[Entry, ...] = ()
+
+    @property
+    def has_ended(self) -> bool:
+        """Whether the task will not continue, so that the journal is about to expire."""
+        return self.state in ("finished", "cancelled")
+
+
+class Slot(NamedTuple):
+    """A key for a head, with what it held when it was read."""
+
+    key: str
+    version: int = ABSENT
+    head: Head | None = None
+
+
+_encode = msgspec.msgpack.Encoder().encode
+_decode_head = msgspec.msgpack.Decoder(Head).decode
+_decode_segment = msgspec.msgpack.Decoder(list[Entry]).decode
+
+
+class JournalStore:
+    """The journals of a plan. Every method raises `CoordinationError` if the store fails."""
+
+    def __init__(self, context: FlowContext) -> None:
+        self._context = context
+        self._heads = f"{context.names.prefix}steps/"
+        self._segments = f"{context.names.prefix}step-values/"
+
+    @property
+    def _store(self) -> Coordination:
+        return self._context.store
+
+    def slots(self, task_id: str) -> list[Slot]:
+        """Read the slots of a task id."""
+        return self.slots_of_each([task_id])[0]
+
+    def slots_of_each(self, task_ids: Sequence[str]) -> list[list[Slot]]:
+        """Read the slots of several task ids."""
+        names = [digest_if_too_long(task_id, 100) for task_id in task_ids]
+        slots = self._read_slots([f"{self._heads}{name}/{slot}" for name in names for slot in range(_SLOTS)])
+        return [slots[start : start + _SLOTS] for start in range(0, len(slots), _SLOTS)]
+
+    def all_slots(self) -> Iterator[Slot]:
+        """Yield every slot that is in use. This may read every key of the store."""
+        keys = self._store.document_keys(self._heads)
+        for start in range(0, len(keys), _CHUNK):
+            yield from (slot for slot in self._read_slots(keys[start : start + _CHUNK]) if slot.head)
+
+    def reread(self, slot: Slot) -> Slot:
+        """Return what a slot holds now."""
+        return self._read_slots([slot.key])[0]
+
+    def finished_entries(self, head: Head) -> list[Entry]:
+        """Return the entries in the order in which they finished. A segment that has expired is skipped."""
+        found = self._read(self._segment_keys(head, head.segments))
+        return [
+            *(entry for item in found if item and item.value for entry in _decode_segment(item.value)),
+            *head.recent,
+        ]
+
+    def write(self, slot: Slot, head: Head, ttl: timedelta | None = None) -> Slot | None:
+        """Replace a slot's head. Return None if the slot has changed since it was read."""
+        version = self._store.compare_and_swap(slot.key, slot.version, _encode(head), ttl)
+        return None if version == ABSENT else Slot(slot.key, version, head)
+
+    def compact(self, head: Head) -> Head:
+        """Copy the finished entries of a stored head to a segment if they are large, and return the next head."""
+        if sum(entry.size for entry in head.recent) < _SEGMENT_BYTES:
+            return head
+        # If the segment exists, an earlier run has copied the same entries.
+        self._store.compare_and_swap(self._segment_key(head, head.segments), ABSENT, _encode(head.recent))
+        return replace(head, segments=head.segments + 1, recent=())
+
+    def expire_segments(self, head: Head, ttl: timedelta = _AT_ONCE) -> None:
+        """Let the segments of a head expire, including one that a run has written just before it died."""
+        may_have_next = sum(entry.size for entry in head.recent) >= _SEGMENT_BYTES
+        keys = self._segment_keys(head, head.segments + may_have_next)
+        changes = [
+            ConditionalWrite(key, found.version, b"" if ttl == _AT_ONCE else found.value)
+            for key, found in zip(keys, self._read(keys), strict=True)
+            if found is not None
+        ]
+        for start in range(0, len(changes), _CHUNK):
+            self._store.compare_and_swap_many(changes[start : start + _CHUNK], ttl)
+
+    def delete(self, slot: Slot, *, is_cancelled: bool = False) -> None:
+        """Delete a journal. A cancelled one leaves a head without steps, at which its task stops."""
+        assert slot.head is not None
+        journal = slot.head.id
+        while (head := slot.head) is not None and head.id == journal and not head.has_ended:
+            asleep_s = max(((entry.wake_at or 0) - entry.started_at for entry in head.unfinished), default=0)
+            ttl = _KEPT_AFTER_CANCEL + timedelta(seconds=max(asleep_s, 0)) if is_cancelled else _AT_ONCE
+            emptied = replace(head, state="cancelled", owner="", segments=0, recent=(), unfinished=())
+            if self.write(slot, emptied, ttl) is not None:
+                self.expire_segments(head)
+                return
+            slot = self.reread(slot)
+
+    def copy_to(self, target: JournalStore, slot: Slot) -> None:
+        """Copy a journal to another store, unless its task has come further there."""
+        assert slot.head is not None
+        head, there = slot.head, target.reread(slot)
+        if there.head is not None and (
+            there.head.id != head.id
+            or there.head.has_ended
+            or (there.head.attempt, there.head.checkpoint_at) > (head.attempt, head.checkpoint_at)
+        ):
+            return
+        if head.has_ended:
+            if there.head is not None:
+                target.delete(there, is_cancelled=head.state == "cancelled")
+            return
+        keys = self._segment_keys(head, head.segments)
+        for key, found in zip(keys, self._read(keys), strict=True):
+            if found is not None:
+                target._store.compare_and_swap(key, ABSENT, found.value)
+        target.write(there, head)
+
+    def _read_slots(self, keys: Sequence[str]) -> list[Slot]:
+        return [
+            Slot(key) if found is None else Slot(key, found.version, _decode_head(found.value))
+            for key, found in zip(keys, self._read(keys), strict=True)
+        ]
+
+    def _read(self, keys: Sequence[str]) -> list[VersionedValue | None]:
+        chunks = (keys[start : start + _CHUNK] for start in range(0, len(keys), _CHUNK))
+        return [found for chunk in chunks for found in self._store.load_documents(chunk)]
+
+    def _segment_keys(self, head: Head, count: int) -> list[str]:
+        return [self._segment_key(head, number) for number in range(count)]
+
+    def _segment_key(self, head: Head, number: int) -> str:
+        return f"{self._segments}{head.id}/{head.epoch}/{number}"

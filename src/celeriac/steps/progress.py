@@ -1,0 +1,96 @@
+"""What operators can see of a task's checkpoints. Reading it needs no encryption keys."""
+
+from __future__ import annotations
+
+from typing import Literal
+
+import msgspec
+
+from celeriac.coordination import tables_exist
+from celeriac.flow.context import FlowContext
+from celeriac.steps.journal import Entry, Head, JournalStore, Kind
+
+
+class StepProgress(msgspec.Struct, frozen=True, kw_only=True):
+    """A finished step, or a loop or a sleep in any state. Times are epoch seconds.
+
+    Attributes:
+        duration_s: How long it has run. For a loop, this is the sum over the task's runs.
+        cursor: The cursor of a loop's last finished item, as text for display.
+        done, total: The number of a loop's finished items, and of all its items if that is known.
+        wake_at: When a sleep ends.
+    """
+
+    name: str
+    kind: Kind
+    started_at: float
+    duration_s: float
+    finished_at: float | None
+    cursor: str | None
+    done: int
+    total: int | None
+    wake_at: float | None
+
+
+class Progress(msgspec.Struct, frozen=True, kw_only=True):
+    """The checkpoints of a task. Times are epoch seconds.
+
+    Attributes:
+        steps: In the order in which they started.
+        state: How the latest run has left them. A run that was killed leaves "running".
+        cause: Why the task is suspended: "sleep", "shutdown", "pause", "crash" or "test". It is empty for `NotNow`.
+        started_at, resumed_at: When the first run and the latest run opened the checkpoints.
+        checkpoint_at: When the latest checkpoint was stored, or else `started_at`.
+    """
+
+    task: str
+    steps: tuple[StepProgress, ...]
+    state: Literal["running", "suspended", "failed"]
+    cause: str
+    started_at: float
+    resumed_at: float
+    checkpoint_at: float
+    runs: int
+
+
+def read_progress(context: FlowContext, task_id: str) -> Progress | None:
+    """Return a task's progress, or None if it has no checkpoints or has ended. This never creates the store.
+
+    Raises:
+        CoordinationError: If the coordination store is unavailable.
+    """
+    if not tables_exist(context.plan.coordination, context.plan.folder):
+        return None
+    store = JournalStore(context)
+    heads = [slot.head for slot in store.slots(task_id) if slot.head and not slot.head.has_ended]
+    return progress_of(store, max(heads, key=lambda head: head.resumed_at)) if heads else None
+
+
+def progress_of(store: JournalStore, head: Head) -> Progress:
+    """Return the progress in a journal whose task has not ended."""
+    assert head.state in ("running", "suspended", "failed")
+    entries = {entry.name: entry for entry in (*store.finished_entries(head), *head.unfinished)}
+    return Progress(
+        task=head.task,
+        steps=tuple(map(_step_progress, sorted(entries.values(), key=lambda entry: entry.order))),
+        state=head.state,
+        cause=head.cause,
+        started_at=head.started_at,
+        resumed_at=head.resumed_at,
+        checkpoint_at=head.checkpoint_at,
+        runs=head.runs,
+    )
+
+
+def _step_progress(entry: Entry) -> StepProgress:
+    return StepProgress(
+        name=entry.name,
+        kind=entry.kind,
+        started_at=entry.started_at,
+        duration_s=entry.duration_s,
+        finished_at=entry.finished_at,
+        cursor=entry.shown,
+        done=entry.done,
+        total=entry.total,
+        wake_at=entry.wake_at,
+    )

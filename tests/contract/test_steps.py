@@ -1,0 +1,629 @@
+"""Resumable tasks on each coordination store. The test delivers each message itself, from a SQLite broker."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import closing, suppress
+from datetime import timedelta
+from pathlib import Path
+from typing import Any
+
+import pytest
+from celery import chord
+from celery.exceptions import Reject
+
+import celeriac
+from celeriac import Plan, Policy, Retry, Unique
+from celeriac.control.letters import DeadLetterService
+from celeriac.deadletters.edit import CallEdit
+from celeriac.errors import CoordinationUnavailable, StepError
+from celeriac.flow import get_flow_control
+from celeriac.flow.context import FlowContext
+from celeriac.flow.overrides import PauseAndOverrideStore
+from celeriac.message import TaskMessage
+from celeriac.message.codec import republishable
+from celeriac.plan import Security
+from celeriac.records import LetterFilter
+from celeriac.security.encryption import new_key
+from celeriac.steps import CHECKPOINT_LISTENERS, START, api, journal, read_progress, run
+from celeriac.steps.ending import copy_journals
+from celeriac.system.pool_process import SLOT
+from celeriac.testing.inline import InlineWorker
+
+#: For behaviour that does not depend on the store.
+on_one_store = pytest.mark.parametrize("coordination_url", ["redis"], indirect=True)
+
+
+class Shop:
+    """An app, and a worker that runs only when the test says so."""
+
+    def __init__(self, folder: Path, coordination: str, **fields: Any) -> None:
+        self.plan = Plan(
+            name="shop",
+            folder=folder,
+            broker="sqlite:///broker.db",
+            results="sqlite:///results.db",
+            coordination=coordination,
+            **fields,
+        )
+        self.app = celeriac.create_app(self.plan)
+        self.flow = get_flow_control(self.app)
+        self.ran: list[Any] = []
+        self.worker = InlineWorker(self.app)
+        self.letters = DeadLetterService(self.plan, lambda: self.app)
+
+    def task(self, function: Any = None, **options: Any) -> Any:
+        def register(function: Any) -> Any:
+            task = self.app.task(name=function.__name__, shared=False, lazy=False, **options)(function)
+            task.__trace__ = None
+            return task
+
+        return register if function is None else register(function)
+
+    def note(self, what: Any) -> Any:
+        self.ran.append(what)
+        return what
+
+    def fetch(self) -> Any:
+        return self.worker._fetch_message(self.app.conf.task_default_queue)
+
+    def deliver(self, message: Any = None) -> Any:
+        message = message or self.fetch()
+        message.delivery_info["deliveries"] += TaskMessage(headers=message.headers).crashes
+        self.worker._execute_message(message)
+        return message
+
+    def drain(self) -> int:
+        """Run tasks until none is ready, and return the number of deliveries."""
+        for deliveries in range(500):
+            if (message := self.fetch()) is None:
+                return deliveries
+            self.deliver(message)
+        raise AssertionError("the tasks keep coming back")
+
+    def send_copy(self, message: Any) -> None:
+        """Publish a message again, as a broker does that has missed its acknowledgement."""
+        headers = {**message.headers, "x-celeriac-moves": 1}
+        queue, kind = self.app.conf.task_default_queue, (message.content_type, message.content_encoding)
+        self.flow.context.publish(
+            [republishable(message.body, queue, headers, message.properties, *kind, None)]
+        )
+
+    def wake(self) -> None:
+        with self.app.connection_for_write() as connection:
+            connection.default_channel.make_delayed_messages_ready(self.app.conf.task_default_queue, 100)
+
+    def progress(self, result: Any) -> Any:
+        return read_progress(self.flow.context, result.id)
+
+    def documents(self) -> list[bytes]:
+        store = self.flow.store
+        return [found.value for found in store.load_documents(store.document_keys("shop/step")) if found]
+
+    def letter(self) -> str:
+        self.letters.record_queued_letters()
+        [letter] = self.letters.matching(LetterFilter(states=("waiting",)))
+        return letter
+
+    def close(self) -> None:
+        self.worker.close()
+        self.letters.close()
+        self.flow.context.close()
+        self.app.close()
+
+
+@pytest.fixture
+def shop(tmp_path: Path, coordination_url: str) -> Iterator[Shop]:
+    with closing(Shop(tmp_path, coordination_url)) as shop:
+        yield shop
+
+
+@pytest.fixture
+def interrupting() -> Iterator[list[Any]]:
+    """Suspend tasks at every checkpoint, and collect those."""
+    reached: list[Any] = []
+    CHECKPOINT_LISTENERS.append(lambda checkpoint: not reached.append(checkpoint))
+    yield reached
+    CHECKPOINT_LISTENERS.clear()
+
+
+@pytest.fixture
+def stop_worker() -> Iterator[Any]:
+    yield lambda stopping=True: SLOT._set_worker_stopping(stopping=stopping)
+    SLOT._set_worker_stopping(stopping=False)
+
+
+def test_a_task_that_is_interrupted_at_every_checkpoint_does_everything_once(shop, interrupting):
+    @shop.task(bind=True)
+    def load(self, rows):
+        pair = celeriac.step("pair", shop.note, (1, 2))
+        for row in celeriac.each("keys", lambda after: [n for n in rows if n > (after or 0)], cursor=int):
+            shop.note(row)
+        for letter in celeriac.each("positions", "ab"):
+            with suppress(Exception):
+                celeriac.step(f"inner-{letter}", shop.note, letter)
+        return [type(pair).__name__, self.request.retries]
+
+    result = load.delay([10, 20])
+    assert shop.drain() == len(interrupting) + 1 == 10
+    assert shop.ran == [(1, 2), 10, 20, "a", "b"]
+    assert result.get(timeout=60) == ["list", 0]
+    assert shop.progress(result) is None
+
+
+@on_one_store
+def test_the_async_forms_resume_even_in_coroutines_that_the_task_starts(shop, interrupting):
+    async def rows(after):
+        for row in range((after or 0) + 1, 3):
+            yield row
+
+    async def fetch():
+        return shop.note("fetched")
+
+    @shop.task
+    async def load():
+        async with asyncio.TaskGroup() as group:
+            fetched = group.create_task(celeriac.astep("fetch", fetch))
+        await celeriac.astep("blocking", shop.note, "blocking")
+        async for row in celeriac.aeach("rows", rows, cursor=int):
+            shop.note(row)
+        async for row in celeriac.aeach("positions", rows(None)):
+            shop.note(-row)
+        await celeriac.asleep("none", 0)
+        return fetched.result()
+
+    result = load.delay()
+    shop.drain()
+    assert shop.ran == ["fetched", "blocking", 1, 2, -1, -2]
+    assert result.get(timeout=60) == "fetched"
+
+
+def test_many_and_large_values_survive_and_then_expire(shop, monkeypatch, eventually):
+    monkeypatch.setattr(run, "KEPT_AFTER_RETURN", timedelta(milliseconds=2))
+
+    @shop.task
+    def load():
+        values = [celeriac.step(str(n), lambda n=n: "x" * 100 * shop.note(n)) for n in range(30)]
+        values.append(celeriac.step("large", lambda: "x" * 200_000))
+        celeriac.sleep("settle", "1h")
+        return sum(map(len, values))
+
+    result = load.delay()
+    shop.drain()
+    assert len(shop.documents()) > 5
+    shop.wake()
+    shop.drain()
+    assert result.get(timeout=60) == 243_500
+    assert shop.ran == list(range(30))
+    eventually(lambda: shop.documents() == [])
+
+
+@on_one_store
+def test_a_task_without_steps_makes_no_request_and_a_step_makes_one_write(shop, monkeypatch):
+    @shop.task
+    def work(steps):
+        for number in range(steps):
+            celeriac.step(str(number), int)
+
+    calls: Counter[str] = Counter()
+    store = shop.flow.store
+    for name in ("load_documents", "compare_and_swap"):
+        method = getattr(store, name)
+        monkeypatch.setattr(
+            store, name, lambda *args, name=name, method=method: calls.update([name]) or method(*args)
+        )
+    work.delay(0)
+    shop.drain()
+    assert not calls
+    work.delay(20)
+    shop.drain()
+    assert calls == {"load_documents": 1, "compare_and_swap": 22}
+
+
+@on_one_store
+def test_progress_shows_steps_cursors_and_sleeps(shop):
+    @shop.task
+    def load():
+        celeriac.step("download", str)
+        for row in celeriac.each("rows", lambda after: "abc", cursor=str, total=3):
+            if row == "c":
+                celeriac.sleep("settle", "1h")
+
+    result = load.delay()
+    shop.drain()
+    progress = shop.progress(result)
+    assert (progress.task, progress.state, progress.cause, progress.runs) == ("load", "suspended", "sleep", 1)
+    download, rows, settle = progress.steps
+    assert download.finished_at >= download.started_at
+    assert (rows.kind, rows.cursor, rows.done, rows.total, rows.finished_at) == ("each", "'b'", 2, 3, None)
+    assert settle.wake_at == pytest.approx(settle.started_at + 3600)
+
+
+@on_one_store
+def test_a_retry_continues_at_the_item_that_failed_with_the_same_key(shop):
+    keys = set()
+
+    @shop.task(bind=True, policy=Policy(retry=Retry(limit=1, backoff=timedelta(0))))
+    def load(self):
+        keys.add(celeriac.step_key("charge"))
+        for row in celeriac.each("rows", range(4)):
+            if shop.note(row) == 2 and not self.request.retries:
+                raise OSError
+
+    load.delay()
+    shop.drain()
+    assert (shop.ran, len(keys)) == ([0, 1, 2, 2, 3], 1)
+    load.delay()
+    shop.drain()
+    assert len(keys) == 2
+
+
+@on_one_store
+def test_a_drain_suspends_even_a_task_that_catches_everything(shop, stop_worker):
+    @shop.task
+    def load(rows):
+        with suppress(BaseException):
+            celeriac.step("first", lambda: (shop.note(rows.pop()), stop_worker()))
+        with suppress(BaseException):
+            celeriac.step("second", shop.note, "second")
+        return rows
+
+    result = load.apply_async(([1],), expires=3600)
+    shop.deliver()
+    assert (shop.ran, result.state, shop.progress(result).cause) == ([1], "PENDING", "shutdown")
+    stop_worker(False)
+    assert shop.deliver().headers["expires"] is None
+    assert (shop.ran, result.get(timeout=60)) == ([1, "second"], [1])
+
+
+@on_one_store
+def test_a_pause_parks_a_running_task_until_it_is_resumed(shop):
+    pauses = PauseAndOverrideStore("shop", shop.flow.store)
+
+    @shop.task
+    def load():
+        celeriac.step("first", lambda: [pauses.pause("task:load"), shop.flow.steering.refresh()])
+        celeriac.step("second", shop.note, "second")
+
+    result = load.delay()
+    assert (shop.drain(), shop.ran, shop.flow.is_task_blocked(result.id)) == (1, [], True)
+    pauses.resume("task:load")
+    shop.flow.release_paused_tasks("task:load")
+    shop.drain()
+    assert (shop.ran, result.state) == (["second"], "SUCCESS")
+
+
+def test_a_revoked_task_stops_at_its_next_checkpoint(shop):
+    @shop.task(bind=True)
+    def load(self):
+        celeriac.step("secret", lambda: "s3cret" * 1000)
+        celeriac.step("next", int)
+        celeriac.step("revoke", lambda: shop.app.control.revoke(self.request.id))
+        shop.note("continued")
+
+    result = load.delay()
+    assert (shop.drain(), shop.ran, result.state, shop.progress(result)) == (1, [], "REVOKED", None)
+    assert not any(b"s3cret" in document for document in shop.documents())
+
+
+@on_one_store
+def test_a_run_that_was_overtaken_stores_nothing_and_stops(shop):
+    @shop.task
+    def load():
+        def stall():
+            if len(shop.ran) == 1:
+                shop.send_copy(first)
+                shop.drain()
+                return "stale"
+            return "fresh"
+
+        value = celeriac.step("slow", lambda: shop.note("slow") and stall())
+        celeriac.sleep("settle", "1h")
+        return shop.note(value)
+
+    result, first = load.delay(), shop.fetch()
+    shop.deliver(first)
+    shop.send_copy(first)
+    assert shop.drain() == 1
+    shop.wake()
+    assert shop.drain() == 1
+    assert (shop.ran, result.get(timeout=60)) == (["slow", "slow", "fresh"], "fresh")
+
+
+@on_one_store
+def test_a_redelivery_after_the_return_runs_no_step_again(shop):
+    @shop.task
+    def load():
+        return celeriac.step("charge", shop.note, "charged")
+
+    result, message = load.delay(), shop.fetch()
+    message.ack_log_error = lambda *_, **__: message.requeue() if len(shop.ran) == 1 else None
+    shop.deliver(message)
+    assert shop.drain() == 1
+    assert (shop.ran, result.get(timeout=60)) == (["charged"], "charged")
+
+
+@on_one_store
+@pytest.mark.parametrize(
+    ("crashes_per_step", "state"), [([1] * 6, "SUCCESS"), ([2, 2, 2], "SUCCESS"), ([1, 9], "FAILURE")]
+)
+def test_only_crashes_without_progress_make_a_dead_letter(shop, crashes_per_step, state):
+    def crash(number):
+        shop.note(number)
+        if shop.ran.count(number) <= crashes_per_step[number]:
+            raise MemoryError
+
+    @shop.task
+    def load():
+        for number in range(len(crashes_per_step)):
+            celeriac.step(str(number), crash, number)
+
+    result = load.delay()
+    shop.drain()
+    assert result.state == state
+    assert shop.ran.count(1) == min(crashes_per_step[1] + 1, 3)
+
+
+@on_one_store
+def test_a_redelivered_task_that_has_checkpoints_does_not_expire(shop, monkeypatch):
+    @shop.task
+    def load():
+        celeriac.step("first", int)
+        if not shop.ran:
+            raise Reject(shop.note("requeued"), requeue=True)
+
+    result = load.apply_async(expires=3600)
+    shop.deliver()
+    message = shop.fetch()
+    message.headers["expires"] = "2020-01-01T00:00:00+00:00"
+    shop.deliver(message)
+    shop.drain()
+    assert result.state == "SUCCESS"
+
+
+@pytest.fixture
+def failed(shop: Shop) -> Any:
+    """A dead letter that has stopped in the loop after its steps "a" and "b"."""
+
+    @shop.task(bind=True)
+    def load(self, text):
+        for name in "ab":
+            celeriac.step(name, lambda name=name: shop.note(name) + "x" * 5000)
+        for row in celeriac.each("rows", range(3)):
+            if row == 1 and "celeriac-replay" not in (self.request.headers or {}):
+                raise ValueError(text)
+            shop.note(row)
+
+    result = load.delay("old")
+    shop.drain()
+    shop.ran.clear()
+    return result
+
+
+@on_one_store
+@pytest.mark.parametrize(
+    ("options", "ran"),
+    [
+        ({}, [1, 2]),
+        ({"from_step": "rows"}, [0, 1, 2]),
+        ({"from_step": "b"}, ["b", 0, 1, 2]),
+        ({"from_step": START}, ["a", "b", 0, 1, 2]),
+        ({"change": CallEdit(args=["new"])}, ["a", "b", 0, 1, 2]),
+    ],
+)
+def test_a_replay_continues_unless_it_is_rewound_or_edited(shop, failed, interrupting, options, ran):
+    assert shop.letters.replay([shop.letter()], **options).failed == ()
+    shop.drain()
+    assert (shop.ran, failed.state, shop.progress(failed)) == (ran, "SUCCESS", None)
+
+
+def test_a_dead_letter_keeps_its_checkpoints_until_it_is_discarded(shop, failed, eventually):
+    [refusal] = shop.letters.replay([shop.letter()], from_step="c").failed
+    assert "LETTER-040" in refusal.error
+    assert "known: a, b, rows" in refusal.error
+    assert shop.progress(failed).state == "failed"
+    shop.letters.discard([shop.letter()])
+    eventually(lambda: shop.documents() == [])
+
+
+@on_one_store
+def test_a_failure_without_a_dead_letter_ends_the_checkpoints(shop):
+    @shop.task(throws=(KeyError,))
+    def load():
+        celeriac.step("first", int)
+        raise KeyError
+
+    result = load.delay()
+    shop.drain()
+    assert (result.state, shop.progress(result)) == ("FAILURE", None)
+
+
+@on_one_store
+def test_a_reused_id_and_a_replacement_start_afresh(shop):
+    @shop.task(bind=True)
+    def load(self, replaces=False):
+        celeriac.step("first", shop.note, "first")
+        celeriac.sleep("settle", "1h")
+        if replaces and not self.request.replaced_task_nesting:
+            return self.replace(load.s(True))
+        return shop.note("end")
+
+    for _ in range(2):
+        load.apply_async(task_id="nightly")
+        shop.drain()
+    shop.wake()
+    shop.drain()
+    assert shop.ran == ["first", "first", "end", "end"]
+    shop.ran.clear()
+    load.apply_async((True,), task_id="nightly")
+    for _ in range(3):
+        shop.drain()
+        shop.wake()
+    assert shop.ran == ["first", "first", "end"]
+
+
+@on_one_store
+def test_a_suspension_does_not_notify_a_chain_a_chord_or_a_dependent(shop, eventually):
+    @shop.task
+    def load(value):
+        celeriac.sleep("settle", "1h")
+        return value
+
+    @shop.task
+    def note(value):
+        return shop.note(value)
+
+    chord([load.s(1), load.s(2)], note.s()).delay()
+    (load.s("chained") | note.s()).delay()
+    note.apply_async(("dependent",), after=load.delay(3))
+    shop.drain()
+    assert shop.ran == []
+    shop.wake()
+    eventually(lambda: shop.drain() >= 0 and len(shop.ran) == 3)
+    assert sorted(map(str, shop.ran)) == ["[1, 2]", "chained", "dependent"]
+
+
+@on_one_store
+@pytest.mark.parametrize(("concurrency", "started"), [(1, [0]), (2, [0, 1, 2])])
+def test_a_sleeping_task_keeps_its_claim_and_only_a_sole_permit(shop, concurrency, started, eventually):
+    @shop.task(policy=Policy(concurrency=concurrency, unique=Unique()))
+    def load(number):
+        celeriac.step("start", shop.note, number)
+        celeriac.sleep("settle", "1h")
+
+    results = [load.delay(number) for number in range(3)]
+    shop.drain()
+    assert shop.ran == started
+    assert load.delay(0).id == results[0].id
+    eventually(lambda: [shop.wake(), shop.drain()] and all(result.successful() for result in results))
+    assert shop.ran == [0, 1, 2]
+
+
+@on_one_store
+def test_a_task_waits_for_the_store_and_survives_a_lost_reply(shop, monkeypatch):
+    @shop.task
+    def load():
+        return [celeriac.step(name, shop.note, name) for name in "ab"]
+
+    write, replies = shop.flow.store.compare_and_swap, iter([False, True, False, True, False])
+
+    def write_and_lose_reply(*arguments):
+        version = write(*arguments)
+        if not next(replies, True):
+            raise CoordinationUnavailable("COORD-003", "the reply was lost")
+        return version
+
+    monkeypatch.setattr(shop.flow.store, "compare_and_swap", write_and_lose_reply)
+    result = load.delay()
+    assert (shop.drain(), shop.ran, result.get(timeout=60)) == (1, ["a", "b"], ["a", "b"])
+
+
+@on_one_store
+def test_values_and_cursors_are_encrypted_like_arguments(tmp_path, coordination_url, interrupting):
+    with closing(Shop(tmp_path, coordination_url, security=Security(encrypt=True, keys=new_key()))) as shop:
+
+        @shop.task
+        def load():
+            value = celeriac.step("token", lambda: "s3cret")
+            for _ in celeriac.each("rows", lambda after: [] if after else ["s3cret"], cursor=str):
+                pass
+            return value == "s3cret"
+
+        result = load.delay()
+        shop.deliver()
+        shop.deliver()
+        assert shop.progress(result).steps[1].cursor == "(sealed)"
+        assert not any(b"s3cret" in document for document in shop.documents())
+        shop.drain()
+        assert result.get(timeout=60) is True
+
+
+@on_one_store
+def test_checkpoints_are_copied_to_another_store_once(shop, failed, tmp_path, eventually):
+    with closing(FlowContext(Plan(name="shop", folder=tmp_path, coordination="sqlite:///new.db"))) as target:
+        copy_journals(shop.flow.context, target)
+        assert read_progress(target, failed.id) == shop.progress(failed)
+        store = journal.JournalStore(target)
+        store.delete(next(store.all_slots()))
+        eventually(lambda: not list(store.all_slots()))
+        copy_journals(shop.flow.context, target)
+        assert read_progress(target, failed.id) is None
+
+
+async def coroutine_function() -> None: ...
+
+
+MISUSES = {
+    "repeated name": ("TASK-020", lambda: [celeriac.step("a", int) for _ in range(2)]),
+    "unserializable": ("TASK-021", lambda: celeriac.step("a", object)),
+    "unserializable cursor": (
+        "TASK-021",
+        lambda: list(celeriac.each("a", lambda _: [object()], cursor=lambda x: x)),
+    ),
+    "large": ("TASK-022", lambda: celeriac.step("a", lambda: "x" * 300_000)),
+    "many": ("TASK-024", lambda: [celeriac.step(str(number), int) for number in range(4)]),
+    "large in total": ("TASK-024", lambda: [celeriac.step(name, lambda: "x" * 600) for name in "ab"]),
+    "no name": ("TASK-026", lambda: celeriac.step(int, int)),
+    "called too early": ("TASK-026", lambda: celeriac.step("a", 3)),
+    "coroutine": ("TASK-026", lambda: celeriac.step("a", coroutine_function)),
+    "no cursor": ("TASK-026", lambda: celeriac.each("a", lambda after: [])),
+    "set": ("TASK-026", lambda: celeriac.each("a", {1})),
+    "cursor of None": ("TASK-026", lambda: list(celeriac.each("a", lambda _: [None], cursor=lambda x: x))),
+    "duration": ("TASK-026", lambda: celeriac.sleep("a", "soon")),
+}
+
+
+@on_one_store
+def test_misuse_fails_with_a_code_and_is_not_retried(shop, monkeypatch):
+    monkeypatch.setattr(run, "MAX_STEPS", 3)
+    monkeypatch.setattr(run, "MAX_TOTAL_BYTES", 1000)
+
+    @shop.task(policy=Policy(retry=Retry(limit=3, backoff=timedelta(0))))
+    def misuse(name):
+        try:
+            MISUSES[name][1]()
+        except StepError as error:
+            shop.note(error.code)
+            raise
+
+    for name in MISUSES:
+        misuse.delay(name)
+    shop.drain()
+    assert shop.ran == [code for code, _ in MISUSES.values()]
+
+
+@on_one_store
+def test_a_checkpoint_inside_a_transaction_is_refused(shop, monkeypatch):
+    is_open = [False]
+    monkeypatch.setattr(api, "TRANSACTION_CHECKS", [lambda: is_open[0]])
+
+    @shop.task
+    def load():
+        for _ in celeriac.each("rows", range(2)):
+            is_open[0] = True
+
+    result = load.delay()
+    shop.drain()
+    assert "TASK-025" in str(result.result)
+    assert shop.progress(result).steps == ()
+
+
+@on_one_store
+def test_outside_a_worker_the_functions_only_run_the_code(shop, monkeypatch):
+    slept: list[float] = []
+    monkeypatch.setattr(time, "sleep", slept.append)
+
+    @shop.task
+    def load():
+        celeriac.sleep("settle", "1h")
+        rows = list(celeriac.each("rows", lambda after: [after, 1], cursor=str))
+        return [celeriac.step("same", tuple, rows) for _ in range(2)]
+
+    assert load() == load.apply().get() == [(None, 1), (None, 1)]
+    assert max(slept) == 3600
+    assert slept.count(3600) == 1
+    monkeypatch.undo()
+    assert shop.documents() == []

@@ -1,0 +1,146 @@
+"""Resumable tasks on real workers: deploys, kills and cancellation, on each broker and executor."""
+
+from __future__ import annotations
+
+import signal
+from collections.abc import Iterator
+
+import pytest
+from celery import Celery
+
+import celeriac
+from celeriac.flow import get_flow_control
+from celeriac.steps import read_progress
+from servers.project import Project
+
+PLAN = """\
+[celeriac]
+name = "shop"
+imports = ["shop_tasks"]
+broker = "{broker}"
+results = "{results}"
+coordination = "{coordination}"
+
+[queues.default]
+
+[pools.web]
+queues = ["default"]
+executor = "{executor}"
+concurrency = {concurrency}
+"""
+
+TASKS = """\
+import asyncio, itertools, os, signal, time
+from celery import shared_task
+import celeriac
+
+def note(what):
+    with open("runs", "a") as runs:
+        runs.write(f"{what}\\n")
+    return what
+
+def rows(after):
+    return itertools.takewhile(lambda _: not os.path.exists("end"), itertools.count((after or 0) + 1))
+
+@shared_task(name="shop.load", bind=True)
+def load(self):
+    celeriac.step("download", note, "download")
+    for row in celeriac.each("rows", rows, cursor=int):
+        note(row)
+        time.sleep(0.02)
+    celeriac.sleep("settle", "200ms")
+    return self.request.retries
+
+@shared_task(name="shop.aload", bind=True)
+async def aload(self):
+    await celeriac.astep("download", note, "download")
+    async for row in celeriac.aeach("rows", rows, cursor=int):
+        note(row)
+        await asyncio.sleep(0.02)
+    await celeriac.asleep("settle", "200ms")
+    return self.request.retries
+
+def die_once(number):
+    note(number)
+    if not os.path.exists(f"died-{number}"):
+        open(f"died-{number}", "w").close()
+        os.kill(os.getpid(), signal.SIGKILL)
+
+@shared_task(name="shop.fragile")
+def fragile():
+    for number in range(4):
+        celeriac.step(str(number), die_once, number)
+    return "done"
+"""
+
+
+@pytest.fixture
+def start(project) -> Iterator:
+    """Create the project, and return it with an app that can send its tasks."""
+    apps = []
+
+    def create(stores: dict[str, str], executor: str | None = None) -> tuple[Project, Celery]:
+        settings = stores | {"executor": executor or stores["executor"]}
+        shop = project(plan=PLAN.format(**settings, concurrency=1), tasks=TASKS)
+        apps.append(celeriac.adopt(Celery("shop", set_as_current=False), shop.folder / "celeriac.toml"))
+        return shop, apps[-1]
+
+    yield create
+    for app in apps:
+        get_flow_control(app).context.close()
+        app.close()
+
+
+def runs(shop: Project) -> list[str]:
+    path = shop.folder / "runs"
+    return path.read_text().splitlines() if path.exists() else []
+
+
+def assert_deploy_continues(shop: Project, app: Celery, task: str, eventually) -> None:
+    worker, result = shop.start_celeriac("worker", "web"), app.send_task(task)
+    eventually(lambda: len(runs(shop)) > 2, within=60)
+    # The loop never ends by itself, so the worker can only exit by suspending it.
+    assert worker.stop() == 0, worker.log
+    stopped_at, progress = len(runs(shop)), read_progress(get_flow_control(app).context, result.id)
+    assert (progress.cause, progress.steps[1].done) == ("shutdown", stopped_at - 1)
+    shop.start_celeriac("worker", "web")
+    eventually(lambda: len(runs(shop)) > stopped_at, within=60)
+    shop.write("end", "")
+    assert result.get(timeout=60) == 0
+    assert runs(shop) == ["download", *map(str, range(1, len(runs(shop))))]
+
+
+@pytest.mark.full(except_for=["sqlite"])
+def test_another_worker_continues_after_a_deploy(start, stores, eventually):
+    assert_deploy_continues(*start(stores), "shop.load", eventually)
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("stores", ["sqlite"], indirect=True)
+@pytest.mark.parametrize(
+    "executor", ["solo", "threads", "gevent", "eventlet", "asyncio", "processes", "prefork"]
+)
+@pytest.mark.parametrize("task", ["shop.load", "shop.aload"])
+def test_every_executor_learns_of_a_drain(start, stores, executor, task, eventually):
+    assert_deploy_continues(*start(stores, executor), task, eventually)
+
+
+@pytest.mark.full
+def test_more_kills_than_the_plan_allows_do_not_stop_a_task_that_progresses(start, stores):
+    shop, app = start(stores, "processes" if stores["executor"] == "threads" else None)
+    shop.start_celeriac("worker", "web")
+    assert app.send_task("shop.fragile").get(timeout=120) == "done"
+    assert runs(shop) == list("00112233")
+
+
+@pytest.mark.full(except_for=["redis"])
+def test_a_task_on_a_thread_can_be_cancelled(start, stores, eventually):
+    shop, app = start(stores, "threads")
+    worker, result = shop.start_celeriac("worker", "web"), app.send_task("shop.load")
+    eventually(lambda: len(runs(shop)) > 2, within=60)
+    assert shop.celeriac("cancel", result.id).returncode == 0
+    worker.wait_for_log("has stopped at a checkpoint, because it was cancelled")
+    eventually(lambda: result.state == "REVOKED", within=60)
+    assert read_progress(get_flow_control(app).context, result.id) is None
+    worker.signal(signal.SIGTERM)
+    assert worker.wait() == 0
