@@ -8,6 +8,7 @@ A release names its run, so one that is repeated or arrives late cannot free the
 
 from __future__ import annotations
 
+import time
 from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -27,6 +28,8 @@ from celeriac.system.forks import ProcessLocal
 from celeriac.system.loops import BackgroundLoop
 
 _FIRST_RETRY_S, _LONGEST_RETRY_S = 0.1, 2.0
+#: By then a permit or a reservation has expired, and the sweeper removes it.
+_GIVE_UP_S = 120.0
 _IDLE_S = 3600.0
 #: Only the first requests of an outage are likely to have reached the store.
 _MAX_IN_DOUBT = 100
@@ -37,7 +40,7 @@ class _Unreleased:
 
     def __init__(self) -> None:
         self.batch: deque[Permit] = deque()
-        self.failed: deque[Callable[[], None]] = deque()
+        self.failed: deque[tuple[Callable[[], None], float]] = deque()
         self.backoff = Backoff(_FIRST_RETRY_S, _LONGEST_RETRY_S)
 
 
@@ -92,16 +95,18 @@ class PermitReleaser:
         self._dispatcher.publish_released_tasks(handoffs)
 
     def retry_later(self, release: Callable[[], None]) -> None:
-        """Call `release` in the background until it no longer raises `CoordinationError`."""
-        self._unreleased.get().failed.append(release)
+        """Call `release` in the background until it no longer raises `CoordinationError`, or is too late."""
+        self._unreleased.get().failed.append((release, time.monotonic() + _GIVE_UP_S))
         self._loop.start()
         self._loop.wake()
 
     def _retry(self) -> float:
         unreleased = self._unreleased.get()
         while unreleased.failed:
+            release, give_up_at = unreleased.failed[0]
             try:
-                unreleased.failed[0]()
+                if time.monotonic() < give_up_at:
+                    release()
             except CoordinationError:
                 unreleased.failed.rotate(-1)  # One that the store refuses must not hold up the others.
                 return unreleased.backoff.next_delay_s()

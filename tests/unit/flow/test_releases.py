@@ -81,12 +81,14 @@ def buffer(monkeypatch: pytest.MonkeyPatch) -> ResultBuffer:
 def count_calls(monkeypatch: pytest.MonkeyPatch, owner: type, *names: str) -> Counter[str]:
     def counting(name: str, method: Callable[..., Any]) -> Callable[..., Any]:
         def call(*args: Any, **kwargs: Any) -> Any:
-            calls[name] += 1
+            if threading.get_ident() == thread_id:  # Other tests may have left background loops.
+                calls[name] += 1
             return method(*args, **kwargs)
 
         return call
 
     calls: Counter[str] = Counter()
+    thread_id = threading.get_ident()
     for name in names:
         monkeypatch.setattr(owner, name, counting(name, getattr(owner, name)))
     return calls
