@@ -108,6 +108,11 @@ class Channel(LeasingChannel, PublishingChannel):
     def active_queues(self) -> list[str]:
         return self.consumed_queue_names
 
+    def basic_consume(self, queue: str, *args: Any, **kwargs: Any) -> None:
+        super().basic_consume(queue, *args, **kwargs)
+        # Until it had this consumer, the queue could be deleted with the lease of its previous one.
+        self._redeclare_if_auto_delete(queue)
+
     def _fetch_one(self, queue: str, *, no_ack: bool) -> FetchedRow | None:
         owner, now = 0 if no_ack else self.lease.number, self.connection.clock.wall()
         with self.store.write_transaction() as db:

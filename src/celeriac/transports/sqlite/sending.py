@@ -30,6 +30,7 @@ class PublishingChannel(SqlChannel):
         self.store: BrokerFileConnection = connection.store
         self._sender = MessageWriter(self.store, connection.clock, connection.room_patience_s)
         self._declared: set[tuple[Any, ...]] = set()
+        self._auto_delete_queues: dict[str, dict[str, Any]] = {}
 
     # Declaring.
 
@@ -61,12 +62,23 @@ class PublishingChannel(SqlChannel):
             "when_full": bounds.get("when_full", "reject" if "x-max-length" in arguments else "block"),
             **self._queue_expiry_columns(kwargs),
         }
+        if declared["auto_delete"]:
+            self._auto_delete_queues[queue] = declared
         if declared["unused_ttl_s"] is not None:
             # The queue may have expired with its bindings, and declaring it again restarts its expiry.
             self._declared -= {entry for entry in self._declared if queue in (entry[1], entry[-1])}
         if self._record_declaration_if_new("queue", queue, *declared.values()):
             with self.store.write_transaction() as db:
                 queues.declare_queue(db, queue, now=self.connection.clock.wall(), **declared)
+
+    def _redeclare_if_auto_delete(self, queue: str) -> None:
+        if (declared := self._auto_delete_queues.pop(queue, None)) is None:
+            return
+        with self.store.write_transaction() as db:
+            queues.declare_queue(db, queue, now=self.connection.clock.wall(), **declared)
+            for kind, *binding in tuple(self._declared):
+                if kind == "binding" and binding[-1] == queue:
+                    queues.bind(db, binding[0], binding[1] or "", queue)
 
     def _has_queue(self, queue: str, **kwargs: Any) -> bool:
         with self.store.read_connection() as db:
@@ -106,6 +118,7 @@ class PublishingChannel(SqlChannel):
             ):
                 return
             queues.delete_queue(db, queue)
+        self._auto_delete_queues.pop(queue, None)
         self._declared.clear()
 
     def list_bindings(self) -> list[tuple[str, str, str]]:

@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import json
+import subprocess
+import sys
 from collections.abc import Callable
 from typing import Any
 
 import pytest
+from kombu import Connection, Exchange, Queue
 
 from servers.project import Project, Running
 
@@ -114,3 +117,25 @@ def test_purge_empties_the_queues(shop: Project) -> None:
         shop.celeriac("send", "shop.nap", "0").check_returncode()
     assert "3 messages" in celery(shop, "purge", "-f")
     assert {queue["ready"] for queue in json.loads(shop.celeriac("queues", "--json").stdout)["queues"]} == {0}
+
+
+KILLED_CONSUMER = """
+import os, sys, celeriac
+from kombu import Connection, Exchange, Queue
+connection = Connection(sys.argv[1])
+connection.Consumer([Queue("mailbox", Exchange("control", type="fanout"), auto_delete=True)]).consume()
+os._exit(0)
+"""
+
+
+def test_mailbox_survives_the_reaping_of_its_previous_consumer(tmp_path) -> None:
+    url, commands = f"sqlite:///{tmp_path}/broker.db", []
+    mailbox = Queue("mailbox", Exchange("control", type="fanout"), auto_delete=True)
+    subprocess.run([sys.executable, "-c", KILLED_CONSUMER, url], check=True, timeout=120)
+    with Connection(url) as connection:
+        connection.Consumer(
+            [mailbox], callbacks=[lambda body, _: commands.append(body)], no_ack=True
+        ).consume()
+        connection.Producer().publish("ping", exchange=mailbox.exchange)
+        connection.drain_events(timeout=60)
+    assert commands == ["ping"]
