@@ -195,14 +195,27 @@ class FlowAdmission:
         # The helper thread gets copies, because it may still be changing them after a timeout.
         copies = [message.copy() for message in messages]
         full = self._full_limits if time.monotonic() < self._full_until else ()
+        was_skipping = self._runner.is_skipping
         try:
             routing = self._run_before_publishing(reserve_in_store, delivery.give_up_at, len(messages))
         except CoordinationError as error:
             _report_outage(messages, error)
-            return ReadyAndBlockedMessages(list(messages))
+            self._publish_without_reservations(messages, delivery, is_in_doubt=not was_skipping)
+            return ReadyAndBlockedMessages()
         for message, copy in zip(messages, copies, strict=True):
             message.headers.update(copy.headers)
         return routing
+
+    def _publish_without_reservations(
+        self, messages: Sequence[TaskMessage], delivery: Delivery, *, is_in_doubt: bool
+    ) -> None:
+        try:
+            delivery.publish(messages)
+        except Exception:
+            # Perhaps only the store's reply was lost. No worker will use those reservations, so `release` cancels them.
+            for message in delivery.unsent(messages) if is_in_doubt else ():
+                self._dispatcher.assume_reserved(message)
+            raise
 
     def _park(self, routing: ReadyAndBlockedMessages, delivery: Delivery) -> None:
         messages = [message for message, _ in routing.blocked]

@@ -120,6 +120,13 @@ class PermitDispatcher:
             [BlockedMessage(messages[index], blocked_at[index]) for index in sorted(blocked_at)],
         )
 
+    def assume_reserved(self, message: TaskMessage) -> None:
+        """Name every concurrency limit of a message as one in which it may have a reservation."""
+        if message.key is not None:
+            policy = self._context.policy_for_task(message.name)
+            for limit in self._rules.concurrency_limits_for(policy, message.name, message.key):
+                _add_reservation_to_headers(message, limit.name)
+
     def park_blocked_messages(
         self, blocked: Sequence[BlockedMessage], *, is_new: bool
     ) -> list[ParkedMessage]:

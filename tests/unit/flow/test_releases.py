@@ -139,6 +139,22 @@ def test_the_reservation_of_a_refused_send_is_cancelled_after_the_outage(
     eventually(lambda: limited.usage() == (0, 0, 0))
 
 
+def test_a_refused_send_cancels_a_reservation_whose_reply_was_lost(
+    make: Make, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    limited, reserve = make(Policy(concurrency=1)), SqlPermitStore.reserve_permits
+
+    def lose_reply(*args: Any) -> None:
+        assert reserve(*args) == [True]
+        raise OUTAGE
+
+    monkeypatch.setattr(SqlPermitStore, "reserve_permits", lose_reply)
+    monkeypatch.setattr(Delivery, "publish", Mock(side_effect=NotSent("SEND-001", "the broker is down")))
+    with pytest.raises(NotSent):
+        limited.send(1)
+    eventually(lambda: limited.usage() == (0, 0, 0))
+
+
 def test_tasks_that_finish_together_share_one_release_and_one_confirmation(
     make: Make, buffer: ResultBuffer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
