@@ -17,6 +17,7 @@ from simulation.scenario import (
     FAULTS,
     FEATURES,
     FIRST_SEED_WITH_SENDERS,
+    FIRST_SEED_WITH_STEPS,
     HAND_OFF_FAULTS,
     PAIRS,
     Act,
@@ -134,6 +135,16 @@ def test_every_sender_keeps_the_guarantees(simulate):
     names = [f"{pair}/every sender" for pair in policies]
     seeds = range(FIRST_SEED_WITH_SENDERS, FIRST_SEED_WITH_SENDERS + 4)
     assert_no_violations("redis", simulate("redis", *names, *seeds))
+
+
+def test_resumable_calls_keep_the_guarantees(simulate):
+    assert_no_violations("redis", simulate("redis", *range(FIRST_SEED_WITH_STEPS, FIRST_SEED_WITH_STEPS + 4)))
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("store", STORES)
+def test_a_fault_at_a_checkpoint_keeps_the_guarantees(simulate, store):
+    assert_no_violations(store, faults_at_hand_offs(simulate, store, "steps", is_exhaustive=False))
 
 
 def test_a_seed_always_gives_the_same_history(simulate):

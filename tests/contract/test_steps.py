@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import sys
 import time
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import closing, suppress
 from datetime import timedelta
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -17,6 +19,8 @@ from celery.exceptions import Reject
 
 import celeriac
 from celeriac import Plan, Policy, Retry, Unique
+from celeriac.app.pending import PendingTasks
+from celeriac.control import cancelling
 from celeriac.control.letters import DeadLetterService
 from celeriac.deadletters.edit import CallEdit
 from celeriac.errors import CoordinationUnavailable, StepError
@@ -334,6 +338,41 @@ def test_a_run_that_was_overtaken_stores_nothing_and_stops(shop):
 
 
 @on_one_store
+def test_a_task_whose_checkpoints_are_lost_starts_again(shop, eventually):
+    def lose_once():
+        if len(shop.ran) == 1:
+            store = journal.JournalStore(shop.flow.context)
+            slot = next(store.all_slots())
+            store.write(slot, slot.head, timedelta(milliseconds=1))
+            eventually(lambda: shop.documents() == [])
+
+    @shop.task
+    def load():
+        celeriac.step("first", shop.note, "first")
+        celeriac.step("second", lose_once)
+
+    result = load.delay()
+    shop.drain()
+    assert (shop.ran, result.state) == (["first", "first"], "SUCCESS")
+
+
+@on_one_store
+def test_cancel_reaches_a_sleeping_task_on_a_broker_that_cannot_remove_it(shop, monkeypatch):
+    @shop.task
+    def load():
+        celeriac.sleep("settle", "1h")
+        shop.note("woke")
+
+    result = load.delay()
+    shop.drain()
+    monkeypatch.setattr(cancelling, "supports_remote_control", lambda app: False)
+    monkeypatch.setattr(PendingTasks, "remove", lambda *_: SimpleNamespace(ids=(), gaps=()))
+    assert cancelling.cancel(shop.plan, shop.app, [result.id]).told == (result.id,)
+    shop.wake()
+    assert (shop.drain(), shop.ran, result.state) == (1, [], "REVOKED")
+
+
+@on_one_store
 def test_a_redelivery_after_the_return_runs_no_step_again(shop):
     @shop.task
     def load():
@@ -627,3 +666,23 @@ def test_outside_a_worker_the_functions_only_run_the_code(shop, monkeypatch):
     assert slept.count(3600) == 1
     monkeypatch.undo()
     assert shop.documents() == []
+
+
+def test_django_reports_an_open_transaction(project):
+    script = """
+from django.conf import settings
+from django.db import transaction
+import celeriac.integrations.django.task
+from celeriac.steps.api import TRANSACTION_CHECKS
+
+def is_open():
+    return any(check() for check in TRANSACTION_CHECKS)
+
+unconfigured = is_open()
+settings.configure(DATABASES={"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"}})
+with transaction.atomic():
+    inside = is_open()
+print(unconfigured, inside, is_open())
+"""
+    done = project().run(sys.executable, "-c", script)
+    assert done.stdout == "False True False\n", done.stderr

@@ -27,7 +27,7 @@ from servers.waiting import eventually
 LEASE_S = 6
 #: How long the test waits for anything. The promise of 30 s is measured, and `make timing` and the soak enforce it.
 PATIENCE_S = 150
-KINDS_OF_CALL = ("plain", "awaited", "delayed", "limited", "outbox")
+KINDS_OF_CALL = ("plain", "awaited", "delayed", "limited", "resumable", "outbox")
 COMMANDS = {
     "worker-a": ("celeriac", "worker", "all"),
     "worker-b": ("celeriac", "worker", "all", "--replica", "2"),

@@ -51,6 +51,21 @@ def limited(call: str) -> None:
         note("ran", call)
 
 
+@signals.task_prerun.connect
+def remember_start(task: Any, **_: Any) -> None:
+    task.request.began_at = time.monotonic()
+
+
+@shared_task(name="resumable", bind=True)
+def resumable(self, call: str) -> None:
+    celeriac.step("first", note, "stepped", call, since=self.request.began_at)
+    note("stored", call)
+    for item in celeriac.each("items", range(3)):
+        note("item", call, item=item)
+    celeriac.sleep("settle", "500ms")
+    note("ran", call)
+
+
 @shared_task(name="tick", bind=True)
 def tick(self) -> None:
     note("ticked", self.request.id)
@@ -104,6 +119,7 @@ def run_web_process() -> None:
         "awaited": (0.6, plain.delay),
         "delayed": (2.0, lambda call: plain.apply_async((call,), countdown=1)),
         "limited": (2.0, limited.delay),
+        "resumable": (2.0, resumable.delay),
         "outbox": (2.0, send_through_outbox),
     }
     for kind, (every_s, send) in senders.items():

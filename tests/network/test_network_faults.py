@@ -13,6 +13,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
+from math import inf
 from typing import NamedTuple
 
 import pytest
@@ -148,6 +149,13 @@ def check_guarantees(deployment: Deployment, counts: Mapping[str, int]) -> None:
     assert {name for name, count in counts.items() if count} <= {"accepted", "ran_twice"}, counts
     assert all(event["value"] == event["call"] for event in deployment.history("received"))
     assert {event["error"] for event in deployment.history("gave up")} <= {"TimeoutError"}
+    stored_at = {event["call"]: event["at"] for event in reversed(deployment.history("stored"))}
+    items = {(event["call"], event["item"]) for event in deployment.history("item")}
+    assert {(call, item) for call in deployment.calls("ran") & stored_at.keys() for item in range(3)} <= items
+    # A worker that has lost its task may still be in the step, but one that starts later must find it stored.
+    assert [
+        event for event in deployment.history("stepped") if event["since"] > stored_at.get(event["call"], inf)
+    ] == []
 
 
 def random_rounds(seed: object, names: list[str]) -> Iterator[Round]:

@@ -23,10 +23,12 @@ from celeriac.control.results import read_backend_result
 from celeriac.control.worker_queries import open_remote_control, query_running_and_reserved_tasks
 from celeriac.errors import BrokerError
 from celeriac.events import emit
+from celeriac.flow import get_flow_control
 from celeriac.pending import TaskFilter, TaskLookupResult, UnavailableStore
 from celeriac.plan import Plan
 from celeriac.plan.brokers import capabilities_of, connection_capabilities
 from celeriac.runtime import runtime_of
+from celeriac.steps.ending import cancel_journals
 from celeriac.transports.admin import DELAYED
 from celeriac.units import format_count
 
@@ -156,8 +158,13 @@ def _cancel_tasks_by_id(plan: Plan, app: Celery, pending: PendingTasks, ids: Seq
     remaining = [task_id for task_id in remaining if task_id not in ended]
     # Workers store REVOKED for any id that they are sent, so leave out the ids that are known not to exist.
     held = [task_id for task_id in remaining if _task_may_be_pending(pending.find(task_id), pending)]
+    resumable: list[str] = []
     if held and not supports_remote_control(app):
-        if not withdrawn:
+        # A resumable task learns of it from the coordination store.
+        flow = get_flow_control(app)
+        resumable = cancel_journals(flow.context, held) if flow.coordination_store_exists() else []
+        remaining = [task_id for task_id in remaining if task_id not in resumable]
+        if not (withdrawn or resumable):
             raise unsupported_operation_error(
                 app, "cancel individual tasks", "empty the queue with `celeriac purge`, or let them run"
             )
@@ -176,7 +183,7 @@ def _cancel_tasks_by_id(plan: Plan, app: Celery, pending: PendingTasks, ids: Seq
     return CancelResult(
         withdrawn=withdrawn,
         stopped=tuple(task_id for task_id in gone if task_id not in completed),
-        told=tuple(still_running),
+        told=(*still_running, *resumable),
         ended=(*ended, *completed),
         unknown=tuple(task_id for task_id in remaining if task_id not in held),
         unseen=tuple(map(str, unavailable)) if remaining else (),

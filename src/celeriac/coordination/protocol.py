@@ -110,7 +110,7 @@ class Coordination(Protocol):
         Args:
             key: The document's key.
             version: The version that `load_document` returned, or `ABSENT` to create the document.
-            value: The content, at most 64 KiB.
+            value: The content. It is read and written whole, so it should be small.
             ttl: The time until it expires, or None for no expiry.
             under: Only write if this is the current term of its lease. The check and the write are atomic.
         """

@@ -194,7 +194,26 @@ class SqlCoordination:
         ttl: timedelta | None = None,
         under: LeaseTerm | None = None,
     ) -> int:
-        return self.compare_and_swap_many([ConditionalWrite(key, version, value)], ttl, under)[0]
+        if under is not None or version == ABSENT:
+            return self.compare_and_swap_many([ConditionalWrite(key, version, value)], ttl, under)[0]
+        # One statement compares and writes. This is the cost of each checkpoint of a resumable task.
+        new_version = random_document_version()
+        with self._write_transaction() as connection:
+            now = self._current_time_sql_expression()
+            update = (
+                documents.update()
+                .where(
+                    documents.c.key == key,
+                    documents.c.version == version,
+                    self._unexpired_document_condition(),
+                )
+                .values(
+                    value=value,
+                    version=new_version,
+                    lapses_at=None if ttl is None else now + ttl.total_seconds(),
+                )
+            )
+            return new_version if connection.execute(update).rowcount == 1 else ABSENT
 
     def load_documents(self, keys: Sequence[str]) -> list[VersionedValue | None]:
         query = select(documents.c.key, documents.c.value, documents.c.version)

@@ -17,6 +17,7 @@ from celery.worker.control import Panel
 
 from celeriac.compat.worker import snapshot_request_set
 from celeriac.system.loops import BackgroundLoop
+from celeriac.system.pool_process import SLOT
 
 #: The commands that find and terminate tasks. Others get no reply, so the worker still counts as gone.
 _COMMANDS = ("revoke", "terminate", "revoke_by_stamped_headers", "active", "query_task")
@@ -55,6 +56,7 @@ class DrainingControl(bootsteps.StartStopStep):
 
     def stop(self, worker: Any) -> None:
         """Start listening, because a warm shutdown is about to wait for the pool."""
+        SLOT.set_draining(is_draining=True)
         control = worker.consumer.blueprint.steps.get(Control.name)
         if control in worker.consumer.steps and state.should_terminate is None:
             signals.worker_shutdown.connect(self._stop_listening)

@@ -93,7 +93,7 @@ async def astep(name: str, function: Callable[..., Any], /, *args: Any, **kwargs
 
 
 def _finish_step(steps: ResumableRun, entry: Entry, result: object) -> Any:
-    now = time.time()
+    now = steps.now()
     value = steps.encode(result, entry.name)
     entry = replace(entry, value=value, duration_s=max(now - entry.started_at, 0), finished_at=now)
     received = steps.decode(entry)  # A value that cannot be read back must not be stored.
@@ -276,7 +276,7 @@ class _Loop:
 
     def finish(self) -> None:
         duration_s = time.monotonic() - self._counted_from
-        self._entry = replace(self._entry, value=None, duration_s=duration_s, finished_at=time.time())
+        self._entry = replace(self._entry, value=None, duration_s=duration_s, finished_at=self._steps.now())
         self.store()
         self.reach_checkpoint()
 
@@ -314,7 +314,7 @@ def _sleep(steps: ResumableRun, entry: Entry, duration_s: float) -> None:
     if entry.finished_at is None:
         entry = replace(entry, wake_at=entry.wake_at or entry.started_at + duration_s)
         steps.sleep(entry)
-        now = time.time()
+        now = steps.now()
         steps.store(replace(entry, duration_s=max(now - entry.started_at, 0), finished_at=now))
         steps.reach_checkpoint(entry.name)
 

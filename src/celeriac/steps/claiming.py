@@ -7,7 +7,6 @@ it sends the task again, which also resets the broker's crash count.
 
 from __future__ import annotations
 
-import time
 from typing import Literal, NamedTuple
 from uuid import uuid4
 
@@ -34,14 +33,6 @@ class Delivery(NamedTuple):
     crashes: int = 0
     is_redelivered: bool = False
 
-    @property
-    def may_have_journal(self) -> bool:
-        """Whether an earlier run of the same call may have stored checkpoints."""
-        message = self.message
-        return bool(
-            message.resume or message.is_repeat or message.moves or self.crashes or self.is_redelivered
-        )
-
     def belongs_to(self, head: Head) -> bool:
         """Return whether this is a message of the call that started a journal, and not another with its task id."""
         message, attempt = self.message, Attempt.of(self.message)
@@ -54,13 +45,14 @@ class Delivery(NamedTuple):
                 has_same_arguments or attempt[:2] == head.attempt[:2]
             )
         # A call's first message cannot name the journal, and neither can its dead letter.
-        if not (has_same_arguments and self.may_have_journal and message.name == head.task):
+        is_other_place = None not in (message.place, head.place) and message.place != head.place
+        if not has_same_arguments or message.name != head.task or is_other_place:
             return False
-        if None not in (message.place, head.place) and message.place != head.place:
-            return False
-        if not message.is_repeat and message.sent != head.sent:
-            return False
-        return not head.has_ended or self.is_redelivered or attempt.generation > head.attempt.generation
+        if not message.is_repeat and (message.sent, head.sent) != (None, None):
+            return message.sent == head.sent
+        if head.has_ended:
+            return self.is_redelivered or attempt.generation > head.attempt.generation
+        return self.is_redelivered or message.is_repeat or bool(message.moves)
 
 
 class Claim(NamedTuple):
@@ -83,6 +75,7 @@ def claim(store: JournalStore, delivery: Delivery, owner: str) -> Claim:
     """Claim a message's journal for the run `owner`, or start one. After an error, it can be called again."""
     while True:
         slots = store.slots(delivery.message.id)
+        store.synchronize()
         # An earlier call may have taken effect without a reply.
         own = next((slot for slot in slots if slot.head and slot.head.owner == owner), None)
         if own is not None and own.head is not None:
@@ -96,7 +89,7 @@ def claim(store: JournalStore, delivery: Delivery, owner: str) -> Claim:
 
 
 def _start(store: JournalStore, slots: list[Slot], delivery: Delivery, owner: str) -> Claim | None:
-    message, now = delivery.message, time.time()
+    message, now = delivery.message, store.now()
     named = message.resume.journal if message.resume else None
 
     def worth(slot: Slot) -> tuple[int, float]:
@@ -105,7 +98,7 @@ def _start(store: JournalStore, slots: list[Slot], delivery: Delivery, owner: st
             return 1, 0.0
         # A retry or an edited dead letter with other arguments ends the journal that it came from.
         is_replaced = head.id == named or (
-            head.state == "failed" and head.attempt.generation < message.generation
+            head.state != "suspended" and head.attempt.generation < message.generation
         )
         return 0 if is_replaced else 2 if head.has_ended else 3, head.checkpoint_at
 
@@ -147,7 +140,7 @@ def _continue(store: JournalStore, slot: Slot, delivery: Delivery, owner: str) -
         delivery.crashes and head.has_progressed and attempt[:3] == head.attempt[:3]
     ):
         return Claim("resend", slot, [])
-    finished, now = store.finished_entries(head), time.time()
+    finished, now = store.finished_entries(head), store.now()
     claimed = replace(
         head,
         attempt=attempt,

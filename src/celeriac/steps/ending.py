@@ -106,7 +106,7 @@ def cancel_journals(context: FlowContext, task_ids: Sequence[str]) -> list[str]:
             if slot.head is not None and slot.head.state in ("running", "suspended"):
                 store.delete(slot, is_cancelled=True)
                 cancelled.append(task_id)
-    return cancelled
+    return list(dict.fromkeys(cancelled))
 
 
 def copy_journals(source: FlowContext, target: FlowContext) -> None:

@@ -7,6 +7,7 @@ fence of its own.
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterator, Sequence
 from datetime import timedelta
 from typing import Literal, NamedTuple
@@ -144,6 +145,14 @@ class JournalStore:
     @property
     def _store(self) -> Coordination:
         return self._context.store
+
+    def now(self) -> float:
+        """Return the store's time as of the last `synchronize`, because a task moves between hosts."""
+        return time.time() + self._store.clock.last_offset_s
+
+    def synchronize(self) -> None:
+        """Compare this host's clock with the store's, unless that has just been done."""
+        self._store.clock.offset_s()
 
     def slots(self, task_id: str) -> list[Slot]:
         """Read the slots of a task id."""

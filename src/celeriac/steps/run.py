@@ -200,7 +200,7 @@ class ResumableRun:
         if entry is None or entry.kind != kind:
             if len(self._finished) + len(self._unfinished) >= MAX_STEPS:
                 raise self._limit_error(name, f"{MAX_STEPS} steps")
-            entry = Entry(name, kind, self._next_order, time.time())
+            entry = Entry(name, kind, self._next_order, self.now())
             self._next_order += 1
         if entry.finished_at is None:
             self._stop_if_asked()
@@ -251,13 +251,17 @@ class ResumableRun:
 
     def sleep(self, entry: Entry) -> None:
         """Suspend the task until a sleep is over, or return if it is."""
-        key, left_s = self.key(entry.name), (entry.wake_at or 0) - time.time()
-        # The broker has timed the message that ends this sleep, and this host's clock may differ.
+        key, left_s = self.key(entry.name), (entry.wake_at or 0) - self.now()
+        # The broker has timed the message that ends this sleep, and an operator may have rescheduled it.
         resume = self._message.resume
         if left_s > 0 and not (resume and resume.wakes == key):
             self.note(entry)
             wait = timedelta(seconds=left_s)
             self._interrupt(self._suspension("sleep", f'it sleeps in "{entry.name}"', wait, key))
+
+    def now(self) -> float:
+        """Return the store's time in epoch seconds."""
+        return self._store.now()
 
     def key(self, name: str) -> str:
         """Return a step's idempotency key."""
@@ -289,7 +293,7 @@ class ResumableRun:
         self._raise_if_stopped()
         if not self._is_writable:
             return
-        if SLOT.is_worker_stopping:
+        if SLOT.is_worker_draining:
             self._interrupt(self._suspension("shutdown", "its worker is shutting down"))
         pause = self._flow.steering.find_pause_target_for_task(
             self.task_name, self._message.key or "", self._queue
@@ -328,7 +332,7 @@ class ResumableRun:
                 )
             else:
                 return
-            if SLOT.is_worker_stopping:
+            if SLOT.is_worker_draining:
                 self._interrupt(self._suspension("shutdown", "its worker is shutting down"))
             time.sleep(backoff.next_delay_s())
             self._raise_if_stopped()
@@ -343,7 +347,7 @@ class ResumableRun:
             entry for entry in self._unfinished.values() if not finished or entry.name != finished.name
         )
         if changes.get("has_progressed"):
-            changes["checkpoint_at"] = time.time()
+            changes["checkpoint_at"] = self.now()
         recent = (*head.recent, finished) if finished else head.recent
         head = replace(head, recent=recent, unfinished=unfinished, **changes)
         slot = self._slot

@@ -16,6 +16,8 @@ PID_LIMIT = 1 << 22
 _STOPPING = 0
 #: After the flags comes the monotonic time until which the result store counts as unavailable.
 _TIME = struct.Struct("d")
+#: The index of the flag that is set while the worker waits for its pool, whatever has made it stop.
+_DRAINING = PID_LIMIT + _TIME.size
 #: How long a failed write counts. It covers the timeouts of the next attempt, unless that succeeds.
 _FAILURE_COUNTS_S = 25.0
 
@@ -28,12 +30,13 @@ class PoolProcessState:
 
     def __init__(self) -> None:
         self.is_pool_process = False
-        self._shared = mmap.mmap(-1, PID_LIMIT + _TIME.size)
+        self._shared = mmap.mmap(-1, _DRAINING + 1)
         self.pid = self._depth = 0
         # Celery's signals are untyped.
         signals: Any = celery_signals
         signals.worker_init.connect(lambda **_: self._set_worker_stopping(stopping=False), weak=False)
         signals.worker_shutting_down.connect(lambda **_: self._set_worker_stopping(stopping=True), weak=False)
+        signals.worker_shutdown.connect(lambda **_: self.set_draining(is_draining=False), weak=False)
         signals.worker_process_init.connect(self._register_pool_process, weak=False)
 
     @property
@@ -50,6 +53,15 @@ class PoolProcessState:
     def is_worker_stopping(self) -> bool:
         """Whether the worker is shutting down."""
         return self._shared[_STOPPING] == 1
+
+    @property
+    def is_worker_draining(self) -> bool:
+        """Whether the worker is waiting for its tasks to end, after a signal or a remote `shutdown` command."""
+        return self.is_worker_stopping or self._shared[_DRAINING] == 1
+
+    def set_draining(self, *, is_draining: bool) -> None:
+        """Record that the worker has begun to wait for its pool, or has stopped."""
+        self._shared[_DRAINING] = is_draining
 
     @property
     def is_waiting_for_result_store(self) -> bool:

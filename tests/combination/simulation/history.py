@@ -20,6 +20,8 @@ class Call:
         withdrawn_at: When an operator was told that it will not run.
         is_dropped: Whether its sender was told that it was dropped as a duplicate.
         is_targeted: Whether an operator tried to cancel or purge it.
+        stored: The steps that are known to be stored, each with its task id and page.
+        items: The items of its loop that have run.
     """
 
     number: int
@@ -36,6 +38,8 @@ class Call:
     is_targeted: bool = False
     is_replayed: bool = False
     runs: list[Run] = field(default_factory=list)
+    stored: set[tuple[str, str, int]] = field(default_factory=set)
+    items: list[int] = field(default_factory=list)
 
     @property
     def has_succeeded(self) -> bool:
@@ -77,6 +81,7 @@ class Observation:
         pending: The number of unfinished tasks in each state.
         found: The pending state of each task id that a store holds.
         listed: The ids in a listing of all tasks that no worker holds.
+        resumable: The ids that have checkpoints.
     """
 
     states: dict[str, str]
@@ -85,6 +90,7 @@ class Observation:
     pending: dict[str, int]
     found: dict[str, str]
     listed: list[str]
+    resumable: list[str]
 
 
 @dataclass

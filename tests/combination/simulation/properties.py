@@ -16,6 +16,8 @@ from simulation.system import BATCH_SIZE, SHARED_CAPACITY
 PAUSE_TAKES_S = 2.1
 #: The time between a store's decision and the start or end of a task's body, without faults.
 _LATENCY_S = 0.08
+#: The length of a resumable call's loop.
+ITEMS = 4
 _FINAL_RESULTS = ("SUCCESS", "FAILURE", "REVOKED", "IGNORED")
 #: Something waits for these calls by their own id, so they are never merged.
 _NEVER_MERGED = ("task_id", "beat", "group", "chain", "chord")
@@ -122,12 +124,17 @@ def check_finished(history: History, seen: Observation) -> list[str]:
             continue
         elif call.is_dropped:
             continue  # only the caller's own result object says IGNORED
+        elif state == "dead" and "results outage" in history.faults and "remove task" in history.actions:
+            continue  # a worker does not wait for the result store before it dead-letters an unknown task
         elif result not in _FINAL_RESULTS:
             violations.append(f"result: {call} has finished as {state}, but its result is {result}.")
         elif any(history.calls[n].send.tenant != call.send.tenant for n in seen.values.get(call.id) or ()):
             violations.append(f"tenant: {call} received the result of another tenant.")
     if seen.pending and not violations:
         violations.append(f"count: every call has finished, but {seen.pending} is reported.")
+    if not violations and not history.faults:
+        left = [call for call in history.calls if call.id in seen.resumable and call.id not in seen.letters]
+        violations += [f"checkpoints: {call} has finished, but its checkpoints remain." for call in left]
     return violations
 
 
@@ -191,6 +198,7 @@ def check_runs(history: History) -> Iterator[str]:
         _check_limits,
         _check_order,
         _check_newest_wins,
+        _check_items,
     ):
         yield from check(history)
 
@@ -320,6 +328,20 @@ def _check_newest_wins(history: History) -> Iterator[str]:
                 yield f"stale: {call} started after the newer {newest}."
             else:
                 newest = call
+
+
+def _check_items(history: History) -> Iterator[str]:
+    """A resumable call that has succeeded has skipped no item. Without a fault, it has repeated none."""
+    for call in history.calls:
+        if not (
+            call.send.resumes
+            and any(run.outcome == "succeeded" and run.calls[0] is call for run in call.runs)
+        ):
+            continue
+        if set(call.items) != set(range(ITEMS)):
+            yield f"item: {call} has succeeded with only the items {call.items}."
+        elif len(call.items) > ITEMS and not (history.faults or call.send.behaviour == "replaces itself"):
+            yield f"item: {call} has repeated items without a fault: {call.items}."
 
 
 def _names(items: Iterable[object]) -> str:

@@ -23,6 +23,8 @@ FORMS = ("countdown", "expires", "task_id", "outbox", "rollback", "group", "chai
 SENDERS = ("beat", "celery beat", "command", "console")
 #: From this seed on, some plain calls come from those senders.
 FIRST_SEED_WITH_SENDERS = 200
+#: From this seed on, some calls are resumable.
+FIRST_SEED_WITH_STEPS = 300
 #: What a call does when it runs.
 BEHAVIOURS = ("retries", "fails", "replaces itself")
 FEATURES = (*SETTINGS, *FORMS, *BEHAVIOURS)
@@ -49,7 +51,7 @@ OUTCOME_REMEMBERED_S = 30.0
 
 @dataclass(frozen=True)
 class Send:
-    """Send one call, or several for a canvas."""
+    """Send one call, or several for a canvas. `resumes` is "steps" or "sleeps" for a call with checkpoints."""
 
     task: str = "work"
     key: str = "a"
@@ -57,6 +59,7 @@ class Send:
     form: str = "plain"
     behaviour: str = "succeeds"
     duration_s: float = 0.1
+    resumes: str = ""
 
 
 @dataclass(frozen=True)
@@ -103,6 +106,10 @@ class Scenario:
     def has(self, *names: str) -> bool:
         return any(name in self.policies or name in self.features for name in names)
 
+    @property
+    def has_steps(self) -> bool:
+        return any(isinstance(step, Send) and step.resumes for step in self.steps)
+
     def __str__(self) -> str:
         keyed = "by key" if self.is_keyed else "by task"
         actions = [step.action for step in self.steps if isinstance(step, Act)]
@@ -140,6 +147,8 @@ def generate(seed: int) -> Scenario:
         send = _send(rng, policies, features)
         if seed >= FIRST_SEED_WITH_SENDERS and send.form == "plain" and not send.tenant:
             send = replace(send, form=rng.choice(("plain", "plain", *SENDERS)))
+        if seed >= FIRST_SEED_WITH_STEPS:
+            send = replace(send, resumes=rng.choice(("", "steps", "sleeps")))
         groups.append([send, *([Wait(pause_s)] if pause_s else [])])
     for action in actions:
         earliest = 1 if action.startswith("pause") else len(groups) // 2
@@ -165,6 +174,13 @@ def with_fault_at(policies: tuple[str, ...], kind: str, hand_off: int) -> Scenar
     return Scenario(0, policies, steps=(*fault, *sends))
 
 
+def with_steps_and_fault_at(kind: str, hand_off: int) -> Scenario:
+    """Return a scenario with two resumable calls, and one fault at the given hand-off."""
+    fault = [Fault(kind, skip=hand_off, duration_s=7.0)] if kind else []
+    sends = (Send(duration_s=2.5, resumes="sleeps"), Send(behaviour="retries", resumes="steps"))
+    return Scenario(0, ("concurrency",), steps=(*fault, *sends))
+
+
 def with_late_dependent(policies: tuple[str, ...]) -> Scenario:
     """Return a scenario with two dependents: of a call that left no outcome, and of one that is blocked for long."""
     forgotten = (Send(), Wait(OUTCOME_REMEMBERED_S + 5), Send(form="after"))
@@ -186,6 +202,9 @@ def parse(names: Iterable[str]) -> Iterator[tuple[str, Scenario]]:
             yield name, with_late_dependent(tuple(name.partition("/")[0].split("+")))
         elif name.endswith("/every sender"):
             yield name, with_every_sender(tuple(name.partition("/")[0].split("+")))
+        elif name.startswith("steps/"):
+            _, kind, hand_off = name.split("/")
+            yield name, with_steps_and_fault_at(kind, int(hand_off))
         elif "/" in name:
             policies, kind, hand_off = name.split("/")
             yield name, with_fault_at(tuple(policies.split("+")), kind, int(hand_off))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import importlib
+import mmap
 import pkgutil
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, contextmanager
@@ -27,18 +28,21 @@ from celeriac.cli.send import send_task
 from celeriac.control import broker, cancelling, letters, moving, pausing, rescheduling, submitting
 from celeriac.coordination import tables
 from celeriac.errors import CeleriacError
+from celeriac.flow import get_flow_control
 from celeriac.pending import TaskFilter
 from celeriac.plan import read_plan
 from celeriac.publish.outbox.table import outbox_table
 from celeriac.schedule.sending import SchedulePublisher
 from celeriac.schedule.slots import DeclaredSchedule
 from celeriac.security.encryption import new_key
+from celeriac.steps import read_progress
 from celeriac.stores import postgres_connection, postgres_pool
 from celeriac.stores import redis as redis_store
 from celeriac.stores import sql as sql_store
 from celeriac.system import deadlines
 from celeriac.system.forks import ProcessLocal
 from celeriac.transports import host_clock
+from celeriac.system.pool_process import SLOT
 from celeriac.transports.sqlite import group_commit
 from celeriac.worker.crashes import LOCAL_CRASH_COUNTS
 from simulation.history import Observation
@@ -99,6 +103,7 @@ def install() -> None:
         attribute(postgres_notifier, "_notifiers", WeakValueDictionary),
         attribute(group_commit, "_gatherings", dict),
         attribute(state, "should_stop"),
+        attribute(SLOT, "_shared", lambda: mmap.mmap(-1, len(SLOT._shared))),
         attribute(kombu.asynchronous.hub, "_current_loop"),
         attribute(celery._state, "default_app"),
         attribute(celery._state, "_task_join_will_block", bool),
@@ -240,6 +245,8 @@ class Node:
 
     def stop_worker(self) -> None:
         state.should_stop = 0
+        if self.deployment.scenario.has_steps:
+            signals.worker_shutting_down.send(sender="simulation", sig="SIGTERM", how="Warm", exitcode=0)
 
     def create_outbox(self) -> None:
         metadata = sqlalchemy.MetaData()
@@ -330,6 +337,11 @@ class Node:
             pending=self.count_pending(),
             found={task.id: task.state for task in lookups if task is not None},
             listed=[task.id for task in listing.tasks],
+            resumable=[
+                task_id
+                for task_id in (results if self.deployment.scenario.has_steps else ())
+                if read_progress(get_flow_control(self.app).context, task_id)
+            ],
         )
 
 

@@ -15,6 +15,8 @@ from typing import Any, TypeVar
 
 from celery import chain, chord, group
 
+import celeriac
+from celeriac.steps.run import Interruption
 from simulation import properties
 from simulation.faults import INJECTOR, ArmedFault, Outage
 from simulation.history import Call, History, Observation, Run
@@ -28,6 +30,7 @@ T = TypeVar("T")
 FINISH_WITHIN_S = 240.0
 _COUNTDOWN_S = 4.0
 _EXPIRES_S = 1.5
+_SLEEP_S = 3.0
 _EVENT = "approved"
 
 
@@ -162,7 +165,10 @@ class World:
         for call in calls:
             call.runs.append(run)
         self.history.log(f"starts {run}")
-        time.sleep(max(call.send.duration_s for call in calls))
+        if calls[0].send.resumes:
+            self._run_steps(run, arguments[0].get("page", 0))
+        else:
+            time.sleep(max(call.send.duration_s for call in calls))
 
         behaviours = {call.send.behaviour for call in calls}
         if "fails" in behaviours and not self._is_repaired:
@@ -184,6 +190,30 @@ class World:
                 successor = task.si({**argument, "page": argument.get("page", 0) + 1})
                 return task.replace(successor.set(headers={"tenant": tenant}) if tenant else successor)
         return [call.number for call in calls]
+
+    def _run_steps(self, run: Run, page: int) -> None:
+        call, duration_s = run.calls[0], max(call.send.duration_s for call in run.calls)
+
+        def step(name: str) -> None:
+            def work() -> None:
+                if (name, run.task_id, page) in call.stored:
+                    self.history.violations.append(f"step: {run} ran its stored step {name} again.")
+
+            celeriac.step(name, work)
+            call.stored.add((name, run.task_id, page))
+
+        try:
+            step("first")
+            for item in celeriac.each("items", range(properties.ITEMS)):
+                time.sleep(duration_s / properties.ITEMS)
+                call.items.append(item)
+            if call.send.resumes == "sleeps":
+                celeriac.sleep("settle", _SLEEP_S)
+            step("last")
+        except Interruption as interruption:
+            run.outcome, run.ended_at = "suspended", SCHEDULER.now
+            self.history.log(f"{run} stops: {interruption}")
+            raise
 
     def _send(self, send: Send) -> None:
         if "remove task" in self._deployment.changes:
@@ -212,7 +242,13 @@ class World:
             case "event":
                 call.not_before = inf
 
-        details = [send.form, send.behaviour, send.tenant, *(f"needs {each}" for each in call.needs)]
+        details = [
+            send.form,
+            send.behaviour,
+            send.resumes or None,
+            send.tenant,
+            *(f"needs {each}" for each in call.needs),
+        ]
         shown = ", ".join(each for each in details if each not in (None, "plain", "succeeds"))
         self.history.log(f"sends {' '.join(map(str, calls))} {send.task}({send.key}) {shown}")
         sender = self._member("sender")

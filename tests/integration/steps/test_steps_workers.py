@@ -126,6 +126,18 @@ def test_every_executor_learns_of_a_drain(start, stores, executor, task, eventua
 
 
 @pytest.mark.full
+@pytest.mark.parametrize("stores", ["sqlite"], indirect=True)
+@pytest.mark.parametrize("executor", ["threads", "processes", "prefork"])
+def test_a_remote_shutdown_suspends_a_task(start, stores, executor, eventually):
+    shop, app = start(stores, executor)
+    worker, result = shop.start_celeriac("worker", "web"), app.send_task("shop.load")
+    eventually(lambda: len(runs(shop)) > 2, within=60)
+    app.control.shutdown()
+    worker.wait()
+    assert read_progress(get_flow_control(app).context, result.id).cause == "shutdown"
+
+
+@pytest.mark.full
 def test_more_kills_than_the_plan_allows_do_not_stop_a_task_that_progresses(start, stores):
     shop, app = start(stores, "processes" if stores["executor"] == "threads" else None)
     shop.start_celeriac("worker", "web")

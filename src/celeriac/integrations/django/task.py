@@ -14,6 +14,7 @@ from weakref import WeakSet
 
 from asgiref.sync import sync_to_async
 from celery.contrib.django.task import DjangoTask
+from django.conf import settings
 from django.db import connections
 from django.db.backends.signals import connection_created
 
@@ -69,7 +70,7 @@ def _track_connection_opened_by_task(connection: Any, **_: Any) -> None:
 
 def _is_in_transaction() -> bool:
     """Return whether an atomic block is open, other than those in which Django's `TestCase` runs a test."""
-    return any(
+    return settings.configured and any(
         not getattr(block, "_from_testcase", False)
         for connection in connections.all(initialized_only=True)
         for block in connection.atomic_blocks
