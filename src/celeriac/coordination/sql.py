@@ -80,6 +80,12 @@ _PRUNE_EVERY_S = 60.0
 _BUCKETS = 10
 #: The SQLSTATEs of a missing privilege. Without USAGE on a schema, PostgreSQL reports its tables as undefined.
 _ACCESS_LOST = ("42501", "42P01")
+#: Each checkpoint of a resumable task replaces one document, so that is one statement without a transaction.
+_POSTGRES_SWAP = f"""\
+UPDATE {documents.name} SET value = %s, version = %s,
+  lapses_at = extract(epoch FROM clock_timestamp())::float8 + %s::float8
+WHERE key = %s AND version = %s AND (lapses_at IS NULL OR lapses_at > extract(epoch FROM clock_timestamp())::float8)
+"""  # noqa: S608 - the table's name is a constant
 
 
 class SqlCoordination:
@@ -194,26 +200,20 @@ class SqlCoordination:
         ttl: timedelta | None = None,
         under: LeaseTerm | None = None,
     ) -> int:
-        if under is not None or version == ABSENT:
-            return self.compare_and_swap_many([ConditionalWrite(key, version, value)], ttl, under)[0]
-        # One statement compares and writes. This is the cost of each checkpoint of a resumable task.
-        new_version = random_document_version()
-        with self._write_transaction() as connection:
-            now = self._current_time_sql_expression()
-            update = (
-                documents.update()
-                .where(
-                    documents.c.key == key,
-                    documents.c.version == version,
-                    self._unexpired_document_condition(),
-                )
-                .values(
-                    value=value,
-                    version=new_version,
-                    lapses_at=None if ttl is None else now + ttl.total_seconds(),
-                )
-            )
-            return new_version if connection.execute(update).rowcount == 1 else ABSENT
+        if under is None and version != ABSENT and not self._is_sqlite:
+            with self._read_connection() as connection:
+                driver: Any = connection.connection.driver_connection
+                # Behind a pooler, even one statement needs a transaction for its settings.
+                if not driver.local_settings:
+                    new_version, ttl_s = (
+                        random_document_version(),
+                        None if ttl is None else ttl.total_seconds(),
+                    )
+                    swapped = connection.execution_options(isolation_level="AUTOCOMMIT").exec_driver_sql(
+                        _POSTGRES_SWAP, (value, new_version, ttl_s, key, version)
+                    )
+                    return new_version if swapped.rowcount == 1 else ABSENT
+        return self.compare_and_swap_many([ConditionalWrite(key, version, value)], ttl, under)[0]
 
     def load_documents(self, keys: Sequence[str]) -> list[VersionedValue | None]:
         query = select(documents.c.key, documents.c.value, documents.c.version)

@@ -41,8 +41,8 @@ from celeriac.stores import redis as redis_store
 from celeriac.stores import sql as sql_store
 from celeriac.system import deadlines
 from celeriac.system.forks import ProcessLocal
-from celeriac.transports import host_clock
 from celeriac.system.pool_process import SLOT
+from celeriac.transports import host_clock
 from celeriac.transports.sqlite import group_commit
 from celeriac.worker.crashes import LOCAL_CRASH_COUNTS
 from simulation.history import Observation
