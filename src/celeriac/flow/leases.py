@@ -6,6 +6,7 @@ GIL would stop a thread in the same process from doing so.
 
 from __future__ import annotations
 
+import math
 import os
 import socket
 import threading
@@ -33,7 +34,8 @@ class _Permits:
         self.own: dict[Permit, HeldPermit] = {}
         #: Whether the main process renews `own`.
         self.are_shared = False
-        #: The monotonic time before the latest successful renewal, or None once the store has refused one.
+        #: The monotonic time before the latest successful renewal. After a refused one, it is None if the permit may
+        #: have expired, and infinite if the store has lost it.
         self.renewed_at: dict[Permit, float | None] = {}
 
 
@@ -73,7 +75,11 @@ class HeldPermitLeases:
         self._record(permit, None)
 
     def seconds_left(self) -> dict[HeldPermit, float | None]:
-        """Return how long each permit is certain to last, or None for one that the store has already taken away."""
+        """Return how long each permit is certain to last, or None for one that the store has already taken away.
+
+        A permit that was lost with the store's data lasts forever. The task's message may have been lost with it, and
+        then nothing would run the task again.
+        """
         now, renewed_at = time.monotonic(), self._permits.get().renewed_at
         times = ((held, renewed_at.get(held.permit, held.acquired_at)) for held in self._renewed_here())
         return {held: None if at is None else at + validity_s() - now for held, at in times}
@@ -100,15 +106,19 @@ class HeldPermitLeases:
             held.permit: permits.renewed_at.get(held.permit, held.acquired_at)
             for held in self._renewed_here()
         }
-        valid = {permit: at for permit, at in renewed_at.items() if at is not None}
+        valid = {permit: at for permit, at in renewed_at.items() if at is not None and at < math.inf}
         if not valid or requested_at - min(valid.values()) < LEASE.total_seconds() / 5:
             return
         results = self._context.permits.renew(list(valid), LEASE)
         # A task may have ended and released its permit in the meantime.
         still_held = {held.permit: held for held in self._renewed_here()}
         for permit, is_renewed in zip(valid, results, strict=True):
-            renewed_at[permit] = requested_at if is_renewed else None
-            if not is_renewed and permit in still_held:
+            if is_renewed:
+                renewed_at[permit] = requested_at
+                continue
+            may_have_expired = time.monotonic() >= valid[permit] + validity_s()
+            renewed_at[permit] = None if may_have_expired else math.inf
+            if permit in still_held:
                 emit("flow", "limit.lapsed", limit=permit.limit, task_id=still_held[permit].task_id)
 
 

@@ -6,6 +6,7 @@ import sys
 import time
 
 import pytest
+from redis import Redis
 
 from servers.redis_faults import FaultyRedis
 from servers.waiting import eventually
@@ -172,6 +173,20 @@ def test_stopped_task_that_was_acknowledged_early_becomes_a_dead_letter(project,
         eventually(lambda: shop.notes("first ended"))
     shop.worker.wait_for_log("is now dead letter")
     assert shop.run("print(app.AsyncResult('first').state)") == "FAILURE"
+
+
+@pytest.mark.full
+def test_task_keeps_running_when_the_store_loses_its_permit(project, store):
+    shop = Shop(project, store, "processes")
+    shop.start("shop.limited")
+    with Redis.from_url(store.url) as client:
+        client.flushall()
+    shop.worker.wait_for_log("has lost its permit")
+    time.sleep(LEASE_S * 1.5)
+    assert not shop.notes("first ended")
+    shop.let_tasks_end()
+    eventually(lambda: shop.notes("next step"))
+    assert len(shop.notes("first started")) == 1
 
 
 @pytest.mark.full
