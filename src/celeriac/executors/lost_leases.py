@@ -40,6 +40,8 @@ CANCEL_ON_CONNECTION_LOSS = "worker_cancel_long_running_tasks_on_connection_loss
 _TERMINATE_AT, _KILL_AFTER = 1 / 6, 1 / 10
 #: The interval between checks, as a share of a permit's validity: 0.25 s.
 _CHECK_EVERY = 1 / 120
+#: The share that a renewal gets after the main process has stalled, and therefore could not ask for one: 2 s.
+_RENEW_AFTER_STALL = 1 / 15
 #: How long a task has to end if another worker has its message, and the interval between attempts to kill a task.
 _GRACE_S, _KILL_EVERY_S = 3.0, 1.0
 #: How often to ask a broker without leases whether the tasks of a lost connection have started elsewhere.
@@ -79,6 +81,9 @@ class LeaseGuard(bootsteps.StartStopStep):
         self._kill_at: dict[Any, float] = {}
         #: The same for the processes that hold an expiring permit although their task was revoked or cancelled.
         self._abandoned: dict[HeldPermit, float] = {}
+        #: When to stop the holder of each expiring permit, unless the permit is renewed first.
+        self._stop_at: dict[HeldPermit, float] = {}
+        self._checked_at = time.monotonic()
         self._started_elsewhere: WeakSet[Any] = WeakSet()
         # It never waits for a server, unlike the threads that renew.
         self._loop = BackgroundLoop("lost-leases", self._check, validity_s() * _CHECK_EVERY)
@@ -116,9 +121,7 @@ class LeaseGuard(bootsteps.StartStopStep):
 
     def _lost_permits(self) -> Iterator[_Loss]:
         grace_s, abandoned = validity_s() * _KILL_AFTER, {}
-        for held, left_s in self._permits.seconds_left().items():
-            if left_s is not None and left_s > validity_s() * _TERMINATE_AT:
-                continue
+        for held in self._expiring_permits():
             request = _request_holding(held)
             if request is not None and policy_of(request.task).on_lease_loss != "continue":
                 why = f"its permit for {held.permit.limit} cannot be renewed"
@@ -126,6 +129,18 @@ class LeaseGuard(bootsteps.StartStopStep):
             elif request is None and held.pid != os.getpid():
                 abandoned[held] = self._abandoned.get(held, time.monotonic() + grace_s)
         self._abandoned = abandoned
+
+    def _expiring_permits(self) -> list[HeldPermit]:
+        left, now, margin_s = self._permits.seconds_left(), time.monotonic(), validity_s() * _TERMINATE_AT
+        # A task that blocks all greenlets causes a stall itself, and would be stopped in every run.
+        has_stalled, self._checked_at = now - self._checked_at > margin_s, now
+        stop_at = now + validity_s() * _RENEW_AFTER_STALL if has_stalled else now
+        self._stop_at = {
+            held: now if left_s is None else self._stop_at.get(held, stop_at)
+            for held, left_s in left.items()
+            if left_s is None or left_s <= margin_s
+        }
+        return [held for held, at in self._stop_at.items() if now >= at]
 
     def _lost_messages(self) -> Iterator[_Loss]:
         for request, status in self._endangered_requests():

@@ -1,0 +1,43 @@
+"""When a worker gives up a permit that it has not renewed."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+from unittest.mock import Mock
+
+import pytest
+
+from celeriac.executors import lost_leases
+
+
+@pytest.fixture
+def is_given_up(monkeypatch):
+    """Check one permit after a pause, given the seconds that it has left."""
+    clock, flow = SimpleNamespace(now=0.0, monotonic=lambda: clock.now), Mock()
+    monkeypatch.setattr(lost_leases, "time", clock)
+    monkeypatch.setattr(lost_leases, "flow_of", lambda _: flow)
+    guard = lost_leases.LeaseGuard(Mock())
+
+    def check(*, after_s, left_s):
+        clock.now += after_s
+        flow.leases.seconds_left.return_value = {"permit": left_s}
+        return bool(guard._expiring_permits())
+
+    return check
+
+
+def test_permit_is_given_up_five_seconds_before_it_expires(is_given_up):
+    assert not is_given_up(after_s=0.25, left_s=5.1)
+    assert is_given_up(after_s=0.25, left_s=4.85)
+
+
+def test_permit_can_be_renewed_after_each_stall(is_given_up):
+    for _ in range(2):
+        assert not is_given_up(after_s=40, left_s=-10)
+        assert not is_given_up(after_s=0.25, left_s=29)
+
+
+@pytest.mark.parametrize(("after_s", "left_s"), [(2.5, -12.5), (40, -50), (0.25, None)])
+def test_permit_is_given_up_if_that_renewal_is_late_or_refused(is_given_up, after_s, left_s):
+    assert not is_given_up(after_s=40, left_s=-10)
+    assert is_given_up(after_s=after_s, left_s=left_s)
