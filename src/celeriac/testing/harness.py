@@ -6,9 +6,10 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Literal, get_args
+from typing import Any, Literal, get_args
 
 from celery import Celery
+from celery.canvas import Signature
 from celery.contrib.testing.worker import start_worker
 
 from celeriac.errors import TestingError
@@ -20,6 +21,7 @@ from celeriac.testing.inline import run_tasks_inline
 from celeriac.testing.journal import RetriedTask, SentAndRetriedTaskJournal, SentTask
 from celeriac.testing.process import run_worker_subprocess
 from celeriac.testing.redirect import redirect_app_to_temporary_stores
+from celeriac.testing.resuming import ResumptionCheck
 
 Mode = Literal["inline", "worker", "process"]
 #: How long an assertion waits for a worker.
@@ -47,6 +49,36 @@ class Harness:
     retried: Expect[RetriedTask]
     letters: ExpectLetters
     drain: Callable[[], None]
+
+    def assert_resumable(
+        self,
+        call: Signature,
+        *,
+        reset: Callable[[], object] | None = None,
+        state: Callable[[], object] | None = None,
+    ) -> Any:
+        """Check that a task ends the same way if it is interrupted at every checkpoint, and return its result.
+
+        The call runs once without interruptions and once with them. After a difference, it runs more often, to find
+        the checkpoint that causes it.
+
+        Args:
+            call: A signature, such as `import_orders.s("shop")`.
+            reset: Undoes the task's side effects. It is called before each call.
+            state: Returns the task's side effects, such as the rows of a table. They are compared like the result.
+
+        Raises:
+            AssertionError: If the result, the state, the steps or the number of a loop's items differ.
+            TestingError: If the mode is not "inline", or `call` is not one call of a task.
+        """
+        __tracebackhide__ = True
+        if self.drain is _do_nothing:
+            raise TestingError(
+                "TEST-010",
+                "tasks can be interrupted at their checkpoints only in inline mode.",
+                fix='remove the mode from the test\'s "celeriac" marker',
+            )
+        return ResumptionCheck(call, self.drain, reset, state).run()
 
 
 @contextmanager

@@ -90,7 +90,7 @@ class SentAndRetriedTaskJournal:
 
     def _record_sent_task(self, sender: Any, headers: Any, body: Any, routing_key: Any, **_: Any) -> None:
         message = TaskMessage(headers=headers)
-        if message.retries or message.merged_into:
+        if message.retries or message.merged_into or message.resume:
             return
         self._append_entry(
             "sent",

@@ -6,7 +6,7 @@ Celery is not imported until a test uses one of them, so the plugin does not slo
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -118,6 +118,12 @@ def celeriac_retried(celeriac_bench: Harness) -> Expect[RetriedTask]:
 def celeriac_letters(celeriac_bench: Harness) -> ExpectLetters:
     """Assertions about dead letters: `celeriac_letters.one("shop.pay", exception=ValueError)`."""
     return celeriac_bench.letters
+
+
+@pytest.fixture
+def celeriac_resumable(celeriac_bench: Harness) -> Callable[..., Any]:
+    """Checks that interruptions do not change a task's result: `celeriac_resumable(import_orders.s("shop"))`."""
+    return celeriac_bench.assert_resumable
 
 
 @pytest.fixture(autouse=True)

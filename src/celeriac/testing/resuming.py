@@ -1,0 +1,166 @@
+"""Checks that a resumable task ends the same way whether or not it is interrupted."""
+
+from __future__ import annotations
+
+import reprlib
+from collections import Counter
+from collections.abc import Callable, Collection
+from copy import deepcopy
+from dataclasses import dataclass, field
+from typing import Any
+from uuid import uuid4
+
+from celery import signals, states
+from celery.canvas import Signature
+
+from celeriac.errors import TestingError
+from celeriac.steps import CHECKPOINT_LISTENERS, Checkpoint
+
+#: How many single interruptions are tried in the search for the one that changes the outcome.
+_MAX_SEARCHED = 30
+_ADVICE = (
+    "Code outside steps runs again after an interruption, and finished steps and items do not. Keep what the task "
+    "has computed in a step's result or in a database, not in a local variable, and make a loop's reader return "
+    "only the items after its cursor."
+)
+
+_short = reprlib.Repr()
+_short.maxstring = _short.maxother = 200
+_short.maxlist = _short.maxtuple = _short.maxdict = _short.maxset = 20
+
+
+@dataclass
+class _Call:
+    """What one call of the task did, over all its runs."""
+
+    checkpoints: list[Checkpoint] = field(default_factory=list)
+    has_ended: bool = False
+    error: BaseException | None = None
+    result: Any = None
+    state: Any = None
+
+
+class ResumptionCheck:
+    """Runs a call several times in inline mode, with and without interruptions.
+
+    Args:
+        call: The call.
+        drain: Runs the queued tasks.
+        reset: Undoes the task's side effects.
+        state: Returns its side effects.
+    """
+
+    def __init__(
+        self,
+        call: Signature,
+        drain: Callable[[], None],
+        reset: Callable[[], object] | None,
+        state: Callable[[], object] | None,
+    ) -> None:
+        if type(call) is not Signature:
+            raise TestingError(
+                "TEST-011",
+                f"the check needs one call of a task, and got {type(call).__name__}.",
+                fix="pass a signature, such as import_orders.s(shop)",
+            )
+        self._call, self._drain, self._reset, self._state = call, drain, reset, state
+
+    def run(self) -> Any:
+        """Return the task's result.
+
+        Raises:
+            AssertionError: If interruptions change the outcome, or the task fails or has no checkpoints.
+        """
+        __tracebackhide__ = True
+        name, expected = self._call.task, self._send(())
+        if expected.error is not None:
+            raise AssertionError(f"{name} fails even without an interruption: {expected.error!r}") from (
+                expected.error
+            )
+        if not expected.has_ended:
+            raise AssertionError(
+                f"{name} did not finish. It was merged, revoked, or is waiting for something."
+            )
+        if not expected.checkpoints:
+            raise AssertionError(f"{name} reached no checkpoint. Use celeriac.step, each or sleep in it.")
+        # A task that makes no progress would otherwise be interrupted for ever.
+        interrupted = self._send(range(len(expected.checkpoints)))
+        if _describe_difference(expected, interrupted) is None:
+            return interrupted.result
+        if (difference := _describe_difference(expected, self._send(()))) is not None:
+            raise AssertionError(
+                f"{name} does not end the same way twice, even without an interruption.\n{difference}\n"
+                "Pass `reset` to undo its side effects, and keep times and random values out of its result."
+            )
+        where, interrupted = self._find_cause(expected) or ("at every checkpoint", interrupted)
+        raise AssertionError(
+            f"{name} ends differently if it is interrupted {where}.\n"
+            f"{_describe_difference(expected, interrupted)}\n{_ADVICE}"
+        ) from interrupted.error
+
+    def _find_cause(self, expected: _Call) -> tuple[str, _Call] | None:
+        """Return the first single interruption that changes the outcome. Only a loop's first items are tried."""
+        seen: Counter[str] = Counter()
+        positions = []
+        for position, checkpoint in enumerate(expected.checkpoints):
+            seen[checkpoint.step] += 1
+            if seen[checkpoint.step] <= 3:
+                positions.append(position)
+        for position in positions[:_MAX_SEARCHED]:
+            call = self._send((position,))
+            if _describe_difference(expected, call) is not None:
+                _, _, step, done = expected.checkpoints[position]
+                return f'after item {done} of "{step}"' if done else f'after the step "{step}"', call
+        return None
+
+    def _send(self, interrupt_at: Collection[int]) -> _Call:
+        """Run the call to its end, and interrupt it at the checkpoints with these positions."""
+        own_id, call = str(uuid4()), _Call()
+
+        def on_checkpoint(checkpoint: Checkpoint) -> bool:
+            if checkpoint.task_id != own_id:
+                return False
+            call.checkpoints.append(checkpoint)
+            return len(call.checkpoints) - 1 in interrupt_at
+
+        # The result backend would not have the outcome of a task that ignores its result.
+        def on_end(task_id: str, retval: Any, state: str | None, **_: Any) -> None:
+            if task_id == own_id and state == states.SUCCESS:
+                call.has_ended, call.result = True, retval
+            elif task_id == own_id and state == states.FAILURE:
+                call.has_ended, call.error = True, retval
+
+        if self._reset is not None:
+            self._reset()
+        CHECKPOINT_LISTENERS.append(on_checkpoint)
+        signals.task_postrun.connect(on_end)
+        try:
+            self._call.clone().apply_async(task_id=own_id)
+            self._drain()
+        finally:
+            signals.task_postrun.disconnect(on_end)
+            CHECKPOINT_LISTENERS.remove(on_checkpoint)
+        call.state = None if self._state is None else deepcopy(self._state())
+        return call
+
+
+def _describe_difference(expected: _Call, actual: _Call) -> str | None:
+    if actual.error is not None:
+        return f"  It raised {actual.error!r}."
+    if not actual.has_ended:
+        return "  It did not finish."
+    for what, wanted, found in (
+        ("result", expected.result, actual.result),
+        ("state", expected.state, actual.state),
+    ):
+        if wanted != found:
+            return f"  expected {what}: {_short.repr(wanted)}\n  actual {what}:   {_short.repr(found)}"
+    wanted_items, found_items = (
+        {checkpoint.step: checkpoint.done for checkpoint in call.checkpoints} for call in (expected, actual)
+    )
+    for step in {**wanted_items, **found_items}:
+        if step not in found_items or step not in wanted_items:
+            return f'  The step "{step}" {"did not run" if step in wanted_items else "ran only this time"}.'
+        if wanted_items[step] != found_items[step]:
+            return f'  The loop "{step}" finished {found_items[step]} items instead of {wanted_items[step]}.'
+    return None
