@@ -20,7 +20,7 @@ from benchmarks.processes import cpu_time_s, scratch_directory
 from benchmarks.runner import BenchmarkRunner
 from benchmarks.systems import PROGRAMS, SystemUnderTest
 
-_PACKAGES = ("psycopg", "procrastinate", "pgqueuer", "asyncpg")
+_PACKAGES = ("psycopg", "procrastinate", "pgqueuer", "asyncpg", "dbos")
 
 PLAN = """\
 [celeriac]
