@@ -201,6 +201,10 @@ _MAX_PRINTED_FAILURES = 20
     help="Set an argument of each task, such as kwargs.currency=EUR. May be repeated.",
 )
 @click.option(
+    "--from-step", metavar="NAME", help="Run this step of a resumable task again, and all that follow it."
+)
+@click.option("--from-start", is_flag=True, help="Run all steps of a resumable task again.")
+@click.option(
     "--force", is_flag=True, help="Repeat interrupted replays, even if their tasks may have been sent."
 )
 @_DRY_RUN_OPTION
@@ -217,6 +221,8 @@ def replay_dead_letters(
     renamed: Sequence[str],
     removed: Sequence[str],
     values: Sequence[str],
+    from_step: str | None,
+    from_start: bool,
     force: bool,
     dry_run: bool,
     yes: bool,
@@ -230,11 +236,17 @@ def replay_dead_letters(
 
     With --as-task, --rename, --unset or --set, each letter is edited first. A letter whose edited call the application
     does not accept is neither changed nor replayed.
+
+    A resumable task continues after its last checkpoint, unless you edit its call or pass --from-step or --from-start.
+    `celeriac why` lists its steps.
     """
+    from celeriac.control.steps import choose_replay_start
     from celeriac.deadletters import CallEdit, parse_moves, parse_path_value_pairs
 
+    is_edited = bool(as_task or renamed or removed or values)
+    start = choose_replay_start(from_step, from_start=from_start, is_edited=is_edited)
     change = None
-    if as_task or renamed or removed or values:
+    if is_edited:
         change = CallEdit(
             task=as_task, moves=parse_moves(renamed, removed), values=parse_path_value_pairs(values)
         )
@@ -250,7 +262,13 @@ def replay_dead_letters(
             return 0
         with progress_reporter("checking" if dry_run else "replaying", len(selected)) as advance:
             outcome = letters.replay(
-                selected, queue=to, force=force, dry_run=dry_run, change=change, on_progress=advance
+                selected,
+                queue=to,
+                force=force,
+                dry_run=dry_run,
+                change=change,
+                from_step=start,
+                on_progress=advance,
             )
     return _print_replay_or_discard_outcome("replay", "replayed", outcome, dry_run=dry_run, as_json=as_json)
 

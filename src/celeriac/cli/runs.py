@@ -29,6 +29,7 @@ from celeriac.units import parse_duration, truncate
 if TYPE_CHECKING:
     from celeriac.control.runs import History
     from celeriac.records import RunRecord
+    from celeriac.steps import Progress
 
 
 #: A copy of the states in `celeriac.records`, which is too slow to import for the help text.
@@ -286,6 +287,20 @@ def _format_local_time_with_ms(at: float) -> str:
     return time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(at)) + f".{int(at % 1 * 1000):03d}"
 
 
+def _print_steps(progress: Progress) -> None:
+    from celeriac.control.steps import step_rows
+
+    rows = step_rows(progress)
+    echo("")
+    if omitted := len(progress.steps) - len(rows):
+        echo(f"The first {omitted:,} steps are listed only with --json.")
+    print_table(
+        ["step", "progress", "duration", "cursor"],
+        [(row.step.name, row.status, row.duration, row.step.cursor) for row in rows],
+    )
+    echo("")
+
+
 @click.command()
 @click.argument("task_id")
 @click.option("--live", is_flag=True, help="For a running task, also show its log and stack.")
@@ -312,6 +327,8 @@ def why_command(project: Project, task_id: str, *, live: bool, as_json: bool) ->
     else:
         echo(explanation.sentence, bold=True)
         print_name_value_pairs({f"  {name} ": value for name, value in explanation.facts.items()})
+        if explanation.checkpoints is not None and explanation.checkpoints.steps:
+            _print_steps(explanation.checkpoints)
         if explanation.next_step:
             echo(f"  {explanation.next_step}")
         if live:

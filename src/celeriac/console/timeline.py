@@ -8,6 +8,7 @@ from typing import Literal
 import msgspec
 
 from celeriac.control.repeats import describe_interruption, explain_repeats
+from celeriac.control.steps import SUSPENSION_CAUSES
 from celeriac.records import Letter, RunEvent, RunRecord, without_blocked_starts
 from celeriac.units import format_elapsed_seconds
 
@@ -82,6 +83,11 @@ def _timeline_events_from_run(run: RunRecord, events: Iterable[RunEvent]) -> Ite
             case "failed" | "rejected":
                 yield TimelineEvent(
                     at=event.at, said=f"{event.state.capitalize()}{after}", kind="bad", error=error
+                )
+            case "returned" if event.suspension is not None:
+                why = SUSPENSION_CAUSES.get(event.suspension)
+                yield TimelineEvent(
+                    at=event.at, said=f"Stopped at a checkpoint{after}" + (f", because {why}" if why else "")
                 )
             case "returned" if interruption := describe_interruption(event):
                 yield TimelineEvent(

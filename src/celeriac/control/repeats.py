@@ -9,9 +9,12 @@ from typing import Literal
 import msgspec
 
 from celeriac.control.runs import History
+from celeriac.control.steps import SUSPENSION_CAUSES
 from celeriac.records import FINAL, RunEvent, RunFilter, RunRecord, without_blocked_starts
 
-RepeatKind = Literal["retry", "crash", "lease", "shutdown", "requeue", "operator", "resent", "unknown"]
+RepeatKind = Literal[
+    "retry", "crash", "lease", "shutdown", "checkpoint", "requeue", "operator", "resent", "unknown"
+]
 
 #: The kinds that nobody asked for. The earlier attempt may have done some or all of its work.
 UNPLANNED: tuple[RepeatKind, ...] = ("crash", "lease", "shutdown", "unknown")
@@ -22,11 +25,6 @@ _CAUSES: dict[str, tuple[RepeatKind, str]] = {
     "time-limit": ("crash", "its process was killed at the hard time limit"),
     "shutdown": ("shutdown", "its worker was shut down, as in a deploy, before the task had finished"),
     "disconnected": ("lease", "its worker lost the connection to the broker"),
-    "checkpoint-sleep": ("requeue", "its sleep had ended"),
-    "checkpoint-shutdown": ("requeue", "it had stopped at a checkpoint when its worker was shut down"),
-    "checkpoint-pause": ("requeue", "it had stopped at a checkpoint when it was paused"),
-    "checkpoint-crash": ("requeue", "it was sent again after a crash, to continue from its last checkpoint"),
-    "checkpoint-test": ("requeue", "a test had stopped it at a checkpoint"),
     "rejected": ("requeue", "the task rejected its message and asked for it to be requeued"),
     "retry-unsent": ("requeue", "its retry could not be sent to the broker"),
     "outcome-unstored": ("requeue", "its result or its dead letter could not be stored"),
@@ -68,12 +66,22 @@ def explain_repeats(record: RunRecord) -> list[Repeat]:
     first_number = (events[starts[0]].attempt or 1) if starts else 1
     for number, (previous, current) in enumerate(pairwise(starts), first_number + 1):
         kind, cause = _explain_start(events[:previous], events[previous], events[previous + 1 : current + 1])
+        if kind in ("shutdown", "unknown"):
+            # A suspended task is published before the suspension is reported, so it can start first.
+            late = takewhile(lambda event: event.state != "running", events[current + 1 :])
+            suspension = next((event for event in late if _ends_run(event, events[previous])), None)
+            kind, cause = (suspension and describe_interruption(suspension)) or (kind, cause)
         repeats.append(Repeat(at=events[current].at, number=number, kind=kind, cause=cause))
     return repeats
 
 
 def describe_interruption(event: RunEvent) -> tuple[RepeatKind, str] | None:
     """Return why a worker gave up an attempt, if this event reports that."""
+    if event.suspension == "sleep":
+        return "checkpoint", "its sleep had ended"
+    if event.suspension is not None:
+        cause = SUSPENSION_CAUSES.get(event.suspension)
+        return "checkpoint", "it had stopped at a checkpoint" + (f" when {cause}" if cause else "")
     name, _, status = ((event.detail and event.detail.cause) or "").partition(":")
     if status.startswith("signal"):
         return "crash", f"its process was killed by {status}"
@@ -114,8 +122,11 @@ def _explain_start(  # noqa: PLR0911
     if retry is not None or (start.attempt or 0) > (previous.attempt or start.attempt or 0):
         error = retry and retry.detail and retry.detail.retried_on
         return "retry", f"it was retried after {error}" if error else "it was retried"
-    if reported := next(filter(None, map(describe_interruption, later)), None):
-        return reported
+    # A suspension among these events can be the late report of an earlier run.
+    if reported := sorted(
+        filter(None, map(describe_interruption, later)), key=lambda it: it[0] == "checkpoint"
+    ):
+        return reported[0]
     since_last_start = takewhile(lambda event: event.state != "running", reversed(earlier))
     has_finished = any(event.state in FINAL for event in later)
     if not has_finished and any(event.is_draining_marker for event in since_last_start):
@@ -131,6 +142,11 @@ def _explain_start(  # noqa: PLR0911
     if any(event.state == "returned" and not event.blocked for event in later):
         return "unknown", f"{worker} requeued it without reporting why"
     return "unknown", f"the broker delivered it again, and {worker} never reported the end of its attempt"
+
+
+def _ends_run(event: RunEvent, start: RunEvent) -> bool:
+    # A suspension for a crash comes from the run after the one that was cut short.
+    return event.suspension not in (None, "crash") and event.worker == start.worker
 
 
 def _crash_count(events: Sequence[RunEvent]) -> int:

@@ -29,6 +29,12 @@ from celeriac.control.relatives import (
     find_letter_by_id_prefix,
 )
 from celeriac.control.results import BackendResult, has_result_backend, read_backend_result
+from celeriac.control.steps import (
+    SUSPENSION_CAUSES,
+    describe_position,
+    read_checkpoints,
+    seconds_without_checkpoint,
+)
 from celeriac.control.verdict import (
     Verdict,
     VerdictText,
@@ -41,14 +47,16 @@ from celeriac.control.verdict import (
     format_error,
 )
 from celeriac.control.worker_queries import find_task_on_workers
-from celeriac.errors import BrokerError, CommandError, RecordsError, ResultsError
+from celeriac.errors import BrokerError, CommandError, CoordinationError, RecordsError, ResultsError
 from celeriac.message.wire import UNAUTHENTICATED_REASONS
 from celeriac.pending import PendingTask, TaskFilter, TaskLookupResult
 from celeriac.plan import Plan
 from celeriac.records import AuditLog, DeadLetterStore, Letter, LetterFilter, RunRecord, RunStore
 from celeriac.redaction import shell_quote
+from celeriac.runtime import effective_task_policy
+from celeriac.steps import Progress as Checkpoints
 from celeriac.transports.admin import MessageLocation
-from celeriac.units import format_count, format_elapsed_seconds, format_local_time
+from celeriac.units import format_count, format_duration, format_elapsed_seconds, format_local_time
 
 if TYPE_CHECKING:
     from celery import Celery
@@ -56,6 +64,8 @@ if TYPE_CHECKING:
 _MAX_LETTERS = 100
 #: A shorter prefix is likely to match several tasks, and a full UUID is never a prefix.
 _PREFIX_LENGTHS = range(6, 36)
+#: A task with one of these verdicts has no checkpoints any more.
+_ENDED: tuple[Verdict, ...] = ("succeeded", "failed", "discarded", "revoked", "expired", "unknown")
 _QUEUES, _WORKERS = "the broker's queues", "the workers"
 _ENABLE_HISTORY = (
     "to track queued tasks, add [records] to the plan and set task_send_sent_event = true in [celery]"
@@ -73,6 +83,8 @@ class Explanation(msgspec.Struct, frozen=True, kw_only=True):
         worker: The worker that is holding the task.
         progress: What the task reports about itself while it runs.
         pending: The task's entry in a store of pending tasks.
+        checkpoints: The steps of a resumable task that is unfinished or dead.
+        is_stalled: Whether it has been running without a checkpoint for longer than its `stall_after`.
     """
 
     task_id: str
@@ -84,6 +96,8 @@ class Explanation(msgspec.Struct, frozen=True, kw_only=True):
     worker: str | None = None
     progress: Progress | None = None
     pending: PendingTask | None = None
+    checkpoints: Checkpoints | None = None
+    is_stalled: bool = False
 
 
 def explain(plan: Plan, app: Celery, task_id: str, *, with_preview: bool = False) -> Explanation:
@@ -101,6 +115,7 @@ def explain(plan: Plan, app: Celery, task_id: str, *, with_preview: bool = False
     """
     with PendingTasks(plan, lambda: app) as pending:
         explanation = _TaskExplainer(plan, app, pending).explain(task_id)
+    explanation = _add_checkpoints(plan, app, explanation)
     if explanation.pending is None or with_preview:
         return explanation
     return replace(explanation, pending=replace(explanation.pending, preview=None))
@@ -398,6 +413,55 @@ class _TaskExplainer:
                 fix="pass more characters",
             )
         return matches[0] if matches else None
+
+
+def _add_checkpoints(plan: Plan, app: Celery, explanation: Explanation) -> Explanation:
+    facts = explanation.facts
+    task_id = facts.get("batch") or facts.get("task id") or explanation.task_id
+    if explanation.verdict in _ENDED or "comes after" in facts:
+        return explanation
+    try:
+        progress = read_checkpoints(plan, [task_id]).get(task_id)
+    except (CoordinationError, RecordsError) as error:
+        return replace(explanation, facts={**facts, "checkpoints": f"could not be searched: {error.message}"})
+    return (
+        explanation if progress is None else _describe_checkpoints(plan, app, explanation, task_id, progress)
+    )
+
+
+def _describe_checkpoints(
+    plan: Plan, app: Celery, explanation: Explanation, task_id: str, progress: Checkpoints
+) -> Explanation:
+    explanation = replace(explanation, checkpoints=progress)
+    position = describe_position(progress)
+    due_at = explanation.pending and explanation.pending.state == "scheduled" and explanation.pending.due_at
+    if due_at and (progress.state, progress.cause) == ("suspended", "sleep"):
+        sentence = f"{progress.task} is sleeping {position} until {format_local_time(due_at)}."
+        return replace(explanation, verdict="delayed", sentence=sentence)
+    if explanation.verdict != "running":
+        cause = SUSPENSION_CAUSES.get(progress.cause) if progress.state == "suspended" else None
+        because = f", because {cause}" if cause else ""
+        said = f"It stopped {position}{because}, and will continue from there."
+        if explanation.verdict == "dead":
+            said = f"It stopped {position}, and a replay continues from there."
+        elif progress.state == "running":
+            said = f"It was last seen {position}."
+        return replace(explanation, sentence=f"{explanation.sentence} {said}")
+    quiet_s = seconds_without_checkpoint(progress, time.time())
+    limit = effective_task_policy(plan, app, progress.task).stall_after
+    facts = {**explanation.facts, "no checkpoint for": format_elapsed_seconds(quiet_s)}
+    # A task that has just been delivered again has not opened its checkpoints yet.
+    if limit is None or progress.state != "running" or quiet_s <= limit.total_seconds():
+        return replace(explanation, facts=facts)
+    quoted_id = shell_quote(task_id)
+    return replace(
+        explanation,
+        facts=facts,
+        is_stalled=True,
+        sentence=f"{explanation.sentence} It has stalled {position}: it has reached no checkpoint for "
+        f"{format_elapsed_seconds(quiet_s)}, and its stall_after is {format_duration(limit)}.",
+        next_step=f"see which line it is at: celeriac why --live {quoted_id}",
+    )
 
 
 def _explanation_with_verdict(explanation: Explanation, verdict_text: VerdictText) -> Explanation:

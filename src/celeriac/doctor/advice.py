@@ -248,7 +248,11 @@ class _PoolObserver:
             return self._snapshot.workers.result().vitals.items()
 
         readings = self._read(read_vitals)
-        stuck = {task.run.task for task in self._read(self._snapshot.stuck.result) if task.usual}
+        stuck = {
+            task.run.task
+            for task in self._read(self._snapshot.stuck.result)
+            if task.usual or task.stall_after
+        }
         runs = [
             run
             for worker, vitals in readings

@@ -5,7 +5,10 @@ from __future__ import annotations
 import re
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
-from contextlib import closing
+from contextlib import closing, suppress
+from datetime import timedelta
+from functools import cache, partial
+from math import inf
 from typing import TYPE_CHECKING, NamedTuple
 
 from celeriac.app.brokers import supports_remote_control
@@ -13,7 +16,9 @@ from celeriac.app.pending import PendingTasks
 from celeriac.control.progress import inspect_running_task
 from celeriac.control.runs import History
 from celeriac.control.schedules import ScheduleReport
+from celeriac.control.steps import describe_position, read_checkpoints, seconds_without_checkpoint
 from celeriac.control.worker_queries import find_task_on_workers
+from celeriac.errors import CoordinationError
 from celeriac.observe.vitals import LongRun, Vitals
 from celeriac.pending import PendingTask
 from celeriac.plan import Plan
@@ -21,6 +26,7 @@ from celeriac.records import RunFilter
 from celeriac.records.database import has_current_schema
 from celeriac.records.stats import PERIODS, StatsStore
 from celeriac.records.tally import AttemptTotals
+from celeriac.runtime import effective_task_policy
 
 if TYPE_CHECKING:
     from celery import Celery
@@ -45,12 +51,36 @@ class UsualRunTime(NamedTuple):
 
 
 class StuckTask(NamedTuple):
-    """A task that has been running for too long. `where` is its current line of code, or "" if that is unknown."""
+    """A task that has been running for too long, or for too long without a checkpoint.
+
+    Attributes:
+        where: Its current line of code, or "" if that is unknown.
+        stall_after: The limit in its policy, which replaces `usual`.
+        position: The step of a resumable task, in words.
+        checkpoint_age_s: The time since a resumable task's last checkpoint.
+    """
 
     run: LongRun
     worker: str
     usual: UsualRunTime | None
     where: str = ""
+    stall_after: timedelta | None = None
+    position: str = ""
+    checkpoint_age_s: float | None = None
+
+    @property
+    def quiet_s(self) -> float:
+        """How long it has been running without a sign of progress."""
+        return min(self.run.running_s, inf if self.checkpoint_age_s is None else self.checkpoint_age_s)
+
+    @property
+    def is_overdue(self) -> bool:
+        """Whether that time is long enough to be reported."""
+        if self.stall_after is not None:
+            return self.quiet_s > self.stall_after.total_seconds()
+        limit_s = self.usual.stuck_after_s if self.usual else _UNKNOWN_TASK_S
+        # The usual time of a resumable task is that of its last run, which may be shorter than one of its steps.
+        return self.quiet_s > (max(limit_s, _UNKNOWN_TASK_S) if self.position else limit_s)
 
 
 class HeldUpSchedule(NamedTuple):
@@ -58,7 +88,7 @@ class HeldUpSchedule(NamedTuple):
 
     Attributes:
         run: That run, or None if it was not found among the pending tasks.
-        is_usual: Whether its task is known to take this long.
+        is_usual: Whether its task is known to take this long, or is resumable and making progress.
     """
 
     schedule: ScheduleReport
@@ -77,10 +107,20 @@ def find_held_up_schedules(
             with PendingTasks(plan, load) as pending:
                 run = pending.find(schedule.running).task
             usual = read_usual_run_time(plan, schedule.task)
+            is_usual = usual is not None and unfinished_s <= usual.stuck_after_s
             found.append(
-                HeldUpSchedule(schedule, run, usual is not None and unfinished_s <= usual.stuck_after_s)
+                HeldUpSchedule(schedule, run, is_usual or _is_progressing(plan, load, schedule.running))
             )
     return found
+
+
+def _is_progressing(plan: Plan, load: Callable[[], Celery], task_id: str) -> bool:
+    with suppress(CoordinationError):
+        if (progress := read_checkpoints(plan, [task_id]).get(task_id)) is not None:
+            limit = effective_task_policy(plan, load(), progress.task).stall_after
+            limit_s = _UNKNOWN_TASK_S if limit is None else limit.total_seconds()
+            return seconds_without_checkpoint(progress, time.time()) <= limit_s
+    return False
 
 
 def read_usual_run_time(plan: Plan, task: str) -> UsualRunTime | None:
@@ -115,25 +155,57 @@ def find_stuck_tasks(
         vitals: The reports of the workers.
         busy_workers: The workers that are running tasks. The history is searched for those that made no report.
     """
-    usual: dict[str, UsualRunTime | None] = {}
+    usual_run_time_of = cache(partial(read_usual_run_time, plan))
 
-    def overdue(runs: Iterable[tuple[str, LongRun]]) -> Iterator[StuckTask]:
+    def overdue(runs: Iterable[tuple[str, LongRun]]) -> list[StuckTask]:
+        suspects = []
         for worker, run in runs:
-            if run.running_s > MIN_STUCK_S:
-                if run.task not in usual:
-                    usual[run.task] = read_usual_run_time(plan, run.task)
-                known = usual[run.task]
-                if run.running_s > (known.stuck_after_s if known else _UNKNOWN_TASK_S):
-                    yield StuckTask(run, worker, known)
+            if (stall_after := effective_task_policy(plan, load(), run.task).stall_after) is not None:
+                suspects.append(StuckTask(run, worker, None, stall_after=stall_after))
+            elif run.running_s > MIN_STUCK_S:
+                suspects.append(StuckTask(run, worker, usual_run_time_of(run.task)))
+        clocks = {worker: report.at for worker, report in vitals.items()}
+        return _drop_progressing_tasks(plan, [task for task in suspects if task.is_overdue], clocks)
 
-    reported = overdue((worker, run) for worker, report in vitals.items() for run in report.running)
-    stuck = sorted(reported, key=lambda task: -task.run.running_s)
+    reported = overdue(
+        (worker, call)
+        for worker, report in vitals.items()
+        for run in report.running
+        for call in _calls_of(run)
+    )
+    stuck = sorted(reported, key=lambda task: -task.quiet_s)
     stuck[:_MAX_LOOKUPS] = [
         task._replace(where=_current_line(inspect_running_task(load(), task.run.task_id, task.worker).stack))
         for task in stuck[:_MAX_LOOKUPS]
     ]
-    recorded = list(overdue(_recorded_runs(plan, set(busy_workers) - set(vitals))))[:_MAX_LOOKUPS]
+    recorded = overdue(_recorded_runs(plan, set(busy_workers) - set(vitals)))[:_MAX_LOOKUPS]
     return [*stuck, *(task for task in recorded if _is_running(plan, load, task.run.task_id))]
+
+
+def _calls_of(run: LongRun) -> Iterator[LongRun]:
+    """Yield each call in a report. The oldest call may be making progress while a younger one has stalled."""
+    yield LongRun(run.task, run.task_id, run.running_s, run.calls - len(run.younger))
+    for task_id, running_s in run.younger:
+        yield LongRun(run.task, task_id, running_s)
+
+
+def _drop_progressing_tasks(
+    plan: Plan, tasks: list[StuckTask], clocks: Mapping[str, float]
+) -> list[StuckTask]:
+    """Judge resumable tasks by the time since their last checkpoint, on the clock of their worker."""
+    try:
+        found = read_checkpoints(plan, [task.run.task_id for task in tasks])
+    except CoordinationError:
+        # Another rule reports the outage, during which no task can store a checkpoint.
+        return [task for task in tasks if task.stall_after is None]
+    judged = []
+    for task in tasks:
+        if (progress := found.get(task.run.task_id)) is None:
+            judged.append(task)
+        else:
+            quiet_s = seconds_without_checkpoint(progress, clocks.get(task.worker) or time.time())
+            judged.append(task._replace(position=describe_position(progress), checkpoint_age_s=quiet_s))
+    return [task for task in judged if task.is_overdue]
 
 
 def _recorded_runs(plan: Plan, workers: Collection[str]) -> Iterator[tuple[str, LongRun]]:

@@ -21,6 +21,8 @@ from celeriac.observe.usage import private_memory_bytes
 MIN_GROWTH_BYTES = 100 * 2**20
 _MIN_RUNNING_S = 5.0
 _MAX_RUNNING_TASKS, _MAX_NAME_CHARS = 50, 200
+#: How many younger calls a report lists, over all tasks.
+_MAX_YOUNGER_CALLS = 100
 #: A trend is judged by the lowest values in this many consecutive parts of the samples.
 _PARTS = 6
 #: The samples of tasks of random size look like a trend now and then, but not this many times in a row.
@@ -30,12 +32,17 @@ _LEVELS, _POINTS, _STRIDE = 8, 4 * _PARTS, 4
 
 
 class LongRun(msgspec.Struct, frozen=True):
-    """The oldest running call of a task, and how many calls of that task have been running for several seconds."""
+    """The oldest running call of a task, and how many calls of that task have been running for several seconds.
+
+    Attributes:
+        younger: The id and the run time of the other calls, oldest first. The list may be incomplete.
+    """
 
     task: str
     task_id: str
     running_s: float
     calls: int = 1
+    younger: tuple[tuple[str, float], ...] = ()
 
 
 class MemoryGrowth(msgspec.Struct, frozen=True):
@@ -186,7 +193,9 @@ def _long_runs(oldest_first: list[Any], now: float) -> tuple[LongRun, ...]:
     for request in oldest_first:
         if now - request.time_start >= _MIN_RUNNING_S:
             by_task.setdefault(request.name, []).append(request)
-    return tuple(
-        LongRun(name[:_MAX_NAME_CHARS], calls[0].id[:_MAX_NAME_CHARS], now - calls[0].time_start, len(calls))
-        for name, calls in list(by_task.items())[:_MAX_RUNNING_TASKS]
-    )
+    runs, room = [], _MAX_YOUNGER_CALLS
+    for name, calls in list(by_task.items())[:_MAX_RUNNING_TASKS]:
+        oldest, *younger = ((call.id[:_MAX_NAME_CHARS], now - call.time_start) for call in calls[: room + 1])
+        runs.append(LongRun(name[:_MAX_NAME_CHARS], *oldest, len(calls), tuple(younger)))
+        room -= len(younger)
+    return tuple(runs)

@@ -113,6 +113,12 @@ class RunEvent(msgspec.Struct, frozen=True, array_like=True, gc=False):
     detail: EventDetail | None = None
 
     @property
+    def suspension(self) -> str | None:
+        """Why a resumable task has stopped at a checkpoint, if this event reports that."""
+        cause = (self.detail and self.detail.cause) or ""
+        return cause.removeprefix("checkpoint-") if cause.startswith("checkpoint-") else None
+
+    @property
     def is_draining_marker(self) -> bool:
         """Whether this event only reports that the worker began to shut down during the next attempt."""
         return self.detail is not None and self.detail.draining
@@ -308,8 +314,10 @@ class RunRecord(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     @property
     def was_interrupted(self) -> bool:
         """Whether an attempt ended without an outcome."""
-        details = (event.detail for event in self.run.history if event.detail)
-        return any(it.cause or it.crashes or (it.draining and self.outcome.attempts > 1) for it in details)
+        history = self.run.history
+        can_be_cut_off = self.outcome.attempts > 1 and not any(event.suspension for event in history)
+        details = (event.detail for event in history if event.detail and event.suspension is None)
+        return any(it.cause or it.crashes or (it.draining and can_be_cut_off) for it in details)
 
     def detail(self, name: str) -> Any:
         """Return the most recent value of an `EventDetail` field since the task was last sent, or None."""

@@ -297,10 +297,14 @@ def _run_filter_to_sql(wanted: RunFilter, dialect: str, columns: Columns = runs.
         is_merged = and_(columns.state == "revoked", columns.history.contains('"merged_into":'))
         found.append(is_merged if wanted.is_merged else ~is_merged)
     if wanted.was_interrupted:
-        was_drained = and_(columns.attempts > 1, columns.history.contains('"draining":'))
-        found.append(
-            or_(columns.history.contains('"cause":'), columns.history.contains('"crashes":'), was_drained)
+        # Stopping at a checkpoint is not an interruption.
+        has_cause = func.replace(columns.history, '"cause":"checkpoint-', "").contains('"cause":')
+        was_drained = and_(
+            columns.attempts > 1,
+            columns.history.contains('"draining":'),
+            ~columns.history.contains('"cause":"checkpoint-'),
         )
+        found.append(or_(has_cause, columns.history.contains('"crashes":'), was_drained))
     if wanted.has_future_eta is not None:
         is_due_later = func.coalesce(columns.eta, 0) > time.time()
         found.append(is_due_later if wanted.has_future_eta else ~is_due_later)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Literal
 
 import msgspec
@@ -59,11 +60,18 @@ def read_progress(context: FlowContext, task_id: str) -> Progress | None:
     Raises:
         CoordinationError: If the coordination store is unavailable.
     """
-    if not tables_exist(context.plan.coordination, context.plan.folder):
-        return None
-    store = JournalStore(context)
-    heads = [slot.head for slot in store.slots(task_id) if slot.head and not slot.head.has_ended]
-    return progress_of(store, max(heads, key=lambda head: head.resumed_at)) if heads else None
+    return read_progress_of_each(context, [task_id]).get(task_id)
+
+
+def read_progress_of_each(context: FlowContext, task_ids: Sequence[str]) -> dict[str, Progress]:
+    """Like `read_progress`, for several tasks. Those without progress are left out."""
+    if not task_ids or not tables_exist(context.plan.coordination, context.plan.folder):
+        return {}
+    store, found = JournalStore(context), {}
+    for task_id, slots in zip(task_ids, store.slots_of_each(task_ids), strict=True):
+        if heads := [slot.head for slot in slots if slot.head and not slot.head.has_ended]:
+            found[task_id] = progress_of(store, max(heads, key=lambda head: head.resumed_at))
+    return found
 
 
 def progress_of(store: JournalStore, head: Head) -> Progress:

@@ -11,6 +11,7 @@ from celeriac.control.repeats import explain_repeats, find_unplanned_repeats
 from celeriac.control.runs import History
 from celeriac.history.runs import run_from_event
 from celeriac.plan import Records
+from celeriac.records import RunFilter
 from servers.console import plan_in, record
 
 START = ("received", {}), ("started", {})
@@ -88,3 +89,34 @@ def test_only_interrupted_tasks_that_started_again_are_unplanned_repeats(plan):
 def test_error_of_a_retry_is_the_exception_inside_celerys_wrapper(reported, error):
     event = {"type": "task-retried", "uuid": "a", "timestamp": 1.0, "exception": reported, "traceback": "…"}
     assert run_from_event(event, "full").mishap.error == error
+
+
+@pytest.mark.parametrize("is_reported_late", [False, True])
+@pytest.mark.parametrize("cause", ["sleep", "shutdown", "pause", "other"])
+def test_stop_at_a_checkpoint_is_neither_a_failure_nor_an_unplanned_repeat(plan, cause, is_reported_late):
+    stopped = "rejected", {"requeue": True, "cause": f"checkpoint-{cause}"}
+    again = [(kind, {"hostname": "web-2@host"}) for kind, _ in START]
+    run = recorded(plan, "order", *START, *([*again, stopped] if is_reported_late else [stopped, *again]))
+    assert [repeat.kind for repeat in explain_repeats(run)] == ["checkpoint"]
+    timeline = build_timeline(run, [])
+    assert {event.kind for event in timeline} == {"plain"}
+    assert any(event.said.startswith("Stopped at a checkpoint") for event in timeline)
+    assert not run.was_interrupted
+    with closing(History(plan)) as history:
+        assert history.page(RunFilter(was_interrupted=True), 10) == []
+
+
+def test_crash_of_a_task_that_has_stopped_at_a_checkpoint_is_unplanned(plan):
+    slept, killed = (
+        ("rejected", {"requeue": True, "cause": cause}) for cause in ("checkpoint-sleep", "crash")
+    )
+    run = recorded(plan, "order", *START, slept, *START, killed, *START)
+    assert [repeat.kind for repeat in explain_repeats(run)] == ["checkpoint", "crash"]
+    with closing(History(plan)) as history:
+        assert [repeat.kind for _, repeat in find_unplanned_repeats(history, 0)] == ["crash"]
+
+
+def test_resending_after_an_unreported_crash_does_not_hide_it(plan):
+    resent = "rejected", {"requeue": True, "cause": "checkpoint-crash"}
+    run = recorded(plan, "order", *START, *START, resent, *START)
+    assert [repeat.kind for repeat in explain_repeats(run)] == ["unknown", "checkpoint"]

@@ -20,6 +20,7 @@ from celeriac.console.pages.task import authorize_and_audit_reveal, find_task_de
 from celeriac.control.acting import audited_action
 from celeriac.control.arguments import is_same_json_value, mask_arguments, restore_masked_values
 from celeriac.control.letters import OPEN, LetterOperationResult
+from celeriac.control.steps import choose_replay_start
 from celeriac.deadletters import CallEdit
 from celeriac.errors import ConsoleError, LetterError
 from celeriac.plan.tables.tasks import Arguments
@@ -66,11 +67,16 @@ def replay_dead_letter(context: ConsoleContext, request: PageRequest) -> ActionR
         )
     queue = request.form.get("to") or None
     change = _call_edit_from_request(context, request, letter)
+    start = choose_replay_start(
+        request.form.get("from_step") or None,
+        from_start=request.bool_parameter("from_start"),
+        is_edited=change is not None,
+    )
     if change is not None:
         # Validates the queue, so that a failed request does not leave the edit behind.
         context.letters.replay([], queue=queue, dry_run=True)
         context.letters.edit(letter.id, change)
-    _raise_if_replay_or_discard_failed(context.letters.replay([letter.id], queue=queue))
+    _raise_if_replay_or_discard_failed(context.letters.replay([letter.id], queue=queue, from_step=start))
     return ActionResult(
         "Replayed." if change is None else "Edited and replayed.",
         task_page_path(request.path["task"]),
@@ -164,6 +170,8 @@ SECTION = ConsoleSection(
                 "kwargs": "New keyword arguments, as a JSON object.",
                 "task": "A different task to call.",
                 "to": "A different queue.",
+                "from_step": "Run this step of a resumable task again, and all that follow it.",
+                "from_start": "If true, run all steps of a resumable task again.",
                 "letter": "Fail unless this is still the task's current dead letter.",
                 "id": "Ignored, so that the document from the edit page can be sent back whole.",
             },

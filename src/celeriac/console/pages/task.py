@@ -32,6 +32,7 @@ from celeriac.control.privacy import PrivacyRules
 from celeriac.control.progress import LiveTaskInfo, Progress, inspect_running_task
 from celeriac.control.repeats import UNPLANNED, explain_repeats
 from celeriac.control.search import UNFINISHED, lifecycle_state, tags_of_task
+from celeriac.control.steps import step_rows
 from celeriac.control.tracebacks import Frame, parse_traceback_frames
 from celeriac.control.why import Explanation, explain
 from celeriac.deadletters import CallEdit, DecodedCall
@@ -42,6 +43,7 @@ from celeriac.observe.task_lines import LogLine
 from celeriac.pending import PendingTask
 from celeriac.plan import Plan, policy_for
 from celeriac.records import Letter, LetterFilter, RunRecord
+from celeriac.steps import Progress as Checkpoints
 from celeriac.units import format_duration, format_elapsed_seconds
 
 _MAX_LETTERS = 20
@@ -60,6 +62,7 @@ _SAFE_FACTS = (
     "waited",
     "run time",
     "running for",
+    "no checkpoint for",
     "cancelled by",
     "replayed by",
     "task id",
@@ -80,6 +83,8 @@ class TaskView(msgspec.Struct, frozen=True, kw_only=True):
         are_hidden: Whether arguments, result and logs are masked.
         rules: The task's settings in the plan.
         progress: What a running task reported through `update_state`.
+        checkpoints: The steps of a resumable task that is unfinished or dead. Cursors are hidden with the arguments.
+        is_stalled: Whether it has reached no checkpoint for longer than its `stall_after`.
         live: A running task's stack and log.
         tags: The values of its celeriac-tags header.
         letter: The id of its unresolved dead letter.
@@ -103,6 +108,8 @@ class TaskView(msgspec.Struct, frozen=True, kw_only=True):
     frames: tuple[Frame, ...]
     rules: dict[str, str]
     progress: Progress | None
+    checkpoints: Checkpoints | None
+    is_stalled: bool
     live: LiveTaskInfo | None
     tags: tuple[str, ...]
     letter: str | None
@@ -235,6 +242,10 @@ def show_task(context: ConsoleContext, request: PageRequest) -> PageContent:
             progress, said=f"{progress.done:g} of {progress.of:g}" if progress.of else "In progress"
         )
         facts.pop("progress", None)
+    checkpoints = explanation.checkpoints if explanation else None
+    if are_hidden and checkpoints is not None:
+        masked = (replace(step, cursor=step.cursor and "…") for step in checkpoints.steps)
+        checkpoints = replace(checkpoints, steps=tuple(masked))
     state = task_data.state
     is_open = letter is not None and letter.state in OPEN
     view = TaskView(
@@ -260,6 +271,8 @@ def show_task(context: ConsoleContext, request: PageRequest) -> PageContent:
         frames=parse_traceback_frames(traceback),
         rules=_describe_task_policy(context.plan, task_data.task),
         progress=progress,
+        checkpoints=checkpoints,
+        is_stalled=explanation is not None and explanation.is_stalled,
         live=replace(current, lines=()) if current and are_hidden else current,
         tags=tags_of_task(task_data.pending, letter, run),
         letter=letter.id if letter and is_open else None,
@@ -279,6 +292,7 @@ def show_task(context: ConsoleContext, request: PageRequest) -> PageContent:
             and rerunning.find_original_call(context.app(), run) is not None,
             "has_no_arguments": task_data.call is not None or bool(formatted),
             "has_hidden_logs": are_hidden and bool(logs or (current and current.lines)),
+            "step_rows": step_rows(checkpoints) if checkpoints else [],
             "stack_frames": parse_traceback_frames(current.stack if current else None),
             "repeat": next(
                 (item for item in reversed(explain_repeats(run) if run else []) if item.kind in UNPLANNED),
@@ -460,6 +474,8 @@ def _describe_task_policy(plan: Plan, task: str | None) -> dict[str, str]:
         )
     if policy.time_limit is not None:
         rules["time limit"] = format_duration(policy.time_limit)
+    if policy.stall_after is not None:
+        rules["stalled after"] = format_duration(policy.stall_after)
     if policy.expires is not None:
         rules["expires after"] = format_duration(policy.expires)
     if policy.concurrency is not None:

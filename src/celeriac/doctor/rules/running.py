@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 
 from celeriac.control.repeats import Repeat, RepeatKind
 from celeriac.control.worker_queries import pool_of_worker
 from celeriac.doctor.finding import (
     Finding,
+    Level,
     Remedy,
     Subject,
     format_short_name_list,
@@ -23,7 +24,7 @@ from celeriac.plan import Plan, pool_with_profile_defaults
 from celeriac.records import RunRecord
 from celeriac.records.tally import AttemptTotals
 from celeriac.redaction import shell_quote
-from celeriac.units import format_count, format_elapsed_seconds, format_local_time
+from celeriac.units import format_count, format_duration, format_elapsed_seconds, format_local_time
 
 #: These executors cannot interrupt a task, and have no processes to replace.
 _SINGLE_PROCESS = ("threads", "solo")
@@ -45,42 +46,87 @@ def check_stuck_tasks(snapshot: SystemSnapshot) -> Iterator[Finding]:
 
     It has run for at least 30 s, and for twice as long as its slowest successful run of the last week, not counting
     rare outliers. That needs `[records]` and three successful runs. Otherwise, the finding is advice after 15 minutes.
+    A resumable task is reported only after at least 15 minutes without a checkpoint. If a task has `stall_after`, the
+    rule task-stalled applies instead.
     """
-    by_task: defaultdict[str, list[StuckTask]] = defaultdict(list)
-    for stuck in snapshot.stuck.result():
-        by_task[stuck.run.task].append(stuck)
-    for task, calls in by_task.items():
-        run, worker, usual, where = calls[0]
-        count = sum(call.run.calls for call in calls)
-        can_interrupt = _executor_of(snapshot.plan, worker) not in _SINGLE_PROCESS
+    for calls in _group_by_task(stuck for stuck in snapshot.stuck.result() if stuck.stall_after is None):
+        stuck, usual = calls[0], calls[0].usual
         normally = (
             f"and usually takes {_format_run_time(usual.median_s)}"
             if usual
             else "and its usual run time is unknown"
         )
-        cancel = f"celeriac cancel {shell_quote(run.task_id)}"
-        stop = (
-            f"stop it: {cancel}"
-            if can_interrupt
-            else f"restart worker {worker}, whose executor cannot interrupt a task"
+        if stuck.position:
+            normally = (
+                f"and has reached no checkpoint for {format_elapsed_seconds(stuck.quiet_s)} {stuck.position}"
+            )
+        yield _stuck_task_finding(
+            snapshot.plan,
+            calls,
+            f"has been running for {format_elapsed_seconds(stuck.run.running_s)} on {stuck.worker}, {normally}",
+            "trouble" if usual else "advice",
+            {"usual_s": round_to_ms(usual.median_s if usual else None)},
         )
-        yield Finding(
-            at=f"task {run.task_id}",
-            level="trouble" if usual else "advice",
-            message=f"{task} has been running for {format_elapsed_seconds(run.running_s)} on {worker}, {normally}"
-            + (f"; it is at {where}" if where else ""),
-            fix=f"{stop}; then give the call that it is waiting in a timeout"
-            + (", and the task a time_limit" if can_interrupt else ""),
-            facts={
-                "task": task,
-                "running_s": round_to_ms(run.running_s),
-                "usual_s": round_to_ms(usual.median_s if usual else None),
-                "calls running": count,
-            },
-            subject=Subject("task", run.task_id),
-            remedies=(Remedy("terminate", run.task_id),) if can_interrupt else (),
-            commands=(cancel,) if can_interrupt else (),
-        )
+
+
+@rule(code="DOC-214", name="task-stalled", level="trouble", reads=("stuck",))
+def check_stalled_tasks(snapshot: SystemSnapshot) -> Iterator[Finding]:
+    """A running task has reached no checkpoint for longer than its `stall_after`.
+
+    The time counts from its last checkpoint, or from the start of its current run. Sleeping and waiting do not count.
+    """
+    for calls in _group_by_task(snapshot.stuck.result()):
+        stuck = calls[0]
+        if stuck.stall_after is not None:
+            place = f"{stuck.position} on {stuck.worker}".lstrip()
+            yield _stuck_task_finding(
+                snapshot.plan,
+                calls,
+                f"has stalled {place}: it has reached no "
+                f"checkpoint for {format_elapsed_seconds(stuck.quiet_s)}, and its stall_after is "
+                f"{format_duration(stuck.stall_after)}",
+                "trouble",
+                {"stalled_s": round_to_ms(stuck.quiet_s)},
+            )
+
+
+def _group_by_task(calls: Iterable[StuckTask]) -> Iterable[list[StuckTask]]:
+    by_task: defaultdict[str, list[StuckTask]] = defaultdict(list)
+    for stuck in calls:
+        by_task[stuck.run.task].append(stuck)
+    return by_task.values()
+
+
+def _stuck_task_finding(
+    plan: Plan, calls: list[StuckTask], problem: str, level: Level, facts: Mapping[str, float | None]
+) -> Finding:
+    """Describe the first of a task's stuck calls."""
+    run, worker, where = calls[0].run, calls[0].worker, calls[0].where
+    can_interrupt = _executor_of(plan, worker) not in _SINGLE_PROCESS
+    cancel = f"celeriac cancel {shell_quote(run.task_id)}"
+    stop = (
+        f"stop it: {cancel}"
+        if can_interrupt
+        else f"restart worker {worker}, whose executor cannot interrupt a task"
+    )
+    if can_interrupt and calls[0].position:
+        stop = f"restart worker {worker}, so that the task continues from its last checkpoint, or {stop}"
+    return Finding(
+        at=f"task {run.task_id}",
+        level=level,
+        message=f"{run.task} {problem}" + (f"; it is at {where}" if where else ""),
+        fix=f"{stop}; then give the call that it is waiting in a timeout"
+        + (", and the task a time_limit" if can_interrupt else ""),
+        facts={
+            "task": run.task,
+            "running_s": round_to_ms(run.running_s),
+            **facts,
+            "calls running": sum(call.run.calls for call in calls),
+        },
+        subject=Subject("task", run.task_id),
+        remedies=(Remedy("terminate", run.task_id),) if can_interrupt else (),
+        commands=(cancel,) if can_interrupt else (),
+    )
 
 
 @rule(code="DOC-212", name="memory-growing", level="trouble", reads=("workers",))

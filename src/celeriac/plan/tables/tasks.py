@@ -127,6 +127,8 @@ class Policy(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     retry: Automatic retries, which are disabled by default.
     time_limit: The run time after which the task is killed.
     soft_time_limit: The run time after which SoftTimeLimitExceeded is raised in the task.
+    stall_after: How long the task may run without reaching a checkpoint before it is reported as stalled. It is not
+        stopped.
     expires: How long after sending a task is discarded if it has not started.
     breaker: A circuit breaker. Tasks wait while it is open.
     rate: The maximum start rate of each task across all workers, such as "10/s", "100/m" or "1000/h". Excess calls
@@ -157,6 +159,7 @@ class Policy(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     retry: Retry | None = None
     time_limit: Duration | None = None
     soft_time_limit: Duration | None = None
+    stall_after: Duration | None = None
     expires: Duration | None = None
     breaker: Breaker | None = None
     rate: Annotated[str | None, StringFormat('a rate like "100/m"', r"^[0-9]{1,7}/(s|m|h)$")] = None
