@@ -16,8 +16,8 @@ _digests:
   "AGENTS.md": 1f270d2f8a888978535c21f7ebf8055b9b6dd912
   "Dockerfile": ce603dea3d1b5f4e2bf70afede3c94117a151849
   "Makefile": 723216a78660ac46a9a588d0f3d7fe66cbd80520
-  "README.md": 143fee532308ae601637145582c9a2c34e869314
-  "celeriac.toml": 5dc14483764f843092c3c39635caf11d107a3f54
+  "README.md": 0b5d6544437731b01f5197dbdf327e1bc4b64533
+  "celeriac.toml": 49d40aa4837da9e655d0099af09808a99792738c
   "demo/__init__.py": 0763266599257e49e631aeced675a26c7ee8bc0e
   "demo/__main__.py": 82bd01cd7144488be1c172cb0f6b1701690c0ad4
   "demo/screen.py": 1a68acd2e16551b24eb36fc27d976e7d27b40437
@@ -37,18 +37,18 @@ _digests:
   "src/tables.py": dff4168552ac417360791d59bb34e15e8374f21e
   "src/tasks/__init__.py": 11cdd2fcdf13e22c9be8b7533af90eb8b4c2bdc9
   "src/tasks/cleanup_tasks.py": 56f3d3cc9e34885626dbb1a8f5d807bc1a84247d
-  "src/tasks/etl_tasks.py": 6007a360b675949dd79880a0342c4f774eef25b0
-  "src/tasks/ml_tasks.py": 3f465401cbee9b371d66a221667bf8d5dde2d688
+  "src/tasks/etl_tasks.py": 4ad26f9c2025196ba26a80e1c7deed316096fd73
+  "src/tasks/ml_tasks.py": 3a0beaefc460ce56d6c879dd49895f819cb0966c
   "src/tasks/report_tasks.py": e6c9f8eb6df8c835997c7973f044340847670328
   "src/tasks/sync_tasks.py": 7b6bde16c2070c8e031cb7044baef8a20b630c92
   "src/utils/__init__.py": e4dab78de4f605076a4a5ef12af93a42b8d80281
   "src/utils/logger.py": a529fdf94b94f3115d1cba611192f6c6aee1a851
   "src/utils/metrics.py": 921aa1b2c8cf3f66546907ed4023f156678a6b40
-  "src/warehouse.py": fd0311e6be5670f3c84001ce43660103492fc2ac
+  "src/warehouse.py": ca87e4b2e2d0cc37a634c71565ee4c22360c6b5b
   "src/workflows/__init__.py": 979c58fac7f4370aafd77fbb58b9fef456b8ece9
   "src/workflows/data_pipeline.py": 175176f54dce42f9cfe143f86d8c2145ff9c3cb8
   "src/workflows/ml_pipeline.py": c7e18e81907a8ae74e4622098f775b95f120927a
   "tests/conftest.py": 9c6accd7972c8268f6fcb245fd597b460aa26dcd
   "tests/test_tables.py": 4c03f1d14dd08bf5a253fdc207ec985a55beb593
-  "tests/test_tasks.py": 0763db96af92f6b4cc401d717ac33f83e172f2b5
+  "tests/test_tasks.py": 15bad550275575152bc9426c6c66179d09a0e61d
   "tests/test_workflows.py": 60b7d0ad6046212fbfbb08f6aea008fcbf0cd6a4

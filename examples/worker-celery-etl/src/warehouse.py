@@ -21,6 +21,7 @@ from sqlalchemy import (
     delete,
     func,
     insert,
+    literal,
     select,
 )
 from sqlalchemy.engine import make_url
@@ -31,25 +32,49 @@ from src.config import load_config
 from src.references import Row
 
 _NAME = re.compile(r"[a-z][a-z0-9_]{0,40}")
+_NAMED = ("category", "value", "count")
 
 
-def load(destination: str, batch: str, rows: list[Row]) -> int:
-    """Load a batch in one transaction, replacing the rows of any earlier attempt. Return the row count.
+def stage(destination: str, load_id: str, first: int, rows: list[Row]) -> None:
+    """Store a chunk of a load, whose first row has the number `first`. Staging a chunk again replaces it.
 
     Each row must have `category`, `value` and `count`.
     """
-    table = _table(destination)
-    today = datetime.now(UTC).date()
+    staged = _staging_table(destination)
+    values = [
+        {"load_id": load_id, "number": number, **{key: row[key] for key in _NAMED}}
+        for number, row in enumerate(rows, first)
+    ]
+    in_chunk = staged.c.number.between(first, first + len(rows) - 1)
+    with _connected() as connection:
+        connection.execute(CreateTable(staged, if_not_exists=True))
+        connection.execute(delete(staged).where(staged.c.load_id == load_id, in_chunk))
+        connection.execute(insert(staged), values)
+
+
+def publish(destination: str, load_id: str, batch: str, count: int) -> None:
+    """Replace a batch with the staged rows of a load, in one transaction.
+
+    Raises:
+        LookupError: If the load does not have `count` staged rows.
+    """
+    table, staged = _table(destination), _staging_table(destination)
+    of_load = staged.c.load_id == load_id
+    rows = select(literal(batch), literal(datetime.now(UTC).date()), *(staged.c[key] for key in _NAMED))
     with _connected() as connection:
         connection.execute(CreateTable(table, if_not_exists=True))
+        connection.execute(CreateTable(staged, if_not_exists=True))
+        if (found := connection.scalar(select(func.count()).where(of_load))) != count:
+            raise LookupError(f"{found} of {count} rows are staged: replay the task with --from-start")
         connection.execute(delete(table).where(table.c.batch == batch))
-        if rows:
-            named = ("category", "value", "count")
-            connection.execute(
-                insert(table),
-                [{"batch": batch, "loaded_on": today, **{key: row[key] for key in named}} for row in rows],
-            )
-    return len(rows)
+        connection.execute(insert(table).from_select(("batch", "loaded_on", *_NAMED), rows.where(of_load)))
+
+
+def unstage(destination: str, load_id: str) -> None:
+    """Delete the staged rows of a load that has been published."""
+    staged = _staging_table(destination)
+    with _connected() as connection:
+        connection.execute(delete(staged).where(staged.c.load_id == load_id))
 
 
 def totals(destination: str, day: date | None = None) -> list[Row]:
@@ -76,6 +101,18 @@ def _table(name: str) -> Table:
         Column("value", Float, nullable=False),
         Column("count", Integer, nullable=False),
         Column("loaded_on", Date, nullable=False),
+    )
+
+
+def _staging_table(name: str) -> Table:
+    return Table(
+        f"_staged_{_table(name).name}",
+        MetaData(),
+        Column("load_id", String(32), primary_key=True),
+        Column("number", Integer, primary_key=True),
+        Column("category", String(200), nullable=False),
+        Column("value", Float, nullable=False),
+        Column("count", Integer, nullable=False),
     )
 
 

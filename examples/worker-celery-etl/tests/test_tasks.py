@@ -89,6 +89,17 @@ def test_rows_that_are_loaded_twice_are_there_once() -> None:
     assert sum(row["value"] for row in warehouse.totals("sales")) == 35.0
 
 
+def test_an_interrupted_load_continues(celeriac_resumable: Any) -> None:
+    rows = [{"category": f"C{number}", "value": number, "count": 1} for number in range(2500)]
+    loaded = celeriac_resumable(
+        load_data.s(give(rows), "sales", "a batch"),
+        reset=lambda: load_data([], "sales", "a batch"),
+        state=lambda: warehouse.totals("sales"),
+    )
+    assert loaded == {"rows_loaded": 2500}
+    assert len(warehouse.totals("sales")) == 2500
+
+
 def test_a_table_is_no_place_for_sql() -> None:
     with pytest.raises(ValueError, match="is not a valid table name"):
         load_data(ROWS, "sales; drop table sales")
@@ -118,13 +129,13 @@ def test_nobody_is_summed_up_to_nothing() -> None:
     assert aggregate_results([]) == {"total_users": 0, "summary": {"orders": 0, "spent": 0, "best": None}}
 
 
-def test_a_model_is_trained_measured_and_used(tmp_path: Path) -> None:
+def test_a_model_is_trained_measured_and_used(tmp_path: Path, celeriac_resumable: Any) -> None:
     X_path, y_path, model_path = (str(tmp_path / name) for name in ("X.csv", "y.csv", "model.joblib"))
     prepare_features(X_path, y_path)
-    trained = train_model(X_path, y_path, model_path)
+    trained = celeriac_resumable(train_model.s(X_path, y_path, model_path))
     assert trained["rows_tested"] == 540
     assert 0.9 < trained["accuracy"] < 1.0
-    assert trained == train_model(X_path, y_path, model_path)
+    assert not list(tmp_path.glob("*.draft"))
     assert predict_batch(model_path, X_path, str(tmp_path / "predicted.csv"))["rows"] == 1797
 
 

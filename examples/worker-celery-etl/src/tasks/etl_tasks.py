@@ -8,6 +8,7 @@ import ssl
 from functools import lru_cache
 from pathlib import Path
 from typing import Any
+from uuid import uuid4
 
 import celeriac
 import httpx
@@ -25,6 +26,8 @@ logger = get_logger(__name__)
 
 #: The required columns. Any other columns are kept as text.
 COLUMNS = ("category", "value", "count")
+#: How many rows a load writes in one transaction.
+CHUNK_ROWS = 1000
 
 
 class UnknownUser(LookupError):
@@ -70,13 +73,21 @@ def transform_data(data: Data) -> Data:
 def load_data(self: Any, data: Data, destination: str, batch: str | None = None) -> dict[str, int]:
     """Load the rows into a warehouse table.
 
+    The rows are staged in chunks, and then published together. After a deploy, a crash or a retry, the task continues
+    with the next chunk.
+
     Args:
         batch: The key that prevents the rows from being loaded twice. Defaults to the workflow's ID, which stays
             the same across retries, redeliveries and replays.
     """
     rows = take(data)
     batch = batch or self.request.root_id or hashlib.sha256(repr(rows).encode()).hexdigest()
-    return {"rows_loaded": warehouse.load(destination, batch, rows)}
+    load_id = celeriac.step("start", lambda: uuid4().hex)
+    for first in celeriac.each("stage", range(0, len(rows), CHUNK_ROWS)):
+        warehouse.stage(destination, load_id, first, rows[first : first + CHUNK_ROWS])
+    celeriac.step("publish", warehouse.publish, destination, load_id, batch, len(rows))
+    warehouse.unstage(destination, load_id)
+    return {"rows_loaded": len(rows)}
 
 
 @celeriac.task(app=app)

@@ -6,8 +6,10 @@ scikit-learn is imported inside the tasks, so that only the workers that run the
 from __future__ import annotations
 
 import io
+import pickle
 from pathlib import Path
 from typing import Any
+from uuid import uuid4
 
 import celeriac
 
@@ -40,6 +42,8 @@ def train_model(
 ) -> dict[str, Any]:
     """Train, evaluate and save a random forest, reporting the number of trees as progress.
 
+    After a deploy, a crash or a retry, the task continues with the trees that it has already grown.
+
     Args:
         max_depth: The maximum depth of a tree, or None for no limit.
 
@@ -58,16 +62,34 @@ def train_model(
     X_train, X_test, y_train, y_test = train_test_split(
         features, target, test_size=0.3, stratify=target, random_state=0
     )
+    # A model is too large for a checkpoint, so it is kept in a file, and the checkpoint has the file's name.
+    draft = Path(celeriac.step("start", lambda: f"{model_path}.{uuid4().hex}.draft"))
     model = RandomForestClassifier(n_estimators=0, max_depth=max_depth, warm_start=True, random_state=0)
-    for trees in range(STEP, TREES + 1, STEP):
-        model.set_params(n_estimators=trees).fit(X_train, y_train)
+    if draft.exists():
+        model = joblib.load(draft)
+
+    def grow(trees: int) -> None:
+        # After a crash, the file can be ahead of the loop's cursor.
+        if trees > model.n_estimators:
+            model.set_params(n_estimators=trees).fit(X_train, y_train)
+            put(draft, pickle.dumps(model))
+
+    def validate() -> float:
+        fresh = RandomForestClassifier(n_estimators=TREES, max_depth=max_depth, random_state=0)
+        return float(cross_val_score(fresh, X_train, y_train, cv=3).mean())
+
+    def save() -> float:
+        saved = io.BytesIO()
+        joblib.dump(model, saved)
+        put(Path(model_path), saved.getvalue())
+        return float(model.score(X_test, y_test))
+
+    for trees in celeriac.each("grow", range(STEP, TREES + 1, STEP)):
+        grow(trees)
         report(self, progress=trees, total=TREES)
-    fresh = RandomForestClassifier(n_estimators=TREES, max_depth=max_depth, random_state=0)
-    validated = float(cross_val_score(fresh, X_train, y_train, cv=3).mean())
-    accuracy = float(model.score(X_test, y_test))
-    saved = io.BytesIO()
-    joblib.dump(model, saved)
-    put(Path(model_path), saved.getvalue())
+    validated = celeriac.step("validate", validate)
+    accuracy = celeriac.step("save", save)
+    draft.unlink(missing_ok=True)
     logger.info("trained %s: accuracy %.3f", model_path, accuracy)
     return {
         "model_path": model_path,
