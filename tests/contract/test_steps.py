@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import sys
 import time
 from collections import Counter
@@ -373,6 +374,73 @@ def test_cancel_reaches_a_sleeping_task_on_a_broker_that_cannot_remove_it(shop, 
 
 
 @on_one_store
+def test_a_name_that_a_skipped_item_has_used_is_still_refused(shop, interrupting):
+    @shop.task
+    def load():
+        for order in celeriac.each("orders", "xy"):
+            celeriac.step("charge", shop.note, order)
+
+    result = load.delay()
+    shop.drain()
+    assert (shop.ran, "TASK-020" in str(result.result)) == (["x"], True)
+
+
+@on_one_store
+def test_a_step_or_a_loop_that_has_raised_can_be_tried_again_in_the_same_run(shop):
+    def fail_once(what):
+        if shop.ran.count(shop.note(what)) == 1:
+            raise OSError
+        return [what]
+
+    @shop.task
+    def load():
+        for _ in range(2):
+            with suppress(OSError):
+                celeriac.step(
+                    "outer", lambda: [celeriac.step("inner", shop.note, "inner"), fail_once("step")]
+                )
+        for _ in range(2):
+            with suppress(OSError):
+                list(celeriac.each("rows", lambda _: fail_once("read"), cursor=str))
+
+    result = load.delay()
+    shop.drain()
+    assert (shop.ran, result.state) == (["inner", "step", "step", "read", "read"], "SUCCESS")
+
+
+@on_one_store
+def test_a_newer_call_does_not_replace_a_task_that_has_started(shop):
+    @shop.task(policy=Policy(key="key", unique=Unique(until="start", on_conflict="replace")))
+    def load(key, number):
+        celeriac.sleep("settle", "1h")
+        shop.note(number)
+
+    for number in (1, 2):
+        load.delay("a", number)
+        shop.drain()
+    shop.wake()
+    shop.drain()
+    assert sorted(shop.ran) == [1, 2]
+
+
+@on_one_store
+def test_a_sleeping_task_whose_arguments_are_changed_starts_afresh(shop):
+    @shop.task
+    def load(text):
+        celeriac.step("first", shop.note, text)
+        celeriac.sleep("settle", "1h")
+
+    load.delay("old")
+    shop.drain()
+    shop.wake()
+    message = shop.fetch()
+    message.payload[0][0] = "new"
+    message.body = json.dumps(message.payload).encode()
+    shop.deliver(message)
+    assert (shop.ran, len(shop.documents())) == (["old", "new"], 1)
+
+
+@on_one_store
 def test_a_redelivery_after_the_return_runs_no_step_again(shop):
     @shop.task
     def load():
@@ -611,6 +679,8 @@ MISUSES = {
     "no cursor": ("TASK-026", lambda: celeriac.each("a", lambda after: [])),
     "set": ("TASK-026", lambda: celeriac.each("a", {1})),
     "cursor of None": ("TASK-026", lambda: list(celeriac.each("a", lambda _: [None], cursor=lambda x: x))),
+    "total": ("TASK-026", lambda: celeriac.each("a", [1], total=1.0)),
+    "equal cursors": ("TASK-026", lambda: list(celeriac.each("a", lambda _: [1, 1], cursor=int))),
     "duration": ("TASK-026", lambda: celeriac.sleep("a", "soon")),
 }
 

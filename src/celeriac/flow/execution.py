@@ -84,7 +84,10 @@ class TaskRunLimitEnforcer:
             Unmet: Before the block, if a dependency has failed or an event has timed out.
         """
         run = _RunAttempt(policy, message, expires_in, unused=message.reserved)
-        is_unique = message.identity is not None
+        # A task that was suspended has started. If that ended its claim, a newer call does not replace it.
+        is_unique = message.identity is not None and not (
+            message.resume and message.resume.suspensions and duplicate_rule_from_policy(policy).ends_at_start
+        )
         refusal: NotNow | None = None
         try:
             self._raise_if_waiting_or_paused(run)

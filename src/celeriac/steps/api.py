@@ -6,6 +6,8 @@ import asyncio
 import inspect
 import time
 from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, Iterable, Iterator
+from contextlib import contextmanager
+from copy import copy
 from datetime import timedelta
 from itertools import islice
 from typing import Any, ParamSpec, TypeVar, overload
@@ -53,11 +55,8 @@ def step(name: str, function: Callable[P, R], /, *args: P.args, **kwargs: P.kwar
     steps.open()
     entry = _begin(steps, name, "step")
     if entry.finished_at is None:
-        try:
+        with _allowing_another_attempt(steps, name):
             result = function(*args, **kwargs)
-        except Exception:
-            steps.abandon(name)
-            raise
         return _finish_step(steps, entry, result)  # type: ignore[no-any-return]
     return steps.decode(entry)  # type: ignore[no-any-return]
 
@@ -83,13 +82,19 @@ async def astep(name: str, function: Callable[..., Any], /, *args: Any, **kwargs
         return await call()
     entry = _begin(steps, name, "step")
     if entry.finished_at is None:
-        try:
+        with _allowing_another_attempt(steps, name):
             result = await call()
-        except Exception:
-            steps.abandon(name)
-            raise
         return await asyncio.to_thread(_finish_step, steps, entry, result)
     return steps.decode(entry)
+
+
+@contextmanager
+def _allowing_another_attempt(steps: ResumableRun, name: str) -> Iterator[None]:
+    try:
+        yield
+    except Exception:
+        steps.abandon(name)
+        raise
 
 
 def _finish_step(steps: ResumableRun, entry: Entry, result: object) -> Any:
@@ -140,13 +145,13 @@ def each(
         name: Identifies the loop within the task.
         items: A function that takes the last finished item's cursor, or None at first, and returns the items after
             it. Without `cursor`, an iterable that has the same items in the same order in every run.
-        cursor: Returns an item's cursor, such as its primary key.
+        cursor: Returns an item's cursor, such as its primary key. No two items may have the same one.
         total: The number of items, for the progress display. It defaults to the length of a list.
 
     Raises:
         StepError: If the name is repeated, a cursor cannot be stored, or a database transaction is open.
     """
-    _require_items(name, items, cursor, Iterable)
+    _require_items(name, items, cursor, total, Iterable)
     return _iterate(name, items, cursor, total)
 
 
@@ -162,12 +167,13 @@ def _iterate(
     if entry.finished_at is not None:
         return
     loop = _Loop(steps, entry, items, cursor, total)
-    for item in items(steps.decode(entry)) if cursor else islice(items, entry.done, None):
-        loop.start_item(item)
-        yield item
-        if loop.finish_item():
-            loop.store()
-        loop.reach_checkpoint()
+    with _allowing_another_attempt(steps, name):
+        for item in items(steps.decode(entry)) if cursor else islice(items, entry.done, None):
+            loop.start_item(item)
+            yield item
+            if loop.finish_item():
+                loop.store()
+            loop.reach_checkpoint()
     loop.finish()
 
 
@@ -188,7 +194,7 @@ def aeach(
     name: str, items: Any, /, *, cursor: Callable[[Any], object] | None = None, total: int | None = None
 ) -> AsyncIterator[Any]:
     """The `async for` form of `each`. The items may also come from an async iterable or a coroutine function."""
-    _require_items(name, items, cursor, Iterable | AsyncIterable)
+    _require_items(name, items, cursor, total, Iterable | AsyncIterable)
     return _aiterate(name, items, cursor, total)
 
 
@@ -204,12 +210,13 @@ async def _aiterate(
     if entry.finished_at is not None:
         return
     loop = _Loop(steps, entry, items, cursor, total)
-    async for item in _read(items(steps.decode(entry)), 0) if cursor else _read(items, entry.done):
-        loop.start_item(item)
-        yield item
-        if loop.finish_item():
-            await asyncio.to_thread(loop.store)
-        loop.reach_checkpoint()
+    with _allowing_another_attempt(steps, name):
+        async for item in _read(items(steps.decode(entry)), 0) if cursor else _read(items, entry.done):
+            loop.start_item(item)
+            yield item
+            if loop.finish_item():
+                await asyncio.to_thread(loop.store)
+            loop.reach_checkpoint()
     await asyncio.to_thread(loop.finish)
 
 
@@ -242,12 +249,14 @@ class _Loop:
         # `len` would make a lazy collection, such as a Django queryset, load all of its items.
         if total is None and isinstance(items, list | tuple | range):
             total = len(items)
-        self._entry = self._next = replace(entry, total=total)
+        self._earlier = self._entry = self._next = replace(entry, total=total)
+        self._position: object = None
         self._stored_at = time.monotonic()
         self._counted_from = self._stored_at - entry.duration_s
 
     def start_item(self, item: object) -> None:
         """Compute an item's cursor now, because the loop's body may change the item."""
+        self._steps.current_items[self._entry.name] = self._entry.done
         if self._cursor is None:
             return
         name, position = self._entry.name, self._cursor(item)
@@ -255,6 +264,12 @@ class _Loop:
             raise _argument_error(
                 name, "an item's cursor is None, which stands for the start", "use the item's key"
             )
+        if position == self._position:
+            # The next run must not start after this cursor, which would skip the item.
+            self._steps.note(self._earlier)
+            fix = "use a unique cursor, such as (updated_at, id), and read only the items after it"
+            raise _argument_error(name, "two items have the same cursor", fix)
+        self._earlier, self._position = self._entry, copy(position)
         self._next = replace(
             self._entry, value=self._steps.encode(position, name), shown=self._steps.describe(position)
         )
@@ -263,6 +278,7 @@ class _Loop:
         """Advance past the current item, and return whether the position is due to be stored."""
         _refuse_open_transaction(self._steps, self._entry.name)
         now = time.monotonic()
+        self._steps.current_items.pop(self._entry.name, None)
         self._entry = replace(self._next, done=self._entry.done + 1, duration_s=now - self._counted_from)
         self._steps.note(self._entry)
         return now - self._stored_at >= _CURSOR_EVERY_S
@@ -367,7 +383,9 @@ def _require_function(name: str, function: object, *, is_async: bool) -> None:
         raise _argument_error(name, "its function is a coroutine function", "use `await celeriac.astep()`")
 
 
-def _require_items(name: str, items: object, cursor: object, kinds: Any) -> None:
+def _require_items(name: str, items: object, cursor: object, total: object, kinds: Any) -> None:
+    if total is not None and not (type(total) is int and 0 <= total < 2**63):
+        raise _argument_error(name, f"its total is {total!r:.40}", "pass the number of items as an int")
     if not (isinstance(items, kinds) if cursor is None else callable(items) and callable(cursor)):
         raise _argument_error(
             name,

@@ -26,12 +26,14 @@ class Delivery(NamedTuple):
     Attributes:
         fingerprint: A digest of the task's name and arguments, or None if it is unknown.
         crashes: How many earlier deliveries ended without an outcome.
+        is_pickle: Whether its serializer is pickle, with which equal arguments may have another fingerprint.
     """
 
     message: TaskMessage
     fingerprint: str | None = None
     crashes: int = 0
     is_redelivered: bool = False
+    is_pickle: bool = False
 
     def belongs_to(self, head: Head) -> bool:
         """Return whether this is a message of the call that started a journal, and not another with its task id."""
@@ -40,9 +42,8 @@ class Delivery(NamedTuple):
             return False
         has_same_arguments = self.fingerprint in (None, head.fingerprint)
         if message.resume is not None:
-            # Only a retry or a replay can change the arguments, and not every pickle is reproducible.
             return message.resume.journal == head.id and (
-                has_same_arguments or attempt[:2] == head.attempt[:2]
+                has_same_arguments or (self.is_pickle and attempt[:2] == head.attempt[:2])
             )
         # A call's first message cannot name the journal, and neither can its dead letter.
         is_other_place = None not in (message.place, head.place) and message.place != head.place

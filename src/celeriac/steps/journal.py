@@ -60,6 +60,7 @@ class Entry(msgspec.Struct, frozen=True, omit_defaults=True):
         value: A step's result, or a loop's cursor.
         shown: The cursor as operators see it.
         done: The number of finished items.
+        within: The loops in which it began, each with the position of its current item.
     """
 
     name: str
@@ -73,6 +74,7 @@ class Entry(msgspec.Struct, frozen=True, omit_defaults=True):
     done: int = 0
     total: int | None = None
     wake_at: float | None = None
+    within: tuple[tuple[str, int], ...] = ()
 
     @property
     def size(self) -> int:

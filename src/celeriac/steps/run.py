@@ -110,16 +110,17 @@ class ResumableRun:
         self._message = message = TaskMessage(headers=headers)
         call = [run.task.name, request.replaced_task_nesting or 0, message.revision or 0, *self._arguments]
         crashes = info.get("deliveries") or 0
-        self._delivery = Delivery(
-            message, digest_of_arguments(call), crashes, bool(crashes or info.get("redelivered"))
-        )
+        is_redelivered, is_pickle = bool(crashes or info.get("redelivered")), run.task.serializer == "pickle"
+        self._delivery = Delivery(message, digest_of_arguments(call), crashes, is_redelivered, is_pickle)
         self._queue = str(info.get("queue") or info.get("routing_key") or "")
         self._owner = uuid4().hex
         self._lock = threading.RLock()
         self._slot = Slot("")
         self._finished: dict[str, Entry] = {}
         self._unfinished: dict[str, Entry] = {}
-        self._names: set[str] = set()
+        #: The names that this run has used, in order, and the position of each loop's current item.
+        self._names: dict[str, None] = {}
+        self.current_items: dict[str, int] = {}
         self._next_order = self._size = 0
         self._is_writable = self._has_progressed = self._has_left = False
         #: Why the run has to stop. It stays set, so that a task cannot continue by catching `Interruption`.
@@ -200,16 +201,22 @@ class ResumableRun:
         if entry is None or entry.kind != kind:
             if len(self._finished) + len(self._unfinished) >= MAX_STEPS:
                 raise self._limit_error(name, f"{MAX_STEPS} steps")
-            entry = Entry(name, kind, self._next_order, self.now())
+            entry = Entry(name, kind, self._next_order, self.now(), within=tuple(self.current_items.items()))
             self._next_order += 1
         if entry.finished_at is None:
             self._stop_if_asked()
-        self._names.add(name)
+        self._names[name] = None
+        if entry.done:
+            # A later item must not receive the value of a step with the same name in an item that is now skipped.
+            for inner in self._finished.values():
+                if dict(inner.within).get(name, entry.done) < entry.done:
+                    self._names[inner.name] = None
         return entry
 
     def abandon(self, name: str) -> None:
-        """Allow another attempt at a step that has raised."""
-        self._names.discard(name)
+        """Allow another attempt at a step that has raised, and at the steps inside it."""
+        while name in self._names:
+            self._names.popitem()
 
     def note(self, entry: Entry) -> None:
         """Record the state of a loop or a sleep. The next write includes it."""

@@ -324,6 +324,10 @@ def _check_newest_wins(history: History) -> Iterator[str]:
             call = run.calls[0]
             if call.send.form != "plain" or call.is_replayed or call.send.behaviour == "replaces itself":
                 continue
+            if any(
+                earlier.outcome == "suspended" and earlier.ended_at <= run.started_at for earlier in call.runs
+            ):
+                continue  # it continues what it had started
             if newest is not None and call.number < newest.number and call.status == "accepted":
                 yield f"stale: {call} started after the newer {newest}."
             else:
