@@ -17,6 +17,7 @@ from amqp.exceptions import NotFound
 from celery import Celery
 
 import celeriac
+from celeriac.transports.rabbitmq.topology import IS_READ_AHEAD_ENABLED
 from servers.project import Project
 from servers.rabbitmq_server import RabbitMQServer
 from servers.waiting import eventually
@@ -128,7 +129,7 @@ def shop(rabbitmq_server: RabbitMQServer, tmp_path_factory: pytest.TempPathFacto
 @pytest.fixture
 def adapts(rabbitmq_server: RabbitMQServer) -> bool:
     version = rabbitmq_server.ask("GET", "overview")["rabbitmq_version"]
-    return tuple(map(int, version.split(".")[:2])) >= (4, 3)
+    return IS_READ_AHEAD_ENABLED and tuple(map(int, version.split(".")[:2])) >= (4, 3)
 
 
 @pytest.mark.parametrize("padding", [0, pytest.param(100_000, marks=pytest.mark.full)])
