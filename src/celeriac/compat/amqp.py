@@ -68,18 +68,10 @@ class BufferedTcpTransport(TCPTransport):
             self._offset = delivery.end
         return delivery
 
-    @property
-    def has_unread_data(self) -> bool:
-        """Whether data has been received from the socket, but not yet decoded."""
-        return bool(self._read_buffer) or self._offset < len(self._received)
-
-    def add_received_data(self, data: bytes) -> None:
-        """Append data that another process has received from this socket."""
-        self._received, self._offset = self._received[self._offset :] + data, 0
-
     def may_have_data(self) -> bool:
         """Return whether data is available. Also return True if that cannot be checked without blocking."""
-        return self.has_unread_data or not self._supports_nonblocking_reads() or self._receive_nonblocking()
+        is_buffered = bool(self._read_buffer) or self._offset < len(self._received)
+        return is_buffered or not self._supports_nonblocking_reads() or self._receive_nonblocking()
 
     def _supports_nonblocking_reads(self) -> bool:
         """Return whether the socket supports non-blocking reads. Greenlet sockets block regardless of the flags."""
@@ -282,15 +274,10 @@ class ReopenableChannel(pyamqp.Channel):
         for tag in tags:
             pyamqp.Channel.basic_ack(self, tag)
 
-    def write_nacks(self, tags: Sequence[int]) -> None:
-        """Requeue deliveries by the server's own tags. Since RabbitMQ 4.3, this does not count as a failure."""
-        for tag in tags:
-            self.send_method(spec.Basic.Nack, "Lbb", (tag, False, True))
-
     def requeue_for_cancelled_consumer(self, consumer_tag: str, delivery_tag: int) -> None:
         """Requeue a delivery for a consumer that has been cancelled, by the server's own tag."""
         if consumer_tag not in (self.no_ack_consumers or ()):
-            self.write_nacks([delivery_tag])
+            pyamqp.Channel.basic_reject(self, delivery_tag, True)
 
     def reopen(self, connection: Any) -> None:
         """Open the channel on another connection. The caller must restart its consumers."""

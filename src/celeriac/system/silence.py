@@ -29,11 +29,6 @@ def record_reply(server: Hashable) -> None:
     _silent_servers.discard(server)
 
 
-def silent_servers() -> list[Hashable]:
-    """Return the servers whose last wait has timed out."""
-    return list(_silent_servers)
-
-
 def timeout_for_s(server: Hashable, usual_s: float) -> float:
     """Return how long to wait for a server, given the current deadline and whether the process is stopping."""
     return time_left_s(min(usual_s, STOPPING_TIMEOUT_S) if is_given_up(server) else usual_s)

@@ -43,20 +43,6 @@ POLL_INTERVAL_S = 1.0
 Item = TypeVar("Item")
 
 
-class BatchSize:
-    """The number of messages that a process works through in a moment."""
-
-    def __init__(self) -> None:
-        self.size = 1
-
-    def adapt(self, lasted_s: float) -> None:
-        """Double or halve the size, given how long a batch has lasted."""
-        if lasted_s < _FAST_BATCH_S:
-            self.size = min(self.size * 2, BATCH_MAX)
-        elif lasted_s > _SLOW_BATCH_S:
-            self.size = max(self.size // 2, 1)
-
-
 class MessageDeliverer(ABC, Generic[Item]):
     """Delivers one channel's messages to its consumers. Drivers implement the fetching."""
 
@@ -66,7 +52,7 @@ class MessageDeliverer(ABC, Generic[Item]):
         self._prefetched: deque[Item] = deque()
         #: Messages whose requeue has failed. The broker may still apply it, so they must never be delivered here.
         self._unreturned: list[Item] = []
-        self._batch = BatchSize()
+        self._batch_size = 1
         self._fetched_at = 0.0
         self._is_batch_measured = True
         self._polled_at = 0.0
@@ -217,8 +203,7 @@ class MessageDeliverer(ABC, Generic[Item]):
         # Clear the flag first, so that a notification during the fetch is not lost.
         self._should_fetch = False
         if not self._is_batch_measured:
-            self._is_batch_measured = True
-            self._batch.adapt(now - self._fetched_at)
+            self._adapt_batch_size(now)
         try:
             messages = self._fetch_batch(wall)
         except AcksBlockedByResults:
@@ -257,7 +242,15 @@ class MessageDeliverer(ABC, Generic[Item]):
     def _next_fetch_size(self) -> int:
         """Return the number of messages to fetch, which is 0 if the prefetch limit is reached."""
         capacity: int | None = self._channel.qos.can_consume_max_estimate()
-        return 0 if capacity == 0 else max(self._batch.size, capacity or BATCH_MAX)
+        return 0 if capacity == 0 else max(self._batch_size, capacity or BATCH_MAX)
+
+    def _adapt_batch_size(self, now: float) -> None:
+        self._is_batch_measured = True
+        lasted_s = now - self._fetched_at
+        if lasted_s < _FAST_BATCH_S:
+            self._batch_size = min(self._batch_size * 2, BATCH_MAX)
+        elif lasted_s > _SLOW_BATCH_S:
+            self._batch_size = max(self._batch_size // 2, 1)
 
     @property
     def is_batch_stalled(self) -> bool:
@@ -274,7 +267,7 @@ class MessageDeliverer(ABC, Generic[Item]):
     def requeue_and_reset_batch(self) -> None:
         """Requeue the undelivered messages because of a slow task, and fetch single messages again."""
         # The shortened batch says nothing about the speed of the next one.
-        self._batch, self._is_batch_measured = BatchSize(), True
+        self._batch_size, self._is_batch_measured = 1, True
         self.requeue_all_prefetched()
 
     def drop_surplus_control_replies(self, queue: str) -> None:

@@ -14,7 +14,6 @@ Until the parent has recovered a dead slot's tasks, other workers must not recei
 - On SQLite, the parent holds a second lock on the slot's consumer file, and moves the rows in one transaction.
 - On Redis, the parent settles the messages under the slot's lease, and then ends the lease.
 - On RabbitMQ, the parent holds a duplicate of the slot's socket, acknowledges or rejects on it, and closes it.
-  It also uses the duplicate while a task is slow, for heartbeats and to requeue prefetched tasks (`pushed_messages`).
 """
 
 from celeriac.executors.processes.prefork_pool import TaskPool

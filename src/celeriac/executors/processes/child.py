@@ -20,7 +20,6 @@ from celeriac.executors.processes.due_tasks import SlotTimer
 from celeriac.executors.processes.events import SlotEventDispatcher
 from celeriac.executors.processes.message_copy import copy_message
 from celeriac.executors.processes.rate_limits import SharedRateLimitFile
-from celeriac.executors.processes.shared_deliveries import SharedDeliveries
 from celeriac.executors.processes.slot import BROKER_SOCKET, CONSUMER_LOCK, SlotLink
 from celeriac.executors.processes.slot_memory import Field, SlotHealth
 from celeriac.executors.processes.slow_tasks import SlowTaskWorkReleaser
@@ -29,7 +28,6 @@ from celeriac.plan.brokers import connection_capabilities
 from celeriac.system.loops import describe_dead_or_stalled_loops
 from celeriac.transports.channel import LeasingChannel
 from celeriac.transports.driver import channel_extensions_or_default, transport_extensions_or_default
-from celeriac.transports.pushing import PushingChannel
 
 _REPORT_INTERVAL_S = 1.0
 _DISCONNECTED = "its slots are not connected to the broker"
@@ -61,11 +59,10 @@ class SlotProcessController:
         settings: dict[str, Any],
         task_events: bool,
         rate_limits: SharedRateLimitFile,
-        deliveries: SharedDeliveries,
         is_worker_ready: bool,
     ) -> None:
         self.app, self.hostname = app, hostname
-        self._link, self._memory, self._deliveries = link, link.memory, deliveries
+        self._link, self._memory = link, link.memory
         self.slow_tasks, self.rate_limits = SlowTaskWorkReleaser(link.prefetched), rate_limits
         self._commands = SlotCommandServer(self, link)
         self._events = SlotEventDispatcher(app, hostname, link.events, task_events=task_events)
@@ -127,6 +124,8 @@ class SlotProcessController:
             controller=self,
             hub=self.hub,
             init_callback=self._on_consumer_started,
+            # A busy task would block heartbeats, and the kernel closes a dead slot's socket anyway.
+            amqheartbeat=0,
             # These disable Celery's steps for events, which would open a connection.
             worker_options={"without_mingle": True, "without_gossip": True, "without_heartbeat": True},
             task_events=False,
@@ -166,7 +165,7 @@ class SlotProcessController:
 
     def _stop_deliveries(self) -> None:
         # A message that was delivered but did not run would be requeued with the redelivered flag.
-        if isinstance(self._channel, LeasingChannel | PushingChannel):
+        if isinstance(self._channel, LeasingChannel):
             self._channel.stop_delivering()
 
     def call_soon(self, call: Callable[[], Any]) -> None:
@@ -179,8 +178,6 @@ class SlotProcessController:
         """Register the wake-up pipe and the health report with the loop. This is repeated after reconnecting."""
         self._channel = self.consumer.task_consumer.channel
         self.slow_tasks.set_consumer_channel(self._channel)
-        if isinstance(self._channel, PushingChannel):
-            self._channel.serve_slot(self._deliveries)
         self.timer.is_broker_punctual = isinstance(self._channel, LeasingChannel)
         hub.add_reader(self._wakeup_pipe[0], self._run_scheduled_calls)
         self._health_timer = hub.call_repeatedly(_REPORT_INTERVAL_S, self._write_health_to_shared_memory)

@@ -19,7 +19,6 @@ from kombu.entity import Exchange
 from celeriac.compat.worker import snapshot_request_set
 from celeriac.executors.processes.message_copy import copy_message
 from celeriac.executors.processes.slot_memory import Field
-from celeriac.system import silence
 
 if TYPE_CHECKING:
     from celery import Celery
@@ -176,8 +175,6 @@ class SlotCommandServer:
             self._slot.may_proceed.set()
         elif command == "flush":
             self._slot.slow_tasks.flush_acks_during_task()
-        elif command == "silence":
-            silence.record_timeout(arguments["server"])
         elif command == "revoke":
             state.revoked.update(arguments["task_ids"])
         elif command == "stamps":

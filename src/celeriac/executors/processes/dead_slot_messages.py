@@ -12,10 +12,6 @@ import select
 import socket
 import struct
 import time
-from contextlib import suppress
-
-from celeriac.executors.processes.pushed_messages import requeue_pushed_messages
-from celeriac.transports.pushing import PushedMessages, ReturnedMessages
 
 #: The frame type, channel and length, followed by the class and method ids.
 _START = ">BHLHH"
@@ -28,7 +24,6 @@ _BASIC, _ACK, _REJECT = 60, 80, 90
 _CHANNEL, _CHANNEL_CLOSE, _CHANNEL_CLOSED = 20, 40, 41
 _NORMAL = 200
 _TIMEOUT_S = 5.0
-_HEARTBEAT, _HEARTBEAT_INTERVAL_S = bytes([8, 0, 0, 0, 0, 0, 0, _END]), 0.5
 
 
 class DuplicatedRabbitMQSocket:
@@ -36,7 +31,6 @@ class DuplicatedRabbitMQSocket:
 
     def __init__(self, descriptor: int) -> None:
         self._socket = socket.socket(fileno=descriptor)
-        self._heartbeat_at = 0.0
 
     @property
     def is_closed_by_broker(self) -> bool:
@@ -52,17 +46,6 @@ class DuplicatedRabbitMQSocket:
     def channel(self, number: int) -> AckOnlyChannel:
         """Return the channel with this number."""
         return AckOnlyChannel(self, number)
-
-    def send_heartbeat_if_due(self) -> None:
-        """Show RabbitMQ that the slot's host is alive, which the slot cannot do while its task holds the GIL."""
-        if (now := time.monotonic()) - self._heartbeat_at >= _HEARTBEAT_INTERVAL_S:
-            self._heartbeat_at = now
-            with suppress(OSError):
-                self._socket.send(_HEARTBEAT, socket.MSG_DONTWAIT)
-
-    def requeue(self, pushed: PushedMessages) -> ReturnedMessages | None:
-        """Requeue the messages behind the slot's task. Return None if they belong to a newer connection."""
-        return requeue_pushed_messages(self._socket, pushed)
 
     def send_and_await_reply(self, frames: bytes, expected_reply: bytes) -> None:
         """Send frames and wait for the expected reply, skipping any data that was meant for the dead process.

@@ -74,7 +74,6 @@ class SlotLeaseRenewer:
     def _maintain_slot_leases(self) -> None:
         try:
             for slot in list(self._slots()):
-                slot.maintain_broker_socket()
                 if (leased := slot.leased_run()) is not None:
                     self._renew_lease_if_due(slot, *leased)
                     self._requeue_prefetched_if_task_is_slow(slot, leased[0])

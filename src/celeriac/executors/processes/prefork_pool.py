@@ -33,7 +33,6 @@ from celeriac.executors.processes.slot_forker import SlotProcessForker
 from celeriac.executors.processes.slot_memory import Field, SlotHealth
 from celeriac.executors.processes.slot_worker import share_redis_connections
 from celeriac.plan.brokers import connection_capabilities
-from celeriac.system import silence
 from celeriac.system.backoff import Backoff
 from celeriac.system.loops import BackgroundLoop
 from celeriac.transports.driver import DISCONNECTED, HELD, LeaseStatus
@@ -392,9 +391,6 @@ class TaskPool(prefork.TaskPool):
             self._backoff.reset()
         else:
             self._next_start_at = time.monotonic() + self._backoff.next_delay_s()
-        if run is not None:
-            # RabbitMQ would count the end of the connection against each of them.
-            slot.requeue_pushed_messages(run, has_exited=True)
         slot.is_unsettled = True
         self._unrecovered_slots.append(
             DeadSlot(slot, slot.pid, code, run, consumer, termination, self._is_killing_slots)
@@ -459,10 +455,6 @@ class TaskPool(prefork.TaskPool):
 
     def _wait_for_all_slots_to_exit(self) -> None:
         """Wait for the remaining slots to exit, and recover their tasks."""
-        if any(slot.wire is not None for slot in self.slots):
-            # A slot makes no request to RabbitMQ during its task, and would otherwise wait in full after it.
-            for server in silence.silent_servers():
-                self.send_command_to_all_slots("silence", server=server)
         while any(slot.process is not None for slot in self.slots):
             self._wait_for_any_slot_exit()
             self.recover_and_replace_dead_slots()

@@ -24,7 +24,6 @@ from celeriac.executors.processes.slot_memory import Field, RunningTaskRecord, S
 from celeriac.executors.processes.slot_worker import EXIT_SIGNALS
 from celeriac.executors.processes.slow_tasks import SLOW_S, PrefetchedMessagesFile
 from celeriac.system.pool_process import SLOT
-from celeriac.transports.pushing import PushedMessages
 
 #: Seconds for `finally` blocks between a hard time limit and SIGKILL, as in billiard.
 _AFTER_LIMIT_S = 0.1
@@ -189,26 +188,6 @@ class SlotProcessHandle:
                 return
             with self.prefetched.locked():
                 yield self.prefetched.read_last_messages(run.prefetched) if self.current_run() == run else ()
-
-    def requeue_pushed_messages(self, run: RunningTaskRecord, *, has_exited: bool = False) -> None:
-        """Requeue the messages that RabbitMQ has pushed behind a run, unless that is done or the run has ended."""
-        with self._close_lock:
-            if not run.prefetched or (wire := self.wire) is None or not (has_exited or self.process):
-                return
-            with self.prefetched.locked():
-                pushed = self.prefetched.read() if has_exited or self.current_run() == run else None
-                if isinstance(pushed, PushedMessages):
-                    unstarted = pushed.delivery_tags[len(pushed.delivery_tags) - (run.prefetched - 1) :]
-                    if returned := wire.requeue(pushed._replace(delivery_tags=list(filter(None, unstarted)))):
-                        self.prefetched.write(returned)
-
-    def maintain_broker_socket(self) -> None:
-        """While a slow task runs, send the slot's heartbeats to RabbitMQ and requeue the messages behind the task."""
-        with self._close_lock:
-            run, wire = self.current_run(), self.wire
-            if run is not None and wire is not None and time.monotonic() - run.since > SLOW_S:
-                wire.send_heartbeat_if_due()
-                self.requeue_pushed_messages(run)
 
     def terminate(self, termination: TerminationRequest, number: int) -> None:
         """Send the signal `number` to a run. Only the first reason for ending a run counts."""

@@ -11,7 +11,6 @@ from celery.worker.consumer.events import Events
 from celeriac.executors.processes.child import SlotProcessController
 from celeriac.executors.processes.consumer_classes import build_slot_consumer_class
 from celeriac.executors.processes.rate_limits import SharedRateLimitFile
-from celeriac.executors.processes.shared_deliveries import SharedDeliveries
 from celeriac.executors.processes.slot import SlotLink, SlotProcessHandle
 from celeriac.executors.processes.slot_worker import SlotWorker
 
@@ -24,7 +23,7 @@ class SlotProcessForker:
 
     def __init__(self, app: Celery, hostname: str, options: dict[str, Any]) -> None:
         self._app, self._hostname, self._options = app, hostname, options
-        self._rate_limits, self._deliveries = SharedRateLimitFile(), SharedDeliveries()
+        self._rate_limits = SharedRateLimitFile()
         #: Whether new slots may run tasks at once, because the worker has finished starting.
         self.is_worker_ready = False
 
@@ -72,16 +71,13 @@ class SlotProcessForker:
                 settings={
                     "initial_prefetch_count": consumer.prefetch_multiplier,
                     "prefetch_multiplier": consumer.prefetch_multiplier,
-                    "amqheartbeat": consumer.amqheartbeat,
                     "disable_rate_limits": bool(consumer.disable_rate_limits),
                 },
                 task_events=sends_task_events(consumer),
                 rate_limits=self._rate_limits,
-                deliveries=self._deliveries,
                 is_worker_ready=self.is_worker_ready,
             ).run_until_stopped()
 
-        self._deliveries.add_slot(slot.number)
         slot.start(build_worker)
 
 

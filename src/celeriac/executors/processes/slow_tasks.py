@@ -18,15 +18,12 @@ import sys
 import threading
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from typing import Any
 
 from celery.utils.log import get_logger
 
 from celeriac.executors.processes.shared_files import open_anonymous_file
 from celeriac.system.forks import delay_forks
 from celeriac.transports.channel import LeasingChannel
-from celeriac.transports.pushing import PushedMessages, PushingChannel, ReturnedMessages
-from celeriac.transports.unacked import UnackedMessageTracker
 
 #: A task that runs for longer than this is slow.
 SLOW_S = 0.05
@@ -44,18 +41,15 @@ class PrefetchedMessagesFile:
     def __init__(self) -> None:
         self._file = open_anonymous_file()
 
-    def write(self, batch: Sequence[tuple[str, str]] | PushedMessages | ReturnedMessages) -> None:
+    def write(self, batch: Sequence[tuple[str, str]]) -> None:
         """Store a batch, replacing the previous one."""
         os.pwrite(self._file, pickle.dumps(batch, pickle.HIGHEST_PROTOCOL), 0)
 
-    def read(self) -> Any:
-        """Return what was written last."""
-        # Only this worker's own processes can write to the file. The rest of a longer, earlier batch is ignored.
-        return pickle.loads(os.pread(self._file, os.fstat(self._file).st_size, 0))  # noqa: S301
-
     def read_last_messages(self, count: int) -> Sequence[tuple[str, str]]:
         """Return the last `count` messages of the batch."""
-        return list(self.read()[-count:])
+        # Only this worker's own child can write to the file. The rest of a longer, earlier batch is ignored.
+        batch = pickle.loads(os.pread(self._file, os.fstat(self._file).st_size, 0))  # noqa: S301
+        return list(batch[-count:])
 
     @contextmanager
     def locked(self) -> Iterator[None]:
@@ -76,9 +70,6 @@ class SlowTaskWorkReleaser:
     def __init__(self, prefetched: PrefetchedMessagesFile) -> None:
         self._prefetched = prefetched
         self._channel: LeasingChannel | None = None
-        self._pushing: PushingChannel | None = None
-        self._pushed: PushedMessages | None = None
-        self._qos: UnackedMessageTracker | None = None
         #: For each task name, how many more quick runs it needs to count as quick.
         self._quick_runs_needed: dict[str, int] = {}
         self._is_flushed = False
@@ -87,37 +78,21 @@ class SlowTaskWorkReleaser:
         self._consumer_lock = threading.Lock()
         self._consumer_lock.acquire()
 
-    def set_consumer_channel(self, channel: Any) -> None:
-        """Use the channel from which the slot consumes."""
+    def set_consumer_channel(self, channel: object) -> None:
+        """Use the channel from which the slot consumes. RabbitMQ cannot requeue a message without counting it."""
         self._channel = channel if isinstance(channel, LeasingChannel) else None
-        self._pushing = channel if isinstance(channel, PushingChannel) else None
-        self._qos = channel.qos if self._channel is not None or self._pushing is not None else None
         if self._channel is not None:
             self._channel.set_batch_callback(self._prefetched.write)
             self._channel.qos.waits_for_end_of_delivery = True
 
     def release_work_if_slow(self, name: str) -> int:
-        """Release the batched work if a task may be slow, and return the number of messages that stay prefetched.
-
-        If the broker pushes messages, the number includes one for all those that may be in the socket.
-        """
+        """Release the batched work if a task may be slow, and return the number of messages that stay prefetched."""
         if self._quick_runs_needed.get(name, 1):
-            if (channel := self._channel or self._pushing) is not None:
-                channel.requeue_prefetched_messages()
+            if self._channel is not None:
+                self._channel.requeue_prefetched_messages()
             self._flush_acks()
-        if self._pushing is not None:
-            self._prefetched_count = self._share_pushed_messages(self._pushing)
-        else:
-            self._prefetched_count = self._channel.prefetched_count if self._channel is not None else 0
+        self._prefetched_count = self._channel.prefetched_count if self._channel is not None else 0
         return self._prefetched_count
-
-    def _share_pushed_messages(self, channel: PushingChannel) -> int:
-        if (pushed := channel.describe_pushed_messages()) is None:
-            return 0
-        if pushed is not self._pushed:
-            self._pushed = pushed
-            self._prefetched.write(pushed)
-        return channel.prefetched_count + 1
 
     def unlock_consumer_for_task_start(self) -> None:
         """Let the command thread use the consumer, because the task is starting."""
@@ -152,13 +127,6 @@ class SlowTaskWorkReleaser:
             # The parent may have requeued the batch already, in which case it must not run here.
             with self._prefetched.locked():
                 channel.requeue_prefetched_messages()
-        if self._pushing is not None and is_slow and self._prefetched_count:
-            with self._prefetched.locked():
-                latest = self._prefetched.read()
-            if isinstance(latest, ReturnedMessages):
-                self._pushing.accept_returned_messages(latest)
-            else:
-                self._pushing.requeue_prefetched_messages()
         if self._is_flushed:
             self._is_flushed = False
             if channel is not None:
@@ -169,8 +137,7 @@ class SlowTaskWorkReleaser:
         try:
             if self._channel is not None:
                 self._channel.lease.suspend_renewals()
-            if self._qos is not None:
-                self._qos.write_acks()
+                self._channel.qos.write_acks()
         except Exception as error:
             # The event loop repeats these writes, and reconnects if that is necessary.
             logger.warning("cannot write buffered acknowledgements before a slow task: %r", error)

@@ -140,13 +140,7 @@ class InlineSlotPool(BasePool):
             self._exit_if_forked_by_task(0)
             if has_received_termination_signal():
                 self._end_process_that_survived_termination(number)
-            try:
-                callback(outcome)
-            except Exception:
-                # The consumer survives this, and must learn which of its messages the parent has requeued.
-                self._memory.record_task_end()
-                slow_tasks.record_run_time(request.type, time.monotonic() - started_at)
-                raise
+            callback(outcome)
             self._memory.record_task_end()
         slow_tasks.record_run_time(request.type, time.monotonic() - started_at)
         self._recycle_if_task_or_memory_limit_reached()

@@ -20,12 +20,11 @@ from amqp.exceptions import ChannelError, RecoverableConnectionError  # type: ig
 from celeriac.compat.amqp import ReopenableChannel
 from celeriac.events import emit
 from celeriac.transports.driver import DISCONNECTED, HELD, LeaseStatus
-from celeriac.transports.pushing import PushedMessages, RedeliveryKind, ReturnedMessages, WorkerDeliveries
 from celeriac.transports.rabbitmq.deliveries import (
     DeliveryTracker,
+    RedeliveryKind,
     identify_message_across_redeliveries,
 )
-from celeriac.transports.rabbitmq.read_ahead import ReadAhead
 from celeriac.transports.rabbitmq.topology import ChannelDeclarations, QueueBinding, QueueOptions
 from celeriac.transports.unacked import AckingChannel, UnackedMessageTracker
 
@@ -56,8 +55,6 @@ class _Subscription:
         seems_lost: The last check found no consumer. A busy quorum queue can also respond that way.
         queue_identity: Identifies the queue on a server that can replace it without notice.
         is_throttled: The consumer was stopped because it holds more messages than the prefetch count allows.
-        reads_ahead: The prefetch count is raised while tasks are short.
-        is_occupied: The consumer holds a message that is waiting for another slot, and must be replaced.
     """
 
     tag: str
@@ -74,8 +71,6 @@ class _Subscription:
     seems_lost: bool = False
     queue_identity: str | None = None
     is_throttled: bool = False
-    reads_ahead: bool = False
-    is_occupied: bool = False
 
 
 class Channel(AckingChannel, ReopenableChannel):
@@ -85,7 +80,6 @@ class Channel(AckingChannel, ReopenableChannel):
         owner: The transport. It is None for a channel that py-amqp created directly, which declares as kombu's does.
         life: An object that is replaced whenever the channel has been reopened.
         needs_maintenance: Whether the transport must call `restart_or_update_consumers`.
-        read_ahead: In a slot, the deliveries that wait until the transport calls `deliver_waiting_messages`.
     """
 
     has_thread_safe_acks = True
@@ -98,9 +92,6 @@ class Channel(AckingChannel, ReopenableChannel):
         self.needs_maintenance = False
         self._subscriptions: dict[str, _Subscription] = {}
         self._prefetch_count = self._server_prefetch_count = 0
-        self.read_ahead: ReadAhead | None = None
-        #: The redeliveries of tasks that other slots are running.
-        self._parked: list[Any] = []
         self._deliveries = DeliveryTracker()
         self._discarded: set[int] = set()
         self._settle_times: deque[float] = deque(maxlen=_UNBUFFERED_ACKS + 1)
@@ -186,13 +177,9 @@ class Channel(AckingChannel, ReopenableChannel):
         if a_global:
             super().basic_qos(prefetch_size, prefetch_count, a_global)
             return
-        self._prefetch_count = prefetch_count
-        self._on_prefetch_count_changed()
-
-    def _on_prefetch_count_changed(self) -> None:
-        count = self._prefetch_count and max(self._prefetch_count, self._raised_prefetch_count)
         # Acknowledge half of the messages at a time, so that the others keep the pool busy until more arrive.
-        self.qos.ack_flush_threshold = max(count // 2, 1) if count else sys.maxsize
+        self.qos.ack_flush_threshold = max(prefetch_count // 2, 1) if prefetch_count else sys.maxsize
+        self._prefetch_count = prefetch_count
         self.needs_maintenance = bool(self._subscriptions)
 
     def basic_consume(
@@ -245,8 +232,6 @@ class Channel(AckingChannel, ReopenableChannel):
             with self._suppress_recoverable_disconnect():
                 for tag in tags:
                     super().basic_cancel(tag, *args, **kwargs)
-                if subscription.reads_ahead and self.read_ahead is not None:
-                    self._requeue_unstarted(self.read_ahead.take_returnable_tags())
         finally:
             self._subscriptions.pop(consumer_tag, None)
 
@@ -273,14 +258,7 @@ class Channel(AckingChannel, ReopenableChannel):
             subscription.queue_identity = self.owner.topology.get_or_assign_queue_token(subscription.queue)
 
     def _start_consumer(self, subscription: _Subscription) -> None:
-        prefetch_count = self._prefetch_count
-        if self.read_ahead is not None and self.owner is not None:
-            self.read_ahead.description = None
-            is_shared = not (subscription.no_ack or subscription.options["exclusive"])
-            subscription.reads_ahead = is_shared and self.owner.topology.allows_read_ahead(subscription.queue)
-            if subscription.reads_ahead and self._raised_prefetch_count:
-                prefetch_count = self._raised_prefetch_count
-        if self._server_prefetch_count != prefetch_count:
+        if self._server_prefetch_count != (prefetch_count := self._prefetch_count):
             super().basic_qos(0, prefetch_count, False)
             self._server_prefetch_count = prefetch_count
         # RabbitMQ 3.10 closes the channel if a tag is reused while its messages are unacknowledged.
@@ -292,7 +270,7 @@ class Channel(AckingChannel, ReopenableChannel):
             queue,
             tag,
             no_ack=subscription.no_ack,
-            callback=self._pass_delivery_to_subscriber if self.read_ahead is None else self._keep_delivery,
+            callback=self._pass_delivery_to_subscriber,
             **subscription.options,
         )
         if self._subscriptions.get(subscription.tag) is not subscription:
@@ -302,7 +280,6 @@ class Channel(AckingChannel, ReopenableChannel):
         subscription.server_tag, subscription.started_at = tag, time.monotonic()
         subscription.limit = prefetch_count or sys.maxsize
         subscription.needs_declaration = subscription.is_throttled = subscription.seems_lost = False
-        subscription.is_occupied = False
 
     def _find_subscription(self, server_tag: str) -> _Subscription | None:
         return self._subscriptions.get(server_tag.rpartition(".")[0]) or self._subscriptions.get(server_tag)
@@ -327,10 +304,6 @@ class Channel(AckingChannel, ReopenableChannel):
         with self._deliveries_lock:
             if info["redelivered"]:
                 match = self._deliveries.classify_redelivery(tag, identity)
-                if match is RedeliveryKind.UNKNOWN:
-                    match = self._deliveries.find_in_other_slots(identity, was_held=False)
-                    if match is RedeliveryKind.HELD:
-                        self._park(raw, consumer_tag)
                 if match is RedeliveryKind.ACKED:
                     self._send_acks([tag])
                 if match is not RedeliveryKind.UNKNOWN:
@@ -338,124 +311,6 @@ class Channel(AckingChannel, ReopenableChannel):
             number = info["delivery_tag"] = self._deliveries.record_delivery(tag, identity, consumer_tag)
         self.qos.append(raw, number)
         return True
-
-    # `PushingChannel`.
-
-    def serve_slot(self, deliveries: WorkerDeliveries) -> None:
-        self._deliveries.shared = deliveries
-        self.read_ahead = self.read_ahead or ReadAhead()
-
-    @property
-    def _raised_prefetch_count(self) -> int:
-        """The prefetch count for short tasks, or 0 if the configured one applies."""
-        count = 0 if self.read_ahead is None else self.read_ahead.prefetch_count
-        return count if 0 < self._prefetch_count < count else 0
-
-    def _keep_delivery(self, raw: Any) -> None:
-        assert self.read_ahead is not None
-        subscription = self._find_subscription(raw.delivery_info["consumer_tag"])
-        self.read_ahead.add(raw, is_returnable=subscription is not None and subscription.reads_ahead)
-
-    def deliver_waiting_messages(self, until: float) -> int:
-        """Deliver the messages in `read_ahead` until a monotonic time, and return their number."""
-        ahead, count = self.read_ahead, 0
-        assert ahead is not None
-        if self._parked:
-            self._settle_parked()
-        while not ahead.is_stopped:
-            if ahead.is_outdated:
-                self.requeue_prefetched_messages()
-            started_at = time.monotonic()
-            if not ahead.waiting or (count and started_at > until):
-                break
-            raw, _, is_returnable = ahead.waiting.popleft()
-            self._pass_delivery_to_subscriber(raw)
-            count += 1
-            if not is_returnable:
-                if self._raised_prefetch_count:
-                    self.flush_buffered_acks()  # This queue delivers nothing more until it has them.
-            elif not self.qos.has_unacked_messages and ahead.record_finished_task(started_at):
-                self._on_prefetch_count_changed()
-        return count
-
-    def _park(self, raw: Any, consumer_tag: str) -> None:
-        """Keep a redelivery until another slot has finished its task, and get a consumer that it does not occupy."""
-        self._parked.append(raw)
-        if (subscription := self._subscriptions.get(consumer_tag)) is not None:
-            subscription.is_occupied = self.needs_maintenance = True
-
-    def _settle_parked(self) -> None:
-        """Acknowledge the parked messages whose tasks have finished, and requeue those that were given up."""
-        with self._deliveries_lock:
-            for raw in list(self._parked):
-                identity, tag = identify_message_across_redeliveries(raw), raw.delivery_info["delivery_tag"]
-                state = self._deliveries.find_in_other_slots(identity, was_held=True)
-                if state is not RedeliveryKind.HELD:
-                    self._parked.remove(raw)
-                    (self._send_acks if state is RedeliveryKind.ACKED else self._requeue_unstarted)([tag])
-
-    def _consumers_that_read_ahead(self) -> list[_Subscription]:
-        """Return the subscriptions that can read ahead and have a consumer, if any of them is reading ahead."""
-        if not self._raised_prefetch_count:
-            return []
-        return [sub for sub in self._subscriptions.values() if sub.reads_ahead and sub.server_tag]
-
-    @property
-    def prefetched_count(self) -> int:
-        return 0 if self.read_ahead is None else len(self.read_ahead.waiting)
-
-    def describe_pushed_messages(self) -> PushedMessages | None:
-        ahead = self.read_ahead
-        if ahead is None or not self._raised_prefetch_count:
-            return None
-        if not (self.connection and self.connection.connected and self.connection.is_between_messages):
-            self.requeue_prefetched_messages()
-            return None
-        ahead.description = ahead.description or PushedMessages(
-            self.connection.socket_id,
-            self.channel_id,
-            [sub.server_tag or "" for sub in self._consumers_that_read_ahead()],
-            [delivery.tag if delivery.is_returnable else 0 for delivery in ahead.waiting],
-        )
-        return ahead.description
-
-    def accept_returned_messages(self, returned: ReturnedMessages) -> None:
-        ahead = self.read_ahead
-        assert ahead is not None
-        for subscription in self._consumers_that_read_ahead():
-            subscription.server_tag, subscription.is_throttled = None, True
-        ahead.requeued_tags = set(returned.delivery_tags).difference(ahead.take_returnable_tags())
-        self._settle_times.extend([time.monotonic()] * len(returned.delivery_tags))
-        if self.connection is not None and self.connection.connected:
-            self.connection.transport.add_received_data(returned.received)
-        ahead.reset()
-        self._on_prefetch_count_changed()
-
-    def requeue_prefetched_messages(self) -> None:
-        ahead, subscriptions = self.read_ahead, self._consumers_that_read_ahead()
-        if ahead is None:
-            return
-        was_raised = bool(ahead.prefetch_count)
-        ahead.reset()
-        if was_raised:
-            self._on_prefetch_count_changed()
-        # After either error, RabbitMQ has requeued the messages itself.
-        with suppress(ChannelError), self._suppress_recoverable_disconnect():
-            for subscription in subscriptions:
-                # A new consumer would receive a message at once, so it starts only after the running task.
-                tag, subscription.server_tag, subscription.is_throttled = subscription.server_tag, None, True
-                super().basic_cancel(tag)
-            if subscriptions:
-                self._requeue_unstarted(ahead.take_returnable_tags())
-
-    def _requeue_unstarted(self, tags: Sequence[int]) -> None:
-        self._settle_times.extend([time.monotonic()] * len(tags))
-        with suppress(OSError, RecoverableConnectionError):
-            self.write_nacks(tags)
-
-    def stop_delivering(self) -> None:
-        if self.read_ahead is not None:
-            self.read_ahead.is_stopped = True
 
     # Recovery.
 
@@ -484,10 +339,6 @@ class Channel(AckingChannel, ReopenableChannel):
             if self.owner is not None and self.owner.link is not None and not self.owner.link.connected:
                 self._deliveries.record_connection_loss()
         self.life = object()
-        if self.read_ahead is not None:
-            self.read_ahead.clear()
-            self._parked.clear()
-            self._on_prefetch_count_changed()
         self.callbacks.clear()
         self._server_prefetch_count = 0
         for subscription in self._subscriptions.values():
@@ -583,14 +434,7 @@ class Channel(AckingChannel, ReopenableChannel):
         replacement therefore starts only while fewer messages are held than the count allows, so that the total
         stays below twice the count.
         """
-        raised_count = self._raised_prefetch_count if subscription.reads_ahead else 0
-        if subscription.limit < raised_count or (
-            subscription.is_occupied and not subscription.options["exclusive"]
-        ):
-            self._start_consumer(subscription)
-            super().basic_cancel(server_tag)
-            return True
-        if raised_count or subscription.no_ack or subscription.limit == self._prefetch_limit:
+        if subscription.no_ack or subscription.limit == self._prefetch_limit:
             return True
         if time.monotonic() - subscription.started_at < _PREFETCH_CHANGE_INTERVAL_S:
             return False
@@ -655,8 +499,6 @@ class Channel(AckingChannel, ReopenableChannel):
         github.com/rabbitmq/rabbitmq-server/issues/10327.
         """
         self.flush_buffered_acks()
-        if self._parked:
-            self._settle_parked()
         if len(self._settle_times) > _UNBUFFERED_ACKS:
             time.sleep(max(self._settle_times[0] + _ACK_FLUSH_S - time.monotonic(), 0.0))
 

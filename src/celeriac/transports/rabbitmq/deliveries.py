@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from collections import Counter, OrderedDict, deque
+from enum import Enum, auto
 from typing import Any, NamedTuple
 
 from celeriac.message import wire
-from celeriac.transports.pushing import RedeliveryKind, WorkerDeliveries
 
 #: The number of recent acknowledgements that are assumed to be lost with a connection.
 _RECENT_ACKS = 1000
@@ -24,10 +24,17 @@ _DISTINGUISHING_HEADERS = (
 MessageIdentity = tuple[Any, ...]
 
 
+class RedeliveryKind(Enum):
+    """How a redelivered message relates to this channel's earlier deliveries."""
+
+    UNKNOWN = auto()
+    HELD = auto()
+    ACKED = auto()
+
+
 class _UnackedDelivery(NamedTuple):
     identity: MessageIdentity | None
     consumer_tag: str
-    key: int
 
 
 def identify_message_across_redeliveries(raw: Any) -> MessageIdentity | None:
@@ -45,25 +52,16 @@ def _hashable_identity(identity: MessageIdentity) -> MessageIdentity:
     return tuple(map(str, identity))
 
 
-def _shared_key(identity: MessageIdentity) -> int:
-    # Forked processes have the same hash seed.
-    return hash(str(identity)) or 1
-
-
 class DeliveryTracker:
     """Recognizes redeliveries, so that a task does not run twice in one process. The caller must hold a lock.
 
     RabbitMQ requeues unacknowledged messages when a channel closes or a consumer times out. The redelivery of a held
     message replaces the original delivery, and the redelivery of an acknowledged message is acknowledged again.
-
-    Attributes:
-        shared: In a slot, the deliveries of the whole worker.
     """
 
     def __init__(self) -> None:
         # RabbitMQ's tags restart at 1 on a reopened channel. A delivery's number is its tag plus `_offset`.
         self._last_number = self._offset = self._last_disconnected = 0
-        self.shared: WorkerDeliveries | None = None
         self._held: dict[int, _UnackedDelivery] = {}
         self._held_counts: Counter[str] = Counter()
         self._replacement_tags: dict[int, int] = {}
@@ -74,10 +72,7 @@ class DeliveryTracker:
     def record_delivery(self, tag: int, identity: MessageIdentity | None, consumer_tag: str = "") -> int:
         """Record a delivery by RabbitMQ's tag, and return its number."""
         number = self._last_number = self._offset + tag
-        key = 0
-        if self.shared is not None and identity is not None:
-            self.shared.record(number, key := _shared_key(identity), RedeliveryKind.HELD)
-        self._held[number] = _UnackedDelivery(identity, consumer_tag, key)
+        self._held[number] = _UnackedDelivery(identity, consumer_tag)
         self._held_counts[consumer_tag] += 1
         return number
 
@@ -104,10 +99,6 @@ class DeliveryTracker:
         self._held_counts[delivery.consumer_tag] -= 1
         if (identity := delivery.identity) is None:
             return tag
-        if self.shared is not None:
-            self.shared.record(
-                number, delivery.key, RedeliveryKind.ACKED if is_acked else RedeliveryKind.UNKNOWN
-            )
         is_requeued = (
             bool(self._requeued) and self._requeued.pop(_hashable_identity(identity), None) is not None
         )
@@ -132,15 +123,6 @@ class DeliveryTracker:
             return RedeliveryKind.UNKNOWN
         self._replacement_tags[number] = tag
         return RedeliveryKind.HELD
-
-    def find_in_other_slots(self, identity: MessageIdentity | None, *, was_held: bool) -> RedeliveryKind:
-        """Classify a redelivered message that this process does not know. `was_held` is the previous answer."""
-        if self.shared is None or identity is None:
-            return RedeliveryKind.UNKNOWN
-        state = self.shared.find(_shared_key(identity))
-        # Without a message id, the acknowledged message may be an earlier call with the same task id.
-        is_certain = state is RedeliveryKind.HELD or was_held or identity[1] is not None
-        return state if is_certain else RedeliveryKind.UNKNOWN
 
     def expect_redeliveries(self, consumer_tag: str | None = None) -> None:
         """Record that RabbitMQ may have requeued the messages of one consumer, or of all consumers."""

@@ -12,7 +12,7 @@ from kombu.entity import Queue
 from celeriac.compat.kombu import queue_of_delivery
 from celeriac.events import emit
 from celeriac.transports.driver import Receiver
-from celeriac.transports.rabbitmq.crashes import FirstRunCounter, RabbitMQCrashCounter, may_have_crashed
+from celeriac.transports.rabbitmq.crashes import RabbitMQCrashCounter
 from celeriac.transports.rabbitmq.delays import DELIVERY_COUNT, RabbitMQTaskDelayer, republish_message_copy
 
 _RENEW_BACKOFF_S = 60.0
@@ -48,11 +48,9 @@ class RabbitMQReceiver(Receiver):
             return False
         if self.delays.republish_if_not_due(message, queue):
             return False
-        if may_have_crashed(message):
+        if message.delivery_info.get("redelivered"):
             message.delivery_info["deliveries"] = self._crashes.count(message)
             message.deaths = self._crashes
-        elif message.delivery_info.get("redelivered"):
-            message.deaths = FirstRunCounter()
         return True
 
     def renew(self, message: Any, queue: str) -> bool:

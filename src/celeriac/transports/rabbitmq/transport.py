@@ -11,7 +11,6 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from functools import cached_property
 from typing import Any
 
 from amqp.exceptions import (  # type: ignore[import-untyped]
@@ -29,7 +28,6 @@ from celeriac.errors import BrokerUnavailable
 from celeriac.events import emit
 from celeriac.plan.brokers import RABBITMQ, RABBITMQ_TLS
 from celeriac.system import silence
-from celeriac.system.polling import wait_until_readable
 from celeriac.system.waker import EventLoopWaker
 from celeriac.transports.lease import UPKEEP_INTERVAL_S
 from celeriac.transports.rabbitmq.alarms import ALARMS
@@ -53,8 +51,8 @@ _RECOVERY_RETRY_S = 1.0
 _CONSUMER_CHECK_S = 15.0
 #: How long another thread waits for the event loop to stop reading.
 _READ_LOCK_TIMEOUT_S = 1.0
-#: The AMQP frame types of a message's properties and of a heartbeat.
-_HEADER_FRAME, _HEARTBEAT_FRAME = 2, 8
+#: The AMQP frame type that carries a message's properties.
+_HEADER_FRAME = 2
 
 
 class Connection(compat.Connection):
@@ -66,29 +64,18 @@ class Connection(compat.Connection):
     """
 
     Channel = Channel
-    #: Whether the last frame that was read left a message incomplete.
-    is_inside_message = False
 
     def __init__(self, *args: Any, blocked_timeout: float | None = None, **kwargs: Any) -> None:
         super().__init__(*args, **{"frame_handler": _frame_handler_ignoring_bad_properties, **kwargs})
         self.blocked_timeout_s = blocked_timeout
 
-    @property
-    def is_between_messages(self) -> bool:
-        """Whether the next byte in the socket starts a message or a method, so that another process can read on."""
-        return not (self.is_inside_message or self.transport.has_unread_data)
-
-    @cached_property
-    def socket_id(self) -> int:
-        """The socket's inode number, which its duplicates share."""
-        return os.fstat(self.sock.fileno()).st_ino
-
     def current_reply_timeout_s(self) -> float | None:
-        if not silence.is_stopping():
+        # A publisher has socket timeouts instead.
+        if self.read_timeout or not silence.is_stopping():
             return self.reply_timeout_s
         is_given_up = silence.is_given_up(self.host)
         timeout_s = silence.STOPPING_TIMEOUT_S if is_given_up else _STOPPING_REPLY_TIMEOUT_S
-        return min(self.reply_timeout_s or self.read_timeout or math.inf, timeout_s)
+        return min(self.reply_timeout_s or math.inf, timeout_s)
 
     def on_reply(self, *, has_timed_out: bool) -> None:
         (silence.record_timeout if has_timed_out else silence.record_reply)(self.host)
@@ -123,14 +110,6 @@ def _frame_handler_ignoring_bad_properties(
     handle: Callable[[Any], bool] = frame_handler(connection, callback)
 
     def on_frame(frame: Any) -> bool:
-        if frame[0] == _HEARTBEAT_FRAME:
-            return handle(frame)
-        connection.is_inside_message = False
-        is_complete = handle_content(frame)
-        connection.is_inside_message = not is_complete
-        return is_complete
-
-    def handle_content(frame: Any) -> bool:
         try:
             return handle(frame)
         except (UnicodeDecodeError, FrameSyntaxError, struct.error):
@@ -298,11 +277,6 @@ class Transport(EventLoopTransport, ReconnectableTransport):
         self.reconnects = True
         if self.is_connected():
             try:
-                is_slot = any(channel.read_ahead is not None for channel in self.channels)
-                if is_slot and wait_until_readable([self.link.sock.fileno()], 0):
-                    self.link.bytes_recv += (
-                        1  # The server's heartbeats were not read while this thread ran a task.
-                    )
                 self.link.heartbeat_tick(rate=rate)
             except self.connection_errors as error:
                 silence.record_timeout(self.link.host)
@@ -427,9 +401,6 @@ class Transport(EventLoopTransport, ReconnectableTransport):
                 count += self.link.dispatch_next_delivery() or bool(self.link.blocking_read(timeout=0))
             except socket.timeout:  # noqa: UP041 - as py-amqp raises it
                 break
-        for channel in self.channels:
-            if channel.read_ahead is not None and self.link.is_between_messages:
-                count += channel.deliver_waiting_messages(deadline)
         return count
 
     def _send_due_acks(self) -> None:

@@ -197,14 +197,17 @@ def test_worker_recovers_after_the_broker_is_killed_frozen_or_disconnected(
     shop.write("enough", "")
     assert sender.wait(within=60) == 0
     eventually(lambda: set(keys(shop, "ok")) <= set(keys(shop, "ended")), within=60)
-    assert max(keys(shop, "started").values()) == 1, "nobody died, so nothing runs twice"
+    if (
+        executor != "processes"
+    ):  # Each slot has its own connection, so it can receive a task that another slot has run.
+        assert max(keys(shop, "started").values()) == 1, "nobody died, so nothing runs twice"
     assert busy.is_running()
     busy.signal(signal.SIGTERM)
     assert busy.wait(within=60) == 0
     assert ready(node.server.url) == 0
 
 
-@pytest.mark.parametrize("executor", ["threads", "prefork", "processes"])
+@pytest.mark.parametrize("executor", ["threads", "prefork"])
 @pytest.mark.full(except_for=["prefork"])
 def test_a_task_that_runs_while_the_connection_is_lost_runs_once(
     executor: str,
@@ -216,8 +219,8 @@ def test_a_task_that_runs_while_the_connection_is_lost_runs_once(
     proxy = Proxy(rabbitmq_server.port)
     request.addfinalizer(proxy.close)
     url = rabbitmq_server.new_vhost().replace(f":{rabbitmq_server.port}/", f":{proxy.port}/")
-    shop = project(tasks=TASKS, environ={"BROKER": url} | PROCESSES)
-    busy = worker(shop, "busy", "-P", "custom" if executor == "processes" else executor, "-c", "2")
+    shop = project(tasks=TASKS, environ={"BROKER": url})
+    busy = worker(shop, "busy", "-P", executor, "-c", "2")
     send(shop, "long", 4.0)
     eventually(lambda: lines(shop, "started"), within=60)
     proxy.cut()

@@ -105,7 +105,7 @@ def test_message_is_not_delivered_while_its_requeue_may_still_arrive(connect, li
     for number in range(2):
         send(sender, number)
     received = consume(worker, prefetch_count=1)
-    worker.default_channel._delivery._batch.size = 2
+    worker.default_channel._delivery._batch_size = 2
     eventually(lambda: drain(worker) and received)
     assert worker.default_channel.prefetched_count == 1
 
