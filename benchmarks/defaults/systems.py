@@ -106,14 +106,6 @@ SYSTEMS = (
     DefaultConfigSystem(
         "rabbitmq", "Celeriac on RabbitMQ", plan=_RABBITMQ_PLAN, server="rabbitmq", share=0.25
     ),
-    DefaultConfigSystem(
-        "rabbitmq-processes",
-        'Celeriac on RabbitMQ, with `executor = "processes"`',
-        plan=_RABBITMQ_PLAN + 'executor = "processes"\n',
-        server="rabbitmq",
-        share=0.4,
-        is_in_readme=False,
-    ),
     STOCK_ON_RABBITMQ,
     DefaultConfigSystem(
         "celery-quorum",
