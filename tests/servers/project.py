@@ -83,6 +83,9 @@ class Running:
 
     def family(self) -> list[psutil.Process]:
         """The process and its live descendants, oldest first."""
+        if self.process.returncode is not None:
+            # Its id may belong to another process by now.
+            return []
         try:
             own = psutil.Process(self.pid)
             return [own, *own.children(recursive=True)]
