@@ -401,7 +401,7 @@ def test_a_step_or_a_loop_that_has_raised_can_be_tried_again_in_the_same_run(sho
                 )
         for _ in range(2):
             with suppress(OSError):
-                list(celeriac.each("rows", lambda _: fail_once("read"), cursor=str))
+                set(celeriac.each("rows", lambda _: fail_once("read"), cursor=str))
 
     result = load.delay()
     shop.drain()
@@ -668,7 +668,7 @@ MISUSES = {
     "unserializable": ("TASK-021", lambda: celeriac.step("a", object)),
     "unserializable cursor": (
         "TASK-021",
-        lambda: list(celeriac.each("a", lambda _: [object()], cursor=lambda x: x)),
+        lambda: set(celeriac.each("a", lambda _: [object()], cursor=lambda x: x)),
     ),
     "large": ("TASK-022", lambda: celeriac.step("a", lambda: "x" * 300_000)),
     "many": ("TASK-024", lambda: [celeriac.step(str(number), int) for number in range(4)]),
@@ -678,9 +678,10 @@ MISUSES = {
     "coroutine": ("TASK-026", lambda: celeriac.step("a", coroutine_function)),
     "no cursor": ("TASK-026", lambda: celeriac.each("a", lambda after: [])),
     "set": ("TASK-026", lambda: celeriac.each("a", {1})),
-    "cursor of None": ("TASK-026", lambda: list(celeriac.each("a", lambda _: [None], cursor=lambda x: x))),
+    "cursor of None": ("TASK-026", lambda: set(celeriac.each("a", lambda _: [None], cursor=lambda x: x))),
     "total": ("TASK-026", lambda: celeriac.each("a", [1], total=1.0)),
-    "equal cursors": ("TASK-026", lambda: list(celeriac.each("a", lambda _: [1, 1], cursor=int))),
+    "equal cursors": ("TASK-026", lambda: set(celeriac.each("a", lambda _: [1, 1], cursor=int))),
+    "collected": ("TASK-026", lambda: sorted(celeriac.each("a", [2, 1]))),
     "duration": ("TASK-026", lambda: celeriac.sleep("a", "soon")),
 }
 

@@ -152,7 +152,25 @@ def each(
         StepError: If the name is repeated, a cursor cannot be stored, or a database transaction is open.
     """
     _require_items(name, items, cursor, total, Iterable)
-    return _iterate(name, items, cursor, total)
+    iterator = _iterate(name, items, cursor, total)
+    return iterator if _current_steps(name) is None else _OneAtATime(name, iterator)
+
+
+class _OneAtATime(Iterator[Any]):
+    """Refuses `list`, `tuple` and `sorted`, which would finish every item before the task has handled one."""
+
+    def __init__(self, name: str, iterator: Iterator[Any]) -> None:
+        self._name, self._iterator = name, iterator
+
+    def __next__(self) -> Any:
+        return next(self._iterator)
+
+    def __length_hint__(self) -> int:
+        raise _argument_error(
+            self._name,
+            "its items are being collected, so a later run would skip them",
+            "use it directly in a for loop",
+        )
 
 
 def _iterate(
