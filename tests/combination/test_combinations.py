@@ -130,6 +130,10 @@ def test_only_the_dependent_of_a_call_that_left_no_outcome_fails(simulate):
     assert_no_violations("redis", simulate("redis", "concurrency+limit/late dependent"))
 
 
+def test_an_error_after_a_fetch_was_committed_strands_nothing(simulate):
+    assert_no_violations("redis", simulate("redis", 330))
+
+
 def test_every_sender_keeps_the_guarantees(simulate):
     policies = ("concurrency+rate", "limit+join", "limit+again", "concurrency+batch", "rate+debounce")
     names = [f"{pair}/every sender" for pair in policies]

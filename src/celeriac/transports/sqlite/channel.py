@@ -50,6 +50,9 @@ class SQLiteDeliverer(delivery.MessageDeliverer[FetchedRow]):
         return bool(item[0])
 
     def _fetch_batch(self, wall: float) -> Sequence[FetchedRow]:
+        if self._unreturned:
+            # Requeueing them after a fetch could take back a message that it has leased again.
+            self._requeue_leased_messages([])
         acking, no_ack_queues = self._channel.consumed_queues_by_ack_mode()
         with self._channel.store.read_connection() as db:
             fetch_at = messages.next_fetch_time(db, acking + no_ack_queues, wall)
@@ -64,6 +67,7 @@ class SQLiteDeliverer(delivery.MessageDeliverer[FetchedRow]):
         channel, lease = self._channel, self._channel.lease
         number, capacity = lease.number, self._next_fetch_size()
         acked = channel.qos.take_buffered_acks()
+        fetched: list[StoredMessageRow] = []
         try:
             with channel.store.write_transaction() as db:
                 removed = messages.delete_acked_messages(db, acked)
@@ -71,7 +75,6 @@ class SQLiteDeliverer(delivery.MessageDeliverer[FetchedRow]):
                 no_ack_rows = (
                     messages.pop_ready_messages(db, no_ack_queues, BATCH_MAX, wall) if no_ack_queues else []
                 )
-                fetched: list[StoredMessageRow] = []
                 is_lease_valid = messages.is_consumer_registered(db, number)
                 if is_lease_valid and capacity and acking:
                     share = channel.queue_order.fetch_limit_per_queue(capacity, acking)
@@ -80,6 +83,9 @@ class SQLiteDeliverer(delivery.MessageDeliverer[FetchedRow]):
                             fetched += messages.lease_ready_messages(db, number, [queue], limit, wall)
         except BaseException:
             channel.qos.rebuffer_acks(acked)
+            # The transaction may have been committed before the error.
+            with self._requeue_lock:
+                self._unreturned += [(number, stored) for stored in fetched]
             raise
         channel.qos.log_acks_refused_by_broker(len(acked) - removed)
         if not is_lease_valid:
