@@ -89,7 +89,9 @@ def public_names(module_name: str) -> list[str]:
     ]
     names = set(MODULES[module_name] or getattr(module, "__all__", defined))
     current = names - renamed.NAMES.get(module_name, {}).keys()
-    return sorted((name for name in current if not name.startswith("_")), key=str.lower)
+    return sorted(
+        (name for name in current if not name.startswith("_")), key=lambda name: (name.lower(), name)
+    )
 
 
 def _constant_comment(module: ModuleType, name: str) -> str | None:
