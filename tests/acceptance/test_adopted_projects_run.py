@@ -149,7 +149,7 @@ def broker(request: pytest.FixtureRequest) -> str:
 
 
 @pytest.mark.parametrize("shape", SHAPES)
-@pytest.mark.full(except_for=["embedded-fastapi"])
+@pytest.mark.full
 @pytest.mark.timeout(300)
 def test_adopted_project_runs_with_the_printed_commands(shape: str, broker: str, place: Project) -> None:
     files, task, processes, options = SHAPES[shape]

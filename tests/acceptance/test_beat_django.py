@@ -115,6 +115,7 @@ def site(project: Callable[..., Project]) -> Iterator[tuple[Admin, Running]]:
     yield admin, beat
 
 
+@pytest.mark.full
 def test_beat_lists_sends_and_follows_edits_of_django_schedules(site: tuple[Admin, Running]) -> None:
     admin, beat = site
     beat.wait_for_log("schedule in-the-admin sent site.note")

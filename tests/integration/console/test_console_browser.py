@@ -238,6 +238,7 @@ def test_open_confirmation_keeps_its_queue_when_the_rows_are_reordered(site: Sit
         assert {queue.name: queue.ready for queue in view.queues() if queue.ready} == {"default": 1}
 
 
+@pytest.mark.full
 def test_selected_rows_are_cancelled(site: Site, browser: Browser) -> None:
     app = app_of(site.plan)
     for name in "abc":
@@ -262,6 +263,7 @@ def test_typed_time_is_in_the_browsers_zone(site: Site, browser: Browser) -> Non
     refresh_until(page, f"paused until .*{typed}")
 
 
+@pytest.mark.full
 def test_keys_lead_to_the_search_and_through_the_rows(site: Site, browser: Browser) -> None:
     keep(site.plan, letter(1), letter(2, message="'price'"))
     page = open_page(browser, f"{site.url}/failures")
@@ -324,6 +326,7 @@ def test_clicking_a_chart_lists_the_tasks_of_that_interval(site: Site, browser: 
     assert summary(page).startswith("1 task matches. History is off")
 
 
+@pytest.mark.full
 def test_command_serves_a_running_task_that_is_watched_and_cancelled(project: Any, browser: Browser) -> None:
     shop: Project = project(plan=WATCHED, tasks=COUNTS)
     address = f"127.0.0.1:{free_port()}"

@@ -5,6 +5,7 @@ import signal
 import sys
 
 import httpx
+import pytest
 
 from servers.redis_server import free_port
 from servers.waiting import eventually
@@ -112,6 +113,7 @@ def test_worker_list_shows_slots_memory_and_draining(project):
     worker.signal(signal.SIGKILL)
 
 
+@pytest.mark.full
 def test_results_logs_workflows_usage_and_worker_controls(project):
     shop = project(plan=PLAN, tasks=TASKS)
     shop.start_celeriac("recorder")
@@ -171,6 +173,7 @@ def test_results_logs_workflows_usage_and_worker_controls(project):
         worker.wait(within=60)
 
 
+@pytest.mark.full
 def test_observe_mode_enables_events_records_history_and_groups_failures(project, redis_server, tmp_path):
     redis_server.flush()
     shop = project()

@@ -203,6 +203,7 @@ def add():
 """
 
 
+@pytest.mark.full
 def test_stock_worker_on_redis_is_seen_and_pause_is_refused(project, redis_server):
     redis_server.flush()
     shop = project(

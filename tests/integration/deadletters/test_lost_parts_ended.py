@@ -84,7 +84,7 @@ def why(shop, task_id):
     return json.loads(shop.celeriac("why", task_id, "--json").stdout)
 
 
-@pytest.mark.full(except_for=["redis"])
+@pytest.mark.full
 def test_chord_fails_when_a_part_was_purged(shop, app):
     part, total = app.signature("shop.part", args=[1]), app.signature("shop.total")
     whole = chord([part, part.clone().set(queue="slow")], app=app)(total)

@@ -137,6 +137,7 @@ def asked(boards: dict[str, Any]) -> Iterator[tuple[str, str]]:
 
 
 @pytest.mark.timeout(360)
+@pytest.mark.full
 def test_every_query_of_dashboards_and_rules_gives_data(
     project: Callable[..., Project],
     prometheus_server: Callable[[Project, str], PrometheusServer],

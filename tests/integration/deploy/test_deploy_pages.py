@@ -165,7 +165,7 @@ def walk(request: pytest.FixtureRequest, project: Callable[..., Project]) -> Ite
     yield walk
 
 
-@pytest.mark.full(except_for=["systemd", "Kubernetes"])
+@pytest.mark.full
 def test_documented_commands_install_upgrade_and_roll_back(walk: Walk) -> None:
     sections = walk.sections()
     assert list(sections)[:2] == ["Install", "Upgrade"]

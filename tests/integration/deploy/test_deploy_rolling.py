@@ -240,7 +240,7 @@ def way(request: pytest.FixtureRequest, project: Callable[..., Project], tmp_pat
 
 
 @pytest.mark.timeout(300)
-@pytest.mark.full(except_for=["compose"])
+@pytest.mark.full
 def test_rolling_upgrade_and_rollback_lose_and_duplicate_no_task(way: Way, tmp_path: Path) -> None:
     way.begin("one")
     flow = Flow(way.project("one"), tmp_path / "noted")

@@ -308,6 +308,7 @@ def test_redis_settings_that_can_lose_tasks_are_reported(project, tmp_path: Path
         assert "the last snapshot of Redis failed" in finding(shop, "redis-save-fails", *rules)["message"]
 
 
+@pytest.mark.full
 def test_rabbitmq_without_an_alarm_has_no_finding(project, rabbitmq_server) -> None:
     text = plan_text(rabbitmq_server.new_vhost()) + BROKER_API
     shop = project(plan=text, tasks=TASKS, environ={"BROKER_API": rabbitmq_server.api.removesuffix("/api/")})

@@ -123,6 +123,7 @@ def test_stuck_task_is_reported_until_it_ends(project, executor):
     eventually(lambda: not findings(shop, "task-stuck"), within=60)
 
 
+@pytest.mark.full
 def test_skipped_schedule_names_the_run_and_its_second_start_names_the_signal(project):
     schedule = '[schedules.stock]\ntask = "shop.fetch"\nargs = [true]\nevery = "1s"\noverlap = "skip"\n'
     shop = start(project, f"concurrency = 1\n{schedule}")
@@ -145,6 +146,7 @@ def test_leak_is_blamed_on_its_task_and_a_cache_is_not(project):
     assert finding(shop, "memory-growing")["facts"]["task"] == "shop.leak"
 
 
+@pytest.mark.full
 def test_bad_deploy_is_explained_and_former_names_let_the_letters_run(project):
     shop = start(project)
     ids = run(

@@ -90,6 +90,7 @@ def test_valid_plan_passes_the_checks(site):
     assert (checked.returncode, "no issues" in checked.stdout) == (0, True), checked.stderr
 
 
+@pytest.mark.full
 def test_manage_py_runs_workers_and_commands(site, eventually):
     made = site(settings='CELERY_RESULT_BACKEND = "django-db"\n')
     made.migrate()

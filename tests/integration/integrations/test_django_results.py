@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import sys
 
+import pytest
+
 from servers.django_site import PLAN, DjangoSite
 
 OWN_APP = """\
@@ -18,6 +20,7 @@ app.autodiscover_tasks()
 """
 
 
+@pytest.mark.full
 def test_why_reads_results_from_djangos_tables_wherever_it_is_started(project):
     plan = PLAN.replace('name = "site"', 'app = "site_of_test.celery:app"\nresults = "django-db"')
     site = DjangoSite(project(plan=plan))

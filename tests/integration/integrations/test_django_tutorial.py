@@ -100,7 +100,7 @@ def broker(request):
 
 
 @pytest.mark.timeout(420)
-@pytest.mark.full(except_for=["rabbitmq"])
+@pytest.mark.full
 def test_tutorial_runs_with_the_projects_own_tasks_and_broker(site_on, broker):
     site = site_on(broker)
     site.migrate()

@@ -120,6 +120,7 @@ def test_plan_can_be_defined_in_the_flask_config(tmp_path):
         Celeriac().init_app(app)
 
 
+@pytest.mark.full
 def test_flask_celeriac_runs_the_workers_of_an_application_factory(project, eventually):
     made = project(plan=PLAN)
     made.write("shop.py", SHOP)

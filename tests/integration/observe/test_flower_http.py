@@ -83,7 +83,7 @@ def broker(request) -> str:
     return server.database(6)
 
 
-@pytest.mark.full(except_for=["redis"])
+@pytest.mark.full
 def test_up_runs_flowers_that_show_workers_and_tasks_behind_a_password(project, broker, eventually):
     port, heavy_port = free_port(), free_port()
     # Flower's API without auth is closed, unless asked for like this.

@@ -212,7 +212,7 @@ def lose():
 
 
 @pytest.mark.parametrize("executor", ["prefork", "processes", "threads", "solo", "asyncio"])
-@pytest.mark.full(except_for=["prefork"])
+@pytest.mark.full
 def test_sentry_celery_integration_names_the_failed_task(
     project: Callable[..., Project], receiver: HttpReceiver, eventually: Callable[..., object], executor: str
 ) -> None:

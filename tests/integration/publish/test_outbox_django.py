@@ -92,7 +92,7 @@ def test_tasks_are_sent_with_a_transaction_of_django(project: Any, request: Any,
     assert f"outbox: empty (django://{outbox})" in site.project.celeriac("status").stdout
 
 
-@pytest.mark.full(except_for=["default"])
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("alias", "problem"),
     [("default", "is SQLite, not PostgreSQL"), ("jobs", 'no database "jobs"')],

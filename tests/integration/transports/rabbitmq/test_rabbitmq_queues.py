@@ -178,6 +178,7 @@ def test_management_api_provides_the_age_of_the_oldest_task(
     assert ages()["default"] == 0
 
 
+@pytest.mark.full
 def test_queue_is_rebuilt_while_senders_and_workers_run(
     rabbitmq_server: RabbitMQServer, project: Callable[..., Project], eventually: Callable[..., Any]
 ) -> None:

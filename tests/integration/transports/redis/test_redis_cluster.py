@@ -318,7 +318,7 @@ GUARDS: dict[str, tuple[tuple[str, ...], dict[str, int]]] = {
         ),
     ],
 )
-@pytest.mark.full(except_for=["1-wait_replicas-killed"])
+@pytest.mark.full
 def test_losses_from_dying_masters_are_counted_and_crash_no_process(
     fault: str, rounds: int, guard: str, tmp_path: Path, record_property: Callable[[str, object], None]
 ) -> None:

@@ -305,7 +305,7 @@ def test_unavailable_sentinel_is_tried_once_before_the_next(
         pytest.param(10, marks=[pytest.mark.soak, pytest.mark.timeout(1800)]),
     ],
 )
-@pytest.mark.full(except_for=["1-the master stands still-0"])
+@pytest.mark.full
 def test_tasks_that_failovers_lose_are_counted_and_crash_no_process(
     fault: str,
     rounds: int,

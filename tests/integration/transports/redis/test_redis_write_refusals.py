@@ -320,6 +320,7 @@ def test_a_worker_stops_while_redis_refuses_and_its_task_is_kept(
             project.close()
 
 
+@pytest.mark.full
 def test_new_worker_drains_a_redis_that_is_out_of_memory(tmp_path: Path) -> None:
     (tmp_path / "redis").mkdir()
     with running(tmp_path / "redis") as server:

@@ -59,6 +59,7 @@ def celery(shop: Project, *arguments: str) -> Any:
 ONE = ("--timeout", "50", "-d", "one@test")
 
 
+@pytest.mark.full
 def test_inspect_and_control_reach_every_worker(shop: Project, eventually: Callable[..., Any]) -> None:
     for name in ("one", "two"):
         start(shop, name)

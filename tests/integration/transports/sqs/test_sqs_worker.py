@@ -205,6 +205,7 @@ def test_retry_deferral_and_replay_keep_the_group_but_not_the_deduplication_id(
     eventually(lambda: shop.celeriac("probe", "--ready").returncode == 0)
 
 
+@pytest.mark.full
 def test_purge_removes_a_hidden_task_that_purge_at_start_leaves(shop: Shop) -> None:
     shop.write(
         "shop_tasks.py", f"{TASKS}\nfrom celeriac.transports.sqs import purging\npurging.PURGE_S = 0\n"
@@ -260,6 +261,7 @@ def test_warm_shutdown_finishes_running_tasks_and_loses_nothing(shop: Shop, up: 
     assert sorted(map(int, shop.lines("noted"))) == list(range(60))
 
 
+@pytest.mark.full
 def test_status_works_and_remote_control_is_a_coded_error(shop: Shop, up: Running) -> None:
     shop.celeriac("send", "shop.hold", '"shown"', "600")
     eventually(lambda: shop.lines("shown"))
