@@ -162,6 +162,9 @@ def test_no_stored_step_runs_again_and_no_item_is_skipped(
             with suppress(ProcessLookupError):
                 if worker := fleet.get(os.getsid(pid)):
                     return pid, worker
+        if time.time() - (shop.folder / "history").stat().st_mtime > 2:
+            # Every unfinished task may be a dead letter.
+            replay_dead_letters()
         return None
 
     with (
