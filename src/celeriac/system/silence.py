@@ -48,7 +48,7 @@ def is_stopping() -> bool:
 
 
 def is_storing_last_outcome() -> bool:
-    """Return whether a stopping worker's last task has just ended, so that a slow server still deserves patience."""
+    """Return whether a stopping worker's last task has just ended, so that the usual timeouts still apply."""
     from celeriac.system.running_tasks import RUNNING  # noqa: PLC0415 - imports Celery
 
     return RUNNING.idle_s < _LAST_OUTCOME_S

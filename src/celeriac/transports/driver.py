@@ -276,7 +276,7 @@ class SlowlyPurgingChannel(Protocol):
     """The channel of Celeriac's transport for a broker that has the capability `purges_slowly`."""
 
     def purge_ready_messages(self, queue: str) -> int:
-        """Delete only the ready messages, which endangers no later send, and return their number."""
+        """Delete the ready messages and return their number. Messages that are sent afterwards are not affected."""
 
 
 @runtime_checkable

@@ -166,7 +166,7 @@ class PublishingChannel(ChannelExtensions, stock.Channel):
         return ready + delayed + in_flight
 
     def purge_ready_messages(self, queue: str) -> int:
-        """Delete only the ready messages, which endangers no later send, and return their number."""
+        """Delete the ready messages and return their number. Messages that are sent afterwards are not affected."""
         if not self._has_queue(queue):
             return 0
         try:
