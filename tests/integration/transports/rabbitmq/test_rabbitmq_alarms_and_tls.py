@@ -134,6 +134,6 @@ def test_worker_starts_consuming_during_an_alarm(
 ) -> None:
     worker = project(plan=PLAN, environ={"BROKER": server.rabbitmq.url}).start_celeriac("worker", "web")
     worker.wait_for_log("ready.", within=90)
-    assert "blocking publishers" in worker.log
+    worker.wait_for_log("blocking publishers")
     with Connection(server.rabbitmq.url) as connection:
         eventually(lambda: connection.default_channel.queue_declare("default", passive=True).consumer_count)

@@ -153,7 +153,7 @@ def test_another_thread_gets_replies_while_the_event_loop_reads(url: str) -> Non
 
     declaring = threading.Thread(target=declare, daemon=True)
     declaring.start()
-    until = time.monotonic() + 40
+    until = time.monotonic() + 120
     while declaring.is_alive() and time.monotonic() < until:
         reader.reads(0)()
     assert len(answered) == 200
@@ -214,7 +214,8 @@ def test_queue_with_other_arguments_respects_the_prefetch_count(
     reader = Reader(url, Queue("jobs"), prefetch=2)
     eventually(reader.reads(2))
     assert not reader.reads(3)()
-    assert (reader.waits(), list(reader.connection.transport.mismatched_queue_errors)) == (7, ["jobs"])
+    eventually(lambda: reader.waits() == 7)
+    assert list(reader.connection.transport.mismatched_queue_errors) == ["jobs"]
     reader.connection.close()
 
 

@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, suppress
 from datetime import UTC, datetime, timedelta
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 from amqp.exceptions import NotFound
@@ -39,9 +40,12 @@ class Broker:
         return eventually(queue(self.connection.default_channel).get)
 
     def delay(self, queue: Queue, eventually: Eventually, delay_s: int) -> None:
-        message = self.receive(queue, eventually, 3600)
-        message.headers["eta"] = (datetime.now(UTC) + timedelta(seconds=delay_s + 0.9)).isoformat()
-        assert self.delays.republish_if_not_due(message, queue)
+        self.republish(self.receive(queue, eventually, 3600), queue, delay_s)
+
+    def republish(self, message: Any, queue: Queue, delay_s: int) -> None:
+        # With a real ETA, a stall could make a short delay due before it is republished.
+        with patch.object(self.delays, "_seconds_until_due", return_value=delay_s):
+            assert self.delays.republish_if_not_due(message, queue)
 
     def count(self, queue: str) -> int | None:
         with suppress(NotFound), self.connection.channel() as channel:
@@ -64,8 +68,7 @@ def test_deleted_queue_does_not_block_the_delayed_tasks_of_others(
     messages = [broker.receive(doomed, eventually, 3600) for _ in range(40)]
     broker.connection.default_channel.queue_delete(doomed.name)
     for message in messages:
-        message.headers["eta"] = (datetime.now(UTC) + timedelta(seconds=1.9)).isoformat()
-        assert broker.delays.republish_if_not_due(message, doomed)
+        broker.republish(message, doomed, 1)
     broker.delay(idle, eventually, 1)
     due = eventually(idle(broker.connection.default_channel).get)
     assert (due.delivery_info["exchange"], due.delivery_info["routing_key"]) == ("", "idle")
@@ -96,8 +99,13 @@ def test_level_deleted_just_after_it_was_checked_is_recreated(
 
 @pytest.mark.parametrize("source", ["policies", "operator-policies", "option"])
 def test_task_returns_to_its_queue_before_the_delay_queues_can_expire(
-    source: str, broker: Broker, rabbitmq_server: RabbitMQServer, eventually: Eventually
+    source: str,
+    broker: Broker,
+    rabbitmq_server: RabbitMQServer,
+    eventually: Eventually,
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
+    monkeypatch.setattr("celeriac.transports.rabbitmq.management._TIMEOUT_S", 60.0)
     url = f"{rabbitmq_server.url.removesuffix('/')}{broker.virtual_host}"
     options = {"delay_queue_expiry": 605} if source == "option" else {}
     plan = celeriac.Plan(

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Any
 
 import pytest
+from amqp.exceptions import NotFound
 from kombu import Connection, Queue
 
 import celeriac
@@ -73,10 +75,15 @@ def test_task_that_kills_its_worker_is_dead_lettered_after_three_runs(
     last = shop.start_celeriac("worker", "web")
     # The tasks that were only prefetched by the dead workers run once.
     eventually(lambda: count("lived") == 5, within=90)
+
+    def letters() -> int:
+        # The first letter creates the queue.
+        with Connection(url) as connection, suppress(NotFound):
+            return int(connection.default_channel.queue_declare("celeriac.dead", passive=True).message_count)
+        return 0
+
+    assert eventually(letters) == 1
     assert (count("died"), last.is_running()) == (3, True)
-    with Connection(url) as connection:
-        channel = connection.default_channel
-        assert eventually(lambda: channel.queue_declare("celeriac.dead", passive=True).message_count) == 1
 
 
 def test_often_requeued_task_is_republished_before_the_delivery_limit(

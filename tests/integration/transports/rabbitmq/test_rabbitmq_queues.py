@@ -72,10 +72,13 @@ if __name__ == "__main__":
         time.sleep(0.02)
 """
 
+CLOCK_QUEUE = "celeriac.started.clock"
+
 
 def types(server: RabbitMQServer, url: str) -> dict[str, str]:
     found = server.ask("GET", f"queues/{url.rpartition('/')[2]}")
-    return {each["name"]: each["type"] for each in found if each["durable"]}
+    # A worker reads the server's clock through a queue of its own, at any time.
+    return {each["name"]: each["type"] for each in found if each["durable"] and each["name"] != CLOCK_QUEUE}
 
 
 @pytest.mark.parametrize("said", ["", '[celery]\ntask_default_queue_type = "classic"\n'])
@@ -170,12 +173,13 @@ def test_management_api_provides_the_age_of_the_oldest_task(
         queues = json.loads(shop.celeriac("queues", "--json").stdout)["queues"]
         return {each["name"]: each["oldest_age_s"] for each in queues}
 
-    assert ages()["urgent"] == 0
+    # There are no ages when the management API responds too slowly.
+    eventually(lambda: ages()["urgent"] == 0)
     sent = time.monotonic()
     shop.celeriac("send", "shop.add", "1", "2").check_returncode()
     eventually(lambda: (ages()["urgent"] or 0) >= 4, within=60)
     assert time.monotonic() - sent > 2, "the reported age exceeds the real age"
-    assert ages()["default"] == 0
+    eventually(lambda: ages()["default"] == 0)
 
 
 @pytest.mark.full

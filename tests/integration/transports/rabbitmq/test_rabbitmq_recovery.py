@@ -346,14 +346,14 @@ def test_publisher_recovers_after_a_connection_error(host: Host, eventually: Eve
         eventually(lambda: host.count(app.conf.task_default_queue) == 1)
 
 
-def test_command_is_sent_although_one_subscriber_rejects_it(host: Host) -> None:
+def test_command_is_sent_although_one_subscriber_rejects_it(host: Host, eventually: Eventually) -> None:
     exchange = Exchange("control", type="fanout")
     full = {"x-max-length": 0, "x-overflow": "reject-publish"}
     for queue in (Queue("healthy", exchange), Queue("rejecting", exchange, queue_arguments=full)):
         queue(host.admin.default_channel).declare()
     with celeriac.create_app(celeriac.Plan(broker=host.url)) as app, app.producer_or_acquire() as producer:
         producer.publish({"method": "ping"}, exchange="control", retry=True)
-    assert host.count("healthy") == 1
+    assert eventually(lambda: host.count("healthy")) == 1
 
 
 def test_listener_without_heartbeats_notices_a_dropped_connection(

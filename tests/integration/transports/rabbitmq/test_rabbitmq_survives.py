@@ -147,6 +147,9 @@ def test_nothing_accepted_is_lost_when_workers_are_killed(
     for each in running.values():
         each.wait_for_log("ready.")  # SIGTERM would kill a worker that is still starting.
     eventually(lambda: ready(url) == 0)
+    # A worker would requeue a repeated task that it has only prefetched. This count includes those.
+    path = f"queues/{url.rpartition('/')[2]}/celery"
+    eventually(lambda: rabbitmq_server.ask("GET", path).get("messages") == 0, every=0.2)
     for each in running.values():
         each.signal(signal.SIGTERM)
         assert each.wait(within=60) == 0
