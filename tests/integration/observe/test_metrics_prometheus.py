@@ -171,6 +171,10 @@ def test_counters_are_exact_despite_kills_and_recycling(
     # A whole worker is killed -9 while it runs a task, and started again.
     send(shop, "shop.hold=1")
     eventually(lambda: (shop.folder / "held").exists() and (shop.folder / "held").read_text())
+    # The task before it must be acknowledged, or it would run again too.
+    eventually(
+        lambda: 'celeriac_queue_messages{queue="held",state="unacked"} 1.0' in get(port, "/metrics")[1]
+    )
     kill_worker(shop, "slow-1")
     # Its task runs again when its lease has lapsed.
     eventually(lambda: (shop.folder / "held").read_text() == "xx", within=60)

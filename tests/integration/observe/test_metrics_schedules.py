@@ -39,7 +39,7 @@ def test_lag_and_overdue_metrics_follow_a_frozen_beat(
     served = shop.start_celeriac("metrics")
     served.wait_for_log("serving", within=60)
 
-    def schedules() -> dict[str, float]:
+    def scrape() -> dict[str, float]:
         """Metric -> value, all of one scrape."""
         with urllib.request.urlopen(f"http://127.0.0.1:{port}/metrics", timeout=60) as answer:
             lines = answer.read().decode().splitlines()
@@ -48,9 +48,12 @@ def test_lag_and_overdue_metrics_follow_a_frozen_beat(
             name.partition("{")[0].removeprefix("celeriac_schedule_"): float(value) for name, value in mine
         }
 
-    # A scrape omits a source that is still being read.
+    def schedules() -> dict[str, float]:
+        """The first scrape that has them. A scrape omits a source that is still being read."""
+        return eventually(scrape, every=0.1)
+
     unseen = {"overdue_seconds": 0.0, "held_up_occurrences": 0.0}
-    assert eventually(schedules, every=0.1) == unseen, "no beat has seen it yet"
+    assert schedules() == unseen, "no beat has seen it yet"
     beat = shop.start_celeriac("beat")
     eventually(lambda: "last_sent_timestamp_seconds" in schedules(), every=0.1)
 

@@ -91,9 +91,13 @@ def test_a_plan_with_records_keeps_every_run_of_its_workers(shop, runs, eventual
 
     def ended():
         found = {run["task_id"]: run for run in runs()}
-        return (
-            len(found) == 4 and all(run["state"] in ("succeeded", "dead") for run in found.values()) and found
+        assert len(found) == 4 and all(run["state"] in ("succeeded", "dead") for run in found.values())
+        # A dead letter can be recorded before the events of its task, and a run's last event before its first.
+        assert {"retrying", "failed"} <= {each["state"] for each in found[failed]["history"]}
+        assert all(
+            {"received", "running"} <= {each["state"] for each in run["history"]} for run in found.values()
         )
+        return found
 
     found = eventually(ended, within=60.0)
     assert found[added]["args"] in ("[2, 3]", "(2, 3)")
@@ -165,9 +169,10 @@ def test_recorder_survives_malformed_events(shop, runs, eventually):
             )
 
     assert eventually(lambda: [run["task_id"] for run in runs()] == [good["uuid"]], within=60.0)
-    assert "it is not JSON" in recorder.log
-    assert "dropped 2 task events: it is not an event" in recorder.log
-    assert "its task id is too long" in recorder.log
+    recorder.wait_for_log("it is not JSON")
+    # Both events are in one message, so they are always counted in the same batch.
+    recorder.wait_for_log("dropped 2 task events: it is not an event")
+    recorder.wait_for_log("its task id is too long")
     assert recorder.stop() == 0
 
 

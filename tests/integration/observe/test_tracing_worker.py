@@ -175,6 +175,9 @@ def test_sentry_receives_each_permanent_failure_once_without_passwords(
     worker.wait_for_log("ready.")
     send(shop, "t.expected.delay(); t.flaky.delay(1); t.lose.delay(); t.stuck.delay()")
     eventually(lambda: worker.log.count("is now dead letter") == 2, within=60)
+    # A stopping worker waits only briefly for reports that are still on their way.
+    for report in (b'"ValueError"', b"became a dead letter: timeout"):
+        eventually(lambda report=report: any(report in body for body in receiver.bodies("/api/7/envelope/")))
     assert worker.stop() == 0
 
     events = []
