@@ -267,6 +267,21 @@ def test_a_retry_continues_at_the_item_that_failed_with_the_same_key(shop):
 
 
 @on_one_store
+def test_arguments_that_are_changed_in_place_are_restored_for_each_run(shop, interrupting):
+    @shop.task(bind=True, policy=Policy(retry=Retry(limit=1, backoff=timedelta(0))))
+    def load_table(self, rows, options):
+        header, unit = rows.pop(0), options.pop("unit")
+        for row in celeriac.each("rows", rows):
+            if shop.note(row) == 2 and not self.request.retries:
+                raise OSError
+        return header, unit
+
+    result = load_table.delay(["weight", 1, 2, 3], options={"unit": "kg"})
+    shop.drain()
+    assert (shop.ran, result.get(timeout=60)) == ([1, 2, 2, 3], ["weight", "kg"])
+
+
+@on_one_store
 def test_a_drain_suspends_even_a_task_that_catches_everything(shop, stop_worker):
     @shop.task
     def load(rows):
@@ -677,6 +692,7 @@ MISUSES = {
     "called too early": ("TASK-026", lambda: celeriac.step("a", 3)),
     "coroutine": ("TASK-026", lambda: celeriac.step("a", coroutine_function)),
     "no cursor": ("TASK-026", lambda: celeriac.each("a", lambda after: [])),
+    "nothing read": ("TASK-026", lambda: set(celeriac.each("a", lambda _: None, cursor=int))),
     "set": ("TASK-026", lambda: celeriac.each("a", {1})),
     "cursor of None": ("TASK-026", lambda: set(celeriac.each("a", lambda _: [None], cursor=lambda x: x))),
     "total": ("TASK-026", lambda: celeriac.each("a", [1], total=1.0)),
@@ -696,13 +712,13 @@ def test_misuse_fails_with_a_code_and_is_not_retried(shop, monkeypatch):
         try:
             MISUSES[name][1]()
         except StepError as error:
-            shop.note(error.code)
+            shop.note((error.code, error.at))
             raise
 
     for name in MISUSES:
         misuse.delay(name)
     shop.drain()
-    assert shop.ran == [code for code, _ in MISUSES.values()]
+    assert shop.ran == [(code, "misuse") for code, _ in MISUSES.values()]
 
 
 @on_one_store

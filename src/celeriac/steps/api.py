@@ -178,7 +178,7 @@ def _iterate(
 ) -> Iterator[Any]:
     steps = _current_steps(name)
     if steps is None:
-        yield from items(None) if cursor else items
+        yield from _items_after(name, items, None) if cursor else items
         return
     steps.open()
     entry = _begin(steps, name, "each")
@@ -186,13 +186,21 @@ def _iterate(
         return
     loop = _Loop(steps, entry, items, cursor, total)
     with _allowing_another_attempt(steps, name):
-        for item in items(steps.decode(entry)) if cursor else islice(items, entry.done, None):
+        rest = _items_after(name, items, steps.decode(entry)) if cursor else islice(items, entry.done, None)
+        for item in rest:
             loop.start_item(item)
             yield item
             if loop.finish_item():
                 loop.store()
             loop.reach_checkpoint()
     loop.finish()
+
+
+def _items_after(name: str, read: Callable[[Any], Any], position: object) -> Any:
+    items = read(position)
+    if items is None:
+        raise _argument_error(name, "the function that reads its items returned None", "return or yield them")
+    return items
 
 
 @overload
@@ -221,7 +229,7 @@ async def _aiterate(
 ) -> AsyncIterator[Any]:
     steps = await _open_in_thread(name)
     if steps is None:
-        async for item in _read(items(None) if cursor else items, 0):
+        async for item in _read(_items_after(name, items, None) if cursor else items, 0):
             yield item
         return
     entry = _begin(steps, name, "each")
@@ -229,7 +237,8 @@ async def _aiterate(
         return
     loop = _Loop(steps, entry, items, cursor, total)
     with _allowing_another_attempt(steps, name):
-        async for item in _read(items(steps.decode(entry)), 0) if cursor else _read(items, entry.done):
+        rest = _items_after(name, items, steps.decode(entry)) if cursor else items
+        async for item in _read(rest, 0 if cursor else entry.done):
             loop.start_item(item)
             yield item
             if loop.finish_item():
@@ -428,4 +437,6 @@ def _seconds(name: str, duration: object) -> float:
 
 
 def _argument_error(name: str, problem: str, fix: str) -> StepError:
-    return StepError("TASK-026", f'the step "{name}" cannot run: {problem}', fix=fix)
+    run = CURRENT_RUN.get()
+    at = None if run is None else run.task.name
+    return StepError("TASK-026", f'the step "{name}" cannot run: {problem}', at=at, fix=fix)

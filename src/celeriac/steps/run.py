@@ -7,7 +7,6 @@ import time
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from contextvars import ContextVar
-from copy import deepcopy
 from datetime import timedelta
 from types import TracebackType
 from typing import Any, NamedTuple, Protocol
@@ -24,6 +23,7 @@ from celeriac.flow.identity import digest_of_arguments
 from celeriac.message import TaskMessage, wire
 from celeriac.plan import Policy
 from celeriac.protocols import BoundTask, TaskRequest
+from celeriac.steps.arguments import delivered_arguments
 from celeriac.steps.claiming import Delivery, claim
 from celeriac.steps.ending import retry_in_background
 from celeriac.steps.journal import KEPT_AFTER_RETURN, Entry, Head, JournalStore, Kind, Slot
@@ -59,6 +59,7 @@ class TaskRun(Protocol):
     """The parts of `tasks.running.Run` that steps use."""
 
     steps: ResumableRun | None
+    saved_arguments: bytes | None
 
     @property
     def task(self) -> BoundTask: ...
@@ -99,8 +100,7 @@ class ResumableRun:
         self._store = JournalStore(flow.context)
         self._codec = ValueCodec(run.task)
         request, info = run.request, run.request.delivery_info or {}
-        # The task may change its arguments in place, and its next run must receive them as they were.
-        self._arguments = deepcopy((request.args, request.kwargs))
+        self._arguments = delivered_arguments(run.task.name, request, run.saved_arguments)
         headers = {
             **(request.headers or {}),
             "task": run.task.name,
@@ -389,6 +389,10 @@ class ResumableRun:
             if self._is_writable:
                 self._store_end(error)
             stop = self._stop
+        request = self._run.request
+        if error is not None or stop is not None:
+            # A suspension or a retry sends these, and continues only if they are the same.
+            request.args, request.kwargs = self._arguments
         is_terminated = not isinstance(error, Exception | Interruption | BaseExceptionGroup | None)
         if (
             stop is None
@@ -396,10 +400,8 @@ class ResumableRun:
             or (isinstance(error, TaskPredicate) and not isinstance(error, Reject))
         ):
             return
-        request = self._run.request
         if isinstance(stop, Suspension):
             stop.has_progressed = self._has_progressed
-            request.args, request.kwargs = self._arguments
         elif isinstance(stop, Cancelled):
             emit("tasks", "steps.cancelled", task=self.task_name, task_id=request.id)
         raise stop from None

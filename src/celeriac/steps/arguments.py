@@ -1,0 +1,34 @@
+"""Keeps a task's arguments as they were delivered, because the task may change them in place before its first step."""
+
+from __future__ import annotations
+
+import pickle
+from copy import deepcopy
+from math import inf
+
+from celeriac.protocols import Args, Kwargs, TaskRequest
+
+#: A process takes a task for a plain one after this many runs, unless one of them has had a step.
+_TRIAL_RUNS = 100
+_runs_left: dict[str, float] = {}
+
+
+def save_arguments(task_name: str, request: TaskRequest) -> bytes | None:
+    """Return a copy of the arguments before the task starts, or None if it is known to have no steps."""
+    left = _runs_left.get(task_name, _TRIAL_RUNS)
+    if left <= 0:
+        return None
+    _runs_left[task_name] = left - 1
+    try:
+        # This is many times faster than `deepcopy`.
+        return pickle.dumps((request.args, request.kwargs), pickle.HIGHEST_PROTOCOL)
+    except Exception:  # A custom serializer can produce anything.
+        return None
+
+
+def delivered_arguments(task_name: str, request: TaskRequest, saved: bytes | None) -> tuple[Args, Kwargs]:
+    """Return a copy of the arguments of a task that has begun to use steps, and save those of its later runs."""
+    _runs_left[task_name] = inf
+    if saved is None:
+        return deepcopy((request.args, request.kwargs))
+    return pickle.loads(saved)  # type: ignore[no-any-return]  # noqa: S301 - this process has just written it
