@@ -602,6 +602,25 @@ def test_consumer_learns_which_messages_it_has_lost(broker: Broker, has_finished
 
 
 @pytest.mark.parametrize("broker", ["redis", "postgres"], indirect=True)
+def test_crash_of_an_expired_lease_can_be_taken_back_once(broker: Broker) -> None:
+    stalled = broker.connect(lease=0.5)
+    send(stalled, "cut off")
+    reader = Reader(stalled, acks=False, prefetch=1)
+    reader.drain(1)
+    channel, tag = reader.consumer.channel, reader.messages[0].delivery_tag
+    reader.consumer.cancel()
+    with channel.lease._renewal_lock:
+        other = Reader(broker.connect(), acks=False)
+        other.drain(1)
+    assert other.messages[0].delivery_info["deliveries"] == 1
+    for _ in range(2):
+        broker.connect().default_channel.uncount_crash(tag, 0)
+    other.messages[0].reject(requeue=True)
+    other.drain(2)
+    assert other.messages[1].delivery_info["deliveries"] == 0
+
+
+@pytest.mark.parametrize("broker", ["redis", "postgres"], indirect=True)
 def test_message_that_the_server_has_lost_does_not_count_as_taken(
     broker: Broker, request: pytest.FixtureRequest
 ) -> None:

@@ -65,7 +65,7 @@ every = "1s"
 [beat]
 lease = "{lease_s}s"
 
-# Each expired lease counts as a crash, and a dead letter would look like a lost call.
+# A vanished host is a crash, and a dead letter would look like a lost call.
 [letters]
 after = 100
 

@@ -23,6 +23,7 @@ from celery.worker import state
 from celeriac.compat.worker import snapshot_request_set
 from celeriac.events import emit
 from celeriac.executors.executor_choice import executor_of_pool_class
+from celeriac.executors.false_crashes import FalseCrashReporter
 from celeriac.executors.interruptible import can_interrupt
 from celeriac.flow.held_permits import HeldPermit
 from celeriac.flow.leases import validity_s
@@ -44,6 +45,8 @@ _CHECK_EVERY = 1 / 120
 _RENEW_AFTER_STALL = 1 / 15
 #: How long a task has to end if another worker has its message, and the interval between attempts to kill a task.
 _GRACE_S, _KILL_EVERY_S = 3.0, 1.0
+#: A pause of the main process that is longer than this may be why its lease has expired.
+_BLOCKED_S = 1.0
 #: How often to ask a broker without leases whether the tasks of a lost connection have started elsewhere.
 _ASK_EVERY_S = 3.0
 
@@ -85,6 +88,9 @@ class LeaseGuard(bootsteps.StartStopStep):
         self._stop_at: dict[HeldPermit, float] = {}
         self._checked_at = time.monotonic()
         self._started_elsewhere: WeakSet[Any] = WeakSet()
+        #: The tasks that may have blocked the main process. Their crashes count, or they could be stopped forever.
+        self._blocking: WeakSet[Any] = WeakSet()
+        self._false_crashes = FalseCrashReporter(worker.app)
         # It never waits for a server, unlike the threads that renew.
         self._loop = BackgroundLoop("lost-leases", self._check, validity_s() * _CHECK_EVERY)
         self._asking = BackgroundLoop("redeliveries", self._find_tasks_started_elsewhere, _ASK_EVERY_S)
@@ -103,6 +109,8 @@ class LeaseGuard(bootsteps.StartStopStep):
         self._loop.start()
 
     def _check(self) -> None:
+        if not self._has_processes and time.monotonic() - self._checked_at > _BLOCKED_S:
+            self._blocking.update(snapshot_request_set(state.active_requests))
         for loss in (*self._lost_permits(), *self._lost_messages()):
             self._terminate(loss)
         now = time.monotonic()
@@ -188,6 +196,8 @@ class LeaseGuard(bootsteps.StartStopStep):
         emit("tasks", "task.stopped", task=request.name, task_id=request.id, why=loss.why)
         # The broker may be unreachable.
         threading.Thread(target=request.finish_interrupted, name="celeriac-requeue", daemon=True).start()
+        if request.task.acks_late and request not in self._blocking:
+            self._false_crashes.add(request)
 
     def _identify(self, request: Any) -> tuple[int, int | None]:
         return id(request.delivery_info), request.worker_pid if self._has_processes else None

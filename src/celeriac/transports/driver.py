@@ -207,6 +207,12 @@ class ChannelExtensions:
     def unmark_started(self, delivery_tag: Any) -> None:
         """Undo `mark_started`, so that requeuing the message does not count towards its crash limit."""
 
+    def uncount_crash(self, delivery_tag: Any, earlier_crashes: int) -> None:
+        """Take back the crash that an expired lease has counted against any consumer's message, if it has.
+
+        `earlier_crashes` is the count with which the message was delivered.
+        """
+
     def lease_status(self, delivery_tag: Any) -> LeaseStatus:
         """Return whether this consumer still holds an unacknowledged message, without asking the broker."""
         return HELD

@@ -8,7 +8,9 @@ import time
 from contextlib import ExitStack, closing, contextmanager
 
 import psutil
+import psycopg
 import pytest
+import redis
 from kombu import Connection
 
 from celeriac import create_app
@@ -147,6 +149,15 @@ def broker(request, tmp_path):
     return server.url
 
 
+def crash_counts(broker):
+    if broker.startswith("redis"):
+        with redis.Redis.from_url(broker) as client:
+            return [int(count) for count in client.hvals("celeriac:{default}:returned")]
+    with psycopg.connect(broker) as database:
+        query = "SELECT deliveries FROM celeriac.celeriac_messages WHERE queue = 'default'"
+        return [count for (count,) in database.execute(query)]
+
+
 def full(*values):
     return pytest.param(*values, marks=pytest.mark.full)
 
@@ -226,6 +237,26 @@ def test_task_can_be_stopped_as_soon_as_its_lease_cannot_be_renewed(project, bro
         link.cut()
         eventually(lambda: shop.notes("stopped"))
         link.heal()
+        shop.finish()
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("policy", ["", 'on_lease_loss = "stop"'])
+@pytest.mark.parametrize("executor", ["processes", "prefork"])
+@pytest.mark.parametrize("broker", ["redis", "postgres"], indirect=True)
+def test_repeated_partitions_do_not_make_a_dead_letter(project, broker, executor, policy):
+    url, transport = to_kombu_url_and_transport(broker)
+    with NetworkLink(broker) as link:
+        shop = Shop(project, link.url, executor, policy=policy + "\n[letters]\nafter = 2")
+        for partitions in (1, 2):
+            with Connection(url, transport=transport, transport_options={"lease": LEASE_S}) as other:
+                link.cut()
+                message = eventually(lambda: other.default_channel.basic_get("default"))
+                link.heal()
+                eventually(lambda: len(shop.notes("stopped")) == partitions)  # noqa: B023
+                message.reject(requeue=True)
+            eventually(lambda: len(shop.notes("started")) == partitions + 1)  # noqa: B023
+            eventually(lambda: crash_counts(broker) == [0])
         shop.finish()
 
 

@@ -41,6 +41,9 @@ SELECT held.claim, held.id, m.id IS NOT NULL OR held.id <= coalesce((
 FROM unnest(%s::bigint[], %s::bigint[]) AS held (claim, id) LEFT JOIN {schema}.celeriac_messages AS m USING (id)
 WHERE m.claim IS DISTINCT FROM held.claim
 """
+_UNCOUNT_CRASH = (
+    "UPDATE {schema}.celeriac_messages SET deliveries = deliveries - 1 WHERE id = %s AND deliveries > %s"
+)
 _TAKE_OVER = f"""
 WITH held AS (SELECT id, claim FROM {{schema}}.celeriac_messages WHERE owner = %(dead)s FOR UPDATE), m AS (
     UPDATE {{schema}}.celeriac_messages AS m SET owner = %(successor)s, claim = %(claim)s, started = false
@@ -145,6 +148,10 @@ class Channel(LeasingChannel, MessageEditingChannel):
             _FIND_REQUEUED, (self.database.url.schema, *map(to_postgres_array_literal, columns))
         )
         return {UnackedMessageRef(claim, number).tag: is_requeued for claim, number, is_requeued in rows}
+
+    def uncount_crash(self, delivery_tag: str, earlier_crashes: int) -> None:
+        message_id = UnackedMessageRef.from_tag(delivery_tag).id
+        self.database.execute_creating_tables(_UNCOUNT_CRASH, (message_id, earlier_crashes))
 
     def return_to_queue(self, messages: Sequence[UnackedMessageRef]) -> None:
         self.requeue(messages, was_delivered=True)

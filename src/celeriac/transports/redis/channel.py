@@ -26,7 +26,7 @@ from celeriac.transports.redis.delivery import (
 )
 from celeriac.transports.redis.envelope import delay_ms, encode_kombu_envelope
 from celeriac.transports.redis.queues import ClusterPublishingChannel, PublishingChannel
-from celeriac.transports.redis.scripts import ACK, INTRODUCE, MOVE, RENEW
+from celeriac.transports.redis.scripts import ACK, INTRODUCE, MOVE, RENEW, UNCOUNT
 from celeriac.transports.redis.sending import EncodedMessage, MessageInserter
 from celeriac.transports.sending import OutgoingMessage
 
@@ -200,6 +200,11 @@ class LeasingChannel(Leasing, PublishingChannel):
                 started = self.keys.started_messages_key(queue, consumer)
                 found |= dict.fromkeys(tags, bool(self._server.run_command("SISMEMBER", started, "requeued")))
         return found
+
+    def uncount_crash(self, delivery_tag: str, earlier_crashes: int) -> None:
+        number, consumer, queue = delivery_tag.split("-", 2)
+        keys = [self.keys.started_messages_key(queue, consumer), self.keys.crash_counts_key(queue)]
+        self._server.run_script(UNCOUNT, keys, (number,))
 
     def return_to_queue(self, helds: Sequence[UnackedMessageRef]) -> None:
         self._delivery.requeue_held_messages(helds, "0")

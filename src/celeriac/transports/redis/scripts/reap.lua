@@ -14,7 +14,7 @@ local numbers = redis.call('HKEYS', KEYS[13])
 table.sort(numbers, function(a, b)
   return tonumber(a) > tonumber(b)
 end)
-local counted = 0
+local counted = {}
 for _, number in ipairs(numbers) do
   local parked = redis.call('HGET', KEYS[13], number)
   local message = parked:sub(2)
@@ -25,7 +25,9 @@ for _, number in ipairs(numbers) do
   end
   redis.call('RPUSH', KEYS[1 + tonumber(parked:sub(1, 1))], message)
   redis.call('HINCRBY', KEYS[15], mark, died)
-  counted = counted + died
+  if died == 1 then
+    counted[#counted + 1] = 'counted:' .. number .. ':' .. mark
+  end
 end
 if #numbers > 0 then
   redis.call('EXPIRE', KEYS[15], ARGV[3])
@@ -34,6 +36,9 @@ redis.call('DEL', KEYS[13], KEYS[14])
 if #numbers > 0 and ARGV[2] ~= '' then
   -- A consumer that is still alive can then tell that its messages were requeued, and not lost with the server's data.
   redis.call('SADD', KEYS[14], 'requeued')
+  for _, member in ipairs(counted) do
+    redis.call('SADD', KEYS[14], member) -- for uncount.lua
+  end
   redis.call('EXPIRE', KEYS[14], ARGV[3])
 end
-return { #numbers, counted }
+return { #numbers, #counted }
