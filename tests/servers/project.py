@@ -96,10 +96,12 @@ class Running:
         """Wait until `text` is printed. Fail immediately, showing the log, if the process exits first."""
 
         def said() -> str:
+            # Check the process first, because it may print the text and exit just after the log is read.
+            has_exited = not self.is_running()
             words = self.log
             if text in words:
                 return words
-            if not self.is_running():
+            if has_exited:
                 raise RuntimeError(
                     f"ended with {self.process.returncode} before it said {text!r}:\n{self.log}"
                 )

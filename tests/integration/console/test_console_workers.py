@@ -98,7 +98,7 @@ def test_worker_list_shows_slots_memory_and_draining(project):
     shop = project(plan=PLAN.replace('"prefork"', '"threads"'), tasks=TASKS)
     worker = shop.start_celeriac("worker", "web")
     with start_console(shop) as client:
-        client.post("/send", json={"task": "shop.hold"})
+        assert shop.celeriac("send", "shop.hold").returncode == 0
         (row,) = wait_for(
             client,
             "/workers",

@@ -67,7 +67,8 @@ def send(app, *args, **options):
 @pytest.mark.full(except_for=["redis"])
 def test_rescheduled_task_runs_at_its_new_time_with_its_new_arguments(shop, app):
     later, due_at = send(app, "later", countdown=10), time.time() + 10
-    assert shop.celeriac("reschedule", later.id, "--eta", "2h").returncode == 0
+    # The command might not start before the task is due.
+    reschedule(app.celeriac.plan, app, later.id, due_at=due_at + 7200)
     sooner, corrected = send(app, "sooner"), send(app, "corrected")
     worker = shop.start_celeriac("worker", "web")
     worker.wait_for_log("ready")

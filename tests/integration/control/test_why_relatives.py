@@ -89,6 +89,8 @@ def test_why_explains_ids_of_chains_chords_groups_and_dead_letters(shop):
     linked = add(countdown=600, link=add(task_id="linked-1")).apply_async()
     eventually(lambda: died_so_far() == 3, within=60)
 
+    # A dead letter is written before its task's message is acknowledged and its result is stored.
+    eventually(lambda: "1 is dead, 1 is unfinished" in explain(plan, app, together.id).sentence)
     answers = {each: explain(plan, app, each) for each in (died.id, waits.id, together.id, "linked-1")}
     assert {each: it.verdict for each, it in answers.items()} == {
         died.id: "dead",
@@ -102,7 +104,7 @@ def test_why_explains_ids_of_chains_chords_groups_and_dead_letters(shop):
 
     def is_held():
         answer = explain(plan, app, held.id)
-        assert answer.facts.get("breaker", answer).startswith("prices is open")
+        assert answer.facts.get("breaker", "").startswith("prices is open"), answer
         return True
 
     eventually(is_held, within=60)

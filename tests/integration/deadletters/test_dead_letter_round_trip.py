@@ -168,8 +168,7 @@ def test_replay_restarts_its_retries_and_fails_as_the_next_generation(shop, even
     shop.write("there.txt", "at last")
     dead(shop, "edit", second["id"], "--args", '["there.txt"]')
     dead(shop, "replay", second["id"])
-    eventually(lambda: "succeeded in" in said(shop))
-    assert "succeeded" in shop.celeriac("why", task_id).stdout
+    eventually(lambda: json.loads(shop.celeriac("why", task_id, "--json").stdout)["verdict"] == "succeeded")
 
 
 def test_bulk_discard_filters_and_asks_first(shop, eventually):

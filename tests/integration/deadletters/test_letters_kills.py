@@ -84,10 +84,13 @@ def test_killed_recorders_lose_no_letter_and_killed_replays_duplicate_none(broke
     for _ in range(KILLS):
         assert run(RECORD, broker, tmp_path, draw.uniform(0.01, 0.1)) == -signal.SIGALRM
     recorder = DeadLetterRecorder(app, records)
+
+    def has_recorded_all():
+        recorder.record_queued_letters()
+        return records.count(LetterFilter()) >= LETTERS
+
     # What a killed recorder held comes back once its lease is seen to be broken.
-    assert eventually(
-        lambda: recorder.record_queued_letters() + records.count(LetterFilter()) >= LETTERS, within=60
-    )
+    eventually(has_recorded_all)
     assert sorted(records.ids(LetterFilter())) == sorted(ids)
 
     for _ in range(KILLS):

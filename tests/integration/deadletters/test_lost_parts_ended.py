@@ -43,7 +43,9 @@ def part(value):
 
 @shared_task(name="shop.die", acks_late=False)
 def die():
-    time.sleep(1)  # acks are gathered for a moment
+    open("started", "w").close()
+    while not os.path.exists("die"):
+        time.sleep(0.02)
     os.kill(os.getppid(), signal.SIGKILL)
     os.kill(os.getpid(), signal.SIGKILL)
 
@@ -133,6 +135,14 @@ def test_a_part_that_was_acked_early_and_died_with_its_worker_ends_its_chord(sho
     part, die = app.signature("shop.part", args=[1]), app.signature("shop.die")
     whole = chord([part, die], app=app)(app.signature("shop.total"))
     worker = shop.start_celeriac("worker", "web")
+    eventually(lambda: (shop.folder / "started").exists() and whole.parent[0].state == "SUCCESS")
+
+    def unacked():
+        queues = json.loads(shop.celeriac("queues", "--json").stdout)["queues"]
+        return [queue["unacked"] for queue in queues if queue["name"] == "default"]
+
+    eventually(lambda: unacked() == [0])
+    shop.write("die", "")
     worker.process.wait(60)
     shop.start_celeriac("recorder")
     eventually(lambda: whole.state == "FAILURE", within=60)

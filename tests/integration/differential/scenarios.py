@@ -268,18 +268,20 @@ def reconfiguration(worker):
     worker.control("add_consumer", "extra")
     worker.run(late, "added queue", "succeed", queue="extra")
     worker.control("pool_grow", 1)
+    # Slots apply a command between two tasks, so each change is followed by tasks that it does not affect.
+    worker.control("rate_limit", "early", "2/s")
     for number in range(3):
         worker.start(late, f"parallel {number}", "wait")
     for number in range(3):
         open_gate(f"parallel {number}")
-    worker.control("rate_limit", "early", "2/s")
+        worker.wait_for(f"parallel {number}")
+    worker.control("time_limit", "late", soft=1)
     for number in range(3):
         worker.send(early, f"limited {number}", "succeed")
     for name in worker.sent:
         worker.wait_for(name)
     starts = [event["timestamp"] for event in worker.events if event["type"] == "task-started"][-3:]
     SEEN["rate limit holds"] = max(starts) - min(starts) > 0.4
-    worker.control("time_limit", "late", soft=1)
     worker.start(late, "changed limit", "wait")
     if os.environ["SYSTEM"] == "stock":
         time.sleep(3)

@@ -283,7 +283,7 @@ from celery import shared_task
 
 @shared_task(name="shop.fetch")
 async def fetch(url):
-    async with httpx.AsyncClient() as client:
+    async with httpx.AsyncClient(timeout=60) as client:
         replies = await asyncio.gather(*(client.get(url) for _ in range(5)))
     return [reply.status_code for reply in replies]
 

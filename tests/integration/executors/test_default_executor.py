@@ -103,6 +103,13 @@ class Shop:
         self.app = celeriac.adopt(Celery("shop", set_as_current=False), self.folder / "celeriac.toml")
         self.app.conf.include = []
         self.worker.wait_for_log("ready.")
+        # Some tests replace slots, and they can run in any order.
+        eventually(lambda: len(self.notes("indexes")) >= 2)
+        self.first_indexes, self.first_forks = self.notes("indexes"), self.notes("forks")
+
+    def notes(self, name: str) -> list[str]:
+        path = self.folder / name
+        return path.read_text().split() if path.exists() else []
 
     def send(self, key: str, block: str | None = None, **options: Any) -> Any:
         return self.app.send_task("shop.work", (key, block), **options)
@@ -158,11 +165,8 @@ def shop(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactor
 
 def test_worker_logs_its_choice_and_starts_slots_like_prefork(shop):
     shop.worker.wait_for_log("using the processes executor: it is the default")
-    indexes = shop.folder / "indexes"
-    eventually(
-        lambda: indexes.exists() and sorted(indexes.read_text().split()) == ["0", "1"], within=WITHIN_S
-    )
-    assert (shop.folder / "forks").read_text().split() == [str(shop.worker.pid)] * 2
+    assert sorted(shop.first_indexes) == ["0", "1"]
+    assert shop.first_forks == [str(shop.worker.pid)] * 2
 
 
 @pytest.mark.parametrize("block", ["sleep", "gil"])

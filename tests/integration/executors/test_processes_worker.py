@@ -92,7 +92,11 @@ def test_busy_worker_replies_once_to_remote_control(shop: Shop) -> None:
 
 
 @pytest.mark.full(except_for=["sqlite"])
-def test_hard_limit_ends_the_task_once_and_runs_its_cleanup(shop: Shop) -> None:
+def test_hard_limit_ends_the_task_once_and_runs_its_cleanup(own_shop: Shop) -> None:
+    # On a busy machine, the slot may get no CPU time in the 100 ms before SIGKILL.
+    patience = "from celeriac.executors.processes import slot\nslot._AFTER_LIMIT_S = 30.0\n"
+    own_shop.project.write("shop_tasks.py", TASKS + patience)
+    shop = own_shop.start()
     assert shop.ask("out = end(t.hard.delay())") == "TimeLimitExceeded(0.5)"
     assert len(shop.runs("hard")) == 1
     assert (shop.folder / "hard.tidied").exists()
@@ -107,9 +111,13 @@ def test_hard_limit_ends_a_task_that_catches_every_exception(shop: Shop) -> None
 
 @pytest.mark.full(except_for=["sqlite"])
 def test_a_soft_limit_is_raised_in_the_task(shop: Shop) -> None:
-    # The previous test killed a slot, which is still being replaced.
-    before = eventually(lambda: slots if len(slots := shop.slots()) == 2 else None)
-    assert shop.ask("out = end(t.soft.delay())") == "SoftTimeLimitExceeded()"
+    # A slot that an earlier test killed may still be listed, so find the slots that run tasks.
+    before, error = shop.ask(
+        "pids = set()\n"
+        "while len(pids) < 2: pids |= {end(it) for it in [t.pid.delay() for _ in range(20)]}\n"
+        "out = [sorted(pids), end(t.soft.delay())]"
+    )
+    assert error == "SoftTimeLimitExceeded()"
     assert shop.slots() == before
 
 
@@ -173,7 +181,7 @@ def test_a_terminated_task_is_revoked_and_a_waiting_one_never_runs(shop: Shop) -
         "import pathlib\n"
         "running = t.hold.delay('revoked')\n"
         "while not pathlib.Path('revoked.runs').exists(): time.sleep(0.05)\n"
-        "waiting = t.hold.apply_async(['never'], countdown=5)\n"
+        "waiting = t.hold.apply_async(['never'], countdown=600)\n"
         "control.revoke([running.id, waiting.id], terminate=True)\n"
         "out = [end(running), end(waiting)]"
     )

@@ -143,11 +143,13 @@ def test_tutorial_provides_a_service_and_a_schedule_if_the_project_has_none(site
     ]
 
 
-def test_tutorial_refuses_a_queue_with_other_workers(site_on):
+def test_tutorial_refuses_a_queue_with_other_workers(site_on, eventually):
     site = site_on()
     site.migrate()
     worker = site.project.start_celeriac("worker", "heavy", "-A", "celeriac.integrations.django.celery:app")
     worker.wait_for_log("ready", within=60)
+    # Its slot subscribes to the queue after that line.
+    eventually(lambda: site.project.celeriac("probe", "--ready").returncode == 0)
     done = site.manage("celery_tutorial", "--no-input")
     assert done.returncode == 1
     assert "TUTOR-005 queue heavy has other workers (1)" in done.stderr

@@ -58,7 +58,8 @@ def test_adopted_project_runs_with_the_celery_command(project):
     made = project(plan=PLAN)
     made.write("proj.py", PROJ)
     made.write("proj_tasks.py", TASKS)
-    worker = made.start_celery("-A", "proj", "worker", "-P", "solo", "-Q", "default,high", "-l", "INFO")
+    options = ("-P", "solo", "-Q", "default,high", "-l", "INFO", "-n", "celery@shop")
+    worker = made.start_celery("-A", "proj", "worker", *options)
     worker.wait_for_log("ready.")
     app = celeriac.adopt(Celery("test", set_as_current=False), made.folder / "celeriac.toml")
 
@@ -73,5 +74,7 @@ def test_adopted_project_runs_with_the_celery_command(project):
     letter = letter_from_message(message)
     assert (letter.task, letter.attempts, letter.exception) == ("proj.own", 2, "builtins.ConnectionError")
 
-    inspected = made.run("celery", "-A", "proj", "inspect", "ping", within=60)
+    # With a destination, the command returns at the first reply instead of waiting for its whole timeout.
+    ping = ("inspect", "ping", "--timeout", "60", "--destination", "celery@shop")
+    inspected = made.run("celery", "-A", "proj", *ping, within=120)
     assert "pong" in inspected.stdout, inspected.stderr

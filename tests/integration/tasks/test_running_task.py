@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable
+from typing import Any
 
 import pytest
 
@@ -46,14 +47,21 @@ def test_why_shows_the_progress_log_and_stack_of_a_running_task(
     shop.start_celeriac("worker", "web")
     task_id = json.loads(shop.celeriac("send", "shop.count", "--json").stdout)["task_id"]
     eventually(lambda: "progress" in shop.celeriac("why", task_id).stdout)
-    told = json.loads(shop.celeriac("why", task_id, "--live", "--json").stdout)
+
+    def while_it_sleeps() -> dict[str, Any]:
+        """The task can be at another line, and a busy worker can reply too late."""
+        told = json.loads(shop.celeriac("why", task_id, "--live", "--json").stdout)
+        stack = (told.get("live") or {}).get("stack") or ""
+        assert stack.endswith("in wait_for_more\n    time.sleep(0.05)  # here it is\n"), told
+        return told
+
+    told = eventually(while_it_sleeps)
     assert told["verdict"] == "running"
     assert told["progress"] == {"said": "3 of 10, file a.csv", "done": 3.0, "of": 10.0}
-    assert told["live"]["stack"].endswith("in wait_for_more\n    time.sleep(0.05)  # here it is\n")
     assert "trace_task" not in told["live"]["stack"]
     (line,) = told["live"]["lines"]
     assert (line["level"], line["said"]) == ("WARNING", "row 3 has no price, see redis://u:***@host/0")
     # The process that was asked goes on with its task.
     (shop.folder / "go").touch()
     eventually(lambda: "succeeded" in shop.celeriac("why", task_id).stdout)
-    assert shop.celeriac("why", task_id, "--live").stdout.endswith("cannot report its stack.\n")
+    eventually(lambda: shop.celeriac("why", task_id, "--live").stdout.endswith("cannot report its stack.\n"))

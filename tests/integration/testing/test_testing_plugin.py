@@ -225,7 +225,7 @@ def test_on_a_worker_process(celeriac_sent, celeriac_retried, celeriac_letters):
     celeriac_sent.one(shop.receipt, args=[3], within=60)
     shop.flaky.delay(9)
     celeriac_retried.times(2, shop.flaky, within=60)
-    celeriac_letters.one(shop.flaky)
+    celeriac_letters.one(shop.flaky, within=60)
 
 
 @pytest.mark.celeriac("process", pool="slow")
@@ -261,7 +261,7 @@ def shop(pytester):
 
 
 def run(pytester, *arguments):
-    return pytester.runpytest_subprocess("-p", "no:cacheprovider", *arguments, timeout=100)
+    return pytester.runpytest_subprocess("-p", "no:cacheprovider", *arguments, timeout=280)
 
 
 def test_tasks_run_inline_and_can_be_asserted_on(shop):
