@@ -16,6 +16,7 @@ from celeriac.app import create_app
 from celeriac.deadletters import DeadLetterRecorder, DeadLetterReplayer
 from celeriac.plan import read_plan
 from celeriac.records import DeadLetterStore, LetterFilter
+from servers.freezing import freeze_outside_transactions
 from servers.programs import pip_install
 from servers.project import Project
 
@@ -275,9 +276,10 @@ def test_worker_with_an_expired_lease_cannot_store_a_result(
     paused = shop.start_celeriac("worker", "web", "--replica", "1")
     waiting = app.signature("shop.wait").delay()
     eventually((shop.folder / "first").exists, within=60)
-    paused.signal_group(signal.SIGSTOP)
+    freeze_outside_transactions(paused)
     shop.start_celeriac("worker", "web", "--replica", "2")
     eventually((shop.folder / "second").exists, within=60)
+    eventually(lambda: app.AsyncResult(waiting.id).state == "STARTED")
     (shop.folder / "go-first").touch()
     paused.signal_group(signal.SIGCONT)
     paused.wait_for_log("late SUCCESS of task")

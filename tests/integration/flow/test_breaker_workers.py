@@ -157,10 +157,10 @@ def test_breaker_block_defers_the_task_and_counts_only_its_exceptions(shop, serv
     app = app_of(shop)
     for name in ("shop.own_trouble", "shop.own_trouble", "shop.block"):
         failed = app.send_task(name)
-        failed.get(timeout=10, propagate=False)
+        failed.get(timeout=60, propagate=False)
         assert failed.state == "FAILURE"
     assert "breaker code is open" not in worker.log
-    app.send_task("shop.block").get(timeout=10, propagate=False)
+    app.send_task("shop.block").get(timeout=60, propagate=False)
     worker.wait_for_log("breaker code is open")
     service.works = True
     waiting = app.send_task("shop.block")

@@ -37,9 +37,10 @@ from pathlib import Path
 from celery import shared_task
 
 @shared_task(name="shop.note")
-def note(name, seconds=0):
+def note(name):
     Path(name + ".begun").touch()
-    time.sleep(seconds)
+    while name == "long" and not Path("go").exists():
+        time.sleep(0.02)
     Path(name).touch()
 """
 
@@ -82,13 +83,14 @@ def queue_low(shop: Project) -> dict[str, Any]:
 @pytest.mark.full(except_for=["rabbitmq"])
 def test_paused_queue_is_not_consumed_until_it_is_resumed(shop: Project) -> None:
     worker = shop.start_celeriac("worker", "web")
-    send(shop, "low", "long", 4)
+    send(shop, "low", "long")
     eventually((shop.folder / "long.begun").exists)
     assert shop.celeriac("pause", "queue:low").stdout == "paused queue low\n"
     worker.wait_for_log("queue low is paused", within=60)
     send(shop, "low", "first")
     send(shop, "default", "other")
     eventually((shop.folder / "other").exists)
+    (shop.folder / "go").touch()
     eventually((shop.folder / "long").exists)
 
     worker.stop()

@@ -222,7 +222,8 @@ def test_retry_counts_against_the_rate_limit(shop, eventually):
 def test_rate_limited_tasks_wait_while_the_store_is_unavailable(project, redis_server, tmp_path):
     redis_server.flush()
     with running_redis(tmp_path) as store:
-        where = {"broker": redis_server.database(4), "coordination": store.url, "executor": "threads"}
+        impatient = f"{store.url}?socket_timeout=1"
+        where = {"broker": redis_server.database(4), "coordination": impatient, "executor": "threads"}
         shop = project(plan=PLAN.format(results=redis_server.database(4), **where), tasks=TASKS)
         worker = shop.start_celeriac("worker", "web")
         worker.wait_for_log("ready")

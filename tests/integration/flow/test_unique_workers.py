@@ -170,7 +170,9 @@ def test_a_claim_ends_when_its_task_is_purged_expires_or_is_revoked(shop, tasks)
     expired = tasks["join"].apply_async(("ann",), expires=0.001)
     assert expired.id != purged.id
     shop.start_celeriac("worker", "web").wait_for_log("ready")
-    revoked = tasks["join"].apply_async(("bob",), countdown=5)
+    # On RabbitMQ, a delayed task is revoked only when it reaches a worker.
+    countdown = 5 if "amqp" in tasks["join"].app.conf.broker_url else 3600
+    revoked = tasks["join"].apply_async(("bob",), countdown=countdown)
     revoked.revoke()
     for each, account in ((expired, "ann"), (revoked, "bob")):
         with pytest.raises(TaskRevokedError):

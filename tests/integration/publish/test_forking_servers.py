@@ -14,6 +14,7 @@ from servers.redis_server import free_port
 from servers.waiting import eventually
 
 PROCESSES, TASKS_PER_REQUEST = 3, 5
+PATIENT_PLAN = PLAN + '[sending]\ndeadline = "2m"\n'
 WEB = f"""
 import os, pathlib, time
 import celeriac, shop_tasks
@@ -62,7 +63,7 @@ def gunicorn(address):
 )
 def test_every_task_sent_by_a_forked_web_process_is_stored_once(project, stores, server):
     urls = f'broker = "{stores["broker"]}"\nresults = "{stores["results"]}"\nimports'
-    site = project(plan=PLAN.replace("imports", urls))
+    site = project(plan=PATIENT_PLAN.replace("imports", urls))
     site.write("web.py", WEB)
     address = f"127.0.0.1:{free_port()}"
     web = site.start(sys.executable, *server(address))
@@ -106,7 +107,7 @@ def application(environ, start_response):
 )
 def test_greenlets_of_a_preloaded_server_wait_for_a_locked_broker_together(project, hook):
     pytest.importorskip("gevent")
-    site = project()
+    site = project(plan=PATIENT_PLAN)
     site.write("web.py", GREEN_WEB)
     site.write("gunicorn.conf.py", f"def post_fork(a, b): {hook}\ndef post_worker_init(_): print('patched')")
     address = f"127.0.0.1:{free_port()}"

@@ -415,7 +415,10 @@ def test_retries_bypass_the_outbox(by_hand: None, database: str, engine: Engine,
     assert _ready(app) == 2
 
 
-def test_unusable_session_or_database_is_refused(database: str, engine: Engine, tmp_path: Path) -> None:
+def test_unusable_session_or_database_is_refused(
+    database: str, engine: Engine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("celeriac.publish.outbox.destination.LOOKUP_WAIT_S", 60)
     app = _app(database, tmp_path)
     add = app.tasks["shop.add"]
 

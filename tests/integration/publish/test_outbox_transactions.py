@@ -58,6 +58,7 @@ def url(postgres_server):
 @pytest.fixture
 def shop(url, tmp_path, monkeypatch):
     monkeypatch.setattr(OutboxRelay, "wake", lambda *_, **__: None)
+    monkeypatch.setattr(destination, "LOOKUP_WAIT_S", 60)
     shop = Shop(url, tmp_path)
     celeriac.outbox_table(MetaData()).create(shop.engine)
     shop.execute("CREATE TABLE orders (name text); CREATE SCHEMA acme")

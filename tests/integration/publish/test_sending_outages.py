@@ -30,12 +30,16 @@ from servers.refusing import AWAY
 
 DEADLINE_S = 3.0
 SLACK_S = 2.0
+#: The deadline for tests that never wait for it, so that a stall cannot fail a send to a healthy broker.
+PATIENT_S = 60.0
 
 
-def _app(broker: str, folder: Path, *, spool: Spool | None = None, **plan: Any) -> Celery:
+def _app(
+    broker: str, folder: Path, *, spool: Spool | None = None, deadline_s: float = DEADLINE_S, **plan: Any
+) -> Celery:
     from datetime import timedelta
 
-    sending = Sending(deadline=timedelta(seconds=DEADLINE_S), spool=spool)
+    sending = Sending(deadline=timedelta(seconds=deadline_s), spool=spool)
     app = create_app(
         Plan(name="away", broker=broker, results="cache+memory://", folder=folder, sending=sending, **plan)
     )
@@ -116,7 +120,7 @@ def test_send_to_a_frozen_server_fails_at_the_deadline(
 
 
 def test_send_succeeds_after_a_short_outage(server: FaultyRedis, tmp_path: Path) -> None:
-    app = _app(server.url, tmp_path)
+    app = _app(server.url, tmp_path, deadline_s=PATIENT_S)
     add = app.tasks["away.add"]
     add.delay()
     server.kill()
@@ -154,7 +158,7 @@ def test_a_full_queue_that_blocks_is_waited_for_until_the_deadline(tmp_path: Pat
 def test_spooled_tasks_are_sent_in_order_after_the_outage(
     server: FaultyRedis, tmp_path: Path, eventually: Callable[..., object]
 ) -> None:
-    app = _app(server.url, tmp_path, spool=Spool())
+    app = _app(server.url, tmp_path, spool=Spool(), deadline_s=PATIENT_S)
     add = app.tasks["away.add"]
     ids = [add.delay().id]
     server.kill()
@@ -233,7 +237,7 @@ def _cut_off(app: Celery, count: int) -> None:
 def test_unreadable_record_is_quarantined_and_blocks_nothing(
     by_hand: None, server: FaultyRedis, tmp_path: Path, eventually: Callable[..., object]
 ) -> None:
-    app = _app(server.url, tmp_path, spool=Spool())
+    app = _app(server.url, tmp_path, spool=Spool(), deadline_s=PATIENT_S)
     _cut_off(app, 3)
     spool = open_spool(app.celeriac.plan)  # type: ignore[attr-defined]
     assert spool is not None
@@ -246,7 +250,7 @@ def test_unreadable_record_is_quarantined_and_blocks_nothing(
 
 
 def test_one_process_drains_at_a_time(by_hand: None, server: FaultyRedis, tmp_path: Path) -> None:
-    app = _app(server.url, tmp_path, spool=Spool())
+    app = _app(server.url, tmp_path, spool=Spool(), deadline_s=PATIENT_S)
     _cut_off(app, 3)
     spool = open_spool(app.celeriac.plan)  # type: ignore[attr-defined]
     assert spool is not None
@@ -277,7 +281,7 @@ def test_drainer_killed_after_sending_duplicates_nothing(
     by_hand: None, kind: str, server: FaultyRedis, tmp_path: Path
 ) -> None:
     broker = server.url if kind == "redis" else f"sqlite:///{tmp_path}/broker.db"
-    app = _app(broker, tmp_path, spool=Spool())
+    app = _app(broker, tmp_path, spool=Spool(), deadline_s=PATIENT_S)
     _cut_off(app, 4)
     killed = subprocess.run(
         [sys.executable, "-c", DRAIN_AND_DIE, broker, str(tmp_path)], check=False, timeout=100
@@ -296,7 +300,7 @@ def test_a_full_queue_that_spools_takes_its_tasks_when_there_is_room(
 ) -> None:
     broker = server.url if kind == "redis" else f"sqlite:///{tmp_path}/broker.db"
     queues = {"small": Queue(max_length=2, when_full="spool"), "other": Queue()}
-    app = _app(broker, tmp_path, spool=Spool(), queues=queues)
+    app = _app(broker, tmp_path, spool=Spool(), deadline_s=PATIENT_S, queues=queues)
     add = app.tasks["away.add"]
     for i in range(5):
         add.delay(i)
@@ -401,8 +405,8 @@ def test_task_is_requeued_if_its_retry_cannot_be_published(project, eventually, 
         deadline = "2s"
     """
     shop = project(plan=plan, tasks=RETRYING_TASKS)
-    worker = shop.start_celeriac("worker", "web")
     task_id = json.loads(shop.celeriac("send", "shop.flaky", "--json").stdout)["task_id"]
+    worker = shop.start_celeriac("worker", "web")
     eventually((shop.folder / "started").exists)
     with closing(sqlite3.connect(shop.folder / ".celeriac/broker.db", timeout=60)) as broker:
         broker.execute("BEGIN EXCLUSIVE")

@@ -21,6 +21,7 @@ from celeriac.integrations.asgi import Sender
 from celeriac.plan import Sending
 from celeriac.publish.pool import ProducerPool
 from celeriac.publish.publisher import Publisher
+from servers.waiting import eventually
 
 
 def _app(broker: str, folder: Path) -> Celery:
@@ -95,8 +96,9 @@ def test_more_threads_than_producers_send_while_the_producers_connect(
     create = ProducerPool.create_producer
 
     def create_slowly(pool: ProducerPool) -> Publisher:
-        time.sleep(0.2)
         made.append(pool)
+        eventually(lambda: len(made) >= app.conf.broker_pool_limit)
+        time.sleep(0.2)
         return create(pool)
 
     monkeypatch.setattr(ProducerPool, "create_producer", create_slowly)

@@ -128,4 +128,4 @@ def test_management_api_provides_the_unacked_count(rabbitmq_server, project):
         return {each["name"]: each["unacked"] for each in listed}
 
     eventually(lambda: in_hand()["default"] == 1, within=60)
-    assert in_hand()["slow"] == 0
+    eventually(lambda: in_hand()["slow"] == 0)

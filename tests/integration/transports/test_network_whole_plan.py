@@ -9,12 +9,13 @@ import sqlite3
 import time
 import urllib.error
 import urllib.request
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 
 import pytest
 
 from servers.project import Project, Running
 from servers.redis_server import free_port
+from servers.waiting import eventually
 
 PLAN = """\
 [celeriac]
@@ -156,9 +157,7 @@ def shop(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactor
 
 
 @pytest.mark.full(except_for=["redis"])
-def test_each_schedule_slot_fires_once_when_the_leader_is_killed(
-    shop: Shop, eventually: Callable[..., object]
-) -> None:
+def test_each_schedule_slot_fires_once_when_the_leader_is_killed(shop: Shop) -> None:
     eventually(lambda: len(shop.ticks()) >= 3, within=60)
     leaders = [line.split()[0] for line in shop.up.log.splitlines() if "now leading the schedules" in line]
     # On a busy machine the lease may have expired, so the most recent leader is the one to kill.
@@ -168,7 +167,7 @@ def test_each_schedule_slot_fires_once_when_the_leader_is_killed(
     os.kill(pid, signal.SIGKILL)
     killed_at = time.time()
     eventually(lambda: any(float(slot) > killed_at + 3 for slot in shop.ticks()), within=60)
-    assert shop.up.log.count("now leading the schedules") > len(leaders)
+    eventually(lambda: shop.up.log.count("now leading the schedules") > len(leaders))
 
     def each_slot_ran_once() -> bool:
         slots = sorted(map(float, shop.ticks()))
@@ -179,10 +178,9 @@ def test_each_schedule_slot_fires_once_when_the_leader_is_killed(
     eventually(each_slot_ran_once)
 
 
-@pytest.mark.full(except_for=["redis"])
-def test_metrics_cover_queues_workers_tasks_schedules_and_dead_letters(
-    shop: Shop, eventually: Callable[..., object]
-) -> None:
+@pytest.fixture(scope="module")
+def counted_tasks(shop: Shop) -> None:
+    """Send tasks and check their exact counts. Tests that add to the counts use this too, as they may run first."""
     for _ in range(3):
         shop.send("shop.park")
     shop.send("shop.add", "1", "2")
@@ -204,7 +202,16 @@ def test_metrics_cover_queues_workers_tasks_schedules_and_dead_letters(
             assert shop.metric(sample) == value, sample
         return True
 
-    eventually(told, within=60, every=0.2)
+    eventually(told, every=0.2)
+
+
+@pytest.mark.full(except_for=["redis"])
+@pytest.mark.usefixtures("counted_tasks")
+def test_metrics_cover_queues_workers_tasks_schedules_and_dead_letters(shop: Shop) -> None:
+    eventually(lambda: _has_every_metric(shop), every=0.2)
+
+
+def _has_every_metric(shop: Shop) -> bool:
     text = shop.get("/metrics")[1]
     for name in CELERY_NAMES:
         assert f"\n{name}" in text, name
@@ -218,10 +225,11 @@ def test_metrics_cover_queues_workers_tasks_schedules_and_dead_letters(
     else:
         oldest = shop.metric('celeriac_queue_oldest_age_seconds{queue="parked"}')
         assert oldest is not None and 0 < oldest < 600
+    return True
 
 
 @pytest.mark.full(except_for=["redis"])
-def test_health_endpoints_and_probe_report_healthy(shop: Shop, eventually: Callable[..., object]) -> None:
+def test_health_endpoints_and_probe_report_healthy(shop: Shop) -> None:
     assert shop.get("/health/live")[0] == 200
     eventually(lambda: shop.get("/health/ready") == (200, '{"ready":true,"reasons":[]}'))
 
@@ -234,9 +242,8 @@ def test_health_endpoints_and_probe_report_healthy(shop: Shop, eventually: Calla
 
 
 @pytest.mark.full(except_for=["redis"])
-def test_runs_are_recorded_and_why_explains_their_outcome(
-    shop: Shop, eventually: Callable[..., object]
-) -> None:
+@pytest.mark.usefixtures("counted_tasks")
+def test_runs_are_recorded_and_why_explains_their_outcome(shop: Shop) -> None:
     fine, broken = shop.send("shop.add", "2", "3"), shop.send("shop.fragile")
 
     def found(task_id: str, state: str) -> dict[str, object]:
@@ -250,24 +257,26 @@ def test_runs_are_recorded_and_why_explains_their_outcome(
     assert isinstance(run, dict)
     assert (run["queue"], run["attempts"], run["parent_id"]) == ("default", 1, None)
     assert str(run["worker"]).startswith("web-1@")
-    dead = eventually(lambda: found(broken, "dead"), within=60, every=0.3)
-    assert isinstance(dead, dict)
-    assert dead["attempts"] == 2
-    assert "no such order." in str(dead["error"])
+
+    def died_after_two_attempts() -> bool:
+        dead = found(broken, "dead")
+        assert dead["attempts"] == 2
+        return "no such order." in str(dead["error"])
+
+    eventually(died_after_two_attempts, every=0.3)
 
     def why(task_id: str) -> str:
         return shop.project.celeriac("why", task_id).stdout
 
-    assert "It succeeded" in why(fine)
+    eventually(lambda: "It succeeded" in why(fine), every=0.3)
     eventually(lambda: "is dead because it failed 2 times" in why(broken), within=60, every=0.3)
-    (letter,) = [each for each in shop.json("dead", "list") if each["task_id"] == broken]  # type: ignore[attr-defined]
+    (letter,) = eventually(lambda: [it for it in shop.json("dead", "list") if it["task_id"] == broken])  # type: ignore[attr-defined]
     assert letter["parent_id"] is None, "a task is not its own parent"
 
 
 @pytest.mark.full(except_for=["redis"])
-def test_a_breaker_keeps_tasks_waiting_until_it_is_closed(
-    shop: Shop, eventually: Callable[..., object]
-) -> None:
+@pytest.mark.usefixtures("counted_tasks")
+def test_a_breaker_keeps_tasks_waiting_until_it_is_closed(shop: Shop) -> None:
     for _ in range(2):
         shop.send("shop.call")
     shop.up.wait_for_log("breaker service is open", within=60)

@@ -41,7 +41,9 @@ class Database:
                 connection.execute(each)
 
     def hang_up(self) -> None:
-        self.tell(f"SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename = '{self.user}'")
+        self.tell(
+            f"SELECT pg_terminate_backend(pid, 60000) FROM pg_stat_activity WHERE usename = '{self.user}'"
+        )
 
     @contextmanager
     def reads_only(self) -> Iterator[None]:

@@ -65,6 +65,13 @@ def hold(key):
 #: A worker's threads open further connections when a stall of the machine makes them wait for a busy one.
 SPARE_CONNECTIONS = 12
 
+#: Makes a process close those connections after 3 s instead of 30 s.
+CLOSE_SPARES_SOONER = """\
+from celeriac.stores import postgres_pool, sql
+
+postgres_pool._SPARE_IDLE_S = sql._SURPLUS_KEPT_S = 3.0
+"""
+
 ShopFactory = Callable[..., tuple[Project, Celery]]
 
 
@@ -211,10 +218,15 @@ def test_busy_worker_uses_few_connections_and_no_open_transaction(
 
 @pytest.mark.parametrize("executor", ["processes", "prefork", "threads"])
 @pytest.mark.full(except_for=["processes"])
-def test_plan_that_uses_every_store_needs_no_more_connections_than_documented(executor, project, database):
+def test_plan_that_uses_every_store_needs_no_more_connections_than_documented(
+    executor, project, database, monkeypatch
+):
     extra = '[tasks."shop.add"]\nconcurrency = 2\n'
     extra += '[schedules.tick]\ntask = "shop.total"\nargs = [[]]\nevery = "1s"\n[records]\n'
     shop = project(plan=PLAN.format(url=database.url, executor=executor, concurrency=2) + extra, tasks=TASKS)
+    shop.write("sitecustomize.py", CLOSE_SPARES_SOONER)
+    monkeypatch.setattr("celeriac.stores.postgres_pool._SPARE_IDLE_S", 3.0)
+    monkeypatch.setattr("celeriac.stores.sql._SURPLUS_KEPT_S", 3.0)
     for command in (("worker", "web"), ("beat",), ("recorder",)):
         shop.start_celeriac(*command)
     # The sender's connections have another name, and are counted separately.
@@ -228,7 +240,7 @@ def test_plan_that_uses_every_store_needs_no_more_connections_than_documented(ex
             names = [name for name, *_ in database.backends()]
             return 0 < names.count("sender") <= 3 and names.count("celeriac") <= estimate_connections(plan, 2)
 
-        # A stall of the machine makes threads open further connections, which are closed 30 s later.
+        # A stall of the machine makes threads open further connections, which are closed later.
         for _ in range(3):
             eventually(is_within_estimate, within=100)
 

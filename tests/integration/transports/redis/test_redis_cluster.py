@@ -211,14 +211,18 @@ def test_busy_worker_keeps_running_while_many_hash_slots_migrate(
 class Flow:
     """A sender and a consumer of six queues, and what both know. accepted: when the cluster took each message."""
 
-    def __init__(self, cluster: RedisCluster, **sending: Any) -> None:
-        """sending: transport options of the sender."""
+    def __init__(self, cluster: RedisCluster, timeout_s: float = 1.0, **sending: Any) -> None:
+        """`timeout_s` is the socket timeout, and `sending` has further transport options of the sender."""
         self._cluster, self._sending_options = cluster, sending
         self.accepted: dict[str, float] = {}
         self.got: Counter[str] = Counter()
         self._enough = threading.Event()
         self._sending = threading.Thread(target=self._send)
-        self._options = {"lease": 3, "socket_timeout": 1.0, "socket_connect_timeout": 1.0}
+        self._options = {
+            "lease": 3 * timeout_s,
+            "socket_timeout": timeout_s,
+            "socket_connect_timeout": timeout_s,
+        }
 
     def _send(self) -> None:
         number = 0
@@ -279,7 +283,8 @@ class Flow:
 def test_slots_that_move_while_messages_flow_lose_and_repeat_none(
     rounds: int, cluster: RedisCluster, record_property: Callable[[str, object], None]
 ) -> None:
-    flow = Flow(cluster)
+    # An expired lease would repeat messages.
+    flow = Flow(cluster, timeout_s=20)
 
     def move(drain: Callable[[Callable[[], bool]], None]) -> None:
         for number in range(rounds):

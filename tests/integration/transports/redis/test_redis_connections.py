@@ -172,6 +172,8 @@ def watched(tmp_path: Path, eventually: Callable[..., Any]) -> Iterator[Watched]
     with started(tmp_path / "master", *options) as master, started(tmp_path / "replica", *options) as replica:
         with Redis.from_url(replica.url) as client:
             client.replicaof("127.0.0.1", master.port)
+        # A Sentinel that finds no replica at its start looks again only after 10 s.
+        eventually(lambda: _is_replicating(replica))
         port = free_port()
         folder = tmp_path / "sentinel"
         folder.mkdir()
@@ -197,12 +199,16 @@ def watched(tmp_path: Path, eventually: Callable[..., Any]) -> Iterator[Watched]
             process.wait()
 
 
-def test_send_waits_for_a_replica_and_its_retry_is_deduplicated(tmp_path: Path) -> None:
+def test_send_waits_for_a_replica_and_its_retry_is_deduplicated(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    replica_timeout_ms = "celeriac.transports.redis.client._REPLICA_TIMEOUT_MS"
+    monkeypatch.setattr(replica_timeout_ms, 50_000)
     with (
-        started(tmp_path / "master") as master,
+        started(tmp_path / "master", "--repl-diskless-sync-delay", "0") as master,
         started(tmp_path / "replica", "--replicaof", f"127.0.0.1 {master.port}") as replica,
         Redis.from_url(master.url) as client,
-        connect(master.url, wait_replicas=1) as sender,
+        connect(master.url, wait_replicas=1, socket_timeout=60) as sender,
     ):
         eventually(lambda: client.wait(1, 100) == 1)
         sender.Producer().publish("first", routing_key="jobs", declare=[JOBS])
@@ -210,7 +216,8 @@ def test_send_waits_for_a_replica_and_its_retry_is_deduplicated(tmp_path: Path) 
             assert copy.llen("jobs") == 1
         channel = sender.default_channel
         message = channel.prepare_message("second", properties={"delivery_mode": 2})
-        with replica.frozen():
+        with replica.frozen(), monkeypatch.context() as impatient:
+            impatient.setattr(replica_timeout_ms, 100)
             for _ in range(2):
                 with pytest.raises(BrokerUnavailable, match="BROKER-037 0 of 1 replicas"):
                     channel.basic_publish(message, "", "jobs")

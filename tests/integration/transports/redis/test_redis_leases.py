@@ -140,7 +140,7 @@ def view(server: RedisServer) -> Iterator[RedisAdmin]:
 
 
 def test_queue_statistics_do_not_scan_the_keyspace(server: RedisServer, view: RedisAdmin) -> None:
-    worker = Worker(server.url)
+    worker = Worker(server.url, lease=600)
     send(server.url, "task")
     assert worker.works(60) == ["task"]
     with Redis.from_url(server.url) as client:

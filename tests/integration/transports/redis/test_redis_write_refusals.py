@@ -228,9 +228,9 @@ class Shop:
         with closing(DeadLetterStore("sqlite:///.celeriac/records.db", self.project.folder)) as records:
             return {str(each.task_id) for each in records.find(LetterFilter(), limit=10_000)}
 
-    def outcomes(self) -> list[str]:
-        """Return the states of the tasks that should succeed."""
-        keys = [f"celery-task-meta-{line.split()[1]}" for line in lines(self.project, "sent-work")]
+    def outcomes(self, task_ids: list[str]) -> list[str]:
+        """Return the stored states of these tasks."""
+        keys = [f"celery-task-meta-{task_id}" for task_id in task_ids]
         with Redis.from_url(self.server.url) as client:
             kept: Any = client.mget(keys)
             return [json.loads(each)["status"] if each else "nothing" for each in kept]
@@ -277,7 +277,9 @@ def test_all_processes_recover_after_redis_refuses_writes(how: str, shop: Shop) 
     eventually(lambda: failed <= shop.letters())
     letters = shop.letters()
     eventually(lambda: letters <= {line.split()[1] for line in lines(project, "sent-fail")})
-    eventually(lambda: set(shop.outcomes()) == {"SUCCESS"})
+    # The sender keeps sending, so a busy worker may never be done with all tasks.
+    sent_so_far = [line.split()[1] for line in lines(project, "sent-work")]
+    eventually(lambda: set(shop.outcomes(sent_so_far)) == {"SUCCESS"})
     eventually(lambda: float(lines(project, "ticks")[-1]) > time.time() - 3)
 
     def each_slot_ran_once() -> bool:

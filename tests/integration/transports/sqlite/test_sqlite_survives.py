@@ -23,6 +23,7 @@ from celeriac.errors import BrokerCorrupt, BrokerUnavailable
 from celeriac.system.clock import Clock
 from celeriac.transports.sqlite.admin import SQLiteAdmin
 from celeriac.transports.sqlite.location import parse_url
+from servers.freezing import freeze_outside_transactions
 from servers.kills import keys, lines
 from servers.project import Project, Running
 
@@ -88,8 +89,9 @@ def left(project: Project) -> int:
 
 
 @pytest.mark.parametrize(
-    "kills", [12, pytest.param(500, marks=[pytest.mark.soak, pytest.mark.timeout(3600)])]
+    "kills", [5, 12, pytest.param(500, marks=[pytest.mark.soak, pytest.mark.timeout(3600)])]
 )
+@pytest.mark.full(except_for=["5"])
 def test_nothing_accepted_is_lost_when_senders_and_workers_are_killed(
     kills: int,
     project: Callable[..., Project],
@@ -159,7 +161,7 @@ def test_worker_with_an_expired_lease_cannot_ack(
     sleeper = worker(shop, "sleeper")
     send(shop, "held")
     eventually(lambda: lines(shop, "started"), within=60)
-    sleeper.signal(signal.SIGSTOP)
+    freeze_outside_transactions(sleeper)
     other = worker(shop, "other")
     eventually(lambda: len(lines(shop, "started")) >= 2, within=60)
     (shop.folder / "let-go").touch()

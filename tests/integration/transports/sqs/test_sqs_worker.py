@@ -144,8 +144,13 @@ def shared_shop(tmp_path_factory: pytest.TempPathFactory, sqs_server: SqsServer)
 
 
 @pytest.fixture
-def shop(tmp_path: Path, sqs_server: SqsServer) -> Iterator[Shop]:
-    with closing(make_shop(tmp_path / "shop", sqs_server, lease_s=6)) as shop:
+def lease_s() -> int:
+    return 6
+
+
+@pytest.fixture
+def shop(tmp_path: Path, sqs_server: SqsServer, lease_s: int) -> Iterator[Shop]:
+    with closing(make_shop(tmp_path / "shop", sqs_server, lease_s)) as shop:
         yield shop
 
 
@@ -191,6 +196,7 @@ def test_failed_task_is_recorded_and_its_dead_letter_can_be_replayed(shared_shop
     eventually(lambda: "shop.fail" in shop.celeriac("runs").stdout)
 
 
+@pytest.mark.parametrize("lease_s", [60])  # A redelivery would repeat a deduplication id.
 def test_retry_deferral_and_replay_keep_the_group_but_not_the_deduplication_id(
     shop: Shop, up: Running
 ) -> None:
