@@ -87,6 +87,16 @@ def pytest_collection_finish() -> None:
     gc.freeze()
 
 
+@pytest.fixture(scope="session", autouse=True)
+def same_hypothesis_examples_in_ci() -> Iterator[None]:
+    """Keep Hypothesis from drawing constants from the modules that earlier tests happen to have imported."""
+    providers = sys.modules.get("hypothesis.internal.conjecture.providers")
+    with pytest.MonkeyPatch.context() as patch:
+        if os.environ.get("CI") == "true" and hasattr(providers, "is_local_module_file"):
+            patch.setattr(providers, "is_local_module_file", lambda _: False)
+        yield
+
+
 def check_variants_exist(items: list[pytest.Item]) -> None:
     """Fail if `full(except_for=...)` names an unknown variant, which would silently remove the test from CI."""
     collected = {item.nodeid for item in items}
@@ -215,7 +225,9 @@ def redis_server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RedisServ
 @pytest.fixture(scope="session")
 def redis_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RedisCluster]:
     """A Redis Cluster of three masters; each test uses its own key prefix from `space()`."""
-    with running_cluster(tmp_path_factory.mktemp("redis-cluster")) as cluster:
+    # It has no replicas to fail over to, so a short timeout would only take it down after a stall.
+    options = ("--cluster-node-timeout", "60000")
+    with running_cluster(tmp_path_factory.mktemp("redis-cluster"), options=options) as cluster:
         yield cluster
 
 

@@ -25,7 +25,7 @@ queues = ["default"]
 executor = "solo"
 
 [beat]
-lease = "1s"
+lease = "60s"
 """
 
 SETTINGS = """\

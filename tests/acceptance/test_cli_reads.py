@@ -92,13 +92,15 @@ def test_queues_reports_late_queues_and_missing_workers(shop, eventually):
     assert "default has 2 pending tasks and no worker" in shop.celeriac("queues").stdout
 
 
-def test_why_follows_a_task_through_its_life(shop):
+def test_why_follows_a_task_through_its_life(shop, eventually):
     delayed = send(shop, "shop.add", "1", "--countdown", "3600")
     worker = shop.start_celeriac("worker", "web")
     good = send(shop, "shop.add", "1", "--kwarg", "y=2")
     flaky = send(shop, "shop.flaky")
     bad = send(shop, "shop.fail", "boom")
     worker.wait_for_log("is now dead letter", within=60)
+    # The worker logs the dead letter before it acknowledges the tasks.
+    eventually(lambda: why(shop, bad)["verdict"] == "dead")
 
     assert why(shop, good)["verdict"] == "succeeded"
     assert why(shop, delayed)["verdict"] == "delayed"

@@ -53,6 +53,7 @@ def test_every_command_on_the_page_works_as_documented(shop, eventually):
     assert failed.returncode == 1
     assert "ValueError: could not convert string to float: '12,50'" in failed.stderr
 
+    eventually(lambda: "shop_tasks.price_in_cents" in shop.celeriac("dead", "list").stdout)
     listed = shop.run(*shell, typed[4])
     assert "shop_tasks.price_in_cents" in listed.stdout, listed.stderr
     letter = LETTER.search(listed.stdout)

@@ -70,7 +70,7 @@ def test_broken_code_keeps_the_old_worker_and_working_code_replaces_it(project):
     assert failed.returncode == 1
     assert "web-2 exited, so web-1 was not replaced" in failed.stderr
     assert "bad release" in failed.stderr
-    assert workers(shop) == before
+    eventually(lambda: workers(shop) == before)
     shop.write("shop_tasks.py", TASKS.format(version="newer"))
     assert "old" in version(shop)
 
@@ -82,7 +82,7 @@ def test_broken_code_keeps_the_old_worker_and_working_code_replaces_it(project):
     shop.write("finish", "")
     assert restart.wait() == 0, restart.log
     assert restart.log.splitlines() == ["starting web-2 to replace web-1", "web-2 has replaced web-1"]
-    assert list(workers(shop)) == ["web-2"]
+    eventually(lambda: list(workers(shop)) == ["web-2"])
     assert (shop.folder / "runs").read_text() == "started\n"
     assert up.stop() == 0
 

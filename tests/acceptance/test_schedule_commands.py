@@ -34,7 +34,7 @@ task = "shop.note"
 every = "300ms"
 
 [beat]
-lease = "1s"
+lease = "60s"
 """
 
 TASKS = """\

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import base64
+import json
 import random
 import stat
 import string
@@ -96,10 +97,7 @@ def test_planted_secrets_do_not_leak(project, tmp_path, eventually):
         assert failed.returncode == 1, failed
         said = {"send": failed.stdout + failed.stderr}
 
-        def letter() -> str:
-            return shop.celeriac("dead", "list").stdout.partition("ago")[0].split()[-2]
-
-        letter_id = eventually(letter)
+        letter_id = eventually(lambda: json.loads(shop.celeriac("dead", "list", "--json").stdout))[0]["id"]
         task_id = shop.celeriac("dead", "show", letter_id).stdout.partition("task id")[2].split()[0]
         letters = shop.folder / "letters.jsonl"
         reads = [

@@ -74,10 +74,10 @@ def test_port_in_use_is_reported_with_a_fix(project):
 def test_pickle_as_root_is_refused_once(project):
     shop = project(plan=PLAN + '\n[celery]\naccept_content = ["json", "pickle"]\n')
     up = shop.start("celeriac", "up")
-    log = up.wait_for_log("web-1 cannot start, and is not retried")
-    assert log.count("APP-036") == 1
-    assert 'accept_content = ["json"]' in log
+    up.wait_for_log("web-1 cannot start, and is not retried")
+    up.wait_for_log('accept_content = ["json"]')
     assert up.stop() == 0
+    assert up.log.count("APP-036") == 1
     ended = shop.celeriac("up", "--", "true", within=60)
     assert ended.stderr.startswith(
         "UP-017 the command was not run, because these processes did not become ready: web-1"

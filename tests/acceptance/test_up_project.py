@@ -174,7 +174,7 @@ def test_reload_runs_edited_code_and_waits_while_it_is_broken(shop, eventually):
 
     edit(f"{TASKS}\ndef (\n")
     up.wait_for_log("web-1 restarts after the next edit", within=60)
-    assert "SyntaxError" in up.log
+    up.wait_for_log("SyntaxError")
     edit(TASKS.replace("return x + y", "return x * y"))
     eventually(lambda: up.log.count("ready: 1 running") == 2, within=60)
     assert shop.celeriac("send", "shop.add", "5", "6", "--wait", "50").stdout == "30\n"

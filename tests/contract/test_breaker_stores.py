@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import socket
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -20,6 +19,7 @@ from celeriac.flow.breaker import AdmittedCall
 from celeriac.message import TaskMessage
 from celeriac.plan import Breaker, Plan, Policy
 from servers.loops import stopping_endless_loops
+from servers.refusing import AWAY
 from servers.waiting import eventually
 
 #: A cool-down that a test waits for, and one that never ends during a test. A probe's lease is as long.
@@ -135,9 +135,7 @@ def test_reset_closes_the_breaker_for_all(workers: list[SharedBreaker]) -> None:
 
 
 def test_breaker_admits_no_call_while_the_store_is_unavailable(tmp_path: Path) -> None:
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        port = probe.getsockname()[1]
-    flow = FlowControl(Plan(coordination=f"redis://127.0.0.1:{port}/0", folder=tmp_path))
+    flow = FlowControl(Plan(coordination=f"redis://{AWAY}/0", folder=tmp_path))
     ran = []
     with (
         pytest.raises(BreakerOpen, match="FLOW-002"),

@@ -95,11 +95,11 @@ class Showcase(Example):
         return found
 
     def runs_of(self, root_id: str) -> list[dict[str, Any]]:
-        """The heavy and the light run of a chain, once both are on record."""
+        """The heavy and the light run of a chain, once both are on record as succeeded."""
 
         def found() -> list[dict[str, Any]]:
             both = [it for it in [*self.runs(HEAVY), *self.runs(LIGHT)] if it["root_id"] == root_id]
-            return both if len(both) == 2 else []
+            return both if [it["state"] for it in both] == ["succeeded"] * 2 else []
 
         return eventually(found, within=WITHIN_S, every=0.5)
 

@@ -6,6 +6,7 @@ import json
 import re
 import urllib.request
 from collections import Counter
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -69,11 +70,17 @@ class Assistant(Example):
 
     def worker_process(self, pool: str) -> psutil.Process:
         """Return the main process of a pool's first worker."""
-        (found,) = [
-            each
-            for each in self.workers.family()
-            if {"worker", pool, "1"} <= set(each.cmdline()) and "up" in each.parent().cmdline()
-        ]
+
+        def is_wanted(process: psutil.Process) -> bool:
+            # An autoscaled pool's children come and go.
+            with suppress(psutil.NoSuchProcess):
+                parent = process.parent()
+                return {"worker", pool, "1"} <= set(process.cmdline()) and bool(
+                    parent and "up" in parent.cmdline()
+                )
+            return False
+
+        (found,) = filter(is_wanted, self.workers.family())
         return found
 
 

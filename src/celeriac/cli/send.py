@@ -243,10 +243,12 @@ def wait_for_dead_letter_id(project: Project, task_id: str) -> str | None:
     deadline = time.monotonic() + _DEAD_LETTER_TIMEOUT_S
     try:
         while True:
+            # Read the clock first, because creating the records can make the first attempt outlast the deadline.
+            is_last_attempt = time.monotonic() > deadline
             # The letter is written after the result.
             letters.record_queued_letters()
             found = letters.page(LetterFilter(task_id=task_id), 1)
-            if found or time.monotonic() > deadline:
+            if found or is_last_attempt:
                 return found[0].id if found else None
             time.sleep(0.1)
     except CeleriacError:

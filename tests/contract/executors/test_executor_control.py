@@ -218,7 +218,8 @@ def test_startup_signals_are_sent_once(shop: Any) -> None:
     told = [words[0] for words in shop.lines("signals")]
     assert [told.count(name) for name in once] == [1] * len(once)
     if shop.executor.name == "prefork":
-        assert told.count("worker_process_init") >= shop.slots
+        # The worker does not wait for its children to start.
+        eventually(lambda: shop.lines("signals").count(["worker_process_init", "-"]) >= shop.slots)
 
 
 def test_the_hooks_of_a_base_class_are_called_once_each(shop: Any) -> None:

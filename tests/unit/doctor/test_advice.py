@@ -24,8 +24,9 @@ def shop_with(system, slots, **fields):
 
 
 def record(shop, sent_and_started, run_s):
-    """Record a run for each pair of times, which are relative to two hours ago."""
-    origin = time.time() - 7200
+    """Record a run for each pair of times, which are relative to a full hour, at least two hours ago."""
+    # The advice depends on how the runs fall into the intervals of the statistics.
+    origin = time.time() // 3600 * 3600 - 7200
     runs = [
         Run(
             task_id=str(number),
@@ -67,7 +68,7 @@ def test_past_burst_enlarges_the_pool_unless_a_limit_held_it_back(system, policy
 def test_cancelled_hangs_and_one_long_run_do_not_enlarge_the_pool(system, state, count):
     shop = shop_with(system, 2)
     record(shop, [(at, at) for at in range(100)], run_s=0.01)
-    started = time.time() - 3600
+    started = time.time() // 3600 * 3600 - 3600
     history = (RunEvent(started, "running", sent_at=started), RunEvent(started + 600, state))
     description = Description(task="shop.call", queue="default")
     with closing(RunStore(shop.plan.state, shop.plan.folder)) as store:

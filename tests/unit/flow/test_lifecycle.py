@@ -405,7 +405,8 @@ def test_a_chord_can_wait_and_leaves_no_timer_behind(make: MakeShop) -> None:
     assert shop.work(after.ready) == [0, 3, "second body"]
     assert tell("paid", app=shop.app) == 2
     assert shop.work()[3:] == [1, 2, "body"]
-    assert shop.flow.context.permits.active_limit_names("", 10) == []
+    # A background thread confirms a released task after publishing it.
+    eventually(lambda: shop.flow.context.permits.active_limit_names("", 10) == [])
 
 
 @pytest.mark.parametrize("cause", ["pause", "breaker"])

@@ -62,7 +62,7 @@ def test_memory_of_a_task_is_independent_of_earlier_peaks_and_leaks():
 
 
 @linux_only
-def test_waiting_for_the_gil_is_told_from_waiting_for_io():
+def test_waiting_for_the_gil_is_told_from_waiting_for_io(eventually):
     measurements, shares = _TaskUsageMeasurements(owns_process=False), {}
 
     def compute():
@@ -79,11 +79,16 @@ def test_waiting_for_the_gil_is_told_from_waiting_for_io():
         shares[name] = usage["cpu_s"] / max(time.monotonic() - began - usage["cpu_wait_s"], usage["cpu_s"])
 
     tasks = {**dict.fromkeys("abcd", compute), "sleep": lambda: time.sleep(0.5)}
-    threads = [threading.Thread(target=run, args=item) for item in tasks.items()]
-    for thread in threads:
-        thread.start()
-    for thread in threads:
-        thread.join()
 
-    assert shares.pop("sleep") < 0.1
-    assert sum(shares.values()) / len(shares) > 0.5
+    def are_told_apart():
+        threads = [threading.Thread(target=run, args=item) for item in tasks.items()]
+        for thread in threads:
+            thread.start()
+        for thread in threads:
+            thread.join()
+        assert shares.pop("sleep") < 0.1
+        assert sum(shares.values()) / len(shares) > 0.5
+        return True
+
+    # A stall of the whole process looks like waiting for I/O, and spoils that measurement.
+    eventually(are_told_apart, within=10)

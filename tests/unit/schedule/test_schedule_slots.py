@@ -198,7 +198,7 @@ def test_custom_schedule_class_computes_its_own_times(app: Celery) -> None:
                 following += timedelta(minutes=1)
             return following - self.now()
 
-    found = times_from_celery_schedule(Odd(app=app))
+    found = times_from_celery_schedule(Odd(nowfun=lambda: datetime(2026, 6, 1, tzinfo=UTC), app=app))
     assert isinstance(found, CustomScheduleTimes)
     assert between(found, "2026-01-01T10:02", "2026-01-01T10:06") == ["01 10:03", "01 10:05"]
     assert found.latest_occurrence_in_range(utc("2026-01-01T10:06"), after=utc("2026-01-01T10:00")) == utc(

@@ -66,7 +66,9 @@ def test_stuck_iteration_is_a_failure():
 
 
 @pytest.fixture
-def heartbeat(tmp_path):
+def heartbeat(tmp_path, monkeypatch):
+    # A heartbeat would also report the loops that earlier tests have left behind.
+    monkeypatch.setattr(loops, "_started", ProcessLocal(set))
     file = HeartbeatFile(tmp_path / probe.WORKERS, "web-1@host")
     file.phase = heartbeats.RUNNING
     yield file

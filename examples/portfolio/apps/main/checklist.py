@@ -131,13 +131,14 @@ def routes_hold() -> str:
         routed = current_app.amqp.router.route({}, getattr(tasks, name).name)["queue"].name
         if routed != queue:
             raise Missing(f"{name} goes to {routed}, not to {queue}")
-    read = {
-        queue["name"]
-        for each in (current_app.control.inspect().active_queues() or {}).values()
-        for queue in each
-    }
-    if unread := set(QUEUES.values()) - read:
-        raise Missing(f"nobody reads {', '.join(sorted(unread))}")
+    read: set[str] = set()
+    deadline = time.monotonic() + WITHIN_S
+    # Ask repeatedly, because a busy worker can miss the one second that `inspect` waits.
+    while unread := set(QUEUES.values()) - read:
+        if time.monotonic() > deadline:
+            raise Missing(f"nobody reads {', '.join(sorted(unread))}")
+        replies = current_app.control.inspect().active_queues() or {}
+        read.update(queue["name"] for queues in replies.values() for queue in queues)
     return ", ".join(sorted(read))
 
 

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import os
 import shutil
+import statistics
 import sys
 import tempfile
 import time
+import timeit
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import replace
@@ -163,9 +165,9 @@ def _sample_project_tutorial_tasks(count_primes: Any, service: FlakyHttpServer) 
 def _estimate_prime_limit_for_duration(count_primes: Any, seconds: float) -> int:
     """Estimate the argument for which `count_primes` takes `seconds` on this machine."""
     sample_limit = 20_000
-    started_at = time.perf_counter()
-    count_primes(sample_limit)
-    elapsed_s = max(time.perf_counter() - started_at, 1e-4)
+    # One interrupted sample would make the long task too short to be killed.
+    samples_s = timeit.repeat(lambda: count_primes(sample_limit), number=1, repeat=3)
+    elapsed_s = max(statistics.median(samples_s), 1e-4)
     # The running time grows as n ** 1.5. Round the result, because it is displayed.
     return max(1000, int(round(sample_limit * (seconds / elapsed_s) ** (2 / 3), -3)))
 
