@@ -11,18 +11,18 @@ import linecache
 import os
 import re
 import signal
-import sys
 import tempfile
 import threading
 import time
 from collections.abc import Iterable
 from pathlib import Path
-from types import FrameType
 from typing import IO, Any, NamedTuple
 
 from celery.worker import state
 
 from celeriac.compat.worker import snapshot_request_set
+from celeriac.system.forks import no_fork
+from celeriac.system.frames import thread_stacks
 
 #: The Celery function that calls a task. Frames above it are omitted.
 _TRACER_NAME = "trace_task"
@@ -72,14 +72,14 @@ def _pid_running_task(pool: Any, task_id: str) -> int | None:
 
 
 def _stack_of_thread_running_task(task_id: str) -> list[_StackFrame]:
-    for innermost in sys._current_frames().values():
+    with no_fork:
+        stacks = thread_stacks()
+    for stack in stacks.values():
         frames: list[_StackFrame] = []
-        frame: FrameType | None = innermost
-        while frame is not None:
+        for frame in stack:
             if frame.f_code.co_name == _TRACER_NAME and frame.f_locals.get("uuid") == task_id:
                 return frames[::-1]
             frames.append(_StackFrame(frame.f_code.co_filename, frame.f_lineno, frame.f_code.co_name))
-            frame = frame.f_back
     return []
 
 

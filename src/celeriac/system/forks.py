@@ -18,14 +18,14 @@ from __future__ import annotations
 # after ours has finished waiting for threads that may log.
 import logging
 import os
-import sys
 import threading
 import time
 import weakref
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from types import FrameType
 from typing import Any, Generic, TypeVar
+
+from celeriac.system.frames import thread_stacks
 
 T = TypeVar("T")
 
@@ -63,12 +63,12 @@ class _ForkBlockingThreads:
             return False
         # Libraries and applications have background threads too, and they do not announce their imports.
         daemons = {thread.ident for thread in threading.enumerate() if thread.daemon and thread.ident}
-        if any(map(_is_thread_importing_module, daemons - self.forking)):
+        importing = _importing_threads() - self.forking
+        if importing & daemons:
             return False
         now = time.monotonic()
         return not any(
-            now - min(started_at, waiting_since) < ITERATION_TIMEOUT_S
-            or _is_thread_importing_module(thread_id)
+            now - min(started_at, waiting_since) < ITERATION_TIMEOUT_S or thread_id in importing
             for thread_id, started_at in self.iteration_starts.copy().items()
             if thread_id not in self.forking
         )
@@ -211,13 +211,12 @@ def delay_forks() -> Iterator[None]:
         del gate.iteration_starts[thread_id]
 
 
-def _is_thread_importing_module(thread_id: int) -> bool:
-    frame: FrameType | None = sys._current_frames().get(thread_id)
-    while frame is not None:
-        if frame.f_code.co_filename.startswith("<frozen importlib."):
-            return True
-        frame = frame.f_back
-    return False
+def _importing_threads() -> set[int]:
+    return {
+        thread_id
+        for thread_id, stack in thread_stacks().items()
+        if any(frame.f_code.co_filename.startswith("<frozen importlib.") for frame in stack)
+    }
 
 
 def _run_fork_resets() -> None:

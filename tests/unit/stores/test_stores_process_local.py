@@ -118,6 +118,36 @@ def test_fork_waits_for_an_import_in_any_daemon_thread(run, tmp_path):
     """)
 
 
+def test_looking_for_imports_survives_finalizers_that_release_the_gil(run):
+    run("""
+        import gc, random
+
+        class Garbage:
+            def __init__(self):
+                self.cycle = self
+            def __del__(self):
+                if threading.current_thread() is threading.main_thread():
+                    time.sleep(0.001)
+                Garbage()
+
+        def narrow(depth):
+            return random.choice((narrow, wide))(depth - 1) if depth else time.sleep(0.0001)
+        def wide(depth, one=1, two=2, three=3):
+            return narrow(depth)
+        def change_stack():
+            while True:
+                narrow(random.randrange(100))
+
+        random.seed(1)
+        threading.Thread(target=change_stack, daemon=True).start()
+        Garbage()
+        gc.set_threshold(10)
+        for _ in range(200):
+            assert forks._process.gate.can_fork(time.monotonic()) and gc.isenabled()
+        os._exit(0)
+    """)
+
+
 def test_engine_lends_a_new_connection_after_a_fork_without_hooks(run):
     run("""
         from pathlib import Path
