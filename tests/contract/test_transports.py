@@ -454,6 +454,16 @@ def test_unroutable_message_raises_an_error(broker: Broker) -> None:
         connection.Producer().publish("lost?", exchange=Exchange("nowhere"), routing_key="x", retry=False)
 
 
+@leasing_only
+def test_reply_to_a_caller_that_has_left_is_dropped(broker: Broker) -> None:
+    connection, replies = broker.connect(), Exchange("reply.celery.pidbox")
+    connection.Producer().publish(
+        "late", exchange=replies, routing_key="gone", declare=[replies], retry=False
+    )
+    send(connection, "next")
+    assert Reader(connection).drain(1) == ["next"]
+
+
 @not_on_sqs
 def test_an_idle_reader_is_woken_within_milliseconds(broker: Broker, time_budget) -> None:
     reader = Reader(broker.connect())

@@ -26,6 +26,11 @@ class Unroutable(BrokerError, InconsistencyError):
     sent_nothing = True
 
 
+def is_reply_exchange(exchange: str) -> bool:
+    """Return whether an exchange carries remote control replies, which are dropped if their caller has left."""
+    return exchange.startswith("reply.") and exchange.endswith(".pidbox")
+
+
 def unroutable_error(exchange: str, routing_key: str, bound: Sequence[tuple[str, str]]) -> Unroutable:
     """Return the error for an unroutable message. `bound` lists the exchange's routing keys and queues."""
     return Unroutable(
@@ -90,7 +95,7 @@ def find_queues_matching_bindings(
         table = [(key, _TOPICS.key_to_pattern(key), queue) for key, queue in bound]
         return sorted(_TOPICS.lookup(table, message.exchange, message.routing_key, None))
     names = sorted({queue for key, queue in bound if key == message.routing_key})
-    if not names:
+    if not names and not is_reply_exchange(message.exchange):
         raise unroutable_error(message.exchange, message.routing_key, bound)
     return names
 

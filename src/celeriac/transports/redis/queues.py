@@ -24,7 +24,7 @@ from celeriac.transports.redis.pushing import FastPublishClient
 from celeriac.transports.redis.scripts import DECLARE, PURGE
 from celeriac.transports.redis.sending import DeduplicatingPublisher, MessageInserter, QueueLengthLimit
 from celeriac.transports.redis.waiting import MessageEditingMixin
-from celeriac.transports.sending import OutgoingMessage, PublishBatch, unroutable_error
+from celeriac.transports.sending import OutgoingMessage, PublishBatch, is_reply_exchange, unroutable_error
 
 #: The default connect and read timeout.
 SOCKET_TIMEOUT_S = 5.0
@@ -213,7 +213,7 @@ class PublishingChannel(MessageEditingMixin, stock.Channel):
         queues = self.lookup_routed_queues(exchange, routing_key)
         if not queues and kind == "direct":
             queues = self._restore_bindings(exchange, routing_key)
-        if not queues and kind == "direct":
+        if not queues and kind == "direct" and not is_reply_exchange(exchange):
             raise unroutable_error(
                 exchange, routing_key, [(key, queue) for key, _, queue in self.get_table(exchange)]
             )
