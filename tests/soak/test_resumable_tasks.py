@@ -138,7 +138,7 @@ def test_no_stored_step_runs_again_and_no_item_is_skipped(
         return shop.start_celeriac("worker", "main", "--replica", str(next(replicas)))
 
     fleet = {worker.pid: worker for worker in (start_worker() for _ in range(workers))}
-    sent, killed, replayed = {}, Counter(), 0
+    sent, killed, replayed, progress_for_next_kill = {}, Counter(), 0, 0
 
     def replay_dead_letters():
         """A task that is killed three times without progress is a dead letter. Its replay must resume too."""
@@ -152,11 +152,12 @@ def test_no_stored_step_runs_again_and_no_item_is_skipped(
         history.refresh()
         for worker in fleet.values():
             if not worker.is_running():
-                pytest.fail(f"a worker has exited:\n{worker.log[-4000:]}")
+                pytest.fail(f"a worker has exited with {worker.process.returncode}:\n{worker.log[-4000:]}")
         while len(sent) - len(history.finished) < workers * (2 * slots - 2):
             key = f"call-{len(sent)}"
             sent[key] = app.send_task("soak.resume", (key,))
-        if history.busy_pids:
+        # Without this pause on a busy machine, each kill would hit a run that has only just begun.
+        if history.busy_pids and history.counts["item"] + history.counts["stored"] >= progress_for_next_kill:
             pid = rng.choice(sorted(history.busy_pids))
             history.busy_pids.discard(pid)
             with suppress(ProcessLookupError):
@@ -174,6 +175,7 @@ def test_no_stored_step_runs_again_and_no_item_is_skipped(
         while killed.total() < kills:
             time.sleep(rng.uniform(0, 0.4))  # The random timing is the point of the test.
             pid, worker = eventually(choose_victim, within=120, every=0.01)
+            progress_for_next_kill = history.counts["item"] + history.counts["stored"] + rng.randrange(40)
             if killed.total() % 50 == 25:
                 worker.signal_group(signal.SIGKILL)
                 fleet.pop(worker.pid).wait()
