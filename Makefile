@@ -153,4 +153,5 @@ $(PEERS): pyproject.toml scripts/make-venv
 	$(BENCH)/saq/bin/python -m pip install --quiet --upgrade 'pip>=25.1'
 	$(BENCH)/venv/bin/python -m pip install --quiet --editable '.[redis]' --group bench
 	$(BENCH)/saq/bin/python -m pip install --quiet --group bench-saq
+	$(BENCH)/venv/bin/python -m pip install --quiet --no-deps --upgrade --target $(BENCH)/celery-5.6 'celery==5.6.*' 'kombu==5.6.*'
 	@touch $@

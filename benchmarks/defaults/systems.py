@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import subprocess
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -49,6 +50,7 @@ class DefaultConfigSystem:
         plan: The text of celeriac.toml. It is empty for other task queues.
         server: The broker's server, if that is not Redis.
         variables: Additional environment variables.
+        packages: A directory beside the environment, whose packages replace the environment's.
         share: The share of each workload's units that the system runs. A slow system runs fewer, so that all
             measurements take a similar time.
         can_lose_tasks: Whether killing a worker can lose tasks with this configuration.
@@ -62,6 +64,7 @@ class DefaultConfigSystem:
     plan: str = ""
     server: ServerKind | None = None
     variables: Mapping[str, str] = field(default_factory=dict)
+    packages: str = ""
     share: float = 1.0
     can_lose_tasks: bool = False
     is_in_readme: bool = True
@@ -89,6 +92,14 @@ SYSTEMS = (
         "Celeriac on Redis, with `concurrency = 8`",
         plan=_SERVER_PLAN + _LIMIT,
         share=0.4,
+        is_in_readme=False,
+    ),
+    DefaultConfigSystem(
+        "5.6",
+        "Celeriac on Redis, with Celery 5.6",
+        plan=_SERVER_PLAN,
+        packages="celery-5.6",
+        share=0.6,
         is_in_readme=False,
     ),
     STOCK,
@@ -163,6 +174,11 @@ def running_system(
                 **variables,
             }
         )
+        if system.packages:
+            packages = Path(sys.prefix).with_name(system.packages)
+            if not packages.is_dir():
+                raise RuntimeError(f"{packages} is missing. `make bench` installs it.")
+            environ["PYTHONPATH"] += os.pathsep + str(packages)
         program, *arguments = system.command
         command = [str(Path(sys.executable).with_name(program)), *arguments]
         client_command = [sys.executable, "-m", "benchmarks.defaults.client", f"{_APPS}.{system.app}"]
