@@ -2,9 +2,21 @@
 
 from __future__ import annotations
 
+import math
+import time
+from unittest.mock import MagicMock, Mock
+
 import pytest
 
-from celeriac.transports.postgres.pacing import COALESCE_S, STREAM_PAUSE_S, BurstDetector, FetchSchedule
+from celeriac.transports.postgres import notifier
+from celeriac.transports.postgres.pacing import (
+    BURST_COALESCE_S,
+    BURST_PAUSE_S,
+    COALESCE_S,
+    STREAM_PAUSE_S,
+    BurstDetector,
+    FetchSchedule,
+)
 
 LIMIT = 100
 
@@ -32,7 +44,7 @@ def test_stream_is_fetched_after_a_pause():
 def test_announced_burst_is_fetched_after_a_pause_however_small_the_batches_are():
     schedule = notified(0.01)
     schedule.record_burst(9.99)
-    assert pause_after(schedule, 10, size=1) == pytest.approx(STREAM_PAUSE_S)
+    assert pause_after(schedule, 10, size=1) == pytest.approx(BURST_PAUSE_S)
     assert pause_after(schedule, 10, size=LIMIT) == 0
     assert pause_after(schedule, 10.1, size=1) == pytest.approx(COALESCE_S)
 
@@ -45,6 +57,35 @@ def test_only_a_long_run_of_immediate_sends_is_a_burst(commit_s, commits_between
     detector = BurstDetector()
     starts = [number * commit_s * (1 + commits_between) for number in range(sends)]
     assert [detector.record_send(start, start + commit_s) for start in starts][-1] == is_burst
+
+
+@pytest.mark.parametrize(
+    ("gap_s", "work_s", "is_burst"), [(0.001, 0.001, True), (0.002, 0.001, False), (0.01, 0.01, False)]
+)
+def test_a_sender_may_prepare_its_next_message_during_a_burst(gap_s, work_s, is_burst):
+    detector, commit_s = BurstDetector(), 0.0003
+    sends = [(number * (commit_s + gap_s), number * work_s) for number in range(40)]
+    assert [detector.record_send(start, start + commit_s, cpu_s) for start, cpu_s in sends][-1] == is_burst
+
+
+def test_the_unannounced_end_of_a_burst_is_fetched_without_a_notification():
+    schedule = FetchSchedule()
+    schedule.record_burst(10)
+    assert pause_after(schedule, 10 + BURST_COALESCE_S, size=0) == pytest.approx(BURST_PAUSE_S)
+
+
+@pytest.mark.parametrize(("has_waited", "payloads"), [(False, [2, 1]), (True, [1, 1, 1])])
+def test_a_burst_needs_fewer_notifications_unless_its_process_waits_for_results(
+    monkeypatch, has_waited, payloads
+):
+    for name, seconds in (("COALESCE_S", 0), ("BURST_COALESCE_S", 3600), ("BURST_LASTS_S", 3600)):
+        monkeypatch.setattr(notifier, name, seconds)
+    listener, database = Mock(unsubscribed_at=time.monotonic() if has_waited else -math.inf), MagicMock()
+    sender = notifier.QueueNotifier(listener, "schema")
+    for is_burst in (True, True, False):
+        sender.notify(database, ["jobs"], is_burst=is_burst)
+    statements = database.borrow_connection().__enter__().fetch_value.call_args_list
+    assert [call.args[0].count("pg_notify") for call in statements] == payloads
 
 
 def test_backlog_is_fetched_without_a_pause():

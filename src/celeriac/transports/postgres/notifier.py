@@ -4,7 +4,7 @@ A transaction that notifies holds a server-wide lock until its commit has reache
 sent after the commit, in a transaction that writes nothing. A process notifies each queue at most once in `COALESCE_S`,
 and consumers fetch a second time that long after each notification. A sender that has waited for a result since its
 last notification notifies again, because it probably waits for this task too. A sender announces a burst in a second
-notification, and consumers then fetch larger batches.
+notification. Consumers then fetch larger batches at intervals, and the sender notifies less often.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from weakref import WeakKeyDictionary
 from celeriac.errors import BrokerError
 from celeriac.system.forks import ProcessLocal
 from celeriac.transports.postgres.database import BrokerDatabase
-from celeriac.transports.postgres.pacing import COALESCE_S
+from celeriac.transports.postgres.pacing import BURST_COALESCE_S, BURST_LASTS_S, COALESCE_S
 
 # isort: split
 from celeriac.stores.postgres_listener import NotificationChannel, NotificationListener, Subscriber
@@ -52,7 +52,8 @@ class QueueNotifier:
     def __init__(self, listener: NotificationListener, schema: str | None) -> None:
         self._listener = listener
         self.channel = NotificationChannel(f"celeriac_broker_{zlib.crc32(str(schema).encode()):08x}")
-        self._notified_at: dict[str, float] = {}
+        #: The time of each queue's latest notification, and for how long it covers the further sends of a burst.
+        self._notified: dict[str, tuple[float, float]] = {}
         self._burst_at: dict[str, float] = {}
 
     @property
@@ -63,13 +64,16 @@ class QueueNotifier:
     def notify(self, database: BrokerDatabase, queues: Iterable[str], *, is_burst: bool = False) -> None:
         """Wake the consumers of these queues. A failure is ignored, because they also poll."""
         now = time.monotonic()
-        coalesces_from = max(now - COALESCE_S, self._listener.unsubscribed_at)
-        if len(self._notified_at) > _QUEUES_REMEMBERED:
-            self._notified_at.clear()
+        waited_at = self._listener.unsubscribed_at
+        # Many threads that each wait for their result send in quick succession too.
+        is_burst = is_burst and now - waited_at > BURST_LASTS_S
+        if len(self._notified) > _QUEUES_REMEMBERED:
+            self._notified.clear()
         for name in set(queues):
             self._listener.dispatch(self.channel, name)
-            if self._notified_at.get(name, -math.inf) <= coalesces_from:
-                self._notified_at[name] = now
+            notified_at, coalesce_s = self._notified.get(name, (-math.inf, 0.0))
+            if notified_at <= max(now - (coalesce_s if is_burst else COALESCE_S), waited_at):
+                self._notified[name] = now, BURST_COALESCE_S if is_burst else COALESCE_S
                 with suppress(BrokerError), database.borrow_connection() as session:
                     if is_burst:
                         statement = "SELECT pg_notify($1, $2), pg_notify($1, $3)"

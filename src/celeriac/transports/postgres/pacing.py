@@ -22,13 +22,18 @@ _STREAM_FETCHES, _STREAM_BATCH = 8, 4
 STREAM_PAUSE_S = 0.015
 #: Messages also arrive in a stream for this long after a sender has announced a burst. Batch sizes cannot reveal one
 #: sender's burst on a slow disk: consumers that fetch at once slow it down so much that no batch forms.
-_BURST_LASTS_S = 0.03
+BURST_LASTS_S = 0.06
+#: The interval between fetches during a burst, and between its announcements. Consumers keep fetching until the burst
+#: has ended, so the sends between two announcements need no notification.
+BURST_PAUSE_S, BURST_COALESCE_S = 0.04, 0.03
+#: The most CPU time that a sender may spend between the sends of a burst.
+_MAX_BURST_WORK_S = 0.002
 #: The score at which a sender announces a burst, and the highest score.
 _BURST_SCORE, _MAX_BURST_SCORE = 24, 48
 
 
 class BurstDetector:
-    """Recognizes a sender that spends most of its time waiting for its own commits.
+    """Recognizes a sender that spends most of its time preparing messages and waiting for their commits.
 
     A caller that waits for results does not, because a task takes at least two more commits.
     """
@@ -36,10 +41,12 @@ class BurstDetector:
     def __init__(self) -> None:
         self._score = 0
         self._continues_until = -math.inf
+        self._cpu_s = 0.0
 
-    def record_send(self, started_at: float, ended_at: float) -> bool:
-        """Record a send, and return whether it is part of a burst."""
-        is_immediate = started_at < self._continues_until
+    def record_send(self, started_at: float, ended_at: float, cpu_s: float = 0.0) -> bool:
+        """Record a send, and return whether it is part of a burst. `cpu_s` is the process's CPU time so far."""
+        work_s, self._cpu_s = min(cpu_s - self._cpu_s, _MAX_BURST_WORK_S), cpu_s
+        is_immediate = started_at - work_s < self._continues_until
         self._score = min(self._score + 1, _MAX_BURST_SCORE) if is_immediate else self._score // 2
         self._continues_until = ended_at + (ended_at - started_at)
         return self._score >= _BURST_SCORE
@@ -92,10 +99,14 @@ class FetchSchedule:
         self._due_at = now + max(due_in_s, _POLL_MIN_S)
 
     @property
+    def _is_in_burst(self) -> bool:
+        return self._fetched_at - self._burst_at < BURST_LASTS_S
+
+    @property
     def is_accumulating(self) -> bool:
         """Whether the consumer is keeping up with a stream of messages, and pauses to get larger batches."""
         return self._has_emptied_queues and (
-            self._fetched_at - self._burst_at < _BURST_LASTS_S
+            self._is_in_burst
             or (
                 self._small_batches < _STREAM_FETCHES
                 and self._fetched_at - self._notification_times[0] < _STREAM_WINDOW_S
@@ -110,7 +121,7 @@ class FetchSchedule:
     def next_fetch_at(self, *, is_listening: bool, is_competing: bool) -> float:
         """Return when the next fetch is due. `is_competing` says whether other consumers may share the queues."""
         if self.is_accumulating:
-            return self._fetched_at + STREAM_PAUSE_S
+            return self._fetched_at + (BURST_PAUSE_S if self._is_in_burst else STREAM_PAUSE_S)
         if not self._empty_fetches:
             # An immediate fetch from emptied queues would be a commit for the acknowledgements alone.
             is_unchanged = self._has_emptied_queues and is_listening and self._notified_at < self._fetched_at

@@ -118,7 +118,7 @@ class MessageWriter:
             retry_while_queue_full(
                 lambda: self._insert_messages(outgoing, routes), self._transport.room_patience_s
             )
-            is_burst = self._bursts.record_send(started_at, time.monotonic())
+            is_burst = self._bursts.record_send(started_at, time.monotonic(), time.process_time())
             self._transport.notifier.notify(self._transport.database, queues, is_burst=is_burst)
 
     def _defer_if_follow_up(self, outgoing: Sequence[OutgoingMessage]) -> bool:

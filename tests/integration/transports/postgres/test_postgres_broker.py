@@ -736,6 +736,7 @@ def test_notification_follows_the_commit(broker: Broker) -> None:
 
 def test_burst_is_announced_to_the_consumers_of_its_queue(broker: Broker, monkeypatch: Any) -> None:
     monkeypatch.setattr(pacing.BurstDetector, "record_send", lambda *_: True)
+    monkeypatch.setattr("celeriac.transports.postgres.notifier.BURST_LASTS_S", -1)
     reader = broker.connect()
     messages, notifier = consume(reader, Queue("jobs")), reader.transport.notifier
     eventually(lambda: notifier.is_listening)
