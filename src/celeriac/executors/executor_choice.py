@@ -147,7 +147,7 @@ def _broker_reasons_for_prefork(app: Any, pool: Pool) -> Iterator[str]:
     if not broker.settles_for_slots:
         yield f"processes does not support this broker ({broker.name})"
     elif not broker.inherits:
-        yield f"a busy slot of processes cannot send heartbeats to {broker.name}"
+        yield f'on {broker.name}, processes is used only if the pool sets executor = "processes"'
     for name in pool.queues:
         queue = app.amqp.queues.get(name)
         if queue is not None and (queue.exclusive or queue.auto_delete):

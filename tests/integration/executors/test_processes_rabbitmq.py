@@ -6,20 +6,34 @@ import os
 import signal
 import time
 from collections.abc import Iterator
+from contextlib import closing
 
 import pytest
+from kombu import Connection
 
 from servers.processes_shop import PLAN, TASKS, Shop
 from servers.project import Project
 from servers.rabbitmq_server import RabbitMQServer
+from servers.redis_faults import Proxy
 from servers.waiting import eventually
+
+RABBITMQ_PLAN = PLAN.replace("broker =", 'results = "sqlite:///.celeriac/results.db"\nbroker =')
+HEARTBEAT_S = 4
+HEARTBEAT_PLAN = f"{RABBITMQ_PLAN}[celery]\nbroker_heartbeat = {HEARTBEAT_S}\n"
+GIL_TASK = """
+@shared_task(name="shop.hold_gil")
+def hold_gil(seconds):
+    import ctypes
+    with Path("gil.runs").open("a") as runs:
+        print(os.getpid(), file=runs)
+    ctypes.PyDLL(None).sleep(seconds)
+"""
 
 
 @pytest.fixture(scope="module")
 def shop(rabbitmq_server: RabbitMQServer, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shop]:
     environ = {"SHOP_BROKER": rabbitmq_server.new_vhost()}
-    plan = PLAN.replace("broker =", 'results = "sqlite:///.celeriac/results.db"\nbroker =')
-    project = Project(tmp_path_factory.mktemp("shop"), plan=plan, tasks=TASKS, environ=environ)
+    project = Project(tmp_path_factory.mktemp("shop"), plan=RABBITMQ_PLAN, tasks=TASKS, environ=environ)
     yield Shop(project).start()
     project.close()
 
@@ -60,3 +74,32 @@ def test_task_of_a_killed_slot_is_requeued_immediately(shop: Shop, time_budget) 
     eventually(lambda: len(shop.runs("killed")) == 2)
     time_budget(time.monotonic() - began, 20)
     shop.go("killed")
+
+
+@pytest.mark.full
+def test_task_of_an_unreachable_host_is_requeued(rabbitmq_server: RabbitMQServer, project) -> None:
+    url = rabbitmq_server.new_vhost()
+    with closing(Proxy(rabbitmq_server.port)) as proxy, Connection(url) as connection:
+        environ = {"SHOP_BROKER": url.replace(f":{rabbitmq_server.port}/", f":{proxy.port}/")}
+        shop = Shop(project(plan=HEARTBEAT_PLAN, tasks=TASKS, environ=environ)).start()
+        shop.send("shop.hold", '"cut"')
+        eventually(lambda: shop.runs("cut"), within=60)
+        declare = connection.default_channel.queue_declare
+        with proxy.stalled():
+            eventually(lambda: declare("default", passive=True).message_count == 1, within=50, every=0.25)
+        shop.go("cut")
+
+
+@pytest.mark.full
+def test_slot_that_holds_the_gil_keeps_its_connection(rabbitmq_server: RabbitMQServer, project) -> None:
+    environ = {"SHOP_BROKER": rabbitmq_server.new_vhost()}
+    shop = Shop(project(plan=HEARTBEAT_PLAN, tasks=TASKS + GIL_TASK, environ=environ)).start()
+    assert shop.ask(f"out = end(t.hold_gil.delay({4 * HEARTBEAT_S}))") is None
+    # Both slots still consume.
+    for name in ("first", "second"):
+        shop.send("shop.hold", f'"{name}"')
+    eventually(lambda: shop.runs("first") and shop.runs("second"), within=60)
+    for name in ("first", "second"):
+        shop.go(name)
+    assert len(shop.runs("gil")) == 1
+    assert "connection to RabbitMQ lost" not in shop.worker.log

@@ -92,7 +92,7 @@ def test_named_executor_is_used(choose, options, executor, reason):
 @pytest.mark.parametrize(
     ("options", "reason"),
     [
-        ({"broker": "amqp://127.0.0.1:1"}, "heartbeats to RabbitMQ"),
+        ({"broker": "amqp://127.0.0.1:1"}, "on RabbitMQ, processes is used only if"),
         ({"broker": "amqps://127.0.0.1:1"}, "does not support this broker"),
         ({"broker": "redis://127.0.0.1:1", "settings": {"broker_transport": "redis"}}, "does not support"),
         ({"concurrency": 33}, "33 slots"),

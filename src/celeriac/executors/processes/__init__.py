@@ -14,6 +14,7 @@ Until the parent has recovered a dead slot's tasks, other workers must not recei
 - On SQLite, the parent holds a second lock on the slot's consumer file, and moves the rows in one transaction.
 - On Redis, the parent settles the messages under the slot's lease, and then ends the lease.
 - On RabbitMQ, the parent holds a duplicate of the slot's socket, acknowledges or rejects on it, and closes it.
+  It also sends the slot's heartbeats on the duplicate while a task is slow.
 """
 
 from celeriac.executors.processes.prefork_pool import TaskPool

@@ -124,8 +124,6 @@ class SlotProcessController:
             controller=self,
             hub=self.hub,
             init_callback=self._on_consumer_started,
-            # A busy task would block heartbeats, and the kernel closes a dead slot's socket anyway.
-            amqheartbeat=0,
             # These disable Celery's steps for events, which would open a connection.
             worker_options={"without_mingle": True, "without_gossip": True, "without_heartbeat": True},
             task_events=False,

@@ -4,6 +4,8 @@ RabbitMQ redelivers unacknowledged messages only when the last descriptor of a c
 therefore settles the message on its duplicate first. It closes the channel before the socket, because RabbitMQ drops
 unread frames when a connection ends. This takes four AMQP 0-9-1 methods, framed as in section 4.2.3 of the
 specification: basic.ack, basic.reject, channel.close and channel.close-ok.
+
+While the slot is alive and busy, the parent uses the same duplicate to send heartbeat frames.
 """
 
 from __future__ import annotations
@@ -12,6 +14,7 @@ import select
 import socket
 import struct
 import time
+from contextlib import suppress
 
 #: The frame type, channel and length, followed by the class and method ids.
 _START = ">BHLHH"
@@ -24,6 +27,10 @@ _BASIC, _ACK, _REJECT = 60, 80, 90
 _CHANNEL, _CHANNEL_CLOSE, _CHANNEL_CLOSED = 20, 40, 41
 _NORMAL = 200
 _TIMEOUT_S = 5.0
+#: A frame of type 8 on channel 0, without a payload.
+_HEARTBEAT = struct.pack(">BHLB", 8, 0, 0, _END)
+#: Half of the shortest heartbeat timeout that AMQP can negotiate.
+_HEARTBEAT_INTERVAL_S = 0.5
 
 
 class DuplicatedRabbitMQSocket:
@@ -31,6 +38,7 @@ class DuplicatedRabbitMQSocket:
 
     def __init__(self, descriptor: int) -> None:
         self._socket = socket.socket(fileno=descriptor)
+        self._next_heartbeat_at = 0.0
 
     @property
     def is_closed_by_broker(self) -> bool:
@@ -46,6 +54,13 @@ class DuplicatedRabbitMQSocket:
     def channel(self, number: int) -> AckOnlyChannel:
         """Return the channel with this number."""
         return AckOnlyChannel(self, number)
+
+    def send_heartbeat_if_due(self, now: float) -> None:
+        """Send a heartbeat without blocking. The slot notices a failed connection itself."""
+        if now >= self._next_heartbeat_at:
+            self._next_heartbeat_at = now + _HEARTBEAT_INTERVAL_S
+            with suppress(OSError):
+                self._socket.send(_HEARTBEAT, socket.MSG_DONTWAIT)
 
     def send_and_await_reply(self, frames: bytes, expected_reply: bytes) -> None:
         """Send frames and wait for the expected reply, skipping any data that was meant for the dead process.

@@ -431,6 +431,7 @@ class TaskPool(prefork.TaskPool):
             slot.enforce_time_limits(now)
             if slot.request_flush_if_task_is_slow(now):
                 self._lease_keeper.wake()
+            slot.send_heartbeat_if_task_is_slow(now)
             slot.write_commands()
         with self._mirror_lock:
             if self._is_cold_shutdown_waiting:

@@ -102,7 +102,8 @@ class SlotProcessHandle:
         self._send_lock = threading.RLock()
         # Keeps the shared memory and the files open while the lease keeper's thread reads them.
         self._close_lock = threading.RLock()
-        # Prevents the process from being reaped, and its id reused, while a signal is being sent.
+        # Prevents the process from being reaped, and its id reused, while a signal is being sent. It does the same
+        # for the duplicate socket's descriptor while a heartbeat is being sent.
         self._reap_lock = threading.RLock()
 
     def start(self, build_target: Callable[[SlotLink], Callable[[], None]]) -> None:
@@ -170,6 +171,12 @@ class SlotProcessHandle:
         self._slow_run = run.number
         self.send_command("flush")
         return True
+
+    def send_heartbeat_if_task_is_slow(self, now: float) -> None:
+        """Keep the process's RabbitMQ connection open, which the process cannot do while its task holds the GIL."""
+        with self._reap_lock:
+            if self.wire is not None and (run := self.current_run()) is not None and now - run.since > SLOW_S:
+                self.wire.send_heartbeat_if_due(now)
 
     def leased_run(self) -> tuple[RunningTaskRecord, str, float] | None:
         """Return the running task, the consumer id and the length of its lease, or None without a task or a lease."""
@@ -279,8 +286,9 @@ class SlotProcessHandle:
                 self._close_consumer_lock()
                 self._consumer_lock = received[0]
             else:
-                self._close_duplicated_broker_socket()
-                self.wire = DuplicatedRabbitMQSocket(received[0])
+                with self._reap_lock:
+                    self._close_duplicated_broker_socket()
+                    self.wire = DuplicatedRabbitMQSocket(received[0])
 
     def _close_duplicated_broker_socket(self) -> None:
         connection, self.wire = self.wire, None

@@ -71,6 +71,7 @@ class SlotProcessForker:
                 settings={
                     "initial_prefetch_count": consumer.prefetch_multiplier,
                     "prefetch_multiplier": consumer.prefetch_multiplier,
+                    "amqheartbeat": consumer.amqheartbeat,
                     "disable_rate_limits": bool(consumer.disable_rate_limits),
                 },
                 task_events=sends_task_events(consumer),

@@ -28,6 +28,7 @@ from celeriac.errors import BrokerUnavailable
 from celeriac.events import emit
 from celeriac.plan.brokers import RABBITMQ, RABBITMQ_TLS
 from celeriac.system import silence
+from celeriac.system.polling import wait_until_readable
 from celeriac.system.waker import EventLoopWaker
 from celeriac.transports.lease import UPKEEP_INTERVAL_S
 from celeriac.transports.rabbitmq.alarms import ALARMS
@@ -277,6 +278,9 @@ class Transport(EventLoopTransport, ReconnectableTransport):
         self.reconnects = True
         if self.is_connected():
             try:
+                if self.is_worker and wait_until_readable([self.link.sock.fileno()], 0):
+                    # py-amqp counts only the frames that it has read, and a loop that is running a task reads none.
+                    self.link.bytes_recv += 1
                 self.link.heartbeat_tick(rate=rate)
             except self.connection_errors as error:
                 silence.record_timeout(self.link.host)
