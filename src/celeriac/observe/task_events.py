@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import Any
 
 import msgspec
@@ -19,6 +19,8 @@ from celery.events.event import Event as CeleryEvent
 from celery.utils.time import utcoffset as celery_utcoffset
 from celery.worker import state
 from kombu.asynchronous import get_event_loop
+from kombu.serialization import dumps
+from kombu.utils.encoding import str_to_bytes
 
 from celeriac.errors import MessageTooBig
 from celeriac.history.calls import encode_call
@@ -105,7 +107,8 @@ class TaskEventDispatcher(EventDispatcher):
         super().__init__(connection, hostname, enabled, channel, *args, **options)
         # A dispatcher with a channel belongs to a sender, and is used for only one event.
         self._is_batching = channel is None and self.serializer == "json"
-        self._buffered_events: list[dict[str, Any]] = []
+        #: The events that `relay` adds are already JSON.
+        self._buffered_events: list[dict[str, Any] | bytes] = []
         self._details_by_task_id: dict[str, dict[str, Any]] = {}
         self._received: Any = None
         self._is_flush_scheduled = False
@@ -129,14 +132,28 @@ class TaskEventDispatcher(EventDispatcher):
         if not (self._is_batching and type.startswith("task-")):
             super().send(type, blind, utcoffset, retry, retry_policy, Event, **fields)
             return
-        if not self.enabled or (self.groups and "task" not in self.groups):
+        if not self._sends_task_events:
             return
         self._enrich_event(type, fields)
         fields["type"] = type
         # An event that comes from a slot already has its time.
         fields.setdefault("timestamp", time.time())
         self._buffered_events.append(fields)
-        if type not in _PRE_RUN_EVENTS and time.monotonic() - self._flushed_at >= GATHER_S:
+        self._flush_now_or_later(is_urgent=type not in _PRE_RUN_EVENTS)
+
+    def relay(self, events: Sequence[bytes]) -> None:
+        """Send task events that a slot has completed and encoded as JSON objects, without decoding them."""
+        if self._sends_task_events:
+            for start in range(0, len(events), BATCH_MAX):
+                self._buffered_events += events[start : start + BATCH_MAX]
+                self._flush_now_or_later(is_urgent=True)
+
+    @property
+    def _sends_task_events(self) -> bool:
+        return bool(self.enabled) and (not self.groups or "task" in self.groups)
+
+    def _flush_now_or_later(self, *, is_urgent: bool) -> None:
+        if is_urgent and time.monotonic() - self._flushed_at >= GATHER_S:
             # A pool that runs tasks in the loop's thread cannot flush again until the task has ended.
             self.flush()
         elif len(self._buffered_events) >= BATCH_MAX or state.should_stop is not None:
@@ -166,7 +183,7 @@ class TaskEventDispatcher(EventDispatcher):
 
     def report_draining(self, requests: Iterable[Any]) -> None:
         """Report that these requests were running when the worker began to shut down."""
-        if not (self._is_batching and self.enabled) or (self.groups and "task" not in self.groups):
+        if not (self._is_batching and self._sends_task_events):
             return
         for request in requests:
             if request.time_start:
@@ -191,30 +208,28 @@ class TaskEventDispatcher(EventDispatcher):
             self._buffered_events[:0] = other._buffered_events
             self._details_by_task_id |= other._details_by_task_id
 
-    def _send_batch(self, batch: list[dict[str, Any]]) -> None:
-        common = {"hostname": self.hostname, "pid": self.pid, "utcoffset": celery_utcoffset()}
+    def _send_batch(self, batch: list[dict[str, Any] | bytes]) -> None:
+        common = _encode_event({"hostname": self.hostname, "pid": self.pid, "utcoffset": celery_utcoffset()})
         clock = self.clock.value
         self.clock.adjust(clock + len(batch))
-        for number, event in enumerate(batch, clock + 1):
-            event["clock"] = number
-            event.update(common)
-        body: Any = batch
-        encoding: dict[str, Any] = {"serializer": self.serializer}
-        try:
-            # Prefer the fast encoder. kombu's is the fallback, because it also accepts values such as lone surrogates.
-            body = _encode(batch).decode()
-            encoding = {"content_type": "application/json", "content_encoding": "utf-8"}
-        except (TypeError, ValueError, RecursionError):
-            pass
+        encoded = [event if isinstance(event, bytes) else _encode_event(event) for event in batch]
+        # Join each JSON object with the fields that only this process knows.
+        events = b",".join(
+            [
+                b'%b,"clock":%d,%b' % (event[:-1], number, common[1:])
+                for number, event in enumerate(encoded, clock + 1)
+            ]
+        )
         try:
             self.publisher.publish(
-                body,
+                f"[{events.decode()}]",
+                content_type="application/json",
+                content_encoding="utf-8",
                 routing_key="task.multi",
                 exchange=self.exchange.name,
                 declare=[self.exchange],
                 headers=self.headers,
                 delivery_mode=self.delivery_mode,
-                **encoding,
             )
         except MessageTooBig:
             # Sending the same batch again would block all later events. A single event that does not fit is dropped.
@@ -263,12 +278,13 @@ class TaskEventDispatcher(EventDispatcher):
     def _collect_and_cache_task_details(self, request: Any, fields: dict[str, Any]) -> None:
         """Add a received task's details to its event, and cache those that its later events also need."""
         headers = request.request_dict
+        message = TaskMessage(headers=headers)
         details = {
             "name": request.name,
             "queue": _queue_of_request(request),
             "retries": headers.get("retries") or 0,
         }
-        if generation := TaskMessage(headers=headers).generation:
+        if generation := message.generation:
             details["generation"] = generation
         if headers.get("argsrepr") == _ENCRYPTED_ARGUMENTS:
             details["encrypted"] = True
@@ -278,7 +294,6 @@ class TaskEventDispatcher(EventDispatcher):
         fields.update(details)
         if steps := upcoming_canvas_tasks(request.message.payload):
             fields["steps"] = steps
-        message = TaskMessage(headers=headers)
         if tags := message.tags:
             fields["tags"] = tags
         if call := encode_call(request, self._recorded_arguments(details)):
@@ -296,7 +311,9 @@ class TaskEventDispatcher(EventDispatcher):
         # Celery drops a revoked or expired task without a task-received event, and sends this signal after its
         # task-revoked event.
         event = self._buffered_events[-1] if self._buffered_events else {}
-        if event.get("type") == "task-revoked" and request is not None and event.get("uuid") == request.id:
+        if request is None or isinstance(event, bytes):
+            return
+        if event.get("type") == "task-revoked" and event.get("uuid") == request.id:
             fields = {
                 "name": getattr(sender, "name", None),
                 "queue": _queue_of_request(request),
@@ -315,6 +332,16 @@ class TaskEventDispatcher(EventDispatcher):
         timer = threading.Timer(after_s, self.flush)
         timer.daemon = True
         timer.start()
+
+
+def _encode_event(event: dict[str, Any]) -> bytes:
+    """Return an event as a JSON object."""
+    try:
+        return _encode(event)
+    except (TypeError, ValueError, RecursionError):
+        # kombu's encoder is slower, but also accepts values such as lone surrogates.
+        encoded: bytes = str_to_bytes(dumps(event, serializer="json")[2])
+        return encoded.strip()
 
 
 def _queue_of_request(request: Any) -> str | None:

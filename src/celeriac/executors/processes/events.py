@@ -3,10 +3,14 @@
 from __future__ import annotations
 
 import pickle
+import struct
 import time
 from functools import partial
+from itertools import groupby
+from operator import itemgetter
 from typing import TYPE_CHECKING, Any
 
+import msgspec
 from celery.utils.log import get_logger
 from celery.worker import state
 
@@ -28,6 +32,9 @@ _EVENT_BYTES_MAX, _TEXT_CHARS_MAX = QUEUE_BYTES // 2, 32 * 1024
 _FULL_TIMEOUT_S, _POLL_S = 2.0, 0.005
 #: The events that announce a state which may still be buffered.
 _OUTCOMES = frozenset(("task-succeeded", "task-retried"))
+#: What precedes an event in the queue: its time, whose bytes sort like the number, and whether it is JSON or a pickle.
+_HEAD = struct.Struct(">d?")
+_time_of, _is_json, _body_of = itemgetter(slice(8)), itemgetter(8), itemgetter(slice(_HEAD.size, None))
 
 logger = get_logger("celeriac.pools.processes.events")  # The name that logging settings use.
 
@@ -41,6 +48,8 @@ class SlotEventDispatcher(TaskEventDispatcher):
         self.enabled, self.connection = True, None
         self._queue = queue
         self._adds_details = self._is_batching and issubclass(app.events.Dispatcher, TaskEventDispatcher)
+        # An application that overrides `send` must see each event.
+        self._sends_json = self._adds_details and app.events.Dispatcher.send is TaskEventDispatcher.send
         self._is_dropping = False
 
     def send(self, type: str, *_: Any, **fields: Any) -> None:  # noqa: A002 - Celery's name
@@ -61,7 +70,8 @@ class SlotEventDispatcher(TaskEventDispatcher):
     def flush(self, errors: bool = True, groups: bool = True) -> None:
         """Pass on the events that are waiting for their details."""
         while self._buffered_events:
-            self._pass_to_parent(self._buffered_events.pop(0))
+            event: Any = self._buffered_events.pop(0)
+            self._pass_to_parent(event)
 
     def _add_task_details_to_revoked_event(self, sender: Any = None, request: Any = None, **_: Any) -> None:
         if self._buffered_events:
@@ -69,10 +79,9 @@ class SlotEventDispatcher(TaskEventDispatcher):
             self.flush()
 
     def _pass_to_parent(self, event: dict[str, Any]) -> None:
-        encoded = pickle.dumps(event, pickle.HIGHEST_PROTOCOL)
+        encoded = self._encode(event)
         if len(encoded) > _EVENT_BYTES_MAX:
-            event = {name: _shorten(value) for name, value in event.items()}
-            encoded = pickle.dumps(event, pickle.HIGHEST_PROTOCOL)
+            encoded = self._encode({name: _shorten(value) for name, value in event.items()})
         give_up_at = 0.0 if self._is_dropping else time.monotonic() + _FULL_TIMEOUT_S
         while not self._queue.put(encoded):
             if time.monotonic() >= give_up_at:
@@ -82,6 +91,15 @@ class SlotEventDispatcher(TaskEventDispatcher):
                 return
             time.sleep(_POLL_S)
         self._is_dropping = False
+
+    def _encode(self, event: dict[str, Any]) -> bytes:
+        """Encode a task event as JSON if possible, which the parent can publish without decoding it."""
+        if self._sends_json and event["type"].startswith("task-"):
+            try:
+                return _HEAD.pack(event["timestamp"], True) + msgspec.json.encode(event)
+            except (TypeError, ValueError, RecursionError):
+                pass
+        return _HEAD.pack(event["timestamp"], False) + pickle.dumps(event, pickle.HIGHEST_PROTOCOL)
 
 
 def _shorten(value: object) -> object:
@@ -94,11 +112,15 @@ def publish_slot_events(dispatcher: Any, queues: Iterable[SharedQueue]) -> None:
     """Send the slots' events with the parent's dispatcher. Without one, they stay queued."""
     if dispatcher is None:
         return
-    events = [pickle.loads(value) for queue in queues for value in queue.take_all()]  # noqa: S301
     # A retry may have run in another slot.
-    events.sort(key=lambda event: event["timestamp"])
-    for event in events:
-        dispatcher.send(**event)
+    events = sorted([event for queue in queues for event in queue.take_all()], key=_time_of)
+    for is_json, consecutive in groupby(events, _is_json):
+        bodies = list(map(_body_of, consecutive))
+        if is_json:
+            dispatcher.relay(bodies)
+        else:
+            for body in bodies:
+                dispatcher.send(**pickle.loads(body))  # noqa: S301
     if events and (state.should_stop is not None or state.should_terminate is not None):
         # The event loop, which normally flushes the dispatcher, has ended.
         dispatcher.flush()
