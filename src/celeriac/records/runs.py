@@ -6,6 +6,7 @@ import time
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from datetime import timedelta
+from functools import cache
 from typing import Any
 
 import msgspec
@@ -18,6 +19,7 @@ from sqlalchemy import (
     Select,
     String,
     and_,
+    bindparam,
     cast,
     false,
     func,
@@ -368,18 +370,27 @@ def _run_from_dead_letter_row(letter: Mapping[Any, Any]) -> Run:
 
 
 def _select_by_task_ids(
-    connection: Connection, columns: Sequence[ColumnElement[Any]], task_ids: list[str]
+    connection: Connection, columns: tuple[ColumnElement[Any], ...], task_ids: list[str]
 ) -> Iterator[RowMapping]:
     """Yield the rows in which the first column is one of the ids."""
+    is_postgres = connection.dialect.name == "postgresql"
+    query = _build_query_by_task_ids(columns, is_postgres=is_postgres)
     for start in range(0, len(task_ids), _CHUNK):
         chunk = task_ids[start : start + _CHUNK]
-        if connection.dialect.name == "postgresql":
-            # With stale statistics, PostgreSQL scans the whole table for an IN list. For a subquery, it uses the index.
-            wanted = select(func.unnest(cast(chunk, ARRAY(String))))
-        else:
-            # SQLAlchemy takes longer to expand an IN list than SQLite takes to run the query.
-            wanted = select(func.json_each(_encode(chunk).decode()).table_valued("value"))
-        yield from connection.execute(select(*columns).where(columns[0].in_(wanted))).mappings()
+        yield from connection.execute(
+            query, {"ids": chunk if is_postgres else _encode(chunk).decode()}
+        ).mappings()
+
+
+@cache
+def _build_query_by_task_ids(columns: tuple[ColumnElement[Any], ...], *, is_postgres: bool) -> Select[Any]:
+    if is_postgres:
+        # With stale statistics, PostgreSQL scans the whole table for an IN list. For a subquery, it uses the index.
+        wanted = select(func.unnest(cast(bindparam("ids", type_=ARRAY(String)), ARRAY(String))))
+    else:
+        # SQLAlchemy takes longer to expand an IN list than SQLite takes to run the query.
+        wanted = select(func.json_each(bindparam("ids", type_=String)).table_valued("value"))
+    return select(*columns).where(columns[0].in_(wanted))
 
 
 def _upsert_runs(connection: Connection, records: list[RunRecord]) -> None:

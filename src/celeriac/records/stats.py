@@ -22,10 +22,12 @@ from sqlalchemy import (
     String,
     Table,
     Text,
+    bindparam,
     delete,
     func,
     inspect,
     select,
+    text,
 )
 from sqlalchemy.dialects import postgresql, sqlite
 
@@ -75,6 +77,16 @@ queue_depths = Table(
     Column("depth", BigInteger, nullable=False),
 )
 _decode = msgspec.json.Decoder(AttemptTotals).decode
+# The recorder runs these several times a second, and building a statement takes longer than running it.
+_READ_TALLIES = select(task_stats).where(
+    task_stats.c.interval_s == bindparam("interval_s"),
+    task_stats.c.at == bindparam("at"),
+    task_stats.c.task.in_(bindparam("tasks", expanding=True)),
+)
+_WRITE_TALLY = text(
+    "INSERT INTO task_stats (interval_s, at, task, queue, tally) VALUES (:interval_s, :at, :task, :queue, :tally)"
+    " ON CONFLICT (interval_s, at, task, queue) DO UPDATE SET tally = excluded.tally"
+)
 
 
 class StatsRow(NamedTuple):
@@ -235,19 +247,14 @@ def add_attempts_to_stats(
                 tallies[period.interval_s, at - at % period.interval_s, name, queue].merge(tally)
     for interval_s, at in {key[:2] for key in tallies}:
         tasks = {key[2] for key in tallies if key[:2] == (interval_s, at)}
-        stored = select(task_stats).where(
-            task_stats.c.interval_s == interval_s, task_stats.c.at == at, task_stats.c.task.in_(tasks)
-        )
-        for _, _, task, queue, encoded in connection.execute(stored):
+        wanted = {"interval_s": interval_s, "at": at, "tasks": list(tasks)}
+        for _, _, task, queue, encoded in connection.execute(_READ_TALLIES, wanted):
             key = (interval_s, at, task, queue)
             if key in tallies:
                 tallies[key].merge(_decode(encoded))
     if tallies:
-        insert = _dialect_specific_insert(connection, task_stats)
         connection.execute(
-            insert.on_conflict_do_update(
-                index_elements=list(task_stats.primary_key), set_={"tally": insert.excluded.tally}
-            ),
+            _WRITE_TALLY,
             [
                 dict(zip(task_stats.c.keys(), (*key, msgspec.json.encode(tally).decode()), strict=True))
                 for key, tally in tallies.items()
