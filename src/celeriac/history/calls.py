@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 
 from celery.utils.saferepr import saferepr
 from kombu.utils import json as kombu_json
+from kombu.utils.encoding import str_to_bytes
 
 from celeriac.flow.identity import key_from_task_arguments
 from celeriac.message import TaskMessage, wire
@@ -69,7 +70,7 @@ def encode_call(request: Any, allowed: Arguments) -> str | None:
     if len(message.body) > _BODY_BYTES_MAX or (allowed != "full" and _contains_text((args, kwargs))):
         return None
     # A sender hides arguments by replacing these two headers. Celery also shortens them.
-    if not (
+    if _is_shown_with_omissions(message) or not (
         _is_shown_in_full(headers.get("kwargsrepr"), kwargs)
         and _is_shown_in_full(headers.get("argsrepr"), tuple(args), args)
     ):
@@ -108,6 +109,12 @@ def _contains_text(values: Iterable[object]) -> bool:
         elif isinstance(value, list | tuple):
             pending += value
     return False
+
+
+def _is_shown_with_omissions(message: Any) -> bool:
+    """Recognize most shortened arguments without formatting them, which is slow for large ones."""
+    shown = f"{message.headers.get('argsrepr')} {message.headers.get('kwargsrepr')}"
+    return "..." in shown and b"..." not in bytes(str_to_bytes(message.body))
 
 
 def _is_shown_in_full(shown: object, *forms: object) -> bool:

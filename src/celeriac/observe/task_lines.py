@@ -65,8 +65,14 @@ def _append_log_line(line: bytes) -> None:
 
 def recent_task_log_lines(task_id: str) -> list[LogLine]:
     """Return the most recent log lines of one of this worker's tasks, oldest first."""
-    texts = [os.pread(file.fileno(), 2 * _BYTES_MAX, 0) for file in _files]
-    ends = b'"task_id":' + msgspec.json.encode(task_id) + b"}"
-    found = [line for text in texts if ends in text for line in text.splitlines() if line.endswith(ends)]
+    ending = b'"task_id":' + msgspec.json.encode(task_id) + b"}\n"
+    found = []
+    for file in _files:
+        text = os.pread(file.fileno(), os.fstat(file.fileno()).st_size, 0)
+        # This runs for every retry and failure, and splitting the text into lines takes several times as long.
+        at = text.find(ending)
+        while at >= 0:
+            found.append(text[text.rfind(b"\n", 0, at) + 1 : at + len(ending)])
+            at = text.find(ending, at + 1)
     lines = sorted((msgspec.json.decode(line, type=LogLine) for line in found), key=lambda entry: entry.at)
     return lines[-_LINES_MAX:]

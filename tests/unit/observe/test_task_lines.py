@@ -33,6 +33,13 @@ def test_log_lines_of_tasks_are_kept_separate(kept):
     assert said("b") == ['","task_id":"a"}']
 
 
+def test_interleaved_lines_of_a_task_are_all_found(kept):
+    for number in range(5):
+        for task_id in ("a", "ba", "ab"):
+            log(task_id, f"{task_id}{number}")
+    assert said("a") == [f"a{number}" for number in range(5)]
+
+
 def test_only_the_newest_lines_are_kept(kept):
     for number in range(1000):
         log("a", f"{number}")
