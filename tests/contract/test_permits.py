@@ -194,31 +194,6 @@ def test_permits_of_several_limits_are_released_together(permits: PermitStore) -
     assert sorted(permits.release(*held)) == sorted([wide.stored("c"), wide.stored("d"), narrow.stored("b")])
 
 
-def test_a_finished_permit_is_released_by_the_next_request(queue: Queue, permits: PermitStore) -> None:
-    finished = queue.acquire("a")
-    assert finished
-    other_run = finished._replace(run="2")
-    assert not permits.acquire(queue.applicant("b"), "1", LONG, finished=other_run).permit
-    assert permits.acquire(queue.applicant("b"), "1", LONG, finished=finished).permit
-    assert not permits.acquire(queue.applicant("c"), "1", LONG, finished=finished).permit
-    assert permits.release(finished) == []
-    assert permits.running_and_reserved_tickets(queue.name) == [queue.ticket("b")]
-
-
-@pytest.mark.parametrize("coordination_url", ["redis"], indirect=True)
-def test_tasks_are_published_ahead_until_the_limit_is_busy(queue: Queue, permits: PermitStore) -> None:
-    queue.capacity = 2
-    assert queue.park("abcdefghij") == [queue.stored("a"), queue.stored("b")]
-    first = queue.acquire("a")
-    assert first
-    assert permits.release(first, ahead={queue.name: 2}) == [queue.stored(task) for task in "cde"]
-    assert permits.release(first, ahead={queue.name: 3}) == []
-    held = [queue.acquire("b"), queue.acquire("c")]
-    assert not queue.acquire("d")
-    assert permits.release(*held, ahead={queue.name: 100}) == []
-    assert queue.read_limit_usage() == (0, 2, 5)
-
-
 def test_a_permit_ends_with_its_lease(queue: Queue, eventually: Eventually) -> None:
     expired = queue.acquire("a", ttl=SHORT)
     assert expired
@@ -407,9 +382,7 @@ def test_concurrent_workers_never_exceed_the_capacity(queue: Queue) -> None:
 
 
 _STEPS = st.lists(
-    st.tuples(
-        st.sampled_from(["send", "acquire", "follow", "release", "confirm"]), st.sampled_from("abcdef")
-    ),
+    st.tuples(st.sampled_from(["send", "acquire", "release", "confirm"]), st.sampled_from("abcdef")),
     max_size=40,
 )
 
@@ -458,15 +431,6 @@ def test_no_sequence_of_operations_loses_a_task_or_exceeds_the_limit(
                 running.add(task)
             else:
                 send(task)
-        elif action == "follow" and task in at_broker and running:
-            at_broker.remove(task)
-            running.remove(previous := min(running))
-            finished = Permit(queue.name, queue.ticket(previous), "1")
-            if permits.acquire(queue.applicant(task), "1", LONG, finished=finished).permit:
-                running.add(task)
-            else:
-                send(task)
-            publish(permits.release(finished, ahead={queue.name: 2}))
         elif action == "release" and task in running:
             running.remove(task)
             publish(queue.release(task))

@@ -32,8 +32,6 @@ IDLE_SWEEP_AFTER = timedelta(hours=1)
 REFUSED = "refused"
 #: The most hand-offs that one operation starts for a limit.
 MAX_HANDOFFS = 100
-#: A limit is busy for this long after more than half of its permits were in use.
-BUSY_FOR = timedelta(seconds=60)
 #: A capacity that releases every parked task.
 UNLIMITED = 1_000_000_000
 #: Separates a task id from the suffix that tells two parked messages with that id apart.
@@ -184,34 +182,21 @@ class PermitStore(Protocol):
         """
 
     def acquire(
-        self,
-        applicant: ConcurrencyPermitRequest,
-        run: str,
-        ttl: timedelta,
-        dead_run: str = "",
-        finished: Permit | None = None,
+        self, applicant: ConcurrencyPermitRequest, run: str, ttl: timedelta, dead_run: str = ""
     ) -> AcquirePermitResult:
         """Acquire a permit, unless none is free or a parked task is ahead. The grace period is half of `ttl`.
 
         Args:
             dead_run: An earlier run of this task that is known to have died. Its permit is taken over.
-            finished: A permit of this limit to release first. The hand-offs that this allows are left to `release`.
         """
 
     def renew(self, permits: Sequence[Permit], ttl: timedelta) -> list[bool]:
         """Extend leases. Return False for each permit that has been lost."""
 
-    def release(
-        self, *permits: Permit, reserve_for: timedelta = timedelta(), ahead: Mapping[str, int] | None = None
-    ) -> list[ParkedMessage]:
+    def release(self, *permits: Permit, reserve_for: timedelta = timedelta()) -> list[ParkedMessage]:
         """Release permits, optionally keeping them reserved for the same tasks, and return the next hand-offs.
 
         A permit that has already been released or has expired is ignored.
-
-        Args:
-            ahead: For some limits, how many reservations beyond the capacity the caller could use. Only Redis grants
-                them, and not while the limit is busy (`BUSY_FOR`), because their tasks might then find no permit.
-                It waits until half of the earlier ones have been used, so that tasks are handed off in batches.
         """
 
     def cancel_reservation(self, limit: str, ticket: str, place: int | None) -> list[ParkedMessage]:

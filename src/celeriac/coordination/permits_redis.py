@@ -131,19 +131,13 @@ class RedisPermitStore:
         return next_handoffs
 
     def acquire(
-        self,
-        applicant: ConcurrencyPermitRequest,
-        run: str,
-        ttl: timedelta,
-        dead_run: str = "",
-        finished: Permit | None = None,
+        self, applicant: ConcurrencyPermitRequest, run: str, ttl: timedelta, dead_run: str = ""
     ) -> AcquirePermitResult:
         alias = make_second_ticket_for_task(applicant.ticket, run)
         # A permit that is granted after the reply has timed out would block the limit until it expires.
         give_up_at_ms = math.ceil((self._clock.now() + ANSWER_TIMEOUT_S) * 1000)
-        ended = ("", "") if finished is None else (finished.ticket, finished.run)
         ticket, rival = self._run_permit_script(
-            "acquire", [applicant.limit], *applicant, run, to_ms(ttl), dead_run, alias, *ended, give_up_at_ms
+            "acquire", [applicant.limit], *applicant, run, to_ms(ttl), dead_run, alias, give_up_at_ms
         )
         return AcquirePermitResult(
             Permit(applicant.limit, ticket.decode(), run) if ticket else None, rival.decode()
@@ -159,15 +153,12 @@ class RedisPermitStore:
             )
         return renewed
 
-    def release(
-        self, *permits: Permit, reserve_for: timedelta = timedelta(), ahead: Mapping[str, int] | None = None
-    ) -> list[ParkedMessage]:
+    def release(self, *permits: Permit, reserve_for: timedelta = timedelta()) -> list[ParkedMessage]:
         handoffs: list[ParkedMessage] = []
         for chunk in _split_into_chunks(permits):
             limits = [permit.limit for permit in chunk]
-            arguments = _flatten((*permit, ahead.get(permit.limit, 0) if ahead else 0) for permit in chunk)
             handoffs += _parse_parked_messages(
-                self._run_permit_script("release", limits, _to_ms_or_zero(reserve_for), *arguments)
+                self._run_permit_script("release", limits, _to_ms_or_zero(reserve_for), *_flatten(chunk))
             )
         return handoffs
 

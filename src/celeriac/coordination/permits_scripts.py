@@ -3,8 +3,7 @@
 Keys of each limit:
 
     running   sorted set: ticket by lease expiry
-    runs      hash: ticket -> run id or REFUSED, "?ticket" -> unused grace period, "" -> capacity,
-              "?" -> the time until which the limit is busy
+    runs      hash: ticket -> run id or REFUSED, "?ticket" -> unused grace period, "" -> capacity
     called    sorted set: reserved tickets and hand-offs, by expiry
     waiting   sorted set: parked tickets by place
     messages  hash: ticket -> message, while it is parked or being handed off
@@ -27,7 +26,6 @@ from datetime import timedelta
 
 from celeriac.coordination.permits import (
     ALIAS_SEPARATOR,
-    BUSY_FOR,
     IDLE_SWEEP_AFTER,
     MAX_HANDOFFS,
     REFUSED,
@@ -45,9 +43,8 @@ def to_ms(duration: timedelta) -> int:
 
 
 _PRELUDE = (
-    "local RESEND_AFTER, IDLE_SWEEP_AFTER, BUSY_FOR, MAX_HANDOFFS, REFUSED, ALIAS = "
-    f"{to_ms(RESEND_AFTER)}, {to_ms(IDLE_SWEEP_AFTER)}, {to_ms(BUSY_FOR)}, "
-    f"{MAX_HANDOFFS}, '{REFUSED}', '{ALIAS_SEPARATOR}'"
+    "local RESEND_AFTER, IDLE_SWEEP_AFTER, MAX_HANDOFFS, REFUSED, ALIAS = "
+    f"{to_ms(RESEND_AFTER)}, {to_ms(IDLE_SWEEP_AFTER)}, {MAX_HANDOFFS}, '{REFUSED}', '{ALIAS_SEPARATOR}'"
     r"""
 local t = redis.call('TIME'); local now = t[1] * 1000 + math.floor(t[2] / 1000)
 local places, limits, index, indexed, aliases, handoffs = unpack(KEYS, 1, 6)
@@ -139,7 +136,7 @@ local function delete_if_unused(name, number)
   return true
 end
 
-local function dispatch(name, number, out, expire, ahead)
+local function dispatch(name, number, out, expire)
   local running, runs, called, waiting, messages = keys_of(number)
   expire_leases(running, runs)
   local room = MAX_HANDOFFS
@@ -160,9 +157,6 @@ local function dispatch(name, number, out, expire, ahead)
   end
   local free = (tonumber(redis.call('HGET', runs, '') or nil) or 0)
     - redis.call('ZCARD', running) - redis.call('ZCARD', called)
-  if ahead and ahead > 0 and free + ahead / 2 >= 0 and tonumber(redis.call('HGET', runs, '?') or 0) <= now then
-    free = free + ahead
-  end
   while free > 0 and room > 0 do
     local ticket = first_of(waiting)
     if not ticket then break end
@@ -298,12 +292,10 @@ end
 return out
 """
 
-#: ARGV: name, capacity, ticket, place, run, ttl, dead run, alias, and the ticket and run of a finished permit or ''.
-#: Returns the permit's ticket or '', and the rival.
+#: ARGV: name, capacity, ticket, place, run, ttl, dead run, alias. Returns the permit's ticket or '', and the rival.
 _ACQUIRE = """
-local name, capacity, ticket, place, run, ttl, dead_run, alias, finished, finished_run = unpack(ARGV)
+local name, capacity, ticket, place, run, ttl, dead_run, alias = unpack(ARGV)
 local running, runs, called, waiting = keys_of(1)
-if finished ~= '' and redis.call('HGET', runs, finished) == finished_run then drop_permit(finished, running, runs) end
 expire_leases(running, runs)
 local was_reserved = unreserve(name, 1, ticket, place)
 local rival = redis.call('ZSCORE', running, ticket) and redis.call('HGET', runs, ticket)
@@ -313,9 +305,7 @@ if takes_over then
   rival = false
 end
 local is_next = was_reserved or takes_over or is_first(waiting, place)
-local in_use = redis.call('ZCARD', running)
-if in_use > 0 and (in_use + 1) * 2 > tonumber(capacity) then redis.call('HSET', runs, '?', now + BUSY_FOR) end
-if not is_next or in_use >= tonumber(capacity) then
+if not is_next or redis.call('ZCARD', running) >= tonumber(capacity) then
   if redis.call('EXISTS', waiting) == 1 then redis.call('HSET', runs, '', capacity) end
   if was_reserved and not rival then
     redis.call('ZADD', called, now + RESEND_AFTER, ticket)
@@ -346,11 +336,11 @@ end
 return renewed
 """
 
-#: ARGV: reservation time, then name, ticket, run and reservations ahead of each permit. Returns hand-offs.
+#: ARGV: reservation time, then name, ticket and run of each permit. Returns hand-offs.
 _RELEASE = """
 local ttl, out, numbers = ARGV[1], {}, {}
 for number = 1, limit_count do
-  local name, ticket, run = unpack(ARGV, number * 4 - 2, number * 4)
+  local name, ticket, run = unpack(ARGV, number * 3 - 1, number * 3 + 1)
   local running, runs, called, _, messages = keys_of(number)
   if redis.call('HGET', runs, ticket) == run then
     drop_permit(ticket, running, runs)
@@ -361,10 +351,9 @@ for number = 1, limit_count do
   numbers[name] = number
 end
 for number = 1, limit_count do
-  local name, _, _, _, _, messages = ARGV[number * 4 - 2], keys_of(number)
+  local name, _, _, _, _, messages = ARGV[number * 3 - 1], keys_of(number)
   if numbers[name] == number then
-    if redis.call('EXISTS', messages) == 1 then dispatch(name, number, out, false, tonumber(ARGV[number * 4 + 1]))
-    else delete_if_unused(name, number) end
+    if redis.call('EXISTS', messages) == 1 then dispatch(name, number, out) else delete_if_unused(name, number) end
   end
 end
 return out

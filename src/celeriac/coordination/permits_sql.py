@@ -355,18 +355,11 @@ class SqlPermitStore:
         return next_handoffs
 
     def acquire(
-        self,
-        applicant: ConcurrencyPermitRequest,
-        run: str,
-        ttl: timedelta,
-        dead_run: str = "",
-        finished: Permit | None = None,
+        self, applicant: ConcurrencyPermitRequest, run: str, ttl: timedelta, dead_run: str = ""
     ) -> AcquirePermitResult:
         name, capacity, ticket, place = applicant
         with self._transaction_locking_limits({name: capacity}) as (_, locked):
             limit = locked[name]
-            if finished and (ended := limit.running.get(finished.ticket)) and ended.run == finished.run:
-                limit.delete_row(ended)
             limit.expire_leases()
             was_reserved = limit.remove_reservation(ticket, place)
             holder = limit.running.get(ticket)
@@ -404,9 +397,7 @@ class SqlPermitStore:
                 limit.delete_if_unused()
         return renewed
 
-    def release(
-        self, *held: Permit, reserve_for: timedelta = timedelta(), ahead: Mapping[str, int] | None = None
-    ) -> list[ParkedMessage]:
+    def release(self, *held: Permit, reserve_for: timedelta = timedelta()) -> list[ParkedMessage]:
         names = dict.fromkeys(permit.limit for permit in held)
         with self._transaction_locking_limits(names) as (connection, locked):
             for name, ticket, run in held:

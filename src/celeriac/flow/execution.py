@@ -145,7 +145,6 @@ class TaskRunLimitEnforcer:
                     ConcurrencyPermitRequest(limit.name, limit.capacity, ticket, position),
                     run.message.id,
                     run_id,
-                    self._releaser.last_of_series(limit.name),
                 )
             except CoordinationError as error:
                 run.unused = []
@@ -201,19 +200,11 @@ class TaskRunLimitEnforcer:
         may_wait = refusal is None and all(limit.capacity > 1 for limit, _ in permits)
         for reserve_for, released in by_reservation.items():
             if may_wait:
-                self._releaser.release_with_results(released, is_series=_may_run_in_series(run.policy))
+                self._releaser.release_with_results(released)
             else:
                 self._releaser.release(released, reserve_for)
         if unused:
             self._releaser.cancel_reservations(run.message, unused)
-
-
-def _may_run_in_series(policy: Policy) -> bool:
-    """Return whether tasks may be published ahead of their permits.
-
-    Keys would no longer take turns, and any second condition would defer more tasks.
-    """
-    return policy.key is None and not (policy.limit or policy.rate or policy.breaker or policy.unique)
 
 
 def _must_queue_error(limit: PermitQueueSpec, explanation: str) -> Blocked:

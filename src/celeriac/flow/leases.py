@@ -57,18 +57,12 @@ class HeldPermitLeases:
         """Start renewing permits."""
         self._loop.start()
 
-    def acquire(
-        self, applicant: ConcurrencyPermitRequest, task_id: str, run: str, finished: Permit | None = None
-    ) -> Permit | None:
-        """Return a permit, or None if the task must wait. Raises `CoordinationError` during an outage.
-
-        Args:
-            finished: A finished task's permit in the same limit, which the request releases first.
-        """
+    def acquire(self, applicant: ConcurrencyPermitRequest, task_id: str, run: str) -> Permit | None:
+        """Return a permit, or None if the task must wait. Raises `CoordinationError` during an outage."""
         store = self._context.permits
         # Measure from before the request, so that a slow reply cannot extend the lease.
         requested_at = time.monotonic()
-        permit, rival = store.acquire(applicant, run, LEASE, "", finished)
+        permit, rival = store.acquire(applicant, run, LEASE)
         # A redelivery does not prove that the earlier run has ended. The death of its process does.
         if permit is None and rival and not lease_holder_may_be_alive(rival):
             permit, _ = store.acquire(applicant, run, LEASE, dead_run=rival)

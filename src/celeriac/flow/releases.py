@@ -4,23 +4,19 @@ A worker that batches its results releases permits with the same batch, before t
 If it dies first, the tasks are redelivered, as if they had still been running.
 
 A release names its run, so one that is repeated or arrives late cannot free the permit of another.
-
-A batch of tasks cannot be larger than their limit's reservations. A process that runs short tasks of one limit in a
-*series* therefore asks for reservations beyond the capacity. Each task of a series releases the previous one's permit
-in the request that acquires its own, so the process holds only one.
 """
 
 from __future__ import annotations
 
 import time
 from collections import deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from datetime import timedelta
 from functools import partial
 
 from celeriac.backends.buffer import BUFFER
-from celeriac.coordination.permits import MAX_HANDOFFS, Permit
+from celeriac.coordination.permits import Permit
 from celeriac.errors import CoordinationError
 from celeriac.events import emit
 from celeriac.flow.context import FlowContext
@@ -37,28 +33,6 @@ _GIVE_UP_S = 120.0
 _IDLE_S = 3600.0
 #: Only the first requests of an outage are likely to have reached the store.
 _MAX_IN_DOUBT = 100
-#: A series asks for this many reservations for each task that has finished within this time, except the first two.
-_AHEAD_PER_TASK, _RECENT_S = 4, 0.05
-
-
-class _Series:
-    """The latest tasks that one process has finished under a limit.
-
-    Attributes:
-        last: The permit of the latest one. It may have been released since.
-    """
-
-    def __init__(self) -> None:
-        self.last: Permit | None = None
-        self._finished_at: deque[float] = deque(maxlen=MAX_HANDOFFS // _AHEAD_PER_TASK + 2)
-
-    def add(self, permit: Permit) -> None:
-        self.last = permit
-        self._finished_at.append(time.monotonic())
-
-    def reservations_ahead(self) -> int:
-        since = time.monotonic() - _RECENT_S
-        return max(sum(at > since for at in self._finished_at.copy()) - 2, 0) * _AHEAD_PER_TASK
 
 
 class _Unreleased:
@@ -66,7 +40,6 @@ class _Unreleased:
 
     def __init__(self) -> None:
         self.batch: deque[Permit] = deque()
-        self.series: dict[str, _Series] = {}
         self.failed: deque[tuple[Callable[[], None], float]] = deque()
         self.backoff = Backoff(_FIRST_RETRY_S, _LONGEST_RETRY_S)
 
@@ -80,15 +53,10 @@ class PermitReleaser:
         self._unreleased = ProcessLocal(_Unreleased)
         self._loop = BackgroundLoop("releases", self._retry, _LONGEST_RETRY_S)
 
-    def release(
-        self,
-        permits: Sequence[Permit],
-        reserve_for: timedelta = timedelta(),
-        ahead: Mapping[str, int] | None = None,
-    ) -> None:
-        """Release permits now. `PermitStore.release` describes the options."""
+    def release(self, permits: Sequence[Permit], reserve_for: timedelta = timedelta()) -> None:
+        """Release permits now, and keep them reserved for their tasks for `reserve_for`."""
         try:
-            self._release(permits, reserve_for, ahead)
+            self._release(permits, reserve_for)
         except CoordinationError as error:
             for limit in dict.fromkeys(permit.limit for permit in permits):
                 emit("flow", "limit.unleft", limit=limit, lease_s=validity_s(), error=error.message)
@@ -108,35 +76,22 @@ class PermitReleaser:
             emit("flow", "limit.blind", task=message.name, error=error.message)
             self.retry_later(partial(cancel, is_late=True))
 
-    def release_with_results(self, permits: Sequence[Permit], *, is_series: bool = False) -> None:
+    def release_with_results(self, permits: Sequence[Permit]) -> None:
         """Release permits before this process next writes its results, or now if it does not batch them."""
-        unreleased = self._unreleased.get()
-        unreleased.batch.extend(permits)
-        for permit in permits if is_series else ():
-            unreleased.series.setdefault(permit.limit, _Series()).add(permit)
+        self._unreleased.get().batch.extend(permits)
         BUFFER.defer_write(self.flush)
-
-    def last_of_series(self, limit: str) -> Permit | None:
-        """Return the permit of the latest finished task of a limit's series, if this process runs one."""
-        series = self._unreleased.get().series.get(limit)
-        return None if series is None else series.last
 
     def flush(self) -> None:
         """Release the permits that are waiting for the next batch of results."""
-        unreleased, permits = self._unreleased.get(), []
+        batch, permits = self._unreleased.get().batch, []
         with suppress(IndexError):  # Another thread may take the last one.
-            while unreleased.batch:
-                permits.append(unreleased.batch.popleft())
+            while batch:
+                permits.append(batch.popleft())
         if permits:
-            limits = {permit.limit for permit in permits if permit.limit in unreleased.series}
-            self.release(
-                permits, ahead={name: unreleased.series[name].reservations_ahead() for name in limits}
-            )
+            self.release(permits)
 
-    def _release(
-        self, permits: Sequence[Permit], reserve_for: timedelta, ahead: Mapping[str, int] | None = None
-    ) -> None:
-        handoffs = self._context.permits.release(*permits, reserve_for=reserve_for, ahead=ahead)
+    def _release(self, permits: Sequence[Permit], reserve_for: timedelta) -> None:
+        handoffs = self._context.permits.release(*permits, reserve_for=reserve_for)
         self._dispatcher.publish_released_tasks(handoffs)
 
     def retry_later(self, release: Callable[[], None]) -> None:

@@ -163,31 +163,10 @@ def test_tasks_that_finish_together_share_one_release_and_one_confirmation(
     calls = count_calls(monkeypatch, SqlPermitStore, "release", "confirm_released_tasks_published")
     for message in limited.take():
         limited.run(message)
-    assert limited.usage() == (1, 0, 4)
+    assert limited.usage() == (3, 0, 4)
     buffer.flush()
     assert [message.id for message in limited.take()] == ids[3:6]
     assert calls == {"release": 1, "confirm_released_tasks_published": 1}
-
-
-@pytest.mark.parametrize(
-    ("policy", "expected"),
-    [
-        (Policy(concurrency=3), [4]),
-        (Policy(concurrency=3, key="number"), []),
-        (Policy(concurrency=3, rate="1000000/s"), []),
-    ],
-)
-def test_only_a_plain_limit_asks_for_tasks_ahead_of_their_permits(
-    make: Make, buffer: ResultBuffer, monkeypatch: pytest.MonkeyPatch, policy: Policy, expected: list[int]
-) -> None:
-    monkeypatch.setattr("celeriac.flow.releases._RECENT_S", 3600)
-    limited = make(policy)
-    limited.send(1, 1, 1)
-    for message in limited.take():
-        limited.run(message)
-    monkeypatch.setattr(SqlPermitStore, "release", release := Mock(return_value=[]))
-    buffer.flush()
-    assert list(release.call_args.kwargs["ahead"].values()) == expected
 
 
 def test_a_task_is_not_refused_because_of_finished_ones(make: Make, buffer: ResultBuffer) -> None:
