@@ -33,7 +33,7 @@ from celeriac.message.codec import republishable
 from celeriac.plan import Security
 from celeriac.records import LetterFilter
 from celeriac.security.encryption import new_key
-from celeriac.steps import CHECKPOINT_LISTENERS, START, api, journal, read_progress, run
+from celeriac.steps import CHECKPOINT_LISTENERS, START, api, arguments, journal, read_progress, run
 from celeriac.steps.ending import copy_journals
 from celeriac.system.pool_process import SLOT
 from celeriac.testing.inline import InlineWorker
@@ -267,7 +267,15 @@ def test_a_retry_continues_at_the_item_that_failed_with_the_same_key(shop):
 
 
 @on_one_store
-def test_arguments_that_are_changed_in_place_are_restored_for_each_run(shop, interrupting):
+@pytest.mark.parametrize("trial_runs", [0, 1], ids=["named in its code", "in its first run"])
+def test_arguments_that_are_changed_in_place_are_restored_for_each_run(
+    shop, interrupting, monkeypatch, trial_runs
+):
+    monkeypatch.setattr(arguments, "_TRIAL_RUNS", trial_runs)
+    monkeypatch.setattr(arguments, "_runs_left", {})
+    if trial_runs:
+        monkeypatch.setattr(arguments, "_STEP_FUNCTIONS", frozenset())
+
     @shop.task(bind=True, policy=Policy(retry=Retry(limit=1, backoff=timedelta(0))))
     def load_table(self, rows, options):
         header, unit = rows.pop(0), options.pop("unit")

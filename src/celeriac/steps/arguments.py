@@ -2,28 +2,37 @@
 
 from __future__ import annotations
 
+import inspect
 import pickle
 from copy import deepcopy
 from math import inf
 
-from celeriac.protocols import Args, Kwargs, TaskRequest
+from celeriac.protocols import Args, BoundTask, Kwargs, TaskRequest
 
-#: A process takes a task for a plain one after this many runs, unless one of them has had a step.
+#: A process takes a task for a plain one after this many runs, unless one has had a step or its code names one.
 _TRIAL_RUNS = 100
+_STEP_FUNCTIONS = frozenset({"step", "step_key", "each", "sleep", "astep", "aeach", "asleep"})
 _runs_left: dict[str, float] = {}
 
 
-def save_arguments(task_name: str, request: TaskRequest) -> bytes | None:
+def save_arguments(task: BoundTask, request: TaskRequest) -> bytes | None:
     """Return a copy of the arguments before the task starts, or None if it is known to have no steps."""
-    left = _runs_left.get(task_name, _TRIAL_RUNS)
+    left = _runs_left.get(task.name)
+    if left is None:
+        left = inf if _names_step_function(task) else _TRIAL_RUNS
     if left <= 0:
         return None
-    _runs_left[task_name] = left - 1
+    _runs_left[task.name] = left - 1
     try:
         # This is many times faster than `deepcopy`.
         return pickle.dumps((request.args, request.kwargs), pickle.HIGHEST_PROTOCOL)
     except Exception:  # A custom serializer can produce anything.
         return None
+
+
+def _names_step_function(task: BoundTask) -> bool:
+    code = getattr(inspect.unwrap(task.run), "__code__", None)
+    return code is not None and not _STEP_FUNCTIONS.isdisjoint(code.co_names)
 
 
 def delivered_arguments(task_name: str, request: TaskRequest, saved: bytes | None) -> tuple[Args, Kwargs]:

@@ -172,7 +172,7 @@ def _offer_steps(run: Run) -> None:
         return
     run.offered = CURRENT_RUN.set(run)
     if run.flow is not None and not request.is_eager:
-        run.saved_arguments = save_arguments(run.task.name, request)
+        run.saved_arguments = save_arguments(run.task, request)
     if request.headers and wire.is_resumed(request.headers) and (steps := steps_of(run)) is not None:
         steps.open_or_defer()
 
