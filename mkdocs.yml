@@ -279,7 +279,7 @@ plugins:
         docs/how-to/schedules.md#many-beats: docs/how-to/several-beats.md
         docs/how-to/schedules.md#schedules-in-code-django-and-redbeat: docs/how-to/existing-schedules.md
         docs/how-to/secure-tasks.md#formats: docs/reference/security.md#formats
-        docs/how-to/secure-tasks.md#overhead: benchmarks/earlier-results.md#encryption-and-signing
+        docs/how-to/secure-tasks.md#overhead: benchmarks/README.md
         docs/how-to/secure-tasks.md#restrict-who-can-send-each-task: docs/how-to/sign-tasks.md
         docs/how-to/secure-tasks.md#threat-model: docs/reference/security.md#threat-model
         docs/how-to/secure-tasks.md#who-can-still-do-what: docs/reference/security.md#threat-model
@@ -328,10 +328,10 @@ plugins:
         docs/how-to/workers.md#remap_sigterm: docs/reference/executors.md#remap_sigterm
         docs/how-to/workers.md#restart-workers-without-downtime: docs/how-to/restart.md
         docs/performance.md#beats-with-many-schedules: benchmarks/README.md#beats
-        docs/performance.md#concurrency-limits: benchmarks/earlier-results.md#concurrency-limits
-        docs/performance.md#large-queues-and-groups: benchmarks/earlier-results.md#large-queues-and-groups
-        docs/performance.md#many-blocked-keys: benchmarks/earlier-results.md#many-blocked-keys
-        docs/performance.md#network-latency-events-and-multiple-producers: benchmarks/earlier-results.md#network-latency-events-and-multiple-producers
-        docs/performance.md#rabbitmq: benchmarks/earlier-results.md#rabbitmq
-        docs/performance.md#redis-cluster: benchmarks/earlier-results.md#redis-cluster
-        docs/performance.md#the-console: benchmarks/earlier-results.md#the-console
+        docs/performance.md#concurrency-limits: benchmarks/README.md
+        docs/performance.md#large-queues-and-groups: benchmarks/README.md
+        docs/performance.md#many-blocked-keys: benchmarks/README.md
+        docs/performance.md#network-latency-events-and-multiple-producers: benchmarks/README.md
+        docs/performance.md#rabbitmq: benchmarks/README.md
+        docs/performance.md#redis-cluster: benchmarks/README.md
+        docs/performance.md#the-console: benchmarks/README.md
