@@ -56,7 +56,17 @@ def die(key):
     os.kill(os.getpid(), signal.SIGKILL)
 """
 
-PROJ = "import celeriac\napp = celeriac.create_app({conf})\n"
+PROJ = """\
+import os, celeriac
+from celery.signals import worker_ready, worker_shutting_down
+
+app = celeriac.create_app({conf})
+
+# Celery announces a shutdown before the receivers have run, and a second signal could interrupt them.
+@worker_ready.connect
+def add_last_receiver(**_):
+    worker_shutting_down.connect(lambda **_: os.write(1, b"signal handled\\n"), weak=False)
+"""
 
 
 class Shop:
@@ -113,6 +123,7 @@ def shop(tmp_path: Any) -> Iterator[Any]:
         each.project.close()
 
 
+@pytest.mark.full
 def test_task_interrupted_by_cold_shutdowns_is_not_counted_as_a_crash(shop):
     shop = shop(conf="worker_soft_shutdown_timeout=0.0")
     sent = shop.app.send_task("shop.wait", ("slow", 600))
@@ -138,7 +149,7 @@ def test_cold_shutdown_after_a_warm_one_does_not_wait_again(shop):
     dropped = shop.app.send_task("shop.wait", ("long", 600))
     eventually(lambda: shop.runs("long") == 1 and shop.is_running(dropped))
     worker.signal(signal.SIGTERM)
-    worker.wait_for_log("Warm shutdown")
+    worker.wait_for_log("signal handled")
     worker.signal(signal.SIGQUIT)
     worker.wait(within=60)
     assert shop.take_letters() == []
