@@ -98,8 +98,7 @@ timing: $(DEV) ## check the documented timeouts against the clock; needs an idle
 check: $(DEV) ## check formatting, lint, types and import layers
 	$(BIN)/ruff format --check $(FORMATTED)
 	$(BIN)/ruff check $(FORMATTED)
-	$(BIN)/mypy
-	$(BIN)/mypy --platform darwin --cache-dir .mypy_cache/darwin
+	$(BIN)/mypy --platform darwin --cache-dir .mypy_cache/darwin & $(BIN)/mypy; status=$$?; wait $$! && exit $$status
 	$(BIN)/lint-imports
 
 newest: $(DEV) ## update constraints.txt to the newest versions, and test them

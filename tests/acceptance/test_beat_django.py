@@ -169,6 +169,7 @@ def assert_table_schedules_are_listed(admin: Admin) -> None:
     assert "off" not in found
 
 
+@pytest.mark.full
 def test_saving_a_schedule_while_no_beat_runs_loses_no_slot(
     site: tuple[Admin, Running],
 ) -> None:

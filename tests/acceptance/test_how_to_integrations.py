@@ -41,11 +41,13 @@ def asked(made, code):
     return json.loads(done.stdout.splitlines()[-1])
 
 
+@pytest.mark.full
 def test_code_samples_of_the_testing_page_run(project):
     made, _ = written(project, page("testing"))
     pass_their_own_tests(made, 4)
 
 
+@pytest.mark.full
 def test_flask_code_samples_run(project):
     made, _ = written(project, page("flask"))
     pass_their_own_tests(made, 1)

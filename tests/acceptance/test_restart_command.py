@@ -60,6 +60,7 @@ def version(shop):
     return shop.celeriac("send", "shop.version", "--wait").stdout
 
 
+@pytest.mark.full
 def test_broken_code_keeps_the_old_worker_and_working_code_replaces_it(project):
     shop, up = start_up(project, replicas=1)
     before = workers(shop)

@@ -93,6 +93,7 @@ def test_unknown_step_error_suggests_the_closest_name(place):
     assert 'write "bulk"' in done.stderr
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     "number", [signal.SIGINT, pytest.param(signal.SIGTERM, marks=pytest.mark.full), signal.SIGKILL]
 )

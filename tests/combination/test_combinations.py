@@ -155,6 +155,7 @@ def test_a_seed_always_gives_the_same_history(simulate):
     assert simulate("redis", 3, 8) == simulate("redis", 8, 3)[::-1]
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("name", BUGS)
 def test_an_injected_bug_is_found(simulate, name):
     bug = BUGS[name]

@@ -68,6 +68,7 @@ def results(tmp_path_factory: pytest.TempPathFactory) -> Iterator[FaultyRedis]:
     server.kill()
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("executor", ["prefork", "processes"])
 def test_a_task_that_returned_in_time_succeeds_though_its_result_waits_past_its_limits(
     project: Callable[..., Project], results: FaultyRedis, eventually: Callable[..., Any], executor: str

@@ -149,6 +149,7 @@ def test_failure_group_is_found_checked_and_replayed(site: Site, browser: Browse
         assert {queue.name: queue.ready for queue in view.queues()}["low"] == 30
 
 
+@pytest.mark.full
 def test_dead_task_is_edited_and_replayed(site: Site, browser: Browser) -> None:
     site.add_dead_task(1)
     page = open_page(browser, f"{site.url}/tasks/task-0001")

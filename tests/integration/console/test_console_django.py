@@ -35,6 +35,7 @@ for name in ("viewer", "customer", "chief"):
 """
 
 
+@pytest.mark.full
 @pytest.mark.timeout(300)  # a site, its migrations and six logins, on a machine that may be slow
 def test_staff_uses_the_console_by_the_rights_of_the_admin(project: Callable[..., Project]) -> None:
     site = DjangoSite(project())

@@ -131,7 +131,7 @@ def test_next_worker_completes_an_interrupted_revocation(shop, app, monkeypatch)
     worker.stop()
 
 
-@pytest.mark.full(except_for=["sqlite"])
+@pytest.mark.full
 def test_task_that_goes_on_running_is_not_reported_as_stopped(shop, app, monkeypatch):
     monkeypatch.setattr(cancelling, "_STOP_TIMEOUT_S", 2.0)
     shop.write("celeriac.toml", PLAN.replace('"processes"', '"threads"'))
@@ -332,7 +332,7 @@ def test_purging_a_rabbitmq_queue_fails_its_chords(project, rabbitmq_server, mon
 
 
 @pytest.mark.parametrize("broker", ["sqlite", "redis", "rabbitmq", "postgres"])
-@pytest.mark.full(except_for=["rabbitmq"])
+@pytest.mark.full
 def test_running_tasks_are_cancelled_by_name_and_queue(request, project, monkeypatch, broker):
     url = "sqlite:///.celeriac/broker.db"
     if broker == "redis":

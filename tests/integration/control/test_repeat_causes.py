@@ -85,7 +85,7 @@ def test_killed_worker_is_reported_as_a_lost_lease(project):
 
 
 @pytest.mark.parametrize("executor", ["processes", "prefork", "threads", "asyncio"])
-@pytest.mark.full(except_for=["processes"])
+@pytest.mark.full
 def test_task_that_is_killed_after_the_grace_period_is_reported_as_a_deploy(project, executor):
     shop, worker, task_id = start_charging(
         project, executor, signal.SIGTERM if executor == "processes" else None

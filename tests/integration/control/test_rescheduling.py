@@ -64,7 +64,7 @@ def send(app, *args, **options):
     return app.send_task("shop.price", args, queue="default", **{"countdown": 3600, **options})
 
 
-@pytest.mark.full(except_for=["redis"])
+@pytest.mark.full
 def test_rescheduled_task_runs_at_its_new_time_with_its_new_arguments(shop, app):
     later, due_at = send(app, "later", countdown=10), time.time() + 10
     # The command might not start before the task is due.

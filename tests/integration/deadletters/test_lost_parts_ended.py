@@ -130,7 +130,7 @@ def test_chord_fails_when_a_part_was_purged(shop, app):
     worker.stop()
 
 
-@pytest.mark.full(except_for=["sqlite"])
+@pytest.mark.full
 def test_a_part_that_was_acked_early_and_died_with_its_worker_ends_its_chord(shop, app):
     part, die = app.signature("shop.part", args=[1]), app.signature("shop.die")
     whole = chord([part, die], app=app)(app.signature("shop.total"))

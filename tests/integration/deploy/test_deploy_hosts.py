@@ -222,6 +222,7 @@ def test_unit_logs_json_lines(shop: Project, notified: Notified) -> None:
     assert all(isinstance(json.loads(line), dict) for line in lines)
 
 
+@pytest.mark.full
 def test_supervisor_runs_the_programs(
     shop: Project, eventually: Callable[..., object], tmp_path: Path
 ) -> None:

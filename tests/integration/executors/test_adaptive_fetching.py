@@ -92,7 +92,7 @@ def test_tasks_prefetched_behind_a_slow_task_move_to_another_worker(
     app.close()
 
 
-@pytest.mark.full(except_for=["redis"])
+@pytest.mark.full
 def test_slow_tasks_respect_the_prefetch_setting(
     broker: str, project: Callable[..., Project], eventually: Callable[..., Any]
 ) -> None:
@@ -118,6 +118,7 @@ def test_slow_tasks_respect_the_prefetch_setting(
     app.close()
 
 
+@pytest.mark.full
 def test_quick_tasks_are_fetched_in_batches(
     redis_server: Any, project: Callable[..., Project], eventually: Callable[..., Any], tmp_path: Path
 ) -> None:

@@ -95,7 +95,7 @@ class Shop:
         assert "autoscale now" in str(replies)
 
 
-@pytest.mark.full(except_for=["sqlite"])
+@pytest.mark.full
 def test_slots_grow_while_messages_wait_and_not_before(
     project: Callable[..., Project], broker: str, eventually: Eventually
 ) -> None:
@@ -112,6 +112,7 @@ def test_slots_grow_while_messages_wait_and_not_before(
     assert "wait" in because[0][2]
 
 
+@pytest.mark.full
 def test_environment_overrides_the_autoscale_bounds(
     project: Callable[..., Project], eventually: Eventually
 ) -> None:
@@ -145,7 +146,7 @@ def test_prefetch_follows_the_current_number_of_slots(
     assert len(shop.noted()) < 190, "the backlog was nearly empty"
 
 
-@pytest.mark.full(except_for=["rabbitmq"])
+@pytest.mark.full
 def test_shrinking_under_load_loses_and_duplicates_no_task(
     project: Callable[..., Project], broker: str, eventually: Eventually
 ) -> None:

@@ -191,6 +191,7 @@ def test_short_tasks_overtake_an_unexpectedly_slow_one_without_being_redelivered
     assert [run[:3] for run in shop.runs(short)] == [[result.id, "0", "False"] for result in sent]
 
 
+@pytest.mark.full
 def test_task_that_holds_the_gil_for_longer_than_the_lease_runs_once(shop):
     key = shop.blocker()
     result = shop.send(key, "gil")

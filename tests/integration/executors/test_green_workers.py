@@ -88,7 +88,7 @@ def green(request: pytest.FixtureRequest) -> tuple[str, str]:
     return executor, EMBEDDED
 
 
-@pytest.mark.full(except_for=["gevent-rabbitmq"])
+@pytest.mark.full
 def test_green_worker_supports_heartbeats_metrics_dead_letters_and_shutdown(
     project: Callable[..., Project], green: tuple[str, str], eventually: Callable[..., object]
 ) -> None:
@@ -158,6 +158,7 @@ time_limit = "1s"
 """
 
 
+@pytest.mark.full
 def test_gevent_task_over_its_time_limit_becomes_a_dead_letter(
     project: Callable[..., Project], eventually: Callable[..., object]
 ) -> None:

@@ -151,7 +151,7 @@ def test_task_is_stopped_and_requeued_uncounted_when_its_permit_cannot_be_renewe
     assert "dead letter" not in shop.worker.log
 
 
-@pytest.mark.full(except_for=["prefork"])
+@pytest.mark.full
 @pytest.mark.parametrize("executor", ["processes", "prefork"])
 def test_task_that_ignores_the_stop_is_killed(project, store, executor):
     shop = Shop(project, store, executor)

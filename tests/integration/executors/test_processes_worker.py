@@ -390,7 +390,7 @@ def test_a_task_revoked_by_its_stamp_is_dropped_without_an_error(shop: Shop) -> 
     assert "unexpected error while handling" not in shop.worker.log[earlier:]
 
 
-@pytest.mark.full(except_for=["sqlite"])
+@pytest.mark.full
 def test_replaced_slots_leave_no_descriptors_open_in_the_parent(shop: Shop) -> None:
     def replace_slots() -> None:
         old = eventually(lambda: slots if len(slots := shop.slots()) == 2 else None)

@@ -125,7 +125,7 @@ def app_of(shop: Project):
     return celeriac.adopt(Celery("shop", set_as_current=False), shop.folder / "celeriac.toml")
 
 
-@pytest.mark.full(except_for=["sqlite"])
+@pytest.mark.full
 def test_open_breaker_admits_one_probe_per_cool_down(shop, service, eventually):
     up = shop.start_celeriac("up", "--only", "web")
     up.wait_for_log("ready: 3 running", within=60)
@@ -150,7 +150,7 @@ def test_open_breaker_admits_one_probe_per_cool_down(shop, service, eventually):
     assert "fine 0" in fine, "a task that only waited has spent no retry"
 
 
-@pytest.mark.full(except_for=["redis"])
+@pytest.mark.full
 def test_breaker_block_defers_the_task_and_counts_only_its_exceptions(shop, service, eventually):
     worker = shop.start_celeriac("worker", "web")
     worker.wait_for_log("ready")
@@ -169,6 +169,7 @@ def test_breaker_block_defers_the_task_and_counts_only_its_exceptions(shop, serv
     assert len(service.calls) == 3
 
 
+@pytest.mark.full
 def test_tasks_wait_while_the_breaker_store_is_unavailable(
     project, service, redis_server, tmp_path, eventually
 ):

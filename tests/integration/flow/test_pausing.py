@@ -80,7 +80,7 @@ def queue_low(shop: Project) -> dict[str, Any]:
     return next(it for it in json.loads(told.stdout)["queues"] if it["name"] == "low")
 
 
-@pytest.mark.full(except_for=["rabbitmq"])
+@pytest.mark.full
 def test_paused_queue_is_not_consumed_until_it_is_resumed(shop: Project) -> None:
     worker = shop.start_celeriac("worker", "web")
     send(shop, "low", "long")
@@ -109,6 +109,7 @@ def test_paused_queue_is_not_consumed_until_it_is_resumed(shop: Project) -> None
     assert queue_low(shop)["paused_at"] is None
 
 
+@pytest.mark.full
 def test_timed_pause_is_reported_and_expires(project: Callable[..., Project]) -> None:
     shop = project(plan=PLAN, tasks=TASKS)
     assert shop.celeriac("pause", "queue:low", "--until", "1h").returncode == 0

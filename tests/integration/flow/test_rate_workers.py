@@ -158,7 +158,7 @@ def test_two_workers_together_keep_the_rate_and_run_every_task_once(shop, eventu
     assert 0 < holds <= 3 * len(sent), f"{holds} times a task was sent back"
 
 
-@pytest.mark.full(except_for=["sqlite"])
+@pytest.mark.full
 def test_no_waiting_task_is_lost_with_a_worker_that_is_killed(shop, eventually):
     workers = [shop.start_celeriac("worker", "web") for _ in range(2)]
     for worker in workers:
@@ -174,6 +174,7 @@ def test_no_waiting_task_is_lost_with_a_worker_that_is_killed(shop, eventually):
     assert_rate_was_kept(shop, "slow", 4, sent_at)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("broker", ["redis"], indirect=True)
 def test_result_is_stored_after_a_process_dies_while_requeueing_the_task(shop):
     app = app_of(shop)
@@ -183,7 +184,7 @@ def test_result_is_stored_after_a_process_dies_while_requeueing_the_task(shop):
     assert (shop.folder / "fallen").exists()
 
 
-@pytest.mark.full(except_for=["redis"])
+@pytest.mark.full
 def test_rate_limited_task_frees_its_slot_is_explained_and_can_expire(shop, broker):
     worker = shop.start_celeriac("worker", "web")
     worker.wait_for_log("ready")
@@ -219,6 +220,7 @@ def test_retry_counts_against_the_rate_limit(shop, eventually):
     assert len(runs(shop, "hourly_too")) == 1
 
 
+@pytest.mark.full
 def test_rate_limited_tasks_wait_while_the_store_is_unavailable(project, redis_server, tmp_path):
     redis_server.flush()
     with running_redis(tmp_path) as store:

@@ -132,7 +132,7 @@ def test_each_conflict_policy_keeps_one_task_and_loses_no_newer_call(shop, tasks
     assert [it for it in runs(shop) if it.startswith("+ again")] == ["+ again-ann 1", "+ again-ann 3"]
 
 
-@pytest.mark.full(except_for=["sqlite"])
+@pytest.mark.full
 def test_a_claim_ends_with_its_task_and_survives_its_worker(shop, tasks, eventually):
     worker = shop.start_celeriac("worker", "web")
     worker.wait_for_log("ready")

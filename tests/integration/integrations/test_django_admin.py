@@ -184,6 +184,7 @@ answer.append([broken.status_code, "RECORD-" in broken.content.decode()])
     assert seen == [[50, 20], True, True, True, 40, [f"{n:08}" for n in range(110, 120)], [503, True]]
 
 
+@pytest.mark.full
 def test_runs_are_listed_found_and_shown(project):
     made = DjangoSite(project())
     made.migrate()

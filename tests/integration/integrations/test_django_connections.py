@@ -39,7 +39,7 @@ answer = group(each.s() for each in [count, read] * 5).apply_async().get(timeout
 
 
 @pytest.mark.parametrize("executor", ["solo", "threads", "prefork", "processes", "asyncio"])
-@pytest.mark.full(except_for=["asyncio"])
+@pytest.mark.full
 def test_tasks_run_after_the_database_dropped_every_connection(
     project: Any, postgres_server: Any, executor: str
 ) -> None:

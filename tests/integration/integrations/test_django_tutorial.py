@@ -143,6 +143,7 @@ def test_tutorial_provides_a_service_and_a_schedule_if_the_project_has_none(site
     ]
 
 
+@pytest.mark.full
 def test_tutorial_refuses_a_queue_with_other_workers(site_on, eventually):
     site = site_on()
     site.migrate()

@@ -112,7 +112,7 @@ def test_worker_without_rabbitmq_is_alive_and_connecting(
 
 
 @pytest.mark.parametrize("executor", ["prefork", "threads", "solo"])
-@pytest.mark.full(except_for=["prefork"])
+@pytest.mark.full
 def test_worker_without_redis_is_alive_but_not_ready_until_it_returns(
     project: Callable[..., Project], eventually: Callable[..., object], tmp_path: Path, executor: str
 ) -> None:

@@ -116,6 +116,7 @@ def test_credentials_are_redacted_without_a_logs_table(
     assert "s3cret" not in worker.log
 
 
+@pytest.mark.full
 def test_recorder_beat_and_metrics_log_as_configured_in_the_plan(project: Callable[..., Project]) -> None:
     plan = PLAN.replace(
         "[logs.files", '[schedules.often]\ntask = "shop.lose"\nevery = "1s"\n\n[logs.files', 1

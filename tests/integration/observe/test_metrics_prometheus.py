@@ -143,7 +143,7 @@ def kill_worker(project: Project, name: str) -> None:
 
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("kind", ["embedded", "redis"])
-@pytest.mark.full(except_for=["embedded"])
+@pytest.mark.full
 def test_counters_are_exact_despite_kills_and_recycling(
     project: Callable[..., Project],
     prometheus: Callable[..., PrometheusServer],
@@ -277,6 +277,7 @@ def test_killed_attempt_counts_as_started_but_not_as_completed(
     assert 'celeriac_task_submissions_total{queue="held",task="shop.hold"} 1.0' in text
 
 
+@pytest.mark.full
 def test_a_frozen_worker_is_down_in_metrics_health_and_probe(
     project: Callable[..., Project], eventually: Callable[..., object]
 ) -> None:
@@ -304,6 +305,7 @@ def test_a_frozen_worker_is_down_in_metrics_health_and_probe(
     assert "no heartbeat file" in shop.celeriac("probe", "--worker", "web-1").stdout
 
 
+@pytest.mark.full
 def test_metrics_require_the_password_and_prometheus_can_use_it(
     project: Callable[..., Project],
     prometheus: Callable[..., PrometheusServer],

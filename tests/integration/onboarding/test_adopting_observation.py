@@ -41,6 +41,7 @@ def test_separator_is_read_from_a_binding(binding, separator):
     assert infer_separator_from_binding(binding) == separator
 
 
+@pytest.mark.full
 def test_stock_worker_with_its_own_separator_and_content_type_is_found(project, redis_server, tmp_path):
     redis_server.flush()
     environ = {"XDG_STATE_HOME": str(tmp_path / "state"), "CELERIAC_CONTENT_TYPE": "application/x-shop-json"}

@@ -300,6 +300,7 @@ def test_broker_and_results_on_one_server_keep_a_variable_each(place):
     assert 'broker = "${CELERY_BROKER_URL}"\nresults = "${CELERY_RESULT_BACKEND}"' in text
 
 
+@pytest.mark.full
 def test_module_that_replaces_a_launcher_keeps_the_pools_and_the_apps_own_variable(place):
     url = "redis://127.0.0.1:1/0"
     place.environ.update(A_BROKER=url, SHOP_URL=url, Z_BROKER=url)

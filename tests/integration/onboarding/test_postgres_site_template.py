@@ -46,6 +46,7 @@ def succeed(site, *command):
     return done.stdout
 
 
+@pytest.mark.full
 def test_task_is_committed_with_its_document(site):
     succeed(site, sys.executable, "manage.py", "migrate")
     succeed(site, sys.executable, "manage.py", "shell", "-c", POST_TWICE)

@@ -151,6 +151,7 @@ def driver_name():
 """
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("executor", ["prefork", pytest.param("processes", marks=pytest.mark.full)])
 def test_pool_that_starts_during_a_slow_import_runs_tasks(project, postgres_server, executor):
     plan = PLAN.replace("imports", f'coordination = "{postgres_server.new_database()}"\nimports')

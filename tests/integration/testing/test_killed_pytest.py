@@ -72,6 +72,7 @@ def _wait_and_kill(
     eventually(lambda: not any(_lives(pid) for pid in found), within=60)
 
 
+@pytest.mark.full
 def test_the_worker_process_of_the_plugin_ends_with_its_pytest(
     project: Callable[..., Project], eventually: Callable[..., object]
 ) -> None:

@@ -274,6 +274,7 @@ def test_tasks_run_on_real_workers(shop):
     run(shop, *WITHOUT_SLOW_PLUGINS).assert_outcomes(passed=6)
 
 
+@pytest.mark.full
 def test_it_works_beside_celerys_own_plugin(shop):
     shop.makepyfile(
         test_both="""

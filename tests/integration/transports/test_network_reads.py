@@ -91,6 +91,7 @@ def test_unavailable_broker_is_a_coded_error(project):
         assert "secret" not in refused.stderr
 
 
+@pytest.mark.full
 def test_rejected_rabbitmq_login_is_reported_and_retried(rabbitmq_server, project):
     url = rabbitmq_server.url.replace(":guest@", ":secret@")
     shop = project(plan=PLAN, environ={"SHOP_BROKER": url})
@@ -105,6 +106,7 @@ def test_rejected_rabbitmq_login_is_reported_and_retried(rabbitmq_server, projec
     assert "BROKER-040" in worker.log
 
 
+@pytest.mark.full
 def test_why_finds_a_running_task_on_rabbitmq(rabbitmq_server, project):
     plan = PLAN.replace('executor = "solo"', 'executor = "prefork"\nconcurrency = 1', 1)
     shop = project(plan=plan, tasks=SLEEP, environ={"SHOP_BROKER": rabbitmq_server.new_vhost()})

@@ -156,7 +156,7 @@ def shop(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactor
         project.close()
 
 
-@pytest.mark.full(except_for=["redis"])
+@pytest.mark.full
 def test_each_schedule_slot_fires_once_when_the_leader_is_killed(shop: Shop) -> None:
     eventually(lambda: len(shop.ticks()) >= 3, within=60)
     leaders = [line.split()[0] for line in shop.up.log.splitlines() if "now leading the schedules" in line]

@@ -145,7 +145,7 @@ def database(postgres_url: str) -> Iterator[Database]:
 
 
 @pytest.mark.parametrize("executor", ["prefork", "processes", "threads", "asyncio"])
-@pytest.mark.full(except_for=["prefork"])
+@pytest.mark.full
 def test_worker_runs_behind_pgbouncer_in_transaction_mode(executor, make_shop, postgres_url, tmp_path):
     # There are fewer server connections than clients, so any state that is left in a session reaches another client.
     with running_pgbouncer(postgres_url, tmp_path, sessions=2) as url:
@@ -193,7 +193,7 @@ def test_worker_runs_behind_pgbouncer_in_transaction_mode(executor, make_shop, p
     ("executor", "concurrency", "documented"),
     [("prefork", 4, 11), ("threads", 32, 3), ("solo", 1, 3), ("asyncio", 32, 3), ("processes", 4, 15)],
 )
-@pytest.mark.full(except_for=["threads-32-3"])
+@pytest.mark.full
 def test_busy_worker_uses_few_connections_and_no_open_transaction(
     executor, concurrency, documented, make_shop, database
 ):
@@ -245,6 +245,7 @@ def test_plan_that_uses_every_store_needs_no_more_connections_than_documented(
             eventually(is_within_estimate, within=100)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     "executor",
     [
@@ -289,7 +290,7 @@ def test_refusal_gives_a_coded_error_and_the_worker_recovers(reason, code, execu
     ],
 )
 @pytest.mark.parametrize("executor", ["threads", "processes"])
-@pytest.mark.full(except_for=["processes-no privilege to create-BROKER-652"])
+@pytest.mark.full
 def test_worker_that_starts_during_a_refusal_recovers(reason, code, executor, make_shop, database):
     shop, app = make_shop(database.url, executor)
     with database.refusing(reason):

@@ -114,6 +114,7 @@ def test_expected_name_can_be_set_and_verification_can_be_disabled(server: Serve
     connect(server, "127.0.0.1", cert_reqs=ssl.CERT_NONE)
 
 
+@pytest.mark.full
 def test_publisher_writes_nothing_more_once_it_has_been_blocked(
     server: Server, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -167,7 +167,7 @@ def test_nothing_accepted_is_lost_when_workers_are_killed(
 
 @pytest.mark.timeout(400)
 @pytest.mark.parametrize("executor", ["solo", "threads", "prefork", "processes"])
-@pytest.mark.full(except_for=["threads"])
+@pytest.mark.full
 def test_worker_recovers_after_the_broker_is_killed_frozen_or_disconnected(
     executor: str,
     node: RabbitMQNode,

@@ -192,6 +192,7 @@ def test_tasks_of_a_killed_worker_are_redelivered_after_its_lease(
     time_budget(time.monotonic() - killed, 2 + 5)
 
 
+@pytest.mark.full
 def test_worker_with_an_expired_lease_cannot_ack(
     server: FaultyRedis, project: Callable[..., Project], eventually: Callable[..., Any]
 ) -> None:
@@ -224,6 +225,7 @@ def test_task_longer_than_the_lease_runs_once(
     eventually(lambda: left(server.url) == 0, within=60)
 
 
+@pytest.mark.full
 def test_task_that_kills_its_worker_becomes_a_dead_letter_after_three_runs(
     server: FaultyRedis, project: Callable[..., Project], eventually: Callable[..., Any]
 ) -> None:
@@ -276,6 +278,7 @@ def test_worker_recovers_after_the_server_is_killed_frozen_or_disconnected(
     assert busy.is_running()
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     "faults", [10, pytest.param(50, marks=[pytest.mark.soak, pytest.mark.timeout(3600)])]
 )

@@ -262,7 +262,7 @@ def shop(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shop]:
 
 
 @pytest.mark.parametrize("how", ["demoted", "without_replicas", "full", "paused", "busy", "loading"])
-@pytest.mark.full(except_for=["demoted"])
+@pytest.mark.full
 def test_all_processes_recover_after_redis_refuses_writes(how: str, shop: Shop) -> None:
     project = shop.project
     with getattr(Refusing(shop.server), how)():
@@ -292,7 +292,7 @@ def test_all_processes_recover_after_redis_refuses_writes(how: str, shop: Shop) 
 
 
 @pytest.mark.parametrize("executor", ["prefork", "processes", "solo", "threads"])
-@pytest.mark.full(except_for=["processes"])
+@pytest.mark.full
 def test_a_worker_stops_while_redis_refuses_and_its_task_is_kept(
     executor: str, tmp_path: Path, time_budget
 ) -> None:

@@ -113,6 +113,7 @@ def test_events_reach_a_listener(shop: Project, eventually: Callable[..., Any]) 
     eventually(lambda: "task succeeded" in listener.log and task in listener.log, within=60)
 
 
+@pytest.mark.full
 def test_purge_empties_the_queues(shop: Project) -> None:
     for _ in range(3):
         shop.celeriac("send", "shop.nap", "0").check_returncode()

@@ -154,6 +154,7 @@ def test_tasks_of_a_killed_worker_are_redelivered_within_seconds(
     eventually(lambda: lines(shop, "ended"), within=60)
 
 
+@pytest.mark.full
 def test_worker_with_an_expired_lease_cannot_ack(
     project: Callable[..., Project], eventually: Callable[..., Any]
 ) -> None:
@@ -213,7 +214,7 @@ def test_task_that_kills_its_worker_becomes_a_dead_letter_after_three_runs(
 
 
 @pytest.mark.parametrize("executor", ["solo", "threads", "prefork"])
-@pytest.mark.full(except_for=["prefork"])
+@pytest.mark.full
 def test_an_idle_worker_wakes_for_a_delayed_task_when_it_is_due(
     executor: str, project: Callable[..., Project], eventually: Callable[..., Any], time_budget
 ) -> None:

@@ -66,6 +66,7 @@ def test_prefetch_limit_applies_across_queues(broker: Broker) -> None:
     reader.until(lambda: held() == 2)
 
 
+@pytest.mark.full
 def test_unacked_message_stays_invisible_beyond_its_lease(broker: Broker) -> None:
     send(broker.connect(), "long")
     holder = Reader(broker.connect(lease=6), acks=False)
@@ -160,6 +161,7 @@ def test_a_delayed_task_waits_at_sqs_and_comes_when_it_is_due(broker: Broker) ->
     assert datetime.now(UTC) > due - timedelta(seconds=1)
 
 
+@pytest.mark.full
 def test_delay_beyond_the_sqs_limit_is_split(broker: Broker, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(envelope, "LONGEST_DELAY_S", 1)
     monkeypatch.setattr(envelope, "MAX_VISIBILITY_TIMEOUT_S", 2)
