@@ -44,17 +44,18 @@ def recorder_command(project: Project) -> None:
 
     set_up_logs(project.declared_plan, (os.environ.get("CELERY_LOGLEVEL") or "").upper() or None)
     plan = project.lock_broker_choice()
-    letters = plan.letters
+    letters, app = plan.letters, project.app()
+    # This imports the broker's client before the threads do. Concurrent imports of one package can deadlock.
+    driver = driver_of(app.connection_for_write())
     with (
         closing(DeadLetterStore(plan.state, plan.folder)) as records,
-        record_task_history_in_background(plan, project.app(), count_ready_tasks) as wait_for_run_recorder,
+        record_task_history_in_background(plan, app, count_ready_tasks) as wait_for_run_recorder,
     ):
 
         def notify_ready_once_recording() -> None:
             wait_for_run_recorder()
             notify_ready()
 
-        app = project.app()
         recorder = DeadLetterRecorder(
             app, records, queue=letters.queue, keep=letters.keep, on_new=make_dead_letter_callback(app)
         )
@@ -63,7 +64,6 @@ def recorder_command(project: Project) -> None:
         monitor_thread.start()
         # With workers that scale to zero, the recorder is the only process that can keep delayed tasks from expiring.
         queues: Any = app.amqp.queues
-        driver = driver_of(app.connection_for_write())
         receiver = driver.create_receiver(app, SharedPublisher(app).publish, management_url_of(plan))
         receiver.start(lambda: list(queues.values()))
         recorder.run(on_ready=notify_ready_once_recording)

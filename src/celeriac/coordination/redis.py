@@ -13,7 +13,7 @@ from contextlib import contextmanager
 from datetime import timedelta
 from typing import Any
 
-from redis.exceptions import RedisError
+from redis import exceptions
 
 from celeriac.coordination.clock import StoreClock
 from celeriac.coordination.permits import PermitStore
@@ -371,7 +371,7 @@ class RedisCoordination:
     def _translate_errors(self) -> Iterator[None]:
         try:
             yield
-        except RedisError as error:
+        except exceptions.RedisError as error:
             detail = redacted(error_message(error))
             if classify_error(error).is_transient:
                 # After a failover, the old master replies READONLY. Reconnecting makes the next call find the new

@@ -126,7 +126,7 @@ def _parse_server_addresses(url: str) -> set[tuple[str, int | None]]:
 
 
 def _no_retry_policy() -> Retry:
-    from redis.backoff import NoBackoff  # noqa: PLC0415
+    from redis import backoff  # noqa: PLC0415
     from redis.retry import Retry  # noqa: PLC0415
 
-    return Retry(NoBackoff(), 0)
+    return Retry(backoff.NoBackoff(), 0)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from redis.exceptions import NoScriptError
+from redis import exceptions
 
 from celeriac.compat.redis_connection import create_unpooled_connection
 from celeriac.stores.redis_sharing import borrow, give_back, is_idle_connection_usable, is_shared
@@ -35,7 +35,7 @@ class ScriptRunner:
             try:
                 connection.send_packed_command([encode_script_call(script, keys, arguments)])
                 reply = connection.read_response()
-            except NoScriptError:
+            except exceptions.NoScriptError:
                 connection.send_packed_command([encode_script_call(script, keys, arguments, is_new=True)])
                 reply = connection.read_response()
         except BaseException:

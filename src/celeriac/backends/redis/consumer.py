@@ -15,7 +15,7 @@ from typing import Any
 from celery import states
 from celery.exceptions import TimeoutError as ResultTimeoutError
 from celery.result import ResultSet
-from redis.exceptions import TimeoutError as RedisTimeoutError
+from redis import exceptions
 
 from celeriac.backends.buffer import BUFFER
 from celeriac.backends.redis.listener import ResultListener, listener_for, logger, repeat_in_thread
@@ -137,7 +137,7 @@ class ResultConsumer(redis_results.ResultConsumer):
                             self._read(self._keys_of(pending), ready_only=True)
                     except ResultsUnavailable as error:
                         # A long timeout outlasts the retries for a server that does not respond.
-                        is_silent = isinstance(error.__cause__, RedisTimeoutError)
+                        is_silent = isinstance(error.__cause__, exceptions.TimeoutError)
                         if not (is_silent and time.monotonic() < ends_at < math.inf):
                             raise
                     if on_interval is not None:

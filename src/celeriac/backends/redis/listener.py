@@ -14,7 +14,7 @@ from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
 from typing import Any
 
-from redis.exceptions import RedisError
+from redis import exceptions
 
 from celeriac.stores.redis_subscriber import Subscriber
 from celeriac.system.forks import ProcessLocal
@@ -128,7 +128,7 @@ class ResultListener:
             # A signal may have interrupted a change. The next leader subscribes to everything again.
             self._subscriber.close()
             self._unconfirmed.clear()
-            if not isinstance(error, RedisError | OSError):
+            if not isinstance(error, exceptions.RedisError | OSError):
                 raise
             logger.debug("The subscription to results has failed.", exc_info=True)
             if time.monotonic() < self._connects_at:

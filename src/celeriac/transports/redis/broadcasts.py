@@ -11,7 +11,7 @@ from uuid import uuid4
 
 from kombu.utils.encoding import bytes_to_str
 from kombu.utils.json import loads
-from redis.exceptions import RedisError, ResponseError
+from redis import exceptions
 
 from celeriac.compat.transports import consumer_callback_for_queue
 from celeriac.errors import BrokerError
@@ -22,7 +22,7 @@ from celeriac.transports.redis.errors import to_broker_error
 
 #: The delay before a lost subscription is retried.
 _RESUBSCRIBE_S = 1.0
-_FAILURES = (RedisError, OSError)
+_FAILURES = (exceptions.RedisError, OSError)
 #: The routing keys of Celery's events. Without PSUBSCRIBE, a pattern is replaced by those that it matches.
 _EVENT_KEYS = (
     *(f"worker.{name}" for name in ("online", "heartbeat", "offline")),
@@ -67,7 +67,7 @@ class BroadcastReceiver:
         if self._uses_patterns:
             try:
                 self._subscriber.subscribe(patterns=self._add_prefix(topics))
-            except ResponseError as error:
+            except exceptions.ResponseError as error:
                 if classify_error(error).is_transient:
                     raise
                 self._uses_patterns = False

@@ -15,7 +15,7 @@ if importlib.util.find_spec("redis") is None:
         is_permanent=True,
     )
 
-from redis.backoff import NoBackoff
+from redis import backoff
 from redis.retry import Retry
 
 from celeriac.stores.redis_errors import RedisErrorKind, classify_error, error_message
@@ -23,7 +23,7 @@ from celeriac.stores.redis_errors import RedisErrorKind, classify_error, error_m
 
 def no_retry_policy() -> Retry:
     """Return a retry policy that disables redis-py's retries."""
-    return Retry(NoBackoff(), 0)
+    return Retry(backoff.NoBackoff(), 0)
 
 
 def to_broker_error(error: Exception, at: str) -> BrokerError:
