@@ -9,14 +9,14 @@ from math import inf
 
 from celeriac.protocols import Args, BoundTask, Kwargs, TaskRequest
 
-#: A process takes a task for a plain one after this many runs, unless one has had a step or its code names one.
+#: Copying stops after this many runs, unless the task has used a step or its code names a step function.
 _TRIAL_RUNS = 100
 _STEP_FUNCTIONS = frozenset({"step", "step_key", "each", "sleep", "astep", "aeach", "asleep"})
 _runs_left: dict[str, float] = {}
 
 
 def save_arguments(task: BoundTask, request: TaskRequest) -> bytes | None:
-    """Return a copy of the arguments before the task starts, or None if it is known to have no steps."""
+    """Return a copy of the arguments before the task starts, or None if it does not appear to use steps."""
     left = _runs_left.get(task.name)
     if left is None:
         left = inf if _names_step_function(task) else _TRIAL_RUNS

@@ -1,4 +1,4 @@
-"""The one way to read the stacks of other threads."""
+"""Reads the stacks of other threads safely."""
 
 from __future__ import annotations
 
