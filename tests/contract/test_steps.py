@@ -10,6 +10,7 @@ from collections import Counter
 from collections.abc import Iterator
 from contextlib import closing, suppress
 from datetime import timedelta
+from itertools import islice
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -33,7 +34,7 @@ from celeriac.message.codec import republishable
 from celeriac.plan import Security
 from celeriac.records import LetterFilter
 from celeriac.security.encryption import new_key
-from celeriac.steps import CHECKPOINT_LISTENERS, START, api, arguments, journal, read_progress, run
+from celeriac.steps import CHECKPOINT_LISTENERS, START, api, journal, read_progress, run
 from celeriac.steps.ending import copy_journals
 from celeriac.system.pool_process import SLOT
 from celeriac.testing.inline import InlineWorker
@@ -118,6 +119,11 @@ class Shop:
         self.letters.close()
         self.flow.context.close()
         self.app.close()
+
+
+def exhaust(items: Any) -> None:
+    for _ in items:
+        pass
 
 
 @pytest.fixture
@@ -267,15 +273,7 @@ def test_a_retry_continues_at_the_item_that_failed_with_the_same_key(shop):
 
 
 @on_one_store
-@pytest.mark.parametrize("trial_runs", [0, 1], ids=["named in its code", "in its first run"])
-def test_arguments_that_are_changed_in_place_are_restored_for_each_run(
-    shop, interrupting, monkeypatch, trial_runs
-):
-    monkeypatch.setattr(arguments, "_TRIAL_RUNS", trial_runs)
-    monkeypatch.setattr(arguments, "_runs_left", {})
-    if trial_runs:
-        monkeypatch.setattr(arguments, "_STEP_FUNCTIONS", frozenset())
-
+def test_arguments_that_are_changed_in_place_are_restored_for_each_run(shop, interrupting):
     @shop.task(bind=True, policy=Policy(retry=Retry(limit=1, backoff=timedelta(0))))
     def load_table(self, rows, options):
         header, unit = rows.pop(0), options.pop("unit")
@@ -287,6 +285,104 @@ def test_arguments_that_are_changed_in_place_are_restored_for_each_run(
     result = load_table.delay(["weight", 1, 2, 3], options={"unit": "kg"})
     shop.drain()
     assert (shop.ran, result.get(timeout=60)) == ([1, 2, 2, 3], ["weight", "kg"])
+
+
+@on_one_store
+def test_arguments_are_restored_when_a_helper_is_the_first_to_use_steps(shop, interrupting):
+    def handle(rows):
+        for row in celeriac.each("rows", rows):
+            shop.note(row)
+
+    @shop.task(bind=True)
+    def load(self, rows):
+        rows.pop(0)
+        if rows:
+            handle(rows)
+        return [
+            name for name in (*vars(self.request), *(self.request.headers or ())) if name.startswith("__")
+        ]
+
+    for _ in range(101):
+        load.delay(["header"])
+    shop.drain()
+    result = load.apply_async((["header", 1, 2, 3],), compression="gzip")
+    shop.drain()
+    assert (shop.ran, result.get(timeout=60)) == ([1, 2, 3], [])
+
+
+@on_one_store
+@pytest.mark.parametrize("is_async", [False, True])
+def test_a_stop_between_items_with_equal_cursors_skips_neither(shop, interrupting, is_async):
+    rows = [(1, "a"), (2, "b"), (2, "c"), (3, "d")]
+
+    def read(after):
+        return [row for row in rows if row[0] > (after or 0)]
+
+    def load():
+        for _, name in celeriac.each("rows", read, cursor=lambda row: row[0]):
+            shop.note(name)
+
+    async def load_async():
+        async for _, name in celeriac.aeach("rows", read, cursor=lambda row: row[0]):
+            shop.note(name)
+
+    result = shop.task(load_async if is_async else load).delay()
+    shop.drain()
+    assert (shop.ran, "two items have the same cursor" in str(result.result)) == (["a", "b"], True)
+    assert shop.progress(result).steps[0].cursor == "1"
+
+
+def in_pairs(items):
+    pair = []
+    for item in items:
+        pair.append(item)
+        if len(pair) == 2:
+            yield pair
+            pair = []
+
+
+def in_two_loops(items):
+    for _ in range(2):
+        for _ in items:
+            break
+
+
+async def collect(items):
+    return [item async for item in items]
+
+
+async def pass_on(items):
+    async for item in items:
+        yield item
+
+
+READING_AHEAD = {
+    "list": lambda: list(celeriac.each("rows", range(4))),
+    "set": lambda: set(celeriac.each("rows", range(4))),
+    "unpacking": lambda: [*celeriac.each("rows", range(4))],
+    "comprehension": lambda: [row + 1 for row in celeriac.each("rows", range(4))],
+    "generator expression": lambda: max(row for row in celeriac.each("rows", range(4))),
+    "next": lambda: next(celeriac.each("rows", range(4))),
+    "slices": lambda: exhaust(islice(celeriac.each("rows", range(4)), 2)),
+    "zip": lambda: exhaust(zip(*[celeriac.each("rows", range(4))] * 2, strict=True)),
+    "generator": lambda: exhaust(in_pairs(celeriac.each("rows", range(4)))),
+    "two loops": lambda: in_two_loops(celeriac.each("rows", range(4))),
+    "async comprehension": lambda: collect(celeriac.aeach("rows", range(4))),
+    "async generator": lambda: collect(pass_on(celeriac.aeach("rows", range(4)))),
+    "anext": lambda: anext(celeriac.aeach("rows", range(4))),
+}
+
+
+@on_one_store
+def test_reading_ahead_of_a_loop_is_refused_before_an_item_is_finished(shop, interrupting):
+    @shop.task
+    def load(name):
+        return READING_AHEAD[name]()
+
+    results = {name: load.delay(name) for name in READING_AHEAD}
+    shop.drain()
+    assert [name for name, result in results.items() if "could skip items" not in str(result.result)] == []
+    assert interrupting == []
 
 
 @on_one_store
@@ -424,7 +520,7 @@ def test_a_step_or_a_loop_that_has_raised_can_be_tried_again_in_the_same_run(sho
                 )
         for _ in range(2):
             with suppress(OSError):
-                set(celeriac.each("rows", lambda _: fail_once("read"), cursor=str))
+                exhaust(celeriac.each("rows", lambda _: fail_once("read"), cursor=str))
 
     result = load.delay()
     shop.drain()
@@ -691,7 +787,7 @@ MISUSES = {
     "unserializable": ("TASK-021", lambda: celeriac.step("a", object)),
     "unserializable cursor": (
         "TASK-021",
-        lambda: set(celeriac.each("a", lambda _: [object()], cursor=lambda x: x)),
+        lambda: exhaust(celeriac.each("a", lambda _: [object()], cursor=lambda x: x)),
     ),
     "large": ("TASK-022", lambda: celeriac.step("a", lambda: "x" * 300_000)),
     "many": ("TASK-024", lambda: [celeriac.step(str(number), int) for number in range(4)]),
@@ -700,12 +796,11 @@ MISUSES = {
     "called too early": ("TASK-026", lambda: celeriac.step("a", 3)),
     "coroutine": ("TASK-026", lambda: celeriac.step("a", coroutine_function)),
     "no cursor": ("TASK-026", lambda: celeriac.each("a", lambda after: [])),
-    "nothing read": ("TASK-026", lambda: set(celeriac.each("a", lambda _: None, cursor=int))),
+    "nothing read": ("TASK-026", lambda: exhaust(celeriac.each("a", lambda _: None, cursor=int))),
     "set": ("TASK-026", lambda: celeriac.each("a", {1})),
-    "cursor of None": ("TASK-026", lambda: set(celeriac.each("a", lambda _: [None], cursor=lambda x: x))),
+    "cursor of None": ("TASK-026", lambda: exhaust(celeriac.each("a", lambda _: [None], cursor=lambda x: x))),
     "total": ("TASK-026", lambda: celeriac.each("a", [1], total=1.0)),
-    "equal cursors": ("TASK-026", lambda: set(celeriac.each("a", lambda _: [1, 1], cursor=int))),
-    "collected": ("TASK-026", lambda: sorted(celeriac.each("a", [2, 1]))),
+    "equal cursors": ("TASK-026", lambda: exhaust(celeriac.each("a", lambda _: [1, 1], cursor=int))),
     "duration": ("TASK-026", lambda: celeriac.sleep("a", "soon")),
 }
 

@@ -19,6 +19,12 @@ from kombu.utils.objects import cached_property
 #: The classes of chains and chords, for type checks. Calling the public names can return other types.
 CHAIN, CHORD = _chain, _chord
 
+#: The request field that takes a message's `EncodedBody` to the task's slot. Celery treats every field as a custom
+#: header and sends it with retries, unless `Context` has an attribute of that name. It never reads this one.
+BODY_FIELD = "__doc__"
+#: A body, its content type and its content encoding.
+EncodedBody = tuple[Any, str | None, str | None]
+
 #: Every setting that Celery reads, including those that are missing from its own list.
 KNOWN_SETTINGS: frozenset[str] = frozenset(SETTING_KEYS) | {
     "CELERY_DB_REUSE_MAX",

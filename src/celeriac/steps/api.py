@@ -9,6 +9,7 @@ from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, I
 from contextlib import contextmanager
 from copy import copy
 from datetime import timedelta
+from functools import partial
 from itertools import islice
 from typing import Any, ParamSpec, TypeVar, overload
 from uuid import uuid4
@@ -18,6 +19,7 @@ from msgspec.structs import replace
 from celeriac.errors import StepError
 from celeriac.publish.fallback import CURRENT_OUTBOX_BLOCK
 from celeriac.steps.journal import Entry, Kind
+from celeriac.steps.looping import AsyncForStatementItems, ForStatementItems
 from celeriac.steps.run import CURRENT_RUN, ResumableRun, steps_of
 from celeriac.units import parse_duration
 
@@ -138,8 +140,8 @@ def each(
 ) -> Iterator[Any]:
     """Iterate over items. A later run of the task continues after the last item that the loop has finished.
 
-    An item is finished when the loop asks for the next one. The position is stored once a second and when the task
-    stops or fails, so a killed task repeats up to a second of items.
+    Use it directly in a `for` statement whose body finishes each item. The position is stored once a second and when
+    the task stops or fails, so a killed task repeats up to a second of items.
 
     Args:
         name: Identifies the loop within the task.
@@ -149,28 +151,24 @@ def each(
         total: The number of items, for the progress display. It defaults to the length of a list.
 
     Raises:
-        StepError: If the name is repeated, a cursor cannot be stored, or a database transaction is open.
+        StepError: If the name is repeated, a cursor is repeated or cannot be stored, a database transaction is open,
+            or anything but a `for` statement iterates over it.
     """
     _require_items(name, items, cursor, total, Iterable)
     iterator = _iterate(name, items, cursor, total)
-    return iterator if _current_steps(name) is None else _OneAtATime(name, iterator)
+    return (
+        iterator
+        if _current_steps(name) is None
+        else ForStatementItems(iterator, partial(_read_ahead_error, name))
+    )
 
 
-class _OneAtATime(Iterator[Any]):
-    """Refuses `list`, `tuple` and `sorted`, which would finish every item before the task has handled one."""
-
-    def __init__(self, name: str, iterator: Iterator[Any]) -> None:
-        self._name, self._iterator = name, iterator
-
-    def __next__(self) -> Any:
-        return next(self._iterator)
-
-    def __length_hint__(self) -> int:
-        raise _argument_error(
-            self._name,
-            "its items are being collected, so a later run would skip them",
-            "use it directly in a for loop",
-        )
+def _read_ahead_error(name: str, reason: str) -> StepError:
+    return _argument_error(
+        name,
+        f"{reason}, so a later run could skip items that were read but not handled",
+        'use it directly in a for statement, and wrap the items instead: each("name", batched(items, 100))',
+    )
 
 
 def _iterate(
@@ -188,11 +186,14 @@ def _iterate(
     with _allowing_another_attempt(steps, name):
         rest = _items_after(name, items, steps.decode(entry)) if cursor else islice(items, entry.done, None)
         for item in rest:
-            loop.start_item(item)
+            loop.read_cursor(item)
+            loop.advance()
+            loop.start_item()
             yield item
-            if loop.finish_item():
-                loop.store()
-            loop.reach_checkpoint()
+            loop.end_item()
+            if cursor is None:
+                loop.advance()
+        loop.advance()
     loop.finish()
 
 
@@ -221,7 +222,10 @@ def aeach(
 ) -> AsyncIterator[Any]:
     """The `async for` form of `each`. The items may also come from an async iterable or a coroutine function."""
     _require_items(name, items, cursor, total, Iterable | AsyncIterable)
-    return _aiterate(name, items, cursor, total)
+    iterator = _aiterate(name, items, cursor, total)
+    if _current_steps(name) is None:
+        return iterator
+    return AsyncForStatementItems(iterator, partial(_read_ahead_error, name))
 
 
 async def _aiterate(
@@ -239,11 +243,14 @@ async def _aiterate(
     with _allowing_another_attempt(steps, name):
         rest = _items_after(name, items, steps.decode(entry)) if cursor else items
         async for item in _read(rest, 0 if cursor else entry.done):
-            loop.start_item(item)
+            loop.read_cursor(item)
+            await loop.aadvance()
+            loop.start_item()
             yield item
-            if loop.finish_item():
-                await asyncio.to_thread(loop.store)
-            loop.reach_checkpoint()
+            loop.end_item()
+            if cursor is None:
+                await loop.aadvance()
+        await loop.aadvance()
     await asyncio.to_thread(loop.finish)
 
 
@@ -262,7 +269,11 @@ async def _read(items: Any, skip: int) -> AsyncIterator[Any]:
 
 
 class _Loop:
-    """The position of a running `each`."""
+    """The position of a running `each`.
+
+    With cursors, it advances past an item only once the next item has been read. If that has the same cursor, a later
+    run that started after this cursor would skip it.
+    """
 
     def __init__(
         self,
@@ -276,14 +287,17 @@ class _Loop:
         # `len` would make a lazy collection, such as a Django queryset, load all of its items.
         if total is None and isinstance(items, list | tuple | range):
             total = len(items)
-        self._earlier = self._entry = self._next = replace(entry, total=total)
+        self._entry = replace(entry, total=total)
+        #: The latest item's cursor, and its stored and shown forms.
         self._position: object = None
+        self._value, self._shown = entry.value, entry.shown
+        #: The entry after the item whose body has ended, until the loop advances to it.
+        self._handled: Entry | None = None
         self._stored_at = time.monotonic()
         self._counted_from = self._stored_at - entry.duration_s
 
-    def start_item(self, item: object) -> None:
+    def read_cursor(self, item: object) -> None:
         """Compute an item's cursor now, because the loop's body may change the item."""
-        self._steps.current_items[self._entry.name] = self._entry.done
         if self._cursor is None:
             return
         name, position = self._entry.name, self._cursor(item)
@@ -292,36 +306,59 @@ class _Loop:
                 name, "an item's cursor is None, which stands for the start", "use the item's key"
             )
         if position == self._position:
-            # The next run must not start after this cursor, which would skip the item.
-            self._steps.note(self._earlier)
             fix = "use a unique cursor, such as (updated_at, id), and read only the items after it"
             raise _argument_error(name, "two items have the same cursor", fix)
-        self._earlier, self._position = self._entry, copy(position)
-        self._next = replace(
-            self._entry, value=self._steps.encode(position, name), shown=self._steps.describe(position)
+        self._position = copy(position)
+        self._value, self._shown = self._steps.encode(position, name), self._steps.describe(position)
+
+    def start_item(self) -> None:
+        self._steps.current_items[self._entry.name] = self._entry.done
+
+    def end_item(self) -> None:
+        entry, duration_s = self._entry, time.monotonic() - self._counted_from
+        _refuse_open_transaction(self._steps, entry.name)
+        self._steps.current_items.pop(entry.name, None)
+        self._handled = replace(
+            entry, value=self._value, shown=self._shown, done=entry.done + 1, duration_s=duration_s
         )
 
-    def finish_item(self) -> bool:
-        """Advance past the current item, and return whether the position is due to be stored."""
-        _refuse_open_transaction(self._steps, self._entry.name)
-        now = time.monotonic()
-        self._steps.current_items.pop(self._entry.name, None)
-        self._entry = replace(self._next, done=self._entry.done + 1, duration_s=now - self._counted_from)
-        self._steps.note(self._entry)
-        return now - self._stored_at >= _CURSOR_EVERY_S
+    def advance(self) -> None:
+        """Count the item whose body has ended as finished, if there is one. That is a checkpoint."""
+        if self._note_handled_item():
+            if self._is_due:
+                self._store()
+            self._reach_checkpoint()
 
-    def store(self) -> None:
+    async def aadvance(self) -> None:
+        """The `async` form of `advance`."""
+        if self._note_handled_item():
+            if self._is_due:
+                await asyncio.to_thread(self._store)
+            self._reach_checkpoint()
+
+    def _note_handled_item(self) -> bool:
+        if self._handled is None:
+            return False
+        self._entry, self._handled = self._handled, None
+        self._steps.note(self._entry)
+        return True
+
+    @property
+    def _is_due(self) -> bool:
+        return time.monotonic() - self._stored_at >= _CURSOR_EVERY_S
+
+    def _store(self) -> None:
         self._steps.store(self._entry)
         self._stored_at = time.monotonic()
 
-    def reach_checkpoint(self) -> None:
+    def _reach_checkpoint(self) -> None:
         self._steps.reach_checkpoint(self._entry.name, self._entry.done)
 
     def finish(self) -> None:
         duration_s = time.monotonic() - self._counted_from
         self._entry = replace(self._entry, value=None, duration_s=duration_s, finished_at=self._steps.now())
-        self.store()
-        self.reach_checkpoint()
+        self._store()
+        self._reach_checkpoint()
 
 
 def sleep(name: str, duration: str | timedelta | float) -> None:

@@ -7,14 +7,17 @@ import time
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from contextvars import ContextVar
+from copy import deepcopy
 from datetime import timedelta
 from types import TracebackType
 from typing import Any, NamedTuple, Protocol
 from uuid import UUID, uuid4, uuid5
 
 from celery.exceptions import Ignore, Reject, TaskPredicate
+from kombu.serialization import loads, prepare_accept_content
 from msgspec.structs import replace
 
+from celeriac.compat.celery import EncodedBody
 from celeriac.errors import CoordinationError, CoordinationUnavailable, NotNow, StepError
 from celeriac.events import emit
 from celeriac.flow import FlowControl
@@ -22,8 +25,7 @@ from celeriac.flow.exceptions import OUTAGE_WAIT, Blocked, Cancelled, Superseded
 from celeriac.flow.identity import digest_of_arguments
 from celeriac.message import TaskMessage, wire
 from celeriac.plan import Policy
-from celeriac.protocols import BoundTask, TaskRequest
-from celeriac.steps.arguments import delivered_arguments
+from celeriac.protocols import Args, BoundTask, Kwargs, TaskRequest
 from celeriac.steps.claiming import Delivery, claim
 from celeriac.steps.ending import retry_in_background
 from celeriac.steps.journal import KEPT_AFTER_RETURN, Entry, Head, JournalStore, Kind, Slot
@@ -59,7 +61,7 @@ class TaskRun(Protocol):
     """The parts of `tasks.running.Run` that steps use."""
 
     steps: ResumableRun | None
-    saved_arguments: bytes | None
+    body: EncodedBody | None
 
     @property
     def task(self) -> BoundTask: ...
@@ -89,6 +91,16 @@ def steps_of(run: TaskRun) -> ResumableRun | None:
     return run.steps
 
 
+def _delivered_arguments(run: TaskRun) -> tuple[Args, Kwargs]:
+    """Decode a run's arguments again, because the task may have changed them in place."""
+    if run.body is None:  # Celery's tracer was called without a message.
+        return deepcopy((run.request.args, run.request.kwargs))
+    payload = loads(*run.body, prepare_accept_content(run.task.app.conf.accept_content))
+    if isinstance(payload, dict):  # Protocol 1.
+        return payload.get("args", ()), payload.get("kwargs", {})
+    return payload[0], payload[1]
+
+
 class ResumableRun:
     """The checkpoints of a running task. Leaving it as a context stores how the run has ended.
 
@@ -100,7 +112,7 @@ class ResumableRun:
         self._store = JournalStore(flow.context)
         self._codec = ValueCodec(run.task)
         request, info = run.request, run.request.delivery_info or {}
-        self._arguments = delivered_arguments(run.task.name, request, run.saved_arguments)
+        self._arguments = _delivered_arguments(run)
         headers = {
             **(request.headers or {}),
             "task": run.task.name,

@@ -22,6 +22,7 @@ from celery import states
 from celery.exceptions import Reject, TaskPredicate
 
 from celeriac.compat.billiard import has_received_termination_signal
+from celeriac.compat.celery import BODY_FIELD, EncodedBody
 from celeriac.errors import AppError, NotNow, Unmet
 from celeriac.events import emit
 from celeriac.flow import FlowControl
@@ -33,7 +34,6 @@ from celeriac.message.task import epoch_seconds
 from celeriac.plan import Policy
 from celeriac.protocols import Args, BoundTask, Kwargs, TaskRequest
 from celeriac.runtime import Runtime, find_runtime
-from celeriac.steps.arguments import save_arguments
 from celeriac.steps.run import CURRENT_RUN, ResumableRun, TaskRun, steps_of
 from celeriac.system.pool_process import SLOT
 from celeriac.system.running_tasks import RUNNING
@@ -61,7 +61,7 @@ class Run(msgspec.Struct):
         args, kwargs: The arguments of the call.
         batch: The arguments of the function, if they differ because the task has a batch.
         steps: Its checkpoints, once it uses any.
-        saved_arguments: A copy of the request's arguments, in case it does.
+        body: The body of its message, from which a task with checkpoints decodes its arguments again.
     """
 
     task: BoundTask
@@ -74,7 +74,7 @@ class Run(msgspec.Struct):
     batch: tuple[Args, Kwargs] | None = None
     held: ExitStack | None = None
     steps: ResumableRun | None = None
-    saved_arguments: bytes | None = None
+    body: EncodedBody | None = None
     offered: Token[TaskRun | None] | None = None
 
     @property
@@ -171,8 +171,7 @@ def _offer_steps(run: Run) -> None:
     if request.called_directly or (outer is not None and outer.request is request):
         return
     run.offered = CURRENT_RUN.set(run)
-    if run.flow is not None and not request.is_eager:
-        run.saved_arguments = save_arguments(run.task, request)
+    run.body = vars(request).pop(BODY_FIELD, None)
     if request.headers and wire.is_resumed(request.headers) and (steps := steps_of(run)) is not None:
         steps.open_or_defer()
 

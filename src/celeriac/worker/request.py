@@ -16,6 +16,7 @@ from kombu.utils.imports import symbol_by_name
 from msgspec.structs import replace
 
 from celeriac.compat import worker as compat
+from celeriac.compat.celery import BODY_FIELD
 from celeriac.events import emit
 from celeriac.flow import get_flow_control
 from celeriac.message import TaskMessage
@@ -79,6 +80,8 @@ class Request(compat.Request):
             # A retry must return to this queue only, and not to every queue that is bound to the exchange.
             self.delivery_info["queue"] = message.delivery_info["queue"]
         self._crash_counter = crash_counter_of(message)
+        # Pickle writes an object once, so this does not send the body through a pool's pipe a second time.
+        self.request_dict[BODY_FIELD] = message.body, message.content_type, message.content_encoding
 
     @property
     def eta(self) -> datetime | None:
