@@ -160,6 +160,10 @@ VOCABULARY: dict[str, tuple[int, str]] = {
     "letter.written": (logging.ERROR, "task {task}[{task_id}] is now dead letter {letter}: {reason}"),
     "letter.recorded": (logging.INFO, "dead letters recorded: {count}"),
     "letter.replayed": (logging.INFO, "dead letter {letter} replayed to queue {queue}"),
+    "recorder.behind": (
+        logging.WARNING,
+        "{count} dead letters are still in their queue after {timeout_s:g}s, and are missing from this command",
+    ),
     "recorder.waiting": (logging.WARNING, "the recorder cannot work, retrying in {pause_s:.1f}s: {error}"),
     "runs.dropped": (logging.WARNING, "the recorder dropped {count} task events: {reason}"),
     "app.no_plan": (

@@ -18,7 +18,7 @@ from msgspec.structs import replace
 from sqlalchemy import MetaData, create_engine
 
 import celeriac
-from celeriac.app.pending import PendingTasks
+from celeriac.app.pending import PendingTasks, transfer
 from celeriac.app.pending.revoking import make_revoke_callback, to_kombu_message
 from celeriac.app.pending.siblings import copy_plan_with_single_broker, create_app_for_other_broker
 from celeriac.errors import ResultsUnavailable
@@ -26,6 +26,7 @@ from celeriac.pending import PendingState, PendingStore, TaskFilter, Unsupported
 from celeriac.plan import Plan, read_plan
 from celeriac.publish.amqp import open_spool
 from celeriac.publish.fallback import CURRENT_OUTBOX_BLOCK
+from servers.slow_delivery import delay_deliveries
 from servers.sqs_server import REGION
 from servers.waiting import eventually
 
@@ -274,6 +275,33 @@ def test_export_hands_every_task_over_once(subject: Subject, target: Celery) -> 
         assert set(pending.remove(EVERYTHING).ids) == sent
     # The messages were readable, because a result is only stored for a message that could be decoded.
     assert {target.AsyncResult(task_id).state for task_id in sent} == {"REVOKED"}
+
+
+@pytest.mark.parametrize(
+    "subject", ["redis", "rabbitmq", pytest.param("sqs", marks=pytest.mark.full)], indirect=True
+)
+def test_export_waits_for_a_broker_that_is_slow_to_deliver(
+    subject: Subject, target: Celery, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    subject.send()
+    eventually(lambda: subject.counts() == {"default": 1})
+    monkeypatch.setattr(transfer, "_IDLE_S", 0.0)
+    delay_deliveries(monkeypatch, 3)
+    assert sum(map(Counter, subject.store.export(target)), Counter()) == {"default": 1}
+
+
+@pytest.mark.parametrize("subject", ["sqlite"], indirect=True)
+def test_export_reports_the_tasks_that_a_broker_does_not_deliver(
+    subject: Subject, target: Celery, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    subject.send()
+    monkeypatch.setattr(transfer, "_IDLE_S", 0.0)
+    monkeypatch.setattr(transfer, "_STALLED_S", 0.0)
+    delay_deliveries(monkeypatch, 1)
+    with PendingTasks.of(subject.app) as pending:
+        [gap] = pending.export(target).gaps
+    assert "reports 1 waiting message," in gap.message
+    assert subject.counts() == {"default": 1}
 
 
 def test_export_to_an_app_that_shares_the_store_keeps_the_tasks(subject: Subject) -> None:

@@ -122,7 +122,7 @@ class DeadLetterRecorder:
     def record_queued_letters(self, timeout_s: float = 5.0) -> int:
         """Record the letters that are currently queued, for up to `timeout_s`, and return their number.
 
-        Letters that another recorder is holding are left to it.
+        Letters that another recorder is holding are left to it. A warning is logged if the time runs out.
 
         Raises:
             RecordsError: If the database is unavailable. The transport's connection errors also propagate.
@@ -140,16 +140,26 @@ class DeadLetterRecorder:
                 waiting = max(waiting, self._count_queued_letters(channel))
                 while recorded < waiting and time.monotonic() < deadline:
                     self._fill_batch(connection, batch, _IDLE_S)
-                    if not batch:
+                    # A slow broker delivers nothing for a while, although no other recorder has taken the letters.
+                    if not batch and not self._count_queued_letters(channel):
                         break
-                    self._insert_letters_and_call_on_new(
-                        [letter_from_message(message, self._clock) for message in batch]
-                    )
-                    recorded += self._ack_and_clear_batch(batch)
+                    recorded += self._record_batch(batch)
+            # RabbitMQ does not count letters that are on their way. They arrive before it confirms the cancellation.
+            recorded += self._record_batch(batch)
+            is_cut_short = recorded < waiting and time.monotonic() >= deadline
+            if is_cut_short and (left := self._count_queued_letters(channel)):
+                events.emit("deadletters", "recorder.behind", count=left, timeout_s=timeout_s)
             return recorded
         finally:
             _disconnect(connection)
             self._publisher.close()
+
+    def _record_batch(self, batch: list[Message]) -> int:
+        if batch:
+            self._insert_letters_and_call_on_new(
+                [letter_from_message(message, self._clock) for message in batch]
+            )
+        return self._ack_and_clear_batch(batch)
 
     def _count_queued_letters(self, channel: Any) -> int:
         counts: list[int] = []

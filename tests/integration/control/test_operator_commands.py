@@ -97,8 +97,7 @@ def test_move_keeps_a_task_in_its_queue_when_the_routing_key_differs(make_app, r
     queues = [Queue("default", Exchange("events", "topic"), routing_key="order.#")]
     plan, app = make_app(f'broker = "{source}"', task_queues=queues)
     app.send_task("shop.add", routing_key="order.paid")
-    # A move ends after a second without a delivery, which a busy broker can exceed.
-    assert eventually(lambda: move_between_brokers(plan, source, SECOND).queues) == {"default": 1}
+    assert move_between_brokers(plan, source, SECOND).queues == {"default": 1}
     assert [
         (queue.name, queue.ready)
         for queue in broker.queue_reports_without_dead_letter_counts(

@@ -12,6 +12,7 @@ from celeriac.deadletters import DeadLetterRecorder
 from celeriac.errors import RecordsError
 from celeriac.records import DeadLetterStore, LetterFilter
 from celeriac.stores import sqlite
+from servers.slow_delivery import delay_deliveries
 
 #: Reads a letter and dies with it in hand.
 HOLDS_AND_DIES = """
@@ -59,6 +60,14 @@ def test_catch_up_records_each_queued_letter_once(bench):
     assert bench.recorder.record_queued_letters() == 3
     assert {letter.id for letter in bench.all()} == set(ids)
     assert bench.recorder.record_queued_letters() == 0
+
+
+def test_catch_up_waits_for_a_slow_broker_and_warns_if_it_gives_up(bench, monkeypatch, caplog):
+    dead(bench, 3)
+    assert bench.recorder.record_queued_letters(0) == 0
+    assert "3 dead letters are still in their queue" in caplog.text
+    delay_deliveries(monkeypatch, 3)
+    assert bench.recorder.record_queued_letters(60) == 3
 
 
 def test_dead_letter_recorded_but_not_acked_is_not_duplicated(bench, monkeypatch):

@@ -219,8 +219,17 @@ class BrokerPendingStore:
             for queue in queues
             if queue.name != DELAYED and (queue.ready or queue.delayed or queue.unacked)
         ]
+
+        def count_movable() -> int:
+            # The other brokers give up a delayed message only when it is due.
+            moves_delayed = self._capabilities.withdraws
+            return sum(
+                state.ready + ((state.delayed or 0) if moves_delayed else 0)
+                for state in self.admin.queues(names)
+            )
+
         if names:
-            yield from move_messages_between_brokers(self._load_app(), target, names)
+            yield from move_messages_between_brokers(self._load_app(), target, names, count_movable)
 
     def purge_queue(self, queue: str, *, spares_new_tasks: bool = False) -> int:
         """Delete a queue's remaining messages without recording anything, and return their number.

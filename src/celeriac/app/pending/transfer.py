@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import time
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing, suppress
 from functools import partial
 from hashlib import sha1
@@ -27,22 +27,27 @@ from celeriac.publish.shared import SharedPublisher
 from celeriac.transports.driver import EditableChannel
 from celeriac.transports.generic import summarize_error
 from celeriac.transports.payload import remove_delivery_history_headers
+from celeriac.units import format_count
 
 if TYPE_CHECKING:
     from celery import Celery
 
 _BATCH_SIZE = 500
-#: The queues count as empty when no message has arrived for this long.
+#: The broker is asked whether the queues are empty when no message has arrived for this long.
 _IDLE_S = 1.0
+#: How long the broker may count messages without delivering any. The counts of SQS can lag by a minute.
+_STALLED_S = 90.0
 
 
 def move_messages_between_brokers(
-    source: Celery, target: Celery, queues: Sequence[str]
+    source: Celery, target: Celery, queues: Sequence[str], count: Callable[[], int]
 ) -> Iterator[Mapping[str, int]]:
     """Move the unreserved messages of some queues, and yield the size of each batch by queue.
 
+    This ends when `count`, the source's own count of those messages, is zero.
+
     Raises:
-        BrokerError: If either broker is unavailable, or a queue of the target is full.
+        BrokerError: If either broker is unavailable, the source stops delivering, or a queue of the target is full.
     """
     connection: Any = source.connection_for_read()
     connection.transport_options = {**connection.transport_options, "takes_early": True}
@@ -58,7 +63,7 @@ def move_messages_between_brokers(
                 _declare_queues(target, [name for name in queues if not publisher.has_queue(name)])
             connection.ensure_connection(max_retries=0)
             with connection:
-                for batch in _consume_messages_in_batches(connection, queues):
+                for batch in _consume_messages_in_batches(connection, queues, count):
                     deduplicates = publisher.capabilities.stores_once
                     publisher.publish_all(
                         [
@@ -87,7 +92,7 @@ def _declare_queues(app: Any, queues: Sequence[str]) -> None:
 
 
 def _consume_messages_in_batches(
-    connection: Any, queues: Sequence[str]
+    connection: Any, queues: Sequence[str], count: Callable[[], int]
 ) -> Iterator[list[FetchedKombuMessage]]:
     channel = connection.default_channel
     channel.basic_qos(0, _BATCH_SIZE, False)
@@ -96,25 +101,53 @@ def _consume_messages_in_batches(
     def add_message_to_batch(queue: str, message: Any) -> None:
         batch.append(FetchedKombuMessage.of(message, queue))
 
-    with ExitStack() as consumers:
-        # A message names only its routing key, so each queue needs its own consumer.
+    delivered_at = time.monotonic()
+    while True:
+        with ExitStack() as consumers:
+            # A message names only its routing key, so each queue needs its own consumer.
+            for name in queues:
+                queue, on_message = Queue(name, no_declare=True), partial(add_message_to_batch, name)
+                consumers.enter_context(Consumer(channel, [queue], on_message=on_message, auto_declare=False))
+            idle_since = time.monotonic()
+            while True:
+                _receive_batch(connection, queues, batch)
+                if batch:
+                    yield batch.copy()
+                    batch.clear()
+                    idle_since = delivered_at = time.monotonic()
+                elif time.monotonic() - idle_since >= _IDLE_S:
+                    if not _has_more(count, delivered_at):
+                        break
+                    idle_since = time.monotonic()
+        # RabbitMQ does not count the messages that are on their way. They arrive before it confirms the cancellation.
+        if batch:
+            yield batch.copy()
+            batch.clear()
+            delivered_at = time.monotonic()
+        elif not _has_more(count, delivered_at):
+            return
+
+
+def _receive_batch(connection: Any, queues: Sequence[str], batch: list[FetchedKombuMessage]) -> None:
+    """Let the consumers fill `batch`, until it is full or no message arrives."""
+    if isinstance(channel := connection.default_channel, EditableChannel):
         for name in queues:
-            queue = Queue(name, no_declare=True)
-            consumers.enter_context(
-                Consumer(channel, [queue], on_message=partial(add_message_to_batch, name), auto_declare=False)
-            )
-        idle_since = time.monotonic()
-        while time.monotonic() - idle_since < _IDLE_S:
-            if isinstance(channel, EditableChannel):
-                for name in queues:
-                    channel.make_delayed_messages_ready(name, _BATCH_SIZE)
-            with suppress(TimeoutError):
-                while len(batch) < _BATCH_SIZE:
-                    connection.drain_events(timeout=0.1)
-            if batch:
-                yield batch.copy()
-                batch.clear()
-                idle_since = time.monotonic()
+            channel.make_delayed_messages_ready(name, _BATCH_SIZE)
+    with suppress(TimeoutError):
+        while len(batch) < _BATCH_SIZE:
+            connection.drain_events(timeout=0.1)
+
+
+def _has_more(count: Callable[[], int], delivered_at: float) -> bool:
+    """Return whether the source has messages left, and raise if it has stopped delivering them."""
+    left = count()
+    if left and time.monotonic() - delivered_at >= _STALLED_S:
+        raise BrokerUnavailable(
+            "BROKER-662",
+            f"it reports {format_count(left, 'waiting message')}, but has delivered none for {_STALLED_S:.0f} seconds",
+            fix="check the broker's health, stop the workers that still use it, then repeat the command",
+        )
+    return left > 0
 
 
 def _copy_message_for_target_broker(fetched: FetchedKombuMessage, *, deduplicates: bool) -> TaskMessage:
