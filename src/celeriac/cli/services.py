@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import threading
 from contextlib import closing
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -36,7 +37,7 @@ def recorder_command(project: Project) -> None:
     from celeriac.history.background import record_task_history_in_background
     from celeriac.observe.logs import set_up_logs
     from celeriac.publish.shared import SharedPublisher
-    from celeriac.records import DeadLetterStore
+    from celeriac.records import AuditLog, DeadLetterStore
     from celeriac.runtime import make_dead_letter_callback
     from celeriac.supervise.parent_link import notify_ready
     from celeriac.transports.registry import driver_of
@@ -49,6 +50,7 @@ def recorder_command(project: Project) -> None:
     driver = driver_of(app.connection_for_write())
     with (
         closing(DeadLetterStore(plan.state, plan.folder)) as records,
+        closing(AuditLog(plan.state, plan.folder)) as audit,
         record_task_history_in_background(plan, app, count_ready_tasks) as wait_for_run_recorder,
     ):
 
@@ -57,7 +59,12 @@ def recorder_command(project: Project) -> None:
             notify_ready()
 
         recorder = DeadLetterRecorder(
-            app, records, queue=letters.queue, keep=letters.keep, on_new=make_dead_letter_callback(app)
+            app,
+            records,
+            queue=letters.queue,
+            keep=letters.keep,
+            on_new=make_dead_letter_callback(app),
+            prune_audit=None if plan.keep_audit is None else partial(audit.prune, plan.keep_audit),
         )
         chord_monitor = LostChordMonitor(app, plan)
         monitor_thread = threading.Thread(target=chord_monitor.run, name="lost parts", daemon=True)

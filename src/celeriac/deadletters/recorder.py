@@ -55,6 +55,7 @@ class DeadLetterRecorder:
         keep: timedelta | None = None,
         clock: Clock = SYSTEM,
         on_new: Callable[[Letter], None] | None = None,
+        prune_audit: Callable[[], int] | None = None,
     ) -> None:
         """Create a recorder, without connecting.
 
@@ -65,11 +66,14 @@ class DeadLetterRecorder:
             keep: How long replayed and discarded letters are retained. None means forever.
             clock: The source of time.
             on_new: Called at most once for each new letter, after its commit. It must not raise an exception.
+            prune_audit: Deletes one batch of expired audit entries, and returns its size.
         """
         self._app = app
         self._records = records
         self._queue = dead_letter_queue(app, queue)
-        self._keep = keep
+        self._pruners = [] if prune_audit is None else [prune_audit]
+        if keep is not None:
+            self._pruners.append(lambda: records.prune(keep))
         self._clock = clock
         self._on_new = on_new
         self._stopping = threading.Event()
@@ -174,7 +178,7 @@ class DeadLetterRecorder:
         with self._create_consumer(connection.channel(), batch):
             on_ready()
             while not self._stopping.is_set():
-                self._delete_expired_letters()
+                self._delete_expired_records()
                 self._fill_batch(connection, batch, _IDLE_S)
                 self._commit_and_ack_batch(batch)
 
@@ -251,12 +255,12 @@ class DeadLetterRecorder:
         except Exception:
             return self._records.insert_letters([_reduce_to_storable_fields(letter)])
 
-    def _delete_expired_letters(self) -> None:
-        """Delete one batch of letters whose retention period has ended."""
-        if self._keep is None or self._clock.steady() < self._prune_at:
+    def _delete_expired_records(self) -> None:
+        """Delete one batch of the letters and of the audit entries whose retention period has ended."""
+        if self._clock.steady() < self._prune_at:
             return
         try:
-            if self._records.prune(self._keep):
+            if sum(prune() for prune in self._pruners):
                 return
         except RecordsUnavailable as error:
             events.emit("deadletters", "recorder.waiting", pause_s=_PRUNE_EVERY_S, error=error)

@@ -21,6 +21,7 @@ CELERIAC_TABLE_KEYS = (
     "broker_api",
     "results",
     "state",
+    "keep_audit",
     "coordination",
     "needs",
     "needs_within",

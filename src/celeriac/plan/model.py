@@ -20,7 +20,7 @@ from celeriac.plan.brokers import (
     default_results_url,
 )
 from celeriac.plan.postgres import is_same_schema, store_url_in_broker_database
-from celeriac.plan.tables import AcceptsListMarker, RangeConstraint, SecretMarker
+from celeriac.plan.tables import AcceptsListMarker, Duration, NoneKeyword, RangeConstraint, SecretMarker
 from celeriac.plan.tables.deploying import Deploy
 from celeriac.plan.tables.observing import Alerts, Console, Flower, Logs, Metrics, Sentry, Tracing
 from celeriac.plan.tables.queues import Pool, Queue
@@ -64,6 +64,7 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
         and otherwise in `.celeriac/results.db`.
     state: The URL of the SQL database for dead letters and task history. Defaults to the database of a PostgreSQL
         broker, to a file next to a SQLite broker, and otherwise to `.celeriac/records.db`.
+    keep_audit: How long to retain an entry of the audit log. The recorder deletes older ones.
     coordination: The Redis, SQLite or PostgreSQL URL of the coordination store, which holds limits, unique keys and
         the scheduler's lease. Defaults to the broker if that is Redis or PostgreSQL and `state` is a file, and
         otherwise to `state`.
@@ -110,6 +111,7 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     broker_api: Annotated[str, SecretMarker()] = ""
     results: str = ""
     state: str = ""
+    keep_audit: Annotated[Duration | None, NoneKeyword("forever")] = None
     coordination: str = ""
     needs: tuple[str, ...] = ()
     # Capped because process supervisors allow two minutes for startup.

@@ -4,13 +4,15 @@ import sqlite3
 import subprocess
 import sys
 import threading
+import time
+from contextlib import closing
 from datetime import timedelta
 
 import pytest
 
 from celeriac.deadletters import DeadLetterRecorder
 from celeriac.errors import RecordsError
-from celeriac.records import DeadLetterStore, LetterFilter
+from celeriac.records import AuditEntry, AuditLog, DeadLetterStore, LetterFilter
 from celeriac.stores import sqlite
 from servers.slow_delivery import delay_deliveries
 
@@ -144,6 +146,18 @@ def test_settled_letters_are_pruned_by_the_plan_and_others_kept(bench, running, 
     bench.records.discard(first)
     running(DeadLetterRecorder(bench.app, bench.records, keep=timedelta(0)))
     assert eventually(lambda: [letter.id for letter in bench.all()] == [second])
+
+
+def test_recorder_deletes_the_audit_entries_that_the_plan_does_not_keep(project, eventually):
+    shop = project(plan='[celeriac]\nname = "shop"\nstate = "sqlite:///records.db"\nkeep_audit = "30d"\n')
+    with closing(AuditLog("sqlite:///records.db", shop.folder)) as audit:
+        for days in (29, 31):
+            at = time.time() - days * 86_400
+            audit.add_entry(
+                AuditEntry(at=at, who="ana", via="cli", verb="purge", about=str(days), outcome="")
+            )
+        shop.start_celeriac("recorder")
+        eventually(lambda: [entry.about for entry in audit.find()] == ["29"])
 
 
 def test_catch_up_records_letters_that_a_killed_recorder_held(bench):
