@@ -42,6 +42,10 @@ VOCABULARY: dict[str, tuple[int, str]] = {
         "late ack refused: the lease had expired, and the message was delivered again",
     ),
     "health.broker_away": (logging.WARNING, "health check failed, no task can be sent: {error}"),
+    "broker.stored_again": (
+        logging.WARNING,
+        "the broker has lost the message of task {task_id}, so it was put into {queue} again",
+    ),
     "broker.trouble": (logging.WARNING, "broker unavailable, retrying: {error}"),
     "broker.acks_wait": (
         logging.WARNING,

@@ -18,6 +18,7 @@ from typing import Any
 import pytest
 from celery import chord
 from celery.exceptions import Reject
+from redis import Redis
 
 import celeriac
 from celeriac import Plan, Policy, Retry, Unique
@@ -46,11 +47,13 @@ on_one_store = pytest.mark.parametrize("coordination_url", ["redis"], indirect=T
 class Shop:
     """An app, and a worker that runs only when the test says so."""
 
-    def __init__(self, folder: Path, coordination: str, **fields: Any) -> None:
+    def __init__(
+        self, folder: Path, coordination: str, broker: str = "sqlite:///broker.db", **fields: Any
+    ) -> None:
         self.plan = Plan(
             name="shop",
             folder=folder,
-            broker="sqlite:///broker.db",
+            broker=broker,
             results="sqlite:///results.db",
             coordination=coordination,
             **fields,
@@ -474,6 +477,28 @@ def test_a_task_whose_checkpoints_are_lost_starts_again(shop, eventually):
     result = load.delay()
     shop.drain()
     assert (shop.ran, result.state) == (["first", "first"], "SUCCESS")
+
+
+@pytest.mark.parametrize("is_encrypted", [False, True])
+def test_a_task_starts_again_if_redis_loses_its_checkpoints_and_its_message(
+    tmp_path, redis_server, is_encrypted, eventually
+):
+    redis_server.flush()
+    security = Security(encrypt=True, keys=new_key()) if is_encrypted else Security()
+    with closing(Shop(tmp_path, redis_server.url, redis_server.url, security=security)) as shop:
+
+        @shop.task(bind=True)
+        def load(self, text):
+            celeriac.step("first", shop.note, [text, self.request.delivery_info["priority"]])
+            celeriac.step("second", lambda: redis_server.flush() if len(shop.ran) == 1 else None)
+
+        result = load.apply_async(("grün",), compression="gzip", priority=3)
+        shop.deliver()
+        with Redis.from_url(redis_server.url) as client:
+            [stored] = client.lrange("celery\x06\x163", 0, -1)
+        assert ("celeriac-sealed" in json.loads(stored)["headers"]) == is_encrypted
+        eventually(lambda: shop.drain() >= 0 and result.successful())
+        assert shop.ran == [["grün", 3]] * 2
 
 
 @on_one_store

@@ -384,7 +384,7 @@ class ResumableRun:
         if current is None or not is_same or current.state == "cancelled":
             self._store.expire_segments(own)
         if current is None or not is_same:
-            # Nothing proves that another message exists. If this worker has lost its own, requeueing does nothing.
+            # Nothing proves that another message exists. If another worker has this one, requeueing does nothing.
             self._stop = Reject("its checkpoints have disappeared", requeue=True)
         else:
             self._stop = Cancelled() if current.state == "cancelled" else Superseded(self._message.id)

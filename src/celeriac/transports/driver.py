@@ -217,6 +217,16 @@ class ChannelExtensions:
         """Return whether this consumer still holds an unacknowledged message, without asking the broker."""
         return HELD
 
+    def has_lost(self, delivery_tag: Any) -> bool:
+        """Return whether any consumer's message has disappeared with the broker's data, and can be stored again."""
+        return False
+
+    def keep_for_requeue(self, delivery_tag: Any, received: Any) -> None:
+        """Keep a message that is about to be requeued, to store it again if the broker has lost it.
+
+        `received` has the body, content type, encoding, headers and properties with which it was delivered.
+        """
+
     def queue_length_for_limit_check(self, queue: str) -> int | None:
         """Return the queue length to compare with `max_length`, or None to use the size that a declaration reports."""
         return None

@@ -10,8 +10,10 @@ from typing import TYPE_CHECKING, Protocol
 from celeriac.events import emit
 from celeriac.message import TaskMessage
 from celeriac.runtime import flow_of, runtime_of
+from celeriac.security import message_before_decryption
 from celeriac.steps.ending import delete_checkpoints
 from celeriac.tasks.outcomes import Crashed, Failed, Interrupted, Merged, Outcome, Revoked, Succeeded
+from celeriac.transports.driver import channel_extensions_or_default
 
 if TYPE_CHECKING:
     from celery import Celery
@@ -79,7 +81,8 @@ def finish(holder: Holder, outcome: Outcome) -> None:
     2. Publish the dead letter of a failed task.
     3. If the task will never succeed, release its dependents, its reservations and its claim, unless the message
        is untrusted. Delete its checkpoints, unless a dead letter needs them.
-    4. Acknowledge the message, or requeue it after a crash or an interruption, or if step 2 or 3 has failed.
+    4. Acknowledge the message, or requeue it after a crash or an interruption, or if step 2 or 3 has failed. If Redis
+       has lost the message in the meantime, requeuing stores it again.
     5. Report a success to the task's dependents, in the background.
 
     A worker that dies before step 4 leaves the message to be delivered again, so every earlier step can be repeated.
@@ -114,6 +117,9 @@ def finish(holder: Holder, outcome: Outcome) -> None:
             requeue = True
     if flow is not None and not requeue and _may_leave_checkpoints(holder, message, outcome):
         delete_checkpoints(flow, message, is_cancelled=isinstance(outcome, Revoked))
+    if requeue and not (delivered := holder.message).acknowledged:
+        channel = channel_extensions_or_default(delivered.channel)
+        channel.keep_for_requeue(delivered.delivery_tag, message_before_decryption(delivered))
     holder.settle_message(requeue=requeue)
 
 

@@ -241,6 +241,20 @@ def test_task_can_be_stopped_as_soon_as_its_lease_cannot_be_renewed(project, bro
 
 
 @pytest.mark.full
+@pytest.mark.parametrize("executor", ["processes", "prefork", "asyncio"])
+def test_stopped_task_runs_again_although_redis_returns_empty(project, broker, executor):
+    with NetworkLink(broker) as link:
+        shop = Shop(project, link.url, executor, policy='on_lease_loss = "stop"')
+        link.cut()
+        eventually(lambda: shop.notes("stopped"))
+        with redis.Redis.from_url(broker) as client:
+            client.flushdb()
+        link.heal()
+        shop.finish()
+    assert len(shop.notes("started")) == 2
+
+
+@pytest.mark.full
 @pytest.mark.parametrize("policy", ["", 'on_lease_loss = "stop"'])
 @pytest.mark.parametrize("executor", ["processes", "prefork"])
 @pytest.mark.parametrize("broker", ["redis", "postgres"], indirect=True)

@@ -48,7 +48,13 @@ def steps_of(outcome: Outcome, *, can_publish: bool = True) -> list[str]:
     flow.release_dependents_of_succeeded_task = lambda message: steps.append("dependents")
     holder = Mock(
         app=SimpleNamespace(celeriac=Runtime(Plan(), Mock(publish_dead_letter=publish), flow)),
-        message=SimpleNamespace(headers={"task": "a", "id": "1"}, delivery_info={}),
+        message=SimpleNamespace(
+            acknowledged=False,
+            channel=None,
+            delivery_tag="1",
+            headers={"task": "a", "id": "1"},
+            delivery_info={},
+        ),
         context=Context(),
         deliveries_lost=0,
         store_outcome=lambda outcome: steps.append("store"),

@@ -24,7 +24,7 @@ from celeriac.transports.redis.delivery import (
     message_sha1,
     to_kombu_payload,
 )
-from celeriac.transports.redis.envelope import delay_ms, encode_kombu_envelope
+from celeriac.transports.redis.envelope import clamped_message_priority, delay_ms, encode_kombu_envelope
 from celeriac.transports.redis.queues import ClusterPublishingChannel, PublishingChannel
 from celeriac.transports.redis.scripts import ACK, INTRODUCE, MOVE, RENEW, UNCOUNT
 from celeriac.transports.redis.sending import EncodedMessage, MessageInserter
@@ -46,6 +46,8 @@ class LeasingChannel(Leasing, PublishingChannel):
         super().__init__(*args, **kwargs)
         self.redelivery_hashes: dict[str, str] = {}
         self.started: set[UnackedMessageRef] = set()
+        #: The messages that are being requeued, by delivery tag.
+        self._requeuing: dict[str, Any] = {}
         self._delivery = RedisDeliverer(self, self.connection.clock)
         self._refreshed_at = 0.0
         self.broadcasts = BroadcastReceiver(self)
@@ -211,9 +213,38 @@ class LeasingChannel(Leasing, PublishingChannel):
 
     def requeue_rejected(self, held: UnackedMessageRef) -> None:
         """Requeue a rejected message. If its task had started, this counts as a crash towards the crash limit."""
-        self._delivery.requeue_held_messages([held], "1" if held in self.started else "0")
+        was_held = self._delivery.requeue_held_messages([held], "1" if held in self.started else "0")
+        if not was_held and held.tag in self._requeuing and self.has_lost(held.tag):
+            self._store_again(held, self._requeuing[held.tag])
+        self._requeuing.pop(held.tag, None)
         self.started.discard(held)
         self._delivery.request_fetch()
+
+    def has_lost(self, delivery_tag: str) -> bool:
+        return self.find_requeued([delivery_tag]).get(delivery_tag) is False
+
+    def keep_for_requeue(self, delivery_tag: str, received: Any) -> None:
+        self._requeuing[delivery_tag] = received
+
+    def _store_again(self, held: UnackedMessageRef, received: Any) -> None:
+        """Queue a message that the server has lost. Repeating this has no effect."""
+        message = {
+            "body": received.body,
+            "content-type": received.content_type,
+            "content-encoding": received.content_encoding,
+            "properties": received.properties,
+        }
+        # kombu has decompressed the body.
+        headers = {name: value for name, value in received.headers.items() if name != "compression"}
+        tag = f"{round(self.connection.clock.wall() * 1000):x}.{held.consumer}.{held.number:x}.0"
+        raw = encode_kombu_envelope(
+            message, headers, held.queue, tag, OutgoingMessage(message, "", held.queue, None)
+        )
+        priority = self._round_to_priority_step(clamped_message_priority(message))
+        MessageInserter(self.lease.server, self.keys).insert_messages(
+            held.tag, 1, [EncodedMessage(held.queue, priority, raw, is_new=False)]
+        )
+        emit("broker", "broker.stored_again", queue=held.queue, task_id=headers.get("id", "?"))
 
     def move_to_delayed_set(self, held: UnackedMessageRef, delay_s: float) -> None:
         """Move a message that is not due yet to the delayed set."""
