@@ -110,6 +110,7 @@ class TaskEventDispatcher(EventDispatcher):
         #: The events that `relay` adds are already JSON.
         self._buffered_events: list[dict[str, Any] | bytes] = []
         self._details_by_task_id: dict[str, dict[str, Any]] = {}
+        self._received_at_by_task_id: dict[str, float] = {}
         self._received: Any = None
         self._is_flush_scheduled = False
         self._flushed_at = 0.0
@@ -250,13 +251,14 @@ class TaskEventDispatcher(EventDispatcher):
             fields.setdefault("cause", "shutdown" if is_stopping else "disconnected")
         if kind in _FINAL_EVENTS:
             details = self._details_by_task_id.pop(task_id, None)
+            received_at = self._received_at_by_task_id.pop(task_id, 0.0)
             fields.update(details or ())
             if (
                 kind in ("task-failed", "task-retried")
                 and details is not None
                 and self._may_attach_task_logs(details)
             ):
-                lines = task_lines.recent_task_log_lines(task_id)[-_LOG_LINES_MAX:]
+                lines = task_lines.recent_task_log_lines(task_id, received_at)[-_LOG_LINES_MAX:]
                 if lines:
                     fields["logs"] = [(line.at, line.level, line.said[:_LOG_CHARS_MAX]) for line in lines]
             fields.update(usage.pop_task_resource_usage(task_id) or ())
@@ -289,7 +291,11 @@ class TaskEventDispatcher(EventDispatcher):
         if headers.get("argsrepr") == _ENCRYPTED_ARGUMENTS:
             details["encrypted"] = True
         if len(self._details_by_task_id) >= CACHED_TASKS_MAX:
-            self._details_by_task_id.pop(next(iter(self._details_by_task_id)), None)
+            oldest = next(iter(self._details_by_task_id))
+            self._details_by_task_id.pop(oldest, None)
+            self._received_at_by_task_id.pop(oldest, None)
+        # A retry can arrive before the pool has reported the end of the previous attempt.
+        self._received_at_by_task_id.setdefault(request.id, time.time())
         self._details_by_task_id[request.id] = details
         fields.update(details)
         if steps := upcoming_canvas_tasks(request.message.payload):

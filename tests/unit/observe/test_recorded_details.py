@@ -33,11 +33,12 @@ def test_recorder_stores_text_only_with_full_arguments(arguments, is_encrypted, 
 @pytest.mark.parametrize(("arguments", "is_encrypted", "is_sent"), RULES)
 def test_worker_sends_logs_only_with_full_arguments(monkeypatch, arguments, is_encrypted, is_sent):
     line = LogLine(at=5.0, level="INFO", said=SECRET)
-    monkeypatch.setattr("celeriac.observe.task_lines.recent_task_log_lines", lambda _: [line])
+    monkeypatch.setattr("celeriac.observe.task_lines.recent_task_log_lines", lambda *_: [line])
     dispatcher = object.__new__(TaskEventDispatcher)
     plan = Plan(records=Records(arguments=arguments))
     dispatcher.app = SimpleNamespace(celeriac=SimpleNamespace(plan=plan))
     dispatcher._details_by_task_id = {"a": {"encrypted": is_encrypted}}
+    dispatcher._received_at_by_task_id = {}
     fields = {"uuid": "a"}
     dispatcher._enrich_event("task-failed", fields)
     assert (SECRET in str(fields)) == is_sent

@@ -62,3 +62,12 @@ def test_success_line_is_not_buffered(kept, monkeypatch):
     finally:
         logging.setLogRecordFactory(factory)
     assert said("one") == ["working"]
+
+
+@pytest.mark.parametrize("since", [0, 3, 12, 19, 20])
+def test_lines_since_a_time_are_found_at_any_distance_from_the_end(kept, monkeypatch, since):
+    monkeypatch.setattr(task_lines, "_TAIL_BYTES", 20)
+    for at in range(20):
+        record = logging.makeLogRecord({"msg": "x", "levelname": "INFO", "created": float(at)})
+        task_lines.buffer_log_record("a", record)
+    assert [line.at for line in task_lines.recent_task_log_lines("a", since)] == list(range(since, 20))
