@@ -38,15 +38,19 @@ class EventLoopWaker:
 
     def clear(self) -> bool:
         """Drain the pipe, and return whether new work was signalled. Fetch after calling this, not before."""
-        is_news = False
-        with suppress(BlockingIOError):
-            while woken := os.read(self._reading, 4096):
-                is_news = is_news or _NEW_WORK in woken
-                if len(woken) < 4096:
-                    break
+        is_news = _NEW_WORK in self._drain()
         # Reset the flag last. A caller that skipped its write is then covered by the fetch that follows.
         self._is_signalled = False
         return is_news
+
+    def _drain(self) -> bytes:
+        signals = b""
+        with suppress(BlockingIOError):
+            while woken := os.read(self._reading, 4096):
+                signals += woken
+                if len(woken) < 4096:
+                    break
+        return signals
 
     def close(self) -> None:
         for descriptor in (self._reading, self._writing):

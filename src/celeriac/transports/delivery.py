@@ -196,8 +196,9 @@ class MessageDeliverer(ABC, Generic[Item]):
         is_due = self.next_due_time is not None and self.next_due_time <= wall
         if not (self._should_fetch or is_due or now - self._polled_at >= self.poll_interval_s):
             return False
-        if has_lingered := self._should_delay_fetch_for_larger_batch(now):
-            self._linger()
+        linger_until = now if self._channel.qos.has_unacked_messages else self._linger_until(now)
+        if has_lingered := linger_until > now:
+            self._linger(linger_until)
             now = time.monotonic()
         self._polled_at = now
         # Clear the flag first, so that a notification during the fetch is not lost.
@@ -226,18 +227,17 @@ class MessageDeliverer(ABC, Generic[Item]):
             self._fetched_at, self._is_batch_measured = time.monotonic(), False
         return bool(messages)
 
-    def _linger(self) -> None:
+    def _linger(self, until: float) -> None:
         """Write the batch's results, so that no caller waits for them, and sleep until the next fetch is due."""
         # The fetch repeats a failed write, and reports the error.
         with suppress(Exception):
             self._channel.flush_results_before_acks()
-        time.sleep(max(self._fetched_at + _LINGER_S - time.monotonic(), 0))
+        time.sleep(max(until - time.monotonic(), 0))
 
-    def _should_delay_fetch_for_larger_batch(self, now: float) -> bool:
-        """Return whether to linger: the last fetch was very recent, and all of its tasks have finished."""
-        if now - self._fetched_at >= _LINGER_S or self._channel.qos.has_unacked_messages:
-            return False
-        return self._lingers_left > 0 or now % _TRIAL_PERIOD_S < _TRIAL_S
+    def _linger_until(self, now: float) -> float:
+        """Return the monotonic time until which a consumer whose tasks have all finished delays its next fetch."""
+        is_lingering = self._lingers_left > 0 or now % _TRIAL_PERIOD_S < _TRIAL_S
+        return self._fetched_at + _LINGER_S if is_lingering else now
 
     def _next_fetch_size(self) -> int:
         """Return the number of messages to fetch, which is 0 if the prefetch limit is reached."""

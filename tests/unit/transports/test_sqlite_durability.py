@@ -26,6 +26,7 @@ from celeriac.errors import BrokerUnavailable
 from celeriac.stores import wal
 from celeriac.stores.space import SPARE_BYTES
 from celeriac.tasks.policy import apply_policies_to_all_tasks
+from celeriac.transports.sqlite import bursts, sending
 from celeriac.transports.sqlite.location import ParsedBrokerUrl
 from celeriac.transports.sqlite.notifier import ConsumerWakeupPipe
 from celeriac.transports.sqlite.store import BrokerFileConnection
@@ -229,6 +230,24 @@ def test_send_wakes_further_consumers_unless_the_first_has_fetched_the_message(
         app.tasks["echo"].apply_async(**options)
         count_woken_consumers()
     assert woken == [woken_before_sync, woken_before_sync + woken_after_sync]
+
+
+@pytest.mark.parametrize(("sleeps_between_sends", "is_burst"), [(0, True), (1, False)])
+def test_sender_that_never_waits_announces_a_burst_and_still_syncs_each_send(
+    app, disk, tmp_path, monkeypatch, sleeps_between_sends, is_burst
+):
+    sleeps = 1
+    monkeypatch.setattr(sending, "count_sleeps", lambda: sleeps)
+    monkeypatch.setattr(bursts, "_BURST_SENDS", 3)
+    app.tasks["echo"].delay()
+    with closing(ConsumerWakeupPipe(tmp_path / "broker.db.d", "consumer")) as pipe:
+        pipe.subscribe("default")
+        for sent in range(2, 6):
+            sleeps += sleeps_between_sends
+            app.tasks["echo"].delay()
+            assert pipe.clear()
+            assert disk.durable_rows("broker.db", "messages") == sent
+        assert (pipe.burst_at > 0) is is_burst
 
 
 def test_other_writers_are_not_locked_out_during_a_sync(tmp_path, monkeypatch):

@@ -15,6 +15,7 @@ from celeriac.transports.delivery import BATCH_MAX
 from celeriac.transports.message_rows import StoredMessageRow, row_to_kombu_payload
 from celeriac.transports.sql import Waiting
 from celeriac.transports.sqlite import consumers, messages, notifier
+from celeriac.transports.sqlite.bursts import BURST_LASTS_S, BURST_PAUSE_S
 from celeriac.transports.sqlite.consumers import ConsumerKeepAliveLock
 from celeriac.transports.sqlite.queues import read_queue_limits
 from celeriac.transports.sqlite.sending import PublishingChannel
@@ -48,6 +49,13 @@ class SQLiteDeliverer(delivery.MessageDeliverer[FetchedRow]):
 
     def _is_message_leased(self, item: FetchedRow) -> bool:
         return bool(item[0])
+
+    def _linger_until(self, now: float) -> float:
+        channel = self._channel
+        # A mailbox shares its pipe and its event loop with the channel that receives the tasks.
+        if now - channel.lease.waker.burst_at < BURST_LASTS_S and not channel.has_only_no_ack_queues():
+            return self._polled_at + BURST_PAUSE_S
+        return super()._linger_until(now)
 
     def _fetch_batch(self, wall: float) -> Sequence[FetchedRow]:
         if self._unreturned:

@@ -1,14 +1,17 @@
 """Wake-up notifications through named pipes, so that consumers do not have to poll.
 
 Each consumer has a pipe, which is hard-linked into the directory of every queue that it consumes. After a commit, the
-sender writes one byte to each pipe in the queue's directory, and removes those that have no reader.
+sender writes one byte to each pipe in the queue's directory, and removes those that have no reader. A second byte
+announces a burst, and consumers that do not know it ignore it.
 """
 
 from __future__ import annotations
 
 import errno
 import hashlib
+import math
 import os
+import time
 from collections.abc import Iterable
 from functools import lru_cache
 from pathlib import Path
@@ -17,11 +20,15 @@ from urllib.parse import quote
 from celeriac.system.private_files import make_private_folder
 from celeriac.system.waker import EventLoopWaker
 
+_WAKEUP, _BURST = b"!", b"~"
+
 
 class ConsumerWakeupPipe(EventLoopWaker):
     """The named pipe through which publishers wake one consumer when its queues have new messages."""
 
     def __init__(self, folder: Path, name: str) -> None:
+        #: When the latest announcement of a burst was read, on the monotonic clock.
+        self.burst_at = -math.inf
         self._folder = folder
         self._name = name
         self._path = folder / f"{name}.bell"
@@ -43,6 +50,12 @@ class ConsumerWakeupPipe(EventLoopWaker):
         """Stop receiving notifications for a queue."""
         (_queue_pipe_directory(self._folder, queue) / self._name).unlink(missing_ok=True)
 
+    def _drain(self) -> bytes:
+        signals = super()._drain()
+        if _BURST in signals:
+            self.burst_at = time.monotonic()
+        return signals
+
     def close(self) -> None:
         super().close()
         for pipe in self._folder.glob(f"q-*/{self._name}"):
@@ -50,10 +63,10 @@ class ConsumerWakeupPipe(EventLoopWaker):
         self._path.unlink(missing_ok=True)
 
 
-def wake_queue_consumers(folder: Path, queues: Iterable[str]) -> None:
+def wake_queue_consumers(folder: Path, queues: Iterable[str], *, is_burst: bool = False) -> None:
     """Wake every consumer of these queues."""
     for queue in queues:
-        wake_consumers(list_consumer_pipes(folder, queue))
+        wake_consumers(list_consumer_pipes(folder, queue), is_burst=is_burst)
 
 
 def list_consumer_pipes(folder: Path, queue: str) -> list[str]:
@@ -66,13 +79,13 @@ def list_consumer_pipes(folder: Path, queue: str) -> list[str]:
         return []
 
 
-def wake_consumers(pipes: Iterable[str]) -> None:
+def wake_consumers(pipes: Iterable[str], *, is_burst: bool = False) -> None:
     """Wake the consumers that own these pipes."""
     for pipe in pipes:
-        _write_wakeup_to_pipe(pipe)
+        _write_wakeup_to_pipe(pipe, _WAKEUP + _BURST if is_burst else _WAKEUP)
 
 
-def _write_wakeup_to_pipe(pipe: str) -> None:
+def _write_wakeup_to_pipe(pipe: str, signal: bytes) -> None:
     try:
         descriptor = os.open(pipe, os.O_WRONLY | os.O_NONBLOCK)
     except OSError as error:
@@ -83,7 +96,7 @@ def _write_wakeup_to_pipe(pipe: str) -> None:
             raise
         return
     try:
-        os.write(descriptor, b"!")
+        os.write(descriptor, signal)
     except (BlockingIOError, BrokenPipeError):
         # The pipe is full of notifications, or has just been closed.
         return

@@ -18,6 +18,7 @@ from celeriac.transports.sending import (
 )
 from celeriac.transports.sql import SqlChannel
 from celeriac.transports.sqlite import messages, notifier, queues
+from celeriac.transports.sqlite.bursts import SendStreak, count_sleeps
 from celeriac.transports.sqlite.group_commit import get_group_commit_for_file
 from celeriac.transports.sqlite.store import BrokerFileConnection
 
@@ -160,6 +161,7 @@ class MessageWriter:
         self._group_commit = get_group_commit_for_file(store.location.path)
         self._clock = clock
         self._timeout_s = timeout_s
+        self._streak = SendStreak()
 
     def send(self, outgoing: Sequence[OutgoingMessage]) -> None:
         """Store all messages or none, waiting if a blocking queue is full.
@@ -169,6 +171,7 @@ class MessageWriter:
             Unroutable: If no queue is bound for a message.
             BrokerError: If the file is unavailable or corrupt.
         """
+        is_streak = self._streak.start_send(count_sleeps())
         touched = retry_while_queue_full(lambda: self._insert_via_group_commit(outgoing), self._timeout_s)
         store = self._store
         needs_sync = bool(touched) and store.is_durable and any(message.is_persistent for message in outgoing)
@@ -176,20 +179,18 @@ class MessageWriter:
         # Its sync must still precede the task's result, which other result backends write immediately.
         task = find_continued_task(outgoing) if needs_sync else None
         defer_sync = None if task is None else getattr(task.backend, "sync_before_outcome", None)
-        if (
-            needs_sync
-            and defer_sync is None
-            and len(outgoing) == len(touched) == 1
-            and not _has_eta(outgoing[0])
-        ):
+        is_single = needs_sync and defer_sync is None and len(outgoing) == len(touched) == 1
+        is_burst = is_single and is_streak and task is None
+        if is_single and not is_burst and not _has_eta(outgoing[0]):
             self._sync_and_wake_consumers_in_turn(*touched)
-            return
-        # Notify first, so that workers start while this process waits for the disk.
-        notifier.wake_queue_consumers(store.location.folder, touched)
-        if defer_sync is not None:
-            defer_sync(store.sync_to_disk)
-        elif needs_sync:
-            store.sync_to_disk()
+        else:
+            # Notify first, so that workers start while this process waits for the disk.
+            notifier.wake_queue_consumers(store.location.folder, touched, is_burst=is_burst)
+            if defer_sync is not None:
+                defer_sync(store.sync_to_disk)
+            elif needs_sync:
+                store.sync_to_disk()
+        self._streak.end_send(count_sleeps())
 
     def _sync_and_wake_consumers_in_turn(self, queue: str) -> None:
         """Wake one consumer before the disk sync, and the others afterwards if the queue still has a ready message.
