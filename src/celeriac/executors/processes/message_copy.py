@@ -50,8 +50,10 @@ def copy_message(message: Any) -> bytes:
         return pickle.dumps((fields, scalars), pickle.HIGHEST_PROTOCOL)
 
 
-def restore_message(copy: bytes, wire: DuplicatedRabbitMQSocket | None = None) -> Message:
-    """Return a copied message. It can be settled on `wire`, and without one it counts as acknowledged."""
+def restore_message(
+    copy: bytes, wire: DuplicatedRabbitMQSocket | None = None, channel: Any = None
+) -> Message:
+    """Return a copied message. It is settled on `wire` or `channel`, and otherwise counts as acknowledged."""
     fields, headers = pickle.loads(copy)  # noqa: S301 - written by this worker's own child
     body, tag, channel_number, content_type, content_encoding, delivery_info, properties = fields
     message = Message(
@@ -62,9 +64,9 @@ def restore_message(copy: bytes, wire: DuplicatedRabbitMQSocket | None = None) -
         delivery_info=delivery_info,
         properties=properties,
         headers=headers,
-        channel=wire.channel(channel_number) if wire is not None else None,
+        channel=wire.channel(channel_number) if wire is not None else channel,
     )
-    if wire is None:
+    if wire is None and channel is None:
         mark_acked_without_notifying_broker(message)
     return message
 

@@ -57,7 +57,7 @@ def recover_dead_slot_messages(app: Celery, consumer: Any, dead: DeadSlot) -> No
             channel = cast(LeasingChannel, connection.default_channel)
             message, others = channel.take_over_dead_consumer_messages(dead.consumer, tag)
         if message is None and dead.run is not None:
-            message = _read_running_message_copy(app, dead, dead.run)
+            message = _read_running_message_copy(app, dead, dead.run, channel)
         errors = (*connection.connection_errors, *connection.channel_errors)
         if message is not None and dead.run is not None:
             try:
@@ -73,12 +73,19 @@ def recover_dead_slot_messages(app: Celery, consumer: Any, dead: DeadSlot) -> No
     dead.slot.release_broker_resources()
 
 
-def _read_running_message_copy(app: Celery, dead: DeadSlot, run: RunningTaskRecord) -> Any:
+def _read_running_message_copy(
+    app: Celery, dead: DeadSlot, run: RunningTaskRecord, channel: LeasingChannel | None
+) -> Any:
     wire = dead.slot.wire
     message = restore_message(dead.slot.copy.read(), wire)
     task = app.tasks.get(message.headers.get("task") or run.name)
     if task is not None and not task.acks_late:
         return restore_message(dead.slot.copy.read())
+    if channel is not None and channel.has_lost(run.tag):
+        # This is the only copy. Requeuing it on the channel stores it again.
+        message = restore_message(dead.slot.copy.read(), channel=channel)
+        channel.qos.append(message, run.tag)
+        return message
     # Without a duplicate socket, the broker has either redelivered the message or received its acknowledgement.
     return message if wire is not None else None
 
