@@ -35,7 +35,7 @@ export PIP_DISABLE_PIP_VERSION_CHECK := 1
 export PYTHONDONTWRITEBYTECODE :=
 
 .DEFAULT_GOAL := help
-.PHONY: help demo up test test-all test-integration test-full examples oldest-celery slow-paths versions cluster timing check newest bench soak docs
+.PHONY: help demo up test test-all test-integration test-full examples oldest-celery slow-paths versions cluster timing coverage check newest bench soak docs
 
 help: ## list the targets
 	@sed -n 's/^\([a-z-]*\):.*## \(.*\)/  make \1|\2/p' $(MAKEFILE_LIST) | awk -F'|' '{printf "%-24s %s\n", $$1, $$2}'
@@ -94,6 +94,22 @@ cluster: $(DEV) ## apply the rendered manifests and charts to a real Kubernetes 
 timing: $(DEV) ## check the documented timeouts against the clock; needs an idle machine
 	scripts/install-servers
 	$(BIN)/python -m pytest --timing tests/unit tests/contract tests/integration $(ARGS)
+
+# These exercise the send path, the run path and flow control. Variants that reach little new code are left out.
+COVERAGE_TESTS := $(addprefix tests/unit/,flow publish tasks worker deadletters/test_letter_publisher.py) \
+	$(patsubst %,tests/contract/test_%.py,batches blocked_tasks breaker_stores claims flow_clocks lost_parts pending_stores) \
+	tests/contract/executors tests/combination/test_combinations.py::test_generated_scenarios_keep_the_guarantees \
+	$(patsubst %,tests/integration/publish/test_%.py,outbox outbox_claims outbox_transactions outbox_postgres_broker) \
+	$(patsubst %,tests/integration/publish/test_sending_%.py,many outages) \
+	$(patsubst %,tests/integration/tasks/test_%.py,permanent_failures tasks_malformed tasks_stopping)
+COVERAGE_VARIANTS := not (cluster or rabbit or sqs or (postgres and (unit or contract or combination)) \
+	or (combination and sqlite) or (malformed and threads) or (executors and not (prefork-redis or processes-redis)))
+coverage: $(DEV) ## measure the branch coverage of the send path, the run path and flow control
+	scripts/install-servers quick
+	$(BIN)/python -m pip install --quiet --group coverage
+	rm -rf build/coverage && mkdir -p build/coverage
+	$(BIN)/coverage run -m pytest -n $(JOBS) --dist worksteal $(or $(ARGS),$(COVERAGE_TESTS) -k "$(COVERAGE_VARIANTS)"); \
+		status=$$?; $(BIN)/coverage combine --quiet && $(BIN)/coverage report && exit $$status
 
 check: $(DEV) ## check formatting, lint, types and import layers
 	$(BIN)/ruff format --check $(FORMATTED)

@@ -8,6 +8,7 @@ import subprocess
 import sys
 import uuid
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 
 import psutil
@@ -26,6 +27,7 @@ NOT_INHERITED = (
     *("MAKE", "MFLAGS", "ARGS", "JOBS"),
 )
 STOPS_WITHIN_S = 60.0
+SAVES_COVERAGE_WITHIN_S = 5.0
 
 PLAN = """\
 [celeriac]
@@ -214,6 +216,8 @@ class Project:
                     leftovers[process.pid] = process
             except (psutil.NoSuchProcess, psutil.AccessDenied, psutil.ZombieProcess):
                 continue
+        if "COVERAGE_PROCESS_CONFIG" in self.environ:
+            self._let_processes_save_coverage()
         for process in leftovers.values():
             try:
                 process.kill()
@@ -222,6 +226,14 @@ class Project:
         for running in self._started:
             running.process.wait(STOPS_WITHIN_S)
         eventually(lambda: not any(map(_is_alive, leftovers.values())), within=STOPS_WITHIN_S)
+
+    def _let_processes_save_coverage(self) -> None:
+        """Give each process a moment to exit by itself, because one that is killed loses its measurements."""
+        for running in self._started:
+            running.signal(signal.SIGTERM)
+        for running in self._started:
+            with suppress(subprocess.TimeoutExpired):
+                running.wait(within=SAVES_COVERAGE_WITHIN_S)
 
 
 def _is_alive(process: psutil.Process) -> bool:
