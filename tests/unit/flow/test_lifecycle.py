@@ -24,16 +24,15 @@ from kombu import Exchange
 from kombu import Queue as BrokerQueue
 from kombu.exceptions import EncodeError
 
-from celeriac import Batch, Breaker, Debounce, Plan, Policy, Unique, create_app, send_many, tell, wait_for
+from celeriac import Batch, Breaker, Debounce, Policy, Unique, send_many, tell, wait_for
 from celeriac.app.pending import PendingTasks, predecessors
 from celeriac.control.broker import queue_reports_without_dead_letter_counts
 from celeriac.control.rescheduling import reschedule, rewrite_delayed_task
 from celeriac.control.why import explain
 from celeriac.coordination.permits import LimitDueForSweep
 from celeriac.errors import CommandError, CoordinationUnavailable, QueueFull
-from celeriac.flow import export, get_flow_control, sweeper
+from celeriac.flow import export, sweeper
 from celeriac.flow.overrides import LimitOverride, PauseAndOverrideStore
-from celeriac.flow.pending import BlockedTaskStore
 from celeriac.flow.store_timeout import StoreTimeoutRunner
 from celeriac.message import TaskMessage, wire
 from celeriac.observe.metrics.counting import TaskMetrics
@@ -45,8 +44,7 @@ from celeriac.publish.errors import PartlySent
 from celeriac.publish.fallback import SpoolOrRaiseFallback
 from celeriac.publish.publisher import Publisher
 from celeriac.security.encryption import new_key
-from celeriac.tasks.policy import apply_policies_to_all_tasks
-from celeriac.testing.inline import InlineWorker
+from servers.inline_shop import MakeShop, Shop
 from servers.messages import take_all
 from servers.redis_server import running_redis
 from servers.waiting import eventually
@@ -67,65 +65,9 @@ class Point:
 def nothing() -> None: ...
 
 
-class Shop:
-    """An app whose tasks "a" and "b" record their first argument."""
-
-    def __init__(self, folder: Path, a: Policy | None = None, b: Policy | None = None, **plan: Any) -> None:
-        self.ran: list[Any] = []
-        self.plan = Plan(
-            folder=folder,
-            broker=plan.pop("broker", f"sqlite:///{folder}/broker.db?durability=relaxed"),
-            results=f"sqlite:///{folder}/results.db",
-            tasks={
-                name: policy for name, policy in {"a": a, "b": b, **plan.pop("tasks", {})}.items() if policy
-            },
-            **plan,
-        )
-        self.app: Any = create_app(self.plan)
-        self.flow = get_flow_control(self.app)
-
-        def record(value: Any = None, key: Any = "k", fails: bool = False) -> Any:
-            self.ran.append(value)
-            if fails:
-                raise ValueError(value)
-
-        self.a, self.b = (self.task(record, name=name) for name in "ab")
-
-    def task(self, function: Callable[..., Any], **options: Any) -> Any:
-        return self.app.task(shared=False, **{"name": function.__name__, **options})(function)
-
-    def work(self, until: Callable[[], object] = lambda: True) -> list[Any]:
-        """Run the ready tasks, and sweep, until a condition holds. Return everything that has run."""
-
-        def step() -> object:
-            worker.run_queued_tasks()
-            return until() or (self.flow.sweeper.sweep_due_limits() and False)
-
-        self.app.set_current()  # The pool runs the tasks of the current app.
-        apply_policies_to_all_tasks(self.app)
-        with closing(InlineWorker(self.app)) as worker:
-            eventually(step, within=60)
-        return self.ran
-
-    def blocked(self) -> list[str]:
-        with closing(BlockedTaskStore(self.plan, lambda: self.app)) as blocked:
-            return [task.id for task in blocked.scan(TaskFilter())]
-
-
-MakeShop = Callable[..., Shop]
-
-
 @pytest.fixture
-def make(tmp_path: Path) -> Iterator[MakeShop]:
-    shops: list[Shop] = []
-
-    def make_shop(*policies: Policy | None, **plan: Any) -> Shop:
-        shops.append(Shop(tmp_path, *policies, **plan))
-        return shops[-1]
-
-    yield make_shop
-    for shop in shops:
-        shop.app.close()
+def make(make_shop: MakeShop) -> MakeShop:
+    return make_shop
 
 
 def test_a_rate_does_not_drop_a_task_that_replaces_itself(make: MakeShop) -> None:
@@ -610,6 +552,25 @@ def test_replaced_arguments_stay_outdated_after_a_move(make_pair) -> None:
             return not pending.scan(TaskFilter()).tasks
 
     assert new.work(is_empty) == ["newest"]
+
+
+def test_a_move_takes_the_newest_arguments_from_a_claim(make_pair) -> None:
+    old, new = make_pair(REPLACE)
+    old.a.delay("outdated")
+    old.a.delay("newest")
+    move(old, new)
+    assert new.work() == ["newest"]
+
+
+def test_a_held_call_is_moved_although_the_new_store_has_its_own_claim(make_pair) -> None:
+    old, new = make_pair(Policy(key="key", unique=Unique(on_conflict="again")))
+    new.a.delay("new")
+    old.a.delay("first")
+    held = old.a.delay("held")
+    move(old, new)
+    new.work(new.app.AsyncResult(held.id).ready)
+    assert {"new", "held"} <= set(new.ran)
+    assert old.blocked() == []
 
 
 def test_a_repeated_move_does_not_undo_a_resume(make_pair) -> None:

@@ -1,0 +1,259 @@
+"""Accepted tasks still run after one request to a store has failed, or the task ahead of them was lost."""
+
+from __future__ import annotations
+
+import sqlite3
+from collections.abc import Callable, Iterator
+from datetime import UTC, datetime, timedelta
+
+import pytest
+import time_machine
+from kombu.exceptions import OperationalError
+
+from celeriac import Batch, Policy, Queue, Unique
+from celeriac.coordination.permits_sql import SqlPermitStore
+from celeriac.errors import CoordinationUnavailable, NotNow
+from celeriac.flow.claims import UniquenessClaimStore
+from celeriac.flow.overrides import PauseAndOverrideStore
+from celeriac.publish import publisher
+from servers.failing import failing
+from servers.inline_shop import MakeShop, Shop
+from servers.messages import take_all
+from servers.waiting import eventually
+
+OUTAGE = CoordinationUnavailable("COORD-003", "the store is down")
+RESULTS_OUTAGE = sqlite3.OperationalError("the result backend is down")
+ONE_AT_A_TIME = Policy(concurrency=1)
+UNIQUE = Policy(key="key", unique=Unique())
+AGAIN = Policy(key="key", unique=Unique(on_conflict="again"))
+SkipMinutes = Callable[[Shop, float], None]
+
+
+@pytest.fixture
+def skip_minutes() -> Iterator[SkipMinutes]:
+    """Move the wall clock forward, and with it the clock by which an app's SQLite store expires reservations."""
+
+    def skip(shop: Shop, minutes: float) -> None:
+        traveller.shift(timedelta(minutes=minutes))
+        shop.flow.store._clock_offset_s += minutes * 60
+
+    with time_machine.travel(datetime.now(UTC)) as traveller:
+        yield skip
+
+
+@pytest.mark.parametrize("loses_reply", [False, True])
+@pytest.mark.parametrize("step", ["request_claim", "confirm_published"])
+def test_a_unique_call_runs_although_its_claim_could_not_be_written(
+    make_shop: MakeShop, step: str, loses_reply: bool
+) -> None:
+    shop = make_shop(UNIQUE)
+    with failing(UniquenessClaimStore, step, OUTAGE, loses_reply=loses_reply):
+        shop.a.delay("first")
+    assert shop.work() == ["first"]
+    shop.a.delay("second")
+    assert shop.work() == ["first", "second"]
+
+
+def test_a_duplicate_that_its_claim_could_not_hold_still_runs(make_shop: MakeShop) -> None:
+    shop = make_shop(AGAIN)
+    shop.a.delay("first")
+    with failing(UniquenessClaimStore, "store_newest_duplicate_message", OUTAGE):
+        second = shop.a.delay("second")
+    assert shop.work(second.ready) == ["first", "second"]
+
+
+def test_a_duplicate_runs_if_the_claim_ends_just_before_it_is_held(
+    make_shop: MakeShop, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def admit_after_the_first_has_run(*args: object) -> None:
+        assert shop.work() == ["first"]
+        admit(*args)
+
+    shop = make_shop(AGAIN)
+    shop.a.delay("first")
+    admit = shop.flow.admission.admit
+    with monkeypatch.context() as patched:
+        patched.setattr(shop.flow.admission, "admit", admit_after_the_first_has_run)
+        shop.a.delay("second")
+    assert shop.work() == ["first", "second"]
+
+
+@pytest.mark.parametrize(
+    ("error", "loses_reply"),
+    [(CoordinationUnavailable("COORD-003", "used memory > 'maxmemory'"), False), (OUTAGE, True)],
+    ids=["store is full", "reply is lost"],
+)
+def test_a_task_whose_parking_failed_runs_once(
+    make_shop: MakeShop, error: Exception, loses_reply: bool
+) -> None:
+    shop = make_shop(ONE_AT_A_TIME)
+    shop.a.delay(0)
+    with failing(SqlPermitStore, "park_tasks", error, loses_reply=loses_reply):
+        shop.a.delay(1)
+    assert shop.work(lambda: not shop.blocked()) == [0, 1]
+
+
+def test_a_bounded_queue_takes_tasks_while_its_blocked_ones_cannot_be_counted(make_shop: MakeShop) -> None:
+    shop = make_shop(ONE_AT_A_TIME, queues={"default": Queue(max_length=5, when_full="reject")})
+    shop.a.delay("first")
+    with failing(SqlPermitStore, "groups_with_parked_tasks", OUTAGE):
+        shop.b.delay("plain")
+        shop.a.delay("limited")
+    assert shop.work() == ["first", "plain", "limited"]
+
+
+def test_a_task_whose_uniqueness_cannot_be_checked_is_deferred(
+    make_shop: MakeShop, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("celeriac.flow.unique.OUTAGE_WAIT", timedelta(milliseconds=50))
+    shop = make_shop(UNIQUE)
+    result = shop.a.delay("only")
+    with failing(UniquenessClaimStore, "decide_whether_message_runs", OUTAGE, spared=range(1, 99)):
+        assert shop.work(result.ready) == ["only"]
+    assert result.state == "SUCCESS"
+
+
+def test_a_task_whose_deferral_cannot_be_sent_is_requeued(make_shop: MakeShop) -> None:
+    def busy_at_first() -> None:
+        shop.ran.append("attempt")
+        if len(shop.ran) == 1:
+            raise NotNow("APP-000", "busy", wait=timedelta(hours=1))
+
+    shop = make_shop()
+    result = shop.task(busy_at_first).delay()
+    with failing(publisher, "publish_batch", ValueError("refused")):
+        assert shop.work(result.ready) == ["attempt", "attempt"]
+    assert result.state == "SUCCESS"
+
+
+@pytest.mark.parametrize("fails", [False, True], ids=["succeeds", "fails"])
+@pytest.mark.parametrize("step", ["end_claim", "publish"])
+def test_a_held_call_runs_although_the_task_ahead_could_not_hand_over(
+    make_shop: MakeShop, monkeypatch: pytest.MonkeyPatch, step: str, fails: bool
+) -> None:
+    monkeypatch.setattr("celeriac.flow.unique._END_TIMEOUT_S", 0.0)
+    shop = make_shop(AGAIN)
+    shop.a.delay("first", fails=fails)
+    held = shop.a.delay("held")
+    fault = (
+        (UniquenessClaimStore, "end_claim", OUTAGE)
+        if step == "end_claim"
+        else (shop.flow.context, "publish", OperationalError("the broker is down"))
+    )
+    with failing(*fault, spared=range(1, 99)):
+        shop.work(held.ready)
+    assert (held.state, shop.ran.count("held")) == ("SUCCESS", 1)
+
+
+def test_a_claim_that_could_not_be_ended_does_not_swallow_later_calls(
+    make_shop: MakeShop, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("celeriac.flow.unique._END_TIMEOUT_S", 0.01)
+    shop = make_shop(UNIQUE)
+    first = shop.a.apply_async(("first",), ignore_result=True)
+    with failing(UniquenessClaimStore, "end_claim", OUTAGE):
+        assert shop.work() == ["first"]
+    eventually(lambda: shop.a.delay("second").id != first.id)
+    assert shop.work() == ["first", "second"]
+
+
+def test_a_held_call_runs_after_the_plan_has_changed_to_end_claims_at_the_start(make_shop: MakeShop) -> None:
+    before = make_shop(AGAIN)
+    before.a.delay("first")
+    before.a.delay("held")
+    assert make_shop(Policy(key="key", unique=Unique(until="start"))).work() == ["first", "held"]
+
+
+@pytest.mark.parametrize("policy", [ONE_AT_A_TIME, AGAIN], ids=["reservation", "claim"])
+def test_the_sweeper_releases_a_task_only_once_the_message_ahead_is_lost(
+    make_shop: MakeShop, skip_minutes: SkipMinutes, policy: Policy
+) -> None:
+    shop = make_shop(policy)
+    first, second = shop.a.delay("lost"), shop.a.delay("waiting")
+    skip_minutes(shop, 3)
+    shop.flow.sweeper.sweep_due_limits()
+    assert shop.take_queued() == [first.id]
+    skip_minutes(shop, 11)
+    assert shop.work(second.ready) == ["waiting"]
+
+
+def test_a_new_call_takes_over_from_a_lost_task_and_the_held_call_is_not_dropped(
+    make_shop: MakeShop, skip_minutes: SkipMinutes
+) -> None:
+    shop = make_shop(AGAIN)
+    shop.a.delay("lost")
+    held = shop.a.delay("held")
+    shop.take_queued()
+    skip_minutes(shop, 3)
+    newest = shop.a.delay("newest")
+    assert shop.work(lambda: held.ready() and newest.ready())[-1] == "newest"
+
+
+@pytest.mark.parametrize("target", ["task:a", "queue:celery"])
+def test_a_paused_unique_task_keeps_its_claim_however_long_it_waits(
+    make_shop: MakeShop, skip_minutes: SkipMinutes, target: str
+) -> None:
+    shop = make_shop(UNIQUE)
+    PauseAndOverrideStore(shop.plan.name, shop.flow.store).pause(target)
+    first = shop.a.delay("first")
+    skip_minutes(shop, 120)
+    assert shop.a.delay("duplicate").id == first.id
+
+
+def test_the_next_task_runs_although_an_expired_one_could_not_cancel_its_reservation(
+    make_shop: MakeShop, skip_minutes: SkipMinutes
+) -> None:
+    shop = make_shop(ONE_AT_A_TIME)
+    shop.a.apply_async(("expired",), expires=30)
+    second = shop.a.delay("next")
+    skip_minutes(shop, 0.6)
+    with failing(SqlPermitStore, "cancel_reservation", OUTAGE, spared=range(1, 99)):
+        assert shop.work(second.ready) == ["next"]
+
+
+def test_an_expired_message_does_not_revoke_a_replacement_that_cannot_be_looked_up(
+    make_shop: MakeShop, skip_minutes: SkipMinutes
+) -> None:
+    shop = make_shop(Policy(key="key", unique=Unique(on_conflict="replace")))
+    shop.a.apply_async(("expired",), expires=600)
+    replacement = shop.a.delay("replacement")
+    skip_minutes(shop, 11)
+    with failing(UniquenessClaimStore, "has_newer_message", OUTAGE):
+        assert shop.work(replacement.ready) == ["replacement"]
+    assert replacement.state == "SUCCESS"
+
+
+def test_a_dependent_learns_of_a_failure_that_could_not_be_recorded_at_once(make_shop: MakeShop) -> None:
+    shop = make_shop()
+    first = shop.a.apply_async(("first",), {"fails": True}, ignore_result=True)
+    dependent = shop.b.apply_async(("never",), after=[first])
+    record = "record_outcomes_and_release_dependents"
+    with failing(shop.flow.dependencies, record, OUTAGE, spared=range(2, 9999)):
+        assert shop.work(dependent.ready) == ["first"]
+    assert shop.take_dead_letters() == {first.id: "failed", dependent.id: "failed"}
+
+
+def test_an_outage_of_the_results_delays_only_the_dependents(
+    make_shop: MakeShop, skip_minutes: SkipMinutes, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("celeriac.flow.sweeper._RESULTS_RETRY_S", 0.0)
+    shop = make_shop(None, Policy(batch=Batch(size=10, wait=timedelta(minutes=1))))
+    shop.app.backend.mark_as_done("earlier", None)
+    with failing(shop.flow.context, "read_result_state", RESULTS_OUTAGE):
+        dependent = shop.a.apply_async(("dependent",), after=["earlier"])
+        batched = shop.b.delay("batched")
+        skip_minutes(shop, 2)
+        with pytest.raises(sqlite3.OperationalError):
+            shop.flow.sweeper.sweep_due_limits()
+    assert shop.blocked() == [dependent.id]
+    skip_minutes(shop, 1)
+    assert shop.work(lambda: dependent.ready() and batched.ready()) == [["batched"], "dependent"]
+
+
+def test_a_call_that_cannot_be_decoded_leaves_its_batch_and_is_still_sent(make_shop: MakeShop) -> None:
+    shop = make_shop(Policy(batch=Batch(size=2, wait=timedelta(hours=1))))
+    refused = shop.a.apply_async(("pickled",), serializer="pickle")
+    shop.a.delay("readable")
+    alone, batch = take_all(shop.app)
+    assert (alone.headers["id"], batch.payload[0]) == (refused.id, [["readable"]])
+    assert shop.blocked() == []

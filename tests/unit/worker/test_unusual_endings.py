@@ -1,0 +1,134 @@
+"""A delivery that ends without an outcome is requeued or becomes a dead letter, even if a store fails too."""
+
+from __future__ import annotations
+
+import sqlite3
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, closing
+from typing import Any
+
+import pytest
+from celery.concurrency.solo import TaskPool
+from celery.exceptions import WorkerLostError
+from celery.worker import state
+
+from celeriac.flow.exceptions import Cancelled
+from celeriac.plan import Letters
+from celeriac.tasks.policy import apply_policies_to_all_tasks
+from celeriac.testing.inline import InlineWorker
+from celeriac.worker.consumer import Consumer
+from celeriac.worker.crashes import exception_info
+from celeriac.worker.request import Request
+from servers.failing import failing
+from servers.inline_shop import MakeShop, Shop
+
+RESULTS_OUTAGE = sqlite3.OperationalError("the result backend is down")
+Start = Callable[[Any], Request]
+
+
+@pytest.fixture
+def shop(make_shop: MakeShop) -> Shop:
+    """An app whose tasks become dead letters at their first counted crash."""
+    return make_shop(letters=Letters(after=1))
+
+
+@pytest.fixture
+def workers() -> Iterator[ExitStack]:
+    """The open workers. Closing one requeues the messages that it has not settled."""
+    with ExitStack() as stack:
+        yield stack
+
+
+@pytest.fixture
+def start(shop: Shop, workers: ExitStack, monkeypatch: pytest.MonkeyPatch) -> Iterator[Start]:
+    """Send a task, and return its request once a pool has accepted it. The test reports in place of the pool."""
+    requests: list[Request] = []
+
+    def accept(*_: object, accept_callback: Any, **__: object) -> None:
+        accept_callback(0, 0.0)
+        requests.append(accept_callback.__self__)
+
+    def start_task(task: Any) -> Request:
+        task.delay()
+        apply_policies_to_all_tasks(shop.app)
+        workers.enter_context(closing(InlineWorker(shop.app))).run_queued_tasks()
+        return requests[-1]
+
+    monkeypatch.setattr(TaskPool, "apply_async", accept)
+    yield start_task
+    for request in requests:
+        state.task_ready(request)
+
+
+def test_a_crash_becomes_a_dead_letter_although_its_failure_cannot_be_stored(
+    shop: Shop, start: Start
+) -> None:
+    request = start(shop.a)
+    with failing(shop.app.backend, "mark_as_failure", RESULTS_OUTAGE):
+        request.on_failure(exception_info(WorkerLostError("signal 9")))
+    assert shop.take_dead_letters() == {request.id: "poison"}
+
+
+def test_a_timeout_that_cannot_be_stored_is_requeued(shop: Shop, start: Start) -> None:
+    request = start(shop.a)
+    with failing(shop.app.backend, "mark_as_failure", RESULTS_OUTAGE):
+        request.on_timeout(False, 1.0)
+    assert shop.take_queued() == [request.id]
+
+
+def test_a_cancellation_that_cannot_be_stored_is_requeued(shop: Shop, start: Start) -> None:
+    request = start(shop.a)
+    with failing(shop.app.backend, "mark_as_revoked", RESULTS_OUTAGE):
+        request.on_failure(exception_info(Cancelled()), return_ok=True)
+    assert shop.take_queued() == [request.id]
+
+
+def test_a_task_that_a_stopping_worker_loses_is_requeued_and_not_poison(
+    shop: Shop, start: Start, workers: ExitStack, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    request = start(shop.a)
+    monkeypatch.setattr(state, "should_stop", 0)
+    request.on_failure(exception_info(WorkerLostError("signal 15")))
+    workers.close()
+    assert (shop.take_queued(), shop.take_dead_letters()) == ([request.id], {})
+
+
+@pytest.mark.parametrize("report", ["success", "crash"])
+def test_an_interrupted_task_is_requeued_whatever_its_pool_reports(
+    shop: Shop, start: Start, report: str
+) -> None:
+    request = start(shop.a)
+    request.interrupt("permit-lost")
+    if report == "success":
+        request.on_success((False, None, 0.0))
+    else:
+        request.on_failure(exception_info(WorkerLostError("signal 9")))
+    request.finish_interrupted()
+    assert (shop.take_queued(), shop.take_dead_letters()) == ([request.id], {})
+    assert request.id not in state.successful_requests
+
+
+def test_an_interrupted_task_that_must_not_run_twice_becomes_a_dead_letter(shop: Shop, start: Start) -> None:
+    def once() -> None: ...
+
+    request = start(shop.task(once, acks_late=False))
+    request.interrupt("permit-lost")
+    request.finish_interrupted()
+    assert (shop.take_queued(), shop.take_dead_letters()) == ([], {request.id: "failed"})
+    assert shop.app.AsyncResult(request.id).state == "FAILURE"
+
+
+@pytest.mark.parametrize("is_stopping", [False, True])
+def test_a_message_whose_handler_raises_becomes_a_dead_letter_unless_the_worker_is_stopping(
+    shop: Shop, monkeypatch: pytest.MonkeyPatch, is_stopping: bool
+) -> None:
+    consumer = Consumer.__new__(Consumer)
+    vars(consumer).update(app=shop.app, hostname="worker", connection_errors=(), event_dispatcher=None)
+    monkeypatch.setattr(state, "should_stop", 0 if is_stopping else None)
+    result = shop.a.delay()
+    with shop.app.connection() as connection:
+        message = shop.app.amqp.default_queue(connection.default_channel).get()
+        consumer._on_unhandled_error(message, RuntimeError("a custom strategy has failed"))
+    assert (shop.take_queued(), shop.take_dead_letters(), result.state) == (
+        ([result.id], {}, "PENDING") if is_stopping else ([], {result.id: "failed"}, "FAILURE")
+    )
