@@ -109,7 +109,7 @@ class Delivery:
 
     def handle_full_queue(self, error: QueueFull, messages: Sequence[TaskMessage]) -> Sequence[TaskMessage]:
         """Spool the messages for a full queue and return the others, or raise the error."""
-        remaining = self._fallback.on_queue_full(error, messages, error.queue, sent=[])
+        remaining = self._fallback.on_queue_full(error, error.queue, sent=[], left=[messages])
         self.accept([message for message in messages if message.queue == error.queue])
         return remaining
 

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Protocol
 
@@ -25,6 +26,7 @@ if TYPE_CHECKING:
 _BYPASS_S = 2.0
 #: The maximum number of task ids in an error message.
 _MAX_NAMED_TASKS = 3
+_IN_DOUBT = "The broker did not reply, so it may have taken them anyway."
 
 
 class UnsentMessageHandler(Protocol):
@@ -50,9 +52,14 @@ class UnsentMessageHandler(Protocol):
         ...
 
     def on_queue_full(
-        self, error: Exception, step: Sequence[TaskMessage], queue: str, *, sent: Sequence[TaskMessage]
+        self,
+        error: Exception,
+        queue: str,
+        *,
+        sent: Sequence[TaskMessage],
+        left: Sequence[Sequence[TaskMessage]],
     ) -> list[TaskMessage]:
-        """Store the messages for a full queue and return the others, or raise an exception."""
+        """Store the messages of `left[0]` for a full queue and return its others, or raise an exception."""
         ...
 
 
@@ -98,7 +105,10 @@ class SpoolOrRaiseFallback:
             return True
         if self.spool is None or time.monotonic() > self._bypass_until:
             return False
-        return self._try_to_spool([messages], "the broker is away")
+        try:
+            return self._try_to_spool([messages], "the broker is away")
+        except NotSent:
+            return False  # The broker may be back. If it is not, `handle_unsent` reports the spool's error.
 
     def mark_broker_recovered(self) -> None:
         """Resume publishing directly, because the broker has recovered."""
@@ -124,9 +134,10 @@ class SpoolOrRaiseFallback:
             NotSent: If nothing was confirmed.
             PartlySent: If some messages were confirmed.
         """
-        if self._try_to_spool(left, str(error)):
-            self._bypass_until = time.monotonic() + _BYPASS_S
-            return
+        with self._reporting_progress(sent, left, in_doubt):
+            if self._try_to_spool(left, str(error)):
+                self._bypass_until = time.monotonic() + _BYPASS_S
+                return
         unsent = [message for batch in left for message in batch]
         if not any(message.is_task for message in unsent):
             raise CommandNotSent(str(error)) from error
@@ -135,37 +146,62 @@ class SpoolOrRaiseFallback:
         raise self._to_not_sent_error(error, sent, left, in_doubt) from error
 
     def on_queue_full(
-        self, error: Exception, step: Sequence[TaskMessage], queue: str, *, sent: Sequence[TaskMessage]
+        self,
+        error: Exception,
+        queue: str,
+        *,
+        sent: Sequence[TaskMessage],
+        left: Sequence[Sequence[TaskMessage]],
     ) -> list[TaskMessage]:
         """Spool the messages for a full queue if it has `when_full = "spool"`, and return the others.
 
-        An empty `queue` means that the whole batch was refused.
+        `left` has the refused batch, and then those that follow it. An empty `queue` means that the whole batch was
+        refused.
 
         Raises:
             QueueFull: If the queue does not spool.
             PartlySent: If it does not spool and earlier messages were confirmed.
         """
-        affected = [message for message in step if not queue or message.queue == queue]
-        if all(
-            overflow_actions_by_queue(self._app).get(message.queue) == "spool" for message in affected
-        ) and self._try_to_spool([affected], "the queue is full"):
-            return [message for message in step if message not in affected]
+        affected = [message for message in left[0] if not queue or message.queue == queue]
+        with self._reporting_progress(sent, left, in_doubt=False):
+            if all(
+                overflow_actions_by_queue(self._app).get(message.queue) == "spool" for message in affected
+            ) and self._try_to_spool([affected], "the queue is full"):
+                return [message for message in left[0] if message not in affected]
         for message in affected:
             emit("tasks", "send.refused", queue=message.queue, why="full")
         if sent:
-            raise self._to_not_sent_error(error, sent, [step], in_doubt=False) from error
+            raise self._to_not_sent_error(error, sent, left, in_doubt=False) from error
         raise error
 
     def _try_to_spool(self, left: Sequence[Sequence[TaskMessage]], why: str) -> bool:
         if self.spool is None or not all(is_new_task_message(message) for batch in left for message in batch):
             return False
-        for batch in left:
-            # Other brokers can accept part of a batch, so spool their messages separately to avoid duplicates.
-            for record in [batch] if self._broker_deduplicates else [[message] for message in batch]:
-                self.spool.store_messages(record)
-            for message in batch:
-                emit("tasks", "send.spooled", task_id=message.id, queue=message.queue, why=why)
+        messages = [message for batch in left for message in batch]
+        # Other brokers can accept part of a batch, so spool their messages separately to avoid duplicates.
+        self.spool.store_messages(
+            *(left if self._broker_deduplicates else ([message] for message in messages))
+        )
+        for message in messages:
+            emit("tasks", "send.spooled", task_id=message.id, queue=message.queue, why=why)
         return True
+
+    @contextmanager
+    def _reporting_progress(
+        self, sent: Sequence[TaskMessage], left: Sequence[Sequence[TaskMessage]], in_doubt: bool
+    ) -> Iterator[None]:
+        """Correct the error of a full or unusable spool, which does not know what the broker has taken."""
+        try:
+            yield
+        except NotSent as refusal:
+            if sent:
+                raise self._to_not_sent_error(refusal, sent, left, in_doubt) from refusal
+            if not in_doubt:
+                raise
+            reason = refusal.message.removesuffix("Nothing was sent.")
+            unconfirmed = NotSent(refusal.code, reason + _IN_DOUBT, at=refusal.at, fix=refusal.fix)
+            unconfirmed.sent_nothing = False
+            raise unconfirmed from refusal
 
     def _to_not_sent_error(
         self,
@@ -188,11 +224,7 @@ class SpoolOrRaiseFallback:
         reason = reason.splitlines()[0].rstrip(".") if reason else type(error).__name__
         fix = (cause and cause.fix) or "check that the broker is running and reachable"
         if not sent:
-            ending = (
-                "The broker did not reply, so it may have taken them anyway."
-                if in_doubt
-                else "Nothing was sent."
-            )
+            ending = _IN_DOUBT if in_doubt else "Nothing was sent."
             not_sent = NotSent(
                 "SEND-001",
                 f"the broker is not accepting tasks for {queues}: {reason}. "

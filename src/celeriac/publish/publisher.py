@@ -359,7 +359,7 @@ class Publisher(ValidatingProducer):
         while waiting:
             batch = waiting[0]
             if not in_doubt and fallback.store_instead_of_publishing(batch):
-                waiting.pop(0)
+                sent += waiting.pop(0)
                 continue
             if self.is_overflow:
                 self.is_overflow = False
@@ -391,9 +391,9 @@ class Publisher(ValidatingProducer):
                     fallback.handle_unsent(outage, sent=sent, left=waiting, in_doubt=False)
                     return
                 full = _queue_full_error(refused, waiting[0][0].queue)
-                waiting[0] = self._handle_full_queue(full, waiting[0], "", sent)
+                waiting[0] = self._handle_full_queue(full, waiting, "", sent)
             except QueueFull as full:
-                waiting[0] = self._handle_full_queue(full, batch, full.queue, sent)
+                waiting[0] = self._handle_full_queue(full, waiting, full.queue, sent)
             except self._retryable_errors as error:
                 tries += 1
                 is_refusal = isinstance(error, BrokerUnavailable) and error.is_refusal
@@ -425,14 +425,14 @@ class Publisher(ValidatingProducer):
         return time.monotonic() + time_left_s(self.deadline_s - spent_s)
 
     def _handle_full_queue(
-        self, error: QueueFull, batch: list[TaskMessage], queue: str, sent: list[TaskMessage]
+        self, error: QueueFull, waiting: list[list[TaskMessage]], queue: str, sent: list[TaskMessage]
     ) -> list[TaskMessage]:
         """Call `UnsentMessageHandler.on_queue_full`.
 
         Spooled messages will run, so a later error must report them as sent.
         """
-        remaining = self.fallback.on_queue_full(error, batch, queue, sent=sent)
-        sent += [message for message in batch if not queue or message.queue == queue]
+        remaining = self.fallback.on_queue_full(error, queue, sent=sent, left=waiting)
+        sent += [message for message in waiting[0] if not queue or message.queue == queue]
         return remaining
 
     def _should_wait_and_retry_rejected(

@@ -74,7 +74,7 @@ class RaisingFallback:
         raise error
 
     def on_queue_full(
-        self, error: Exception, step: Sequence[TaskMessage], queue: str, *, sent: Sequence[TaskMessage]
+        self, error: Exception, queue: str, *, sent: Sequence[TaskMessage], **_: Any
     ) -> NoReturn:
         self.handle_unsent(error, sent=sent)
 

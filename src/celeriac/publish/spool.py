@@ -71,11 +71,11 @@ class Spool:
         self._max_size_bytes = max_size_bytes
         self.last_writer_pid: int | None = None
 
-    def store_messages(self, messages: Sequence[TaskMessage]) -> None:
-        """Store messages as one record. Once this returns, they survive a power failure."""
-        payload = encode_record(messages)
+    def store_messages(self, *records: Sequence[TaskMessage]) -> None:
+        """Store each list of messages as one record, all or none. Once this returns, they survive a power failure."""
+        payloads = [(len(messages), encode_record(messages)) for messages in records]
+        size = sum(len(payload) for _, payload in payloads)
         with self._open_transaction() as db:
-            size = len(payload)
             used_bytes = db.execute("SELECT coalesce(sum(bytes), 0) FROM records").fetchone()[0]
             if used_bytes + size > self._max_size_bytes:
                 raise NotSent(
@@ -85,9 +85,9 @@ class Spool:
                     at=str(self.path),
                     fix="bring the broker back, or raise [sending.spool].max_size",
                 )
-            db.execute(
+            db.executemany(
                 "INSERT INTO records (at, tasks, bytes, payload) VALUES (?, ?, ?, ?)",
-                (time.time(), len(messages), size, payload),
+                [(time.time(), tasks, len(payload), payload) for tasks, payload in payloads],
             )
         self.last_writer_pid = os.getpid()
 

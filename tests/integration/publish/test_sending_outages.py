@@ -186,7 +186,7 @@ def test_spool_does_not_duplicate_a_task_whose_reply_was_lost(
 
 
 def test_full_spool_error_reports_its_size(tmp_path: Path) -> None:
-    app = _app(f"redis://{AWAY}/0", tmp_path, spool=Spool(max_size=4096))
+    app = _app(f"redis://{AWAY}/0", tmp_path, spool=Spool(max_size=4096), deadline_s=0.5)
     add = app.tasks["away.add"]
     with pytest.raises(NotSent) as raised:
         for _ in range(10):
