@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import json
 import sys
 import time
 from collections import Counter
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
 from datetime import timedelta
-from itertools import islice
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -335,45 +336,34 @@ def test_a_stop_between_items_with_equal_cursors_skips_neither(shop, interruptin
     assert shop.progress(result).steps[0].cursor == "1"
 
 
-def in_pairs(items):
-    pair = []
-    for item in items:
-        pair.append(item)
-        if len(pair) == 2:
-            yield pair
-            pair = []
+def batched_in_python(items, size):
+    def batched():
+        iterator = iter(items)
+        while batch := tuple(itertools.islice(iterator, size)):
+            yield batch
+
+    return batched()
 
 
-def in_two_loops(items):
-    for _ in range(2):
-        for _ in items:
-            break
+def rows():
+    return celeriac.each("rows", range(4))
 
 
-async def collect(items):
-    return [item async for item in items]
-
-
-async def pass_on(items):
-    async for item in items:
-        yield item
+def map_in_threads():
+    with ThreadPoolExecutor(1) as pool:
+        return list(pool.map(str, rows()))
 
 
 READING_AHEAD = {
-    "list": lambda: list(celeriac.each("rows", range(4))),
-    "set": lambda: set(celeriac.each("rows", range(4))),
-    "unpacking": lambda: [*celeriac.each("rows", range(4))],
-    "comprehension": lambda: [row + 1 for row in celeriac.each("rows", range(4))],
-    "generator expression": lambda: max(row for row in celeriac.each("rows", range(4))),
-    "next": lambda: next(celeriac.each("rows", range(4))),
-    "slices": lambda: exhaust(islice(celeriac.each("rows", range(4)), 2)),
-    "zip": lambda: exhaust(zip(*[celeriac.each("rows", range(4))] * 2, strict=True)),
-    "generator": lambda: exhaust(in_pairs(celeriac.each("rows", range(4)))),
-    "two loops": lambda: in_two_loops(celeriac.each("rows", range(4))),
-    "async comprehension": lambda: collect(celeriac.aeach("rows", range(4))),
-    "async generator": lambda: collect(pass_on(celeriac.aeach("rows", range(4)))),
-    "anext": lambda: anext(celeriac.aeach("rows", range(4))),
+    "list": lambda: list(rows()),
+    "set": lambda: set(rows()),
+    "unpacking": lambda: [*rows()],
+    "pairwise": lambda: exhaust(itertools.pairwise(rows())),
+    "batched": lambda: exhaust(batched_in_python(rows(), 2)),
+    "threads": map_in_threads,
 }
+if sys.version_info >= (3, 12):
+    READING_AHEAD["itertools.batched"] = lambda: exhaust(itertools.batched(rows(), 2))
 
 
 @on_one_store
@@ -386,6 +376,20 @@ def test_reading_ahead_of_a_loop_is_refused_before_an_item_is_finished(shop, int
     shop.drain()
     assert [name for name, result in results.items() if "could skip items" not in str(result.result)] == []
     assert interrupting == []
+
+
+@on_one_store
+def test_wrappers_that_take_one_item_at_a_time_skip_none(shop, interrupting):
+    @shop.task
+    def load():
+        for _, row in enumerate(celeriac.each("numbered", batched_in_python(range(4), 2))):
+            shop.note(list(row))
+        exhaust(map(shop.note, celeriac.each("mapped", "ab")))
+        return len([shop.note(row) for row in celeriac.each("listed", "cd")])
+
+    result = load.delay()
+    shop.drain()
+    assert (shop.ran, result.state) == ([[0, 1], [2, 3], "a", "b", "c", "d"], "SUCCESS")
 
 
 @on_one_store

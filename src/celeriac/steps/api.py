@@ -19,7 +19,7 @@ from msgspec.structs import replace
 from celeriac.errors import StepError
 from celeriac.publish.fallback import CURRENT_OUTBOX_BLOCK
 from celeriac.steps.journal import Entry, Kind
-from celeriac.steps.looping import AsyncForStatementItems, ForStatementItems
+from celeriac.steps.looping import GuardedItems
 from celeriac.steps.run import CURRENT_RUN, ResumableRun, steps_of
 from celeriac.units import parse_duration
 
@@ -152,14 +152,12 @@ def each(
 
     Raises:
         StepError: If the name is repeated, a cursor is repeated or cannot be stored, a database transaction is open,
-            or anything but a `for` statement iterates over it.
+            or a function such as `list` or `batched` collects the items.
     """
     _require_items(name, items, cursor, total, Iterable)
     iterator = _iterate(name, items, cursor, total)
     return (
-        iterator
-        if _current_steps(name) is None
-        else ForStatementItems(iterator, partial(_read_ahead_error, name))
+        iterator if _current_steps(name) is None else GuardedItems(iterator, partial(_read_ahead_error, name))
     )
 
 
@@ -222,10 +220,7 @@ def aeach(
 ) -> AsyncIterator[Any]:
     """The `async for` form of `each`. The items may also come from an async iterable or a coroutine function."""
     _require_items(name, items, cursor, total, Iterable | AsyncIterable)
-    iterator = _aiterate(name, items, cursor, total)
-    if _current_steps(name) is None:
-        return iterator
-    return AsyncForStatementItems(iterator, partial(_read_ahead_error, name))
+    return _aiterate(name, items, cursor, total)
 
 
 async def _aiterate(

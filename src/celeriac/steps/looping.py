@@ -1,73 +1,59 @@
-"""Ensures that only a `for` statement consumes `each`.
+"""Refuses the functions that read ahead of a loop.
 
-An item counts as finished when the next one is requested. Anything that reads ahead, such as `list`, `batched` or a
-thread pool, would therefore finish items before the task has handled them. An iterator cannot see what becomes of its
-items, so this looks at the instruction that starts the iteration.
+An item counts as finished when the next one is requested. A function that collects items, such as `list`, `batched` or
+a pool's `map`, would therefore finish them before the task has handled them. An iterator cannot see what becomes of its
+items, so the functions that do not ask for its length are recognized by name.
 """
 
 from __future__ import annotations
 
 import dis
-import inspect
 import sys
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import Callable, Iterator
 from functools import lru_cache
-from itertools import pairwise
-from types import CodeType, FrameType
+from types import CodeType
 from typing import Any, NoReturn
 
-_COMPREHENSIONS = frozenset({"<listcomp>", "<setcomp>", "<dictcomp>"})
-_STARTS = frozenset({("GET_ITER", "FOR_ITER"), ("GET_AITER", "GET_ANEXT")})
+_COLLECTING = frozenset(
+    {"batched", "chunked", "ichunked", "grouper", "pairwise", "set", "frozenset", "deque"}
+)
+#: The built-in `map` is lazy. One that is written in Python belongs to a pool.
+_COLLECTING_IN_PYTHON = _COLLECTING | {"map"}
 
 
-class _ForStatementOnly:
-    def __init__(self, iterator: Any, error: Callable[[str], Exception]) -> None:
+class GuardedItems(Iterator[Any]):
+    """Passes on the items of an iterator. If a function collects them, it raises what `error` makes of the reason."""
+
+    def __init__(self, iterator: Iterator[Any], error: Callable[[str], Exception]) -> None:
         self._iterator, self._error = iterator, error
 
-    def _start(self, caller: FrameType) -> Any:
-        code = caller.f_code
-        if caller.f_lasti not in _for_statements(code):
-            self._refuse()
-        if code.co_flags & (inspect.CO_GENERATOR | inspect.CO_ASYNC_GENERATOR):
-            raise self._error(f"the generator {code.co_name} iterates over it")
-        if self._iterator is None:
-            raise self._error("a second loop iterates over it")
-        iterator, self._iterator = self._iterator, None
-        return iterator
-
-    def _refuse(self) -> NoReturn:
-        raise self._error("a function or a comprehension iterates over it")
-
-
-class ForStatementItems(_ForStatementOnly):
-    """Gives an iterator to one `for` statement. For any other use, it raises what `error` makes of the reason."""
-
     def __iter__(self) -> Iterator[Any]:
-        return self._start(sys._getframe(1))  # type: ignore[no-any-return]
+        caller = sys._getframe(1)
+        if (name := caller.f_code.co_name) in _COLLECTING_IN_PYTHON or (
+            name := _function_called_at(caller.f_code, caller.f_lasti)
+        ) in _COLLECTING:
+            raise self._error(f"{name}() collects its items")
+        return self
 
-    def __next__(self) -> NoReturn:
-        self._refuse()
+    def __next__(self) -> Any:
+        return next(self._iterator)
 
-
-class AsyncForStatementItems(_ForStatementOnly):
-    """The same for `async for`."""
-
-    def __aiter__(self) -> AsyncIterator[Any]:
-        return self._start(sys._getframe(1))  # type: ignore[no-any-return]
-
-    def __anext__(self) -> NoReturn:
-        self._refuse()
+    def __length_hint__(self) -> NoReturn:
+        raise self._error("its items are being collected")
 
 
 @lru_cache(maxsize=256)
-def _for_statements(code: CodeType) -> frozenset[int]:
-    """Return the offsets of the instructions with which a function's `for` statements get their iterators."""
-    if code.co_name in _COMPREHENSIONS:
-        return frozenset()
-    instructions = [item for item in dis.get_instructions(code) if item.opname != "EXTENDED_ARG"]
-    return frozenset(
-        start.offset
-        for before, (start, after) in zip(instructions, pairwise(instructions[1:]), strict=False)
-        # Since Python 3.12 a comprehension is inlined, and swaps its empty result below the iterable.
-        if (start.opname, after.opname) in _STARTS and before.opname != "SWAP"
-    )
+def _function_called_at(code: CodeType, offset: int) -> str:
+    """Return the name of the function that the instruction at `offset` calls, or "" if that is unknown."""
+    *earlier, current = (item for item in dis.get_instructions(code) if item.offset <= offset)
+    if "CALL" not in current.opname or not current.positions or current.positions.col_offset is None:
+        return ""
+    # The call starts where the expression for its function starts, and that expression ends with the name.
+    names = [
+        str(item.argval)
+        for item in earlier
+        if item.opname.startswith("LOAD_")
+        and item.positions
+        and item.positions[::2] == current.positions[::2]
+    ]
+    return names[-1] if names else ""

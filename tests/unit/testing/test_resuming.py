@@ -53,10 +53,7 @@ def test_async_task_that_sleeps_passes(check):
 
 def total_in_a_variable():
     celeriac.step("first", lambda: 1)
-    total = 0
-    for item in celeriac.each("items", [1, 2, 3]):
-        total += item
-    return total
+    return sum(celeriac.each("items", [1, 2, 3]))
 
 
 def reader_includes_the_cursor():
