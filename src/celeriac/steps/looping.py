@@ -53,6 +53,7 @@ def _function_called_at(code: CodeType, offset: int) -> str:
         str(item.argval)
         for item in earlier
         if item.opname.startswith("LOAD_")
+        and item.opname != "LOAD_CONST"
         and item.positions
         and item.positions[::2] == current.positions[::2]
     ]
