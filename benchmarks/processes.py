@@ -83,6 +83,20 @@ def process_tree(process_ids: Sequence[int]) -> list[psutil.Process]:
     return tree
 
 
+@contextmanager
+def suspended(process_ids: Sequence[int]) -> Iterator[None]:
+    """Suspend the process trees during the block."""
+    tree = process_tree(process_ids)
+    for process in tree:
+        process.suspend()
+    try:
+        yield
+    finally:
+        for process in reversed(tree):
+            with suppress(psutil.NoSuchProcess):
+                process.resume()
+
+
 def memory_mb(process_ids: Sequence[int]) -> float:
     """Return the proportional set size (PSS) of the process trees in MB."""
     total_kb = 0

@@ -15,13 +15,14 @@ import os
 import sys
 import time
 from concurrent.futures import ProcessPoolExecutor
+from contextlib import nullcontext
 from pathlib import Path
 from types import ModuleType
 from typing import Any
 
 from benchmarks import ticks
-from benchmarks.defaults.workloads import WORKLOADS, Workload
-from benchmarks.processes import cpu_time_s
+from benchmarks.defaults.workloads import ALL_WORKLOADS, Workload
+from benchmarks.processes import cpu_time_s, suspended
 
 WARM_UP_UNITS = 10
 # Some systems poll for results, so the sequential workload is limited by time as well as by count.
@@ -61,8 +62,10 @@ class WorkloadClient:
         finished_before, expected_before = ticks.read(self.ticks).finished, self.expected_runs
         worker_s, server_s = cpu_time_s([self.worker_pid]), cpu_time_s(self.server_pids)
         sender_s, started = time.process_time(), time.monotonic()
-        outcomes = await self._send(workload, arguments)
-        sender_s, returned = time.process_time() - sender_s, time.monotonic()
+        with suspended([self.worker_pid]) if workload.is_backlog else nullcontext():
+            outcomes = await self._send(workload, arguments)
+            sender_s, returned = time.process_time() - sender_s, time.monotonic()
+        started = returned if workload.is_backlog else started
         last_run = ticks.wait_for(self.ticks, self.expected_runs).last
         self._wait_until_idle()
         worker_s, server_s = (
@@ -120,7 +123,7 @@ async def _resolve(value: Any) -> Any:
 def _run_workload(
     module: str, name: str, scale: float, worker_pid: int, server_pids: list[int]
 ) -> dict[str, float]:
-    app, workload = importlib.import_module(module), WORKLOADS[name]
+    app, workload = importlib.import_module(module), ALL_WORKLOADS[name]
     client = WorkloadClient(app, worker_pid, server_pids)
 
     async def run() -> dict[str, float]:
@@ -143,7 +146,7 @@ def main(module: str, worker_pid: str, *server_pids: str) -> None:
     for line in sys.stdin:
         name, scale = line.split()
         figures = None
-        if hasattr(app, WORKLOADS[name].sender):
+        if hasattr(app, ALL_WORKLOADS[name].sender):
             # Use a new process, because the subscriptions that one workload leaves behind slow Celery's next `get()`.
             with ProcessPoolExecutor(1, multiprocessing.get_context("fork")) as pool:
                 job = pool.submit(

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 from benchmarks.defaults.bodies import CHAIN_LENGTH, CHORD_SIZE, expected_order_summary, make_order
@@ -21,6 +21,7 @@ class Workload:
         make_argument: Returns the sender's argument from the number of the unit's first run.
         expected_result: Returns the correct result from the sender's argument.
         is_sequential: Whether the client waits for each result before it sends the next unit.
+        is_backlog: Whether the workers are suspended during the sends, and timing starts when they resume.
     """
 
     heading: str
@@ -30,6 +31,7 @@ class Workload:
     make_argument: Callable[[int], Any]
     expected_result: Callable[[Any], object]
     is_sequential: bool = False
+    is_backlog: bool = False
 
 
 WORKLOADS = {
@@ -50,3 +52,6 @@ WORKLOADS = {
         "`delay().get()`", "send_order", 1000, 1, make_order, expected_order_summary, is_sequential=True
     ),
 }
+#: Not a column of the published table. `benchmarks.backlog` measures it.
+BACKLOG = replace(WORKLOADS["delay"], heading="Backlog", units=10_000, is_backlog=True)
+ALL_WORKLOADS = {**WORKLOADS, "backlog": BACKLOG}

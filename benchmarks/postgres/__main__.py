@@ -8,18 +8,17 @@ import statistics
 import sys
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from typing import Any
 
 import click
-import psutil
 from tests.servers.postgres_server import PostgresServer
 from tests.servers.redis_server import running_redis
 
 from benchmarks import report, ticks
 from benchmarks.__main__ import load_when_quiet
 from benchmarks.postgres import systems
-from benchmarks.processes import cpu_time_s, process_tree, scratch_directory
+from benchmarks.processes import cpu_time_s, scratch_directory, suspended
 from benchmarks.runner import BenchmarkRunner
 from benchmarks.systems import STOCK, environ_of
 
@@ -131,15 +130,9 @@ def _measure_backlog_drain(
     runner: BenchmarkRunner, workers: Sequence[int], server_pid: int, count: int
 ) -> Measurement:
     """Suspend the workers while `count` tasks are sent, so that the drain includes no start-up."""
-    finished, processes = runner.sent, process_tree(workers)
-    for process in processes:
-        process.suspend()
-    try:
+    finished = runner.sent
+    with suspended(workers):
         runner.send("in_bulk", count)
-    finally:
-        for process in processes:
-            with suppress(psutil.NoSuchProcess):
-                process.resume()
     return _time_drain(runner, workers, server_pid, runner.wait(finished + 1), runner.sent)
 
 

@@ -51,6 +51,10 @@ VOCABULARY: dict[str, tuple[int, str]] = {
         logging.WARNING,
         "delaying acknowledgements until the task results can be stored: {error}",
     ),
+    "broker.given_back": (
+        logging.INFO,
+        "requeuing {count} prefetched messages, because the tasks have become slow",
+    ),
     "broker.no_bell": (
         logging.WARNING,
         "Redis notifications unavailable; polling every {every_ms} ms: {error}",

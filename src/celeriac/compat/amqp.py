@@ -274,10 +274,14 @@ class ReopenableChannel(pyamqp.Channel):
         for tag in tags:
             pyamqp.Channel.basic_ack(self, tag)
 
+    def write_nack(self, tag: int) -> None:
+        """Requeue a delivery by the server's own tag. Since RabbitMQ 4.3, this does not count as a failure."""
+        self.send_method(spec.Basic.Nack, "Lbb", (tag, False, True))
+
     def requeue_for_cancelled_consumer(self, consumer_tag: str, delivery_tag: int) -> None:
         """Requeue a delivery for a consumer that has been cancelled, by the server's own tag."""
         if consumer_tag not in (self.no_ack_consumers or ()):
-            pyamqp.Channel.basic_reject(self, delivery_tag, True)
+            self.write_nack(delivery_tag)
 
     def reopen(self, connection: Any) -> None:
         """Open the channel on another connection. The caller must restart its consumers."""

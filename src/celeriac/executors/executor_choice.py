@@ -146,8 +146,6 @@ def _broker_reasons_for_prefork(app: Any, pool: Pool) -> Iterator[str]:
     broker = connection_capabilities(app.connection_for_read())
     if not broker.settles_for_slots:
         yield f"processes does not support this broker ({broker.name})"
-    elif not broker.inherits:
-        yield f'on {broker.name}, processes is used only if the pool sets executor = "processes"'
     for name in pool.queues:
         queue = app.amqp.queues.get(name)
         if queue is not None and (queue.exclusive or queue.auto_delete):

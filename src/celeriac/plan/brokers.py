@@ -216,8 +216,6 @@ RABBITMQ = BrokerCapabilities(
     timeouts=("connect_timeout", "read_timeout", "write_timeout"),
     scaler="rabbitmq",
 )
-#: A TLS connection cannot be shared between processes.
-RABBITMQ_TLS = replace(RABBITMQ, settles_for_slots=False)
 SQS = BrokerCapabilities(
     name="SQS",
     driver="celeriac.transports.sqs.driver:SqsDriver",
@@ -315,7 +313,7 @@ REGISTRY = (
     BrokerScheme("postgresql+psycopg", POSTGRES, _POSTGRES_TRANSPORT, alias="celeriac-psycopg"),
     BrokerScheme(DJANGO_SCHEME, POSTGRES, _POSTGRES_TRANSPORT),
     BrokerScheme("amqp", RABBITMQ, f"{_RABBITMQ_MODULE}:Transport"),
-    BrokerScheme("amqps", RABBITMQ_TLS, f"{_RABBITMQ_MODULE}:TlsTransport"),
+    BrokerScheme("amqps", RABBITMQ, f"{_RABBITMQ_MODULE}:TlsTransport"),
     BrokerScheme("pyamqp", RABBITMQ, f"{_RABBITMQ_MODULE}:Transport"),
     BrokerScheme("sqs", SQS, "celeriac.transports.sqs.transport:Transport"),
     BrokerScheme("memory", MEMORY),
@@ -383,12 +381,11 @@ def connection_capabilities(connection: Any) -> BrokerCapabilities:
     """Return the capabilities of a kombu connection's broker, without connecting."""
     transport = connection.get_transport_cls()
     declared: BrokerCapabilities | None = getattr(transport, "capabilities", None)
-    found = (
+    return (
         declared
         or _CAPABILITIES_BY_DRIVER_TYPE.get(transport.driver_type)
         or BrokerCapabilities(name=transport.driver_type)
     )
-    return RABBITMQ_TLS if found is RABBITMQ and connection.ssl else found
 
 
 def cluster_node_urls(url: str) -> list[str]:

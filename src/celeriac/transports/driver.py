@@ -130,9 +130,12 @@ class Receiver:
     def accept(self, message: Any, consumer: Any) -> bool:
         """Prepare a task that Celery's consumer has received. Return False if it went back to the broker instead.
 
-        This may set `delivery_info["deliveries"]`, and a `CrashCounter` as `message.deaths`.
+        This may set `delivery_info["deliveries"]`, and calls `attach_crash_counter`.
         """
         return True
+
+    def attach_crash_counter(self, message: Any) -> None:
+        """Set a `CrashCounter` as `message.deaths` if the message needs one. This makes no request."""
 
     def renew(self, message: Any, queue: str) -> bool:
         """Replace a dead letter with a copy if redeliveries would make the broker drop it. Return whether it did."""

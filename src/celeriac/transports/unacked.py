@@ -110,6 +110,25 @@ class AckingChannel(ChannelExtensions):
         """Wake the event loop."""
 
 
+class PushingChannel(AckingChannel):
+    """A channel whose broker pushes messages up to a prefetch count, which can be raised while tasks are short.
+
+    Attributes:
+        read_ahead_count: The raised prefetch count of all queues together, or 0 if the configured one applies.
+    """
+
+    qos: Any
+    read_ahead_count = 0
+
+    @abstractmethod
+    def raise_read_ahead(self, count: int) -> None:
+        """Raise `read_ahead_count`, if the broker can take every queue's messages back without counting a delivery."""
+
+    @abstractmethod
+    def stop_reading_ahead(self) -> None:
+        """Go back to the configured prefetch count. The caller then returns the messages that it has not started."""
+
+
 class UnackedMessageTracker(QoS):
     """kombu's QoS for leased messages. It maps delivery tags to the channel's own references to held messages."""
 
@@ -195,6 +214,11 @@ class UnackedMessageTracker(QoS):
                     self._rejected.popleft()
                     raise
                 self._rejected.popleft()
+
+    def return_unstarted(self, delivery_tag: Any) -> None:
+        """Requeue a message whose task has not started, without counting a delivery."""
+        if (held := self._held.pop(delivery_tag, None)) is not None:
+            self.channel.return_to_queue([held])
 
     def restore_unacked(self) -> list[Any]:
         """Requeue all held messages at their original positions, without counting a delivery."""

@@ -82,6 +82,16 @@ class Consumer(CeleryConsumer):
         self._receiver_for(connection).start(lambda: list(queues.consume_from.values()))
         return connection
 
+    @property
+    def broker_connection(self) -> Any:
+        """A connection to the broker from which the messages come. It need not be open."""
+        return self.connection
+
+    @property
+    def receiver(self) -> Receiver:
+        """The broker's hooks for received messages."""
+        return self._receiver_for(self.broker_connection)
+
     def _receiver_for(self, connection: Any) -> Receiver:
         driver = driver_of(connection)
         if driver not in self._receivers:
@@ -150,33 +160,40 @@ class Consumer(CeleryConsumer):
 
     def create_task_handler(self, *args: Any, **kwargs: Any) -> Callable[[Any], None]:
         """Return the message handler. It raises only for a lost connection, and never for a bad message."""
-        if self._has_thread_safe_ack and not args:
-            kwargs = task_handler_options_for_direct_acks(self) | kwargs
-        handle = super().create_task_handler(*args, **kwargs)  # type: ignore[no-untyped-call]
-        guard = message_guard_of(self.app)
         connection_errors = (*self.connection_errors, *self.channel_errors, OperationalError)
-        accept = self._receiver_for(self.connection).accept
+        accept, handle = self.receiver.accept, self.create_accepted_task_handler(*args, **kwargs)
 
         def on_task_received(message: Any) -> None:
             try:
-                if not accept(message, self):
-                    return
-                if earlier := crash_count_from_headers(message.headers):
-                    counted = message.delivery_info.get("deliveries", 0)
-                    message.delivery_info["deliveries"] = counted + earlier
-                if guard is not None:
-                    guard.unprotect_in_place(message)
-                    message.is_verified = True
-                if has_sender_clock(message.headers):
-                    own_offset = partial(measure_clock_offset, self.connection, source_queue_name(message))
-                    message.headers = with_corrected_expiry(message.headers, own_offset)
-                handle(message)
+                if accept(message, self):
+                    handle(message)
             except connection_errors:
                 raise
             except Exception as error:
                 self._on_unhandled_error(message, error)
 
         return on_task_received
+
+    def create_accepted_task_handler(self, *args: Any, **kwargs: Any) -> Callable[[Any], None]:
+        """Return the handler that verifies a message and starts its task, once the receiver has accepted it."""
+        if self._has_thread_safe_ack and not args:
+            kwargs = task_handler_options_for_direct_acks(self) | kwargs
+        handle = super().create_task_handler(*args, **kwargs)  # type: ignore[no-untyped-call]
+        guard = message_guard_of(self.app)
+
+        def on_task_accepted(message: Any) -> None:
+            if earlier := crash_count_from_headers(message.headers):
+                counted = message.delivery_info.get("deliveries", 0)
+                message.delivery_info["deliveries"] = counted + earlier
+            if guard is not None:
+                guard.unprotect_in_place(message)
+                message.is_verified = True
+            if has_sender_clock(message.headers):
+                own_offset = partial(measure_clock_offset, self.broker_connection, source_queue_name(message))
+                message.headers = with_corrected_expiry(message.headers, own_offset)
+            handle(message)
+
+        return on_task_accepted
 
     def on_unknown_message(self, body: Any, message: Any) -> None:
         """Dead-letter a message that has no task name."""

@@ -73,7 +73,8 @@ EXECUTORS = (
     Executor("asyncio", frozenset({"soft", "hard", "terminate", "parallel"})),
 )
 TRANSPORTS = ("sqlite", "redis")
-#: CI runs `processes`, which settles messages in its child processes, on both transports, and the others on one.
+#: CI runs `processes`, which settles messages in its child processes, on every transport, and the others on one.
+#: Only `processes` runs on RabbitMQ, where it has a transport of its own.
 FULL_ONLY = {
     ("prefork", "sqlite"),
     ("threads", "redis"),
@@ -135,6 +136,10 @@ class Shop:
         (self.node,) = eventually(lambda: self.app.control.ping(timeout=2, limit=1), within=WITHIN_S)[0]
 
     @property
+    def is_on_rabbitmq(self) -> bool:
+        return self.app.conf.broker_url.startswith("amqp")
+
+    @property
     def keeps(self) -> frozenset[str]:
         return self.executor.keeps
 
@@ -187,7 +192,8 @@ class Shop:
     def drain_letters(self) -> None:
         with self.app.connection_for_read() as connection:
             channel = connection.default_channel
-            while (message := channel.basic_get("celeriac.dead")) is not None:
+            while (raw := channel.basic_get("celeriac.dead")) is not None:
+                message = channel.message_to_python(raw)
                 self._letters.append(letter_from_message(message))
                 message.ack()
 
@@ -226,7 +232,7 @@ class Shop:
             (executor, transport), marks=[pytest.mark.full] * ((executor.name, transport) in FULL_ONLY)
         )
         for executor in EXECUTORS
-        for transport in TRANSPORTS
+        for transport in (*TRANSPORTS, *["rabbitmq"] * (executor.name == "processes"))
     ],
     ids=lambda param: f"{param[0].name}-{param[1]}",
 )
@@ -240,6 +246,11 @@ def shop(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactor
         server = request.getfixturevalue("redis_server")
         server.flush()
         broker, results = server.database(10), server.database(11)
+    elif transport == "rabbitmq":
+        broker, results = (
+            request.getfixturevalue("rabbitmq_server").new_vhost(),
+            "sqlite:///.celeriac/results.db",
+        )
     else:
         broker, results = "sqlite:///.celeriac/broker.db", "sqlite:///.celeriac/results.db"
     # Closing the client app leaves its lease loop running, which would log errors once Redis has stopped.

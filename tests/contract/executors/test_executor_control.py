@@ -112,6 +112,8 @@ def test_a_rate_limit_spaces_tasks_out(shop: Any) -> None:
 
 
 def test_a_task_revoked_before_its_time_is_not_run(shop: Any) -> None:
+    if shop.is_on_rabbitmq:
+        pytest.skip("RabbitMQ cannot remove a delayed task, which is revoked when it is due")
     result = shop.send("again", 0, countdown=3600)
     result.revoke()
     eventually(lambda: result.id in shop.inspect("revoked"), within=WITHIN_S)

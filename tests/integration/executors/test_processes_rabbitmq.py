@@ -1,4 +1,4 @@
-"""The `processes` executor on RabbitMQ, where the parent acknowledges on the slot's connection."""
+"""The `processes` executor on RabbitMQ, where the parent consumes and acknowledges for the slots."""
 
 from __future__ import annotations
 

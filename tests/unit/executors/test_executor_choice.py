@@ -58,7 +58,14 @@ def choose(tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize(
-    "broker", ["sqlite:///broker.db", "redis://127.0.0.1:1/0", "postgresql://127.0.0.1:1/shop"]
+    "broker",
+    [
+        "sqlite:///broker.db",
+        "redis://127.0.0.1:1/0",
+        "postgresql://127.0.0.1:1/shop",
+        "amqp://127.0.0.1:1",
+        "amqps://127.0.0.1:1",
+    ],
 )
 def test_default_is_processes(choose, broker):
     def add_ordinary_task(app):
@@ -92,8 +99,6 @@ def test_named_executor_is_used(choose, options, executor, reason):
 @pytest.mark.parametrize(
     ("options", "reason"),
     [
-        ({"broker": "amqp://127.0.0.1:1"}, "on RabbitMQ, processes is used only if"),
-        ({"broker": "amqps://127.0.0.1:1"}, "does not support this broker"),
         ({"broker": "redis://127.0.0.1:1", "settings": {"broker_transport": "redis"}}, "does not support"),
         ({"concurrency": 33}, "33 slots"),
         ({"autoscale": Autoscale(min=1, max=50)}, "50 slots"),

@@ -14,15 +14,18 @@ from billiard.pool import EX_RECYCLE
 from celery.exceptions import TaskRevokedError, WorkerShutdown, WorkerTerminate
 from celery.worker import state as celery_state
 from kombu.asynchronous import Hub, set_event_loop
+from kombu.connection import Connection
 
+from celeriac.executors.processes import dispatched
 from celeriac.executors.processes.commands import SlotCommandServer
 from celeriac.executors.processes.due_tasks import SlotTimer
 from celeriac.executors.processes.events import SlotEventDispatcher
 from celeriac.executors.processes.message_copy import copy_message
 from celeriac.executors.processes.rate_limits import SharedRateLimitFile
-from celeriac.executors.processes.slot import BROKER_SOCKET, CONSUMER_LOCK, SlotLink
+from celeriac.executors.processes.slot import SlotLink
 from celeriac.executors.processes.slot_memory import Field, SlotHealth
 from celeriac.executors.processes.slow_tasks import SlowTaskWorkReleaser
+from celeriac.executors.processes.task_socket import TaskSocket
 from celeriac.executors.processes.work import InlineSlotPool
 from celeriac.plan.brokers import connection_capabilities
 from celeriac.system.loops import describe_dead_or_stalled_loops
@@ -59,10 +62,11 @@ class SlotProcessController:
         settings: dict[str, Any],
         task_events: bool,
         rate_limits: SharedRateLimitFile,
+        task_socket: TaskSocket | None,
         is_worker_ready: bool,
     ) -> None:
         self.app, self.hostname = app, hostname
-        self._link, self._memory = link, link.memory
+        self._link, self._memory, self._task_socket = link, link.memory, task_socket
         self.slow_tasks, self.rate_limits = SlowTaskWorkReleaser(link.prefetched), rate_limits
         self._commands = SlotCommandServer(self, link)
         self._events = SlotEventDispatcher(app, hostname, link.events, task_events=task_events)
@@ -131,6 +135,19 @@ class SlotProcessController:
         )
         self.consumer.event_dispatcher = self._events
 
+    @property
+    def is_dispatched(self) -> bool:
+        """Whether the parent consumes for this slot."""
+        return self._task_socket is not None
+
+    def connect_to_parent(self) -> Connection:
+        """Return a connection whose messages come from the parent."""
+        options = {"task_socket": self._task_socket, "claims": self._link.claims, "slot": self._link.number}
+        options["before_acks"] = self.app.conf.broker_transport_options.get("before_acks")
+        connection = Connection(transport=dispatched.Transport, transport_options=options)
+        connection.register_with_event_loop(self.hub)
+        return connection
+
     def _set_broker_consumer_name(self) -> None:
         """Register with Celeriac's transports under the worker's node name."""
         conf: Any = self.app.conf
@@ -163,7 +180,7 @@ class SlotProcessController:
 
     def _stop_deliveries(self) -> None:
         # A message that was delivered but did not run would be requeued with the redelivered flag.
-        if isinstance(self._channel, LeasingChannel):
+        if isinstance(self._channel, LeasingChannel | dispatched.Channel):
             self._channel.stop_delivering()
 
     def call_soon(self, call: Callable[[], Any]) -> None:
@@ -175,8 +192,10 @@ class SlotProcessController:
     def register_wakeup_pipe_and_health_timer(self, hub: Any) -> None:
         """Register the wake-up pipe and the health report with the loop. This is repeated after reconnecting."""
         self._channel = self.consumer.task_consumer.channel
+        if isinstance(self._channel, dispatched.Channel):
+            self._channel.consumer = self.consumer.task_consumer
         self.slow_tasks.set_consumer_channel(self._channel)
-        self.timer.is_broker_punctual = isinstance(self._channel, LeasingChannel)
+        self.timer.is_broker_punctual = isinstance(self._channel, LeasingChannel | dispatched.Channel)
         hub.add_reader(self._wakeup_pipe[0], self._run_scheduled_calls)
         self._health_timer = hub.call_repeatedly(_REPORT_INTERVAL_S, self._write_health_to_shared_memory)
         self._write_health_to_shared_memory()
@@ -213,8 +232,6 @@ class SlotProcessController:
         consumer_id = channel_extensions_or_default(request.message.channel).consumer_id
         if consumer_id != self._consumer_id:
             self._send_consumer_id_and_lock_to_parent(request.message.channel)
-        if not consumer_id:
-            self._send_broker_socket_to_parent(request.message.channel)
         self._link.copy.write(copy_message(request.message))
         self.pool.request = request
         # Celery has already stored and acknowledged a task that was revoked by its stamp.
@@ -222,14 +239,6 @@ class SlotProcessController:
             request.execute_using_pool(self.pool)
 
     _consumer_id = ""
-    _shared_connection_token: Any = None
-
-    def _send_broker_socket_to_parent(self, channel: Any) -> None:
-        """Send the parent a duplicate of the broker socket, once per connection."""
-        connection_token = channel_extensions_or_default(channel).life or channel
-        if connection_token is not self._shared_connection_token:
-            self._shared_connection_token = connection_token
-            self._send_file_descriptor_to_parent(BROKER_SOCKET, channel.connection.sock.fileno())
 
     def _send_consumer_id_and_lock_to_parent(self, channel: Any) -> None:
         """Send the parent this consumer's id and lock, so that it can settle our messages after a crash."""
@@ -243,17 +252,14 @@ class SlotProcessController:
         if guard is not None:
             # Keep our descriptor open too. The lock is released when both copies are closed.
             self._guard = guard
-            self._send_file_descriptor_to_parent(CONSUMER_LOCK, guard.fileno())
+            with suppress(OSError):  # the parent has exited
+                socket.send_fds(self._link.descriptors, [b"!"], [guard.fileno()])
 
     def _on_consumer_started(self, consumer: Any) -> None:
         self._send_consumer_id_and_lock_to_parent(consumer.task_consumer.channel)
         # As with prefork, no task runs before the worker has fetched revocations and sent `worker_ready`.
         self.may_proceed.wait()
         self._run_scheduled_calls()
-
-    def _send_file_descriptor_to_parent(self, kind: bytes, descriptor: int) -> None:
-        with suppress(OSError):  # the parent has exited
-            socket.send_fds(self._link.descriptors, [kind], [descriptor])
 
     def _request_process_recycle(self) -> None:
         if state.should_stop is None:

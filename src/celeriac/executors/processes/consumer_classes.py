@@ -10,7 +10,10 @@ from celery.worker.consumer.control import Control
 
 from celeriac.compat.worker import FixedPrefetchMixin
 from celeriac.executors.processes.commands import ControlCommandHandlers
+from celeriac.executors.processes.dispatched import DispatchedReceiver
 from celeriac.executors.processes.rate_limits import SharedTokenBucket
+from celeriac.transports.driver import Receiver
+from celeriac.worker.consumer import Consumer
 
 
 class NonConsumingTaskConsumer:
@@ -29,10 +32,10 @@ class NonConsumingTaskConsumer:
 
 @cache
 def build_parent_consumer_class(base: Any) -> Any:
-    """Return a subclass of `base` that handles remote control and events, but consumes no tasks."""
+    """Return a subclass of `base` that handles remote control and events, but runs no tasks."""
 
     class ParentConsumer(FixedPrefetchMixin, base):
-        """The parent's consumer. Its prefetch count is fixed, because each slot has its own."""
+        """The parent's consumer. Celery must not change its prefetch count, because each slot has its own."""
 
         #: The application's consumer class, from which the slots' class is derived.
         base_class = base
@@ -52,7 +55,18 @@ def build_parent_consumer_class(base: Any) -> Any:
         def loop_args(self) -> tuple[Any, ...]:
             connection, consumer, *others = super().loop_args()[1:]
             self.pool.require_supported_broker(connection)
-            return (self, connection, NonConsumingTaskConsumer(consumer), *others)
+            return (self, connection, self._unless_slots_consume(consumer), *others)
+
+        def _unless_slots_consume(self, task_consumer: Any) -> Any:
+            return task_consumer if self.pool.dispatcher else NonConsumingTaskConsumer(task_consumer)
+
+        def create_task_handler(self, *args: Any, **kwargs: Any) -> Any:
+            if isinstance(self, Consumer):
+                return super().create_task_handler(*args, **kwargs)
+            return self.create_accepted_task_handler()
+
+        def create_accepted_task_handler(self, *args: Any, **kwargs: Any) -> Any:
+            return self.pool.dispatcher and self.pool.dispatcher.add
 
         def register_with_event_loop(self, hub: Any) -> None:
             super().register_with_event_loop(hub)
@@ -81,8 +95,9 @@ def build_parent_consumer_class(base: Any) -> Any:
                 "routing_key": routing_key,
                 **options,
             }
+            self.pool.stop_reading_ahead()
             tasks: Any = self.task_consumer
-            self.task_consumer = NonConsumingTaskConsumer(tasks)
+            self.task_consumer = self._unless_slots_consume(tasks)
             try:
                 super().add_task_queue(queue, **binding)
             finally:
@@ -90,6 +105,7 @@ def build_parent_consumer_class(base: Any) -> Any:
             self.pool.send_command_to_all_slots("add_consumer", queue=queue, **binding)
 
         def cancel_task_queue(self, queue: str) -> None:
+            self.pool.stop_reading_ahead()
             super().cancel_task_queue(queue)
             self.pool.send_command_to_all_slots("cancel_consumer", queue=queue)
 
@@ -116,6 +132,18 @@ def build_slot_consumer_class(base: Any) -> Any:
         """The consumer in a slot's process."""
 
         Blueprint = SlotBlueprint
+
+        def connect(self) -> Any:
+            return self.controller.connect_to_parent() if self.controller.is_dispatched else super().connect()
+
+        @property
+        def broker_connection(self) -> Any:
+            return self.conninfo if self.controller.is_dispatched else self.connection
+
+        @property
+        def receiver(self) -> Receiver:
+            receiver: Receiver = super().receiver
+            return DispatchedReceiver(receiver) if self.controller.is_dispatched else receiver
 
         def register_with_event_loop(self, hub: Any) -> None:
             super().register_with_event_loop(hub)

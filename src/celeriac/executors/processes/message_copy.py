@@ -1,7 +1,7 @@
 """Copies of a slot's messages, from which the parent builds the `Request` objects that it would have with prefork.
 
 A slot copies each message to shared memory before it runs the task. The parent can therefore report, revoke and recover
-a running task whatever the task is doing.
+a running task whatever the task is doing. A `Dispatcher` passes messages to the slots in the same form.
 """
 
 from __future__ import annotations
@@ -14,30 +14,26 @@ from kombu.message import Message
 from kombu.serialization import prepare_accept_content
 from kombu.utils.imports import symbol_by_name
 
+from celeriac.compat.json import FastJsonDecodeMixin
 from celeriac.compat.kombu import mark_acked_without_notifying_broker
 from celeriac.security import message_before_decryption, message_guard_of
-from celeriac.transports.driver import channel_extensions_or_default
 
 if TYPE_CHECKING:
     from celery import Celery
 
-    from celeriac.executors.processes.dead_slot_messages import DuplicatedRabbitMQSocket
-
 _SCALARS = (str, int, float, bool, type(None))
+
+
+class _RestoredMessage(FastJsonDecodeMixin, Message):
+    """kombu's message, with faster JSON decoding."""
 
 
 def copy_message(message: Any) -> bytes:
     """Serialize a message as it was received, still encrypted, because a dead letter contains the original."""
-    received, channel = message_before_decryption(message), message.channel
+    received = message_before_decryption(message)
     body, headers = received.body, received.headers
-    if "compression" in headers:
-        # The body is already decompressed, and must not be decompressed again.
-        headers = {name: value for name, value in headers.items() if name != "compression"}
     fields = (
         bytes(body) if type(body) is memoryview else body,
-        # Celeriac's RabbitMQ channel renumbers deliveries, so store the broker's original tag.
-        channel_extensions_or_default(channel).current_broker_tag(message.delivery_tag),
-        channel.channel_id,
         received.content_type,
         received.content_encoding,
         message.delivery_info,
@@ -50,23 +46,14 @@ def copy_message(message: Any) -> bytes:
         return pickle.dumps((fields, scalars), pickle.HIGHEST_PROTOCOL)
 
 
-def restore_message(
-    copy: bytes, wire: DuplicatedRabbitMQSocket | None = None, channel: Any = None
-) -> Message:
-    """Return a copied message. It is settled on `wire` or `channel`, and otherwise counts as acknowledged."""
-    fields, headers = pickle.loads(copy)  # noqa: S301 - written by this worker's own child
-    body, tag, channel_number, content_type, content_encoding, delivery_info, properties = fields
-    message = Message(
-        body,
-        delivery_tag=tag,
-        content_type=content_type,
-        content_encoding=content_encoding,
-        delivery_info=delivery_info,
-        properties=properties,
-        headers=headers,
-        channel=wire.channel(channel_number) if wire is not None else channel,
-    )
-    if wire is None and channel is None:
+def restore_message(copy: bytes, channel: Any = None, delivery_tag: Any = None) -> Message:
+    """Return a copied message. It can be settled on `channel`, and without one it counts as acknowledged."""
+    fields, headers = pickle.loads(copy)  # noqa: S301 - written by this worker's own processes
+    body, content_type, content_encoding, delivery_info, properties = fields
+    message = _RestoredMessage(body, delivery_tag, content_type, content_encoding, delivery_info, properties)
+    # The body is already decompressed, so the constructor must not see the header "compression".
+    message.headers, message.channel = headers, channel
+    if channel is None:
         mark_acked_without_notifying_broker(message)
     return message
 

@@ -13,16 +13,19 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from celery.utils.log import get_logger
 from celery.worker import state
 
-from celeriac.executors.processes.message_copy import build_request, restore_message
+from celeriac.executors.processes.message_copy import build_request, copy_message, restore_message
 
 if TYPE_CHECKING:
     from celery import Celery
 
+    from celeriac.executors.processes.dispatcher import Dispatcher
     from celeriac.executors.processes.slot import SlotProcessHandle
     from celeriac.executors.processes.slot_memory import RunningTaskRecord
 
 #: How long to wait for the slots' answers. A task that holds the GIL prevents an answer.
 _TIMEOUT_S = 0.4
+#: The priority with which Celery puts a task into its timer.
+_ETA_PRIORITY = 6
 
 logger = get_logger("celeriac.pools.processes.mirror")  # The name that logging settings use.
 
@@ -52,9 +55,14 @@ class WorkerStateMirror:
         self._scheduled: list[tuple[Any, int]] = []
         self._removed_counts: dict[str, int] = {}
 
-    def update(self, slots: Sequence[SlotProcessHandle], queried: Sequence[SlotProcessHandle] = ()) -> None:
-        """Update the running tasks and the counters, and the waiting tasks of the slots that were queried."""
-        self._read_waiting_tasks(queried)
+    def update(
+        self,
+        slots: Sequence[SlotProcessHandle],
+        queried: Sequence[SlotProcessHandle] = (),
+        dispatcher: Dispatcher | None = None,
+    ) -> None:
+        """Update the running tasks and the counters, and the waiting tasks of the `queried` slots and a dispatcher."""
+        self._read_waiting_tasks(queried, dispatcher)
         self.runs = {slot.pid: mirrored for slot in slots if (mirrored := self._mirror_run(slot))}
         active = self.active_requests()
         requests = [*self._reserved, *active]
@@ -87,11 +95,14 @@ class WorkerStateMirror:
         for name, count in slot.memory.task_start_counts().items():
             self._removed_counts[name] = self._removed_counts.get(name, 0) + count
 
-    def _read_waiting_tasks(self, slots: Sequence[SlotProcessHandle]) -> None:
+    def _read_waiting_tasks(self, slots: Sequence[SlotProcessHandle], dispatcher: Dispatcher | None) -> None:
         deadline = time.monotonic() + _TIMEOUT_S
         self._reserved, self._scheduled = [], []
-        for slot in slots:
-            reserved, scheduled = slot.read_answer(deadline) or ((), ())
+        answers = [slot.read_answer(deadline) or ((), ()) for slot in slots]
+        if dispatcher is not None:
+            held = [(copy_message(message), _ETA_PRIORITY) for message in dispatcher.scheduled_messages()]
+            answers.append((map(copy_message, dispatcher.unclaimed_messages()), held))
+        for reserved, scheduled in answers:
             self._reserved += filter(None, map(self._build_request, reserved))
             self._scheduled += [
                 (request, priority) for copy, priority in scheduled if (request := self._build_request(copy))
@@ -112,15 +123,15 @@ class WorkerStateMirror:
         return known
 
     def _build_running_request(self, copy: bytes, pid: int, run: RunningTaskRecord) -> Any:
-        request = self._build_request(copy)
+        request = self._build_request(copy, run.tag)
         if request is not None:
             request.time_start, request.worker_pid = run.began, pid
             request.acknowledged = not request.task.acks_late
         return request
 
-    def _build_request(self, copy: bytes) -> Any:
+    def _build_request(self, copy: bytes, delivery_tag: str | None = None) -> Any:
         try:
-            return build_request(self._app, self.consumer, restore_message(copy))
+            return build_request(self._app, self.consumer, restore_message(copy, None, delivery_tag))
         except Exception:  # from the application's Request class, or a task that only the slot has registered
             logger.exception("cannot describe a task of a slot")
             return None

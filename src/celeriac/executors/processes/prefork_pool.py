@@ -24,10 +24,11 @@ from celeriac.compat.worker import cancel_running_requests
 from celeriac.errors import AppError
 from celeriac.executors.executor_choice import main_process_signal_handlers
 from celeriac.executors.forking import configure_fork_start_method
+from celeriac.executors.processes.dispatcher import Dispatcher
 from celeriac.executors.processes.events import publish_slot_events
 from celeriac.executors.processes.lease_renewer import SlotLeaseRenewer
 from celeriac.executors.processes.mirror import WorkerStateMirror
-from celeriac.executors.processes.recovery import DeadSlot, recover_dead_slot_messages
+from celeriac.executors.processes.recovery import DeadSlot, recover_dead_slot_messages, requeue_messages
 from celeriac.executors.processes.slot import SlotProcessHandle, TerminationRequest
 from celeriac.executors.processes.slot_forker import SlotProcessForker
 from celeriac.executors.processes.slot_memory import Field, SlotHealth
@@ -35,7 +36,7 @@ from celeriac.executors.processes.slot_worker import share_redis_connections
 from celeriac.plan.brokers import connection_capabilities
 from celeriac.system.backoff import Backoff
 from celeriac.system.loops import BackgroundLoop
-from celeriac.transports.driver import DISCONNECTED, HELD, LeaseStatus
+from celeriac.transports.driver import HELD, LeaseStatus
 
 #: How often time limits are checked, which determines their precision, and events are collected.
 _WATCH_EVERY_S = 0.05
@@ -54,7 +55,11 @@ logger = get_logger("celeriac.pools.processes.pool")  # The name that logging se
 
 
 class TaskPool(prefork.TaskPool):
-    """A pool with one process per slot. Slots consume their own tasks, so `apply_async` is never called."""
+    """A pool with one process per slot. Slots take their own tasks, so `apply_async` is never called.
+
+    Attributes:
+        dispatcher: Consumes for the slots, if the broker does not let the parent take over a slot's messages.
+    """
 
     limit: int
     signal_safe = False
@@ -66,7 +71,11 @@ class TaskPool(prefork.TaskPool):
         super().__init__(*args, **options)
         self.slots: list[SlotProcessHandle] = []
         self.mirror = WorkerStateMirror(self.app)
-        self._starter = SlotProcessForker(self.app, str(options["initargs"][1]), self.options)
+        broker = connection_capabilities(self.app.connection_for_read())
+        is_dispatching = broker.settles_for_slots and not broker.inherits
+        self.dispatcher = Dispatcher(lambda: self.slots) if is_dispatching else None
+        task_socket = self.dispatcher.socket if self.dispatcher else None
+        self._starter = SlotProcessForker(self.app, str(options["initargs"][1]), self.options, task_socket)
         self.is_stopping = False
         self._is_killing_slots = False
         self._is_cold_shutdown_waiting = False
@@ -105,6 +114,8 @@ class TaskPool(prefork.TaskPool):
     def on_close(self) -> None:
         """Tell the slots to finish their current tasks and exit."""
         self.is_stopping = True
+        if self.dispatcher:
+            self.dispatcher.is_stopping = True
         for slot in self.slots:
             slot.stop()
 
@@ -137,8 +148,8 @@ class TaskPool(prefork.TaskPool):
         run = self.mirror.runs.get(request.worker_pid)
         if run is None or run.request is not request:
             return HELD
-        if (wire := run.slot.wire) is not None:
-            return DISCONNECTED if wire.is_closed_by_broker else HELD
+        if self.dispatcher:
+            return self.dispatcher.lease_status(int(request.message.delivery_tag))
         return self._lease_keeper.lease_status(run.slot, run.number)
 
     def did_start_ok(self) -> bool:
@@ -189,7 +200,7 @@ class TaskPool(prefork.TaskPool):
     @property
     def consumers(self) -> int:
         """The number of broker consumers that this worker has. The autoscaler uses it."""
-        return max(len(self.slots), 1)
+        return 1 if self.dispatcher else max(len(self.slots), 1)
 
     @property
     def not_ready_reason(self) -> str:
@@ -232,6 +243,9 @@ class TaskPool(prefork.TaskPool):
         self._hub = hub
         hub.call_repeatedly(_MAINTAIN_EVERY_S, self.recover_and_replace_dead_slots)
         hub.call_repeatedly(_WATCH_EVERY_S, self._publish_events)
+        if self.dispatcher:
+            self.dispatcher.attach(self._consumer, hub)
+            hub.call_repeatedly(_WATCH_EVERY_S, self.dispatcher.maintain)
         for slot in self.slots:
             self._watch_for_slot_exit(slot)
         if state.revoked:
@@ -245,6 +259,11 @@ class TaskPool(prefork.TaskPool):
         self._restart_slots_for_new_signal_handlers()
         self.send_command_to_all_slots("ready")
 
+    def stop_reading_ahead(self) -> None:
+        """Give back the messages that the parent has read ahead, because its queues are about to change."""
+        if self.dispatcher:
+            self.dispatcher.stop_reading_ahead()
+
     def send_command_to_all_slots(self, command: str, **arguments: Any) -> None:
         """Send a command to all slots."""
         for slot in self.slots:
@@ -256,7 +275,7 @@ class TaskPool(prefork.TaskPool):
         queried = [slot for slot in self.slots if with_waiting and slot.query_waiting_tasks()]
         if queried:
             self._watchdog.wake()
-        self.mirror.update(self.slots, queried)
+        self.mirror.update(self.slots, queried, self.dispatcher if with_waiting else None)
         # The events of a task come before any that the parent sends about it.
         self._publish_events()
 
@@ -278,7 +297,7 @@ class TaskPool(prefork.TaskPool):
         for slot in list(self.slots):
             if slot.process is None:
                 continue
-            slot.receive_file_descriptors()
+            slot.receive_consumer_lock()
             if slot.exit_code() is not None:
                 self._on_slot_exit(slot)
             else:
@@ -370,7 +389,8 @@ class TaskPool(prefork.TaskPool):
 
     def _on_slot_exit(self, slot: SlotProcessHandle) -> None:
         code, run = slot.exit_code() or 0, slot.current_run()
-        slot.receive_file_descriptors()
+        slot.receive_consumer_lock()
+        held = self.dispatcher.take_over(slot) if self.dispatcher else {}
         consumer, termination = slot.memory.read_consumer_id(), slot.order
         if self._hub is not None:
             with suppress(Exception):
@@ -382,6 +402,8 @@ class TaskPool(prefork.TaskPool):
         # The exit code proves nothing, because a library can call exit(0) in the middle of a task.
         if slot.memory[Field.STOPPED]:
             self._backoff.reset()
+            # Their results could not be stored.
+            requeue_messages(self.app, held.values())
             self._clean_up_exited_slot(slot)
             return
         slot.memory.write_health(SlotHealth())
@@ -393,12 +415,12 @@ class TaskPool(prefork.TaskPool):
             self._next_start_at = time.monotonic() + self._backoff.next_delay_s()
         slot.is_unsettled = True
         self._unrecovered_slots.append(
-            DeadSlot(slot, slot.pid, code, run, consumer, termination, self._is_killing_slots)
+            DeadSlot(slot, slot.pid, code, run, consumer, termination, self._is_killing_slots, held)
         )
 
     def _clean_up_exited_slot(self, slot: SlotProcessHandle) -> None:
         slot.is_unsettled = False
-        slot.release_broker_resources()
+        slot.release_consumer_lock()
         if slot.is_retiring or self.is_stopping:
             self.slots.remove(slot)
             self.mirror.keep_task_counts_of_removed_slot(slot)
@@ -431,14 +453,17 @@ class TaskPool(prefork.TaskPool):
             slot.enforce_time_limits(now)
             if slot.request_flush_if_task_is_slow(now):
                 self._lease_keeper.wake()
-            slot.send_heartbeat_if_task_is_slow(now)
             slot.write_commands()
         with self._mirror_lock:
             if self._is_cold_shutdown_waiting:
                 # A second signal makes Celery cancel the running tasks before its wait has ended.
                 self.mirror.update(list(self.slots))
+                if self.dispatcher:
+                    self.dispatcher.read_reports()
 
     def _wait_for_any_slot_exit(self) -> None:
+        if self.dispatcher:
+            self.dispatcher.drain()
         wait([slot.process.sentinel for slot in self.slots if slot.process is not None], _WATCH_EVERY_S)
 
     def _cancel_tasks_after_shutdown_grace_period(self) -> None:
@@ -463,6 +488,8 @@ class TaskPool(prefork.TaskPool):
         while self._unrecovered_slots and time.monotonic() < give_up_at:
             self._recover_dead_slots()
             time.sleep(_WATCH_EVERY_S)
+        if self.dispatcher:
+            self.dispatcher.drain()
         self._watchdog.stop()
         self._lease_keeper.stop()
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 from billiard.common import human_status
@@ -15,7 +16,7 @@ from celeriac.plan.brokers import connection_capabilities
 from celeriac.tasks.outcomes import Continued, Crashed, Interrupted
 from celeriac.transports.channel import LeasingChannel
 from celeriac.transports.driver import channel_extensions_or_default
-from celeriac.worker.crashes import exception_info
+from celeriac.worker.crashes import crash_counter_of, exception_info
 from celeriac.worker.finishing import BareMessage, finish
 
 if TYPE_CHECKING:
@@ -32,6 +33,7 @@ class DeadSlot(NamedTuple):
         run: The task that it was running, if any.
         order: The parent's termination request, or None if the parent did not kill it.
         is_dropped: Whether it was killed by a cold shutdown, which is not the task's fault.
+        dispatched: The unsettled messages that the parent had passed to it, by their delivery tags in the slot.
     """
 
     slot: SlotProcessHandle
@@ -41,23 +43,24 @@ class DeadSlot(NamedTuple):
     consumer: str
     order: TerminationRequest | None
     is_dropped: bool
+    dispatched: Mapping[str, Any]
 
 
 def recover_dead_slot_messages(app: Celery, consumer: Any, dead: DeadSlot) -> None:
-    """Settle all messages of a dead slot, and then release its lease or connection.
+    """Settle all messages of a dead slot, and then release its lease.
 
     This raises the broker's error if the broker is unavailable. Calling it again does not settle any message twice.
     """
     with app.connection_for_write() as connection:
         tag = dead.run.tag if dead.run is not None else ""
-        message: Any = None
-        others: list[Any] = []
+        message = dead.dispatched.get(tag)
+        others = [other for other in dead.dispatched.values() if other is not message]
         channel: LeasingChannel | None = None
         if dead.consumer and connection_capabilities(connection).inherits:
             channel = cast(LeasingChannel, connection.default_channel)
             message, others = channel.take_over_dead_consumer_messages(dead.consumer, tag)
-        if message is None and dead.run is not None:
-            message = _read_running_message_copy(app, dead, dead.run, channel)
+        if dead.run is not None:
+            message = _running_message(app, dead, dead.run, message, channel)
         errors = (*connection.connection_errors, *connection.channel_errors)
         if message is not None and dead.run is not None:
             try:
@@ -66,28 +69,38 @@ def recover_dead_slot_messages(app: Celery, consumer: Any, dead: DeadSlot) -> No
                 # It comes from the application's Request or handler.
                 logger.exception("cannot record the outcome of %s[%s]", dead.run.name, dead.run.task_id)
                 finish(BareMessage(app, message, logger, errors), Crashed(error))
-        for other in others:
-            finish(BareMessage(app, other, logger, errors), _INTERRUPTED)
+        requeue_messages(app, others, errors)
         if channel is not None:
             channel.end_dead_consumer_lease(dead.consumer)
-    dead.slot.release_broker_resources()
+    dead.slot.release_consumer_lock()
 
 
-def _read_running_message_copy(
-    app: Celery, dead: DeadSlot, run: RunningTaskRecord, channel: LeasingChannel | None
+def requeue_messages(app: Celery, messages: Iterable[Any], errors: tuple[Any, ...] = ()) -> None:
+    """Requeue the messages of a slot that has exited, without counting a crash."""
+    for message in messages:
+        finish(BareMessage(app, message, logger, errors), _INTERRUPTED)
+
+
+def _running_message(
+    app: Celery, dead: DeadSlot, run: RunningTaskRecord, unsettled: Any, channel: LeasingChannel | None
 ) -> Any:
-    wire = dead.slot.wire
-    message = restore_message(dead.slot.copy.read(), wire)
-    task = app.tasks.get(message.headers.get("task") or run.name)
+    """Return the message whose task needs an outcome, if any. `unsettled` is the one that the broker still has."""
+    copy = restore_message(dead.slot.copy.read())
+    if unsettled is not None:
+        # The slot's count includes the crashes of a resumable task's earlier messages.
+        if "deliveries" in copy.delivery_info:
+            unsettled.delivery_info["deliveries"] = copy.delivery_info["deliveries"]
+        return unsettled
+    task = app.tasks.get(copy.headers.get("task") or run.name)
     if task is not None and not task.acks_late:
-        return restore_message(dead.slot.copy.read())
+        return copy
     if channel is not None and channel.has_lost(run.tag):
         # This is the only copy. Requeuing it on the channel stores it again.
-        message = restore_message(dead.slot.copy.read(), channel=channel)
+        message = restore_message(dead.slot.copy.read(), channel, run.tag)
         channel.qos.append(message, run.tag)
         return message
-    # Without a duplicate socket, the broker has either redelivered the message or received its acknowledgement.
-    return message if wire is not None else None
+    # The broker has either redelivered the message or received its acknowledgement.
+    return None
 
 
 def _settle_running_message(
@@ -98,9 +111,11 @@ def _settle_running_message(
     if termination is not None and not termination.limit_s:
         # The parent's request has announced the outcome, and has finished a revoked task. A cancelled one runs again.
         outcome = Continued() if termination.request.was_revoked else _INTERRUPTED
+        _update_crash_counter(message, run, is_finished=termination.request.was_revoked)
         finish(BareMessage(app, message, logger, errors), outcome)
     elif is_bystander and not message.acknowledged:
         # The process was killed for an unrelated reason, so requeue the task without counting a crash.
+        _update_crash_counter(message, run, is_finished=False)
         finish(BareMessage(app, message, logger, errors), _INTERRUPTED)
     else:
         if not message.acknowledged:
@@ -117,3 +132,9 @@ def _settle_running_message(
             # A prefork pool calls both, in this order.
             request.on_failure(exception_info(TimeLimitExceeded(termination.limit_s)))
             request.on_timeout(False, termination.limit_s)
+
+
+def _update_crash_counter(message: Any, run: RunningTaskRecord, *, is_finished: bool) -> None:
+    """Keep a run that this worker has stopped from counting as a crash, on a broker that counts none itself."""
+    if (counter := crash_counter_of(message)) is not None:
+        (counter.forget if is_finished else counter.remove_latest_start_marker)(run.task_id)

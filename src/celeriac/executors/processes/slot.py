@@ -17,12 +17,12 @@ from typing import Any, NamedTuple
 from billiard.common import TERM_SIGNAL
 from billiard.context import ForkProcess
 
-from celeriac.executors.processes.dead_slot_messages import DuplicatedRabbitMQSocket
 from celeriac.executors.processes.events import QUEUE_BYTES
 from celeriac.executors.processes.shared_files import SharedQueue, SharedValue
 from celeriac.executors.processes.slot_memory import Field, RunningTaskRecord, SlotSharedMemory
 from celeriac.executors.processes.slot_worker import EXIT_SIGNALS
 from celeriac.executors.processes.slow_tasks import SLOW_S, PrefetchedMessagesFile
+from celeriac.executors.processes.task_socket import Claims
 from celeriac.system.pool_process import SLOT
 
 #: Seconds for `finally` blocks between a hard time limit and SIGKILL, as in billiard.
@@ -30,9 +30,6 @@ _AFTER_LIMIT_S = 0.1
 #: For this long after a signal, a dead process is not the fault of a task that had started in the meantime.
 _STRAY_SIGNAL_S = 2.0
 _ANSWER_POLL_S = 0.001
-
-#: Labels for the descriptors that a slot sends: its consumer lock and its broker socket.
-CONSUMER_LOCK, BROKER_SOCKET = b"guard", b"wire"
 
 
 class SlotLink(NamedTuple):
@@ -42,7 +39,7 @@ class SlotLink(NamedTuple):
         copy: The message of the running task.
         answer: The answer to the parent's latest query.
         commands: Receives the parent's commands.
-        descriptors: Sends file descriptors to the parent.
+        descriptors: Sends the descriptor of the consumer lock to the parent.
     """
 
     number: int
@@ -51,6 +48,7 @@ class SlotLink(NamedTuple):
     answer: SharedValue
     events: SharedQueue
     prefetched: PrefetchedMessagesFile
+    claims: Claims
     commands: socket.socket
     descriptors: socket.socket
 
@@ -82,12 +80,11 @@ class SlotProcessHandle:
         self.number = number
         self.memory, self.copy = SlotSharedMemory(names), SharedValue()
         self._answer, self.events = SharedValue(), SharedQueue(QUEUE_BYTES)
-        self.prefetched = PrefetchedMessagesFile()
+        self.prefetched, self.claims = PrefetchedMessagesFile(), Claims()
         self.order: TerminationRequest | None = None
         self.is_retiring = self._is_told_to_stop = False
         self.is_unsettled = False
         self._consumer_lock: int | None = None
-        self.wire: DuplicatedRabbitMQSocket | None = None
         self.started_at = 0.0
         self.pid = 0
         self.process: Any = None
@@ -102,8 +99,7 @@ class SlotProcessHandle:
         self._send_lock = threading.RLock()
         # Keeps the shared memory and the files open while the lease keeper's thread reads them.
         self._close_lock = threading.RLock()
-        # Prevents the process from being reaped, and its id reused, while a signal is being sent. It does the same
-        # for the duplicate socket's descriptor while a heartbeat is being sent.
+        # Prevents the process from being reaped, and its id reused, while a signal is being sent.
         self._reap_lock = threading.RLock()
 
     def start(self, build_target: Callable[[SlotLink], Callable[[], None]]) -> None:
@@ -116,7 +112,7 @@ class SlotProcessHandle:
         self._line.setblocking(False)
         self.descriptors, descriptors = socket.socketpair(socket.AF_UNIX, socket.SOCK_DGRAM)
         self.descriptors.setblocking(False)
-        shared = (self.memory, self.copy, self._answer, self.events, self.prefetched)
+        shared = (self.memory, self.copy, self._answer, self.events, self.prefetched, self.claims)
         process: Any = ForkProcess(target=build_target(SlotLink(self.number, *shared, commands, descriptors)))
         # Log formats, Celery's `%i` in a file name and applications that give each process a GPU read these.
         process.name, process.index = process.name.replace("Process", "PoolWorker"), self.number - 1
@@ -171,12 +167,6 @@ class SlotProcessHandle:
         self._slow_run = run.number
         self.send_command("flush")
         return True
-
-    def send_heartbeat_if_task_is_slow(self, now: float) -> None:
-        """Keep the process's RabbitMQ connection open, which the process cannot do while its task holds the GIL."""
-        with self._reap_lock:
-            if self.wire is not None and (run := self.current_run()) is not None and now - run.since > SLOW_S:
-                self.wire.send_heartbeat_if_due(now)
 
     def leased_run(self) -> tuple[RunningTaskRecord, str, float] | None:
         """Return the running task, the consumer id and the length of its lease, or None without a task or a lease."""
@@ -273,32 +263,17 @@ class SlotProcessHandle:
         copy = self.copy.read()
         return copy if self.memory.current_run() == run else None
 
-    def receive_file_descriptors(self) -> None:
-        """Receive the consumer lock and the broker socket, if the process has sent them."""
+    def receive_consumer_lock(self) -> None:
+        """Receive the consumer lock, if the process has sent one."""
         while self.descriptors is not None:
             try:
-                kind, received, _, _ = socket.recv_fds(self.descriptors, 16, 1)
+                _, received, _, _ = socket.recv_fds(self.descriptors, 1, 1)
             except OSError:  # nothing to receive, or the process has exited
                 return
             if not received:
                 return
-            if kind == CONSUMER_LOCK:
-                self._close_consumer_lock()
-                self._consumer_lock = received[0]
-            else:
-                with self._reap_lock:
-                    self._close_duplicated_broker_socket()
-                    self.wire = DuplicatedRabbitMQSocket(received[0])
-
-    def _close_duplicated_broker_socket(self) -> None:
-        connection, self.wire = self.wire, None
-        if connection is not None:
-            connection.close()
-
-    def _close_consumer_lock(self) -> None:
-        lock, self._consumer_lock = self._consumer_lock, None
-        if lock is not None:
-            os.close(lock)
+            self.release_consumer_lock()
+            self._consumer_lock = received[0]
 
     def current_run(self) -> RunningTaskRecord | None:
         """Return the running task, or None if the slot is idle or has no process."""
@@ -320,18 +295,19 @@ class SlotProcessHandle:
             # This closes billiard's own pipe to the process.
             process.join()
 
-    def release_broker_resources(self) -> None:
-        """Close the consumer lock and the duplicate socket, so that the broker can redeliver remaining messages.
+    def release_consumer_lock(self) -> None:
+        """Close the consumer lock, so that the broker can redeliver the remaining messages.
 
         A newly forked slot must also call this for every other slot, because its inherited copies would keep them open.
         """
-        self._close_consumer_lock()
-        self._close_duplicated_broker_socket()
+        lock, self._consumer_lock = self._consumer_lock, None
+        if lock is not None:
+            os.close(lock)
 
     def close(self) -> None:
         """Release all of the slot's resources."""
         self.close_pipes()
-        self.release_broker_resources()
+        self.release_consumer_lock()
         with self._close_lock:
-            for shared in (self.copy, self._answer, self.events, self.prefetched, self.memory):
+            for shared in (self.copy, self._answer, self.events, self.prefetched, self.claims, self.memory):
                 shared.close()

@@ -13,15 +13,22 @@ from celeriac.executors.processes.consumer_classes import build_slot_consumer_cl
 from celeriac.executors.processes.rate_limits import SharedRateLimitFile
 from celeriac.executors.processes.slot import SlotLink, SlotProcessHandle
 from celeriac.executors.processes.slot_worker import SlotWorker
+from celeriac.executors.processes.task_socket import TaskSocket
 
 if TYPE_CHECKING:
     from celery import Celery
 
 
 class SlotProcessForker:
-    """Forks the slots of one worker. `options` are Celery's pool options."""
+    """Forks the slots of one worker. `options` are Celery's pool options.
 
-    def __init__(self, app: Celery, hostname: str, options: dict[str, Any]) -> None:
+    With a `task_socket`, the slots take their messages from it instead of the broker.
+    """
+
+    def __init__(
+        self, app: Celery, hostname: str, options: dict[str, Any], task_socket: TaskSocket | None
+    ) -> None:
+        self._task_socket = task_socket
         self._app, self._hostname, self._options = app, hostname, options
         self._rate_limits = SharedRateLimitFile()
         #: Whether new slots may run tasks at once, because the worker has finished starting.
@@ -54,7 +61,7 @@ class SlotProcessForker:
             slot.close_pipes()
             for other in others:
                 other.close_pipes()
-                other.release_broker_resources()
+                other.release_consumer_lock()
             if hub is not None:
                 hub.poller.close()
 
@@ -76,6 +83,7 @@ class SlotProcessForker:
                 },
                 task_events=sends_task_events(consumer),
                 rate_limits=self._rate_limits,
+                task_socket=self._task_socket,
                 is_worker_ready=self.is_worker_ready,
             ).run_until_stopped()
 

@@ -18,12 +18,14 @@ import sys
 import threading
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
+from typing import Any
 
 from celery.utils.log import get_logger
 
 from celeriac.executors.processes.shared_files import open_anonymous_file
 from celeriac.system.forks import delay_forks
 from celeriac.transports.channel import LeasingChannel
+from celeriac.transports.unacked import UnackedMessageTracker
 
 #: A task that runs for longer than this is slow.
 SLOW_S = 0.05
@@ -70,6 +72,7 @@ class SlowTaskWorkReleaser:
     def __init__(self, prefetched: PrefetchedMessagesFile) -> None:
         self._prefetched = prefetched
         self._channel: LeasingChannel | None = None
+        self._qos: UnackedMessageTracker | None = None
         #: For each task name, how many more quick runs it needs to count as quick.
         self._quick_runs_needed: dict[str, int] = {}
         self._is_flushed = False
@@ -78,8 +81,9 @@ class SlowTaskWorkReleaser:
         self._consumer_lock = threading.Lock()
         self._consumer_lock.acquire()
 
-    def set_consumer_channel(self, channel: object) -> None:
-        """Use the channel from which the slot consumes. RabbitMQ cannot requeue a message without counting it."""
+    def set_consumer_channel(self, channel: Any) -> None:
+        """Use the channel from which the slot consumes. One whose messages come from the parent prefetches none."""
+        self._qos = channel.qos if isinstance(channel.qos, UnackedMessageTracker) else None
         self._channel = channel if isinstance(channel, LeasingChannel) else None
         if self._channel is not None:
             self._channel.set_batch_callback(self._prefetched.write)
@@ -137,7 +141,8 @@ class SlowTaskWorkReleaser:
         try:
             if self._channel is not None:
                 self._channel.lease.suspend_renewals()
-                self._channel.qos.write_acks()
+            if self._qos is not None:
+                self._qos.write_acks()
         except Exception as error:
             # The event loop repeats these writes, and reconnects if that is necessary.
             logger.warning("cannot write buffered acknowledgements before a slow task: %r", error)

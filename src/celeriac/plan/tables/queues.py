@@ -86,7 +86,7 @@ class Pool(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
     concurrency: The number of tasks that each worker runs at a time (its slots).
     autoscale: A range to use instead of a fixed `concurrency`. Requires prefork or processes.
     prefetch: The number of messages that a worker reserves per slot, including the running one. Except on
-        RabbitMQ and SQS, workers fetch more than this while tasks are short.
+        SQS and in some pools on RabbitMQ, workers fetch more than this while tasks are short.
     time_limit: The run time after which a task is killed. Requires prefork, processes, asyncio or gevent.
     soft_time_limit: The run time after which SoftTimeLimitExceeded is raised in a task. Requires prefork, processes
         or asyncio.

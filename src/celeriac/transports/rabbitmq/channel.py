@@ -26,7 +26,7 @@ from celeriac.transports.rabbitmq.deliveries import (
     identify_message_across_redeliveries,
 )
 from celeriac.transports.rabbitmq.topology import ChannelDeclarations, QueueBinding, QueueOptions
-from celeriac.transports.unacked import AckingChannel, UnackedMessageTracker
+from celeriac.transports.unacked import PushingChannel, UnackedMessageTracker
 
 if TYPE_CHECKING:
     from celeriac.transports.rabbitmq.transport import Transport
@@ -38,6 +38,8 @@ _UNBUFFERED_ACKS = 32
 _ACK_FLUSH_S = 0.5
 #: The shortest lifetime of a consumer that is replaced in order to change its prefetch count.
 _PREFETCH_CHANGE_INTERVAL_S = 1.0
+#: A quorum queue delivers at most 2,000 unacknowledged messages to a consumer.
+_MAX_READ_AHEAD = 1000
 
 
 @dataclass
@@ -73,7 +75,7 @@ class _Subscription:
     is_throttled: bool = False
 
 
-class Channel(AckingChannel, ReopenableChannel):
+class Channel(PushingChannel, ReopenableChannel):
     """A kombu channel that restarts its consumers, recognizes redeliveries and buffers acknowledgements.
 
     Attributes:
@@ -91,7 +93,7 @@ class Channel(AckingChannel, ReopenableChannel):
         self.declarations = ChannelDeclarations()
         self.needs_maintenance = False
         self._subscriptions: dict[str, _Subscription] = {}
-        self._prefetch_count = self._server_prefetch_count = 0
+        self._prefetch_count = self._server_prefetch_count = self._raised_prefetch_count = 0
         self._deliveries = DeliveryTracker()
         self._discarded: set[int] = set()
         self._settle_times: deque[float] = deque(maxlen=_UNBUFFERED_ACKS + 1)
@@ -177,10 +179,37 @@ class Channel(AckingChannel, ReopenableChannel):
         if a_global:
             super().basic_qos(prefetch_size, prefetch_count, a_global)
             return
-        # Acknowledge half of the messages at a time, so that the others keep the pool busy until more arrive.
-        self.qos.ack_flush_threshold = max(prefetch_count // 2, 1) if prefetch_count else sys.maxsize
         self._prefetch_count = prefetch_count
+        self._on_prefetch_count_changed()
+
+    def _on_prefetch_count_changed(self) -> None:
+        # Acknowledge half of the messages at a time, so that the others keep the pool busy until more arrive.
+        self.qos.ack_flush_threshold = max(self._prefetch_limit // 2, 1)
         self.needs_maintenance = bool(self._subscriptions)
+
+    def raise_read_ahead(self, count: int) -> None:
+        if count <= self.read_ahead_count or self.owner is None or not self._subscriptions:
+            return
+        subscriptions, topology = self._subscriptions.values(), self.owner.topology
+        each = min(count // len(subscriptions), _MAX_READ_AHEAD)
+        if each > self._prefetch_limit and all(
+            not (sub.no_ack or sub.options["exclusive"]) and topology.allows_read_ahead(sub.queue)
+            for sub in subscriptions
+        ):
+            self.read_ahead_count, self._raised_prefetch_count = count, each
+            self._on_prefetch_count_changed()
+            self.wake()
+
+    def stop_reading_ahead(self) -> None:
+        self.read_ahead_count = self._raised_prefetch_count = 0
+        # After either error, RabbitMQ has requeued the messages itself.
+        with suppress(ChannelError), self._suppress_recoverable_disconnect():
+            for subscription in list(self._subscriptions.values()):
+                if (tag := subscription.server_tag) is not None:
+                    subscription.server_tag, subscription.is_throttled = None, True
+                    super().basic_cancel(tag)
+        self._on_prefetch_count_changed()
+        self.wake()
 
     def basic_consume(
         self,
@@ -258,7 +287,8 @@ class Channel(AckingChannel, ReopenableChannel):
             subscription.queue_identity = self.owner.topology.get_or_assign_queue_token(subscription.queue)
 
     def _start_consumer(self, subscription: _Subscription) -> None:
-        if self._server_prefetch_count != (prefetch_count := self._prefetch_count):
+        prefetch_count = self._prefetch_count and self._prefetch_limit
+        if self._server_prefetch_count != prefetch_count:
             super().basic_qos(0, prefetch_count, False)
             self._server_prefetch_count = prefetch_count
         # RabbitMQ 3.10 closes the channel if a tag is reused while its messages are unacknowledged.
@@ -341,6 +371,9 @@ class Channel(AckingChannel, ReopenableChannel):
         self.life = object()
         self.callbacks.clear()
         self._server_prefetch_count = 0
+        if self.read_ahead_count:
+            self.read_ahead_count = self._raised_prefetch_count = 0
+            self._on_prefetch_count_changed()
         for subscription in self._subscriptions.values():
             subscription.server_tag, subscription.is_throttled = None, False
             subscription.cancelled_tags.clear()
@@ -425,7 +458,7 @@ class Channel(AckingChannel, ReopenableChannel):
 
     @property
     def _prefetch_limit(self) -> int:
-        return self._prefetch_count or sys.maxsize
+        return max(self._prefetch_count or sys.maxsize, self._raised_prefetch_count)
 
     def _restart_consumer_for_new_prefetch(self, subscription: _Subscription, server_tag: str) -> bool:
         """Restart a consumer to apply a changed prefetch count, once the old count is too low or too high for its load.
@@ -435,6 +468,10 @@ class Channel(AckingChannel, ReopenableChannel):
         stays below twice the count.
         """
         if subscription.no_ack or subscription.limit == self._prefetch_limit:
+            return True
+        if subscription.limit < self._raised_prefetch_count:
+            self._start_consumer(subscription)
+            super().basic_cancel(server_tag)
             return True
         if time.monotonic() - subscription.started_at < _PREFETCH_CHANGE_INTERVAL_S:
             return False
@@ -561,6 +598,13 @@ class Channel(AckingChannel, ReopenableChannel):
         with self._deliveries_lock:
             if (tag := self._deliveries.remove_delivery(number, is_acked=False)) is not None:
                 self._send_reject(tag, requeue=True)
+
+    def return_to_queue(self, held: Sequence[int]) -> None:
+        with self._deliveries_lock, suppress(OSError, RecoverableConnectionError):
+            for tag in [self._deliveries.remove_delivery(number, is_acked=False) for number in held]:
+                if tag is not None:
+                    self._settle_times.append(time.monotonic())
+                    self.write_nack(tag)
 
     def flush_results_before_acks(self) -> None:
         if self.owner is not None:

@@ -17,13 +17,31 @@ from kombu.connection import Connection
 from celeriac.events import emit
 from celeriac.system.forks import ProcessLocal
 from celeriac.transports.rabbitmq.alarms import ALARMS
-from celeriac.transports.rabbitmq.delays import DELIVERY_COUNT
+from celeriac.transports.rabbitmq.delays import ACQUIRED_COUNT, DELIVERY_COUNT
 from celeriac.transports.rabbitmq.reconnecting import connection_with_timeouts
 
 _MARKER_PREFIX = "celeriac.started."
 #: A marker queue expires this long after its last use.
 _MARKER_EXPIRY_MS = 7 * 86_400_000
 _CONFIRM_TIMEOUT_S = 5.0
+#: A consumer timeout looks like a message that was given back, and must not make a task run forever.
+_UNSUSPICIOUS_RETURNS = range(5)
+
+
+def may_have_crashed(message: Any) -> bool:
+    """Return whether a message is a redelivery, other than one that workers have only given back."""
+    if not message.delivery_info.get("redelivered"):
+        return False
+    headers = message.headers
+    return bool(headers.get(DELIVERY_COUNT)) or headers.get(ACQUIRED_COUNT) not in _UNSUSPICIOUS_RETURNS
+
+
+class FirstRunCounter:
+    """The `CrashCounter` of a message that was only given back. Like any first run, its run leaves no marker."""
+
+    def add(self, task_id: str) -> None: ...
+    def remove_latest_start_marker(self, task_id: str) -> None: ...
+    def forget(self, task_id: str) -> None: ...
 
 
 class RabbitMQCrashCounter:
@@ -80,7 +98,7 @@ class RabbitMQCrashCounter:
         task_id, info = message.headers.get("id"), message.delivery_info
         if not isinstance(task_id, str):
             return False
-        known = max(info.get("deliveries", 0), 1) if info.get("redelivered") else 0
+        known = max(info.get("deliveries", 0), 1) if may_have_crashed(message) else 0
         return (self._run_on_channel(count_markers) or 0) > known
 
     def _run_on_channel(self, action: Callable[[Any], Any]) -> Any:

@@ -96,7 +96,7 @@ def unacked_counts(api: str, virtual_host: str) -> dict[str, int]:
 
 
 def oldest_message_age_s(api: str, virtual_host: str, queue: str) -> float | None:
-    """Return a lower bound for the age of the oldest ready message, in seconds.
+    """Return the age of the oldest ready message in seconds, to within one step.
 
     RabbitMQ does not report ages, but it keeps samples of a queue's length and removals. The oldest ready message
     arrived when total arrivals first exceeded the number of messages that have been delivered by now.

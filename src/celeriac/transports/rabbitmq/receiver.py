@@ -12,7 +12,7 @@ from kombu.entity import Queue
 from celeriac.compat.kombu import queue_of_delivery
 from celeriac.events import emit
 from celeriac.transports.driver import Receiver
-from celeriac.transports.rabbitmq.crashes import RabbitMQCrashCounter
+from celeriac.transports.rabbitmq.crashes import FirstRunCounter, RabbitMQCrashCounter, may_have_crashed
 from celeriac.transports.rabbitmq.delays import DELIVERY_COUNT, RabbitMQTaskDelayer, republish_message_copy
 
 _RENEW_BACKOFF_S = 60.0
@@ -48,10 +48,14 @@ class RabbitMQReceiver(Receiver):
             return False
         if self.delays.republish_if_not_due(message, queue):
             return False
-        if message.delivery_info.get("redelivered"):
+        if may_have_crashed(message):
             message.delivery_info["deliveries"] = self._crashes.count(message)
-            message.deaths = self._crashes
+        self.attach_crash_counter(message)
         return True
+
+    def attach_crash_counter(self, message: Any) -> None:
+        if message.delivery_info.get("redelivered"):
+            message.deaths = self._crashes if may_have_crashed(message) else FirstRunCounter()
 
     def renew(self, message: Any, queue: str) -> bool:
         # Each attempt to record a letter while the database is unavailable counts towards a quorum queue's delivery

@@ -39,6 +39,8 @@ _LONGEST_CONSUME_RETRY_S = 60.0
 _LIMITED_SINCE = 4
 #: The first RabbitMQ version that is known to notify the consumers of a deleted quorum queue.
 _NOTIFIES_SINCE = 4
+#: The first RabbitMQ version in which basic.nack does not add to a message's delivery count.
+_FREE_NACKS_SINCE = (4, 3)
 #: The suffix of the queues for remote control commands and their replies.
 _MAILBOX_SUFFIX = ".pidbox"
 _UNRESPONSIVE = "the queue does not respond"
@@ -147,6 +149,14 @@ class TopologyManager:
         return next(
             (record.queues[queue] for record in self._channel_declarations() if queue in record.queues), None
         )
+
+    def allows_read_ahead(self, queue: str) -> bool:
+        """Return whether a queue takes messages back without counting them, and lets its consumers be replaced."""
+        options, connection = self.declared_queue_options(queue), self._transport.link
+        if options is None or queue in self.differing or options.arguments.get("x-single-active-consumer"):
+            return False
+        arguments = self._acceptable_queue_arguments(queue, options, connection)[0]
+        return arguments.get("x-queue-type") == "quorum" and _server_version(connection) >= _FREE_NACKS_SINCE
 
     def _declare_queue(self, name: str, options: QueueOptions) -> Any:
         with self._temporary_channel() as channel:

@@ -26,7 +26,7 @@ from celeriac.compat import amqp as compat
 from celeriac.compat.amqp import BufferedTcpTransport, ReconnectableTransport
 from celeriac.errors import BrokerUnavailable
 from celeriac.events import emit
-from celeriac.plan.brokers import RABBITMQ, RABBITMQ_TLS
+from celeriac.plan.brokers import RABBITMQ
 from celeriac.system import silence
 from celeriac.system.polling import wait_until_readable
 from celeriac.system.waker import EventLoopWaker
@@ -547,8 +547,6 @@ class Transport(EventLoopTransport, ReconnectableTransport):
 
 class TlsTransport(Transport):
     """The transport for `amqps://`."""
-
-    capabilities = RABBITMQ_TLS
 
     def __init__(self, client: Any, **kwargs: Any) -> None:
         super().__init__(client, **kwargs)

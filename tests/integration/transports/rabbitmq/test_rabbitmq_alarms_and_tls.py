@@ -33,7 +33,6 @@ deadline = "4s"
 [queues.default]
 [pools.web]
 queues = ["default"]
-executor = "threads"
 """
 
 
@@ -130,10 +129,14 @@ def test_publisher_writes_nothing_more_once_it_has_been_blocked(
     assert "may have" not in str(second.value)
 
 
-def test_worker_starts_consuming_during_an_alarm(
+def test_worker_starts_consuming_over_tls_during_an_alarm(
     server: Server, project: Callable[..., Project], eventually: Callable[..., Any]
 ) -> None:
-    worker = project(plan=PLAN, environ={"BROKER": server.rabbitmq.url}).start_celeriac("worker", "web")
+    environ = {
+        "BROKER": f"amqps://guest:guest@localhost:{server.tls_port}//",
+        "SSL_CERT_FILE": str(server.certificate),
+    }
+    worker = project(plan=PLAN, environ=environ).start_celeriac("worker", "web")
     worker.wait_for_log("ready.", within=90)
     worker.wait_for_log("blocking publishers")
     with Connection(server.rabbitmq.url) as connection:

@@ -177,8 +177,8 @@ def test_management_api_provides_the_age_of_the_oldest_task(
     eventually(lambda: ages()["urgent"] == 0)
     sent = time.monotonic()
     shop.celeriac("send", "shop.add", "1", "2").check_returncode()
-    eventually(lambda: (ages()["urgent"] or 0) >= 4, within=60)
-    assert time.monotonic() - sent > 2, "the reported age exceeds the real age"
+    eventually(lambda: (ages()["urgent"] or 0) >= 10, within=60)
+    assert time.monotonic() - sent > 4, "the reported age exceeds the real age by more than a step"
     eventually(lambda: ages()["default"] == 0)
 
 

@@ -176,7 +176,7 @@ def test_worker_recovers_after_the_broker_is_killed_frozen_or_disconnected(
     eventually: Callable[..., Any],
 ) -> None:
     url = f"amqp://guest:guest@127.0.0.1:{proxy.port}//"
-    queue_type = "quorum" if executor in ("solo", "prefork") else "classic"
+    queue_type = "quorum" if executor in ("solo", "processes") else "classic"
     shop = project(tasks=TASKS, environ={"BROKER": url, "QUEUE_TYPE": queue_type} | PROCESSES)
     busy = worker(shop, "busy", "-P", "custom" if executor == "processes" else executor, "-c", "2")
     sender = shop.start(sys.executable, "shop_tasks.py", "sender")
@@ -200,10 +200,7 @@ def test_worker_recovers_after_the_broker_is_killed_frozen_or_disconnected(
     shop.write("enough", "")
     assert sender.wait(within=60) == 0
     eventually(lambda: set(keys(shop, "ok")) <= set(keys(shop, "ended")), within=60)
-    if (
-        executor != "processes"
-    ):  # Each slot has its own connection, so it can receive a task that another slot has run.
-        assert max(keys(shop, "started").values()) == 1, "nobody died, so nothing runs twice"
+    assert max(keys(shop, "started").values()) == 1, "nobody died, so nothing runs twice"
     assert busy.is_running()
     busy.signal(signal.SIGTERM)
     assert busy.wait(within=60) == 0

@@ -1,0 +1,174 @@
+"""The socket through which a parent offers messages to its slots, and the slots report what became of them.
+
+All slots read one end of a datagram socket, so the kernel gives each message to exactly one slot, and only to a free
+one. A message is identified by the number of its offer. The kernel writes that number into the slot's `Claims`,
+so the parent knows who has the message even if the slot is killed immediately.
+
+Only this worker's own processes can reach the socket, so it may carry pickles.
+"""
+
+from __future__ import annotations
+
+import mmap
+import os
+import pickle
+import socket
+import struct
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from itertools import takewhile
+from typing import NamedTuple
+
+from celeriac.executors.processes.shared_files import open_anonymous_file
+
+_NUMBER = struct.Struct("=Q")
+#: A larger message is passed as a file.
+_DATAGRAM_BYTES = 64 * 1024
+#: Linux lowers this to `net.core.wmem_max`.
+_BUFFER_BYTES = 1024 * 1024
+#: This many numbers fit into one datagram.
+REPORT_SIZE = 4096
+#: The highest prefetch count that AMQP allows.
+_MAX_CLAIMS = 65_535
+
+
+class Report(NamedTuple):
+    """A slot's report to its parent. Messages are given by the numbers of their offers.
+
+    Attributes:
+        slot: The slot's number.
+        acked: Messages whose outcomes are stored.
+        busy_s: The time that the slot has spent on messages since its last report of any.
+        discarded: Messages that were rejected without requeuing.
+        requeued: Messages that must be delivered again, as after a crash.
+        returned: Messages whose tasks have not started, and which another slot may take.
+        is_urgent: Whether the parent must send its buffered acknowledgements now.
+        prefetch_count: The slot's prefetch count, if it has changed. Celery adds one for each task that has to wait.
+    """
+
+    slot: int
+    acked: Sequence[int] = ()
+    busy_s: float = 0.0
+    discarded: Sequence[int] = ()
+    requeued: Sequence[int] = ()
+    returned: Sequence[int] = ()
+    is_urgent: bool = False
+    prefetch_count: int | None = None
+
+
+class Claims:
+    """The numbers of the offers that one slot has taken, in memory that the parent creates before forking.
+
+    A released number stays until its cell is reused. That is harmless, because no two offers have the same number.
+    """
+
+    def __init__(self) -> None:
+        self._map = mmap.mmap(-1, _MAX_CLAIMS * _NUMBER.size)
+        self._cells = memoryview(self._map).cast("Q")
+        self._free: list[int] = []
+        self._cell_of: dict[int, int] = {}
+        self._used = 0
+
+    def next_cell(self) -> memoryview | None:
+        """Return the memory for the next number, or None if the slot can hold no more messages."""
+        if not self._free:
+            if self._used == _MAX_CLAIMS:
+                return None
+            self._free.append(self._used)
+            self._used += 1
+        return self._cells[self._free[-1] : self._free[-1] + 1]
+
+    def keep(self) -> int:
+        """Keep the number that has been written to `next_cell`, and return it."""
+        cell = self._free.pop()
+        self._cell_of[number := self._cells[cell]] = cell
+        return number
+
+    def release(self, numbers: Sequence[int]) -> None:
+        """Free the cells of messages that have been reported to the parent. Any thread may call this."""
+        self._free[:0] = [self._cell_of.pop(number) for number in numbers]
+
+    def take_all(self) -> list[int]:
+        """Remove and return all numbers. The parent calls this after the slot's process has exited."""
+        numbers = list(takewhile(bool, self._cells))
+        self._map[: len(numbers) * _NUMBER.size] = bytes(len(numbers) * _NUMBER.size)
+        return numbers
+
+    def close(self) -> None:
+        self._cells.release()
+        self._map.close()
+
+
+class TaskSocket:
+    """Both ends of the socket. The parent creates it before forking."""
+
+    def __init__(self) -> None:
+        self.parent_end, self.slot_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_DGRAM)
+        for end in (self.parent_end, self.slot_end):
+            # The application may have set a default timeout.
+            end.setblocking(True)
+            end.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, _BUFFER_BYTES)
+            end.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, _BUFFER_BYTES)
+        self._buffer = memoryview(bytearray(_DATAGRAM_BYTES))
+
+    # Methods for the parent.
+
+    def offer(self, number: int, content: bytes) -> bool:
+        """Offer a message to the slots, and return whether the socket had room for it."""
+        try:
+            if len(content) <= _DATAGRAM_BYTES:
+                self.parent_end.send(_NUMBER.pack(number) + content, socket.MSG_DONTWAIT)
+                return True
+            with os.fdopen(open_anonymous_file(), "wb") as file:
+                file.write(content)
+                file.flush()
+                rights = (socket.SOL_SOCKET, socket.SCM_RIGHTS, struct.pack("i", file.fileno()))
+                self.parent_end.sendmsg([_NUMBER.pack(number)], [rights], socket.MSG_DONTWAIT)
+        except OSError:  # The buffer is full, or too many files are open.
+            return False
+        return True
+
+    def oldest_offer(self) -> int | None:
+        """Return the number of the offer that the next slot will take, or None if all have been taken."""
+        return self._read_number(socket.MSG_PEEK)
+
+    def withdraw_offers(self) -> list[int]:
+        """Take back the offers that no slot has taken, and return their numbers, oldest first."""
+        return [number for number in iter(self._read_number, None) if number]
+
+    def _read_number(self, flags: int = 0) -> int | None:
+        try:
+            return int(_NUMBER.unpack(self.slot_end.recv(_NUMBER.size, flags | socket.MSG_DONTWAIT))[0])
+        except BlockingIOError:
+            return None
+
+    def read_reports(self) -> Iterator[Report]:
+        """Yield the reports that have arrived."""
+        with suppress(BlockingIOError):
+            while True:
+                yield Report(*pickle.loads(self.parent_end.recv(_DATAGRAM_BYTES, socket.MSG_DONTWAIT)))  # noqa: S301
+
+    # Methods for a slot.
+
+    def take(self, claims: Claims) -> tuple[int, bytes] | None:
+        """Return the number and content of the oldest offer, or None if there is none."""
+        if (cell := claims.next_cell()) is None:
+            return None
+        try:
+            size, ancillary, _, _ = self.slot_end.recvmsg_into(
+                [cell, self._buffer], socket.CMSG_SPACE(4), socket.MSG_DONTWAIT
+            )
+        except BlockingIOError:
+            return None
+        if size > _NUMBER.size:
+            return claims.keep(), bytes(self._buffer[: size - _NUMBER.size])
+        if not ancillary:
+            # The kernel has dropped the file. The parent recovers the message once this process has exited.
+            raise SystemExit("a slot has too many open files to receive a message")
+        with os.fdopen(struct.unpack("i", ancillary[0][2])[0], "rb") as file:
+            file.seek(0)
+            return claims.keep(), file.read()
+
+    def report(self, report: Report) -> None:
+        """Send a report, waiting while the parent has many unread ones."""
+        self.slot_end.send(pickle.dumps(tuple(report), pickle.HIGHEST_PROTOCOL))

@@ -1,0 +1,236 @@
+"""The default executor on RabbitMQ: no task waits for a busy slot, and short tasks are read ahead."""
+
+from __future__ import annotations
+
+import os
+import signal
+from collections.abc import Iterator
+from contextlib import closing, suppress
+from typing import Any
+from uuid import uuid4
+
+import pytest
+from amqp.exceptions import NotFound
+from celery import Celery
+
+import celeriac
+from servers.project import Project
+from servers.rabbitmq_server import RabbitMQServer
+from servers.redis_faults import Proxy
+from servers.waiting import eventually
+
+WITHIN_S = 60.0
+PLAN = """\
+[celeriac]
+name = "shop"
+imports = ["shop_tasks"]
+broker = "${BROKER}"
+results = "sqlite:///.celeriac/results.db"
+[sending]
+deadline = "60s"
+[celery]
+worker_pool_restarts = true
+[queues.default]
+[queues.other]
+[pools.web]
+queues = ["default", "other"]
+concurrency = 2
+mingle = false
+"""
+TASKS = """\
+import ctypes, os
+from celery import shared_task
+from celeriac.executors.processes import dispatcher, read_ahead
+
+# Tasks count as short and frequent on a slow machine too.
+read_ahead._WORK_S, read_ahead._IDLE_S, read_ahead._MIN_RATE = 1e6, 1e6, 0
+dispatcher.STALLED_S = float(os.environ["STALLED_S"])
+
+@shared_task(name="shop.work", bind=True, ignore_result=True)
+def work(self, key, action=None, padding=""):
+    info = self.request.delivery_info
+    with open(f"{key}.runs", "a") as runs:
+        print(self.request.id, info["deliveries"], bool(info["redelivered"]), len(padding), file=runs)
+    if action == "die":
+        os._exit(1)
+    if action == "block":
+        # PyDLL keeps the GIL during the call, and `open` blocks until the test opens the pipe's other end.
+        os.close(ctypes.PyDLL(None).open(f"{key}.pipe".encode(), os.O_RDONLY))
+"""
+
+
+class Shop:
+    """A worker with two slots and two queues, whose connection can be cut, and a client for it."""
+
+    def __init__(self, project: Project, proxy: Proxy, url: str, adapts: bool) -> None:
+        self.folder, self.proxy, self.adapts, self.pipes = project.folder, proxy, adapts, []
+        self.worker = project.start_celeriac("worker", "web")
+        project.write("client.toml", PLAN.replace("${BROKER}", url))
+        self.app = celeriac.adopt(Celery("shop", set_as_current=False), self.folder / "client.toml")
+        self.app.conf.include = []
+        self.worker.wait_for_log("ready.", within=WITHIN_S)
+
+    def send(self, key: str, *args: Any, **options: Any) -> str:
+        return self.app.send_task("shop.work", (key, *args), ignore_result=True, **options).id
+
+    def runs(self, key: str, at_least: int = 0) -> list[list[str]]:
+        def read() -> list[list[str]]:
+            path = self.folder / f"{key}.runs"
+            return [line.split() for line in path.read_text().split("\n")[:-1]] if path.exists() else []
+
+        eventually(lambda: len(read()) >= at_least, within=WITHIN_S)
+        return read()
+
+    def occupy_a_slot(self) -> str:
+        os.mkfifo(self.folder / f"{(key := uuid4().hex)}.pipe")
+        self.send(key, "block")
+        self.runs(key, at_least=1)
+        return key
+
+    def unblock(self, key: str) -> None:
+        self.pipes.append(os.open(self.folder / f"{key}.pipe", os.O_RDWR))
+
+    def run_short_tasks(self) -> None:
+        for _ in range(20):
+            self.send("warm")
+        self.runs("warm", at_least=20)
+
+    def declare(self, queue: str = "default") -> Any:
+        with self.app.connection_for_read() as connection:
+            return connection.default_channel.queue_declare(queue, passive=True)
+
+    def wait_for_ready(self, count: int, queue: str = "default") -> None:
+        def has_count() -> bool:
+            with suppress(NotFound):
+                return self.declare(queue).message_count == count
+            return False
+
+        eventually(has_count, within=WITHIN_S, every=0.1)
+
+    def reserved(self) -> set[str]:
+        replies = self.app.control.inspect(timeout=WITHIN_S, limit=1).reserved()
+        return {task["id"] for tasks in replies.values() for task in tasks}
+
+    def close(self) -> None:
+        self.app.close()
+        for pipe in self.pipes:
+            os.close(pipe)
+
+
+@pytest.fixture
+def stalled_s() -> float:
+    return 3600
+
+
+@pytest.fixture
+def shop(rabbitmq_server: RabbitMQServer, project, stalled_s: float) -> Iterator[Shop]:
+    url, version = rabbitmq_server.new_vhost(), rabbitmq_server.ask("GET", "overview")["rabbitmq_version"]
+    adapts = tuple(map(int, version.split(".")[:2])) >= (4, 3)
+    with closing(Proxy(rabbitmq_server.port)) as proxy:
+        environ = {
+            "BROKER": url.replace(f":{rabbitmq_server.port}/", f":{proxy.port}/"),
+            "STALLED_S": str(stalled_s),
+        }
+        with closing(Shop(project(plan=PLAN, tasks=TASKS, environ=environ), proxy, url, adapts)) as shop:
+            yield shop
+
+
+def read_ahead_behind_busy_slots(shop: Shop, *first: Any) -> tuple[list[str], list[str]]:
+    """Occupy both slots, and have the worker hold 30 short tasks, after any `first` call."""
+    if not shop.adapts:
+        pytest.skip("RabbitMQ counts requeued messages before 4.3, so workers do not read ahead")
+    shop.run_short_tasks()
+    blockers = [shop.occupy_a_slot(), shop.occupy_a_slot()]
+    if first:
+        shop.send(*first)
+    sent = [shop.send("short") for _ in range(30)]
+    eventually(lambda: shop.reserved() >= set(sent), within=WITHIN_S)
+    return blockers, sent
+
+
+def test_tasks_wait_for_a_free_slot_and_survive_its_replacement(shop):
+    assert "processes" in shop.worker.log
+    first, second = shop.occupy_a_slot(), shop.occupy_a_slot()
+    sent = [
+        shop.send("waiting", None, "x" * 300_000, queue="other"),
+        shop.send("waiting", None, "x" * 1000, queue="other", compression="zlib"),
+    ]
+    eventually(lambda: shop.reserved() == set(sent), within=WITHIN_S)
+    assert shop.app.control.pool_restart(reply=True, limit=1, timeout=WITHIN_S)
+    shop.unblock(second)
+    assert shop.runs("waiting", at_least=2) == [
+        [sent[0], "0", "False", "300000"],
+        [sent[1], "0", "False", "1000"],
+    ]
+    shop.unblock(first)
+
+
+def test_task_that_is_nearly_due_does_not_wait_for_a_particular_slot(shop):
+    first = shop.occupy_a_slot()
+    shop.send("soon", countdown=0.95)
+    second = shop.occupy_a_slot()
+    shop.unblock(first)
+    shop.runs("soon", at_least=1)
+    shop.unblock(second)
+
+
+@pytest.mark.parametrize("stalled_s", [0.25])
+def test_tasks_behind_slow_ones_return_to_their_queue_in_order(shop):
+    shop.run_short_tasks()
+    first, second = shop.occupy_a_slot(), shop.occupy_a_slot()
+    sent = [shop.send("short") for _ in range(30)]
+    if shop.adapts:
+        shop.worker.wait_for_log("because the tasks have become slow", within=WITHIN_S)
+    # A consumer that replaces the cancelled one may hold as many messages as there are slots.
+    eventually(lambda: shop.declare().message_count >= 28, within=WITHIN_S, every=0.1)
+    assert shop.declare().consumer_count, "the queue must not look unused"
+    shop.unblock(first)
+    assert [run[:2] for run in shop.runs("short", at_least=30)] == [[task_id, "0"] for task_id in sent]
+    shop.unblock(second)
+
+
+def test_crash_counts_only_against_the_task_that_caused_it(shop):
+    blockers, sent = read_ahead_behind_busy_slots(shop, "poison", "die")
+    shop.unblock(blockers[0])
+    shop.wait_for_ready(1, "celeriac.dead")
+    assert len(shop.runs("poison")) == 3
+    # A task that had just finished in the slot can run again.
+    eventually(lambda: {run[0] for run in shop.runs("short")} == set(sent), within=WITHIN_S)
+    assert {run[1] for run in shop.runs("short")} == {"0"}
+    shop.unblock(blockers[1])
+
+
+@pytest.mark.full
+def test_stopping_worker_returns_the_waiting_tasks_before_its_running_ones_end(shop):
+    blockers, _ = read_ahead_behind_busy_slots(shop)
+    shop.worker.signal(signal.SIGTERM)
+    shop.wait_for_ready(30)
+    for key in blockers:
+        shop.unblock(key)
+    assert shop.worker.wait(within=WITHIN_S) == 0
+    assert (shop.declare().message_count, shop.runs("short")) == (30, [])
+
+
+@pytest.mark.full
+def test_cancelled_queue_gets_its_waiting_tasks_back(shop):
+    blockers, sent = read_ahead_behind_busy_slots(shop)
+    assert shop.app.control.cancel_consumer("default", reply=True, limit=1, timeout=WITHIN_S)
+    shop.wait_for_ready(30)
+    shop.unblock(blockers[0])
+    assert shop.app.control.add_consumer("default", reply=True, limit=1, timeout=WITHIN_S)
+    assert [run[0] for run in shop.runs("short", at_least=30)] == sent
+    shop.unblock(blockers[1])
+
+
+def test_lost_connection_runs_no_task_twice(shop):
+    blockers, sent = read_ahead_behind_busy_slots(shop)
+    shop.proxy.cut()
+    shop.worker.wait_for_log("connected to RabbitMQ again", within=WITHIN_S)
+    # The redeliveries of the running tasks come first.
+    eventually(lambda: shop.declare().consumer_count, within=WITHIN_S)
+    for key in blockers:
+        shop.unblock(key)
+    shop.send("last")
+    shop.runs("last", at_least=1)
+    assert sorted(run[0] for run in shop.runs("short", at_least=30)) == sorted(sent)
+    assert [len(shop.runs(key)) for key in blockers] == [1, 1]
