@@ -5,6 +5,7 @@ Each is one document in the coordination store. An override applies until the pl
 
 from __future__ import annotations
 
+import threading
 import time
 from collections.abc import Callable, Mapping
 from contextlib import suppress
@@ -212,6 +213,9 @@ class PauseAndOverrideCache:
         self._plan = plan
         self.reader = ProcessLocal(lambda: open_document_reader(plan.coordination, plan.folder))
         self._next_read = self._clock_offset_s = 0.0
+        #: Set when the current read ends. Nobody waits for a read during an outage, so it is None then.
+        self._read_ended: threading.Event | None = None
+        self._has_last_read_succeeded = True
         self._pauses: dict[str, Pause] = {}
         self._overrides: OverridesByName = {}
         #: What `plan_uses_task_dependencies` returns, as of the last read.
@@ -269,10 +273,21 @@ class PauseAndOverrideCache:
         )
 
     def _refresh_if_stale(self) -> None:
-        if time.monotonic() >= self._next_read:
+        if (fresh_s := self._next_read - time.monotonic()) > 0:
+            if (ended := self._read_ended) is not None and not ended.is_set():
+                # Until another thread has finished its read, the view can be arbitrarily old.
+                ended.wait(fresh_s)
+            return
+        ended = threading.Event()
+        self._read_ended = ended if self._has_last_read_succeeded else None
+        self._has_last_read_succeeded = False
+        try:
             # The worker's pause watcher reports the outage.
             with suppress(CeleriacError):
                 self.refresh()
+                self._has_last_read_succeeded = True
+        finally:
+            ended.set()
 
 
 def apply_limit_override(
