@@ -1,11 +1,12 @@
 """Measures what each fast path gains: `python -m benchmarks.fast_paths [ROUNDS [NAME...]]`.
 
 One system runs with all fast paths, and one for each path runs without it. They take short turns, so that changes in
-the machine's speed affect all of them. `amqp` is measured on RabbitMQ, and the others on Redis.
+the machine's speed affect all of them. `amqp` is measured on RabbitMQ, also with a backlog, and the others on Redis.
 """
 
 from __future__ import annotations
 
+import random
 import statistics
 import sys
 from collections import defaultdict
@@ -13,32 +14,34 @@ from collections.abc import Sequence
 
 from benchmarks.defaults.servers import SharedServers
 from benchmarks.defaults.systems import SYSTEMS, Figures, running_system
-from benchmarks.defaults.workloads import WORKLOADS
+from benchmarks.defaults.workloads import ALL_WORKLOADS, WORKLOADS
 from celeriac.compat.source_digests import VARIABLE
 from celeriac.doctor.fast_paths import MODULES
 
 ROUNDS = 7
-SCALE = 0.1
+SCALE = 0.25
 _ALL_ENABLED = ""
 
 
-def print_gains(system_key: str, paths: Sequence[str], rounds: int) -> None:
+def print_gains(system_key: str, paths: Sequence[str], workloads: Sequence[str], rounds: int) -> None:
     """Print a row for each path: the medians of its gain in throughput, and of the extra CPU time without it."""
     system = next(system for system in SYSTEMS if system.key == system_key)
     measured: dict[tuple[str, str], list[Figures]] = defaultdict(list)
+    print(f"| Fast path | {' | '.join(ALL_WORKLOADS[name].heading for name in workloads)} |")
+    print(f"|---|{'---:|' * len(workloads)}")
     with SharedServers() as servers:
         systems = {
             path: servers.enter_context(running_system(system, servers, **{VARIABLE: path}))
             for path in (_ALL_ENABLED, *paths)
         }
         for _ in range(rounds):
-            for workload in WORKLOADS:
-                for path, run_workload in systems.items():
-                    figures = run_workload(workload, SCALE)
+            for workload in workloads:
+                for path, run_workload in random.sample(list(systems.items()), len(systems)):
+                    figures = run_workload(workload, 1.0 if workload == "get" else SCALE)
                     assert figures is not None
                     measured[path, workload].append(figures)
     for path in paths:
-        gains = (_describe_gain(measured[path, name], measured[_ALL_ENABLED, name]) for name in WORKLOADS)
+        gains = (_describe_gain(measured[path, name], measured[_ALL_ENABLED, name]) for name in workloads)
         print(f"| `{path}` | {' | '.join(gains)} |", flush=True)
 
 
@@ -54,13 +57,11 @@ def _cpu_us(figures: Figures) -> float:
 
 
 def main(rounds: int, paths: Sequence[str]) -> None:
-    """Print the table."""
-    print(f"| Fast path | {' | '.join(workload.heading for workload in WORKLOADS.values())} |")
-    print(f"|---|{'---:|' * len(WORKLOADS)}")
+    """Print a table for each broker."""
     if on_redis := [path for path in paths if path != "amqp"]:
-        print_gains("redis", on_redis, rounds)
+        print_gains("redis", on_redis, list(WORKLOADS), rounds)
     if "amqp" in paths:
-        print_gains("rabbitmq", ["amqp"], rounds)
+        print_gains("rabbitmq", ["amqp"], list(ALL_WORKLOADS), rounds)
 
 
 if __name__ == "__main__":
