@@ -2,25 +2,13 @@
 
 from __future__ import annotations
 
-import weakref
 from functools import cached_property
 from typing import Any
 
-from celery import states
 from celery.backends import asynchronous
 from celery.backends import redis as stock
 from celery.result import AsyncResult, ResultSet
 from kombu.utils.compat import detect_environment
-
-from celeriac.compat.source_digests import is_fast_path_enabled
-
-COPIED = {
-    "celery.backends.asynchronous:BaseResultConsumer.on_state_change": ("384c2d775304",),
-    "celery.backends.asynchronous:AsyncBackendMixin._add_pending_result": ("8c6692165501",),
-    "celery.backends.asynchronous:AsyncBackendMixin.remove_pending_result": ("4319a6333b93",),
-}
-
-_IS_FAST = is_fast_path_enabled("redis-results", COPIED)
 
 
 class ResultConsumer(asynchronous.BaseResultConsumer):
@@ -34,28 +22,6 @@ class ResultConsumer(asynchronous.BaseResultConsumer):
         # Under gevent and eventlet, Celery's drainer never ends, and keeps every greenlet's backend alive.
         self.drainer = asynchronous.Drainer(self)
         self._get_key_for_task = self.backend.get_key_for_task
-
-    def on_state_change(self, meta: dict[str, Any], message: Any) -> None:
-        """Pass a task's new state to its waiters, as Celery does.
-
-        Celery then calls `sleep(0)` to yield to other greenlets. In a thread, that delays the caller by 0.1 ms.
-        """
-        if self.is_green or not _IS_FAST:
-            super().on_state_change(meta, message)
-            return
-        if self.on_message:
-            self.on_message(meta)
-        if meta["status"] not in states.READY_STATES:
-            return
-        task_id = meta["task_id"]
-        results = asynchronous._waiting_on(self._pending_results, task_id)
-        if not results:
-            self._pending_messages.put(task_id, meta)
-        for result in results:
-            result._maybe_set_cache(meta)
-            bucket = self.buckets.pop(result, None)
-            if bucket is not None:
-                bucket.append(result)
 
 
 def resolve_if_overlooked(result: Any, meta: dict[str, Any]) -> None:
@@ -75,78 +41,10 @@ def task_ids_to_wait_for(result: Any) -> list[str]:
     return task_ids
 
 
-class SingleResultWeakMapping(weakref.ref[Any]):
-    """A weak reference with the interface of Celery's mapping from `id(result)` to result, for a single result.
-
-    Celery creates a `WeakValueDictionary` per task, which makes garbage collection slow while a large group is sent.
-    """
-
-    __slots__ = ("_is_popped",)
-
-    _is_popped: bool
-
-    def __init__(self, result: Any) -> None:
-        self._is_popped = False
-
-    def __bool__(self) -> bool:
-        return not self._is_popped and self() is not None
-
-    def values(self) -> list[Any]:
-        """Return a list of the result, or an empty list if it was removed or collected."""
-        result = None if self._is_popped else self()
-        return [] if result is None else [result]
-
-    def get(self, place: int) -> Any:
-        """Return the result if its `id()` is `place`."""
-        return next((result for result in self.values() if id(result) == place), None)
-
-    def pop(self, place: int, default: Any = None) -> Any:
-        """Remove and return the result if its `id()` is `place`."""
-        result = self.get(place)
-        if result is None:
-            return default
-        self._is_popped = True
-        return result
-
-
-class LightweightPendingResultsMixin:
-    """A backend mixin that tracks pending results with `SingleResultWeakMapping`.
-
-    It must precede `AsyncBackendMixin`.
-    """
-
-    _pending_results: Any
-    result_consumer: Any
-
-    def _add_pending_result(self, task_id: str, result: Any, weak: bool = False) -> None:
-        strong_results, weak_results = self._pending_results
-        if weak and task_id not in weak_results and task_id not in strong_results:
-            weak_results[task_id] = SingleResultWeakMapping(result)
-            self.result_consumer.consume_from(task_id)
-            return
-        single_ref = weak_results.get(task_id)
-        if weak and isinstance(single_ref, SingleResultWeakMapping):
-            weak_results[task_id] = weakref.WeakValueDictionary(
-                {id(item): item for item in single_ref.values()}
-            )
-        base: Any = super()
-        base._add_pending_result(task_id, result, weak=weak)
-
-    def remove_pending_result(self, result: Any) -> Any:
-        """Stop tracking a result. Every result calls this when it is collected, and most were never tracked."""
-        strong_results, weak_results = self._pending_results
-        if result.id in strong_results or result.id in weak_results:
-            base: Any = super()
-            base.remove_pending_result(result)
-        return result
-
-
-if not _IS_FAST:
-    LightweightPendingResultsMixin = type("LightweightPendingResultsMixin", (), {})  # type: ignore[misc,assignment]
-
-
-class RedisBackend(LightweightPendingResultsMixin, stock.RedisBackend):
+class RedisBackend(stock.RedisBackend):
     """Celery's Redis backend, with public names for the private methods that Celeriac uses or overrides."""
+
+    result_consumer: Any
 
     @property
     def keeps_chord_order(self) -> bool:

@@ -9,10 +9,8 @@ from celeriac.compat.source_digests import VARIABLE, functions_with_changed_sour
 #: The module that lists the upstream functions of each fast path in `COPIED`.
 MODULES = {
     "amqp": "celeriac.compat.amqp_messages",
-    "redis-results": "celeriac.compat.redis_results",
     "reprs": "celeriac.compat.reprs",
     "retry": "celeriac.compat.retries",
-    "send": "celeriac.compat.sending",
     "strategy": "celeriac.compat.strategy",
     "tracer": "celeriac.compat.tracer",
 }

@@ -8,7 +8,7 @@ items, so the functions that do not ask for its length are recognized by name.
 from __future__ import annotations
 
 import dis
-import sys
+import inspect
 from collections.abc import Callable, Iterator
 from functools import lru_cache
 from types import CodeType
@@ -28,10 +28,9 @@ class GuardedItems(Iterator[Any]):
         self._iterator, self._error = iterator, error
 
     def __iter__(self) -> Iterator[Any]:
-        caller = sys._getframe(1)
-        if (name := caller.f_code.co_name) in _COLLECTING_IN_PYTHON or (
-            name := _function_called_at(caller.f_code, caller.f_lasti)
-        ) in _COLLECTING:
+        frame = inspect.currentframe()
+        caller, frame = frame and frame.f_back, None
+        if caller is not None and (name := _collecting_function(caller.f_code, caller.f_lasti)):
             raise self._error(f"{name}() collects its items")
         return self
 
@@ -43,6 +42,13 @@ class GuardedItems(Iterator[Any]):
 
 
 @lru_cache(maxsize=256)
+def _collecting_function(code: CodeType, offset: int) -> str:
+    """Return the name of the function that starts an iteration at `offset`, if it collects the items, or else ""."""
+    if code.co_name in _COLLECTING_IN_PYTHON:
+        return code.co_name
+    return name if (name := _function_called_at(code, offset)) in _COLLECTING else ""
+
+
 def _function_called_at(code: CodeType, offset: int) -> str:
     """Return the name of the function that the instruction at `offset` calls, or "" if that is unknown."""
     *earlier, current = (item for item in dis.get_instructions(code) if item.offset <= offset)

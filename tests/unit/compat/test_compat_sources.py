@@ -13,10 +13,8 @@ from celeriac.compat.source_digests import functions_with_changed_source, is_fas
 
 COPIES = (
     "amqp_messages",
-    "redis_results",
     "reprs",
     "retries",
-    "sending",
     "strategy",
     "tracer",
 )
