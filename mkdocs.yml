@@ -37,6 +37,7 @@ nav:
       - docs/how-to/testing.md
   - Send tasks:
       - docs/how-to/sending.md
+      - docs/how-to/routing.md
       - docs/how-to/send-many.md
       - docs/how-to/outbox.md
       - docs/how-to/spool.md

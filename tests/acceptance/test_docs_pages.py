@@ -46,6 +46,7 @@ def test_links_between_pages_are_not_broken():
         "docs/getting-started.md",
         "docs/how-to/schedules.md",
         "docs/how-to/history.md",
+        "docs/how-to/routing.md",
     ],
 )
 def test_introductory_plans_are_valid(page, tmp_path):

@@ -226,3 +226,13 @@ def test_documented_helm_options_exist() -> None:
         for word in words:
             if word.startswith("--"):
                 assert word.partition("=")[0] in told, line
+
+
+def test_the_keda_page_renders_the_files_that_it_names(project: Callable[..., Project]) -> None:
+    walk = Walk("keda", project())
+    walk.project.write("celeriac.toml", re.findall(r"```toml\n(.*?)```", walk.text, re.DOTALL)[0])
+    for line in re.findall(r"^    (celeriac render .*)$", walk.text, re.MULTILINE):
+        walk.run(line)
+    named = re.findall(r" (deploy/\S+)$", walk.text, re.MULTILINE)
+    assert "deploy/keda/shop-web.yaml" in named
+    assert [path for path in named if not (walk.project.folder / path).exists()] == []
