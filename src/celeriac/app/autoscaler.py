@@ -86,7 +86,7 @@ class Autoscaler(CeleryAutoscaler):
             units=before,
             running=running,
             ended=sum(state.total_count.values()) - running,
-            held=len(_requests_waiting_for_free_slot()),
+            held=len(_requests_waiting_for_free_slot()) + getattr(self.pool, "waiting_count", 0),
             now=time.monotonic(),
         )
         self._scaling_reason = decision.reason

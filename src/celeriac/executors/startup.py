@@ -53,13 +53,18 @@ def _install_warm_then_cold_sigterm_handler(worker: Any) -> None:
 
     def start_cold_shutdown_timer(_worker: object) -> None:
         timeout_s, conf.worker_soft_shutdown_timeout = conf.worker_soft_shutdown_timeout, 0
-        # A second SIGTERM finds a timeout of 0 and cancels the tasks, as it does in Celery. `Thread.start` would
-        # block, which gevent forbids in a signal handler.
-        start_new_thread(_send_sigquit_after, (timeout_s,))
+        # A second SIGTERM finds a timeout of 0 and cancels the tasks, as it does in Celery.
+        send_sigquit_after(timeout_s)
 
     install_worker_term_handler(worker, how="Warm", callback=start_cold_shutdown_timer, exitcode=os.EX_OK)
 
 
-def _send_sigquit_after(delay_s: float) -> None:
-    time.sleep(delay_s)
-    os.kill(os.getpid(), signal.SIGQUIT)
+def send_sigquit_after(delay_s: float) -> None:
+    """Start a cold shutdown of this process after a delay. A signal handler may call this."""
+
+    def send() -> None:
+        time.sleep(delay_s)
+        os.kill(os.getpid(), signal.SIGQUIT)
+
+    # `Thread.start` would block, which gevent forbids in a signal handler.
+    start_new_thread(send, ())

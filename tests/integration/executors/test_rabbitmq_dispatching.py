@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import os
 import signal
+import sys
 from collections.abc import Iterator
 from contextlib import closing, suppress
+from functools import partial
 from typing import Any
 from uuid import uuid4
 
@@ -30,6 +32,7 @@ results = "sqlite:///.celeriac/results.db"
 deadline = "60s"
 [celery]
 worker_pool_restarts = true
+worker_soft_shutdown_timeout = 0.1
 [queues.default]
 [queues.other]
 [pools.web]
@@ -38,13 +41,28 @@ concurrency = 2
 mingle = false
 """
 TASKS = """\
-import ctypes, os
-from celery import shared_task
-from celeriac.executors.processes import dispatcher, read_ahead
+import ctypes, os, signal, time
+from celery import shared_task, signals
+from celeriac.executors.processes import dispatcher, read_ahead, task_socket
 
 # Tasks count as short and frequent on a slow machine too.
 read_ahead._WORK_S, read_ahead._IDLE_S, read_ahead._MIN_RATE = 1e6, 1e6, 0
 dispatcher.STALLED_S = float(os.environ["STALLED_S"])
+
+def offer_and_quit(self, number, content, offer=task_socket.TaskSocket.offer):
+    has_room = offer(self, number, content)
+    if b"sigquit" in content and not os.path.exists("signalled"):
+        os.mkdir("signalled")
+        signal.raise_signal(signal.SIGQUIT)
+    return has_room
+
+task_socket.TaskSocket.offer = offer_and_quit
+
+@signals.worker_init.connect
+def configure_queue(sender, **_):
+    queue = sender.app.amqp.queues["other"]
+    queue.on_declared = lambda name, messages, consumers: None
+    queue.no_ack = "NO_ACK" in os.environ
 
 @shared_task(name="shop.work", bind=True, ignore_result=True)
 def work(self, key, action=None, padding=""):
@@ -53,9 +71,15 @@ def work(self, key, action=None, padding=""):
         print(self.request.id, info["deliveries"], bool(info["redelivered"]), len(padding), file=runs)
     if action == "die":
         os._exit(1)
+    if action == "sleep":
+        time.sleep(3600)
     if action == "block":
         # PyDLL keeps the GIL during the call, and `open` blocks until the test opens the pipe's other end.
         os.close(ctypes.PyDLL(None).open(f"{key}.pipe".encode(), os.O_RDONLY))
+
+@shared_task(name="shop.stored")
+def stored():
+    time.sleep(3600)
 """
 
 
@@ -123,15 +147,29 @@ def stalled_s() -> float:
 
 
 @pytest.fixture
-def shop(rabbitmq_server: RabbitMQServer, project, stalled_s: float) -> Iterator[Shop]:
+def pool() -> str:
+    return "concurrency = 2"
+
+
+@pytest.fixture
+def variables() -> dict[str, str]:
+    return {}
+
+
+@pytest.fixture
+def shop(
+    rabbitmq_server: RabbitMQServer, project, stalled_s: float, pool: str, variables: dict[str, str]
+) -> Iterator[Shop]:
     url, version = rabbitmq_server.new_vhost(), rabbitmq_server.ask("GET", "overview")["rabbitmq_version"]
     adapts = tuple(map(int, version.split(".")[:2])) >= (4, 3)
     with closing(Proxy(rabbitmq_server.port)) as proxy:
         environ = {
             "BROKER": url.replace(f":{rabbitmq_server.port}/", f":{proxy.port}/"),
             "STALLED_S": str(stalled_s),
+            **variables,
         }
-        with closing(Shop(project(plan=PLAN, tasks=TASKS, environ=environ), proxy, url, adapts)) as shop:
+        plan = PLAN.replace("concurrency = 2", pool)
+        with closing(Shop(project(plan=plan, tasks=TASKS, environ=environ), proxy, url, adapts)) as shop:
             yield shop
 
 
@@ -234,3 +272,75 @@ def test_lost_connection_runs_no_task_twice(shop):
     shop.runs("last", at_least=1)
     assert sorted(run[0] for run in shop.runs("short", at_least=30)) == sorted(sent)
     assert [len(shop.runs(key)) for key in blockers] == [1, 1]
+
+
+@pytest.mark.parametrize("pool", ["concurrency = 2\nprefetch = 3"])
+def test_rate_limited_task_waits_for_any_slot_and_follows_a_changed_limit(shop):
+    first, second = shop.occupy_a_slot(), shop.occupy_a_slot()
+    assert shop.app.control.rate_limit("shop.work", "1/h", reply=True, limit=1, timeout=WITHIN_S)
+    shop.unblock(first)
+    shop.send("token")
+    shop.runs("token", at_least=1)
+    os.mkfifo(shop.folder / "slow.pipe")
+    sent = {shop.send("slow", "block"), shop.send("behind")}
+    eventually(lambda: shop.reserved() == sent, within=WITHIN_S)
+    assert shop.app.control.rate_limit("shop.work", "10/s", reply=True, limit=1, timeout=WITHIN_S)
+    shop.runs("slow", at_least=1)
+    shop.unblock(second)
+    shop.runs("behind", at_least=1)
+    shop.unblock("slow")
+
+
+@pytest.mark.full
+def test_rate_limited_tasks_are_not_read_ahead(shop):
+    shop.run_short_tasks()
+    assert shop.app.control.rate_limit("shop.work", "1/h", reply=True, limit=1, timeout=WITHIN_S)
+    for _ in range(30):
+        shop.send("limited")
+    shop.runs("limited", at_least=1)
+    # A consumer that replaces the cancelled one may hold as many messages as there are slots.
+    eventually(lambda: shop.declare().message_count >= 25, within=WITHIN_S, every=0.1)
+    assert len(shop.runs("limited")) == 1
+
+
+@pytest.mark.full
+def test_cold_shutdown_waits_until_a_message_has_been_dispatched(shop):
+    shop.send("running", "sleep")
+    shop.send("running", "sleep")
+    shop.runs("running", at_least=2)
+    shop.send("sigquit", queue="other")
+    shop.worker.wait(within=WITHIN_S)
+    assert "KeyError" not in shop.worker.log
+    assert "Cold shutdown" in shop.worker.log
+    shop.wait_for_ready(2)
+    shop.wait_for_ready(1, "other")
+
+
+@pytest.mark.full
+def test_message_that_cannot_be_copied_blocks_no_other(shop, request):
+    request.addfinalizer(partial(sys.setrecursionlimit, sys.getrecursionlimit()))
+    sys.setrecursionlimit(2000)
+    nested: list[Any] = []
+    for _ in range(600):
+        nested = [nested]
+    headers = {"task": "shop.work", "id": str(uuid4()), "nested": nested}
+    with shop.app.connection_for_write() as connection:
+        channel = connection.default_channel
+        message = channel.prepare_message('[["nested"], {}, {}]', 0, "application/json", "utf-8", headers)
+        channel.basic_publish(message, routing_key="default")
+    shop.send("next")
+    shop.runs("next", at_least=1)
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("variables", [{"NO_ACK": "1"}])
+def test_time_limit_fails_a_task_from_a_queue_without_acknowledgements(shop):
+    result = shop.app.send_task("shop.stored", queue="other", time_limit=0.5)
+    eventually(lambda: result.state == "FAILURE", within=WITHIN_S)
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("pool", ["autoscale = { min = 1, max = 2 }\nprefetch = 10"])
+def test_autoscaler_counts_the_tasks_that_wait_in_the_main_process(shop):
+    for key in (shop.occupy_a_slot(), shop.occupy_a_slot()):
+        shop.unblock(key)

@@ -144,6 +144,9 @@ class SlotProcessController:
         """Return a connection whose messages come from the parent."""
         options = {"task_socket": self._task_socket, "claims": self._link.claims, "slot": self._link.number}
         options["before_acks"] = self.app.conf.broker_transport_options.get("before_acks")
+        for queue in self.app.amqp.queues.values():
+            # Only the parent declares the queues, so only it has a reply to pass to this callback.
+            queue.on_declared = None
         connection = Connection(transport=dispatched.Transport, transport_options=options)
         connection.register_with_event_loop(self.hub)
         return connection

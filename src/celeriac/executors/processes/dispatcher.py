@@ -10,11 +10,12 @@ from __future__ import annotations
 import time
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
-from itertools import count
+from itertools import chain, count
 from typing import Any, NamedTuple
 
 from celeriac.events import emit
-from celeriac.executors.processes.message_copy import copy_message
+from celeriac.executors.processes.message_copy import copy_message, restore_message
+from celeriac.executors.processes.rate_limits import RateLimitQueues, SharedRateLimitFile
 from celeriac.executors.processes.read_ahead import ReadAheadSize
 from celeriac.executors.processes.slot import SlotProcessHandle
 from celeriac.executors.processes.task_socket import Report, TaskSocket
@@ -30,6 +31,7 @@ class _Delivery(NamedTuple):
     """A message from the broker. One from a `no_ack` queue is not `is_held`, and cannot be settled or requeued."""
 
     message: Any
+    content: bytes
     received_at: float
     is_held: bool
 
@@ -41,7 +43,9 @@ class Dispatcher:
         is_stopping: Whether the slots take no further messages.
     """
 
-    def __init__(self, slots: Callable[[], Sequence[SlotProcessHandle]]) -> None:
+    def __init__(
+        self, slots: Callable[[], Sequence[SlotProcessHandle]], rate_limits: SharedRateLimitFile
+    ) -> None:
         self.socket = TaskSocket()
         self.is_stopping = False
         self._slots = slots
@@ -50,6 +54,8 @@ class Dispatcher:
         self._offered: dict[int, _Delivery] = {}
         #: The messages that are not due yet. In a slot, one could end up behind a slow task.
         self._scheduled: dict[int, _Delivery] = {}
+        self._limited: RateLimitQueues[_Delivery] = RateLimitQueues(rate_limits)
+        self._limit_timer: Any = None
         self._numbers = count(1)
         self._size = ReadAheadSize()
         self._consumer: Any = None
@@ -70,21 +76,41 @@ class Dispatcher:
     def add(self, message: Any) -> None:
         """Take a message from the consumer."""
         is_held = message.delivery_info["consumer_tag"] not in message.channel.no_ack_consumers
-        delivery = _Delivery(message, time.monotonic(), is_held)
-        if message.headers.get("eta") is not None and (due_in_s := _seconds_until_due(message)) > 0:
+        due_in_s = 0.0 if message.headers.get("eta") is None else _seconds_until_due(message)
+        if "due_in_s" in message.delivery_info:
+            message.delivery_info["due_in_s"] = 0.0
+        self._limited.mark_if_limited(message, self._consumer)
+        # A message that cannot be copied must fail now, so that it becomes a dead letter and blocks no other.
+        delivery = _Delivery(message, copy_message(message), time.monotonic(), is_held)
+        if due_in_s > 0:
             self._scheduled[number := next(self._numbers)] = delivery
             self._consumer.hub.call_later(due_in_s, self._on_due, number)
+        else:
+            self._add_due(delivery)
+
+    def _on_due(self, number: int) -> None:
+        if (delivery := self._scheduled.pop(number, None)) is not None:
+            self._add_due(delivery._replace(received_at=time.monotonic()))
+
+    def _add_due(self, delivery: _Delivery) -> None:
+        if self._limited.add_if_marked(delivery.message, delivery):
+            self._release_limited()
             return
         self._waiting.append(delivery)
         if len(self._waiting) == 1:
             self._offer_waiting()
 
-    def _on_due(self, number: int) -> None:
-        if (delivery := self._scheduled.pop(number, None)) is not None:
-            if "due_in_s" in delivery.message.delivery_info:
-                delivery.message.delivery_info["due_in_s"] = 0.0
-            self._waiting.append(delivery._replace(received_at=time.monotonic()))
-            self._offer_waiting()
+    def _release_limited(self) -> None:
+        released, wait_s = self._limited.release(self._consumer)
+        self._waiting.extend(released)
+        self._offer_waiting()
+        if self._limit_timer is not None:
+            self._limit_timer.cancel()
+        self._limit_timer = None
+        if wait_s is not None:
+            self._limit_timer = self._consumer.hub.call_later(wait_s, self._release_limited)
+            # Other workers could run the messages that this one would read ahead.
+            self._size.record_stall(time.monotonic())
 
     def scheduled_messages(self) -> list[Any]:
         """Return the messages that are not due yet."""
@@ -92,9 +118,15 @@ class Dispatcher:
 
     def unclaimed_messages(self) -> list[Any]:
         """Return the due messages that no slot has taken yet, oldest first."""
+        return [delivery.message for delivery in chain(self._in_socket(), self._waiting, self._limited)]
+
+    def count_waiting_for_slot(self) -> int:
+        """Return the number of messages that a new slot could start at once."""
+        return len(self._in_socket()) + len(self._waiting)
+
+    def _in_socket(self) -> list[_Delivery]:
         oldest = self.socket.oldest_offer()
-        in_socket = [item for number, item in self._offered.items() if oldest and number >= oldest]
-        return [delivery.message for delivery in (*in_socket, *self._waiting)]
+        return [item for number, item in self._offered.items() if oldest and number >= oldest]
 
     def lease_status(self, number: int) -> LeaseStatus:
         """Return whether the worker still holds the message of an offer. Any thread may call this."""
@@ -107,7 +139,7 @@ class Dispatcher:
     def _offer_waiting(self) -> None:
         while self._waiting and not self.is_stopping:
             delivery, number = self._waiting[0], next(self._numbers)
-            if not self.socket.offer(number, copy_message(delivery.message)):
+            if not self.socket.offer(number, delivery.content):
                 return
             self._offered[number] = self._waiting.popleft()
 
@@ -148,8 +180,12 @@ class Dispatcher:
         """Return the unsettled messages of a slot that has exited, by their delivery tags in the slot."""
         self.read_reports()
         self._slot_prefetch_counts.pop(slot.number, None)
-        claimed = sorted(slot.claims.take_all())
-        return {str(number): message for number in claimed for message in self._remove([number])}
+        claimed = ((number, self._offered.pop(number, None)) for number in sorted(slot.claims.take_all()))
+        return {
+            str(number): delivery.message if delivery.is_held else restore_message(delivery.content)
+            for number, delivery in claimed
+            if delivery is not None
+        }
 
     # The prefetch count.
 
@@ -160,6 +196,9 @@ class Dispatcher:
         if channel is None or self.is_stopping:
             return
         self._update_prefetch_count()
+        if self._limited:
+            # The limit may have changed.
+            self._release_limited()
         if channel.life is not self._channel_life:
             # The broker has requeued the messages of a closed channel, and another worker may have them.
             self._channel_life = channel.life
@@ -205,6 +244,7 @@ class Dispatcher:
 
         self._put_back(self.socket.withdraw_offers())
         self._waiting = deque(item for item in list(self._waiting) if not is_given_back(item))
+        self._limited.remove_if(is_given_back)
         if with_scheduled:
             self._scheduled = {key: item for key, item in self._scheduled.items() if not is_given_back(item)}
         self._offer_waiting()

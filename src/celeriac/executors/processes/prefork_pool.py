@@ -24,10 +24,12 @@ from celeriac.compat.worker import cancel_running_requests
 from celeriac.errors import AppError
 from celeriac.executors.executor_choice import main_process_signal_handlers
 from celeriac.executors.forking import configure_fork_start_method
+from celeriac.executors.processes.cold_shutdown import defer_cold_shutdown_while_dispatching
 from celeriac.executors.processes.dispatcher import Dispatcher
 from celeriac.executors.processes.events import publish_slot_events
 from celeriac.executors.processes.lease_renewer import SlotLeaseRenewer
 from celeriac.executors.processes.mirror import WorkerStateMirror
+from celeriac.executors.processes.rate_limits import SharedRateLimitFile
 from celeriac.executors.processes.recovery import DeadSlot, recover_dead_slot_messages, requeue_messages
 from celeriac.executors.processes.slot import SlotProcessHandle, TerminationRequest
 from celeriac.executors.processes.slot_forker import SlotProcessForker
@@ -73,9 +75,12 @@ class TaskPool(prefork.TaskPool):
         self.mirror = WorkerStateMirror(self.app)
         broker = connection_capabilities(self.app.connection_for_read())
         is_dispatching = broker.settles_for_slots and not broker.inherits
-        self.dispatcher = Dispatcher(lambda: self.slots) if is_dispatching else None
+        rate_limits = SharedRateLimitFile()
+        self.dispatcher = Dispatcher(lambda: self.slots, rate_limits) if is_dispatching else None
         task_socket = self.dispatcher.socket if self.dispatcher else None
-        self._starter = SlotProcessForker(self.app, str(options["initargs"][1]), self.options, task_socket)
+        self._starter = SlotProcessForker(
+            self.app, str(options["initargs"][1]), self.options, rate_limits, task_socket
+        )
         self.is_stopping = False
         self._is_killing_slots = False
         self._is_cold_shutdown_waiting = False
@@ -203,6 +208,11 @@ class TaskPool(prefork.TaskPool):
         return 1 if self.dispatcher else max(len(self.slots), 1)
 
     @property
+    def waiting_count(self) -> int:
+        """The number of messages that wait in the parent for a free slot. The autoscaler uses it."""
+        return self.dispatcher.count_waiting_for_slot() if self.dispatcher else 0
+
+    @property
     def not_ready_reason(self) -> str:
         """Why none of the slots can consume, or "" if one can. The worker's heartbeat reports it."""
         reasons = [_slot_not_ready_reason(slot) for slot in list(self.slots)]
@@ -244,6 +254,7 @@ class TaskPool(prefork.TaskPool):
         hub.call_repeatedly(_MAINTAIN_EVERY_S, self.recover_and_replace_dead_slots)
         hub.call_repeatedly(_WATCH_EVERY_S, self._publish_events)
         if self.dispatcher:
+            defer_cold_shutdown_while_dispatching()
             self.dispatcher.attach(self._consumer, hub)
             hub.call_repeatedly(_WATCH_EVERY_S, self.dispatcher.maintain)
         for slot in self.slots:

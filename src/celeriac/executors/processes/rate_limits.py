@@ -7,13 +7,23 @@ import hashlib
 import os
 import struct
 import time
+from collections import deque
+from collections.abc import Callable, Iterator
+from itertools import chain
+from typing import Any, Generic, TypeVar
 
+from celery.worker import state
 from kombu.utils.limits import TokenBucket
 
 from celeriac.executors.processes.shared_files import open_anonymous_file
+from celeriac.message import TaskMessage
 
 #: A digest of the task's name, and the monotonic time of its latest start.
 _RECORD = struct.Struct("<16sd")
+#: The key in `delivery_info` of a message to which the parent applies the limit.
+_LIMITED_BY_PARENT = "is_limited_by_parent"
+
+T = TypeVar("T")
 
 
 class SharedRateLimitFile:
@@ -52,8 +62,18 @@ class SharedTokenBucket(TokenBucket):
         self._wait_s = 0.0
         self._turn_at: float | None = None
 
+    def add(self, item: tuple[Any, int]) -> None:
+        """Add a request and its cost in tokens. One that has already waited in the parent goes first, at no cost."""
+        request = item[0]
+        if request.message.delivery_info.get(_LIMITED_BY_PARENT):
+            self.contents.appendleft((request, 0))
+        else:
+            self.contents.append(item)
+
     def can_consume(self, tokens: int = 1) -> bool:
         """Take the token if it is available."""
+        if not tokens:
+            return True
         if self._turn_at is None:
             # Slots take turns in the order in which they asked. A changed rate starts a new sequence of turns.
             turns = f"{self._interval_s} {self._name}"
@@ -68,3 +88,60 @@ class SharedTokenBucket(TokenBucket):
     def expected_time(self, tokens: int = 1) -> float:
         """Return the seconds until the next token. Celery calls this right after `can_consume` has refused."""
         return self._wait_s
+
+
+class RateLimitQueues(Generic[T]):
+    """The items that wait in a dispatcher for their tasks' limits. In a slot, they could end up behind a slow task."""
+
+    def __init__(self, starts: SharedRateLimitFile) -> None:
+        self._starts = starts
+        self._queues: dict[str, deque[T]] = {}
+
+    def __bool__(self) -> bool:
+        return bool(self._queues)
+
+    def __iter__(self) -> Iterator[T]:
+        return chain.from_iterable(self._queues.values())
+
+    def mark_if_limited(self, message: Any, consumer: Any) -> None:
+        """Mark a message that must wait here. A slot applies the limit to any other, or discards it without waiting."""
+        name = message.headers.get("task")
+        if not isinstance(name, str) or not _interval_s(consumer, name):
+            return
+        task = TaskMessage(headers=message.headers)
+        if not task.has_expired and task.id not in state.revoked:
+            message.delivery_info[_LIMITED_BY_PARENT] = True
+
+    def add_if_marked(self, message: Any, item: T) -> bool:
+        """Add the item of a message that `mark_if_limited` has marked, and return whether it had."""
+        if is_marked := _LIMITED_BY_PARENT in message.delivery_info:
+            self._queues.setdefault(message.headers["task"], deque()).append(item)
+        return is_marked
+
+    def release(self, consumer: Any) -> tuple[list[T], float | None]:
+        """Remove the items that may start. Return them, and the seconds until the next one may, if any remain."""
+        released: list[T] = []
+        waits_s = []
+        for name, queue in list(self._queues.items()):
+            interval_s = _interval_s(consumer, name)
+            while queue:
+                if wait_s := self._starts.acquire(name, interval_s):
+                    waits_s.append(wait_s)
+                    break
+                released.append(queue.popleft())
+            else:
+                del self._queues[name]
+        return released, min(waits_s, default=None)
+
+    def remove_if(self, is_removed: Callable[[T], bool]) -> None:
+        """Remove the items for which `is_removed` returns True, asking in order."""
+        for name, queue in list(self._queues.items()):
+            if kept := deque(item for item in queue if not is_removed(item)):
+                self._queues[name] = kept
+            else:
+                del self._queues[name]
+
+
+def _interval_s(consumer: Any, name: str) -> float:
+    bucket = consumer.task_buckets.get(name)
+    return 0.0 if bucket is None or consumer.disable_rate_limits else float(1 / bucket.fill_rate)

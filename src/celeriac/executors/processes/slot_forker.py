@@ -26,11 +26,16 @@ class SlotProcessForker:
     """
 
     def __init__(
-        self, app: Celery, hostname: str, options: dict[str, Any], task_socket: TaskSocket | None
+        self,
+        app: Celery,
+        hostname: str,
+        options: dict[str, Any],
+        rate_limits: SharedRateLimitFile,
+        task_socket: TaskSocket | None,
     ) -> None:
         self._task_socket = task_socket
         self._app, self._hostname, self._options = app, hostname, options
-        self._rate_limits = SharedRateLimitFile()
+        self._rate_limits = rate_limits
         #: Whether new slots may run tasks at once, because the worker has finished starting.
         self.is_worker_ready = False
 

@@ -1,0 +1,44 @@
+"""Keeps a cold shutdown from starting in the middle of the parent's work on a message.
+
+Celery runs a cold shutdown inside the handler of SIGQUIT, which interrupts the main thread at any point. The shutdown
+settles messages, so it would find their records half updated, or wait forever for a lock that its own thread holds.
+"""
+
+from __future__ import annotations
+
+import signal
+import threading
+import time
+from collections.abc import Callable
+from traceback import walk_stack
+from types import FrameType
+
+from celeriac.executors.startup import send_sigquit_after
+
+_UNINTERRUPTIBLE_MODULES = ("celeriac.executors.processes.dispatcher", "celeriac.transports.", "amqp.")
+_RETRY_S = 0.001
+#: After this long, the main thread is waiting for an unresponsive server, which must not prevent the shutdown.
+_MAX_DELAY_S = 2.0
+
+
+class _DeferringHandler:
+    def __init__(self, handler: Callable[[int, FrameType | None], object]) -> None:
+        self._handler = handler
+        self._deadline = 0.0
+
+    def __call__(self, number: int, frame: FrameType | None) -> None:
+        self._deadline = self._deadline or time.monotonic() + _MAX_DELAY_S
+        modules = (str(caller.f_globals.get("__name__")) for caller, _ in walk_stack(frame))
+        is_unsafe = any(module.startswith(_UNINTERRUPTIBLE_MODULES) for module in modules)
+        if is_unsafe and time.monotonic() < self._deadline:
+            send_sigquit_after(_RETRY_S)
+        else:
+            self._handler(number, frame)
+
+
+def defer_cold_shutdown_while_dispatching() -> None:
+    """Make the current handler of SIGQUIT wait until the main thread is between two messages."""
+    handler = signal.getsignal(signal.SIGQUIT)
+    is_main_thread = threading.current_thread() is threading.main_thread()
+    if is_main_thread and callable(handler) and not isinstance(handler, _DeferringHandler):
+        signal.signal(signal.SIGQUIT, _DeferringHandler(handler))
