@@ -161,7 +161,7 @@ class Channel(AckingChannel, base.StdChannel):
 class Transport(TransportExtensions, base.Transport):
     """A connection to the parent. Its options are `task_socket`, `claims`, `slot` and `before_acks`."""
 
-    driver_type = driver_name = "celeriac-slot"
+    driver_type = driver_name = "celeriac-dispatched"
     implements = base.Transport.implements.extend(asynchronous=True)
 
     def establish_connection(self) -> Any:
