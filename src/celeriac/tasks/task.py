@@ -17,8 +17,9 @@ class Task(celery.Task):
     """A Celery task that follows a policy, and becomes a dead letter when it fails permanently.
 
     Attributes:
-        policy: The policy declared in code, as in `@app.task(policy=Policy(retry=Retry(limit=5)))`. Once the task is
-            bound to its app, this includes the plan's entry, which takes precedence field by field.
+        policy: The policy declared in code, as in `@celeriac.task(policy=Policy(retry=Retry(limit=5)))`. It
+            replaces the base class's policy. Once the task is bound to its app, this includes the plan's entry, which
+            takes precedence field by field.
     """
 
     abstract = True
