@@ -130,10 +130,15 @@ def test_subscriptions_of_a_finished_thread_end(app, eventually):
 
     with ThreadPoolExecutor(1) as thread:
         thread.submit(give_up).result()
-    gc.collect()
     app.backend.mark_as_done("next", 1)
-    assert app.AsyncResult("next").get(timeout=60) == 1
-    eventually(lambda: not subscribers(app, "never"))
+
+    def ends_with_the_next_wait():
+        # This does nothing while another thread is collecting, so one attempt is not enough.
+        gc.collect()
+        assert app.AsyncResult("next").get(timeout=60) == 1
+        return not subscribers(app, "never")
+
+    eventually(ends_with_the_next_wait)
 
 
 @pytest.mark.usefixtures("without_rereads")

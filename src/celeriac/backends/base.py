@@ -7,7 +7,6 @@ import time
 from collections.abc import Callable, Generator, Iterator
 from contextlib import closing, contextmanager
 from datetime import timedelta
-from functools import cached_property
 from typing import Any, NamedTuple, TypeVar
 
 from billiard.exceptions import SoftTimeLimitExceeded
@@ -20,6 +19,7 @@ from celeriac.backends.buffer import BUFFER, PendingResultWrite, write_batch
 from celeriac.backends.observers import OutcomeObservers
 from celeriac.backends.order import ResultWriteDecision, TaskAttempt, attempt_of_request
 from celeriac.compat.backends import Backend, compress_result
+from celeriac.compat.python import cached_property
 from celeriac.errors import ResultsUnavailable
 from celeriac.events import emit
 from celeriac.message import wire

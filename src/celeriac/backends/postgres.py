@@ -7,7 +7,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager
-from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
 from celeriac.backends.buffer import BUFFER
@@ -16,6 +15,7 @@ from celeriac.backends.postgres_notifier import get_notifier
 from celeriac.backends.sql import SqlBackend
 from celeriac.backends.sql_chords import SqlChordStore
 from celeriac.backends.waiting import ResultChangeSubscription
+from celeriac.compat.python import cached_property
 
 if TYPE_CHECKING:
     from celery import Celery

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterator, Sequence
-from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
 from celery import states
@@ -25,6 +24,7 @@ from celeriac.backends.sql_tables import (
 )
 from celeriac.backends.sql_values import SqlKeyValueMixin
 from celeriac.backends.waiting import WaitingBackend
+from celeriac.compat.python import cached_property
 from celeriac.errors import ResultsError
 from celeriac.events import emit
 

@@ -9,7 +9,6 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager
-from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -19,6 +18,7 @@ from celeriac.backends.sql_chords import SqlChordStore
 from celeriac.backends.sql_tables import Execute
 from celeriac.backends.sqlite_file import SQLiteResultsDatabase, write_result_unless_superseded
 from celeriac.backends.waiting import ResultChangeSubscription
+from celeriac.compat.python import cached_property
 from celeriac.errors import ResultsError
 
 if TYPE_CHECKING:

@@ -7,12 +7,13 @@ import os
 import traceback
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
-from functools import cached_property, update_wrapper
+from functools import update_wrapper
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
+from celeriac.compat.python import cached_property
 from celeriac.errors import AppError, CeleriacError, CommandError, redacted
 
 if TYPE_CHECKING:

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from functools import cached_property
 from typing import Any
 
 from celery.backends import asynchronous
 from celery.backends import redis as stock
 from celery.result import AsyncResult, ResultSet
 from kombu.utils.compat import detect_environment
+
+from celeriac.compat.python import cached_property
 
 
 class ResultConsumer(asynchronous.BaseResultConsumer):

@@ -8,11 +8,12 @@ from collections.abc import Callable, Hashable, Iterator
 from concurrent.futures import Future, wait
 from contextlib import contextmanager
 from contextvars import Context, ContextVar
-from functools import cached_property, partial
+from functools import partial
 from typing import Any, Generic, NamedTuple, TypeVar, cast
 
 from celery import Celery
 
+from celeriac.compat.python import cached_property
 from celeriac.console.trends import QueueDrainEstimator
 from celeriac.control.acting import Actor
 from celeriac.control.letters import DeadLetterService

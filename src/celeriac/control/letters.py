@@ -6,12 +6,12 @@ import base64
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import closing
 from datetime import timedelta
-from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
 import msgspec
 from kombu.exceptions import OperationalError
 
+from celeriac.compat.python import cached_property
 from celeriac.compat.sending import describe_argument_mismatch
 from celeriac.control.acting import audited_action, describe_by_id_or_count
 from celeriac.deadletters import (

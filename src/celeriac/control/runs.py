@@ -5,10 +5,10 @@ from __future__ import annotations
 import time
 from collections.abc import Iterator
 from datetime import timedelta
-from functools import cached_property
 
 import msgspec
 
+from celeriac.compat.python import cached_property
 from celeriac.errors import RecordsError
 from celeriac.plan import Plan
 from celeriac.records import (

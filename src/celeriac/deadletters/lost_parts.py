@@ -12,7 +12,6 @@ import threading
 import time
 from collections.abc import Sequence
 from contextlib import closing
-from functools import cached_property
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from celery import states
@@ -26,6 +25,7 @@ from celeriac.backends.chords import (
     compute_dedup_keys_for_body,
 )
 from celeriac.backends.order import NO_ATTEMPT
+from celeriac.compat.python import cached_property
 from celeriac.deadletters.gaps import INCOMPLETE, missing_result_placeholder
 from celeriac.deadletters.publisher import dead_letter_queue
 from celeriac.errors import TaskError

@@ -6,7 +6,6 @@ import threading
 import time
 from collections.abc import Callable
 from datetime import timedelta
-from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
 from kombu.connection import Connection
@@ -14,6 +13,7 @@ from kombu.exceptions import OperationalError
 from kombu.messaging import Consumer
 
 from celeriac import events
+from celeriac.compat.python import cached_property
 from celeriac.deadletters.letter import letter_from_message
 from celeriac.deadletters.publisher import dead_letter_queue
 from celeriac.errors import BrokerUnavailable, RecordsUnavailable

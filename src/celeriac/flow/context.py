@@ -6,13 +6,13 @@ import math
 import threading
 from collections.abc import Sequence
 from contextlib import suppress
-from functools import cached_property
 from typing import Any
 
 from celery import Celery, states
 from celery.backends.base import DisabledBackend
 from kombu.exceptions import ChannelError
 
+from celeriac.compat.python import cached_property
 from celeriac.coordination import Coordination, open_coordination
 from celeriac.coordination.clock import StoreClock
 from celeriac.coordination.permits import PermitStore

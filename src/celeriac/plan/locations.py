@@ -5,11 +5,11 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Callable, Iterator
-from functools import cached_property
 from pathlib import Path
 
 import msgspec
 
+from celeriac.compat.python import cached_property
 from celeriac.plan.report import PlanPath
 
 #: The keys that belong in the `[celeriac]` table of `celeriac.toml`.

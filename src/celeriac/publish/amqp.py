@@ -6,7 +6,7 @@ import threading
 import weakref
 from collections.abc import Callable
 from contextvars import copy_context
-from functools import cached_property, partial  # kombu's cached_property is ten times slower to read
+from functools import partial
 from operator import call
 from typing import Any
 
@@ -19,6 +19,7 @@ from kombu.entity import Exchange, Queue
 
 from celeriac.backends.successors import add_downstream_tasks_header
 from celeriac.compat import sending as compat
+from celeriac.compat.python import cached_property
 from celeriac.compat.sending import Router, follows_from_a_task
 from celeriac.message import TaskMessage
 from celeriac.message.dependencies import dependency_headers

@@ -6,13 +6,13 @@ import os
 import threading
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from functools import cached_property
 from typing import TYPE_CHECKING, Any, NoReturn
 
 from amqp.exceptions import NotFound  # type: ignore[import-untyped]
 from kombu.entity import Queue
 from kombu.exceptions import OperationalError
 
+from celeriac.compat.python import cached_property
 from celeriac.errors import BrokerUnavailable
 from celeriac.message import TaskMessage
 from celeriac.message.codec import republishable

@@ -8,13 +8,14 @@ from __future__ import annotations
 
 import math
 from datetime import UTC, datetime, time, timedelta, tzinfo
-from functools import cached_property, lru_cache
+from functools import lru_cache
 from typing import Any
 from zoneinfo import ZoneInfo
 
 from celery.exceptions import ImproperlyConfigured
 from celery.schedules import BaseSchedule, crontab, schedstate, schedule, solar
 
+from celeriac.compat.python import cached_property
 from celeriac.errors import ScheduleError
 from celeriac.origin import install_command
 from celeriac.plan import Schedule

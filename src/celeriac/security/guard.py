@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections import UserList
 from collections.abc import Callable, Iterator, Mapping
-from functools import cached_property
 from typing import Any, NamedTuple
 
 from kombu.compression import compress, decompress
 from kombu.serialization import dumps, loads, prepare_accept_content
 
+from celeriac.compat.python import cached_property
 from celeriac.errors import MessageRefused, SecurityError
 from celeriac.message import TaskMessage, wire
 from celeriac.message.codec import body_to_bytes

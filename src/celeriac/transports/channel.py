@@ -5,9 +5,9 @@ from __future__ import annotations
 import threading
 from abc import abstractmethod
 from collections.abc import Callable, Collection, Iterable, Sequence
-from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
+from celeriac.compat.python import cached_property
 from celeriac.compat.transports import Channel
 from celeriac.errors import BrokerUnavailable
 from celeriac.events import emit

@@ -6,7 +6,6 @@ import math
 import weakref
 from collections.abc import Iterator, Mapping
 from datetime import timedelta
-from functools import cached_property
 from types import MappingProxyType
 from typing import Any
 
@@ -23,6 +22,7 @@ from celeriac.backends.redis.chords import RedisChordStore
 from celeriac.backends.redis.consumer import ResultConsumer
 from celeriac.backends.redis.store import ResultScriptRunner, translating_errors, write_script_arguments
 from celeriac.compat import redis_results
+from celeriac.compat.python import cached_property
 from celeriac.errors import ResultsUnavailable, redacted
 from celeriac.events import emit
 from celeriac.plan.brokers import cluster_key_prefix, split_failover_urls

@@ -9,7 +9,6 @@ import weakref
 from collections import deque
 from collections.abc import Callable, Collection, Generator, Iterable, Iterator
 from contextlib import contextmanager
-from functools import cached_property
 from typing import Any
 
 from celery import states
@@ -21,6 +20,7 @@ from celeriac.backends.buffer import BUFFER
 from celeriac.backends.redis.listener import ResultListener, listener_for, logger, repeat_in_thread
 from celeriac.backends.waiting import predecessor_ids
 from celeriac.compat import redis_results
+from celeriac.compat.python import cached_property
 from celeriac.errors import ResultsUnavailable
 from celeriac.system.forks import reset_after_fork, reset_if_forked
 

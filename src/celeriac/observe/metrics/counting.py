@@ -10,13 +10,13 @@ import threading
 import time
 from collections.abc import Mapping
 from datetime import UTC, datetime
-from functools import cached_property
 from pathlib import Path
 from typing import Any
 
 from celery import Celery, signals, states
 
 from celeriac import events
+from celeriac.compat.python import cached_property
 from celeriac.events import emit
 from celeriac.flow.exceptions import Cancelled, TaskSuspended
 from celeriac.message import wire

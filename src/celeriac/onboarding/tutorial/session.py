@@ -5,7 +5,6 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Mapping
 from contextlib import closing
-from functools import cached_property
 from pathlib import Path
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Self, TypeVar
@@ -14,6 +13,7 @@ from celery import Celery
 from celery.canvas import chain
 from celery.result import AsyncResult
 
+from celeriac.compat.python import cached_property
 from celeriac.control.letters import OPEN, DeadLetterService, letter_filter
 from celeriac.errors import CeleriacError, TutorialError
 from celeriac.onboarding.tutorial.counts import QueueAndTaskInspector, QueueMessageCounts

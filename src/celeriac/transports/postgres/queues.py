@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
-from functools import cached_property
 from typing import Any
 from uuid import uuid4
 
 from amqp.protocol import queue_declare_ok_t  # type: ignore[import-untyped]
 from kombu.exceptions import ChannelError
 
+from celeriac.compat.python import cached_property
 from celeriac.transports.postgres.database import SLOW_TIMEOUT_S, BrokerDatabase
 from celeriac.transports.postgres.schema import NOW, PLANS_EXCHANGE
 from celeriac.transports.sql import SqlChannel

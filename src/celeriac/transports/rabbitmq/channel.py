@@ -10,7 +10,6 @@ from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
-from functools import cached_property
 from itertools import count
 from typing import TYPE_CHECKING, Any
 
@@ -18,6 +17,7 @@ from amqp import Message  # type: ignore[import-untyped]
 from amqp.exceptions import ChannelError, RecoverableConnectionError  # type: ignore[import-untyped]
 
 from celeriac.compat.amqp import ReopenableChannel
+from celeriac.compat.python import cached_property
 from celeriac.events import emit
 from celeriac.transports.driver import DISCONNECTED, HELD, LeaseStatus
 from celeriac.transports.rabbitmq.deliveries import (

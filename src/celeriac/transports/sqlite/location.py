@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from functools import cached_property
 from pathlib import Path
 from typing import Literal
 from urllib.parse import parse_qsl
 
 import msgspec
 
+from celeriac.compat.python import cached_property
 from celeriac.errors import BrokerError
 from celeriac.units import parse_duration
 

@@ -6,13 +6,14 @@ import time
 from collections.abc import Mapping
 from concurrent.futures import Future, wait
 from email.utils import parsedate_to_datetime
-from functools import cached_property, partial
+from functools import partial
 from typing import Any
 
 from botocore.exceptions import ClientError
 from kombu.transport.virtual.exchange import TopicExchange
 
 from celeriac.compat import sqs_transport as stock
+from celeriac.compat.python import cached_property
 from celeriac.errors import BrokerError
 from celeriac.transports.driver import ChannelExtensions
 from celeriac.transports.host_clock import ServerTime
