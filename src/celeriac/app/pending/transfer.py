@@ -94,8 +94,6 @@ def _declare_queues(app: Any, queues: Sequence[str]) -> None:
 def _consume_messages_in_batches(
     connection: Any, queues: Sequence[str], count: Callable[[], int]
 ) -> Iterator[list[FetchedKombuMessage]]:
-    channel = connection.default_channel
-    channel.basic_qos(0, _BATCH_SIZE, False)
     batch: list[FetchedKombuMessage] = []
 
     def add_message_to_batch(queue: str, message: Any) -> None:
@@ -103,34 +101,40 @@ def _consume_messages_in_batches(
 
     delivered_at = time.monotonic()
     while True:
-        with ExitStack() as consumers:
-            # A message names only its routing key, so each queue needs its own consumer.
-            for name in queues:
-                queue, on_message = Queue(name, no_declare=True), partial(add_message_to_batch, name)
-                consumers.enter_context(Consumer(channel, [queue], on_message=on_message, auto_declare=False))
-            idle_since = time.monotonic()
-            while True:
-                _receive_batch(connection, queues, batch)
-                if batch:
-                    yield batch.copy()
-                    batch.clear()
-                    idle_since = delivered_at = time.monotonic()
-                elif time.monotonic() - idle_since >= _IDLE_S:
-                    if not _has_more(count, delivered_at):
-                        break
-                    idle_since = time.monotonic()
-        # RabbitMQ does not count the messages that are on their way. They arrive before it confirms the cancellation.
-        if batch:
-            yield batch.copy()
-            batch.clear()
-            delivered_at = time.monotonic()
-        elif not _has_more(count, delivered_at):
+        # Brokers do not count the messages that are on their way. Those of RabbitMQ arrive before it confirms the
+        # cancellation, and the others are given back when the channel closes.
+        with closing(connection.channel()) as channel:
+            channel.basic_qos(0, _BATCH_SIZE, False)
+            with ExitStack() as consumers:
+                # A message names only its routing key, so each queue needs its own consumer.
+                for name in queues:
+                    queue, add = Queue(name, no_declare=True), partial(add_message_to_batch, name)
+                    consumers.enter_context(Consumer(channel, [queue], on_message=add, auto_declare=False))
+                idle_since = time.monotonic()
+                while True:
+                    _receive_batch(connection, channel, queues, batch)
+                    if batch:
+                        yield batch.copy()
+                        batch.clear()
+                        idle_since = delivered_at = time.monotonic()
+                    elif time.monotonic() - idle_since >= _IDLE_S:
+                        if not _has_more(count, delivered_at):
+                            break
+                        idle_since = time.monotonic()
+            if batch:
+                yield batch.copy()
+                batch.clear()
+                delivered_at = time.monotonic()
+                continue
+        if not _has_more(count, delivered_at):
             return
 
 
-def _receive_batch(connection: Any, queues: Sequence[str], batch: list[FetchedKombuMessage]) -> None:
+def _receive_batch(
+    connection: Any, channel: Any, queues: Sequence[str], batch: list[FetchedKombuMessage]
+) -> None:
     """Let the consumers fill `batch`, until it is full or no message arrives."""
-    if isinstance(channel := connection.default_channel, EditableChannel):
+    if isinstance(channel, EditableChannel):
         for name in queues:
             channel.make_delayed_messages_ready(name, _BATCH_SIZE)
     with suppress(TimeoutError):
