@@ -1,4 +1,4 @@
-"""The tutorial's tasks, which use only Celery's own API."""
+"""The tutorial's tasks."""
 
 from __future__ import annotations
 
@@ -6,12 +6,12 @@ import os
 from pathlib import Path
 from urllib.request import urlopen
 
-from celery import shared_task
+import celeriac
 
 LEDGER = Path(__file__).with_name("ledger.txt")
 
 
-@shared_task
+@celeriac.task
 def write_down(what: object) -> int:
     """Append a line to the ledger and return its length in bytes."""
     line = f"{what}\n".encode()
@@ -23,7 +23,7 @@ def write_down(what: object) -> int:
         os.close(ledger)
 
 
-@shared_task
+@celeriac.task
 def count_primes(below: int) -> int:
     """Count the primes below a number, the slow way."""
     return sum(
@@ -31,14 +31,14 @@ def count_primes(below: int) -> int:
     )
 
 
-@shared_task
+@celeriac.task
 def ask(url: str) -> str:
     """Return a web service's response. `urlopen` raises an OSError while the service is unavailable."""
     with urlopen(url, timeout=10) as answer:  # noqa: S310 - the tutorial's own service
         return str(answer.read().decode())
 
 
-@shared_task
+@celeriac.task
 def add_prices(prices: list[str]) -> float:
     """Add prices like "12.50"."""
     return round(sum(map(float, prices)), 2)
