@@ -46,7 +46,7 @@ OURS = ("redis-*", "rabbitmq-*", "postgres-*", "sqlite-*")
 #: where the results are
 ON_REDIS = ("redis-*", "rabbitmq-*", "postgres-*")
 ON_SQLITE = ("sqlite-*",)
-PROCESSES = ("redis-processes",)
+PROCESSES = ("*-processes",)
 ASYNCIO = ("redis-asyncio",)
 
 DIFFERENCES: tuple[Difference, ...] = (

@@ -53,6 +53,7 @@ SETTINGS = {
         Setting("redis-asyncio", "redis", "asyncio"),
         Setting("sqlite-prefork", "sqlite", "prefork"),
         Setting("rabbitmq-prefork", "rabbitmq", "prefork"),
+        Setting("rabbitmq-processes", "rabbitmq", "processes"),
         Setting("postgres-prefork", "postgres", "prefork"),
         Setting("stock-redis", "redis", "prefork", is_ours=False),
     )
