@@ -134,8 +134,9 @@ def test_the_tests_of_promtool_fail_for_an_alert_that_never_fires_or_always_does
     assert {name.partition(",")[0].partition(" ")[0] for name in fires} == alerts
     assert len(fires) == len(tests) / 2
     text = (folder / "rules.yaml").read_text()
-    # One that always fires has none of the labels that are expected of it either, but for the one that brings its own.
-    for expression, failing in (("vector(0) > 1", len(fires)), ("vector(1)", len(tests) - 1)):
+    # An alert that always fires also lacks the expected labels, unless its rule supplies all of them.
+    self_labelled = {name for name in fires if name.startswith("CeleriacNotWatched ")}
+    for expression, failing in (("vector(0) > 1", len(fires)), ("vector(1)", len(tests) - len(self_labelled))):
         broken = re.sub(
             r"(- alert: .*\n(?: +#.*\n)? +expr: )\|\n(?:          .*\n)+", rf"\g<1>{expression}\n", text
         )
