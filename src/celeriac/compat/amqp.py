@@ -374,6 +374,15 @@ class ReconnectableTransport(pyamqp.Transport):
         """Drop a connection without the closing handshake."""
         super()._collect(connection)
 
+    def drop_inherited_connection(self, connection: Any) -> None:
+        """Drop a connection in a forked child. py-amqp would shut down the socket, which the parent is still using."""
+        if connection is not None and (transport := connection._transport) is not None:
+            sock, transport.sock = transport.sock, None
+            if sock is not None:
+                with suppress(OSError):
+                    sock.close()
+        super()._collect(connection)
+
     def _collect(self, connection: Any) -> None:
         self.drop_connection(connection)
 

@@ -173,6 +173,7 @@ class Transport(EventLoopTransport, ReconnectableTransport):
     # Opening and closing.
 
     def establish_connection(self) -> Any:
+        self._pid = os.getpid()
         self.channels.clear()
         self.topology.forget_connection_state()
         client: Any = self.client
@@ -245,16 +246,15 @@ class Transport(EventLoopTransport, ReconnectableTransport):
         super().close_connection(connection)
 
     def drop_connection(self, connection: Any) -> None:
-        is_own = self._pid == os.getpid()
-        if is_own:
-            # A forked child shares the event loop's descriptors with its parent.
-            self.unregister_from_event_loop(self.link, self._loop)
+        if self._pid != os.getpid():
+            # A forked child shares the socket and the event loop's descriptors with its parent.
+            self._stop_background_threads()
+            self.drop_inherited_connection(connection)
+            return
+        self.unregister_from_event_loop(self.link, self._loop)
         self._stop_background_threads()
         if not (
-            is_own
-            and connection is not None
-            and connection.is_blocked
-            and ALARMS.get().take_over_if_blocked(connection)
+            connection is not None and connection.is_blocked and ALARMS.get().take_over_if_blocked(connection)
         ):
             super().drop_connection(connection)
 

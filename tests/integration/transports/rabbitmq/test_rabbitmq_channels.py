@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import multiprocessing
 import socket
 import threading
 import time
@@ -230,3 +231,17 @@ def test_rejected_message_goes_to_the_dead_letter_exchange(url: str, eventually:
     assert found.payload == {"n": 1}
     found.ack()
     reader.connection.close()
+
+
+def test_forked_child_that_discards_a_connection_leaves_it_open_for_the_parent(url: str) -> None:
+    located = to_kombu_url_and_transport(url)
+    assert located is not None
+    with Connection(url, transport=located.transport) as connection:
+        queue = Queue("jobs")(connection.default_channel)
+        queue.declare()
+        # kombu does this with every pooled connection when a pool process starts.
+        child = multiprocessing.get_context("fork").Process(target=connection.collect)
+        child.start()
+        child.join()
+        assert child.exitcode == 0
+        assert queue.get() is None
