@@ -136,7 +136,10 @@ def test_the_tests_of_promtool_fail_for_an_alert_that_never_fires_or_always_does
     text = (folder / "rules.yaml").read_text()
     # An alert that always fires also lacks the expected labels, unless its rule supplies all of them.
     self_labelled = {name for name in fires if name.startswith("CeleriacNotWatched ")}
-    for expression, failing in (("vector(0) > 1", len(fires)), ("vector(1)", len(tests) - len(self_labelled))):
+    for expression, failing in (
+        ("vector(0) > 1", len(fires)),
+        ("vector(1)", len(tests) - len(self_labelled)),
+    ):
         broken = re.sub(
             r"(- alert: .*\n(?: +#.*\n)? +expr: )\|\n(?:          .*\n)+", rf"\g<1>{expression}\n", text
         )

@@ -283,5 +283,6 @@ def test_status_works_and_remote_control_is_a_coded_error(shop: Shop, up: Runnin
     )
     assert "BROKER-067" in asked.stderr
     assert "celeriac drain" in asked.stderr
-    doctored = shop.celeriac("doctor")
-    assert "no problems" in doctored.stdout, doctored.stdout
+    # On a busy machine, the doctor can give up on a slow reading.
+    report = eventually(lambda: "not checked" not in (text := shop.celeriac("doctor").stdout) and text)
+    assert "no problems" in report, report
