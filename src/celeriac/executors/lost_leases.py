@@ -87,6 +87,8 @@ class LeaseGuard(bootsteps.StartStopStep):
         #: When to stop the holder of each expiring permit, unless the permit is renewed first.
         self._stop_at: dict[HeldPermit, float] = {}
         self._checked_at = time.monotonic()
+        #: The tasks that another worker had started at the last check, and those for which two checks have agreed.
+        self._suspected: WeakSet[Any] = WeakSet()
         self._started_elsewhere: WeakSet[Any] = WeakSet()
         #: The tasks that may have blocked the main process. Their crashes count, or they could be stopped forever.
         self._blocking: WeakSet[Any] = WeakSet()
@@ -178,9 +180,14 @@ class LeaseGuard(bootsteps.StartStopStep):
 
     def _find_tasks_started_elsewhere(self) -> None:
         assert self._crashes is not None
-        for request, _ in self._endangered_requests():
-            if request not in self._started_elsewhere and self._crashes.has_later_start(request.message):
-                self._started_elsewhere.add(request)
+        suspected = WeakSet(
+            request
+            for request, _ in self._endangered_requests()
+            if request not in self._started_elsewhere and self._crashes.has_later_start(request.message)
+        )
+        # A copy also counts as started for the moment until a limit, such as this run's own permit, defers it.
+        self._started_elsewhere |= suspected & self._suspected
+        self._suspected = suspected
 
     # Stopping.
 

@@ -1,4 +1,4 @@
-"""When a worker gives up a permit that it has not renewed."""
+"""When a worker gives up a permit that it has not renewed, or a message that another worker has started."""
 
 from __future__ import annotations
 
@@ -41,3 +41,16 @@ def test_permit_can_be_renewed_after_each_stall(is_given_up):
 def test_permit_is_given_up_if_that_renewal_is_late_or_refused(is_given_up, after_s, left_s):
     assert not is_given_up(after_s=40, left_s=-10)
     assert is_given_up(after_s=after_s, left_s=left_s)
+
+
+@pytest.mark.parametrize(
+    ("answers", "is_stopped"), [([True], False), ([True, False, True], False), ([False, True, True], True)]
+)
+def test_copy_that_is_deferred_at_once_does_not_stop_a_task(monkeypatch, answers, is_stopped):
+    monkeypatch.setattr(lost_leases, "flow_of", lambda _: Mock())
+    guard, request = lost_leases.LeaseGuard(Mock()), Mock()
+    guard._crashes = Mock(**{"has_later_start.side_effect": answers})
+    monkeypatch.setattr(guard, "_endangered_requests", lambda: [(request, None)])
+    for _ in answers:
+        guard._find_tasks_started_elsewhere()
+    assert (request in guard._started_elsewhere) == is_stopped
