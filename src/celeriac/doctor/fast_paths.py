@@ -11,6 +11,7 @@ MODULES = {
     "amqp": "celeriac.compat.amqp_messages",
     "reprs": "celeriac.compat.reprs",
     "retry": "celeriac.compat.retries",
+    "send": "celeriac.compat.sending",
     "strategy": "celeriac.compat.strategy",
     "tracer": "celeriac.compat.tracer",
 }

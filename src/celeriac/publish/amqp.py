@@ -20,7 +20,7 @@ from kombu.entity import Exchange, Queue
 from celeriac.backends.successors import add_downstream_tasks_header
 from celeriac.compat import sending as compat
 from celeriac.compat.python import cached_property
-from celeriac.compat.sending import Router, follows_from_a_task
+from celeriac.compat.sending import FastTaskSender, Router, follows_from_a_task
 from celeriac.message import TaskMessage
 from celeriac.message.dependencies import dependency_headers
 from celeriac.plan import Plan
@@ -131,6 +131,11 @@ class AMQP(compat.AMQP):
     @cached_property
     def router(self) -> Any:
         return self.Router()
+
+    @cached_property
+    def fast_sender(self) -> FastTaskSender:
+        """The fast path for simple calls of this app's tasks."""
+        return FastTaskSender(self.app)
 
     @cached_property
     def create_task_message(self) -> Callable[..., Any]:

@@ -54,12 +54,14 @@ class ProducerPool(FixedSizeProducerPool):
         return p() if callable(p) else p
 
     def acquire(self, block: bool = False, timeout: float | None = None) -> Publisher:
-        producer = self._acquire_batch_or_direct_producer(block, timeout)
+        producer = self.acquire_batch_or_direct_producer(block, timeout)
         if not producer.is_collecting_batch_in_this_thread and is_called_while_sending_group():
             producer.begin_batch()
         return producer
 
-    def _acquire_batch_or_direct_producer(self, block: bool, timeout: float | None) -> Publisher:
+    def acquire_batch_or_direct_producer(
+        self, block: bool = False, timeout: float | None = None
+    ) -> Publisher:
         """Return the producer that is collecting a batch in this thread, or else one that publishes immediately.
 
         A wait counts against the deadline of the producer's next send. If it takes too long, the producer is an

@@ -61,6 +61,11 @@ class Task(celery.Task):
         """
 
         def send(args: Any, kwargs: Any, options: dict[str, Any]) -> Any:
+            fast_sender = getattr(self.app.amqp, "fast_sender", None)
+            if fast_sender is not None and fast_sender.supports_call(self, options):
+                return fast_sender.send(
+                    self, args, kwargs, task_id, producer, (link, link_error), shadow, options
+                )
             stock: Any = super(Task, self)
             return stock.apply_async(args, kwargs, task_id, producer, link, link_error, shadow, **options)
 

@@ -178,7 +178,7 @@ def test_unreachable_broker_is_reported_once(project, tmp_path: Path, is_frozen:
 def test_active_fast_paths_are_listed(project) -> None:
     shop = project(plan=plan_text(), tasks=TASKS, environ={"CELERIAC_SLOW_PATHS": "tracer"})
     active = asked(shop)["fast_paths"]
-    assert "reprs" in active
+    assert "send" in active
     assert "tracer" not in active
     assert f"active fast paths: {', '.join(active)}\n" in shop.celeriac("doctor").stdout
 

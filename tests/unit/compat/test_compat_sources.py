@@ -15,6 +15,7 @@ COPIES = (
     "amqp_messages",
     "reprs",
     "retries",
+    "sending",
     "strategy",
     "tracer",
 )

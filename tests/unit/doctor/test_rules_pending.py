@@ -88,10 +88,10 @@ def test_cluster_master_without_a_replica_is_reported(system, redis_cluster):
 def test_inactive_fast_paths_are_reported_with_the_reason(system, monkeypatch):
     monkeypatch.setattr(source_digests, "_enabled_by_path", {})
     monkeypatch.setenv(source_digests.VARIABLE, "tracer")
-    monkeypatch.setattr("celeriac.compat.retries.COPIED", {"celery.canvas:group.freeze": ("another digest",)})
+    monkeypatch.setattr("celeriac.compat.sending.COPIED", {"celery.canvas:group.freeze": ("another digest",)})
     (finding,) = system().found("fast-path-inactive")
     assert finding.level == "advice"
-    assert "celery.canvas:group.freeze" in finding.facts["retry"]
+    assert "celery.canvas:group.freeze" in finding.facts["send"]
     assert finding.facts["tracer"]
 
 

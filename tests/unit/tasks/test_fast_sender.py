@@ -1,4 +1,4 @@
-"""Sending calls the functions that libraries patch, and follows the plan, the call and the current settings."""
+"""The fast path for publishing is used only for plain calls, and never bypasses a patched Celery."""
 
 from __future__ import annotations
 
@@ -12,9 +12,12 @@ from celery.exceptions import QueueNotFound
 from kombu import Queue
 
 from celeriac import Plan, Policy, create_app
-from celeriac.compat.sending import FastSettingReader
+from celeriac.compat.sending import FastSettingReader, FastTaskSender
 from celeriac.plan import Queue as PlannedQueue
 
+needs_the_short_way = pytest.mark.skipif(
+    celery.__version__ < "5.7", reason="the short way is a copy of Celery 5.7's; older ones take their own"
+)
 BASIC_PUBLISH = "kombu.transport.virtual.base.Channel.basic_publish"
 
 
@@ -40,12 +43,42 @@ def _sent(app: Celery, *args: Any, **options: Any) -> list[tuple[Any, str, str]]
     return sent
 
 
+def _ways(app: Celery, **options: Any) -> int:
+    """Count how many of one call take the short way."""
+    with mock.patch.object(FastTaskSender, "send", autospec=True, side_effect=FastTaskSender.send) as way:
+        _sent(app, 1, **options)
+    return way.call_count
+
+
+@needs_the_short_way
+def test_plain_call_uses_the_fast_path(app: Celery) -> None:
+    assert _ways(app) == 1
+    assert _ways(app, queue="other", priority=3, headers={"a": 1}, link=app.tasks["short.add"].s(1)) == 1
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"countdown": 5},
+        {"expires": 5},
+        {"eta": "2030-01-01T00:00:00+00:00"},
+        {"stamped_headers": ["a"], "a": 1},
+        {"argsrepr": "()"},
+        {"soft_time_limit": 1, "time_limit": 2, "another": 1},
+    ],
+)
+def test_call_with_advanced_options_uses_celery(app: Celery, options: dict[str, Any]) -> None:
+    assert _ways(app, **options) == 0
+    assert _sent(app, 1, **options)
+
+
 def test_arguments_that_do_not_fit_are_refused_as_celery_refuses_them(app: Celery) -> None:
     with pytest.raises(TypeError, match="positional argument"):
         _sent(app, 1, 2, 3)
     assert _sent(app, 1, typing=False)
 
 
+@needs_the_short_way
 def test_patched_celery_functions_are_called(app: Celery) -> None:
     stock_send, stock_apply = celery.Celery.send_task, celery.Task.apply_async
     with mock.patch.object(celery.Celery, "send_task", autospec=True, side_effect=stock_send) as watched:
@@ -57,6 +90,7 @@ def test_patched_celery_functions_are_called(app: Celery) -> None:
     with mock.patch.object(app, "send_task", side_effect=app.send_task) as watched:
         _sent(app, 1)
     assert watched.call_count == 1
+    assert _ways(app) == 1
 
 
 def test_custom_send_task_method_is_called() -> None:
