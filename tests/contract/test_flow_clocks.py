@@ -22,6 +22,7 @@ from celeriac.flow.overrides import PauseAndOverrideStore, read_pauses_in_force
 from celeriac.flow.pending import BlockedTaskStore
 from celeriac.flow.worker_limits import announce_worker_limits
 from celeriac.message import TaskMessage
+from celeriac.plan import Sending
 from celeriac.tasks.policy import apply_policies_to_all_tasks
 from celeriac.testing.inline import InlineWorker
 from servers.waiting import eventually
@@ -82,6 +83,8 @@ def host(coordination_url: str, tmp_path: Path) -> Iterator[MakeHost]:
                 broker=f"sqlite:///{tmp_path}/broker.db?durability=relaxed",
                 results=f"sqlite:///{tmp_path}/results.db",
                 coordination=coordination_url,
+                # The first send connects and creates tables. After a timeout, it would skip the store.
+                sending=Sending(deadline=timedelta(minutes=2)),
                 tasks={"job": policy or Policy()},
             )
             made = Host(plan, ran)
