@@ -15,10 +15,20 @@ else:
         """A cached property that gives every thread the same value: the first one that was computed.
 
         From Python 3.12, threads that read the standard one together each get their own value. Before that, it
-        holds one lock for all instances, which a forked child can inherit in the locked state.
+        holds one lock for all instances, which a forked child can inherit in the locked state. An override of
+        a base class's attribute keeps the last value instead.
         """
+
+        def __set_name__(self, owner: type, name: str) -> None:
+            super().__set_name__(owner, name)
+            self._is_override = any(name in vars(base) for base in owner.__mro__[1:])
 
         def __get__(self, instance: object, owner: type | None = None) -> Any:
             if instance is None:
                 return self
-            return vars(instance).setdefault(self.attrname, self.func(instance))
+            value = self.func(instance)
+            if self._is_override:
+                # Reading the base class's property has cached its own value under this name.
+                vars(instance)[self.attrname] = value
+                return value
+            return vars(instance).setdefault(self.attrname, value)

@@ -17,3 +17,18 @@ def test_threads_that_compute_a_cached_property_together_get_the_same_value():
     with ThreadPoolExecutor(2) as threads:
         first, second = threads.map(lambda _: owner.value, range(2))
     assert first is second is owner.value
+
+
+def test_override_can_build_on_the_cached_value_of_its_base_class():
+    class Base:
+        @cached_property
+        def value(self):
+            return 1
+
+    class Derived(Base):
+        @cached_property
+        def value(self):
+            return super().value + 1
+
+    derived = Derived()
+    assert (derived.value, derived.value) == (2, 2)
