@@ -14,9 +14,10 @@ else:
     class cached_property(functools.cached_property):  # noqa: N801
         """A cached property that gives every thread the same value: the first one that was computed.
 
-        From Python 3.12, threads that read the standard one together each get their own value. Before that, it
-        holds one lock for all instances, which a forked child can inherit in the locked state. An override of
-        a base class's attribute keeps the last value instead.
+        From Python 3.12, threads that read `functools.cached_property` concurrently can each get a different value.
+        In Python 3.11, it holds one lock for all instances, which a forked child can inherit in the locked state.
+
+        A property that overrides an attribute of a base class does not have this guarantee.
         """
 
         def __set_name__(self, owner: type, name: str) -> None:
