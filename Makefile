@@ -61,7 +61,7 @@ test-integration: $(DEV) ## run the tests that use real workers, and the combina
 
 test-full: export CELERIAC_TEST_FULL := 1
 test-full: export VERSIONS_TESTS := tests/unit tests/contract
-test-full: export SLOW_PATHS_TESTS :=
+test-full: export SLOW_PATHS_TESTS := -n $(JOBS) --dist worksteal
 test-full: test test-all versions cluster ## run every variant of every test, on every supported version
 
 # Each example starts a whole system, so run one per core. pip skips compiling, because few of the modules are imported.
