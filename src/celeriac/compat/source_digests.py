@@ -23,6 +23,11 @@ Copied = Mapping[str, tuple[str, ...]]
 _enabled_by_path: dict[str, bool] = {}
 
 
+def slow_path_names() -> set[str]:
+    """Return the names that CELERIAC_SLOW_PATHS lists."""
+    return set(os.environ.get(VARIABLE, "").replace(",", " ").split())
+
+
 def is_fast_path_enabled(path: str, copied: Copied) -> bool:
     """Return whether a fast path is enabled and all the functions that it copies have known source.
 
@@ -30,7 +35,7 @@ def is_fast_path_enabled(path: str, copied: Copied) -> bool:
     """
     is_enabled = _enabled_by_path.get(path)
     if is_enabled is None:
-        slow = os.environ.get(VARIABLE, "").split(",")
+        slow = slow_path_names()
         is_enabled = _enabled_by_path[path] = not (
             path in slow or "all" in slow or functions_with_changed_source(copied)
         )

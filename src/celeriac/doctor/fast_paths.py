@@ -4,7 +4,12 @@ from __future__ import annotations
 
 from importlib import import_module
 
-from celeriac.compat.source_digests import VARIABLE, functions_with_changed_source, is_fast_path_enabled
+from celeriac.compat.source_digests import (
+    VARIABLE,
+    functions_with_changed_source,
+    is_fast_path_enabled,
+    slow_path_names,
+)
 
 #: The module that lists the upstream functions of each fast path in `COPIED`.
 MODULES = {
@@ -15,6 +20,10 @@ MODULES = {
     "strategy": "celeriac.compat.strategy",
     "tracer": "celeriac.compat.tracer",
 }
+#: The other names that the variable accepts. `redis-results` is a fast path of 0.1.
+_OTHER_NAMES = frozenset({"all", "redis-results"})
+TURNED_OFF = f"{VARIABLE} turns it off"
+NEEDS_STRATEGY = "only strategy uses it, which is inactive"
 
 
 def inactive_reason_by_fast_path() -> dict[str, str | None]:
@@ -33,5 +42,12 @@ def inactive_reason_by_fast_path() -> dict[str, str | None]:
         elif different := functions_with_changed_source(copied):
             states[name] = f"the source of {', '.join(sorted(different))} differs from the tested versions"
         else:
-            states[name] = f"{VARIABLE} turns it off"
+            states[name] = TURNED_OFF
+    if states["strategy"] and not states["tracer"]:
+        states["tracer"] = NEEDS_STRATEGY
     return states
+
+
+def unknown_slow_paths() -> list[str]:
+    """Return the names in CELERIAC_SLOW_PATHS that have no effect."""
+    return sorted(slow_path_names() - MODULES.keys() - _OTHER_NAMES)

@@ -93,6 +93,23 @@ def test_inactive_fast_paths_are_reported_with_the_reason(system, monkeypatch):
     assert finding.level == "advice"
     assert "celery.canvas:group.freeze" in finding.facts["send"]
     assert finding.facts["tracer"]
+    assert finding.fix == "for full speed, unset CELERIAC_SLOW_PATHS and upgrade Celeriac, Celery and kombu"
+
+
+def test_tracer_is_reported_as_inactive_without_strategy(system, monkeypatch):
+    monkeypatch.setattr(source_digests, "_enabled_by_path", {})
+    monkeypatch.setenv(source_digests.VARIABLE, "reprs, strategy")
+    (finding,) = system().found("fast-path-inactive")
+    assert set(finding.facts) == {"reprs", "strategy", "tracer"}
+    assert finding.fix == "for full speed, unset CELERIAC_SLOW_PATHS"
+
+
+def test_unknown_slow_path_is_reported(system, monkeypatch):
+    monkeypatch.setattr(source_digests, "_enabled_by_path", {})
+    monkeypatch.setenv(source_digests.VARIABLE, "redis-results,trcer,")
+    (finding,) = system().found("fast-path-inactive")
+    assert finding.message == "no fast path is named trcer"
+    assert "tracer" in finding.fix
 
 
 def test_every_fast_path_is_listed():

@@ -7,8 +7,8 @@ from collections.abc import Iterator
 from contextlib import suppress
 
 from celeriac.deadletters import UnreadableTaskCall, decode_call
+from celeriac.doctor import fast_paths
 from celeriac.doctor.calls import argument_mismatch, can_check_arguments, likely_new_name
-from celeriac.doctor.fast_paths import inactive_reason_by_fast_path
 from celeriac.doctor.finding import Finding, Subject, format_once_or_n_times, format_short_name_list, rule
 from celeriac.doctor.snapshot import ReadingUnavailable, SystemSnapshot
 from celeriac.errors import PlanError
@@ -163,14 +163,25 @@ def check_fast_paths_active(snapshot: SystemSnapshot) -> Iterator[Finding]:
 
     Each fast path replaces library functions, and is used only with versions of them that it was tested against.
     `CELERIAC_SLOW_PATHS` also turns paths off. Behaviour and guarantees are the same either way.
+    This rule also reports unknown names in that variable.
     """
-    states = inactive_reason_by_fast_path()
+    if unknown := fast_paths.unknown_slow_paths():
+        yield Finding(
+            at="CELERIAC_SLOW_PATHS",
+            message=f"no fast path is named {', '.join(unknown)}",
+            fix=f"use all, or any of {', '.join(fast_paths.MODULES)}",
+        )
+    states = fast_paths.inactive_reason_by_fast_path()
     inactive = {name: reason for name, reason in states.items() if reason is not None}
     if inactive:
+        reasons = set(inactive.values()) - {fast_paths.NEEDS_STRATEGY}
+        fixes = ["unset CELERIAC_SLOW_PATHS"] if fast_paths.TURNED_OFF in reasons else []
+        if reasons - {fast_paths.TURNED_OFF}:
+            fixes.append("upgrade Celeriac, Celery and kombu")
         yield Finding(
             at="installed packages",
             message=f"{len(inactive)} of {len(states)} fast paths are inactive: {', '.join(inactive)}",
-            fix="for full speed, unset CELERIAC_SLOW_PATHS and upgrade Celeriac, Celery and kombu",
+            fix=f"for full speed, {' and '.join(fixes)}",
             facts=dict(inactive),
         )
 
