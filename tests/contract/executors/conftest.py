@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Iterator
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 from uuid import uuid4
 
 import pytest
+from amqp import NotFound
 from celery import Celery
 
 import celeriac
@@ -190,7 +192,8 @@ class Shop:
         return [letter for letter in self._letters if letter.task_id == task_id]
 
     def drain_letters(self) -> None:
-        with self.app.connection_for_read() as connection:
+        # On RabbitMQ, the first dead letter declares the queue.
+        with self.app.connection_for_read() as connection, suppress(NotFound):
             channel = connection.default_channel
             while (raw := channel.basic_get("celeriac.dead")) is not None:
                 message = channel.message_to_python(raw)
