@@ -260,6 +260,11 @@ def test_custom_request_class_receives_every_callback(shop: Any, name: str) -> N
     ]
 
 
+def test_log_names_each_connection_readably(shop: Any) -> None:
+    assert "Connected to" in shop.worker.log
+    assert "Connected to <" not in shop.worker.log
+
+
 def test_worker_has_no_leftover_tasks(shop: Any) -> None:
     eventually(shop.is_idle, within=WITHIN_S, every=0.2)
     eventually(lambda: shop.inspect("reserved") == [], within=WITHIN_S)

@@ -163,6 +163,12 @@ class Transport(TransportExtensions, base.Transport):
 
     driver_type = driver_name = "celeriac-dispatched"
     implements = base.Transport.implements.extend(asynchronous=True)
+    # kombu calls `as_uri` only if this is set.
+    can_parse_url = True
+
+    def as_uri(self, uri: str, include_password: bool = False, mask: str = "**") -> str:
+        """Complete Celery's log line "Connected to"."""
+        return "the main process"
 
     def establish_connection(self) -> Any:
         client: Any = self.client
