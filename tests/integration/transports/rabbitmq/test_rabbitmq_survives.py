@@ -21,6 +21,7 @@ from servers.redis_faults import Proxy
 TASKS = """\
 import os, sys, time
 import celeriac
+from celeriac.plan import Letters
 from celery import Celery
 
 app = Celery("t", broker=os.environ["BROKER"])
@@ -28,7 +29,7 @@ app.conf.update(
     task_ignore_result=True, worker_prefetch_multiplier=4,
     task_default_queue_type=os.environ.get("QUEUE_TYPE", "classic"),
 )
-celeriac.adopt(app, celeriac.Plan())
+celeriac.adopt(app, celeriac.Plan(letters=Letters(after=int(os.environ.get("LETTERS_AFTER", "3")))))
 
 def note(name, text):
     with open(name, "ab", buffering=0) as history:  # One write keeps concurrent lines intact.
@@ -123,15 +124,25 @@ def ready(url: str, queue: str = "celery") -> int:
             return 0
 
 
+def processes_worker(project: Project, name: str, *_: str) -> Running:
+    return worker(project, name, "-P", "custom", "-c", "2")
+
+
+SOAK = [pytest.mark.soak, pytest.mark.timeout(7200)]
+
+
 @pytest.mark.parametrize(
-    "kills",
+    ("kills", "start"),
     [
-        pytest.param(8, marks=pytest.mark.timeout(600)),
-        pytest.param(1000, marks=[pytest.mark.soak, pytest.mark.timeout(7200)]),
+        pytest.param(8, worker, marks=pytest.mark.timeout(600)),
+        pytest.param(20, processes_worker, marks=[pytest.mark.full, pytest.mark.timeout(600)]),
+        pytest.param(1000, worker, marks=SOAK),
+        pytest.param(100, processes_worker, marks=SOAK),
     ],
 )
 def test_nothing_accepted_is_lost_when_workers_are_killed(
     kills: int,
+    start: Callable[..., Running],
     rabbitmq_server: RabbitMQServer,
     project: Callable[..., Project],
     eventually: Callable[..., Any],
@@ -140,8 +151,12 @@ def test_nothing_accepted_is_lost_when_workers_are_killed(
     url = rabbitmq_server.new_vhost()
     with Connection(url) as connection:
         record_property("rabbitmq", connection.connection.server_properties["version"])
-    shop = project(tasks=TASKS, environ={"BROKER": url, "QUEUE_TYPE": "quorum"})
-    running = kill_workers(shop, kills, worker)
+    environ = {"BROKER": url, "QUEUE_TYPE": "quorum"}
+    if start is processes_worker:
+        # These workers start slowly, so the kills keep hitting the first few tasks of the queue.
+        environ |= PROCESSES | {"LETTERS_AFTER": "100"}
+    shop = project(tasks=TASKS, environ=environ)
+    running = kill_workers(shop, kills, start)
     eventually(lambda: set(keys(shop, "ok")) <= set(keys(shop, "ended")), within=120)
     accepted, ended = keys(shop, "ok"), keys(shop, "ended")
     for each in running.values():
