@@ -43,7 +43,7 @@ def inactive_reason_by_fast_path() -> dict[str, str | None]:
             states[name] = f"the source of {', '.join(sorted(different))} differs from the tested versions"
         else:
             states[name] = TURNED_OFF
-    if states["strategy"] and not states["tracer"]:
+    if states.get("strategy") and not states.get("tracer"):
         states["tracer"] = NEEDS_STRATEGY
     return states
 

@@ -104,6 +104,11 @@ def test_tracer_is_reported_as_inactive_without_strategy(system, monkeypatch):
     assert finding.fix == "for full speed, unset CELERIAC_SLOW_PATHS"
 
 
+def test_fast_path_that_cannot_be_imported_is_omitted(monkeypatch):
+    monkeypatch.setitem(fast_paths.MODULES, "strategy", "celeriac.compat.missing")
+    assert "strategy" not in fast_paths.inactive_reason_by_fast_path()
+
+
 def test_unknown_slow_path_is_reported(system, monkeypatch):
     monkeypatch.setattr(source_digests, "_enabled_by_path", {})
     monkeypatch.setenv(source_digests.VARIABLE, "redis-results,trcer,")
