@@ -167,7 +167,7 @@ class Transport(TransportExtensions, base.Transport):
     can_parse_url = True
 
     def as_uri(self, uri: str, include_password: bool = False, mask: str = "**") -> str:
-        """Complete Celery's log line "Connected to"."""
+        """Return the name that Celery logs for this connection."""
         return "the main process"
 
     def establish_connection(self) -> Any:
