@@ -183,8 +183,8 @@ def set_default_time_limit(worker: Any) -> None:
     """Give a worker's pool a hard time limit, unless its command line or the app's settings specify one.
 
     This does not use `task_time_limit`, because senders copy that setting into every message, where it would
-    override the pool's limit in the plan. Any explicit limit takes precedence, and 0 disables it. Pools that do not
-    enforce time limits ignore it.
+    override the pool's limit in the plan. Any explicit limit takes precedence, and 0 disables it. Only `processes` and
+    `prefork` apply it, because the other pools read their limits when they are created.
 
     Args:
         worker: Celery's `WorkController`, after its pool has been created and before it is started.

@@ -48,6 +48,8 @@ class TaskPool(BasePool):
         #: Jobs that are being handed to the loop's thread. Only the first one wakes the loop.
         self._starting: deque[AsyncioPoolJob] = deque()
         self._is_woken = False
+        #: The worker's time limits, for tasks that have none of their own.
+        self._time_limits = {name: self.options.get(name) for name in ("soft_timeout", "timeout")}
 
     def on_start(self) -> None:
         """Start the loop's thread."""
@@ -72,15 +74,10 @@ class TaskPool(BasePool):
 
     def on_apply(self, target: Any, args: Any = None, kwargs: Any = None, **options: Any) -> AsyncioPoolJob:
         """Start a task, or queue it until a slot is free."""
-        option_names = (
-            "callback",
-            "accept_callback",
-            "timeout_callback",
-            "error_callback",
-            "soft_timeout",
-            "timeout",
-        )
-        job = AsyncioPoolJob(target, args, kwargs, **{name: options.get(name) for name in option_names})
+        names = ("callback", "accept_callback", "timeout_callback", "error_callback")
+        callbacks = {name: options.get(name) for name in names}
+        limits = {name: options.get(name) or default for name, default in self._time_limits.items()}
+        job = AsyncioPoolJob(target, args, kwargs, **callbacks, **limits)
         job.is_coroutine = self._is_async_task(args)
         with self._lock:
             self._waiting.append(job)

@@ -1,0 +1,63 @@
+"""A pool's time limits apply to tasks that have none of their own, on every executor that accepts them."""
+
+import json
+import sys
+
+import pytest
+
+PLAN = """\
+[celeriac]
+imports = ["shop_tasks"]
+[queues.default]
+[pools.web]
+queues = ["default"]
+executor = "{executor}"
+concurrency = 1
+{limit} = "1s"
+"""
+TASKS = """\
+import asyncio
+import time
+
+import celeriac
+
+if {is_async}:
+    async def pause(seconds):
+        await asyncio.sleep(seconds)
+else:
+    def pause(seconds):
+        time.sleep(seconds)
+
+celeriac.task(name="unlimited")(pause)
+celeriac.task(name="generous", time_limit=120, soft_time_limit=100)(pause)
+"""
+SEND = """\
+import json
+
+import celeriac
+
+app = celeriac.create_app()
+sent = [app.send_task("unlimited", [50]), app.send_task("generous", [2])]
+print(json.dumps([type(each.get(timeout=100, propagate=False)).__name__ for each in sent]))
+"""
+
+
+@pytest.mark.parametrize(
+    ("executor", "limit", "error"),
+    [
+        *(
+            (name, "time_limit", "TimeLimitExceeded")
+            for name in ("asyncio", "gevent", "prefork", "processes")
+        ),
+        *((name, "soft_time_limit", "SoftTimeLimitExceeded") for name in ("asyncio", "prefork", "processes")),
+    ],
+)
+@pytest.mark.full(except_for=["asyncio-time_limit-TimeLimitExceeded"])
+def test_pool_limit_stops_only_tasks_without_their_own(executor, limit, error, project):
+    shop = project(
+        plan=PLAN.format(executor=executor, limit=limit), tasks=TASKS.format(is_async=executor == "asyncio")
+    )
+    shop.start_celeriac("worker", "web").wait_for_log("ready.", within=60)
+    shop.write("send.py", SEND)
+    sent = shop.run(sys.executable, "send.py")
+    assert json.loads(sent.stdout or "null") == [error, "NoneType"], sent.stderr
