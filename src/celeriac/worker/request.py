@@ -56,6 +56,8 @@ if TYPE_CHECKING:
 
 #: Event fields that contain text produced by the task.
 _TEXT_EVENT_FIELDS = ("result", "exception", "traceback")
+#: What Celery reports as the exception of a failure that was not pickled on its way from the pool.
+_WRAPPER_REPR = "ExceptionWithTraceback()"
 _CONTINUED = Continued()
 #: The cause of an interruption after which another delivery of the message reports the task's state.
 TAKEN_OVER = "taken-over"
@@ -71,6 +73,8 @@ class Request(compat.Request):
     _outcome: Outcome = Succeeded()
     #: The error after which the message is being requeued.
     _requeued_after: BaseException | None = None
+    #: The error that the pool has reported.
+    _error: BaseException | None = None
     _interruption: Interrupted | None = None
 
     def __init__(self, message: Message, *args: object, **kwargs: object) -> None:
@@ -109,7 +113,8 @@ class Request(compat.Request):
         """Handle an unsuccessful run. `return_ok` is True if the pool process has already stored the outcome."""
         if self._interruption is not None:
             return
-        error, self._outcome = unwrap_pool_exception(exc_info), self._failure_or(_CONTINUED)
+        error = self._error = unwrap_pool_exception(exc_info)
+        self._outcome = self._failure_or(_CONTINUED)
         try:
             outcome = outcome_of(error, is_from_task=return_ok)
             if isinstance(outcome, Crashed):
@@ -137,7 +142,7 @@ class Request(compat.Request):
     def on_timeout(self, soft: bool, timeout: float) -> None:
         """Handle an exceeded time limit of `timeout` seconds. At the hard limit, the pool process is killed."""
         if not soft:
-            error = TimeLimitExceeded(timeout)
+            error = self._error = TimeLimitExceeded(timeout)
             # The app may be configured to redeliver after a timeout, which is also capped by `letters.after`.
             if self._is_unacked and self.may_run_again_after_timeout() and self._count_crash(error):
                 self._outcome = _CONTINUED
@@ -170,6 +175,8 @@ class Request(compat.Request):
         groups = eventer and eventer.groups
         if groups and "task" not in groups:
             return  # Celery's dispatcher would drop the event anyway.
+        if fields.get("exception") == _WRAPPER_REPR and self._error is not None:
+            fields["exception"] = safe_repr(self._error)
         for name in _TEXT_EVENT_FIELDS:
             if name in fields and isinstance(text := fields[name], str):
                 fields[name] = sanitize(text)

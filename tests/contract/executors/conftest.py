@@ -112,6 +112,13 @@ class Events:
     def of(self, task_id: str) -> list[str]:
         return [each["type"] for each in list(self.seen) if each.get("uuid") == task_id]
 
+    def failure_of(self, task_id: str) -> dict[str, Any]:
+        """Wait for a task's `task-failed` event."""
+        eventually(lambda: "task-failed" in self.of(task_id), within=WITHIN_S)
+        return next(
+            each for each in list(self.seen) if each.get("uuid") == task_id and each["type"] == "task-failed"
+        )
+
     def close(self) -> None:
         self._is_over = True
         self._thread.join(60)

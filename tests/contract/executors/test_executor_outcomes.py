@@ -181,6 +181,7 @@ def test_hard_time_limit_fails_and_dead_letters_the_task(shop: Any) -> None:
         result.get(timeout=WITHIN_S)
     assert shop.letter_of(result.id).reason == "timeout"
     assert shop.send("add", 1, 1).get(timeout=WITHIN_S) == 2
+    assert "TimeLimitExceeded" in shop.events.failure_of(result.id)["exception"]
 
 
 @pytest.mark.full(except_for=["prefork-redis", "processes-sqlite"])
