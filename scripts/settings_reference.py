@@ -63,8 +63,8 @@ def render_page() -> str:
         f"| `{setting.name}` | {_format_value(setting.value)} | {setting.why} |\n" for setting in SETTINGS
     )
     bounds = (
-        f"| a task with no configured time limit | killed after {TIME_LIMIT_S:g} s; "
-        "`task_time_limit=0` disables this; prefork only |\n"
+        f"| a task with no configured time limit | killed after {TIME_LIMIT_S:g} s on `processes` and `prefork`; "
+        "`task_time_limit=0` disables this |\n"
         f"| a compressed message | {LIMIT_BYTES // 2**20} MiB after decompression; larger ones are dead-lettered |\n"
     )
     return _HEAD + settings + _FROM_THE_PLAN + bounds

@@ -10,17 +10,17 @@ from celery_suite.running import Outcome
 
 #: how what a test says begins when it skips itself -> why it may
 SKIPS: Mapping[str, str] = {
-    "Requires memcached cache result backend": "about a backend that we do not replace",
-    "Broken test": "Celery's own mark",
-    "Randomly fails": "Celery's own mark",
-    "half-open cleanup path needs a plaintext TCP redis broker": "about connections to Redis",
+    "Requires memcached cache result backend": "It tests a backend that Celeriac does not replace",
+    "Broken test": "Celery skips it",
+    "Randomly fails": "Celery skips it",
+    "half-open cleanup path needs a plaintext TCP redis broker": "It needs Redis as the broker",
 }
 #: likewise, where results and messages are in a file
 SKIPS_ON_SQLITE: Mapping[str, str] = {
-    "Requires redis": "asks the URL of the backend: looks inside Redis, or keeps its own notes there",
-    "Requires Redis": "likewise",
-    "get_many is the key/value backend poll loop": "about Celery's key/value backends",
-    "The delay may only occur in the cache backend": "about Celery's cache backend",
+    "Requires redis": "It reads the backend's Redis server, or stores its own data there",
+    "Requires Redis": "It needs Redis",
+    "get_many is the key/value backend poll loop": "It tests Celery's key-value backends",
+    "The delay may only occur in the cache backend": "It tests Celery's cache backend",
 }
 
 
@@ -54,33 +54,33 @@ DIFFERENCES: tuple[Difference, ...] = (
     Difference(
         ("test_inspect.py::test_Inspect::test_active", "test_inspect.py::test_Inspect::test_query_task"),
         OURS,
-        "a running task is not acked yet, and `delivery_info` says how many deliveries went before",
+        "A running task is not yet acknowledged, and `delivery_info` counts its earlier deliveries",
     ),
     Difference(
         ("test_inspect.py::test_Inspect::test_scheduled",),
         OURS,
-        "a task with an eta waits at the broker, not in a worker's memory",
+        "A task with an ETA waits at the broker, not in a worker's memory",
     ),
     Difference(
         ("test_canvas.py::test_chord::test_generator[[]*",),
         ON_REDIS,
-        "a group leaves in steps once all of it is made, so that an error in between sends none of it",
+        "A group is built completely before it is sent, so that an error in its generator sends none of it",
     ),
     Difference(
         ("test_canvas.py::test_chord::test_reapplying_frozen_chord_dispatches_body_again",),
         ("redis-*", "postgres-*"),
-        "a group id fires once, whatever is redelivered; a frozen chord that is applied again has the same id",
+        "A chord's body is sent once per group id, and a frozen chord keeps its id when it is applied again",
     ),
     Difference(
         ("test_canvas.py::test_chord::test_error_propagates_from_chord",),
         ON_REDIS,
-        "passes, where Celery expects its own failure (its issue 6437)",
+        "It passes, although Celery marks it as an expected failure",
     ),
     # What looks inside.
     Difference(
         ("test_redis_backend.py::test_chord_expires",),
         ON_REDIS,
-        "expects the header of an unfinished chord to expire with its parts; ours is kept longer",
+        "It expects an unfinished chord to expire with its parts. Celeriac keeps it longer",
     ),
     Difference(
         (
@@ -88,30 +88,30 @@ DIFFERENCES: tuple[Difference, ...] = (
             "test_tasks.py::test_task_redis_result_backend::test_asyncresult_*_cancels_subscription",
         ),
         ON_REDIS,
-        "expects a subscription for each task as it is sent; ours comes when somebody waits",
+        "It expects a subscription when a task is sent. Celeriac subscribes when a caller waits",
     ),
     Difference(
         ("test_redis_backend.py::test_failure_expires",),
         ON_REDIS,
-        "reads the server beside the backend, and a worker in the same process writes results in batches",
+        "It reads Redis directly, possibly before the worker has written its batch of results",
         is_steady=False,
     ),
     # What an executor is.
     Difference(
         ("test_canvas.py::test_chain::test_chord_soft_timeout_recuperation",),
         ASYNCIO,
-        "the soft limit of a plain function: it runs in a thread, where no exception can be raised from outside",
+        "A synchronous task runs in a thread, which a soft time limit cannot interrupt",
     ),
     Difference(
         ("test_canvas.py::test_chord::test_chord_error_propagation_with_different_body_types[[]*",),
         ON_REDIS,
-        "asks for the error of a chord's part, and is told its body's where that comes while it waits (sometimes)",
+        "It waits for the error of a header task, and sometimes receives the body's error first",
         is_steady=False,
     ),
     Difference(
         ("test_inspect.py::test_Inspect::test_stats",),
         ASYNCIO,
-        "looks for pool processes, and there are none",
+        "It looks for pool processes, and there are none",
     ),
     Difference(
         (
@@ -123,7 +123,7 @@ DIFFERENCES: tuple[Difference, ...] = (
             "test_tasks.py::test_signal_bound_method_receivers::test_*",
         ),
         PROCESSES,
-        "listens for `task_received` in the parent, after the slots were forked; every slot receives for itself",
+        "It connects to `task_received` in the main process after forking, and the slots receive the tasks",
     ),
     Difference(
         (
@@ -131,40 +131,40 @@ DIFFERENCES: tuple[Difference, ...] = (
             "test_tasks.py::test_task_redis_result_backend::test_retry_preserves_ignore_result_*",
         ),
         PROCESSES,
-        "reads what the parent remembers of successes; every slot has its own",
+        "It reads the main process's list of successful tasks, and each slot has its own",
     ),
     Difference(
         ("test_tasks.py::test_tasks::test_revoked_by_headers_simple_canvas",),
         PROCESSES,
-        "empties what the parent remembers of what was revoked; a slot has its own until the next revoke (sometimes)",
+        "It clears the main process's revoked tasks, and a slot sometimes keeps its copy until the next revocation",
         is_steady=False,
     ),
     Difference(
         ("test_tasks.py::test_tasks::test_revoked_by_headers_complex_canvas",),
         PROCESSES,
-        "sends at once after a revoke, which reaches a slot by its parent; a SUCCESS is not overwritten (sometimes)",
+        "It sends a task right after revoking it. The task sometimes succeeds before its slot has the revocation",
         is_steady=False,
     ),
     Difference(
         ("test_tasks.py::test_trace_log_arguments::test_task_*",),
         PROCESSES,
-        "reads the log of pool processes, which Celery's test worker collects from prefork only",
+        "It reads the log of pool processes, which Celery's test worker collects only from `prefork`",
     ),
     # What the tests take for granted.
     Difference(
         ("test_canvas.py::test_chain::test_chord_header_id_duplicated_on_rabbitmq_msg_duplication[[]*",),
         (*ON_SQLITE, "postgres-*"),
-        "sends a Signal object as a property, which only AMQP leaves out",
+        "It sends a `Signal` object as a message property, which only AMQP omits",
     ),
     Difference(
         ("test_worker.py::test_concurrency_auto_sizes_prefork_pool",),
         (*ON_SQLITE, "postgres-*"),
-        "starts a worker without the plan, and stock Celery does not know this broker",
+        "It starts a worker without the plan, and stock Celery does not know this broker",
     ),
     Difference(
         ("test_worker.py::test_concurrency_auto_sizes_prefork_pool",),
         ("rabbitmq-*",),
-        "starts a worker without the plan, which declares the quorum queue as a classic one",
+        "It starts a worker without the plan, which declares the quorum queue as a classic one",
     ),
 )
 
