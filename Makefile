@@ -69,8 +69,7 @@ examples: JOBS = 2
 examples: export PIP_COMPILE := 0
 examples: $(DEV) ## run the example projects and the project templates on real servers
 	scripts/install-servers
-	$(BIN)/python -m pytest -n $(JOBS) --dist loadfile --no-loadscope-reorder --timeout 900 -o faulthandler_timeout=1200 \
-		tests/examples $(ARGS)
+	$(BIN)/python -m pytest -n $(JOBS) --dist loadfile --no-loadscope-reorder --timeout 900 tests/examples $(ARGS)
 
 oldest-celery: $(LOWEST)/.installed ## run the compatibility tests with the oldest supported Celery, kombu, redis-py and SQLAlchemy
 	scripts/install-servers quick
@@ -127,7 +126,7 @@ bench: $(PEERS) ## benchmark Celeriac and other task queues; writes to benchmark
 
 soak: $(DEV) ## run the long fault tests; writes to benchmarks/results/
 	scripts/install-servers
-	CELERIAC_SOAK=1 $(BIN)/python -m pytest -m soak --timeout 3600 -o faulthandler_timeout=0 $(ARGS)
+	CELERIAC_SOAK=1 $(BIN)/python -m pytest -m soak --timeout 3600 $(ARGS)
 
 docs: $(DEV) ## regenerate the reference pages, check the links and build the site in build/site
 	$(BIN)/python scripts/write_reference.py

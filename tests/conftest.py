@@ -28,6 +28,7 @@ from servers.redis_server import RedisServer, running_redis
 from servers.redis_tls_server import TlsRedisServer, running_tls_redis
 from servers.soak import SoakFigures
 from servers.sqs_server import SqsServer, running_sqs
+from servers.watchdog import Watchdog
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -62,6 +63,7 @@ def keep_temporary_files_in_memory() -> None:
 
 
 def pytest_configure(config: pytest.Config) -> None:
+    config.pluginmanager.register(Watchdog())
     if not is_soak(config):
         keep_temporary_files_in_memory()
     if not getattr(config.option, "numprocesses", None):
