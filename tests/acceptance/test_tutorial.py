@@ -3,7 +3,6 @@
 import os
 import pty
 import re
-import select
 import signal
 import subprocess
 import time
@@ -12,6 +11,7 @@ from pathlib import Path
 import psutil
 import pytest
 
+from celeriac.system.polling import wait_until_readable
 from servers.project import PROGRAMS
 
 WITHIN_S = 200.0
@@ -132,7 +132,7 @@ class Terminal:
         deadline = time.monotonic() + WITHIN_S
         while text not in self.screen[after:]:
             assert time.monotonic() < deadline, self.screen.decode()
-            if select.select([self._ours], [], [], 0.2)[0]:
+            if wait_until_readable([self._ours], 0.2):
                 try:
                     read = os.read(self._ours, 65536)
                 except OSError:  # the other end is closed

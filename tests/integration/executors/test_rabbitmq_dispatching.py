@@ -223,7 +223,10 @@ def test_tasks_behind_slow_ones_return_to_their_queue_in_order(shop):
     eventually(lambda: shop.declare().message_count >= 28, within=WITHIN_S, every=0.1)
     assert shop.declare().consumer_count, "the queue must not look unused"
     shop.unblock(first)
-    assert [run[:2] for run in shop.runs("short", at_least=30)] == [[task_id, "0"] for task_id in sent]
+    runs = shop.runs("short", at_least=30)
+    order = [sent.index(run[0]) for run in runs]
+    assert order == list(range(30)), f"{order}\n{shop.worker.log}"
+    assert {run[1] for run in runs} == {"0"}
     shop.unblock(second)
 
 

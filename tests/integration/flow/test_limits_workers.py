@@ -91,12 +91,16 @@ class Falls(Task):
     def __call__(self, number):
         super().__call__(number)
         if number == 0 and not os.path.exists("fallen"):
+            # The redelivery is only blocked if the other task has taken the permit by then.
+            while not os.path.exists("started-1"):
+                time.sleep(0.05)
             open("fallen", "w").close()
             os.kill(os.getpid(), signal.SIGKILL)
         return number
 
 @shared_task(name="shop.fall", base=Falls)
 def fall(number):
+    open(f"started-{number}", "w").close()
     while number and not os.path.exists("go"):
         time.sleep(0.05)
 

@@ -18,6 +18,9 @@ broker = "{broker}"
 results = "{results}"
 coordination = "{coordination}"
 
+[sending]
+deadline = "60s"
+
 [queues.default]
 
 [pools.web]

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import errno
 import os
-import select
 import shutil
 import sqlite3
 import threading
@@ -25,6 +24,7 @@ from celeriac.backends.buffer import ResultBuffer
 from celeriac.errors import BrokerUnavailable
 from celeriac.stores import wal
 from celeriac.stores.space import SPARE_BYTES
+from celeriac.system.polling import wait_until_readable
 from celeriac.tasks.policy import apply_policies_to_all_tasks
 from celeriac.transports.sqlite import bursts, sending
 from celeriac.transports.sqlite.location import ParsedBrokerUrl
@@ -215,7 +215,7 @@ def test_send_wakes_further_consumers_unless_the_first_has_fetched_the_message(
     woken = []
 
     def count_woken_consumers():
-        woken.append(len(select.select(pipes, [], [], 0)[0]))
+        woken.append(len(wait_until_readable(pipes, 0)))
 
     def sync(descriptor):
         count_woken_consumers()
