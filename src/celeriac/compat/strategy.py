@@ -14,7 +14,6 @@ from typing import Any
 
 from celery import signals
 from celery.app import trace
-from celery.concurrency.base import apply_target
 from celery.concurrency.solo import TaskPool as SoloPool
 from celery.exceptions import TaskRevokedError
 from celery.worker import state, strategy
@@ -151,7 +150,14 @@ def _build_inline_request_class(request_class: Any, tracer: Any) -> Any:
             if (self._expires or task_id in state.revoked) and self.revoked():
                 raise TaskRevokedError(task_id)
             run = (self._type, task_id, self._request_dict, self._body, None, None)
-            apply_target(tracer, run, callback=self.on_success, accept_callback=self.on_accepted, pid=pid)
+            pool.on_apply(
+                tracer,
+                run,
+                callback=self.on_success,
+                error_callback=self.on_failure,
+                accept_callback=self.on_accepted,
+                pid=pid,
+            )
 
     return InlineRequest
 

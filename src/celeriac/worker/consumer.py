@@ -16,6 +16,7 @@ from celery.worker.consumer.mingle import Mingle
 from celery.worker.strategy import default as celery_default
 from kombu.exceptions import ContentDisallowed, DecodeError, OperationalError
 
+from celeriac.compat.pool_errors import report_tracer_errors
 from celeriac.compat.strategy import build_fast_message_handler, task_handler_options_for_direct_acks
 from celeriac.errors import MessageRefused
 from celeriac.events import emit
@@ -70,6 +71,7 @@ class Consumer(CeleryConsumer):
         set_default_time_limit(worker)
         self._receivers: dict[Driver, Receiver] = {}
         super().__init__(on_task_request, **options)  # type: ignore[no-untyped-call]
+        report_tracer_errors(self.pool)
         mingle: Any = self.blueprint.steps.get(Mingle.name)
         if mingle is not None:
             mingle.sync = partial(_mingle_unless_broker_blocks, mingle.sync)

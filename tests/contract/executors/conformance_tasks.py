@@ -384,6 +384,27 @@ def hooked(self: Any, *, fails: bool = False) -> str:
     return "done"
 
 
+class FaultyHooks(Task):
+    """A base whose hooks raise errors that Celery's tracer does not catch."""
+
+    abstract = True
+
+    def on_success(self, *_: Any) -> None:
+        raise Reject("the hook rejects it", requeue=False)
+
+    def on_failure(self, *_: Any) -> None:
+        raise KeyError("the hook is broken")
+
+
+@task("escape", bind=True, base=FaultyHooks, plain=True)
+def escape(self: Any, how: str) -> None:
+    note("runs", self.request.id)
+    if how == "on_failure":
+        raise ValueError("no")
+    if how == "cancelled":
+        raise asyncio.CancelledError
+
+
 class TellingRequest(CeleryRequest):
     """A Request made on Celery's own class."""
 

@@ -156,6 +156,16 @@ def test_repeated_memory_error_dead_letters_the_task(shop: Any) -> None:
     assert shop.send("add", 1, 1).get(timeout=WITHIN_S) == 2
 
 
+@pytest.mark.parametrize("countdown", [None, 0.01])
+@pytest.mark.parametrize("how", ["on_failure", "on_success", "cancelled"])
+def test_error_that_escapes_the_tracer_dead_letters_the_task(shop: Any, how: str, countdown: Any) -> None:
+    result = shop.send("escape", how, countdown=countdown)
+    assert shop.letter_of(result.id).task == "shop.escape"
+    eventually(shop.is_idle, within=WITHIN_S)
+    assert len(shop.letters_of(result.id)) == 1
+    assert shop.send("add", 1, 1).get(timeout=WITHIN_S) == 2
+
+
 def test_task_that_keeps_killing_its_process_is_dead_lettered(shop: Any) -> None:
     skip_unless(shop, "crash")
     result = shop.send("die")

@@ -1,0 +1,122 @@
+"""A task that ends while its stores are unavailable is delivered again, on every executor."""
+
+from __future__ import annotations
+
+import pytest
+from celery import chord
+
+from celeriac import create_app, read_plan
+from servers.redis_faults import FaultyRedis
+from servers.waiting import eventually
+
+PLAN = """\
+[celeriac]
+name = "shop"
+imports = ["shop_tasks"]
+broker = "{broker}"
+results = "{results}"
+
+[queues.default]
+
+[pools.main]
+queues = ["default"]
+executor = "{executor}"
+concurrency = 1
+
+[sending]
+deadline = "1s"
+
+[letters]
+after = 100
+
+[celery]
+result_backend_max_retries = 1
+"""
+
+TASKS = """\
+import time
+from pathlib import Path
+from celery import shared_task, signals
+
+@shared_task(name="shop.part")
+def part(fails):
+    is_first = not Path("started").exists()
+    Path("started").touch()
+    while not Path("return").exists():
+        time.sleep(0.05)
+    if fails and is_first:
+        raise ValueError("the first run fails")
+    return 1
+
+@shared_task(name="shop.body")
+def body(parts):
+    Path("body").write_text(repr(parts))
+
+@signals.before_task_publish.connect
+def wait_for_the_outage(sender, **_):
+    if sender == "shop.body":
+        Path("sending").touch()
+        while not Path("send").exists():
+            time.sleep(0.05)
+
+@signals.task_internal_error.connect
+def note_internal_error(**_):
+    Path("internal-error").touch()
+"""
+
+EXECUTORS = [
+    "threads",
+    *(
+        pytest.param(name, marks=pytest.mark.full)
+        for name in ("processes", "prefork", "solo", "gevent", "asyncio")
+    ),
+]
+
+
+@pytest.fixture
+def server(tmp_path_factory):
+    server = FaultyRedis(tmp_path_factory.mktemp("redis"))
+    yield server
+    server.kill()
+
+
+def start(project, server, executor, *, is_broker, is_backend):
+    urls = {
+        "broker": server.url if is_broker else "sqlite:///broker.db",
+        "results": server.url if is_backend else "sqlite:///results.db",
+    }
+    shop = project(plan=PLAN.format(executor=executor, **urls), tasks=TASKS)
+    worker = shop.start_celeriac("worker", "main")
+    worker.wait_for_log("ready.")
+    return shop, worker, create_app(read_plan(shop.folder / "celeriac.toml"))
+
+
+def restart_after_the_task_gives_up(server, shop, worker):
+    eventually((shop.folder / "internal-error").exists)
+    eventually(lambda: any(text in worker.log for text in ("without an outcome", "dead letter")))
+    server.start()
+
+
+@pytest.mark.parametrize("executor", EXECUTORS)
+def test_task_whose_failure_cannot_be_stored_runs_again(project, server, executor):
+    shop, worker, app = start(project, server, executor, is_broker=False, is_backend=True)
+    task_id = app.send_task("shop.part", (True,)).id
+    eventually((shop.folder / "started").exists)
+    server.kill()
+    shop.write("return", "")
+    restart_after_the_task_gives_up(server, shop, worker)
+    eventually(lambda: app.AsyncResult(task_id).state == "SUCCESS")
+
+
+@pytest.mark.parametrize("is_backend", [True, pytest.param(False, marks=pytest.mark.full)])
+@pytest.mark.parametrize("executor", EXECUTORS)
+def test_chord_fires_after_an_outage_while_its_body_was_being_sent(project, server, executor, is_backend):
+    shop, worker, app = start(project, server, executor, is_broker=True, is_backend=is_backend)
+    shop.write("return", "")
+    chord([app.signature("shop.part", (False,))] * 2, app.signature("shop.body"), app=app).apply_async()
+    eventually((shop.folder / "sending").exists)
+    server.kill()
+    shop.write("send", "")
+    restart_after_the_task_gives_up(server, shop, worker)
+    eventually((shop.folder / "body").exists)
+    eventually(lambda: (shop.folder / "body").read_text() == "[1, 1]")
