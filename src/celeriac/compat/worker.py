@@ -58,9 +58,16 @@ class Request(CeleryRequest):
     def on_revoked(self, *, is_expired: bool) -> None:
         """Handle a revoked or expired task. This hook runs before the message is acknowledged."""
 
+    def on_revocation_error(self, error: Exception) -> None:
+        """Handle an error while a revocation is being stored, after which Celery would not settle the message."""
+        raise error
+
     def _announce_revoked(self, reason: str, terminated: bool, signum: Any, expired: bool) -> None:
         self.on_revoked(is_expired=expired)
-        super()._announce_revoked(reason, terminated, signum, expired)
+        try:
+            super()._announce_revoked(reason, terminated, signum, expired)
+        except Exception as error:
+            self.on_revocation_error(error)
 
     def has_stored_success(self) -> bool:
         """Return whether the task stored a success before its process died. Always False on Celery 5.6."""

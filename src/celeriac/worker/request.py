@@ -226,6 +226,11 @@ class Request(compat.Request):
         """Record that the task was revoked or has expired."""
         self._outcome = self._failure_or(Revoked(is_expired))
 
+    def on_revocation_error(self, error: Exception) -> None:
+        """Requeue the message, so that its next delivery stores the revocation and notifies the chord."""
+        self._requeue_after_error(error)
+        self.interrupt("revoked")
+
     def maybe_expire(self) -> bool | None:
         """Revoke an expired task, unless a newer call has taken over its id. Flow control skips the old message."""
         message = TaskMessage(headers=self.message.headers)

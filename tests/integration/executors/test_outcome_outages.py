@@ -27,7 +27,7 @@ concurrency = 1
 deadline = "1s"
 
 [letters]
-after = 100
+after = 1000
 
 [celery]
 result_backend_max_retries = 1
@@ -120,3 +120,34 @@ def test_chord_fires_after_an_outage_while_its_body_was_being_sent(project, serv
     restart_after_the_task_gives_up(server, shop, worker)
     eventually((shop.folder / "body").exists)
     eventually(lambda: (shop.folder / "body").read_text() == "[1, 1]")
+
+
+def restart_after_the_revocation_fails(server, worker):
+    eventually(lambda: any(text in worker.log for text in ("unexpected error", "dead letter")))
+    server.start()
+
+
+@pytest.mark.full(except_for=["processes"])
+@pytest.mark.parametrize("executor", ["processes", "threads"])
+def test_expiry_that_cannot_be_stored_is_stored_after_the_outage(project, server, executor):
+    shop, worker, app = start(project, server, executor, is_broker=False, is_backend=True)
+    server.kill()
+    task_id = app.send_task("shop.part", (False,), expires=-1).id
+    restart_after_the_revocation_fails(server, worker)
+    eventually(lambda: app.AsyncResult(task_id).state == "REVOKED")
+    assert "dead letter" not in worker.log
+    assert not (shop.folder / "started").exists()
+
+
+# Celery's gevent pool acknowledges a killed task at once, so nothing is left to deliver again.
+@pytest.mark.full(except_for=["processes"])
+@pytest.mark.parametrize("executor", ["processes", "prefork", "asyncio"])
+def test_termination_that_cannot_be_stored_is_stored_after_the_outage(project, server, executor):
+    shop, worker, app = start(project, server, executor, is_broker=False, is_backend=True)
+    task_id = app.send_task("shop.part", (False,)).id
+    eventually((shop.folder / "started").exists)
+    server.kill()
+    app.control.revoke(task_id, terminate=True)
+    restart_after_the_revocation_fails(server, worker)
+    eventually(lambda: app.AsyncResult(task_id).state == "REVOKED")
+    assert "dead letter" not in worker.log
