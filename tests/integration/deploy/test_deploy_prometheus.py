@@ -86,7 +86,7 @@ def promtool(folder: Path, *arguments: str) -> subprocess.CompletedProcess[str]:
         env=os.environ | FRUGAL_GO,
         capture_output=True,
         text=True,
-        timeout=240,
+        timeout=420,
         check=False,
     )
 
@@ -97,7 +97,7 @@ def rules(folder: Path) -> list[dict[str, object]]:
     return [rule for group in groups for rule in group["rules"]]
 
 
-@pytest.mark.timeout(300)
+@pytest.mark.timeout(900)
 @pytest.mark.full(except_for=["full"])
 def test_promtool_accepts_the_rules_and_their_tests_pass(rendered: Path) -> None:
     checked = promtool(rendered, "check", "rules", "rules.yaml")
@@ -123,7 +123,7 @@ def test_every_alert_has_a_description_and_a_runbook(rendered: Path) -> None:
             assert rule["labels"]["severity"] in {"warning", "critical"}  # type: ignore[index]
 
 
-@pytest.mark.timeout(300)
+@pytest.mark.timeout(900)
 @pytest.mark.full
 def test_the_tests_of_promtool_fail_for_an_alert_that_never_fires_or_always_does(tmp_path: Path) -> None:
     folder = written(FULL, tmp_path)

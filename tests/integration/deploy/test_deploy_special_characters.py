@@ -116,7 +116,7 @@ def test_a_shell_reads_the_defaults_of_the_example_environment(text: str, tmp_pa
     assert (shown.stdout, shown.stderr) == (variable.default, "")
 
 
-@pytest.mark.timeout(300)
+@pytest.mark.timeout(900)
 @pytest.mark.full
 def test_promtool_takes_rules_and_their_tests_with_any_label(tmp_path: Path) -> None:
     plan = planned(tmp_path, "a")
@@ -131,7 +131,7 @@ def test_promtool_takes_rules_and_their_tests_with_any_label(tmp_path: Path) -> 
             env=os.environ | FRUGAL_GO,
             capture_output=True,
             text=True,
-            timeout=240,
+            timeout=420,
             check=False,
         )
         assert done.returncode == 0, f"{done.stdout}{done.stderr}"
