@@ -19,6 +19,7 @@ from celeriac import events
 from celeriac.system import stopping
 from servers import janitor, waiting
 from servers.browser import Browser, running_browser
+from servers.failure_notices import FailureNotices
 from servers.postgres_server import PostgresServer, running_postgres
 from servers.project import PLAN, TASKS, Project
 from servers.prometheus_server import PrometheusServer, running_prometheus
@@ -70,8 +71,10 @@ def pytest_configure(config: pytest.Config) -> None:
         # The xdist controller starts no servers, so only its workers need a janitor.
         janitor.mark_descendants()
     # The xdist controller receives the reports of all its workers.
-    if is_soak(config) and not hasattr(config, "workerinput"):
-        config.pluginmanager.register(SoakFigures())
+    if not hasattr(config, "workerinput"):
+        config.pluginmanager.register(FailureNotices(config))
+        if is_soak(config):
+            config.pluginmanager.register(SoakFigures())
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
