@@ -97,7 +97,12 @@ class Request(compat.Request):
     def on_accepted(self, pid: int, time_accepted: float) -> None:
         """Mark the message as started, so that a worker crash from now on counts against it."""
         self._mark_delivery_started()
-        super().on_accepted(pid, time_accepted)
+        try:
+            super().on_accepted(pid, time_accepted)
+        except NotImplementedError:
+            # The task was terminated while it waited for a thread, which its pool cannot kill. Raising skips the run.
+            self.announce_terminated()
+            raise
         if self.acknowledged and channel_extensions_or_default(self.message.channel).has_thread_safe_acks:
             # Flush the batched early ack. If the worker were killed before sending it, the task would run twice.
             self.message.channel.qos.request_ack_flush()
@@ -227,8 +232,10 @@ class Request(compat.Request):
         self._outcome = self._failure_or(Revoked(is_expired))
 
     def on_revocation_error(self, error: Exception) -> None:
-        """Requeue the message, so that its next delivery stores the revocation and notifies the chord."""
-        self._requeue_after_error(error)
+        """Requeue the message so that its next delivery stores the revocation, as often as `letters.after` allows."""
+        if self.acknowledged:
+            raise error
+        self._finish(Crashed(error) if self._count_crash(error) else self._failure("failed", error))
         self.interrupt("revoked")
 
     def maybe_expire(self) -> bool | None:

@@ -27,7 +27,7 @@ concurrency = 1
 deadline = "1s"
 
 [letters]
-after = 1000
+after = {after}
 
 [celery]
 result_backend_max_retries = 1
@@ -80,12 +80,12 @@ def server(tmp_path_factory):
     server.kill()
 
 
-def start(project, server, executor, *, is_broker, is_backend):
+def start(project, server, executor, *, is_broker, is_backend, after=1000):
     urls = {
         "broker": server.url if is_broker else "sqlite:///broker.db",
         "results": server.url if is_backend else "sqlite:///results.db",
     }
-    shop = project(plan=PLAN.format(executor=executor, **urls), tasks=TASKS)
+    shop = project(plan=PLAN.format(executor=executor, after=after, **urls), tasks=TASKS)
     worker = shop.start_celeriac("worker", "main")
     worker.wait_for_log("ready.")
     return shop, worker, create_app(read_plan(shop.folder / "celeriac.toml"))
@@ -123,7 +123,7 @@ def test_chord_fires_after_an_outage_while_its_body_was_being_sent(project, serv
 
 
 def restart_after_the_revocation_fails(server, worker):
-    eventually(lambda: any(text in worker.log for text in ("unexpected error", "dead letter")))
+    eventually(lambda: any(text in worker.log for text in ("without an outcome", "dead letter")))
     server.start()
 
 
@@ -151,3 +151,14 @@ def test_termination_that_cannot_be_stored_is_stored_after_the_outage(project, s
     restart_after_the_revocation_fails(server, worker)
     eventually(lambda: app.AsyncResult(task_id).state == "REVOKED")
     assert "dead letter" not in worker.log
+
+
+@pytest.mark.full(except_for=["threads"])
+@pytest.mark.parametrize("executor", ["processes", "threads"])
+def test_expiry_that_can_never_be_stored_ends_as_a_dead_letter(project, server, executor):
+    shop, worker, app = start(project, server, executor, is_broker=False, is_backend=True, after=3)
+    server.kill()
+    app.send_task("shop.part", (False,), expires=-1)
+    worker.wait_for_log("is now dead letter")
+    assert worker.log.count("Discarding revoked task") == 3
+    assert not (shop.folder / "started").exists()
