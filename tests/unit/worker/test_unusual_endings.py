@@ -27,9 +27,9 @@ Start = Callable[[Any], Request]
 
 
 @pytest.fixture
-def shop(make_shop: MakeShop) -> Shop:
-    """An app whose tasks become dead letters at their first counted crash."""
-    return make_shop(letters=Letters(after=1))
+def shop(make_shop: MakeShop, request: pytest.FixtureRequest) -> Shop:
+    """An app whose tasks become dead letters at their first counted crash, unless a test passes another number."""
+    return make_shop(letters=Letters(after=getattr(request, "param", 1)))
 
 
 @pytest.fixture
@@ -76,11 +76,21 @@ def test_a_timeout_that_cannot_be_stored_is_requeued(shop: Shop, start: Start) -
     assert shop.take_queued() == [request.id]
 
 
+@pytest.mark.parametrize("shop", [2], indirect=True)
 def test_a_cancellation_that_cannot_be_stored_is_requeued(shop: Shop, start: Start) -> None:
     request = start(shop.a)
     with failing(shop.app.backend, "mark_as_revoked", RESULTS_OUTAGE):
         request.on_failure(exception_info(Cancelled()), return_ok=True)
-    assert shop.take_queued() == [request.id]
+    assert (shop.take_queued(), shop.take_dead_letters()) == ([request.id], {})
+
+
+def test_a_cancellation_that_cannot_be_stored_at_its_last_delivery_becomes_a_dead_letter(
+    shop: Shop, start: Start
+) -> None:
+    request = start(shop.a)
+    with failing(shop.app.backend, "mark_as_revoked", RESULTS_OUTAGE):
+        request.on_failure(exception_info(Cancelled()), return_ok=True)
+    assert (shop.take_queued(), shop.take_dead_letters()) == ([], {request.id: "failed"})
 
 
 def test_a_task_that_a_stopping_worker_loses_is_requeued_and_not_poison(
