@@ -126,7 +126,10 @@ def test_stuck_task_is_reported_until_it_ends(project, executor):
 @pytest.mark.full
 def test_skipped_schedule_names_the_run_and_its_second_start_names_the_signal(project):
     schedule = '[schedules.stock]\ntask = "shop.fetch"\nargs = [true]\nevery = "1s"\noverlap = "skip"\n'
-    shop = start(project, f"concurrency = 1\n{schedule}")
+    shop = project(plan=f"{PLAN}concurrency = 1\n{schedule}", tasks=TASKS)
+    # Beat starts last, because a run that begins before the recorder is listening is missing from the history.
+    shop.start_celeriac("up", "--only", "web", "--only", "recorder").wait_for_log("ready:")
+    shop.start_celeriac("beat")
 
     skipped = finding(shop, "schedule-skipped", "is still running")
     assert skipped["remedies"] == [{"action": "terminate", "target": skipped["facts"]["run"]}]
