@@ -250,6 +250,23 @@ def test_redelivery_publishes_the_held_call_of_a_dead_worker(
     assert one.ran[-1] == (later, 2)
 
 
+def test_other_tasks_publish_a_released_call_only_once_it_is_overdue(
+    tasks: Callable[[DuplicateCallRule], Tasks], time: Time
+) -> None:
+    def published_by(task_id: str) -> list[bool]:
+        at_start = one.claims.decide_whether_message_runs(one.name, one.rule, task_id, None).to_send
+        return [bool(at_start), bool(one.claims.end_claim(one.name, one.rule, task_id, "succeeded"))]
+
+    one = tasks(AGAIN)
+    first = one.call(1)
+    one.begin()
+    one.call(2)
+    assert one.claims.end_claim(one.name, one.rule, first, "succeeded")
+    assert published_by("part of a workflow") == [False, False]
+    time.now += 60
+    assert published_by("part of a workflow") == [True, True]
+
+
 def test_finished_task_is_not_joined(tasks: Callable[[DuplicateCallRule], Tasks]) -> None:
     one = tasks(JOIN)
     first = one.call(1)

@@ -33,6 +33,8 @@ _MAX_SEEN = 256
 _DELETION_TTL = timedelta(milliseconds=1)
 #: How long an outdated message is recognized after it was due.
 _HISTORY_TTL = timedelta(days=1)
+#: How long the process that released a held message may take to publish it, before another process does.
+_PUBLISH_GRACE_S = 30.0
 
 
 class DuplicateCallRule(NamedTuple):
@@ -78,6 +80,7 @@ class UniquenessClaim(msgspec.Struct, frozen=True, omit_defaults=True):
         has_countdown: Whether the caller chose that time.
         expires_at: When the message expires, or 0.
         to_send: A held message that has become the task's message, until it has been published.
+        released_by: The task that released `to_send`. Earlier releases do not record it.
         next_id: The task that runs afterwards.
         held: The newest message for the task itself, for the next task, or for both, by task id.
         ran_before: Whether the result under `task_id` may be that of an earlier run.
@@ -98,6 +101,7 @@ class UniquenessClaim(msgspec.Struct, frozen=True, omit_defaults=True):
     queue: str = ""
     expires_at: float = 0.0
     to_send: bytes = b""
+    released_by: str = ""
     next_id: str = ""
     held: dict[str, DeferredDuplicateCall] = msgspec.field(name="kept", default_factory=dict)
     ran_before: bool = False
@@ -107,6 +111,17 @@ class UniquenessClaim(msgspec.Struct, frozen=True, omit_defaults=True):
         """Return a revision that is newer than every known one of a task."""
         known = (self.edition, self.issued) if task_id == self.task_id else (-1,)
         return max(*known, self.held.get(task_id, DeferredDuplicateCall(-1, b"")).edition) + 1
+
+    def message_to_publish(self, now: float, task_id: str | None = None) -> bytes:
+        """Return `to_send`, unless another process may still be publishing it.
+
+        On a broker that does not recognize duplicates, a message that is published twice runs twice.
+
+        Args:
+            task_id: The task on whose behalf the caller acts, if there is one.
+        """
+        is_responsible = task_id is not None and self.released_by in ("", task_id)
+        return self.to_send if is_responsible or now - self.due > _PUBLISH_GRACE_S else b""
 
 
 class NewUniqueCall(NamedTuple):
@@ -332,7 +347,8 @@ class UniquenessClaimStore:
         ) -> tuple[UniquenessClaim | None, ShouldRunDecision]:
             if claim is None or claim.task_id != task_id or (revision is None and not claim.is_exclusive):
                 is_outdated = revision is not None and revision < self.oldest_runnable_revision(task_id)
-                return claim, ShouldRunDecision(not is_outdated, claim.to_send if claim else b"")
+                to_send = claim.message_to_publish(now, task_id) if claim else b""
+                return claim, ShouldRunDecision(not is_outdated, to_send)
             if revision is not None and revision < claim.edition:
                 return claim, ShouldRunDecision(False, claim.to_send)
             claim = _claim_with_current_revision(claim, revision or 0)
@@ -340,8 +356,8 @@ class UniquenessClaimStore:
                 # The newer message goes through the queue, so that its retries and dead letter have its arguments.
                 # Once it is due it accepts no further ones, or a stream of calls would put it off for ever.
                 due = min(claim.newest_at + rule.quiet_s, claim.since + rule.at_most_s)
-                promoted = replace(_make_stored_duplicate_current(claim, task_id, due), has_begun=now >= due)
-                return promoted, ShouldRunDecision(False, promoted.to_send)
+                promoted = _make_stored_duplicate_current(claim, task_id, max(due, now))
+                return replace(promoted, has_begun=now >= due), ShouldRunDecision(False, promoted.to_send)
             if not starts:
                 return claim, ShouldRunDecision(True, is_holder=True)
             if rule.ends_at_start:
@@ -362,7 +378,7 @@ class UniquenessClaimStore:
 
         def compute_claim_update(claim: UniquenessClaim | None) -> tuple[UniquenessClaim | None, bytes]:
             if claim is None or claim.task_id != task_id or claim.ends_at:
-                return claim, claim.to_send if claim else b""
+                return claim, claim.message_to_publish(now, task_id) if claim else b""
             self._supersede_older_claim_revisions(claim)
             held = [held_id for held_id in claim.held if ending != "revoked" or held_id != task_id]
             if held:
@@ -549,7 +565,7 @@ def _claim_with_current_revision(claim: UniquenessClaim, revision: int) -> Uniqu
         for held_id, call in claim.held.items()
         if held_id != claim.task_id or call.edition >= revision
     }
-    return replace(claim, edition=revision, is_sent=True, to_send=b"", held=held)
+    return replace(claim, edition=revision, is_sent=True, to_send=b"", released_by="", held=held)
 
 
 def _make_stored_duplicate_current(claim: UniquenessClaim, task_id: str, due: float) -> UniquenessClaim:
@@ -564,6 +580,7 @@ def _make_stored_duplicate_current(claim: UniquenessClaim, task_id: str, due: fl
         latest_due=claim.latest_due if is_same_task else 0.0,
         queue=claim.queue,
         to_send=claim.held[task_id].message,
+        released_by=claim.task_id,
         next_id="" if claim.next_id == task_id else claim.next_id,
         held={held_id: call for held_id, call in claim.held.items() if held_id != task_id},
         ran_before=is_same_task and (claim.ran_before or claim.has_begun),

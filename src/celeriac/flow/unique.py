@@ -304,7 +304,7 @@ class UniqueTaskCoordinator:
         message = decode_stored_message(marker.message)
         claim = self.claims.load_claim(name)
         if claim is not None and claim.to_send:
-            self._publish_waiting_duplicate(name, claim.to_send)
+            self._publish_waiting_duplicate(name, claim.message_to_publish(self._context.clock.now()))
         elif claim is None or message.id not in claim.held or claim.task_id == message.id:
             self._context.permits.remove_parked_task(marker.limit, marker.ticket)
         elif self._has_claiming_task_ended(name, claim) or self._may_claiming_task_be_lost(name, claim):

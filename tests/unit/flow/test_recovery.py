@@ -15,6 +15,8 @@ from celeriac.coordination.permits_sql import SqlPermitStore
 from celeriac.errors import CoordinationUnavailable, NotNow
 from celeriac.flow.claims import UniquenessClaimStore
 from celeriac.flow.overrides import PauseAndOverrideStore
+from celeriac.flow.unique import duplicate_rule_from_policy, iter_claims
+from celeriac.message import TaskMessage
 from celeriac.publish import publisher
 from servers.failing import failing
 from servers.inline_shop import MakeShop, Shop
@@ -143,6 +145,38 @@ def test_a_held_call_runs_although_the_task_ahead_could_not_hand_over(
     with failing(*fault, spared=range(1, 99)):
         shop.work(held.ready)
     assert (held.state, shop.ran.count("held")) == ("SUCCESS", 1)
+
+
+def test_the_sweeper_does_not_repeat_a_hand_over_that_is_in_progress(
+    make_shop: MakeShop, monkeypatch: pytest.MonkeyPatch, skip_minutes: SkipMinutes
+) -> None:
+    def publish_during_a_sweep(messages: list[TaskMessage]) -> None:
+        published.extend(message.id for message in messages)
+        if len(published) == 1:
+            shop.flow.sweeper.sweep_due_limits()
+        publish(messages)
+
+    shop = make_shop(AGAIN)
+    shop.a.delay("first")
+    held = shop.a.delay("held")
+    skip_minutes(shop, 0.5)
+    published, publish = [], shop.flow.context.publish
+    monkeypatch.setattr(shop.flow.context, "publish", publish_during_a_sweep)
+    assert shop.work() == ["first", "held"]
+    # This broker would discard a second copy, but RabbitMQ and SQS would not.
+    assert published == [held.id]
+
+
+def test_the_sweeper_completes_a_hand_over_that_was_abandoned(
+    make_shop: MakeShop, skip_minutes: SkipMinutes
+) -> None:
+    shop = make_shop(AGAIN)
+    first, held = shop.a.delay("first"), shop.a.delay("held")
+    shop.take_queued()
+    ((name, _),) = iter_claims(shop.flow.store, shop.flow.context.names)
+    assert shop.flow.unique.claims.end_claim(name, duplicate_rule_from_policy(AGAIN), first.id, "succeeded")
+    skip_minutes(shop, 0.75)
+    assert shop.work(held.ready) == ["held"]
 
 
 def test_a_claim_that_could_not_be_ended_does_not_swallow_later_calls(
