@@ -119,7 +119,7 @@ def previous_source(request, tmp_path_factory) -> Path:
     archive = subprocess.run(command, cwd=REPOSITORY, capture_output=True, check=False)
     if archive.returncode:
         pytest.skip(f"this checkout's history does not include {request.param}")
-    directory = tmp_path_factory.mktemp("previous-release")
+    directory = tmp_path_factory.mktemp(f"{request.param}-")
     with tarfile.open(fileobj=io.BytesIO(archive.stdout)) as files:
         files.extractall(directory, filter="data")
     return directory / "src"
@@ -132,6 +132,9 @@ class Installation:
         self._shop = shop
         self._paths = {"old": f"{shop.folder}:{previous_source}", "new": shop.environ["PYTHONPATH"]}
         self._replicas = itertools.count(1)
+        # The oldest build can fork while its broker's thread holds a lock of SQLite, which hangs the pool process.
+        is_oldest = previous_source.parent.name.startswith(OLDEST_BUILD)
+        self._can_old_fork = not (is_oldest and shop.environ["SHOP_BROKER"].startswith("sqlite"))
 
     def _python(self, release: str) -> list[str]:
         return ["env", f"PYTHONPATH={self._paths[release]}", sys.executable]
@@ -145,10 +148,13 @@ class Installation:
         return self.run(release, "-m", "celeriac", *arguments)
 
     def start_worker(self, release: str):
-        replica = str(next(self._replicas))
-        worker = self._shop.start(
-            *self._python(release), "-m", "celeriac", "worker", "web", "--replica", replica
-        )
+        options = ["--replica", str(next(self._replicas))]
+        if release == "old" and not self._can_old_fork:
+            plan = (self._shop.folder / "celeriac.toml").read_text()
+            threaded = plan.replace("[pools.web]", '[pools.web]\nexecutor = "threads"')
+            (self._shop.folder / "threads.toml").write_text(threaded)
+            options += ["--plan", "threads.toml"]
+        worker = self._shop.start(*self._python(release), "-m", "celeriac", "worker", "web", *options)
         worker.wait_for_log("ready", within=120)
         return worker
 
