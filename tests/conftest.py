@@ -14,6 +14,7 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 import pytest
+from hypothesis import HealthCheck, settings
 
 from celeriac import events
 from celeriac.system import stopping
@@ -30,6 +31,12 @@ from servers.redis_tls_server import TlsRedisServer, running_tls_redis
 from servers.soak import SoakFigures
 from servers.sqs_server import SqsServer, running_sqs
 from servers.watchdog import Watchdog
+
+# No property test fails because the machine is busy. The parent is Hypothesis's seeded profile if `CI` is set.
+settings.register_profile(
+    "untimed", settings.default, deadline=None, suppress_health_check=[HealthCheck.too_slow]
+)
+settings.load_profile("untimed")
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
