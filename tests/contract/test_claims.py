@@ -237,7 +237,7 @@ def test_next_call_publishes_for_a_sender_that_died(tasks: Callable[[DuplicateCa
 
 
 def test_redelivery_publishes_the_held_call_of_a_dead_worker(
-    tasks: Callable[[DuplicateCallRule], Tasks],
+    tasks: Callable[[DuplicateCallRule], Tasks], time: Time
 ) -> None:
     one = tasks(AGAIN)
     first = one.call(1)
@@ -246,25 +246,38 @@ def test_redelivery_publishes_the_held_call_of_a_dead_worker(
     # Its worker dies after the claim has passed on, and before anything was sent.
     one.claims.end_claim(one.name, one.rule, first, "succeeded")
     one.broker.append((first, 0, 1))
+    time.now += 4.9
     one.finish()
     assert one.ran[-1] == (later, 2)
 
 
-def test_other_tasks_publish_a_released_call_only_once_it_is_overdue(
-    tasks: Callable[[DuplicateCallRule], Tasks], time: Time
+@pytest.mark.parametrize("rival", ["sweeper", "same task ends", "other task starts", "outdated message"])
+def test_released_call_is_left_to_the_process_that_is_publishing_it(
+    tasks: Callable[[DuplicateCallRule], Tasks], monkeypatch: pytest.MonkeyPatch, rival: str
 ) -> None:
-    def published_by(task_id: str) -> list[bool]:
-        at_start = one.claims.decide_whether_message_runs(one.name, one.rule, task_id, None).to_send
-        return [bool(at_start), bool(one.claims.end_claim(one.name, one.rule, task_id, "succeeded"))]
+    def publish_after_the_first_look(name: str) -> Any:
+        claim = load_claim(name)
+        if claim.to_send:
+            one.take(released)
+        return claim
 
+    monkeypatch.setattr("celeriac.flow.claims._PUBLISH_GRACE_S", 600.0)
     one = tasks(AGAIN)
+    claims, load_claim = one.claims, one.claims.load_claim
     first = one.call(1)
     one.begin()
     one.call(2)
-    assert one.claims.end_claim(one.name, one.rule, first, "succeeded")
-    assert published_by("part of a workflow") == [False, False]
-    time.now += 60
-    assert published_by("part of a workflow") == [True, True]
+    later = one.call(3)
+    released = claims.end_claim(one.name, AGAIN, first, "failed")
+    monkeypatch.setattr(claims, "load_claim", publish_after_the_first_look)
+    if rival == "sweeper":
+        one.take(claims.await_hand_over(one.name))
+    elif rival == "same task ends":
+        one.take(claims.end_claim(one.name, AGAIN, first, "failed"))
+    else:
+        message = (later, 0) if rival == "outdated message" else ("other", None)
+        one.take(claims.decide_whether_message_runs(one.name, AGAIN, *message).to_send)
+    assert one.broker == [(later, 1, 3)]
 
 
 def test_finished_task_is_not_joined(tasks: Callable[[DuplicateCallRule], Tasks]) -> None:

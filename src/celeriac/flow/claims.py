@@ -33,8 +33,8 @@ _MAX_SEEN = 256
 _DELETION_TTL = timedelta(milliseconds=1)
 #: How long an outdated message is recognized after it was due.
 _HISTORY_TTL = timedelta(days=1)
-#: How long the process that released a held message may take to publish it, before another process does.
-_PUBLISH_GRACE_S = 30.0
+#: How long the process that has released a held message may take to publish it, before another process does.
+_PUBLISH_GRACE_S = 5.0
 
 
 class DuplicateCallRule(NamedTuple):
@@ -80,7 +80,6 @@ class UniquenessClaim(msgspec.Struct, frozen=True, omit_defaults=True):
         has_countdown: Whether the caller chose that time.
         expires_at: When the message expires, or 0.
         to_send: A held message that has become the task's message, until it has been published.
-        released_by: The task that released `to_send`. Earlier releases do not record it.
         next_id: The task that runs afterwards.
         held: The newest message for the task itself, for the next task, or for both, by task id.
         ran_before: Whether the result under `task_id` may be that of an earlier run.
@@ -101,7 +100,6 @@ class UniquenessClaim(msgspec.Struct, frozen=True, omit_defaults=True):
     queue: str = ""
     expires_at: float = 0.0
     to_send: bytes = b""
-    released_by: str = ""
     next_id: str = ""
     held: dict[str, DeferredDuplicateCall] = msgspec.field(name="kept", default_factory=dict)
     ran_before: bool = False
@@ -111,17 +109,6 @@ class UniquenessClaim(msgspec.Struct, frozen=True, omit_defaults=True):
         """Return a revision that is newer than every known one of a task."""
         known = (self.edition, self.issued) if task_id == self.task_id else (-1,)
         return max(*known, self.held.get(task_id, DeferredDuplicateCall(-1, b"")).edition) + 1
-
-    def message_to_publish(self, now: float, task_id: str | None = None) -> bytes:
-        """Return `to_send`, unless another process may still be publishing it.
-
-        On a broker that does not recognize duplicates, a message that is published twice runs twice.
-
-        Args:
-            task_id: The task on whose behalf the caller acts, if there is one.
-        """
-        is_responsible = task_id is not None and self.released_by in ("", task_id)
-        return self.to_send if is_responsible or now - self.due > _PUBLISH_GRACE_S else b""
 
 
 class NewUniqueCall(NamedTuple):
@@ -155,11 +142,16 @@ class DuplicateCallDecision(NamedTuple):
 
 
 class ShouldRunDecision(NamedTuple):
-    """Whether a delivered message may run, and the stored duplicate (if any) that must be published first."""
+    """Whether a delivered message may run, and the stored duplicate (if any) that must be published first.
+
+    Attributes:
+        is_handing_over: Whether the claim already had a released message, which may not have been published.
+    """
 
     runs: bool
     to_send: bytes = b""
     is_holder: bool = False
+    is_handing_over: bool = False
 
 
 class PublishedMessageInfo(NamedTuple):
@@ -347,10 +339,11 @@ class UniquenessClaimStore:
         ) -> tuple[UniquenessClaim | None, ShouldRunDecision]:
             if claim is None or claim.task_id != task_id or (revision is None and not claim.is_exclusive):
                 is_outdated = revision is not None and revision < self.oldest_runnable_revision(task_id)
-                to_send = claim.message_to_publish(now, task_id) if claim else b""
-                return claim, ShouldRunDecision(not is_outdated, to_send)
+                return claim, ShouldRunDecision(
+                    not is_outdated, is_handing_over=bool(claim and claim.to_send)
+                )
             if revision is not None and revision < claim.edition:
-                return claim, ShouldRunDecision(False, claim.to_send)
+                return claim, ShouldRunDecision(False, is_handing_over=bool(claim.to_send))
             claim = _claim_with_current_revision(claim, revision or 0)
             if task_id in claim.held and not claim.has_begun:
                 # The newer message goes through the queue, so that its retries and dead letter have its arguments.
@@ -370,15 +363,20 @@ class UniquenessClaimStore:
                 True, is_holder=True
             )
 
-        return self._update_claim_atomically(name, compute_claim_update)
+        decision = self._update_claim_atomically(name, compute_claim_update)
+        if decision.is_handing_over:
+            return decision._replace(to_send=self.await_hand_over(name))
+        return decision
 
     def end_claim(self, name: str, rule: DuplicateCallRule, task_id: str, ending: Ending) -> bytes:
         """End the claim of a finished task. Return the held message that must be published now, if there is one."""
         now = self._now()
 
-        def compute_claim_update(claim: UniquenessClaim | None) -> tuple[UniquenessClaim | None, bytes]:
+        def compute_claim_update(
+            claim: UniquenessClaim | None,
+        ) -> tuple[UniquenessClaim | None, bytes | None]:
             if claim is None or claim.task_id != task_id or claim.ends_at:
-                return claim, claim.message_to_publish(now, task_id) if claim else b""
+                return claim, None if claim and claim.to_send else b""
             self._supersede_older_claim_revisions(claim)
             held = [held_id for held_id in claim.held if ending != "revoked" or held_id != task_id]
             if held:
@@ -390,7 +388,24 @@ class UniquenessClaimStore:
         # Ending a later revision writes another document, which must not be done on a guess.
         seen = self._seen.get(name)
         guess = seen if seen and seen.claim and not seen.claim.edition else None
-        return self._update_claim_atomically(name, compute_claim_update, guess)
+        released = self._update_claim_atomically(name, compute_claim_update, guess)
+        return self.await_hand_over(name) if released is None else released
+
+    def await_hand_over(self, name: str) -> bytes:
+        """Wait for the process that has released a held message to publish it. Return the message if it does not.
+
+        RabbitMQ and SQS do not recognize a second copy of a message, so publishing it at once could run it twice.
+        """
+        found = claim = self.load_claim(name)
+        if found is None or not found.to_send:
+            return b""
+        give_up_at = time.monotonic() + _PUBLISH_GRACE_S - max(self._now() - found.due, 0)
+        while claim is not None and claim.to_send == found.to_send:
+            if time.monotonic() >= give_up_at:
+                return claim.to_send
+            time.sleep(_POLL_S)
+            claim = self.load_claim(name)
+        return b""
 
     def remove_waiting_duplicate(self, name: str, task_id: str) -> bytes | None:
         """Remove the task that is to run next, and return its message. Return None if it is not held."""
@@ -565,7 +580,7 @@ def _claim_with_current_revision(claim: UniquenessClaim, revision: int) -> Uniqu
         for held_id, call in claim.held.items()
         if held_id != claim.task_id or call.edition >= revision
     }
-    return replace(claim, edition=revision, is_sent=True, to_send=b"", released_by="", held=held)
+    return replace(claim, edition=revision, is_sent=True, to_send=b"", held=held)
 
 
 def _make_stored_duplicate_current(claim: UniquenessClaim, task_id: str, due: float) -> UniquenessClaim:
@@ -580,7 +595,6 @@ def _make_stored_duplicate_current(claim: UniquenessClaim, task_id: str, due: fl
         latest_due=claim.latest_due if is_same_task else 0.0,
         queue=claim.queue,
         to_send=claim.held[task_id].message,
-        released_by=claim.task_id,
         next_id="" if claim.next_id == task_id else claim.next_id,
         held={held_id: call for held_id, call in claim.held.items() if held_id != task_id},
         ran_before=is_same_task and (claim.ran_before or claim.has_begun),

@@ -304,7 +304,7 @@ class UniqueTaskCoordinator:
         message = decode_stored_message(marker.message)
         claim = self.claims.load_claim(name)
         if claim is not None and claim.to_send:
-            self._publish_waiting_duplicate(name, claim.message_to_publish(self._context.clock.now()))
+            self._publish_waiting_duplicate(name, self.claims.await_hand_over(name))
         elif claim is None or message.id not in claim.held or claim.task_id == message.id:
             self._context.permits.remove_parked_task(marker.limit, marker.ticket)
         elif self._has_claiming_task_ended(name, claim) or self._may_claiming_task_be_lost(name, claim):
@@ -318,6 +318,9 @@ class UniqueTaskCoordinator:
                     self.park_duplicate_marker(name, call.message)
 
     def _end_claim_of_lost_task(self, name: str, rule: DuplicateCallRule, task_id: str) -> None:
+        if never_published := self.claims.await_hand_over(name):
+            self._publish_waiting_duplicate(name, never_published)
+            return
         ending: Ending = "revoked" if self._is_revoked(task_id) else "failed"
         self._publish_waiting_duplicate(name, self.claims.end_claim(name, rule, task_id, ending))
 

@@ -16,7 +16,6 @@ from celeriac.errors import CoordinationUnavailable, NotNow
 from celeriac.flow.claims import UniquenessClaimStore
 from celeriac.flow.overrides import PauseAndOverrideStore
 from celeriac.flow.unique import duplicate_rule_from_policy, iter_claims
-from celeriac.message import TaskMessage
 from celeriac.publish import publisher
 from servers.failing import failing
 from servers.inline_shop import MakeShop, Shop
@@ -134,6 +133,7 @@ def test_a_held_call_runs_although_the_task_ahead_could_not_hand_over(
     make_shop: MakeShop, monkeypatch: pytest.MonkeyPatch, step: str, fails: bool
 ) -> None:
     monkeypatch.setattr("celeriac.flow.unique._END_TIMEOUT_S", 0.0)
+    monkeypatch.setattr("celeriac.flow.claims._PUBLISH_GRACE_S", 0.1)
     shop = make_shop(AGAIN)
     shop.a.delay("first", fails=fails)
     held = shop.a.delay("held")
@@ -147,36 +147,52 @@ def test_a_held_call_runs_although_the_task_ahead_could_not_hand_over(
     assert (held.state, shop.ran.count("held")) == ("SUCCESS", 1)
 
 
+def release_held_call(shop: Shop, task_id: str) -> bytes:
+    """End a task's claim as its worker would, but stop before the held call is published."""
+    shop.take_queued()
+    ((name, _),) = iter_claims(shop.flow.store, shop.flow.context.names)
+    return shop.flow.unique.claims.end_claim(name, duplicate_rule_from_policy(AGAIN), task_id, "failed")
+
+
 def test_the_sweeper_does_not_repeat_a_hand_over_that_is_in_progress(
     make_shop: MakeShop, monkeypatch: pytest.MonkeyPatch, skip_minutes: SkipMinutes
 ) -> None:
-    def publish_during_a_sweep(messages: list[TaskMessage]) -> None:
-        published.extend(message.id for message in messages)
-        if len(published) == 1:
-            shop.flow.sweeper.sweep_due_limits()
-        publish(messages)
+    def publish_after_the_first_look(name: str) -> object:
+        claim = load_claim(name)
+        if claim.to_send:
+            unique._publish_waiting_duplicate(name, released)
+        return claim
 
-    shop = make_shop(AGAIN)
-    shop.a.delay("first")
-    held = shop.a.delay("held")
-    skip_minutes(shop, 0.5)
-    published, publish = [], shop.flow.context.publish
-    monkeypatch.setattr(shop.flow.context, "publish", publish_during_a_sweep)
-    assert shop.work() == ["first", "held"]
-    # This broker would discard a second copy, but RabbitMQ and SQS would not.
-    assert published == [held.id]
-
-
-def test_the_sweeper_completes_a_hand_over_that_was_abandoned(
-    make_shop: MakeShop, skip_minutes: SkipMinutes
-) -> None:
     shop = make_shop(AGAIN)
     first, held = shop.a.delay("first"), shop.a.delay("held")
-    shop.take_queued()
-    ((name, _),) = iter_claims(shop.flow.store, shop.flow.context.names)
-    assert shop.flow.unique.claims.end_claim(name, duplicate_rule_from_policy(AGAIN), first.id, "succeeded")
-    skip_minutes(shop, 0.75)
+    skip_minutes(shop, 0.5)
+    released = release_held_call(shop, first.id)
+    unique, published = shop.flow.unique, []
+    load_claim = unique.claims.load_claim
+    monkeypatch.setattr(unique.claims, "load_claim", publish_after_the_first_look)
+    # This broker would discard a second copy, but RabbitMQ and SQS would not.
+    monkeypatch.setattr(shop.flow.context, "publish", published.extend)
+    shop.flow.sweeper.sweep_due_limits()
+    assert [message.id for message in published] == [held.id]
+
+
+def test_the_sweeper_completes_an_abandoned_hand_over(make_shop: MakeShop, skip_minutes: SkipMinutes) -> None:
+    shop = make_shop(AGAIN)
+    first, held = shop.a.delay("first"), shop.a.delay("held")
+    release_held_call(shop, first.id)
+    skip_minutes(shop, 0.5)
     assert shop.work(held.ready) == ["held"]
+
+
+def test_a_new_call_completes_an_abandoned_hand_over(make_shop: MakeShop, skip_minutes: SkipMinutes) -> None:
+    shop = make_shop(AGAIN)
+    first, held = shop.a.delay("first"), shop.a.delay("held")
+    release_held_call(shop, first.id)
+    shop.a.delay("next")
+    skip_minutes(shop, 3)
+    newest = shop.a.delay("newest")
+    assert shop.work(newest.ready) == ["held", "newest"]
+    assert held.state == "SUCCESS"
 
 
 def test_a_claim_that_could_not_be_ended_does_not_swallow_later_calls(
