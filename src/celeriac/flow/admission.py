@@ -22,7 +22,7 @@ from celeriac.flow.claims import DuplicateCallDecision
 from celeriac.flow.context import FlowContext
 from celeriac.flow.dependencies import TaskDependencyTracker
 from celeriac.flow.dispatcher import BlockedMessage, PermitDispatcher, ReadyAndBlockedMessages
-from celeriac.flow.key_names import REASONS
+from celeriac.flow.key_names import PERMIT_KINDS, REASONS
 from celeriac.flow.messages import has_foreign_ticket, permit_ticket_of_task_id, with_deduplication_key
 from celeriac.flow.releases import PermitReleaser
 from celeriac.flow.store_timeout import StoreTimeoutRunner
@@ -221,7 +221,8 @@ class FlowAdmission:
         messages = [message for message, _ in routing.blocked]
         blocked = [item._replace(message=with_deduplication_key(item.message)) for item in routing.blocked]
         is_new = not any(message.is_repeat for message in messages)
-        park = partial(self._dispatcher.park_blocked_messages, blocked, is_new=is_new)
+        # Only the write may put the messages in doubt. A batch has a key of its own, so its calls would run twice.
+        park = partial(self._dispatcher.store_blocked_messages, blocked, is_new=is_new)
         was_skipping = self._runner.is_skipping
         try:
             handoffs = self._run_before_publishing(park, delivery.give_up_at, len(blocked))
@@ -236,6 +237,11 @@ class FlowAdmission:
         delivery.accept(messages)
         self._queues_with_blocked.update(message.queue for message in messages)
         self._remember_full_limits(blocked, handoffs)
+        # Parking at a concurrency limit releases nothing further.
+        if any(limit.kind not in PERMIT_KINDS for _, limit in blocked):
+            with suppress(CoordinationError):  # The sweeper repeats this.
+                release = partial(self._dispatcher.release_after_parking, blocked)
+                handoffs += self._run(release, delivery.give_up_at, len(blocked))
         if handoffs:
             with suppress(CoordinationError):  # The sweeper completes them.
                 publish = partial(self._dispatcher.publish_released_tasks, handoffs)

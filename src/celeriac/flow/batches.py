@@ -67,11 +67,9 @@ class BatchCollector:
         """Combine a queue's parked calls into at least one batch, even a partial one. Return the batches to publish."""
         permits = self._context.permits
         first = permits.first_parked_messages(limit, 1)
-        batch = (
-            self._context.policy_for_task(decode_stored_message(first[0].message).name).batch
-            if first
-            else None
-        )
+        if not first:  # Another process has built the batch.
+            return []
+        batch = self._context.policy_for_task(decode_stored_message(first[0].message).name).batch
         if batch is None:
             # The plan has changed, so each call runs by itself.
             return permits.release_next_parked_tasks(limit, UNLIMITED)

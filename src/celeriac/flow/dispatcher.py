@@ -135,8 +135,12 @@ class PermitDispatcher:
         Raises:
             CoordinationError: If the store is unavailable. The messages may still have been parked.
         """
-        if not blocked:
-            return []
+        return self.store_blocked_messages(blocked, is_new=is_new) + self.release_after_parking(blocked)
+
+    def store_blocked_messages(
+        self, blocked: Sequence[BlockedMessage], *, is_new: bool
+    ) -> list[ParkedMessage]:
+        """Do the first half of `park_blocked_messages`, after which the messages are safe."""
         handoffs: list[ParkedMessage] = []
         unparked = [
             BlockedMessage(self._context.with_store_eta(with_deduplication_key(message)), limit)
@@ -157,11 +161,15 @@ class PermitDispatcher:
                 # Another message with this task id is stored. Both must run.
                 ticket = ticket_of(message)
                 message.ticket = make_second_ticket_for_task(ticket, f"{ticket} {message.once}")
-        try:
-            handoffs += self._release_full_batches_and_finished_waits(blocked)
-        except Exception as error:  # The messages are safe, and the sweeper repeats these checks.
-            emit("flow", "flow.sweep_failed", error=str(error))
         return handoffs
+
+    def release_after_parking(self, blocked: Sequence[BlockedMessage]) -> list[ParkedMessage]:
+        """Do the second half of `park_blocked_messages`. Failures are logged and left to the sweeper."""
+        try:
+            return self._release_full_batches_and_finished_waits(blocked)
+        except Exception as error:
+            emit("flow", "flow.sweep_failed", error=str(error))
+            return []
 
     def publish_or_park(self, messages: Sequence[TaskMessage]) -> None:
         """Publish or park messages that were already accepted. Store and broker errors propagate."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 import time
 from collections.abc import Iterator
 from datetime import timedelta
@@ -16,6 +17,7 @@ from celeriac.control.cancelling import cancel
 from celeriac.control.why import explain
 from celeriac.coordination.permits_sql import SqlPermitStore
 from celeriac.errors import AppError, CoordinationUnavailable, WrongCall
+from celeriac.flow.batches import BatchCollector
 from celeriac.plan import Security, Sending
 from celeriac.security import message_guard_of
 from celeriac.security.encryption import new_key
@@ -155,6 +157,34 @@ def test_a_batch_that_cannot_be_sent_now_is_left_to_a_worker(
     assert lists(app) == [[0, 1, 2]]
     app.celeriac.gate.publish_pending_batches_now()
     assert lists(app) == [[3]]
+
+
+def test_a_parked_call_is_not_also_published_if_building_its_batch_times_out(
+    tmp_path: Path, postgres_url: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    app = make(tmp_path, coordination=postgres_url, sending=Sending(deadline=timedelta(seconds=4)))
+    has_returned = threading.Event()
+    with app, monkeypatch.context() as patched:
+        assert app.celeriac.gate.store.permits.count_active_limits() == 0
+        patched.setattr(BatchCollector, "build_full_batches", lambda *_: [] * has_returned.wait(60))
+        try:
+            call = app.tasks["save"].delay(1)
+        finally:
+            has_returned.set()
+        # A machine that is too slow for the write itself sends the call to the broker instead.
+        is_parked = app.celeriac.gate.store.permits.find_parked_task(call.id) is not None
+        assert len(take_all(app)) + is_parked == 1
+
+
+def test_a_second_sweeper_leaves_the_next_call_to_wait_for_its_batch(
+    app: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    flow = app.celeriac.gate
+    app.tasks["save"].delay(1)
+    (limit,) = flow.store.permits.active_limit_names(flow.context.names.prefix, 10)
+    # The first sweeper had emptied the queue when the second one read it, and the call arrived just afterwards.
+    monkeypatch.setattr(SqlPermitStore, "first_parked_messages", lambda *_: [])
+    assert flow.batches.build_due_batches(limit) == []
 
 
 def test_a_batch_that_is_too_large_becomes_two(tmp_path: Path) -> None:
