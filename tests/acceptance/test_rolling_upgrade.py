@@ -37,6 +37,10 @@ concurrency = 4
 
 [records]
 
+# A send that times out on a busy machine may run twice.
+[sending]
+deadline = "30s"
+
 [tasks]
 "shop.serial" = { key = "account", concurrency = 1 }
 "shop.paced" = { rate = "10/s" }
@@ -132,6 +136,7 @@ class Installation:
         self._shop = shop
         self._paths = {"old": f"{shop.folder}:{previous_source}", "new": shop.environ["PYTHONPATH"]}
         self._replicas = itertools.count(1)
+        self._warnings: list[str] = []
         # The oldest build can fork while its broker's thread holds a lock of SQLite, which hangs the pool process.
         is_oldest = previous_source.parent.name.startswith(OLDEST_BUILD)
         self._can_old_fork = not (is_oldest and shop.environ["SHOP_BROKER"].startswith("sqlite"))
@@ -142,6 +147,7 @@ class Installation:
     def run(self, release: str, *arguments: str) -> str:
         done = self._shop.run(*self._python(release), *arguments, within=120)
         assert done.returncode == 0, done.stdout + done.stderr
+        self._warnings.append(done.stderr)
         return done.stdout
 
     def command(self, release: str, *arguments: str) -> str:
@@ -157,6 +163,10 @@ class Installation:
         worker = self._shop.start(*self._python(release), "-m", "celeriac", "worker", "web", *options)
         worker.wait_for_log("ready", within=120)
         return worker
+
+    def logs(self) -> str:
+        workers = sorted(self._shop.folder.glob("process-*.log"))
+        return "".join([*self._warnings, *(path.read_text() for path in workers)])
 
     def ran(self) -> Counter[str]:
         path = self._shop.folder / "ran.txt"
@@ -224,7 +234,7 @@ def test_releases_replace_each_other_with_tasks_in_flight(
         site.wait_for(rounds, LATE)
 
         ran = {label: count for label, count in site.ran().items() if not label.endswith("superseded")}
-        assert ran == {f"{name} {label}": 1 for name in rounds for label in (*EARLY, *LATE)}
+        assert ran == {f"{name} {label}": 1 for name in rounds for label in (*EARLY, *LATE)}, site.logs()
         for release in (after, before):
             assert len(json.loads(site.command(release, "dead", "list", "--json"))) == len(rounds)
 
