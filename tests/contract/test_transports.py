@@ -635,6 +635,37 @@ def test_crash_of_an_expired_lease_can_be_taken_back_once(broker: Broker) -> Non
     assert other.messages[1].delivery_info["deliveries"] == 0
 
 
+@pytest.mark.parametrize("order", ["cut cut 0 1", "cut cut 1 0", "cut 0 cut 1", "cut 0 cut 1 cut 2"])
+@pytest.mark.parametrize("real_crashes", [0, 1])
+@pytest.mark.parametrize("broker", ["redis", "postgres"], indirect=True)
+def test_crashes_of_successive_consumers_are_taken_back_in_any_order(
+    broker: Broker, real_crashes: int, order: str
+) -> None:
+    def start_next_run():
+        reader = Reader(broker.connect(lease=0.5, letters_after=9), acks=False, prefetch=1)
+        reader.drain(1)
+        reader.consumer.cancel()
+        reader.consumer.channel.mark_started(reader.messages[0].delivery_tag)
+        return reader
+
+    send(broker.connect(), "cut off")
+    reader, lost = start_next_run(), []
+    for step in ["crash"] * real_crashes + order.split():
+        if step.isdigit():
+            message = lost[real_crashes + int(step)]
+            for _ in range(2):
+                broker.connect().default_channel.uncount_crash(
+                    message.delivery_tag, message.delivery_info.get("deliveries", 0)
+                )
+        else:
+            lost.append(reader.messages[0])
+            with reader.consumer.channel.lease._renewal_lock:
+                reader = start_next_run()
+    reader.consumer.channel.unmark_started(reader.messages[0].delivery_tag)
+    reader.messages[0].reject(requeue=True)
+    assert start_next_run().messages[0].delivery_info["deliveries"] == real_crashes
+
+
 @pytest.mark.parametrize("broker", ["redis", "postgres"], indirect=True)
 def test_message_that_the_server_has_lost_does_not_count_as_taken(
     broker: Broker, request: pytest.FixtureRequest

@@ -10,6 +10,7 @@ from collections import deque
 from typing import TYPE_CHECKING, Any
 
 from celeriac.events import emit
+from celeriac.message.wire import crash_count_from_headers
 from celeriac.plan.brokers import connection_capabilities
 from celeriac.system.loops import BackgroundLoop
 from celeriac.transports.driver import channel_extensions_or_default
@@ -31,7 +32,9 @@ class FalseCrashReporter:
 
     def add(self, request: Any) -> None:
         """Report a stopped task in the background."""
-        self._unreported.append((request.message.delivery_tag, request.deliveries_lost))
+        # The broker does not know the crashes of the task's earlier messages.
+        earlier = request.deliveries_lost - crash_count_from_headers(request.message.headers)
+        self._unreported.append((request.message.delivery_tag, max(earlier, 0)))
         self._loop.start()
         self._loop.wake()
 

@@ -14,6 +14,7 @@ import redis
 from kombu import Connection
 
 from celeriac import create_app
+from celeriac.message.wire import DEATHS
 from celeriac.plan import read_plan
 from celeriac.transports.location import to_kombu_url_and_transport
 from servers.network_proxy import NetworkLink
@@ -93,7 +94,7 @@ def next_step(result):
 class Shop:
     """A worker that is running the first task of a chain."""
 
-    def __init__(self, project, broker, executor, *, how="end", policy="", code=""):
+    def __init__(self, project, broker, executor, *, how="end", policy="", code="", headers=None):
         plan = PLAN.format(broker=broker, executor=executor, policy=policy, lease_s=LEASE_S)
         self.project = project(plan=plan, tasks=TASKS + code)
         self.broker = broker
@@ -101,7 +102,7 @@ class Shop:
         self.worker.wait_for_log("ready.")
         with create_app(read_plan(self.project.folder / "celeriac.toml")) as app:
             first = app.signature("shop.hold_async" if executor == "asyncio" else "shop.hold", (how,))
-            (first.set(task_id="first") | app.signature("shop.next")).delay()
+            (first.set(task_id="first", headers=headers) | app.signature("shop.next")).delay()
         self.pid = int(eventually(lambda: self.notes("started"))[0].split()[1])
 
     def notes(self, start):
@@ -272,6 +273,17 @@ def test_repeated_partitions_do_not_make_a_dead_letter(project, broker, executor
             eventually(lambda: len(shop.notes("started")) == partitions + 1)  # noqa: B023
             eventually(lambda: crash_counts(broker) == [0])
         shop.finish()
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("executor", ["processes", "prefork"])
+@pytest.mark.parametrize("broker", ["postgres"], indirect=True)
+def test_expired_lease_is_no_crash_for_a_task_that_crashed_before_it_was_deferred(project, broker, executor):
+    shop = Shop(project, broker, executor, headers={DEATHS: [0, 0, 1]})
+    with shop.message_taken():
+        eventually(lambda: shop.notes("stopped"))
+        eventually(lambda: crash_counts(broker) == [0])
+    shop.finish()
 
 
 @pytest.mark.full

@@ -22,6 +22,7 @@ from celeriac.transports.postgres.rows import (
     to_postgres_array_literal,
     to_stored_row,
 )
+from celeriac.transports.postgres.schema import NOW
 
 #: Replaces a message with its dead letter. A message that was consumed without acknowledgement has no row any more.
 _DEAD_LETTER = """
@@ -41,9 +42,20 @@ SELECT held.claim, held.id, m.id IS NOT NULL OR held.id <= coalesce((
 FROM unnest(%s::bigint[], %s::bigint[]) AS held (claim, id) LEFT JOIN {schema}.celeriac_messages AS m USING (id)
 WHERE m.claim IS DISTINCT FROM held.claim
 """
-_UNCOUNT_CRASH = (
-    "UPDATE {schema}.celeriac_messages SET deliveries = deliveries - 1 WHERE id = %s AND deliveries > %s"
+#: Each correction leaves a receipt, whose key is the message's id followed by the claim. The receipts are added to the
+#: count, because `earlier` may include a crash that was taken back after the delivery.
+_UNCOUNT_CRASH = f"""
+WITH receipt AS (
+    INSERT INTO {{schema}}.celeriac_receipts
+    SELECT %(key)s::uuid, {NOW} + 30 * 86400 FROM {{schema}}.celeriac_messages
+    WHERE id = %(id)s AND claim IS DISTINCT FROM %(claim)s AND deliveries > 0 AND %(earlier)s < deliveries + (
+        SELECT count(*) FROM {{schema}}.celeriac_receipts WHERE key BETWEEN %(first_key)s::uuid AND %(last_key)s::uuid
+    )
+    ON CONFLICT DO NOTHING RETURNING key
 )
+UPDATE {{schema}}.celeriac_messages SET deliveries = deliveries - 1
+WHERE id = %(id)s AND deliveries > 0 AND EXISTS (SELECT FROM receipt)
+"""
 _TAKE_OVER = f"""
 WITH held AS (SELECT id, claim FROM {{schema}}.celeriac_messages WHERE owner = %(dead)s FOR UPDATE), m AS (
     UPDATE {{schema}}.celeriac_messages AS m SET owner = %(successor)s, claim = %(claim)s, started = false
@@ -150,8 +162,17 @@ class Channel(LeasingChannel, MessageEditingChannel):
         return {UnackedMessageRef(claim, number).tag: is_requeued for claim, number, is_requeued in rows}
 
     def uncount_crash(self, delivery_tag: str, earlier_crashes: int) -> None:
-        message_id = UnackedMessageRef.from_tag(delivery_tag).id
-        self.database.execute_creating_tables(_UNCOUNT_CRASH, (message_id, earlier_crashes))
+        claim, message_id = UnackedMessageRef.from_tag(delivery_tag)
+        prefix = f"{message_id:016x}"
+        values = {
+            "id": message_id,
+            "claim": claim,
+            "earlier": earlier_crashes,
+            "key": f"{prefix}{claim:016x}",
+            "first_key": prefix + "0" * 16,
+            "last_key": prefix + "f" * 16,
+        }
+        self.database.execute_creating_tables(_UNCOUNT_CRASH, values)
 
     def return_to_queue(self, messages: Sequence[UnackedMessageRef]) -> None:
         self.requeue(messages, was_delivered=True)
