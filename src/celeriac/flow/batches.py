@@ -12,7 +12,7 @@ from typing import Any
 
 from celery.utils.saferepr import saferepr
 from kombu.compression import decompress
-from kombu.serialization import loads, prepare_accept_content
+from kombu.serialization import loads, prepare_accept_content, registry
 from kombu.utils.uuid import uuid
 
 from celeriac.coordination import ABSENT, ConditionalWrite, Coordination
@@ -124,16 +124,19 @@ class BatchCollector:
             for call, is_late in zip(calls, expired, strict=True)
             if is_late
         )
-        yield from self._merge_unexpired_calls(
-            [call for call, is_late in zip(calls, expired, strict=True) if not is_late]
-        )
+        # Another serializer could change a call's argument, or fail to encode it.
+        by_content_type: dict[str, list[TaskMessage]] = {}
+        for call, is_late in zip(calls, expired, strict=True):
+            if not is_late:
+                content_type = call.seal.get("type") if isinstance(call.seal, dict) else call.content_type
+                by_content_type.setdefault(str(content_type), []).append(call)
+        for alike in by_content_type.values():
+            yield from self._merge_unexpired_calls(alike)
 
     def _merge_unexpired_calls(
         self, calls: Sequence[TaskMessage]
     ) -> Iterator[tuple[Sequence[TaskMessage], TaskMessage]]:
         """Merge calls into one message. If it is too large or a call cannot be decoded, split them and try again."""
-        if not calls:
-            return
         try:
             merged = self._build_batch_message(calls)
         except Exception as error:
@@ -147,8 +150,7 @@ class BatchCollector:
             yield calls, merged
 
     def _build_batch_message(self, calls: Sequence[TaskMessage]) -> TaskMessage:
-        app, batch_id, guard = self._context.app, uuid(), message_guard_of(self._context.app)
-        opened = calls if guard is None else [guard.verify_and_decrypt(call) for call in calls]
+        batch_id, opened = uuid(), [self._open(call) for call in calls]
         first, arguments = opened[0], [self._decode_single_call_argument(call) for call in opened]
         latest = max(calls, key=lambda call: call.expires_at)
         is_hidden = first.headers.get("argsrepr") == HIDDEN
@@ -177,20 +179,20 @@ class BatchCollector:
             arguments={},
         )
         batch.calls, batch.ticket, batch.clock = [call.id for call in calls], batch_id, latest.clock
-        task = app.tasks.get(batch.name)
-        self._context.encode_message(
-            batch,
-            getattr(task, "serializer", None) or app.conf.task_serializer,
-            getattr(task, "compression", None) or app.conf.task_compression,
-        )
+        compression = next(filter(None, (call.headers.get("compression") for call in opened)), None)
+        self._context.encode_message(batch, registry.type_to_name[first.content_type], compression)
         return batch
 
+    def _open(self, call: TaskMessage) -> TaskMessage:
+        """Return a call as a worker would read it: decompressed, then verified and decrypted."""
+        if compression := call.headers.get("compression"):
+            call = call.copy(body=decompress(call.body, compression))
+        guard = message_guard_of(self._context.app)
+        return call if guard is None else guard.verify_and_decrypt(call)
+
     def _decode_single_call_argument(self, call: TaskMessage) -> Any:
-        body, compression = call.body, call.headers.get("compression")
-        if compression:
-            body = decompress(body, compression)
         accept = prepare_accept_content(self._context.app.conf.accept_content)
-        payload: Any = loads(body, call.content_type, call.content_encoding, accept)
+        payload: Any = loads(call.body, call.content_type, call.content_encoding, accept)
         arguments = [*payload[0], *payload[1].values()]
         if len(arguments) != 1:
             raise ValueError(f"it has {len(arguments)} arguments")

@@ -9,7 +9,7 @@ import inspect
 import json
 from base64 import b64decode, b64encode
 from collections.abc import Mapping, Sequence
-from typing import Any
+from typing import Any, Self
 from uuid import uuid4
 
 from kombu.compression import compress
@@ -40,6 +40,39 @@ _decoded_queues: dict[str, Queue] = {}
 
 class UnreadableRecord(ValueError):
     """A record is damaged."""
+
+
+class ForwardedBody(tuple[Any, ...]):
+    """A received body that is published again without being serialized again.
+
+    Signal receivers see the usual tuple of args, kwargs and canvas.
+
+    Attributes:
+        data: The serialized body, decrypted and decompressed.
+        compression: The compression with which it arrived.
+    """
+
+    data: bytes | str
+    content_type: str | None
+    content_encoding: str | None
+    compression: str | None
+
+    def __new__(
+        cls,
+        payload: Sequence[Any],
+        data: bytes | memoryview | str = b"",
+        content_type: str | None = None,
+        content_encoding: str | None = None,
+        compression: str | None = None,
+    ) -> Self:
+        body = super().__new__(cls, (payload[0], payload[1], payload[2] or {}))
+        body.data = data if isinstance(data, str) else bytes(data)
+        body.content_type, body.content_encoding, body.compression = (
+            content_type,
+            content_encoding,
+            compression,
+        )
+        return body
 
 
 def encode_record(messages: Sequence[TaskMessage]) -> bytes:
@@ -173,6 +206,15 @@ def republishable(
         queue,
         arguments={"mandatory": bool(exchange), "immediate": False},
     )
+
+
+def forwarded_properties(properties: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the properties that a task's next message keeps. RabbitMQ's messages are told apart by `message_id`."""
+    return {
+        name: value
+        for name, value in properties.items()
+        if name not in _DROPPED_PROPERTIES and name not in ("message_id", ATTEMPT)
+    }
 
 
 def body_to_bytes(body: Any) -> bytes:

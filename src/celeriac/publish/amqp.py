@@ -22,6 +22,7 @@ from celeriac.compat import sending as compat
 from celeriac.compat.python import cached_property
 from celeriac.compat.sending import FastTaskSender, Router, follows_from_a_task
 from celeriac.message import TaskMessage
+from celeriac.message.codec import ForwardedBody
 from celeriac.message.dependencies import dependency_headers
 from celeriac.plan import Plan
 from celeriac.plan.brokers import connection_capabilities
@@ -232,11 +233,12 @@ class TaskMessageSender:
             add_downstream_tasks_header(message[0], message[2])
         guard = self._guard
         if guard is not None:
-            require_valid_task_before_protection(
-                {**message[0], **(options.get("headers") or {})},
-                message[2],
-                options.get("serializer") or self._serializer,
-            )
+            if type(message[2]) is not ForwardedBody:
+                require_valid_task_before_protection(
+                    {**message[0], **(options.get("headers") or {})},
+                    message[2],
+                    options.get("serializer") or self._serializer,
+                )
             guard.hide_argument_reprs_if_encrypted(name, message)
             producer = (
                 producer if isinstance(producer, Publisher) else EncryptingAndSigningProducer(producer, guard)
@@ -296,7 +298,7 @@ class TaskMessageSender:
             headers=headers,
             timeout=timeout,
             confirm_timeout=confirm_timeout,
-            chord=body[2]["chord"] if isinstance(body, tuple) else body.get("chord"),
+            chord=body[2].get("chord") if isinstance(body, tuple) else body.get("chord"),
             done=on_published,
             **properties,
         )

@@ -20,6 +20,7 @@ from kombu.exceptions import OperationalError
 
 from celeriac.errors import BrokerUnavailable, QueueFull, SendingError
 from celeriac.message import TaskMessage, wire
+from celeriac.message.codec import ForwardedBody
 from celeriac.plan.brokers import connection_capabilities
 from celeriac.publish.admission import ATTEMPTS_PER_DEADLINE, Admission, Delivery
 from celeriac.publish.batching import OnPublished, publish_batch, split_into_batches
@@ -215,6 +216,13 @@ class Publisher(ValidatingProducer):
     def encode_message(self, message: TaskMessage, serializer: str | None, compression: str | None) -> None:
         """Validate, serialize, encrypt, sign and compress a message. Only "x-" headers may change afterwards."""
         body, content_type, content_encoding = message.body, message.content_type, message.content_encoding
+        if type(body) is ForwardedBody:
+            content_type, content_encoding, compression = (
+                body.content_type,
+                body.content_encoding,
+                body.compression,
+            )
+            body = body.data
         if self._guard is not None and is_task_message(body, message.headers):
             body, content_type, content_encoding, compression = self._guard.protect_outgoing(
                 body,
@@ -224,6 +232,7 @@ class Publisher(ValidatingProducer):
                 content_type=content_type,
                 content_encoding=content_encoding,
                 compression=compression,
+                payload=message.body,
             )
         message.body, message.content_type, message.content_encoding = self.encode(
             body, serializer, content_type, content_encoding, compression, message.headers

@@ -103,10 +103,12 @@ class MessageGuard:
         content_type: str | None = None,
         content_encoding: str | None = None,
         compression: str | None = None,
+        payload: object = None,
     ) -> EncodedBody:
         """Serialize, encrypt and sign an outgoing task. Its headers must not change afterwards.
 
-        `body` is the tuple of args, kwargs and canvas that Celery passes to a producer.
+        `body` is the tuple of args, kwargs and canvas that Celery passes to a producer. If it is already
+        serialized, `payload` is that tuple, which names the tasks that the message triggers.
 
         Raises:
             SecurityError: If this process lacks a key, or may not send the task.
@@ -117,7 +119,7 @@ class MessageGuard:
                 "the plan encrypts or signs tasks, but the app uses Celery's old message protocol",
                 fix="remove task_protocol from its settings",
             )
-        tasks = self._strip_security_headers_and_list_tasks(headers, body)
+        tasks = self._strip_security_headers_and_list_tasks(headers, body if payload is None else payload)
         if content_type:
             encoding = content_encoding or ("utf-8" if isinstance(body, str) else "binary")
             encoded = body.encode(encoding) if isinstance(body, str) else body
@@ -172,9 +174,14 @@ class MessageGuard:
         headers = _without_security_headers(plain.headers)
         tasks = self._strip_security_headers_and_list_tasks(headers, self._deserialize_body_or_none(plain))
         encoded = EncodedBody(
-            body_to_bytes(plain.body), plain.content_type or "", plain.content_encoding or "binary", None
+            body_to_bytes(plain.body),
+            plain.content_type or "",
+            plain.content_encoding or "binary",
+            headers.get("compression"),
         )
         done = self._encrypt_and_sign(tasks, encoded, headers, plain.properties)
+        if done.compression is None:  # An encrypted body is compressed first.
+            headers.pop("compression", None)
         return TaskMessage(done.body, done.content_type, done.content_encoding, headers, plain.properties)
 
     def _strip_security_headers_and_list_tasks(self, headers: dict[str, Any], body: Any) -> list[str]:
@@ -233,14 +240,12 @@ class MessageGuard:
         plain = self._key_ring.decrypt(
             fields.get("key"), body_bytes, _serialize_received_authenticated_headers(received)
         )
+        headers = _without_security_headers(headers)
         if fields.get("packed"):
-            plain = decompress(plain, fields["packed"])
+            # As in a message from kombu, the header names the compression that has been undone.
+            plain, headers["compression"] = decompress(plain, fields["packed"]), fields["packed"]
         return TaskMessage(
-            plain,
-            fields.get("type"),
-            fields.get("encoding"),
-            _without_security_headers(headers),
-            received.properties,
+            plain, fields.get("type"), fields.get("encoding"), headers, received.properties
         ), sender
 
     def _check_sender_permission_and_encryption(

@@ -11,7 +11,7 @@ from celeriac.flow.exceptions import Blocked
 from celeriac.flow.identity import is_unique_or_debounced
 from celeriac.message import TaskMessage
 from celeriac.plan import Policy
-from celeriac.protocols import Args, BoundTask, Kwargs
+from celeriac.protocols import Args, BoundTask, Kwargs, TaskRequest
 from celeriac.tasks.pickled import unpickle_arguments
 
 _POSITIONAL = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD, Parameter.VAR_POSITIONAL)
@@ -80,8 +80,7 @@ def resolve_batch_task_arguments(task: BoundTask, args: Args, kwargs: Kwargs) ->
             ],
         ), {}
     argument = require_single_call_argument(task, args, kwargs)
-    is_awaited = request.callbacks or request.errbacks or request.chord or request.chain
-    if not (request.is_eager or is_awaited or message.alone or message.unmet):
+    if not (request.is_eager or _is_awaited(request) or message.alone or message.unmet):
         # Its sender did not know the policy, could not reach the store, or sent it with a delay.
         raise Blocked(
             "FLOW-040", "It is waiting for its batch.", wait=timedelta(), fix="wait; it runs with others"
@@ -90,3 +89,15 @@ def resolve_batch_task_arguments(task: BoundTask, args: Args, kwargs: Kwargs) ->
     message.calls = []
     request.args, request.kwargs, request.headers = ([argument],), {}, message.headers
     return ([argument],), {}
+
+
+def keep_as_single_call(task: BoundTask, message: TaskMessage) -> None:
+    """Make the headers of a forwarded call match its body, which has one argument even if it ran as a batch of one."""
+    request = task.request
+    is_single_call = is_batched(task.policy) and TaskMessage(headers=vars(request)).calls is None
+    if is_single_call and (message.calls is not None or _is_awaited(request)):
+        message.calls, message.alone = None, True
+
+
+def _is_awaited(request: TaskRequest) -> bool:
+    return bool(request.callbacks or request.errbacks or request.chord or request.chain)

@@ -1,4 +1,4 @@
-"""Deferral: a task that must wait is sent again, and its current message is then acknowledged."""
+"""Deferral: the message of a task that must wait is forwarded, and its current delivery is then acknowledged."""
 
 from __future__ import annotations
 
@@ -16,11 +16,12 @@ from celeriac.flow.exceptions import OUTAGE_WAIT, Suspension, TaskDeferred, Task
 from celeriac.flow.identity import short_sha256_digest
 from celeriac.message import TaskMessage, wire
 from celeriac.protocols import BoundTask
-from celeriac.transports.payload import remove_delivery_history_headers
+from celeriac.tasks.batched import keep_as_single_call
+from celeriac.tasks.forwarding import forward
 
 
 def defer(task: BoundTask, message: TaskMessage, refusal: NotNow) -> NoReturn:
-    """Republish the running task to run later.
+    """Forward the running task's message to run later.
 
     Raises:
         TaskDeferred: Once the task has been sent back.
@@ -35,19 +36,12 @@ def defer(task: BoundTask, message: TaskMessage, refusal: NotNow) -> NoReturn:
     if isinstance(refusal, Suspension):
         _advance_resumable_task(task, message, refusal)
     wait_s = refusal.wait.total_seconds()
-
-    def republish(countdown: float) -> None:
-        # A quorum queue's delivery count would pass for crashes of the new message.
-        headers = remove_delivery_history_headers(message.own_headers())
-        task.signature_from_request(
-            request, countdown=countdown, retries=request.retries, headers=headers
-        ).apply_async()
-
+    keep_as_single_call(task, message)
     try:
         try:
-            republish(wait_s)
+            forward(task, message, wait_s)
         except CoordinationError:
-            republish(wait_s := OUTAGE_WAIT.total_seconds())
+            forward(task, message, wait_s := OUTAGE_WAIT.total_seconds())
     except Exception as error:
         raise Reject(f"it cannot run yet, and deferring it failed: {error!r}", requeue=True) from error
     fields = {"task": task.name, "task_id": request.id, "why": refusal.message, "times": times}

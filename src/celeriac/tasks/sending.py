@@ -32,6 +32,7 @@ from celeriac.protocols import Args, BoundTask, Kwargs, Options, TaskRequest
 from celeriac.publish.admission import CallMerged
 from celeriac.publish.fallback import CURRENT_OUTBOX_BLOCK
 from celeriac.tasks.batched import require_single_call_argument
+from celeriac.tasks.forwarding import own_queue_of
 from celeriac.tasks.pickled import pickle_arguments
 from celeriac.tasks.stages import NO_POLICY, Path, always, policy_of
 
@@ -64,7 +65,7 @@ class Call:
 
 
 def _inherit(call: Call) -> None:
-    """A retry or a deferral keeps its identity and its queue. Any other call loses those that it has copied."""
+    """A retry keeps its identity and its queue. Any other call loses those that it has copied."""
     message, request = call.message, call.task.request
     if call.task_id is None or "retries" not in call.options:
         message.remove_call_headers()
@@ -77,7 +78,7 @@ def _inherit(call: Call) -> None:
         running.headers = request.headers or {}
         call.options = wire.message_group_option(request.properties) | call.options
     message.keep_call_headers(running)
-    # A deferral brings a new hand-off key. A retry must not repeat the key or the reason of an earlier one.
+    # A retry must not repeat the hand-off key or the reason of an earlier deferral.
     if message.once == running.once:
         message.once = message.blocked = None
     _return_to_own_queue(call.options, request)
@@ -217,8 +218,7 @@ def wrap_apply_async(task_class: type[Task]) -> bool:
 
 def _return_to_own_queue(options: Options, request: TaskRequest) -> None:
     """Bypass the exchange, which would copy the task to every bound queue, unless the caller chose a new route."""
-    delivery = request.delivery_info or {}
-    own_queue = delivery.get("queue") or (None if delivery.get("exchange") else delivery.get("routing_key"))
+    delivery, own_queue = request.delivery_info or {}, own_queue_of(request)
     is_rerouted = any(
         options.get(name) not in (None, delivery.get(name)) for name in ("exchange", "routing_key")
     )

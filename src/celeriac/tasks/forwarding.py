@@ -1,0 +1,96 @@
+"""Forwarding: the running task's message is published again, with the body that the worker received.
+
+The call is not sent again. `apply_async` would encode the arguments as the task has left them, with the task's
+serializer instead of the call's, and the application's own `apply_async` would see the call twice.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from datetime import UTC, datetime, timedelta
+
+from celery.app.amqp import task_message
+from kombu.serialization import dumps, loads, prepare_accept_content, registry
+
+from celeriac.compat.celery import BODY_FIELD, EncodedBody
+from celeriac.message import TaskMessage
+from celeriac.message.codec import ForwardedBody, forwarded_properties
+from celeriac.protocols import BoundTask, Options, TaskRequest
+from celeriac.publish.admission import CallMerged
+from celeriac.steps.run import CURRENT_RUN
+from celeriac.transports.payload import remove_delivery_history_headers
+
+#: Celery keeps these headers as fields of a request, and not in its `headers`.
+_CELERY_HEADERS = (
+    *("lang", "shadow", "expires", "group", "group_index", "timelimit", "root_id", "parent_id", "argsrepr"),
+    *("kwargsrepr", "origin", "ignore_result", "replaced_task_nesting", "stamped_headers", "stamps"),
+)
+_CANVAS = ("callbacks", "errbacks", "chain", "chord")
+#: The fields of a `task-sent` event, and the headers that they come from.
+_EVENT_FIELDS = {"uuid": "id", "name": "task", "args": "argsrepr", "kwargs": "kwargsrepr"} | {
+    name: name for name in ("root_id", "parent_id", "retries", "eta", "expires")
+}
+
+
+def forward(task: BoundTask, message: TaskMessage, wait_s: float) -> None:
+    """Publish the running task's message to its own queue, with the headers of `message`, to run after a wait.
+
+    Like any other message, it is signed and encrypted by this process, and passes flow control.
+
+    Raises:
+        NotSent: If the broker did not accept it.
+        CoordinationError: If it has to be parked, and the coordination store is unavailable.
+    """
+    app, request = task.app, task.request
+    fields, received = vars(request), request.properties or {}
+    headers = {name: fields[name] for name in _CELERY_HEADERS if name in fields}
+    # A quorum queue's delivery count would pass for crashes of the new message.
+    headers |= remove_delivery_history_headers(message.headers)
+    headers["eta"] = (datetime.now(UTC) + timedelta(seconds=wait_s)).isoformat() if wait_s else None
+    event = None
+    if app.conf.task_send_sent_event:
+        event = {field: headers.get(name) for field, name in _EVENT_FIELDS.items()}
+    body = _received_body(task)
+    outgoing = task_message(headers, forwarded_properties(received), body, event)
+    options = _route(task, body) | {"serializer": registry.type_to_name.get(body.content_type)}
+    options |= {
+        name: received[name] for name in ("priority", "delivery_mode") if received.get(name) is not None
+    }
+    with app.producer_or_acquire() as producer, suppress(CallMerged):
+        app.amqp.send_task_message(producer, task.name, outgoing, **options)
+
+
+def own_queue_of(request: TaskRequest) -> str | None:
+    """Return the queue that a request came from, or None if the broker reports only its exchange."""
+    delivery = request.delivery_info or {}
+    return delivery.get("queue") or (None if delivery.get("exchange") else delivery.get("routing_key"))
+
+
+def _route(task: BoundTask, body: ForwardedBody) -> Options:
+    if queue := own_queue_of(task.request):
+        # The exchange would copy the task to every bound queue.
+        return {"queue": queue, "exchange": "", "exchange_type": "direct", "routing_key": queue}
+    delivery = task.request.delivery_info or {}
+    known = {name: delivery.get(name) for name in ("exchange", "routing_key")}
+    route: Options = task.app.amqp.router.route(known, task.name, body[0], body[1], task)
+    return route
+
+
+def _received_body(task: BoundTask) -> ForwardedBody:
+    request, run = task.request, CURRENT_RUN.get()
+    fields = vars(request)
+    encoded: EncodedBody | None = fields.get(BODY_FIELD)
+    if encoded is None and run is not None and run.request is request:
+        encoded = run.body
+    canvas, compression = {name: fields.get(name) for name in _CANVAS}, fields.get("compression")
+    if encoded is None:  # Celery's tracer was called without a message.
+        payload, serializer = (request.args, request.kwargs, canvas), task.serializer
+    else:
+        payload = loads(*encoded, prepare_accept_content(task.app.conf.accept_content))
+        if not isinstance(payload, dict):
+            return ForwardedBody(payload, *encoded, compression)
+        # Protocol 1 has the ETA in its body, so the message continues in protocol 2.
+        payload = (payload.get("args", ()), payload.get("kwargs", {}), canvas)
+        serializer = registry.type_to_name[encoded[1]]
+    content_type, content_encoding, data = dumps(payload, serializer)
+    return ForwardedBody(payload, data, content_type, content_encoding, compression)
