@@ -399,7 +399,22 @@ VOCABULARY: dict[str, tuple[int, str]] = {
     ),
     "rabbitmq.policies_unknown": (
         logging.WARNING,
-        "cannot read RabbitMQ's queue expiry policies from broker_api: {error}",
+        "cannot read RabbitMQ's policies from broker_api: {error}",
+    ),
+    "rabbitmq.policies_unchecked": (
+        logging.INFO,
+        "RabbitMQ's policies can discard tasks, and are not checked because the plan has no broker_api",
+    ),
+    "rabbitmq.lossy_policy": (
+        logging.WARNING,
+        "{policy} sets {key} = {value}, so RabbitMQ {effect}: {queues}; {fix}",
+    ),
+    "rabbitmq.consumer_timeout_short": (
+        logging.WARNING,
+        "this worker may hold a task from {queues} for {hold}, but RabbitMQ redelivers it after {timeout} unless "
+        "rabbitmq.conf says otherwise, so it can run twice; upgrade to RabbitMQ 4.3, shorten the time limit, or set "
+        "consumer_timeout = {needed_ms} in rabbitmq.conf (or in any consumer-timeout policy) and consumer_timeout = "
+        "{needed_s} in broker_transport_options",
     ),
     "rabbitmq.blocked": (
         logging.WARNING,

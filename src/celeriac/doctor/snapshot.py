@@ -42,8 +42,8 @@ if TYPE_CHECKING:
     from celeriac.transports.admin import ConsumerState
     from celeriac.transports.readings import (
         ClusterNode,
+        HarmfulPolicy,
         PostgresState,
-        QueueExpiryPolicy,
         RabbitMQAlarm,
         ServerState,
     )
@@ -159,8 +159,8 @@ class SystemSnapshot:
                 lambda: servers.find_queues_with_mismatched_arguments(plan, load)
             ),
         )
-        self.expiries: LazyBackgroundReading[list[QueueExpiryPolicy]] = self._make_lazy_reading(
-            "expiries", lambda: read_server(plan, "expiries", [])
+        self.policies: LazyBackgroundReading[list[HarmfulPolicy]] = self._make_lazy_reading(
+            "policies", lambda: read_server(plan, "policies", [])
         )
         self.permissions: LazyBackgroundReading[list[str]] = self._make_lazy_reading(
             "permissions", self._skip_if_broker_unreachable(lambda: read_server(plan, "permissions", []))

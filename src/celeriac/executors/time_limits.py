@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Collection, Iterator, Mapping
 from datetime import timedelta
 from typing import Any
@@ -9,6 +10,7 @@ from typing import Any
 from celery import Celery
 
 from celeriac.errors import PlanError
+from celeriac.executors.executor_choice import executor_of_pool_class
 from celeriac.plan import Plan, pool_with_profile_defaults
 from celeriac.plan.time_limits import time_limit_from_setting
 from celeriac.tasks.coroutines import is_async_function
@@ -38,9 +40,45 @@ def find_time_limits_ignored_by_pools(plan: Plan, app: Celery) -> list[PlanError
 
 def longest_time_limit_in_app(plan: Plan, app: Celery, pool: str) -> timedelta | None:
     """Return the longest hard or soft time limit of the app's settings, and of the tasks that may reach a pool."""
-    queues = plan.pools[pool].queues
+    tasks, limits = _tasks_and_scheduled_limits(plan, app, plan.pools[pool].queues)
+    limits += [app.conf[f"task_{key}"] for key in ENFORCED_BY]
+    limits += [getattr(task, key) for task in tasks for key in ENFORCED_BY]
+    return max(filter(None, map(time_limit_from_setting, limits)), default=None)
+
+
+def longest_hold_s(plan: Plan, consumer: Any, queues: Collection[str]) -> float:
+    """Return how long a worker may leave a message unacknowledged, which is infinite if a task has no time limit.
+
+    Args:
+        plan: The app's plan.
+        consumer: Celery's consumer.
+        queues: The queues that it consumes, each with its own prefetch limit.
+    """
+    executor, options = executor_of_pool_class(type(consumer.pool)), consumer.pool.options
+
+    def longest_run_s(task: Any) -> float:
+        if executor == "asyncio" and not is_async_function(task.run):
+            return math.inf
+        for key, option in (("time_limit", "timeout"), ("soft_time_limit", "soft_timeout")):
+            limit = time_limit_from_setting(getattr(task, key) or options.get(option))
+            if limit and executor in ENFORCED_BY[key]:
+                return limit.total_seconds()
+        return math.inf
+
+    tasks, scheduled = _tasks_and_scheduled_limits(plan, consumer.app, queues)
+    runs_s = [longest_run_s(task) for task in tasks if not task.name.startswith("celery.")]
+    runs_s += [limit.total_seconds() for limit in map(time_limit_from_setting, scheduled) if limit]
+    # A prefetched message waits for the others that its slot has reserved. A multiplier of 0 means any number.
+    reserved_per_slot = consumer.prefetch_multiplier * len(queues) or math.inf
+    return max(runs_s) * reserved_per_slot if runs_s else 0.0
+
+
+def _tasks_and_scheduled_limits(
+    plan: Plan, app: Celery, queues: Collection[str]
+) -> tuple[list[Any], list[Any]]:
+    """Return the tasks that may reach some queues, and the time limits that schedules give to their calls."""
     scheduled = {item.task for item in plan.schedules.values() if item.queue in queues}
-    limits = [app.conf[f"task_{key}"] for key in ENFORCED_BY]
+    limits: list[Any] = []
     for entry in app.conf.beat_schedule.values():
         options, task = entry.get("options") or {}, app.tasks.get(entry.get("task"))
         if (queue := options.get("queue")) is None:
@@ -58,13 +96,12 @@ def longest_time_limit_in_app(plan: Plan, app: Celery, pool: str) -> timedelta |
         )
         for route in (routes if isinstance(routes, list | tuple) else [routes])
     )
-    limits += [
-        getattr(task, key)
+    tasks = [
+        task
         for name, task in app.tasks.items()
         if has_router_function or name in scheduled or may_task_be_routed_to_queues(app, task, queues)
-        for key in ENFORCED_BY
     ]
-    return max(filter(None, map(time_limit_from_setting, limits)), default=None)
+    return tasks, limits
 
 
 def unenforced_time_limit_warnings(

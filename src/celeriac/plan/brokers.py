@@ -60,7 +60,8 @@ class BrokerCapabilities(msgspec.Struct, frozen=True, kw_only=True):
         settles_for_slots: The parent of the `processes` executor can acknowledge for its slots.
         returns_at_once: A dead worker's messages are redelivered without waiting for a visibility timeout.
         max_in_hand: How long a message may stay unacknowledged by default.
-        max_in_hand_setting: The broker setting that changes `max_in_hand`.
+        max_in_hand_setting: The broker setting that changes `max_in_hand`, and the transport option that states it.
+        max_in_hand_until: The first server version on which workers change `max_in_hand` themselves.
         max_in_hand_ceiling: How long a message may stay unacknowledged with any settings.
         stored_queue_name: Returns the name under which it stores a queue.
         max_queue_name_chars: The greatest length of such a name, if a valid plan can exceed it.
@@ -106,6 +107,7 @@ class BrokerCapabilities(msgspec.Struct, frozen=True, kw_only=True):
     returns_at_once: bool = True
     max_in_hand: timedelta | None = None
     max_in_hand_setting: str = ""
+    max_in_hand_until: str = ""
     max_in_hand_ceiling: timedelta | None = None
     stored_queue_name: Callable[[str], str] = str
     max_queue_name_chars: int | None = None
@@ -212,6 +214,7 @@ RABBITMQ = BrokerCapabilities(
     # Since RabbitMQ 3.8.17.
     max_in_hand=timedelta(minutes=30),
     max_in_hand_setting="consumer_timeout",
+    max_in_hand_until="4.3",
     max_size_bytes=16 * 1024 * 1024,
     timeouts=("connect_timeout", "read_timeout", "write_timeout"),
     scaler="rabbitmq",

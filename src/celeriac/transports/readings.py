@@ -113,9 +113,18 @@ class RabbitMQAlarm(msgspec.Struct, frozen=True, kw_only=True):
     limit: int
 
 
-class QueueExpiryPolicy(msgspec.Struct, frozen=True, kw_only=True):
-    """A RabbitMQ policy that deletes `queues` once they have been unused for `after_s`."""
+class HarmfulPolicy(msgspec.Struct, frozen=True, kw_only=True):
+    """A key of a RabbitMQ policy that discards or delays the messages of `queues`.
+
+    Attributes:
+        policy: The policy's kind and name, as in "operator policy limits".
+        effect: What RabbitMQ does because of the key, as a phrase that starts with a verb.
+    """
 
     policy: str
-    after_s: float
+    key: str
+    value: int | str
+    effect: str
+    fix: str
+    loses_tasks: bool
     queues: tuple[str, ...]

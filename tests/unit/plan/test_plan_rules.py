@@ -296,6 +296,12 @@ GOOD = {
         pools={"web": Pool(queues=("default",), profile="io"), "cpu": Pool(queues=("cpu",))},
         tasks={"shop.*": Policy(queue="cpu", time_limit=S)},
     ),
+    "an hour on a RabbitMQ that is stated to wait for two": plan(
+        broker="amqp://h",
+        results="rpc://",
+        pools={"web": Pool(queues=("default",), time_limit=3600 * S, grace=3600 * S)},
+        celery={"broker_transport_options": {"consumer_timeout": 7200}},
+    ),
     "an hour on Redis": plan(
         broker="redis://h", pools={"web": Pool(queues=("default",), time_limit=3600 * S, grace=3600 * S)}
     ),

@@ -227,7 +227,7 @@ def check_cluster_nodes_up(snapshot: SystemSnapshot) -> Iterator[Finding]:
             )
 
 
-@rule(code="DOC-112", name="queue-expires", level="advice", reads=("expiries",))
+@rule(code="DOC-112", name="queue-expires", level="advice", reads=("policies",))
 def check_queue_expiry_policies(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """A RabbitMQ policy deletes queues that hold tasks.
 
@@ -235,15 +235,18 @@ def check_queue_expiry_policies(snapshot: SystemSnapshot) -> Iterator[Finding]:
     return delayed tasks to their own queues before the delay queues can expire. It is trouble if the period is
     shorter than 20 minutes. This is checked only if the plan specifies the management API in `broker_api`.
     """
-    for expiry in snapshot.expiries.result():
-        period = format_duration(timedelta(seconds=expiry.after_s))
+    for expiry in snapshot.policies.result():
+        if expiry.key != "expires":
+            continue
+        after_s = int(expiry.value) / 1000
+        period = format_duration(timedelta(seconds=after_s))
         yield Finding(
-            at=f"policy {expiry.policy}",
-            level="trouble" if expiry.after_s < _SAFE_EXPIRY_S else "advice",
+            at=expiry.policy,
+            level="trouble" if after_s < _SAFE_EXPIRY_S else "advice",
             message=f"RabbitMQ deletes a queue and its tasks after {period} without use: "
             f"{format_short_name_list(expiry.queues)}",
             fix="limit the policy's pattern to temporary queues, for example with 'pidbox|^celeryev'",
-            facts={"expires_s": expiry.after_s, "queues": len(expiry.queues)},
+            facts={"expires_s": after_s, "queues": len(expiry.queues)},
         )
 
 
@@ -262,3 +265,23 @@ def check_delay_queue_permissions(snapshot: SystemSnapshot) -> Iterator[Finding]
             fix="add '^celery_delayed_' to the user's configure, write and read patterns",
             facts={"refused": ", ".join(names)},
         )
+
+
+@rule(code="DOC-121", name="policy-discards", level="trouble", reads=("policies",))
+def check_policies_keep_tasks(snapshot: SystemSnapshot) -> Iterator[Finding]:
+    """A RabbitMQ policy or operator policy discards tasks or dead letters.
+
+    The check covers the plan's queues, the delay queues and the dead-letter queue, even before they exist. It is
+    advice if the policy only slows tasks down. This is checked only if the plan specifies the management API in
+    `broker_api`.
+    """
+    for harm in snapshot.policies.result():
+        if harm.key != "expires":
+            yield Finding(
+                at=harm.policy,
+                level="trouble" if harm.loses_tasks else "advice",
+                message=f"with {harm.key} = {harm.value}, RabbitMQ {harm.effect}: "
+                f"{format_short_name_list(harm.queues)}",
+                fix=harm.fix,
+                facts={"key": harm.key, "value": harm.value, "queues": len(harm.queues)},
+            )

@@ -9,6 +9,7 @@ from celeriac.plan.model import Plan
 from celeriac.plan.report import PlanPath, ProblemReport, truncate_text
 from celeriac.plan.tables.queues import Pool
 from celeriac.plan.tables.tasks import Policy
+from celeriac.plan.time_limits import time_limit_from_setting
 from celeriac.plan.workers import PROCESS_BASED_EXECUTORS, pool_with_profile_defaults
 from celeriac.units import format_duration
 
@@ -190,18 +191,23 @@ def _warn_of_time_limits_above_broker_ack_timeout(plan: Plan, report: ProblemRep
         return
     # Any candidate broker may be selected, so use the shortest timeout.
     limit, broker = min(limits, key=lambda item: item[0])
+    options = plan.celery.get("broker_transport_options")
+    stated = (
+        time_limit_from_setting(options.get(broker.max_in_hand_setting))
+        if isinstance(options, dict)
+        else None
+    )
+    limit = stated or limit
     for path, time_limit, description in _collect_pool_and_task_time_limits(plan):
         if time_limit > limit:
             report.add(
                 path,
                 "PLAN-046",
                 f"{description} {format_duration(time_limit)}, "
-                f"but {broker.name} redelivers unacknowledged messages after "
-                f"{format_duration(limit)} by default, so "
-                "the task would run twice.",
-                fix=f"use a time limit below {format_duration(limit)}, "
-                f"raise the broker's {broker.max_in_hand_setting}, "
-                "or use a redis or sqlite broker",
+                f"but {broker.name} before {broker.max_in_hand_until} redelivers unacknowledged messages after "
+                f"{format_duration(limit)}, so the task would run twice.",
+                fix=f"use a time limit below {format_duration(limit)}, or upgrade the server or raise its "
+                f"{broker.max_in_hand_setting}, and state that in seconds in broker_transport_options",
                 severity="warning",
                 needs=[("broker",)],
             )

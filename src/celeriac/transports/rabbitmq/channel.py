@@ -296,12 +296,12 @@ class Channel(PushingChannel, ReopenableChannel):
         queue = (
             self.owner.topology.queue_name_at_server(subscription.queue) if self.owner else subscription.queue
         )
+        options = subscription.options
+        if self.owner is not None and not subscription.no_ack:
+            timeout = self.owner.topology.consumer_timeout_arguments(subscription.queue)
+            options = options | {"arguments": timeout | (options["arguments"] or {})}
         super().basic_consume(
-            queue,
-            tag,
-            no_ack=subscription.no_ack,
-            callback=self._pass_delivery_to_subscriber,
-            **subscription.options,
+            queue, tag, no_ack=subscription.no_ack, callback=self._pass_delivery_to_subscriber, **options
         )
         if self._subscriptions.get(subscription.tag) is not subscription:
             # A command that arrived during the request has cancelled the subscription.

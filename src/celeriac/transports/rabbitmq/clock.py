@@ -1,6 +1,7 @@
 """Reading RabbitMQ's clock, which AMQP reveals only as the time at which a message was dead-lettered.
 
-All clients dead-letter through one queue, so that they read the clock of the same node.
+All clients dead-letter through one queue, so that they read the clock of the same node. It is a quorum queue, because a
+request for a classic queue fails or hangs while its node is down.
 """
 
 from __future__ import annotations
@@ -17,14 +18,10 @@ from celeriac.transports.host_clock import ServerTime
 from celeriac.transports.rabbitmq.alarms import ALARMS
 from celeriac.transports.rabbitmq.reconnecting import connection_with_timeouts
 
-#: The queue, and its dead-letter exchange. The documented permissions for crash counts cover this name.
-_CLOCK = "celeriac.started.clock"
-_ARGUMENTS = {
-    "x-queue-type": "classic",
-    "x-message-ttl": 0,
-    "x-dead-letter-exchange": _CLOCK,
-    "x-expires": 86_400_000,
-}
+#: The queue, and its dead-letter exchange. The documented permissions for crash counts cover this name. Release 0.2
+#: uses "celeriac.started.clock", which is a classic queue.
+_CLOCK = "celeriac.started.time"
+_ARGUMENTS = {"x-queue-type": "quorum", "x-message-ttl": 0, "x-dead-letter-exchange": _CLOCK}
 _TIMEOUT_S = 10.0
 
 

@@ -14,7 +14,6 @@ before its path can expire, even if no process is running.
 from __future__ import annotations
 
 import hashlib
-import math
 import re
 import threading
 import time
@@ -34,9 +33,9 @@ from kombu.transport.native_delayed_delivery import (
     level_name,
 )
 
-from celeriac.errors import BrokerError
 from celeriac.events import emit
 from celeriac.transports.rabbitmq import management
+from celeriac.transports.rabbitmq.options import seconds_option
 
 #: The prefix of all queues and exchanges that are used for delays.
 PREFIX = "celery_delayed_"
@@ -52,7 +51,7 @@ _LOCK_TIMEOUT_S = 10.0
 _RECENT_USE_S = 5.0
 #: How often the workers that share the upkeep are counted.
 _RECOUNT_S = 120.0
-_LEVELS = [level_name(level) for level in range(MAX_LEVEL, -1, -1)]
+LEVELS = [level_name(level) for level in range(MAX_LEVEL, -1, -1)]
 #: A routing key has at most 255 bytes, of which the delay takes 56.
 _PLAIN_NAME = re.compile(r"[A-Za-z0-9_-]{1,150}")
 
@@ -68,6 +67,19 @@ def delay_exit_queue_name(queue: str) -> str:
     return f"{PREFIX}for_{queue}"
 
 
+def exit_queue_arguments(queue: str) -> dict[str, Any]:
+    """Return the arguments of the queue that forwards due messages to `queue`."""
+    return {
+        "x-queue-type": "quorum",
+        "x-message-ttl": 0,
+        "x-dead-letter-exchange": "",
+        "x-dead-letter-routing-key": queue,
+        # Keep each message until the task queue has confirmed it. RabbitMQ requires this overflow mode for that.
+        "x-dead-letter-strategy": "at-least-once",
+        "x-overflow": "reject-publish",
+    }
+
+
 def delay_exit_exchange_and_binding_key(queue: str) -> tuple[str, str]:
     """Return the exchange and the binding key through which a queue receives messages whose delay has ended."""
     return CELERY_DELAYED_DELIVERY_EXCHANGE, "*." * MAX_NUMBER_OF_BITS_TO_USE + queue
@@ -75,7 +87,7 @@ def delay_exit_exchange_and_binding_key(queue: str) -> tuple[str, str]:
 
 def sample_delay_queue_and_exchange_names(queues: Iterable[str]) -> list[str]:
     """Return examples of the queue and exchange names that delays use, for checking the user's permissions on them."""
-    return [_LEVELS[-1], _LEVELS[0], CELERY_DELAYED_DELIVERY_EXCHANGE, *map(delay_exit_queue_name, queues)]
+    return [LEVELS[-1], LEVELS[0], CELERY_DELAYED_DELIVERY_EXCHANGE, *map(delay_exit_queue_name, queues)]
 
 
 def configured_delay_queue_expiry_s(transport_options: Mapping[str, Any]) -> float | None:
@@ -84,30 +96,20 @@ def configured_delay_queue_expiry_s(transport_options: Mapping[str, Any]) -> flo
     Raises:
         BrokerError: If it is not a positive number.
     """
-    value = transport_options.get(_EXPIRY_OPTION)
-    if value is None:
-        return None
-    if isinstance(value, bool) or not isinstance(value, int | float) or not 0 < value < math.inf:
-        raise BrokerError(
-            "BROKER-659",
-            f"`delay_queue_expiry` is {value!r}, but must be a positive number of seconds.",
-            at="[celery] broker_transport_options",
-            fix="write the period of RabbitMQ's expiry policy, such as delay_queue_expiry = 1800",
-        )
-    return float(value)
+    return seconds_option(transport_options, _EXPIRY_OPTION)
 
 
 def count_delayed_messages(channel: Any) -> int:
     """Return the total number of messages in RabbitMQ's delay queues."""
     total = 0
-    for name in _LEVELS:
+    for name in LEVELS:
         try:
             total += channel.queue_declare(name, passive=True).message_count
         except AccessRefused:
             break
         except NotFound:
             # RabbitMQ logs an error for every missing queue, so first check whether delays were ever used.
-            if name == _LEVELS[0] and not _has_delay_exchanges(channel):
+            if name == LEVELS[0] and not _has_delay_exchanges(channel):
                 break
     return total
 
@@ -136,7 +138,7 @@ class DelayQueues:
         management_url: str | None = None,
     ) -> None:
         self._connect, self._level_type, self._management_url = connect, level_type, management_url
-        self._policies: list[management.QueueExpiryPolicy] = []
+        self._policies: list[management.Policy] = []
         self._read_policies_at = 0.0
         self._longest_stages_s: dict[str, int] = {}
         self._lock = threading.Lock()
@@ -173,8 +175,12 @@ class DelayQueues:
         if not self._policies:
             return MAX_STAGE_S
         if queue not in self._longest_stages_s:
-            names = [*_LEVELS, delay_exit_queue_name(queue)]
-            periods_s = [policy.after_s for policy in self._policies if any(map(policy.applies_to, names))]
+            names = [*LEVELS, delay_exit_queue_name(queue)]
+            periods_s = [
+                policy.definition["expires"] / 1000
+                for policy in self._policies
+                if any(map(policy.matches, names))
+            ]
             # Half of the period is left for a busy broker.
             stages_s = [max(int(period_s - _RECENT_USE_S) // 2, 1) for period_s in periods_s]
             self._longest_stages_s[queue] = min([MAX_STAGE_S, *stages_s])
@@ -184,12 +190,11 @@ class DelayQueues:
         self._read_policies_at = time.monotonic() + _POLICIES_TTL_S
         settings: Any = self._connect()
         if expiry_s := configured_delay_queue_expiry_s(settings.transport_options):
-            self._policies = [management.QueueExpiryPolicy("", expiry_s)]
+            self._policies = [management.Policy(_EXPIRY_OPTION, "", {"expires": expiry_s * 1000})]
         elif self._management_url:
             try:
-                self._policies = management.list_expiry_policies(
-                    self._management_url, settings.virtual_host or "/"
-                )
+                policies = management.list_policies(self._management_url, settings.virtual_host or "/")
+                self._policies = [policy for policy in policies if policy.definition.get("expires")]
             except (OSError, ValueError) as error:
                 emit("broker", "rabbitmq.policies_unknown", error=error)
         self._longest_stages_s = {}
@@ -227,7 +232,7 @@ class DelayQueues:
     def _refresh_needed_delay_queues(self, channel: Any, queues: Collection[str]) -> bool | None:
         if not _has_delay_exchanges(channel):
             return None
-        counts = [_declare_queue_passively(channel, name) for name in _LEVELS]
+        counts = [_declare_queue_passively(channel, name) for name in LEVELS]
         highest = next((index for index, reply in enumerate(counts) if reply and reply.message_count), None)
         if highest is None:
             # Tasks can still be waiting in an exit queue, which does not report them.
@@ -235,7 +240,7 @@ class DelayQueues:
                 with suppress(AccessRefused):
                     self._restart_queue_expiry(channel, name)
             return False
-        self._ensure_delay_queues(channel, _LEVELS[highest:], {*queues, *self._exit_queues})
+        self._ensure_delay_queues(channel, LEVELS[highest:], {*queues, *self._exit_queues})
         return True
 
     def _ensure_delay_queues(self, channel: Any, levels: Iterable[str], queues: Iterable[str]) -> None:
@@ -256,17 +261,10 @@ class DelayQueues:
 
     def _declare_exit_queue(self, channel: Any, queue: str) -> None:
         name = delay_exit_queue_name(queue)
-        arguments = {
-            "x-queue-type": "quorum",
-            "x-message-ttl": 0,
-            "x-dead-letter-exchange": "",
-            "x-dead-letter-routing-key": queue,
-            # Keep each message until the task queue has confirmed it. RabbitMQ requires this overflow mode for that.
-            "x-dead-letter-strategy": "at-least-once",
-            "x-overflow": "reject-publish",
-        }
         try:
-            channel.queue_declare(name, durable=True, auto_delete=False, arguments=arguments)
+            channel.queue_declare(
+                name, durable=True, auto_delete=False, arguments=exit_queue_arguments(queue)
+            )
             channel.queue_bind(name, *delay_exit_exchange_and_binding_key(name))
         except (AccessRefused, PreconditionFailed) as error:
             emit("broker", "rabbitmq.delay_upkeep_failed", error=error)

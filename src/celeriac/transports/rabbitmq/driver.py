@@ -20,7 +20,7 @@ class RabbitMQDriver(Driver):
 
     readings: ClassVar = {
         "alarms": "celeriac.transports.rabbitmq.readings:read_rabbitmq_alarms",
-        "expiries": "celeriac.transports.rabbitmq.readings:read_queue_expiry_policies",
+        "policies": "celeriac.transports.rabbitmq.readings:read_harmful_policies",
         "permissions": "celeriac.transports.rabbitmq.readings:forbidden_delay_queue_names",
     }
     host_timed_headers = ("eta", "expires")

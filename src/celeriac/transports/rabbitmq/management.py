@@ -19,18 +19,27 @@ _RETENTION_S = ((600, 5), (3600, 60))
 _REMOVAL_COUNTERS = ("ack", "deliver_no_ack", "get_no_ack")
 
 
-class QueueExpiryPolicy(NamedTuple):
-    """A policy that deletes the queues that match `pattern` once they have been unused for `after_s` seconds."""
+class Policy(NamedTuple):
+    """A policy or an operator policy. `apply_to` is "all", "queues", "exchanges" or one type, as in "quorum_queues"."""
 
+    name: str
     pattern: str
-    after_s: float
+    definition: dict[str, Any]
+    apply_to: str = "all"
+    priority: int = 0
+    is_operator: bool = False
 
-    def applies_to(self, queue: str) -> bool:
-        """Return whether the pattern matches a queue. Syntax that only RabbitMQ understands counts as a match."""
+    @property
+    def label(self) -> str:
+        """The kind and the name, as in "operator policy limits"."""
+        return f"{'operator policy' if self.is_operator else 'policy'} {self.name}"
+
+    def matches(self, queue: str, *, if_unknown: bool = True) -> bool:
+        """Return whether the pattern matches a queue, or `if_unknown` if only RabbitMQ understands its syntax."""
         try:
             return re.search(self.pattern, queue) is not None
         except re.error:
-            return True
+            return if_unknown
 
 
 def get_api_json(api: str, path: str) -> Any:
@@ -63,26 +72,27 @@ def list_queues(api: str, virtual_host: str) -> list[dict[str, Any]]:
     )
 
 
-def list_expiring_queues(api: str, virtual_host: str) -> list[tuple[str, str, float]]:
-    """Return the name, the policy and the expiry period in seconds of each durable queue that a policy can delete."""
-    columns = "name,durable,auto_delete,exclusive,policy,operator_policy,effective_policy_definition"
-    expiries = []
-    for queue in get_api_json(api, f"queues/{quote(virtual_host, safe='')}?columns={columns}"):
-        # RabbitMQ 3 reports an empty definition as a list.
-        expires_ms = dict(queue.get("effective_policy_definition") or {}).get("expires")
-        if expires_ms and queue.get("durable") and not (queue.get("auto_delete") or queue.get("exclusive")):
-            policies = " and ".join(filter(None, (queue.get("policy"), queue.get("operator_policy"))))
-            expiries.append((queue["name"], policies, expires_ms / 1000))
-    return expiries
+def list_queue_definitions(api: str, virtual_host: str) -> dict[str, dict[str, Any]]:
+    """Return how each queue was declared, and the names of its policies. These names are a few seconds old."""
+    columns = "name,type,auto_delete,exclusive,arguments,policy,operator_policy"
+    queues = get_api_json(api, f"queues/{quote(virtual_host, safe='')}?disable_stats=true&columns={columns}")
+    return {queue["name"]: queue for queue in queues}
 
 
-def list_expiry_policies(api: str, virtual_host: str) -> list[QueueExpiryPolicy]:
-    """Return the policies and operator policies with an expiry, including those that another policy overrides."""
+def list_policies(api: str, virtual_host: str) -> list[Policy]:
+    """Return all policies and operator policies, including those that another one overrides."""
     return [
-        QueueExpiryPolicy(policy["pattern"], expires_ms / 1000)
+        Policy(
+            policy["name"],
+            policy["pattern"],
+            # RabbitMQ 3 reports an empty definition as a list.
+            dict(policy["definition"]),
+            policy.get("apply-to", "all"),
+            policy.get("priority", 0),
+            is_operator=kind == "operator-policies",
+        )
         for kind in ("policies", "operator-policies")
         for policy in get_api_json(api, f"{kind}/{quote(virtual_host, safe='')}")
-        if (expires_ms := dict(policy["definition"]).get("expires"))
     ]
 
 

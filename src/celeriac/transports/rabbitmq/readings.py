@@ -1,4 +1,4 @@
-"""Readings from RabbitMQ: its alarms, its expiry policies and the user's permissions."""
+"""Readings from RabbitMQ: its alarms, its policies and the user's permissions."""
 
 from __future__ import annotations
 
@@ -8,7 +8,8 @@ from typing import Any
 from celeriac.plan import Plan
 from celeriac.transports.rabbitmq import delay_queues, management
 from celeriac.transports.rabbitmq.permissions import find_forbidden_queues_and_exchanges
-from celeriac.transports.readings import QueueExpiryPolicy, RabbitMQAlarm
+from celeriac.transports.rabbitmq.policies import find_harmful_policies, read_queues_with_policies
+from celeriac.transports.readings import HarmfulPolicy, RabbitMQAlarm
 from celeriac.transports.settings import BrokerSettings, management_url_of
 
 _BROKER_TIMEOUT_S = 5.0
@@ -49,8 +50,8 @@ def _parse_rabbitmq_node_alarms(node: dict[str, Any]) -> Iterator[RabbitMQAlarm]
         )
 
 
-def read_queue_expiry_policies(plan: Plan) -> list[QueueExpiryPolicy]:
-    """Return the expiry policies of the plan's queues and the delay queues, if the plan specifies the management API.
+def read_harmful_policies(plan: Plan) -> list[HarmfulPolicy]:
+    """Return the policies that discard or delay the plan's tasks, if the plan specifies the management API.
 
     Raises:
         OSError, ValueError: If the API cannot be queried.
@@ -60,14 +61,7 @@ def read_queue_expiry_policies(plan: Plan) -> list[QueueExpiryPolicy]:
         return []
     settings = BrokerSettings.from_plan(plan)
     virtual_host = settings.create_connection(_BROKER_TIMEOUT_S).virtual_host or "/"
-    by_policy: dict[tuple[str, float], list[str]] = {}
-    for queue, policy, after_s in management.list_expiring_queues(api, virtual_host):
-        if queue in settings.queues or queue.startswith(delay_queues.PREFIX):
-            by_policy.setdefault((policy, after_s), []).append(queue)
-    return [
-        QueueExpiryPolicy(policy=policy, after_s=after_s, queues=tuple(sorted(queues)))
-        for (policy, after_s), queues in by_policy.items()
-    ]
+    return find_harmful_policies(read_queues_with_policies(api, virtual_host, plan, settings.queues))
 
 
 def forbidden_delay_queue_names(plan: Plan) -> list[str]:

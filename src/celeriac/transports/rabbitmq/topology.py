@@ -21,6 +21,7 @@ from amqp.protocol import queue_declare_ok_t  # type: ignore[import-untyped]
 from celeriac.compat.amqp import NonBlockingPassiveDeclare
 from celeriac.events import emit
 from celeriac.system.backoff import doubled_delay_s
+from celeriac.transports.rabbitmq import consumer_timeout
 from celeriac.transports.rabbitmq.identity import get_or_assign_queue_token, queue_still_has_token
 
 if TYPE_CHECKING:
@@ -91,6 +92,8 @@ class TopologyManager:
 
     Attributes:
         differing: RabbitMQ's error for each queue that exists with other arguments than it was declared with.
+        longest_hold_s: How long a worker may leave a message unacknowledged. Without it, the server's timeout applies.
+        stated_timeout_s: The server's consumer timeout, if the transport options state it.
     """
 
     def __init__(self, transport: Transport, options: dict[str, Any]) -> None:
@@ -99,6 +102,10 @@ class TopologyManager:
         self._classic_queues = frozenset(options.get("classic_queues", ()))
         self._letters_queue = options.get("letters_queue")
         self.differing: dict[str, str] = {}
+        self.longest_hold_s: float | None = None
+        self.stated_timeout_s = consumer_timeout.stated_timeout_s(options)
+        #: Whether each queue of unknown type accepts a consumer timeout, until it is declared again.
+        self._accepts_timeout: dict[str, bool] = {}
         self._outages: dict[str, _QueueOutage] = {}
         self._probes: dict[str, NonBlockingPassiveDeclare] = {}
         self._substitutes: dict[str, str] = {}
@@ -157,6 +164,39 @@ class TopologyManager:
             return False
         arguments = self._acceptable_queue_arguments(queue, options, connection)[0]
         return arguments.get("x-queue-type") == "quorum" and _server_version(connection) >= _FREE_NACKS_SINCE
+
+    @property
+    def has_timeout_per_consumer(self) -> bool:
+        """Whether the server lets each consumer set its own timeout."""
+        return _server_version(self._transport.link) >= consumer_timeout.PER_CONSUMER_SINCE
+
+    def consumer_timeout_arguments(self, queue: str) -> dict[str, int]:
+        """Return the consumer arguments that keep RabbitMQ from redelivering a task that the worker is holding."""
+        if (
+            self.longest_hold_s is None
+            or not self.has_timeout_per_consumer
+            or not self._is_quorum_queue(queue)
+        ):
+            return {}
+        options = self.declared_queue_options(queue)
+        timeout_ms = consumer_timeout.timeout_ms(
+            self.longest_hold_s, self.stated_timeout_s, options.arguments if options else {}
+        )
+        return {consumer_timeout.ARGUMENT: timeout_ms}
+
+    def _is_quorum_queue(self, queue: str) -> bool:
+        """Return a queue's real type. A classic queue has no timeout, and refuses a consumer that sets one."""
+        options = self.declared_queue_options(queue)
+        if options is not None and options.is_temporary:
+            return False
+        if options is not None and queue not in self.differing:
+            arguments = self._acceptable_queue_arguments(queue, options, self._transport.link)[0]
+            if "x-queue-type" in arguments:
+                return bool(arguments["x-queue-type"] == "quorum")
+        if queue not in self._accepts_timeout:
+            with self._temporary_channel() as channel:
+                self._accepts_timeout[queue] = consumer_timeout.queue_accepts_timeout(channel, queue)
+        return self._accepts_timeout[queue]
 
     def _declare_queue(self, name: str, options: QueueOptions) -> Any:
         with self._temporary_channel() as channel:
@@ -224,6 +264,7 @@ class TopologyManager:
         """Forget the state of a lost connection."""
         self._probes.clear()
         self._substitutes.clear()
+        self._accepts_timeout.clear()
 
     def redeclare_exchanges(self) -> None:
         """Declare all exchanges again."""
@@ -239,6 +280,7 @@ class TopologyManager:
         """
         if queue in self._outages and time.monotonic() < self._outages[queue].retry_at:
             return False
+        self._accepts_timeout.pop(queue, None)
         options = self.declared_queue_options(queue)
         if not ((options and options.exclusive) or self._has_queue_answered_probe(queue)):
             return False

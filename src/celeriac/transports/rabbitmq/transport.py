@@ -9,7 +9,7 @@ import ssl
 import struct
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager, suppress
 from typing import Any
 
@@ -26,15 +26,18 @@ from celeriac.compat import amqp as compat
 from celeriac.compat.amqp import BufferedTcpTransport, ReconnectableTransport
 from celeriac.errors import BrokerUnavailable
 from celeriac.events import emit
+from celeriac.plan import Plan
 from celeriac.plan.brokers import RABBITMQ
 from celeriac.system import silence
 from celeriac.system.polling import wait_until_readable
 from celeriac.system.waker import EventLoopWaker
 from celeriac.transports.lease import UPKEEP_INTERVAL_S
+from celeriac.transports.rabbitmq import consumer_timeout
 from celeriac.transports.rabbitmq.alarms import ALARMS
 from celeriac.transports.rabbitmq.channel import Channel
 from celeriac.transports.rabbitmq.delay_queues import configured_delay_queue_expiry_s
 from celeriac.transports.rabbitmq.reconnecting import Reconnector
+from celeriac.transports.rabbitmq.startup import warn_of_lossy_policies
 from celeriac.transports.rabbitmq.topology import TopologyManager
 from celeriac.transports.transport import EventLoopTransport
 from celeriac.transports.unacked import ACK_BATCH_WINDOW_S, load_pre_ack_buffer
@@ -291,6 +294,22 @@ class Transport(EventLoopTransport, ReconnectableTransport):
     def prepare_worker(self, consumer: Any) -> None:
         self.is_worker = True
         self._set_broker_reply_timeout()
+
+    def set_longest_hold(self, hold_s: float) -> None:
+        """Give new consumers a timeout that exceeds `hold_s`, if the server allows it."""
+        self.topology.longest_hold_s = hold_s
+
+    def warn_of_unsafe_settings(self, plan: Plan, queues: Collection[str]) -> None:
+        """Log the policies that discard tasks, and a consumer timeout that is too short and cannot be changed."""
+        client: Any = self.client
+        topology, with_policies = (
+            self.topology,
+            warn_of_lossy_policies(plan, client.virtual_host or "/", queues),
+        )
+        if topology.longest_hold_s is not None and not topology.has_timeout_per_consumer:
+            consumer_timeout.warn_if_too_short(
+                topology.longest_hold_s, topology.stated_timeout_s, queues, with_policies
+            )
 
     def enable_background_reconnection(self) -> None:
         """Enable automatic reconnection in the background for a connection that does not consume."""

@@ -45,7 +45,11 @@ def declare(url, *queues):
 
 @pytest.mark.parametrize(("expires_s", "level"), [(600, "trouble"), (28 * 86_400, "advice")])
 def test_doctor_reports_an_expiry_policy(rabbitmq_server, url, tmp_path, eventually, expires_s, level):
-    policy = {"pattern": "delayed|other", "definition": {"expires": expires_s * 1000}, "apply-to": "queues"}
+    policy = {
+        "pattern": "delayed_3$|other",
+        "definition": {"expires": expires_s * 1000},
+        "apply-to": "queues",
+    }
     rabbitmq_server.ask("PUT", f"policies/{url.rpartition('/')[2]}/tidy", policy)
     declare(url, "jobs", "other", "celery_delayed_3")
     plan = Plan(broker=url, broker_api=rabbitmq_server.api, queues=QUEUES, folder=tmp_path)

@@ -72,7 +72,7 @@ if __name__ == "__main__":
         time.sleep(0.02)
 """
 
-CLOCK_QUEUE = "celeriac.started.clock"
+CLOCK_QUEUE = "celeriac.started.time"
 
 
 def types(server: RabbitMQServer, url: str) -> dict[str, str]:
