@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+import inspect
 import sys
 import threading
 import weakref
 from collections.abc import Callable, Mapping
+from functools import lru_cache
 from types import FrameType
 from typing import Any
 
 from celery import Celery, _state
 from celery import canvas as stock
+from celery.app import base
 from celery.app.defaults import _OLD_SETTING_KEYS, SETTING_KEYS
 from celery.canvas import _chain, _chord
 from celery.schedules import crontab
@@ -224,3 +227,37 @@ def is_called_while_sending_group() -> bool:
             return True
         caller = caller.f_back
     return False
+
+
+def wrap_autoretried_function(task: Any, wrap: Callable[[Callable[..., Any]], Callable[..., Any]]) -> None:
+    """Wrap the function that Celery's wrapper for `autoretry_for` calls, if the task has that wrapper."""
+    if hasattr(task, "_orig_run"):
+        task._orig_run = wrap(task._orig_run)
+
+
+@lru_cache(maxsize=4096)
+def find_pydantic_result_dumper(function: Callable[..., Any]) -> Callable[[Any], Any] | None:
+    """Return what `pydantic=True` does to the return value of a task's function, or None without that option.
+
+    Celery keeps the option's settings only in the closure of its wrapper.
+    """
+
+    def is_wrapper(candidate: Callable[..., Any]) -> bool:
+        code = getattr(candidate, "__code__", None)
+        return any(code is item for item in base.pydantic_wrapper.__code__.co_consts if item is not None)
+
+    wrapper = inspect.unwrap(function, stop=is_wrapper)
+    if not is_wrapper(wrapper):
+        return None
+    settings = inspect.getclosurevars(wrapper).nonlocals
+    hints = settings.get("type_hints") or {}
+
+    def identity(value):  # type: ignore[no-untyped-def]  # Celery would validate an annotated argument.
+        return value
+
+    identity.__annotations__ = {"return": hints.get("return", settings["task_signature"].return_annotation)}
+    no_app: Any = None  # Only the validation of arguments uses the app and the task's name.
+    dump: Callable[[Any], Any] = base.pydantic_wrapper(
+        no_app, identity, "", dump_kwargs=settings["dump_kwargs"]
+    )
+    return dump

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 from celery.concurrency.asynpool import AsynPool
 
 
@@ -18,3 +20,16 @@ class JobTrackingPool(AsynPool):
             if getattr(job, "_write_to", None) is not None:
                 job._accepted = True
         super().flush()
+
+
+def accepted_at(job: Any) -> float | None:
+    """Return the monotonic time at which a child accepted a job, or None if none has."""
+    time_accepted: float | None = job._time_accepted
+    return time_accepted
+
+
+def running_job_of(pool: Any, pid: int) -> Any:
+    """Return the job that a child of a billiard pool is running, or None."""
+    return next(
+        (job for job in tuple(pool._cache.values()) if pid in job.worker_pids() and not job.ready()), None
+    )

@@ -10,10 +10,13 @@ import time
 from typing import Any
 
 from billiard import set_start_method  # type: ignore[attr-defined]
+from billiard.exceptions import SoftTimeLimitExceeded
 from billiard.process import current_process
 from celery import signals
 
 from celeriac.compat.billiard import convert_authkey_to_stdlib_class
+from celeriac.system.task_commands import COMMANDS
+from celeriac.tasks.event_loops import raise_in_main_thread_task
 
 _PARENT_POLL_S = 0.5
 
@@ -26,7 +29,14 @@ def configure_fork_start_method() -> None:
     signals.worker_process_init.connect(_allow_tasks_to_start_subprocesses, weak=False, dispatch_uid=__name__)
 
 
+def raise_soft_time_limit(*_: object) -> None:
+    """Raise `SoftTimeLimitExceeded` in the task of this pool process. Only a signal handler may call this."""
+    COMMANDS.note_interruption()
+    raise_in_main_thread_task(SoftTimeLimitExceeded())
+
+
 def _allow_tasks_to_start_subprocesses(**_: Any) -> None:
+    COMMANDS.track_pool_process()
     process: Any = current_process()
     # `multiprocessing` refuses to start children of a daemonic process. The parent's copy of the flag is unchanged,
     # so the pool still terminates this process on exit.

@@ -1,22 +1,27 @@
-"""Celery's prefork pool, with time limits that do not include the time spent storing a task's result."""
+"""Celery's prefork pool, with time limits that end a task's commands, and exclude the time to store its result."""
 
 from __future__ import annotations
 
 import mmap
 import os
+import signal
 import socket
 import struct
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any
 
 from billiard import pool as billiard_pool
 from celery import signals
-from celery.concurrency import prefork
+from celery.concurrency import asynpool, prefork
 
-from celeriac.compat.prefork import JobTrackingPool
-from celeriac.executors.forking import configure_fork_start_method
+from celeriac.compat.prefork import JobTrackingPool, accepted_at, running_job_of
+from celeriac.executors.forking import configure_fork_start_method, raise_soft_time_limit
 from celeriac.system.alive import process_may_be_alive
 from celeriac.system.loops import BackgroundLoop, describe_dead_or_stalled_loops
 from celeriac.system.pool_process import SLOT
+from celeriac.system.task_commands import COMMANDS, TaskCommands
 
 #: The id of a child process with a failed background loop, and a description of the failure.
 _FAILURE = struct.Struct("=q200s")
@@ -32,23 +37,62 @@ class TimeLimitHandler(billiard_pool.TimeoutHandler):
 
     def on_hard_timeout(self, job: Any) -> None:
         if not _has_task_function_returned(job):
-            super().on_hard_timeout(job)
+            with _ending_commands_of(None if job.ready() else job):
+                super().on_hard_timeout(job)
 
 
 def _has_task_function_returned(job: Any) -> bool:
     return any(SLOT.is_process_storing_result(pid) for pid in job.worker_pids())
 
 
-class Pool(JobTrackingPool):
-    """The process pool for a worker that has an event loop."""
+@contextmanager
+def _ending_commands_of(job: Any) -> Iterator[None]:
+    """End the commands of a job, if there is one, after the block has signalled its process."""
+    started_at = None if job is None else accepted_at(job)
+    found = [TaskCommands.of_pool_process(pid, started_at) for pid in job.worker_pids()] if started_at else []
+    found = [commands for commands in found if commands.find()]
+    try:
+        yield
+    finally:
+        for commands in found:
+            commands.end_in_background()
 
-    TimeoutHandler = TimeLimitHandler
+
+class _BlockingChild(billiard_pool.Worker):
+    """A child process that raises a soft time limit inside a coroutine too."""
+
+    def on_loop_start(self, pid: int) -> None:
+        signal.signal(signal.SIGUSR1, raise_soft_time_limit)
+        wait_for_job = self.wait_for_job
+        self.wait_for_job = lambda: (
+            sys.exit(billiard_pool.EX_RECYCLE) if COMMANDS.has_ended_commands else wait_for_job()
+        )
+        super().on_loop_start(pid)
+
+
+class _Child(_BlockingChild, asynpool.Worker):
+    """The same for a worker that has an event loop."""
 
 
 class BlockingPool(billiard_pool.Pool):
     """The process pool for a worker without an event loop."""
 
     TimeoutHandler = TimeLimitHandler
+    Worker = _BlockingChild
+
+    def terminate_job(self, pid: int, sig: int | None = None) -> None:
+        with _ending_commands_of(None if sig == signal.SIGUSR1 else running_job_of(self, pid)):
+            super().terminate_job(pid, sig)
+
+    def mark_as_worker_lost(self, job: Any, exitcode: int) -> None:
+        with _ending_commands_of(job):
+            super().mark_as_worker_lost(job, exitcode)
+
+
+class Pool(JobTrackingPool, BlockingPool):
+    """The process pool for a worker that has an event loop."""
+
+    Worker = _Child
 
 
 class TaskPool(prefork.TaskPool):

@@ -17,6 +17,7 @@ from celeriac.compat.worker import make_shutdown_signal_lock_reentrant
 from celeriac.events import emit
 from celeriac.executors.executor_choice import executor_of_pool_class
 from celeriac.executors.time_limits import unenforced_time_limit_warnings
+from celeriac.system.task_commands import COMMANDS
 
 
 def on_worker_init(sender: Any, **_: Any) -> None:
@@ -31,11 +32,13 @@ def _on_worker_ready(sender: Any, **_: Any) -> None:
         return
     if REMAP_SIGTERM == "SIGQUIT":
         _install_warm_then_cold_sigterm_handler(worker)
-    _warn_of_unenforced_time_limits(worker)
-
-
-def _warn_of_unenforced_time_limits(worker: Any) -> None:
     executor = executor_of_pool_class(get_implementation(worker.pool_cls))
+    if executor in ("asyncio", "gevent", "eventlet"):
+        COMMANDS.track_shared_process()
+    _warn_of_unenforced_time_limits(worker, executor)
+
+
+def _warn_of_unenforced_time_limits(worker: Any, executor: str | None) -> None:
     if executor is not None and executor != "prefork":
         queues = worker.app.amqp.queues.consume_from
         for warning in unenforced_time_limit_warnings(

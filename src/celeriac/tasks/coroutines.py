@@ -6,12 +6,15 @@ import asyncio
 import inspect
 from collections.abc import Callable, Coroutine
 from contextlib import AbstractAsyncContextManager
-from functools import lru_cache
+from functools import lru_cache, wraps
+from types import CoroutineType
 from typing import Any
 
 from greenlet import getcurrent
 
+from celeriac.compat.celery import find_pydantic_result_dumper, wrap_autoretried_function
 from celeriac.errors import TaskError
+from celeriac.protocols import BoundTask
 from celeriac.tasks.event_loops import run_in_process_loop
 from celeriac.tasks.typed.waiting import wait_until_ready
 
@@ -26,6 +29,43 @@ AROUND: list[Callable[[], AbstractAsyncContextManager[None]]] = []
 def is_async_function(function: Callable[..., Any]) -> bool:
     """Return whether a function, or any function that it wraps as a decorator, is an `async def`."""
     return inspect.iscoroutinefunction(inspect.unwrap(function, stop=inspect.iscoroutinefunction))
+
+
+def complete_task_coroutine(
+    task: BoundTask, function: Callable[..., Any], coroutine: Coroutine[Any, Any, Any]
+) -> Any:
+    """Return the result of the coroutine that a task's function has returned.
+
+    A caller that has called the task directly inside an event loop gets a coroutine, which it awaits itself.
+    """
+    dump = find_pydantic_result_dumper(function)
+    if task.request.called_directly and is_event_loop_running():
+        return coroutine if dump is None else _await_and_dump(coroutine, dump)
+    result = run_coroutine(coroutine)
+    return result if dump is None else dump(result)
+
+
+async def _await_and_dump(coroutine: Coroutine[Any, Any, Any], dump: Callable[[Any], Any]) -> Any:
+    return dump(await coroutine)
+
+
+def let_autoretry_see_errors(task: BoundTask) -> None:
+    """Run a task's coroutine inside Celery's wrapper for `autoretry_for`, if the task already has that wrapper."""
+
+    def completing(function: Callable[..., Any]) -> Callable[..., Any]:
+        @wraps(function)
+        def run_to_completion(*args: object, **kwargs: object) -> object:
+            returned = function(*args, **kwargs)
+            return (
+                complete_task_coroutine(task, function, returned)
+                if type(returned) is CoroutineType
+                else returned
+            )
+
+        return run_to_completion
+
+    if is_async_function(task.run):
+        wrap_autoretried_function(task, completing)
 
 
 def run_coroutine(coroutine: Coroutine[Any, Any, Any]) -> Any:

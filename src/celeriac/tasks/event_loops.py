@@ -26,6 +26,7 @@ from typing import Any, Generic, TypeVar
 
 from greenlet import getcurrent
 
+from celeriac.compat.python import cancel_awaited_subtasks
 from celeriac.system.forks import ProcessLocal
 
 T = TypeVar("T")
@@ -35,12 +36,26 @@ AnyCoroutine = Coroutine[Any, Any, Any]
 def run_in_process_loop(coroutine: AnyCoroutine) -> Any:
     """Run a coroutine on this process's event loop and return its result.
 
-    If the caller is interrupted, for example by a time limit, the coroutine is cancelled before the exception is
+    If the caller is killed, for example by a hard time limit, the coroutine is cancelled before the exception is
     raised.
     """
     if is_main_thread():
         return _run_coroutine_in_main_thread(coroutine)
     return _shared_loop.get().run(coroutine)
+
+
+def raise_in_main_thread_task(error: Exception) -> None:
+    """Raise an exception in the task that the main thread is running. A signal handler calls this.
+
+    A coroutine that is waiting gets the exception at its current `await`.
+    """
+    if not _main_coroutines or _main_coroutines[-1].is_executing:
+        raise error
+    coroutine = _main_coroutines[-1]
+    coroutine.raise_at_await(error)
+    is_in_subtask = asyncio._get_running_loop() is not None and asyncio.current_task() is not None
+    if is_in_subtask and _owning_coroutine.get(None) is coroutine:
+        raise error  # The subtask may be blocking the loop.
 
 
 def is_main_thread() -> bool:
@@ -59,13 +74,70 @@ def _create_main_thread_runner() -> asyncio.Runner:
     return runner
 
 
+class _CoroutineWrapper(AnyCoroutine):
+    """The base of classes that intercept `send` and `throw`."""
+
+    _coroutine: AnyCoroutine
+
+    def close(self) -> None:
+        self._coroutine.close()
+
+    def __await__(self) -> Generator[Any, None, Any]:
+        return self._coroutine.__await__()
+
+    def __getattr__(self, name: str) -> Any:
+        # Libraries such as anyio inspect `cr_running` and `cr_frame`.
+        return getattr(self._coroutine, name)
+
+
+class _InterruptibleCoroutine(_CoroutineWrapper):
+    """Runs a coroutine as an asyncio task in which any exception can be raised, and not only `CancelledError`."""
+
+    def __init__(self, coroutine: AnyCoroutine, loop: asyncio.AbstractEventLoop) -> None:
+        self._coroutine = coroutine
+        self._to_raise: Exception | None = None
+        context = contextvars.copy_context()
+        context.run(_owning_coroutine.set, self)
+        self.task = loop.create_task(self, context=context)
+
+    @property
+    def is_executing(self) -> bool:
+        return bool(self.cr_running)
+
+    def raise_at_await(self, error: Exception) -> None:
+        def wake() -> None:
+            if self._to_raise is None and self.task.cancel():
+                self._to_raise = error
+
+        self.task.get_loop().call_soon_threadsafe(wake)
+
+    def send(self, value: Any) -> Any:
+        return self._coroutine.send(value) if self._to_raise is None else self.throw()
+
+    def throw(self, *error: Any) -> Any:
+        if self._to_raise is not None:
+            error, self._to_raise = (self._to_raise,), None
+            self.task.uncancel()
+            cancel_awaited_subtasks(self._coroutine)
+        return self._coroutine.throw(*error)
+
+
+#: The coroutine for which the main thread is running its loop, if there is one.
+_main_coroutines: list[_InterruptibleCoroutine] = []
+_owning_coroutine: contextvars.ContextVar[_InterruptibleCoroutine] = contextvars.ContextVar(
+    "celeriac-owning-coroutine"
+)
+
+
 def _run_coroutine_in_main_thread(coroutine: AnyCoroutine) -> Any:
     if asyncio._get_running_loop() is not None:
         raise _nested_event_loop_error(coroutine)
     loop = _main_runner.get().get_loop()
-    task = loop.create_task(coroutine)
+    interruptible = _InterruptibleCoroutine(coroutine, loop)
+    task = interruptible.task
     task.add_done_callback(lambda _: loop.stop())
     try:
+        _main_coroutines.append(interruptible)
         while not task.done():
             loop.run_forever()
     except BaseException:
@@ -74,6 +146,8 @@ def _run_coroutine_in_main_thread(coroutine: AnyCoroutine) -> Any:
             loop.run_forever()
         _mark_exception_retrieved(task)
         raise
+    finally:
+        _main_coroutines.clear()
     return task.result()
 
 
@@ -170,7 +244,7 @@ _current_caller: contextvars.ContextVar[_CoroutineStepRunner] = contextvars.Cont
 )
 
 
-class _CoroutineSteppedInCallerThread(AnyCoroutine):
+class _CoroutineSteppedInCallerThread(_CoroutineWrapper):
     """Wraps a coroutine so that a `_CoroutineStepRunner` runs its steps."""
 
     def __init__(
@@ -187,16 +261,6 @@ class _CoroutineSteppedInCallerThread(AnyCoroutine):
         return self._caller.run_step_in_caller_thread(
             partial(self._context.run, self._coroutine.throw, *error)
         )
-
-    def close(self) -> None:
-        self._coroutine.close()
-
-    def __await__(self) -> Generator[Any, None, Any]:
-        return self._coroutine.__await__()
-
-    def __getattr__(self, name: str) -> Any:
-        # Libraries such as anyio inspect `cr_running` and `cr_frame`.
-        return getattr(self._coroutine, name)
 
 
 def _create_task_stepped_in_caller_thread(

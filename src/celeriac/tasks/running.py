@@ -34,12 +34,13 @@ from celeriac.message.task import epoch_seconds
 from celeriac.plan import Policy
 from celeriac.protocols import Args, BoundTask, Kwargs, TaskRequest
 from celeriac.runtime import Runtime, find_runtime
-from celeriac.steps.run import CURRENT_RUN, ResumableRun, TaskRun, steps_of
+from celeriac.steps.run import CURRENT_RUN, Interruption, ResumableRun, TaskRun, steps_of
 from celeriac.system.pool_process import SLOT
 from celeriac.system.running_tasks import RUNNING
+from celeriac.system.task_commands import COMMANDS
 from celeriac.tasks.backoff import retry_if_policy_allows, will_retry
 from celeriac.tasks.batched import resolve_batch_task_arguments
-from celeriac.tasks.coroutines import is_event_loop_running, run_coroutine
+from celeriac.tasks.coroutines import complete_task_coroutine, is_event_loop_running, let_autoretry_see_errors
 from celeriac.tasks.deferring import defer
 from celeriac.tasks.event_loops import is_main_thread
 from celeriac.tasks.outcomes import ProcessDied, is_dead_letter
@@ -51,6 +52,8 @@ _WRAPPED_MARKER = "celeriac_guarded"
 #: Marks a `NotNow` from an eager call. For the calling task, it is an ordinary error and not a deferral.
 _INLINE = "celeriac_inline"
 _INLINE_POLL_S = 0.05
+#: How a function ends by itself. Executors kill a task with other exceptions, such as `GreenletExit`.
+_OWN_ENDINGS = (type(None), Exception, Interruption)
 
 
 class Run(msgspec.Struct):
@@ -195,6 +198,7 @@ def wrap_task_run(task: BoundTask) -> None:
     function = task.run
     if hasattr(function, _WRAPPED_MARKER):
         return
+    let_autoretry_see_errors(task)
 
     @wraps(function)
     def run_with_policy(*args: object, **kwargs: object) -> object:
@@ -207,18 +211,18 @@ def wrap_task_run(task: BoundTask) -> None:
         try:
             try:
                 is_tracked = not (request.called_directly or request.is_eager) and RUNNING.begin(key)
+                commands = COMMANDS.begin() if is_tracked else None
                 try:
                     for stage in RUN_PATH.stages_for(policy):
                         stage(run)
                     positional, named = run.batch or (run.args, run.kwargs)
                     returned = function(*positional, **named)
-                    # A caller inside an event loop awaits the coroutine itself.
-                    if type(returned) is CoroutineType and not (
-                        request.called_directly and is_event_loop_running()
-                    ):
-                        returned = run_coroutine(returned)
+                    if type(returned) is CoroutineType:
+                        returned = complete_task_coroutine(task, function, returned)
                 finally:
-                    if is_tracked and RUNNING.end(key):
+                    is_interrupted = is_tracked and RUNNING.end(key)
+                    COMMANDS.finish(commands, is_killed=not isinstance(sys.exception(), _OWN_ENDINGS))
+                    if is_interrupted:
                         _discard_outcome()
             except BaseException as error:
                 if run.held is not None:

@@ -6,11 +6,14 @@ import asyncio
 import contextvars
 import signal
 import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 
 import pytest
 
 from celeriac.tasks.coroutines import run_coroutine
+from celeriac.tasks.event_loops import raise_in_main_thread_task
 
 
 async def running_loop():
@@ -119,3 +122,50 @@ def test_signal_cancels_the_coroutine_before_the_next_task_starts():
     finally:
         signal.signal(signal.SIGUSR1, previous)
     assert cleaned_up
+
+
+@pytest.fixture
+def interrupt_after():
+    """Return a function that raises `TimeLimit` in the main thread's task after a delay, as a soft limit does."""
+    previous = signal.signal(signal.SIGUSR1, lambda *_: raise_in_main_thread_task(TimeLimit()))
+    main = threading.main_thread().ident
+    yield lambda delay_s: threading.Timer(delay_s, signal.pthread_kill, (main, signal.SIGUSR1)).start()
+    signal.signal(signal.SIGUSR1, previous)
+
+
+class TimeLimit(Exception):
+    pass
+
+
+async def block():
+    time.sleep(60)
+
+
+async def ignore_cancellation():
+    with suppress(asyncio.CancelledError):
+        await asyncio.sleep(60)
+
+
+@pytest.mark.parametrize(
+    "work",
+    [
+        lambda: asyncio.sleep(60),
+        block,
+        lambda: asyncio.wait_for(asyncio.sleep(60), 60),
+        lambda: asyncio.gather(asyncio.sleep(60), asyncio.sleep(60)),
+        lambda: asyncio.gather(block(), return_exceptions=True),
+        lambda: asyncio.create_task(ignore_cancellation()),
+    ],
+    ids=["waiting", "blocking", "wait_for", "gather", "blocking subtask", "stubborn subtask"],
+)
+def test_coroutine_catches_a_limit_once_and_leaves_no_subtask_running(interrupt_after, work):
+    async def task():
+        before = asyncio.all_tasks()
+        try:
+            interrupt_after(0.05)
+            await work()
+        except TimeLimit:
+            await asyncio.sleep(0.01)
+            return asyncio.all_tasks() - before, asyncio.current_task().cancelling()
+
+    assert run_coroutine(task()) == (set(), 0)

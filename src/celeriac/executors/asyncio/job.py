@@ -14,6 +14,9 @@ from billiard.einfo import ExceptionInfo
 from billiard.exceptions import SoftTimeLimitExceeded
 from greenlet import getcurrent, greenlet
 
+from celeriac.compat.python import cancel_awaited_subtasks
+from celeriac.system.task_commands import COMMANDS
+
 #: How often to cancel a coroutine again if it suppresses the cancellation.
 _RECANCEL_INTERVAL_S = 1.0
 _numbers = itertools.count(1)
@@ -154,6 +157,8 @@ class CoroutineBridgeGreenlet(greenlet):
     """
 
     outcome: Any
+    #: The exception of a time limit or a termination that is being thrown in.
+    interruption: BaseException | None = None
     _loop: Any
     _task: Any
 
@@ -167,7 +172,7 @@ class CoroutineBridgeGreenlet(greenlet):
     def pop_result_and_detach(self) -> Any:
         """Return the function's result, and drop all references to the task."""
         outcome, self.outcome = self.outcome, None
-        self._task, self.gr_context = None, _EMPTY_CONTEXT
+        self._task, self.interruption, self.gr_context = None, None, _EMPTY_CONTEXT
         return outcome
 
     def run(self, function: Callable[[], Any] | None) -> None:
@@ -195,6 +200,9 @@ class CoroutineBridgeGreenlet(greenlet):
                     value, send = self._switch_to_parent(awaited), coroutine.send
                 except BaseException as error:
                     value, send = error, coroutine.throw
+                    if error is self.interruption:
+                        COMMANDS.note_interruption()
+                        cancel_awaited_subtasks(coroutine)
         finally:
             self._hide_running_loop()
 
@@ -255,6 +263,7 @@ class AwaitableGreenletCall:
                 step, argument = bridge.switch, (yield awaited)
             except asyncio.CancelledError as error:
                 step, argument = bridge.throw, self._translate(error)
+                bridge.interruption = None if argument is error else argument
             except BaseException as error:
                 step, argument = bridge.throw, error
         outcome = bridge.pop_result_and_detach()

@@ -24,6 +24,7 @@ from celeriac.executors.processes.slot_worker import EXIT_SIGNALS
 from celeriac.executors.processes.slow_tasks import SLOW_S, PrefetchedMessagesFile
 from celeriac.executors.processes.task_socket import Claims
 from celeriac.system.pool_process import SLOT
+from celeriac.system.task_commands import TaskCommands
 
 #: Seconds for `finally` blocks between a hard time limit and SIGKILL, as in billiard.
 _AFTER_LIMIT_S = 0.1
@@ -199,7 +200,18 @@ class SlotProcessHandle:
             self.memory[Field.SOFT_LIMITED_RUN] = run
         elif number in (signal.SIGTERM, signal.SIGQUIT):
             self.memory[Field.TERMINATED_RUN] = run
+        commands = None if number == signal.SIGUSR1 else self._find_commands(run)
         self.send_signal(number, to_group=to_group)
+        if commands is not None:
+            commands.end_in_background()
+
+    def _find_commands(self, number: int) -> TaskCommands | None:
+        """Return the commands of a run, or None if it has ended."""
+        run = self.current_run()
+        if run is None or run.number != number:
+            return None
+        commands = TaskCommands.of_pool_process(self.pid, run.since)
+        return commands if commands.find() and self.current_run() == run else None
 
     def terminate_if_signalled_externally(self) -> None:
         """Terminate a process that received SIGTERM or SIGQUIT. As with prefork, its task counts as crashed."""
@@ -288,6 +300,8 @@ class SlotProcessHandle:
 
     def close_pipes_and_forget_process(self) -> None:
         """Close the pipes of a process that has exited, while no other thread is sending a command."""
+        if (run := self.current_run()) is not None and (commands := self._find_commands(run.number)):
+            commands.end_in_background()
         with self._send_lock:
             self.close_pipes()
         with self._reap_lock:

@@ -12,14 +12,15 @@ from typing import TYPE_CHECKING, Any
 
 from billiard.compat import mem_rss
 from billiard.einfo import ExceptionInfo
-from billiard.exceptions import SoftTimeLimitExceeded
 from celery.concurrency.base import BasePool
 from celery.utils.log import get_logger
 
 from celeriac.compat.billiard import has_received_termination_signal
 from celeriac.compat.worker import exit_like_prefork_child_on_signal
+from celeriac.executors.forking import raise_soft_time_limit
 from celeriac.executors.processes.slot_memory import Field, SlotSharedMemory
 from celeriac.executors.processes.slow_tasks import SlowTaskWorkReleaser
+from celeriac.system.task_commands import COMMANDS
 
 if TYPE_CHECKING:
     from celery import Celery
@@ -158,7 +159,7 @@ class InlineSlotPool(BasePool):
 
     def _recycle_if_task_or_memory_limit_reached(self) -> None:
         self._runs += 1
-        if self._max_tasks and self._runs >= self._max_tasks:
+        if COMMANDS.has_ended_commands or (self._max_tasks and self._runs >= self._max_tasks):
             self._on_recycle()
         elif self._max_memory_kib and mem_rss() > self._max_memory_kib:
             logger.info("child process exiting after exceeding memory limit (%dKiB)", self._max_memory_kib)
@@ -169,9 +170,9 @@ class InlineSlotPool(BasePool):
             self._note_signal_of_parent(Field.SOFT_LIMITED_RUN)
             if self._timeout_callback is not None and self._run_soft_s:
                 self._timeout_callback(True, self._run_soft_s)
-            raise SoftTimeLimitExceeded()
-        if not self._note_signal_of_parent(Field.SOFT_LIMITED_RUN) and self._number:
-            raise SoftTimeLimitExceeded()
+            raise_soft_time_limit()
+        elif not self._note_signal_of_parent(Field.SOFT_LIMITED_RUN) and self._number:
+            raise_soft_time_limit()
 
     def _on_terminate_signal(self, signum: int, frame: FrameType | None) -> None:
         is_from_parent = self._note_signal_of_parent(Field.TERMINATED_RUN)

@@ -1,0 +1,257 @@
+"""The commands that a task has started, so that they can be ended when the task is interrupted.
+
+Commands stay in the worker's process group, where Ctrl-C and a kill of the whole worker reach them. They are found
+only when a task is interrupted: among the descendants of its process, and by an environment variable that orphans
+keep. A process that has started a session of its own, as a daemon does, is left alone.
+"""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from contextvars import ContextVar
+from functools import wraps
+from itertools import count
+from typing import Any
+
+#: A `psutil.Process`, which has no type annotations.
+Process = Any
+
+#: Names the pool process, or the run, that has started a process.
+OWNER_VARIABLE = "CELERIAC_STARTED_BY"
+#: The time between SIGTERM and SIGKILL.
+_GRACE_S = 1.0
+_POLL_S = 0.01
+#: Linux rounds the start of a process down to this.
+_CLOCK_TICK_S = 0.01
+
+
+class TaskCommands:
+    """The processes that one run of a task has started.
+
+    Args:
+        owner: Their value of `OWNER_VARIABLE`.
+        started_at: The monotonic time at which the run started.
+        pool_pid: The pool process of the run. None if it shares its process with other runs.
+    """
+
+    __slots__ = ("_found", "_may_have_any", "_pool_pid", "_started_at", "is_interrupted", "owner")
+
+    def __init__(self, owner: str, started_at: float, pool_pid: int | None = None) -> None:
+        self.owner, self._started_at, self._pool_pid = owner, started_at, pool_pid
+        self._found: tuple[Process, ...] = ()
+        self._may_have_any = pool_pid is not None
+        self.is_interrupted = False
+
+    @classmethod
+    def of_pool_process(cls, pid: int, started_at: float) -> TaskCommands:
+        """Return the commands of the run that a pool process started at a monotonic time."""
+        return cls(str(pid), started_at, pid)
+
+    def add(self, pid: int) -> None:
+        """Record a command of a run that shares its process."""
+        psutil = _psutil()
+        with suppress(psutil.Error):
+            self._found = (*filter(_is_running, self._found), psutil.Process(pid))
+        self._may_have_any = True
+
+    def find(self) -> bool:
+        """Record the commands that are running, and return whether there are any.
+
+        Call this before the task is interrupted. Its clean-up may kill a shell, which orphans the shell's children.
+        """
+        if not self._may_have_any:
+            return False
+        psutil = _psutil()
+        children: dict[int, list[Process]] = {}
+        for process in _processes_in_session():
+            with suppress(psutil.Error):
+                children.setdefault(process.ppid(), []).append(process)
+        own = children.get(self._pool_pid, []) if self._pool_pid else []
+        # What a long-lived helper of the pool process starts is the helper's.
+        of_helpers = _with_descendants((each for each in own if not self._is_from_run(each)), children)
+        candidates = {process for siblings in children.values() for process in siblings} - of_helpers
+        roots = [
+            process
+            for process in candidates
+            if process in own
+            or process in self._found
+            or (self._is_from_run(process) and self._is_marked(process))
+        ]
+        self._found = tuple(filter(_is_command, _with_descendants(roots, children)))
+        return bool(self._found)
+
+    def end(self) -> None:
+        """Send SIGTERM to the commands that `find` has recorded, and SIGKILL to those that outlast it."""
+        psutil = _psutil()
+        for process in self._found:
+            with suppress(psutil.Error):
+                process.terminate()
+        kill_at = time.monotonic() + _GRACE_S
+        while any(map(_is_running, self._found)) and time.monotonic() < kill_at:
+            time.sleep(_POLL_S)
+        for process in filter(_is_running, self._found):
+            with suppress(psutil.Error):
+                for each in (process, *process.children(recursive=True)):
+                    with suppress(psutil.Error):
+                        each.kill()
+
+    def end_in_background(self) -> None:
+        """Call `end` in a thread, for which the process waits before it exits."""
+        if self._found:
+            threading.Thread(target=self.end, name="celeriac-end-commands", daemon=False).start()
+
+    def _is_from_run(self, process: Process) -> bool:
+        with suppress(_psutil().Error):
+            return _age_s(process) <= time.monotonic() - self._started_at + _CLOCK_TICK_S
+        return False
+
+    def _is_marked(self, process: Process) -> bool:
+        with suppress(_psutil().Error, OSError):
+            return bool(process.environ().get(OWNER_VARIABLE) == self.owner)
+        return False
+
+
+class CommandTracker:
+    """Connects the runs of this process with their commands.
+
+    Attributes:
+        has_ended_commands: Whether this pool process has ended commands and survived. It must then be replaced,
+            because its later tasks could depend on one of them, such as a browser that was started on first use.
+    """
+
+    def __init__(self) -> None:
+        self.has_ended_commands = False
+        self._pool_pid = 0
+        self._of_pool_process: TaskCommands | None = None
+        self._of_context: ContextVar[TaskCommands | None] = ContextVar("celeriac-commands", default=None)
+        self._is_watching_popen = False
+        self._numbers = count(1)
+
+    def track_pool_process(self) -> None:
+        """Track the commands of this process, which runs one task at a time."""
+        self._pool_pid = os.getpid()
+        os.environ[OWNER_VARIABLE] = str(self._pool_pid)
+
+    def track_shared_process(self) -> None:
+        """Track the commands of a process that runs many tasks at once. Only `Popen` knows which task starts one."""
+        if not self._is_watching_popen:
+            self._is_watching_popen = True
+            popen: Any = subprocess.Popen
+            popen.__init__ = self._recording(popen.__init__)
+            popen.send_signal = self._finding_first(popen.send_signal)
+
+    def begin(self) -> TaskCommands | None:
+        """Start tracking a run. Return None if this process never interrupts one."""
+        if self._pool_pid:
+            self._of_pool_process = TaskCommands.of_pool_process(self._pool_pid, time.monotonic())
+            return self._of_pool_process
+        if not self._is_watching_popen:
+            return None
+        commands = TaskCommands(f"{os.getpid()}.{next(self._numbers)}", time.monotonic())
+        self._of_context.set(commands)
+        return commands
+
+    def note_interruption(self) -> None:
+        """Make the current run's commands end with it, even if it catches the exception that is about to be raised."""
+        if (commands := self._of_pool_process or self._of_context.get()) is not None:
+            commands.is_interrupted = True
+            commands.find()
+
+    def finish(self, commands: TaskCommands | None, *, is_killed: bool) -> None:
+        """End the commands of a run that has ended, if it was interrupted or killed."""
+        if commands is None:
+            return
+        if not self._pool_pid:
+            if (commands.is_interrupted or is_killed) and commands.find():
+                commands.end_in_background()
+            return
+        self._of_pool_process = None
+        # The worker's main process ends the commands of a pool process that it kills.
+        if commands.is_interrupted and os.getpid() == self._pool_pid and commands.find():
+            self.has_ended_commands = True
+            commands.end()
+
+    def _recording(self, initialize: Callable[..., None]) -> Callable[..., None]:
+        @wraps(initialize)
+        def initialize_and_record(popen: subprocess.Popen[Any], *args: Any, **options: Any) -> None:
+            commands = self._of_context.get()
+            # `env` is the eleventh positional parameter.
+            if commands is not None and len(args) <= 10:
+                environ = options.get("env")
+                options["env"] = {
+                    **(os.environ if environ is None else environ),
+                    OWNER_VARIABLE: commands.owner,
+                }
+            initialize(popen, *args, **options)
+            if commands is not None:
+                commands.add(popen.pid)
+
+        return initialize_and_record
+
+    def _finding_first(self, send_signal: Callable[..., None]) -> Callable[..., None]:
+        # gevent gives no notice of a time limit, at which `subprocess.run` kills the shell and orphans its children.
+        @wraps(send_signal)
+        def find_and_send(*args: Any, **options: Any) -> None:
+            commands = self._of_context.get()
+            if commands is not None and not isinstance(sys.exception(), Exception | None):
+                commands.find()
+            send_signal(*args, **options)
+
+        return find_and_send
+
+
+def _psutil() -> Any:
+    import psutil  # noqa: PLC0415 - slow to import, and most workers never interrupt a task
+
+    return psutil
+
+
+def _processes_in_session() -> list[Process]:
+    psutil, session, found = _psutil(), os.getsid(0), []
+    for pid in psutil.pids():
+        with suppress(OSError, psutil.Error):
+            if pid and os.getsid(pid) == session:
+                found.append(psutil.Process(pid))
+    return found
+
+
+def _with_descendants(roots: Iterable[Process], children: dict[int, list[Process]]) -> set[Process]:
+    found: set[Process] = set()
+    pending = list(roots)
+    while pending:
+        if (process := pending.pop()) not in found:
+            found.add(process)
+            pending += children.get(process.pid, ())
+    return found
+
+
+def _age_s(process: Process) -> float:
+    if sys.platform == "linux":
+        # The boot time is rounded to a second, and changes when the clock is set.
+        psutil = _psutil()
+        booted_at = psutil.boot_time()
+        since_boot_s = psutil.Process(process.pid).create_time() - booted_at
+        return float(time.clock_gettime(time.CLOCK_BOOTTIME) - since_boot_s)
+    return float(time.time() - process.create_time())
+
+
+def _is_running(process: Process) -> bool:
+    with suppress(_psutil().Error):
+        return bool(process.is_running() and process.status() != "zombie")
+    return False
+
+
+def _is_command(process: Process) -> bool:
+    """Return False for a dead process, and for the tracker that frees the resources of `multiprocessing` at exit."""
+    with suppress(_psutil().Error):
+        return _is_running(process) and "multiprocessing.resource_tracker" not in " ".join(process.cmdline())
+    return _is_running(process)
+
+
+COMMANDS = CommandTracker()
