@@ -335,7 +335,7 @@ VOCABULARY: dict[str, tuple[int, str]] = {
         logging.WARNING,
         "{name} is still running after its grace period of {grace}; its tasks are being interrupted",
     ),
-    "process.killed": (logging.ERROR, "{name} did not stop and is killed; its tasks return to their queues"),
+    "process.killed": (logging.ERROR, "{name} did not stop and is killed"),
     "scale.slots": (logging.INFO, "{worker} has {slots} slots now, and had {before}: {because}"),
     "scale.workers": (logging.INFO, "pool {pool} has {workers} workers now, and had {before}: {because}"),
     "scale.blind": (
@@ -357,7 +357,10 @@ VOCABULARY: dict[str, tuple[int, str]] = {
     "worker.is_root": (logging.WARNING, "running as root; use another user in production"),
     "up.ready": (logging.INFO, "ready: {count} running after {seconds}s"),
     "up.stopping": (logging.INFO, "stopping; running tasks may finish (Ctrl-C again kills them)"),
-    "up.forced": (logging.WARNING, "killing everything that still runs; tasks return to their queues"),
+    "up.forced": (
+        logging.WARNING,
+        "killing everything that still runs; a running task that was acknowledged early is lost",
+    ),
     "up.unpublished": (logging.WARNING, "the state for `celeriac status` cannot be written: {error}"),
     "up.stopped": (logging.INFO, "stopped {how}"),
     "up.reloading": (logging.INFO, "{edited} changed, restarting"),

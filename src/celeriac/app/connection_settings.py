@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from copy import copy
 from dataclasses import replace
+from operator import attrgetter
 from typing import Any
 
 from kombu.connection import Connection as KombuConnection
@@ -25,13 +26,16 @@ from celeriac.compat.celery import (
 )
 from celeriac.flow import FlowControl
 from celeriac.plan import Plan
+from celeriac.plan.app_urls import AppUrls, apply_app_urls
 from celeriac.plan.brokers import capabilities_of, make_sqlite_url_absolute
+from celeriac.plan.effective import register_celery_settings_source
 from celeriac.runtime import attach_runtime, runtime_of
 from celeriac.transports.connection import Connection
 from celeriac.transports.location import to_kombu_url_and_transport
 from celeriac.transports.settings import CONNECTION_SETTINGS
 
-_WATCHED = ("broker_url", *CONNECTION_SETTINGS)
+_URLS = ("broker_url", "broker_read_url", "result_backend")
+_WATCHED = (*_URLS, *CONNECTION_SETTINGS)
 
 
 def broker_dependent_settings(plan: Plan) -> dict[str, Any]:
@@ -53,7 +57,7 @@ class BrokerSettingsDeriver:
         declared: The app's plan, before a broker is selected.
 
     Attributes:
-        plan: The plan with its selected broker.
+        plan: The plan with its selected broker, or with the broker and result backend that the app sets itself.
     """
 
     def __init__(self, app: Any, declared: Plan) -> None:
@@ -69,6 +73,7 @@ class BrokerSettingsDeriver:
                 discard_fallback_broker_selection(declared)
                 clear_cached_pool_and_backend(app)
             self._select_broker()
+        self._follow_app_urls(self.plan)
 
     def derive_settings_and_watch_for_changes(self) -> None:
         """Set the transport and its options now, and again whenever a connection setting changes."""
@@ -76,21 +81,37 @@ class BrokerSettingsDeriver:
         call_on_setting_change(self._app.conf, self._rederive_settings_on_change)
 
     def _select_broker(self) -> None:
-        app = self._app
-        self.plan = select_reachable_broker_or_first_listed(self._declared, app.conf)
-        attach_runtime(app, replace(runtime_of(app), plan=self.plan, gate=FlowControl(self.plan, app=app)))
+        self._attach_plan(select_reachable_broker_or_first_listed(self._declared, self._app.conf))
+
+    def _attach_plan(self, plan: Plan) -> None:
+        app, self.plan = self._app, plan
+        attach_runtime(app, replace(runtime_of(app), plan=plan, gate=FlowControl(plan, app=app)))
+
+    def _follow_app_urls(self, before: Plan) -> None:
+        """Make the runtime use the broker and the result backend that the app sets itself."""
+        conf = self._app.conf
+        followed = apply_app_urls(before, AppUrls.from_settings(conf))
+        if followed is before:
+            return
+        self._attach_plan(followed)
+        register_celery_settings_source(followed, self._app, attrgetter("conf"))
+        if conf.result_backend == before.results != followed.results:
+            conf.result_backend = make_sqlite_url_absolute(followed.results, followed.folder)
 
     def _snapshot_connection_settings(self) -> list[Any]:
         values = (self._app.conf.get(name) for name in _WATCHED)
         return [copy(value) if isinstance(value, dict) else value for value in values]
 
     def _rederive_settings_on_change(self) -> None:
-        if self._applied is None or self._applied == self._snapshot_connection_settings():
+        applied, current = self._applied, self._snapshot_connection_settings()
+        if applied is None or applied == current:
             return
         self._applied = None  # Ignore this method's own assignments.
         try:
             self._remove_derived_transport_settings()
             self._reselect_broker_after_fallback()
+            if applied[: len(_URLS)] != current[: len(_URLS)]:
+                self._follow_app_urls(runtime_of(self._app).plan)
         finally:
             self._set_broker_transport_and_options()
 

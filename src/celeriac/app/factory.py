@@ -29,6 +29,7 @@ from celeriac.compat.celery import (
     copy_amqp_options_and_queues,
     default_and_current_apps,
     replace_default,
+    resolve_app_proxy,
 )
 from celeriac.deadletters import LetterPublisher
 from celeriac.errors import AppError, SecurityError
@@ -90,11 +91,10 @@ def create_app(plan: Plan | Path | str | None = None, **conf: Any) -> Celery:
     plan = _load_or_validate_plan(plan)
     _reject_unknown_celery_settings(conf, "create_app()")
     app = Celery(plan.name)
-    app.task_cls = _TASKS.get(app.task_cls, app.task_cls)
     app.conf.update(conf)
     # Celery reads this setting only from a configuration object.
     app.loader.override_backends = conf.get("override_backends", {})
-    return _install_celeriac_on_app(app, plan)
+    return install_celeriac_on_app(app, plan)
 
 
 def adopt(app: Celery, plan: Plan | Path | str | None = None) -> Celery:
@@ -105,13 +105,14 @@ def adopt(app: Celery, plan: Plan | Path | str | None = None) -> Celery:
     `task_acks_late` to a task when it is first used.
 
     Args:
-        app: The Celery app.
+        app: The Celery app, or a proxy for it such as `celery.current_app`.
         plan: A `Plan` or the path of a plan file, with the same default as in `create_app`.
 
     Raises:
         PlanError: If the plan is invalid.
         AppError: If `app` is not a Celery app, or if `plan` is given and the app already has one.
     """
+    app = resolve_app_proxy(app)
     if not isinstance(app, Celery):
         raise AppError(
             "APP-002",
@@ -128,12 +129,11 @@ def adopt(app: Celery, plan: Plan | Path | str | None = None) -> Celery:
             at="adopt()",
             fix="call celeriac.adopt() only once for each app",
         )
-    app.task_cls = _TASKS.get(app.task_cls, app.task_cls)
     resolved = _load_or_validate_plan(plan)
     # If messages must be protected, `enable_message_encryption_and_signing` refuses an app that may already have sent
     # some without protection.
     stock_amqp = None if uses_message_security(resolved) else _pop_cached_celery_amqp_instance(app)
-    _install_celeriac_on_app(app, resolved)
+    install_celeriac_on_app(app, resolved)
     if app.configured:
         apply_policy_to_bound_tasks(app)
     if stock_amqp is not None:
@@ -198,9 +198,10 @@ def _enable_task_stack_and_log_inspection(**_: Any) -> None:
     symbol_by_name("celeriac.app.live:enable_stack_dumps_and_log_buffering")()
 
 
-def _install_celeriac_on_app(app: Celery, plan: Plan) -> Celery:
+def install_celeriac_on_app(app: Celery, plan: Plan) -> Celery:
     """Install Celeriac's runtime on the app, and apply the settings once Celery has loaded its configuration."""
     _reject_unknown_celery_settings(plan.celery, f"{plan.source}, [celery]" if plan.source else "Plan.celery")
+    app.task_cls = _TASKS.get(app.task_cls, app.task_cls)
     _set_default_app_if_unset(app)
     register_celery_settings_source(plan, app, attrgetter("conf"))
     attach_runtime(
@@ -294,7 +295,8 @@ def _warn_of_tasks_bound_before_adoption(app: Celery) -> None:
 def _apply_plan_settings_to_app(app: Celery, plan: Plan) -> None:
     conf = app.conf
     connection_settings = BrokerSettingsDeriver(app, plan)
-    plan = connection_settings.plan
+    declared, plan = plan, connection_settings.plan
+    _warn_if_app_overrides_plan_urls(declared, plan)
     settings: dict[str, Any] = {
         **default_celery_settings(plan),
         **broker_dependent_settings(plan),
@@ -307,7 +309,7 @@ def _apply_plan_settings_to_app(app: Celery, plan: Plan) -> None:
         # A worker distinguishes this default from the same value set by the app.
         replace_default(conf, CANCEL_ON_CONNECTION_LOSS, settings.pop(CANCEL_ON_CONNECTION_LOSS))
     _apply_settings_not_set_by_app(conf, settings, plan)
-    if plan == Plan(folder=plan.folder) and conf.broker_url == settings["broker_url"]:
+    if declared == Plan(folder=plan.folder) and plan.broker == declared.broker:
         emit("app", "app.no_plan", folder=plan.folder.absolute(), broker=conf.broker_url)
     conf.include = [*conf.include, *(name for name in plan.imports if name not in conf.include)]
     conf.task_routes = [
@@ -325,19 +327,33 @@ def _apply_plan_settings_to_app(app: Celery, plan: Plan) -> None:
 
 
 def _apply_settings_not_set_by_app(conf: Any, settings: dict[str, Any], plan: Plan) -> None:
-    """Apply the settings that the app has not set. Warn if it overrides the plan's broker or result backend."""
+    """Apply the settings that the app has not set, and resolve relative paths in the URLs that it has set."""
     if isinstance(conf.broker_url, list | tuple):
         # The addresses belong to one cluster. Other code expects them as one string, in kombu's format.
         conf.broker_url = ";".join(conf.broker_url)
     for name, value in settings.items():
-        if not conf.value_set_for(name):
+        is_same_file = (
+            name in ("broker_url", "result_backend")
+            and plan.source is not None
+            and make_sqlite_url_absolute(str(conf[name] or ""), plan.folder) == value
+        )
+        if is_same_file or not conf.value_set_for(name):
             conf[name] = value
-        elif name not in ("broker_url", "result_backend") or not plan.source:
-            continue
-        elif make_sqlite_url_absolute(conf[name] or "", plan.folder) == value:
-            conf[name] = value
-        else:
-            emit("app", "app.overrules_plan", setting=name, plan=str(plan.source))
+
+
+def _warn_if_app_overrides_plan_urls(declared: Plan, used: Plan) -> None:
+    """Warn of each URL in the plan that is not used, unless it leaves the address to the app."""
+    if declared.source is None:
+        return
+    unused = {
+        "broker_url": None if used.broker in declared.broker_urls else declared.broker,
+        "result_backend": None
+        if used.results == declared.results or "results" in declared.beside_broker
+        else declared.results,
+    }
+    for setting, url in unused.items():
+        if url is not None and not url.endswith(("://", "://...")):
+            emit("app", "app.overrules_plan", setting=setting, plan=str(declared.source))
 
 
 def _task_routes_as_list(configured: Any) -> list[Any]:

@@ -15,7 +15,7 @@ from celery.app.utils import find_app
 
 from celeriac.app.factory import adopt, create_app
 from celeriac.app.misrouting import check_tasks_owned_by_other_apps
-from celeriac.compat.celery import has_user_created_app
+from celeriac.compat.celery import has_user_created_app, resolve_app_proxy
 from celeriac.errors import AppError
 from celeriac.events import emit
 from celeriac.plan import PLAN_VARIABLE, Plan, find_plan, read_plan
@@ -82,7 +82,7 @@ def configure_app_for_worker_pool(app: Celery, plan: Plan, pool: str) -> None:
 def _import_celery_app(path: str, plan: Plan) -> Celery:
     at = _plan_key_that_names_app(path, plan) or f'"{path}"'
     try:
-        found = find_app(path)
+        found = resolve_app_proxy(find_app(path))
     except ModuleNotFoundError as error:
         if error.name == path and ":" in path:  # Celery's last guess, after the module had no such variable
             raise _app_not_found_error(path, at) from error

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import importlib
 import os
+import sys
 import traceback
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, redirect_stdout
 from functools import update_wrapper
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -20,6 +21,7 @@ if TYPE_CHECKING:
     from celery import Celery
 
     from celeriac.plan import Plan
+    from celeriac.plan.app_urls import AppUrls
 
 
 F = TypeVar("F", bound=Callable[..., Any])
@@ -56,41 +58,111 @@ class Project:
         return plan
 
     def _read_celery_app_settings(self) -> Mapping[str, Any] | None:
-        """Return the app's settings, which may contain connection options that the plan lacks."""
-        from celeriac.events import emit
-
+        """Return the app's settings, which may contain a broker and connection options that the plan lacks."""
         if self.declared_plan.app is None or self._is_loading_app or self._app_error is not None:
             return None
         try:
             settings: Any = self.app().conf
         except AppError as error:
-            # Operators must still be able to inspect the broker while the application's code is broken.
-            self._app_error = error
-            problem = f"connection options set in application code are not applied, because {error.message}"
-            emit("app", "app.misconfigured", problem=problem)
+            self.continue_without_app(error)
             return None
         return settings
 
+    def continue_without_app(self, error: AppError) -> None:
+        """Use only the plan from now on, so that operators can inspect the broker while the app is broken."""
+        from celeriac.events import emit
+
+        self._app_error = error
+        problem = (
+            "the plan's broker is used, and connection options set in application code are not applied, "
+            f"because {error.message}"
+        )
+        if not self._leaves_broker_to_app:
+            emit("app", "app.misconfigured", problem=problem)
+
+    @property
+    def _leaves_broker_to_app(self) -> bool:
+        from celeriac.plan.app_urls import lacks_address
+
+        return self.declared_plan.app is not None and lacks_address(self.declared_plan.broker)
+
     @cached_property
     def plan(self) -> Plan:
-        """The plan with its selected broker.
+        """The plan with the broker that its workers use: the app's if it sets one, and otherwise the selected one.
 
         Raises:
-            AppError: If the plan lists several brokers and none is reachable.
+            AppError: If the plan lists several brokers and none is reachable, or if it leaves the broker's address to
+                an app that cannot be imported.
         """
-        return self._plan_with_selected_broker(hold=False)
+        # The app's own output must not become part of a command's JSON.
+        with redirect_stdout(sys.stderr):
+            return self._resolve_broker(self._read_app_urls, hold=False)
 
-    def lock_broker_choice(self) -> Plan:
-        """Select the broker, make the project's other processes use it until this one exits, and return the plan."""
-        self.held = self.__dict__["plan"] = self._plan_with_selected_broker(hold=True)
+    def lock_broker_choice(self, *, imports_app: bool = True) -> Plan:
+        """Select the broker, make the project's other processes use it until this one exits, and return the plan.
+
+        Args:
+            imports_app: Whether this process may import the app. Otherwise, a child process reads the app's URLs.
+        """
+        read_urls = self._read_app_urls if imports_app else self._read_app_urls_in_child
+        self.held = self.__dict__["plan"] = self._resolve_broker(read_urls, hold=True)
         return self.held
 
-    def _plan_with_selected_broker(self, *, hold: bool) -> Plan:
+    def select_listed_broker(self, *, hold: bool) -> Plan:
+        """Return the plan with one of the brokers that it lists, without asking the app."""
         if not self.declared_plan.brokers:
             return self.declared_plan
         from celeriac.app.brokers import select_broker
 
         return select_broker(self.declared_plan, hold=hold, try_url=self._probe_broker)
+
+    def _resolve_broker(self, read_urls: Callable[[], AppUrls | None], *, hold: bool) -> Plan:
+        from celeriac.plan.app_urls import apply_app_urls
+        from celeriac.plan.effective import register_celery_settings_source
+
+        declared = self.declared_plan
+        if declared.app is None:
+            return self.select_listed_broker(hold=hold)
+        try:
+            selected, urls = self.select_listed_broker(hold=hold), read_urls()
+        except AppError:
+            # The listed brokers do not matter if the app has its own.
+            selected, urls = declared, read_urls() if declared.brokers else None
+            if urls is None or urls.broker in declared.brokers:
+                raise
+        plan = selected if urls is None else apply_app_urls(selected, urls)
+        error = self._app_error
+        if plan.broker.endswith("://...") or (error is not None and self._leaves_broker_to_app):
+            raise AppError(
+                "APP-037",
+                "the broker is unknown, because the plan leaves its address to the app, and "
+                + (error.message if error else "the app sets no broker_url"),
+                at=error.at if error else f"{declared.source}, [celeriac].broker",
+                fix="fix the app, or set CELERY_BROKER_URL to the broker that its workers use",
+            )
+        if plan is not selected:
+            register_celery_settings_source(plan, self, Project._read_celery_app_settings)
+        return plan
+
+    def _read_app_urls(self) -> AppUrls | None:
+        from celeriac.plan.app_urls import AppUrls, lacks_address
+
+        settings = self._read_celery_app_settings()
+        if settings is not None and lacks_address(AppUrls.from_settings(settings).broker):
+            # A task module may set the URL.
+            self.app(with_tasks=True)
+        return None if settings is None else AppUrls.from_settings(settings)
+
+    def _read_app_urls_in_child(self) -> AppUrls | None:
+        from celeriac.cli.probing import read_app_urls_in_child
+
+        if "_app" in vars(self):
+            return self._read_app_urls()
+        try:
+            return read_app_urls_in_child(self.declared_plan, self._cli_options_as_environ)
+        except AppError as error:
+            self.continue_without_app(error)
+            return None
 
     def _probe_broker(self, url: str) -> str | None:
         from celeriac.cli.probing import probe_broker_with_app_settings
@@ -104,6 +176,8 @@ class Project:
         try:
             return self.plan
         except AppError as error:
+            if not self.declared_plan.brokers:
+                raise
             return replace(self.declared_plan, because=error.message)
 
     @property

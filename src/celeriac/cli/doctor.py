@@ -119,15 +119,12 @@ def _find_plan_problems(project: Project, timeout_s: float) -> list[CeleriacErro
     """Return the errors of the plan and its app. Raise `PlanError` if the plan cannot be read at all."""
     from celeriac.cli.plan import find_plan_and_app_problems
     from celeriac.plan import check
-    from celeriac.plan.effective import register_celery_settings_source
 
     plan = project.declared_plan
     try:
         with _interrupt_after_timeout(timeout_s):
             return find_plan_and_app_problems(project, no_app=False)
     except _ImportTimeout as timeout:
-        # Connect with the plan's settings, instead of importing the app again for its own.
-        register_celery_settings_source(plan, project, lambda _: None)
         at = f"{timeout.file}:{timeout.line}"
         timeout_error = AppError(
             "APP-015",
@@ -135,6 +132,7 @@ def _find_plan_problems(project: Project, timeout_s: float) -> list[CeleriacErro
             at=at,
             fix="check what the code there is waiting for, or raise --import-timeout",
         )
+        project.continue_without_app(timeout_error)
         return [timeout_error, *check(plan, installed=True)]
 
 

@@ -198,7 +198,7 @@ def _print_wrapped_table(
 
 
 def describe_broker(plan: Plan) -> str:
-    """Return the redacted broker URL, with the reason it was selected if the plan lists several."""
+    """Return the redacted broker URL, with the reason for it if the plan lists several or the app sets its own."""
     return redacted_url(plan.broker) + (f" ({plan.because})" if plan.because else "")
 
 

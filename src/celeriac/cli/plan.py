@@ -21,7 +21,7 @@ from celeriac.cli.output import (
     print_json,
     print_json_schema,
 )
-from celeriac.errors import CeleriacError, CommandError, PlanError
+from celeriac.errors import AppError, CeleriacError, CommandError, PlanError
 from celeriac.units import format_count
 
 if TYPE_CHECKING:
@@ -47,7 +47,9 @@ def plan_command(project: Project, schema: bool, as_json: bool) -> None:
     if schema:
         print_json_schema(json_schema())
         return
-    plan = project.plan_with_reachable_broker()
+    plan = project.declared_plan
+    with suppress(AppError):  # The app may need packages or settings that only the workers have.
+        plan = project.plan_with_reachable_broker()
     processes = list_plan_processes(plan)
     choices = {pool: predict_executor(project, plan, pool) for pool in plan.pools}
     if as_json:
@@ -251,7 +253,7 @@ def check_command(
         echo(format_count(len(errors), "error"), err=True)
         return 1
     plan = project.declared_plan
-    if plan.brokers and not pending:
+    if not pending and (plan.brokers or (not no_app and project.plan.because)):
         echo(f"broker: {describe_broker(project.plan_with_reachable_broker())}")
     # A loaded app's beat_schedule contains both its own schedules and those of the plan.
     schedules = plan.schedules if no_app else project.app().conf.beat_schedule
@@ -303,6 +305,7 @@ def find_plan_and_app_problems(project: Project, no_app: bool) -> list[CeleriacE
     from celeriac.executors.interruptible import find_limits_that_pools_can_exceed
     from celeriac.executors.time_limits import find_time_limits_ignored_by_pools
     from celeriac.plan import check, check_schedule_arguments
+    from celeriac.plan.brokers import scheme_of
     from celeriac.tasks.former_names import former_names_of, validate_former_names
 
     try:
@@ -314,6 +317,9 @@ def find_plan_and_app_problems(project: Project, no_app: bool) -> list[CeleriacE
     try:
         app = project.app(with_tasks=True)
         validate_former_names(app)
+        if not plan.brokers and scheme_of(project.plan.broker) != scheme_of(plan.broker):
+            # The plan's features must work on the broker that is really used.
+            plan = project.plan
     except CeleriacError as error:
         return [error, *check(plan, installed=True)]
     tasks = app.tasks

@@ -1,20 +1,26 @@
-"""Testing one of a plan's brokers with the connection settings that the application sets in code.
+"""Reading the application's URLs, and testing a broker with its connection settings, without importing it.
 
 A command selects its broker before it imports the application, because importing it would make the selection, and
-because gevent must patch the standard library first. A child process therefore imports it.
+because gevent must patch the standard library first. `celeriac up` outlives many versions of the application's code.
+A child process therefore imports it.
 """
 
 from __future__ import annotations
 
+import json
 import os
 import subprocess
 import sys
 from collections.abc import Mapping
 from contextlib import suppress
+from pathlib import Path
 
 from celeriac.app import load_app
 from celeriac.app.brokers import VARIABLE, probe_broker_with_settings
+from celeriac.cli.context import Project
+from celeriac.errors import AppError, CeleriacError
 from celeriac.plan import PLAN_VARIABLE, Plan, read_plan
+from celeriac.plan.app_urls import AppUrls
 from celeriac.redaction import redacted
 
 #: This must be shorter than the time that other processes wait for the broker selection.
@@ -54,6 +60,49 @@ def probe_broker_with_app_settings(plan: Plan, url: str, environ: Mapping[str, s
     return reason
 
 
+def read_app_urls_in_child(plan: Plan, environ: Mapping[str, str]) -> AppUrls:
+    """Return the URLs that the plan's app uses.
+
+    Args:
+        plan: A plan that was read from a file.
+        environ: The variables that specify the plan's environment and app.
+
+    Raises:
+        AppError: If the app cannot be imported.
+    """
+    child = subprocess.run(  # noqa: S603 - this interpreter and this module
+        [sys.executable, "-m", __name__],
+        cwd=plan.folder,
+        env={**os.environ, **environ, PLAN_VARIABLE: str(Path(plan.source or "").absolute())},
+        stdin=subprocess.DEVNULL,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.DEVNULL,
+        check=False,
+    )
+    try:
+        # A start-up hook of the interpreter may have printed before the report.
+        report = json.loads(child.stdout.rpartition(b"\n")[2])
+    except ValueError:
+        report = {"message": f"importing the app ended its process with exit code {child.returncode}"}
+    if isinstance(report, dict):
+        raise AppError("APP-011", report["message"], at=report.get("at"), fix="fix the code there")
+    return AppUrls(*report)
+
+
+def _report_app_urls() -> None:
+    project = Project(Path(os.environ[PLAN_VARIABLE]), app_path=os.environ.get("CELERIAC_APP"))
+    with os.fdopen(os.dup(1), "w") as report_file:
+        os.dup2(2, 1)
+        try:
+            project.app()
+            report: object = AppUrls(project.plan.broker, project.plan.results)
+        except CeleriacError as error:
+            report = {"message": error.message, "at": error.at}
+        report_file.write(f"\n{json.dumps(report)}")
+    # Do not wait for any threads that the app has started.
+    os._exit(0)
+
+
 def _probe_broker_in_child_process(app_path: str, index: str) -> int:
     plan = read_plan(os.environ[PLAN_VARIABLE], env=os.environ.get("CELERIAC_ENV"))
     reason = probe_broker_with_settings(plan, plan.brokers[int(index)], load_app(plan, app_path).conf)
@@ -61,4 +110,6 @@ def _probe_broker_in_child_process(app_path: str, index: str) -> int:
 
 
 if __name__ == "__main__":
-    sys.exit(_probe_broker_in_child_process(*sys.argv[1:]))
+    if sys.argv[1:]:
+        sys.exit(_probe_broker_in_child_process(*sys.argv[1:]))
+    _report_app_urls()

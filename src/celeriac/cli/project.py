@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import os
+import sys
 from collections.abc import Sequence
+from contextlib import redirect_stdout
 from pathlib import Path
 from shlex import quote
 from typing import TYPE_CHECKING
@@ -224,6 +226,9 @@ def _requeue_delayed_tasks_for_stock_workers(folder: Path, app_path: str | None,
     project = click.get_current_context().find_root().ensure_object(Project)
     project.plan_path = project.plan_path or folder
     project.app_path = app_path or project.app_path
+    # The plan's broker is only a guess if the app cannot be imported.
+    with redirect_stdout(sys.stderr):
+        project.app()
     moved = move_delayed_tasks_to_stock_redis_queues(project.plan)
     if as_json:
         print_json({"requeued": moved})

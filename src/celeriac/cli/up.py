@@ -45,7 +45,7 @@ def up_command(
     """Start all workers and services in the plan.
 
     Press Ctrl-C to stop gracefully: beat stops, workers finish their running tasks, and then the recorder stops.
-    Press it again to kill all processes. Unfinished tasks then return to their queues.
+    Press it again to kill all processes. Running tasks then return to their queues, unless they are acknowledged early.
 
     In a terminal, this also starts the web console at http://127.0.0.1:5580 or the next free port. Without a
     terminal, the console starts only if the plan has a [console] table.
@@ -85,14 +85,16 @@ def up_command(
 
     def build_autoscaler() -> AutoscaledPoolGroup | None:
         edited_plan = latest_plan[-1]
+        stores = {name: getattr(plan, name) for name in edited_plan.beside_broker}
         # Keep the selected broker, even if the edited plan would select another.
         return set_up_pool_autoscaling(
-            replace(edited_plan, broker=plan.broker, brokers=()), select_autoscaled_pools(edited_plan, only)
+            replace(edited_plan, broker=plan.broker, brokers=(), **stores),
+            select_autoscaled_pools(edited_plan, only),
         )
 
     initial_processes = list_processes_to_run()
     wait_for_services(project.declared_plan)
-    plan = project.lock_broker_choice()
+    plan = project.lock_broker_choice(imports_app=False)
     environ = {**os.environ, **project.child_process_environ}
 
     async def run_supervisor(instance: SupervisorLock, output: PrefixedOutput) -> int:

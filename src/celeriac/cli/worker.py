@@ -52,6 +52,7 @@ def worker_command(project: Project, pool: str, replica: int | None, purge_once:
     worker finishes its running tasks and exits.
     """
     from celeriac.plan import celery_arguments, celery_environ
+    from celeriac.plan.app_urls import AppUrls, apply_app_urls
 
     # Until Celery installs its handlers, the worker has fetched nothing, so it has nothing to finish.
     exit_on_sigterm(0)
@@ -62,7 +63,8 @@ def worker_command(project: Project, pool: str, replica: int | None, purge_once:
 
     from celeriac.observe.heartbeat import heartbeats_folder
 
-    plan = project.lock_broker_choice()
+    # The app is imported later, when the services that it needs are ready.
+    plan = project.select_listed_broker(hold=True)
     number = claim_replica_number(heartbeats_folder(plan), pool, replica) if pool in plan.pools else 1
     arguments = celery_arguments(plan, pool, number)
     if plan.needs:
@@ -70,6 +72,7 @@ def worker_command(project: Project, pool: str, replica: int | None, purge_once:
 
         wait_for_services(plan)
     app = project.load_pool_app(pool)
+    plan = apply_app_urls(plan, AppUrls.from_settings(app.conf))
     from celeriac.app.loading import run_worker
     from celeriac.executors.executor_choice import install_executor_selection_bootstep
 

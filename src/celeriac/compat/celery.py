@@ -76,6 +76,14 @@ def unproxy(proxy: Any) -> Any:
     return proxy._get_current_object()
 
 
+def resolve_app_proxy(app: Any) -> Any:
+    """Return the app behind a proxy such as `current_app` or werkzeug's `LocalProxy`, or else the argument."""
+    # A proxy passes `isinstance`, but it cannot be weakly referenced, and may lead to another app in another thread.
+    while not issubclass(type(app), Celery) and hasattr(type(app), "_get_current_object"):
+        app = unproxy(app)
+    return app
+
+
 def set_default_and_current_apps(default: Celery | None, current: Celery | None) -> None:
     """Set the default app and this thread's current app. The public API cannot reset either to None."""
     _state.set_default_app(default)

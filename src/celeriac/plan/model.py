@@ -57,7 +57,9 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     imports: The modules that define tasks.
     broker: The broker URL. The scheme is sqlite, postgresql, postgres, postgresql+psycopg, django, redis, rediss,
         redis+socket, redis+cluster, rediss+cluster, sentinel, amqp, amqps, pyamqp, sqs, memory or filesystem. Given
-        a list, a process uses the first broker that is reachable at startup and does not switch later.
+        a list, a process uses the first broker that is reachable at startup and does not switch later. If the
+        app sets `broker_url`, every command and process uses that instead. "redis://..." then names only the kind of
+        broker, and "redis://" also says that it runs on the same host.
     broker_api: The URL of RabbitMQ's management API, such as "http://user:password@host:15672". It provides extra
         queue statistics for `celeriac queues`, `celeriac doctor`, metrics and Flower.
     results: The result backend URL. By default, results are stored alongside a SQLite, PostgreSQL or Redis broker,

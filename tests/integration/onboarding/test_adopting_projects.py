@@ -168,7 +168,7 @@ def test_rabbitmq_queues_keep_their_type_and_exchange(place):
     place.write("Procfile", "worker: celery -A tasks worker -E -Q celery,mail\n")
     assert "127.0.0.1" in adopted(place)["connected"][0]
     plan = read_plan(place.folder / "celeriac.toml")
-    assert plan.broker == "amqp://127.0.0.1:1//;amqp://127.0.0.1:2//"
+    assert plan.broker == "amqp://"
     assert {name: queue.type for name, queue in plan.queues.items()} == {
         "celery": "quorum",
         "mail": "classic",

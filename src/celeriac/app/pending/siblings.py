@@ -7,7 +7,7 @@ from typing import Any
 from celery import Celery
 from msgspec.structs import replace
 
-from celeriac.app.factory import adopt
+from celeriac.app.factory import install_celeriac_on_app
 from celeriac.app.settings import broker_transport_options_from_plan
 from celeriac.backends.chords import ChordBackend
 from celeriac.plan import Plan
@@ -68,4 +68,5 @@ def _create_app_pinned_to_broker(plan: Plan, settings: dict[str, Any]) -> Celery
     app = Celery(plan.name, set_as_current=False, fixups=[])
     # CELERY_BROKER_URL overrides `broker_url`, but not the read and write URLs.
     app.conf.update(settings, broker_read_url=url, broker_write_url=url)
-    return adopt(app, plan)
+    # The plan is not validated again, because it may have URLs of the app's that a plan file could not have.
+    return install_celeriac_on_app(app, plan)

@@ -23,6 +23,7 @@ from celeriac.deploy.units import DeploymentUnit, deployment_units
 from celeriac.deploy.yaml import CommentedValue
 from celeriac.errors import DeployError
 from celeriac.plan import Plan, Scaler
+from celeriac.plan.app_urls import lacks_address
 from celeriac.plan.brokers import BROKERS, capabilities_of, scheme_of
 from celeriac.plan.workers import max_worker_concurrency
 from celeriac.transports.registry import load_driver
@@ -177,6 +178,13 @@ def _rabbitmq_triggers(plan: Plan, unit: DeploymentUnit) -> PoolTriggers:
 def _redis_triggers(plan: Plan, unit: DeploymentUnit) -> PoolTriggers:
     _require_scaler_supported_by_broker(plan, "redis")
     assert unit.pool is not None
+    if plan.app is not None and lacks_address(plan.broker):
+        raise DeployError(
+            "DEPLOY-023",
+            f'the scaler "{plan.deploy.scaler}" does not support a broker whose URL only the app knows',
+            at="[deploy].scaler",
+            fix='write the whole URL in [celeriac].broker, or choose the scaler "metrics-api"',
+        )
     parts = urlsplit(plan.broker)
     server: dict[str, Any] = {"databaseIndex": parts.path.strip("/") or "0"}
     secrets = {"password": PASSWORD_VARIABLES["redis"]}

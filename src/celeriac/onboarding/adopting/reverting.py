@@ -6,6 +6,7 @@ from contextlib import closing
 
 from celeriac.errors import AdoptError
 from celeriac.plan import Plan
+from celeriac.transports.admin import name_consumer_after_its_worker
 from celeriac.transports.registry import open_admin
 from celeriac.transports.settings import BrokerSettings
 
@@ -32,7 +33,9 @@ def move_delayed_tasks_to_stock_redis_queues(plan: Plan) -> dict[str, int]:
     with closing(open_admin(settings)) as admin:
         queues = [queue.name for queue in admin.queues() if queue.name != plan.letters.queue]
         # Only Celeriac's workers hold leases, so stock workers may already be running.
-        workers = [consumer.name for consumer in admin.consumers() if set(consumer.queues) & set(queues)]
+        # A command that has queried the workers leaves a lease too, on a queue for their replies.
+        consumers = map(name_consumer_after_its_worker, admin.consumers())
+        workers = [consumer.name for consumer in consumers if set(consumer.queues) & set(queues)]
     if workers:
         raise AdoptError(
             "ADOPT-154",

@@ -143,6 +143,8 @@ def import_app_and_take_snapshot(request: SnapshotRequest, connected: list[str])
     conf = app.conf
     from celery.app.defaults import SETTING_KEYS  # noqa: PLC0415 - the project must import Celery first
 
+    from celeriac.plan.app_urls import AppUrls  # noqa: PLC0415
+
     names = sorted(SETTING_KEYS - {"deprecated_settings"})
     explicit_settings = [name for name in names if conf.value_set_for(name)]
     # `as_uri` only formats the URL. It does not connect.
@@ -161,10 +163,7 @@ def import_app_and_take_snapshot(request: SnapshotRequest, connected: list[str])
         settings={name: to_json_value(conf[name]) for name in names},
         own=explicit_settings,
         unknown=sorted(_find_settings_unknown_to_celery(app)),
-        # A list of URLs names the nodes of one cluster. Plans join them with semicolons, as kombu does.
-        broker=";".join(conf.broker_url)
-        if isinstance(conf.broker_url, list)
-        else str(conf.broker_url or broker),
+        broker=AppUrls.from_settings(conf).broker or broker,
         results=str(conf.result_backend or ""),
         backend=_result_backend_class_name(app),
         queues=default_queues,
@@ -198,12 +197,16 @@ def _has_django_celery_management_command() -> bool:
 
 def _find_app_module_and_variable_name(app: Any, app_path: str) -> tuple[str | None, str]:
     """Return the module that `app_path` refers to, and the app's name in it."""
+    from celery.local import Proxy  # noqa: PLC0415
+
     module_name, _, attribute = app_path.partition(":")
     # Like Celery, accept "proj" for proj/celery.py, and "proj.app" for the variable `app` in `proj`.
     for name in (f"{module_name}.celery", module_name, module_name.rpartition(".")[0]):
         namespace = getattr(sys.modules.get(name), "__dict__", {})
-        for variable, value in namespace.items():
-            if value is app:
+        # The module may also have imported `current_app`.
+        for variable in sorted(namespace, key=lambda key: key == "current_app"):
+            value = namespace[variable]
+            if value is app or (type(value) is Proxy and value == app):
                 return name, variable
     return None, attribute or "app"
 
@@ -230,7 +233,10 @@ def _import_app_with_optional_plan(app_path: str, plan: str | None) -> Any:
         return load_app(msgspec.structs.replace(read_plan(plan), folder=Path.cwd()), app_path)
     from celery.app.utils import find_app  # noqa: PLC0415
 
-    return find_app(app_path)
+    app = find_app(app_path)
+    from celeriac.compat.celery import resolve_app_proxy  # noqa: PLC0415
+
+    return resolve_app_proxy(app)
 
 
 def _iter_beat_schedule_entries(schedule: Any) -> Iterator[tuple[str, Any]]:

@@ -13,6 +13,7 @@ from celeriac.errors import redacted
 from celeriac.onboarding.adopting.comparison import queue_order_matching_kombu_default
 from celeriac.onboarding.adopting.discovery import CeleryCommandLine, expand_variable_defaults
 from celeriac.onboarding.adopting.snapshot import AppSnapshot
+from celeriac.plan.app_urls import lacks_address, remove_address
 from celeriac.plan.brokers import capabilities_of
 
 _NAME = re.compile(r"[^A-Za-z0-9._-]+")
@@ -170,15 +171,28 @@ def render_plan_toml(
         "name": to_valid_plan_name(snapshot.name),
         "app": app_path,
         "imports": list(imports),
-        "broker": url_or_env_variable_reference(snapshot.broker, environ, "CELERY_BROKER_URL"),
-        "results": url_or_env_variable_reference(
-            snapshot.results or NO_RESULTS, environ, "CELERY_RESULT_BACKEND"
+        "broker": url_for_plan(
+            snapshot.broker,
+            environ,
+            "CELERY_BROKER_URL",
+            is_set_by_app=not {"broker_url", "broker_read_url"}.isdisjoint(snapshot.own),
+        ),
+        "results": url_for_plan(
+            snapshot.results or NO_RESULTS,
+            environ,
+            "CELERY_RESULT_BACKEND",
+            is_set_by_app="result_backend" in snapshot.own,
         ),
     }
     parts = ["# Written by `celeriac adopt`, to preserve the app's current behaviour.", ""]
     parts += [
         "[celeriac]",
-        *(f"{key} = {_format_toml_value(value)}" for key, value in head.items() if value),
+        *(
+            f"{key} = {_format_toml_value(value)}"
+            + ("  # the app supplies the address" if lacks_address(str(value)) else "")
+            for key, value in head.items()
+            if value
+        ),
         "",
     ]
     for queue in dict.fromkeys(queue for pool in pools for queue in pool.queues):
@@ -206,14 +220,16 @@ def render_plan_toml(
     return "\n".join([*parts, ""])
 
 
-def url_or_env_variable_reference(url: str, environ: Mapping[str, str], variable: str) -> str:
-    """Return the form of a URL for the plan: a variable reference if one holds it or if it has a password."""
+def url_for_plan(url: str, environ: Mapping[str, str], variable: str, *, is_set_by_app: bool) -> str:
+    """Return the form of a URL for the plan, which never has a password or an address that the app supplies."""
     # Try `variable` first, because the broker's and the result backend's variables may hold the same URL.
     for name in (variable, *environ):
         if environ.get(name) == url and "://" in url:
             return f"${{{name}}}"
-    is_secret = redacted(url) != url and not re.search(r"//guest:guest@(localhost|127\.0\.0\.1)", url)
-    return f"${{{variable}}}" if is_secret else url
+    # The app may compute another address on another host.
+    written = remove_address(url) if is_set_by_app else url
+    is_default_login = re.search(r"//guest(:guest)?@(localhost|127\.0\.0\.1)", written)
+    return f"${{{variable}}}" if redacted(written) != written and not is_default_login else written
 
 
 def _pool_settings_from_worker_options(options: Mapping[str, str]) -> Iterator[tuple[str, str]]:

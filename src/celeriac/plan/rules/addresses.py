@@ -7,6 +7,7 @@ import sqlite3
 from collections import Counter
 from urllib.parse import parse_qsl, quote, urlsplit
 
+from celeriac.plan.app_urls import lacks_address
 from celeriac.plan.brokers import (
     BROKERS,
     STOCK_REDIS_TRANSPORTS,
@@ -339,6 +340,8 @@ def _check_tls_certificate_verification(plan: Plan, report: ProblemReport) -> No
     if plan.results not in plan.broker_urls:
         urls_by_path.append((("results",), plan.results))
     for path, url in urls_by_path:
+        if lacks_address(url):
+            continue
         if describe_scheme(url).needs_cert_reqs and "ssl_cert_reqs=" not in url.partition("?")[2]:
             report.add(
                 path,
