@@ -246,6 +246,10 @@ VOCABULARY: dict[str, tuple[int, str]] = {
         logging.WARNING,
         "schedule {schedule} skipped its occurrence {slot}: {why}",
     ),
+    "schedule.rewound": (
+        logging.WARNING,
+        "schedule {schedule} continues from now, after a beat whose clock was {ahead_s:.0f} s ahead",
+    ),
     "schedule.faulty": (logging.ERROR, "schedule {schedule} is invalid and will not run: {error}"),
     "schedule.trouble": (logging.ERROR, "schedule {schedule} cannot be handled, retrying: {error}"),
     "schedule.tables_unavailable": (

@@ -21,6 +21,7 @@ from celeriac.redaction import shell_quote
 from celeriac.schedule.dispatch import DISPATCH_BATCH_SIZE
 from celeriac.schedule.leadership import beat_lease_name
 from celeriac.schedule.ledger import OFF, LedgerEntry, ScheduleLedger, ScheduleState
+from celeriac.schedule.planned import ConditionalTimes
 from celeriac.schedule.reading import app_plan_or_default, read_enabled_schedules
 from celeriac.schedule.sending import SchedulePublisher, has_task_ended
 from celeriac.schedule.slots import DeclaredSchedule, count_missed_occurrences
@@ -348,8 +349,8 @@ def _overdue_occurrence(declared: DeclaredSchedule, entry: ScheduleState, now: f
     if entry.claimed is not None:
         return entry.claimed
     slots = declared.slots
-    # If the schedule's timing has changed, its past occurrences are not due.
-    if slots is None or entry.text != slots.text:
+    # If the schedule's timing has changed, its past occurrences are not due. Only beat calls a custom `is_due`.
+    if slots is None or entry.text != slots.text or isinstance(slots, ConditionalTimes):
         return None
     following = slots.next_occurrence_after(max(entry.settled, declared.since or 0.0))
     return following if following is not None and following <= now else None

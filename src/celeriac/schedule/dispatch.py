@@ -20,6 +20,7 @@ from celeriac.events import emit
 from celeriac.plan.tables.schedules import CatchUp
 from celeriac.schedule.leadership import LeaderElection
 from celeriac.schedule.ledger import OFF, LedgerEntry, ScheduleLedger, ScheduleState
+from celeriac.schedule.planned import ConditionalTimes
 from celeriac.schedule.sending import ScheduledTask, SchedulePublisher, has_stored_result, has_task_ended
 from celeriac.schedule.slots import (
     DeclaredSchedule,
@@ -40,6 +41,8 @@ _FIRST_PAUSE_S, _LONGEST_PAUSE_S = 0.2, 5.0
 _MIN_BATCH_STEPS, _MAX_BATCH_TIME_S = 5, 0.1
 #: The maximum number of queued occurrences with `overlap = "queue"`.
 MAX_QUEUED_OCCURRENCES = 100
+#: An entry that was written less than this far in the future is left alone.
+_CLOCK_TOLERANCE_S = 2.0
 
 
 class DueSchedule(NamedTuple):
@@ -90,6 +93,8 @@ class ScheduleDispatcher:
         self._sent_but_unrecorded: dict[str, float] = {}
         #: The backoff and the time of the next attempt, for each schedule whose last publish failed.
         self._failures: dict[str, tuple[Backoff, float]] = {}
+        #: Each schedule object that has its own `is_due`, and when that wants to be called next.
+        self._next_checks: dict[str, tuple[object, float]] = {}
         #: Whether a publish failed in the last call of `dispatch_due_schedules`.
         self.has_failed_to_publish = False
 
@@ -171,8 +176,12 @@ class ScheduleDispatcher:
             return ScheduleState(text=times.text, settled=now if declared.since is None else declared.since)
         if entry.text != times.text:
             # The schedule was changed or re-enabled, so its past occurrences do not count as missed.
-            begins = 0.0 if declared.since == 0 else now
+            # A custom `is_due` still gets its last run, as in Celery.
+            keeps_last_run = isinstance(times, ConditionalTimes) and entry.text != OFF
+            begins = 0.0 if declared.since == 0 or keeps_last_run else now
             return replace(entry, text=times.text, settled=max(entry.settled, begins), waiting=())
+        if (rewound := self._rewind_after_fast_clock(job, times, now)) is not None:
+            return rewound
         if entry.paused_until is not None and now >= entry.paused_until:
             settled = max(entry.settled, entry.paused_until)
             return replace(entry, paused_at=None, paused_until=None, settled=settled)
@@ -185,6 +194,15 @@ class ScheduleDispatcher:
             return self._entry_with_claimed_occurrence(
                 entry, entry.waiting[0], term, waiting=entry.waiting[1:]
             )
+        if isinstance(times, ConditionalTimes):
+            return self._check_condition(job, times, term, now)
+        return self._next_action_for_occurrence(job, times, term, now)
+
+    def _next_action_for_occurrence(
+        self, job: DueSchedule, times: ScheduleTimes, term: LeaseTerm, now: float
+    ) -> Step:
+        declared, ledger_entry = job
+        entry = ledger_entry.entry
         occurrence = _timestamp_or_infinity(times.next_occurrence_after(entry.settled))
         if occurrence > now:
             return min(occurrence, now + _RECHECK_S) if entry.waiting else occurrence
@@ -204,6 +222,57 @@ class ScheduleDispatcher:
         ):
             return _apply_overlap_policy(declared, entry, occurrence)
         return self._entry_with_claimed_occurrence(entry, occurrence, term)
+
+    def _check_condition(
+        self, job: DueSchedule, times: ConditionalTimes, term: LeaseTerm, now: float
+    ) -> Step:
+        """Call a schedule's own `is_due` as Celery's beat does: with its last run, and as often as it asks."""
+        name, entry = job.page.name, job.page.entry
+        checked, check_at = self._next_checks.get(name, (None, 0.0))
+        if checked is times.foreign and (wait_s := check_at - self._clock.steady()) > 0:
+            return now + wait_s
+        if entry.settled > now:
+            return entry.settled
+        is_due, wait_s = times.check(entry.settled)
+        self._next_checks[name] = times.foreign, self._clock.steady() + wait_s
+        # Read the clock again. With an earlier time as its last run, the schedule could be due a second time.
+        now = self._clock.wall()
+        if not is_due:
+            return now + wait_s
+        return self._entry_with_claimed_occurrence(entry, (math.floor(now * 1000) + 1) / 1000, term)
+
+    def _rewind_after_fast_clock(
+        self, job: DueSchedule, times: ScheduleTimes, now: float
+    ) -> ScheduleState | None:
+        """Return the entry moved back to the present, if a leader with a fast clock has left it in the future."""
+        entry = job.page.entry
+        reached = max(entry.written_at, entry.sent_at or 0.0)
+        # A later occurrence is one that an operator has skipped.
+        if reached <= now + _CLOCK_TOLERANCE_S or entry.settled > reached + _CLOCK_TOLERANCE_S:
+            return None
+        # The store tells whether the other clock was fast, or this one is slow.
+        if reached <= self._ledger.store_time() + _CLOCK_TOLERANCE_S:
+            return None
+        following = times.next_occurrence_after(now)
+        if isinstance(times, ConditionalTimes):
+            is_only_one = (
+                following is not None and (times.next_occurrence_after(following) or math.inf) > reached
+            )
+            if is_only_one and entry.last_slot is not None:
+                return None
+        elif following is not None and following == (entry.claimed or entry.last_slot):
+            return None  # Only the next occurrence was sent early, and it must not be sent twice.
+        emit("schedule", "schedule.rewound", schedule=job.page.name, ahead_s=reached - now)
+        return replace(
+            entry,
+            settled=min(entry.settled, now),
+            claimed=None if entry.claimed is None or entry.claimed > now else entry.claimed,
+            claimed_at=min(entry.claimed_at, now),
+            waiting=tuple(occurrence for occurrence in entry.waiting if occurrence <= now),
+            sent_at=entry.sent_at and min(entry.sent_at, now),
+            running_since=entry.running_since and min(entry.running_since, now),
+            rewound_from=max(reached, entry.rewound_from + 1),
+        )
 
     def _has_previous_run_ended(self, declared: DeclaredSchedule, entry: ScheduleState, now: float) -> bool:
         if declared.overlap == "allow" or entry.running is None or entry.running_since is None:
@@ -248,7 +317,7 @@ class ScheduleDispatcher:
         if ledger_entry.entry.claimed_in != term.number:
             # A previous leader claimed it, and may have sent it.
             task_id, stores_once = (
-                self._ledger.task_id(ledger_entry.name, occurrence),
+                self._ledger.task_id(ledger_entry.name, occurrence, ledger_entry.entry.rewound_from),
                 self._publisher.capabilities.stores_once,
             )
             if not stores_once and has_stored_result(self._app, task_id):
@@ -264,7 +333,10 @@ class ScheduleDispatcher:
         term: LeaseTerm,
         next_due_times: NextDueTimes,
     ) -> list[DueSchedule]:
-        written = self._ledger.write_many([(job.page, entry) for job, entry in changed], term)
+        now = self._clock.wall()
+        written = self._ledger.write_many(
+            [(job.page, replace(entry, written_at=now)) for job, entry in changed], term
+        )
         jobs = []
         for (job, _), ledger_entry in zip(changed, written, strict=True):
             if ledger_entry is not None:
@@ -284,8 +356,8 @@ class ScheduleDispatcher:
             occurrence = ledger_entry.entry.claimed
             assert occurrence is not None
             task_id, idempotency_key = (
-                self._ledger.task_id(ledger_entry.name, occurrence),
-                self._ledger.idempotency_key(ledger_entry.name, occurrence),
+                self._ledger.task_id(ledger_entry.name, occurrence, ledger_entry.entry.rewound_from),
+                self._ledger.idempotency_key(ledger_entry.name, occurrence, ledger_entry.entry.rewound_from),
             )
             calls.append(ScheduledTask(declared, task_id, occurrence, idempotency_key))
         outcomes = self._publisher.send_many(
@@ -346,7 +418,7 @@ class ScheduleDispatcher:
         declared, ledger_entry = job
         occurrence = ledger_entry.entry.claimed
         assert occurrence is not None
-        task_id = self._ledger.task_id(ledger_entry.name, occurrence)
+        task_id = self._ledger.task_id(ledger_entry.name, occurrence, ledger_entry.entry.rewound_from)
         entry = replace(
             _mark_occurrence_handled(ledger_entry.entry, occurrence),
             sent=ledger_entry.entry.sent + 1,

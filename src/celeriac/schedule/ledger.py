@@ -36,6 +36,8 @@ class ScheduleState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
         running: The id of the last task, if `overlap` needs it and it has not been seen to finish.
         paused_at: When the schedule was paused, or None.
         paused_until: When the pause ends, or None if it must be resumed manually.
+        written_at: When a leader last changed the entry, by that leader's clock.
+        rewound_from: The time that a leader with a fast clock had reached before the schedule was moved back.
     """
 
     text: str
@@ -54,6 +56,8 @@ class ScheduleState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
     running_since: float | None = None
     paused_at: float | None = None
     paused_until: float | None = None
+    written_at: float = 0.0
+    rewound_from: float = 0.0
 
 
 class LedgerEntry(msgspec.Struct, frozen=True):
@@ -129,13 +133,21 @@ class ScheduleLedger:
             for (ledger_entry, entry), version in zip(changes, written, strict=True)
         ]
 
-    def task_id(self, name: str, slot: float) -> str:
-        """Return the task id for an occurrence. Every beat computes the same id."""
-        return str(uuid5(_TASK_ID_NAMESPACE, f"{self._project}\n{name}\n{slot:.3f}"))
+    def store_time(self) -> float:
+        """Return the time by the store's clock, in epoch seconds."""
+        return self._store.clock.now()
 
-    def idempotency_key(self, name: str, slot: float) -> str:
+    def task_id(self, name: str, slot: float, rewound_from: float = 0.0) -> str:
+        """Return the task id for an occurrence. Every beat computes the same id.
+
+        An occurrence that a fast clock may have sent early gets another id, or it would be discarded as a duplicate.
+        """
+        suffix = f"\n{rewound_from:.3f}" if slot <= rewound_from else ""
+        return str(uuid5(_TASK_ID_NAMESPACE, f"{self._project}\n{name}\n{slot:.3f}{suffix}"))
+
+    def idempotency_key(self, name: str, slot: float, rewound_from: float = 0.0) -> str:
         """Return the idempotency key that lets the broker discard a duplicate of an occurrence's task."""
-        return f"schedule:{self.task_id(name, slot)}"
+        return f"schedule:{self.task_id(name, slot, rewound_from)}"
 
     def _store_key_for_schedule(self, name: str) -> str:
         key = f"{self._project}/schedule/{name}"

@@ -25,6 +25,10 @@ from celeriac.schedule.slots import IntervalTimes, OneOffTime, ScheduleTimes, Ti
 
 #: How far ahead to search. At the poles, the sun sets only once a year.
 _HORIZON_DAYS = 2 * 366
+#: How often to query a custom schedule object, whose answer can change.
+CUSTOM_RECHECK_S = 5.0
+#: The shortest time between two calls of a custom `is_due`.
+_SHORTEST_WAIT_S = 0.01
 
 
 class SolarTimes(TimesWithBinarySearchForLatest):
@@ -80,18 +84,46 @@ class CustomScheduleTimes(TimesWithBinarySearchForLatest):
     __hash__ = object.__hash__
 
     def __init__(self, foreign: BaseSchedule) -> None:
-        self._foreign = foreign
+        self.foreign = foreign
 
     @property
     def text(self) -> str:
         # An object's default repr contains its address, which differs between processes.
-        description = repr(self._foreign)
-        return type(self._foreign).__qualname__ if " at 0x" in description else description
+        description = repr(self.foreign)
+        return type(self.foreign).__qualname__ if " at 0x" in description else description
 
     def next_occurrence_after(self, moment: float) -> float | None:
-        now: datetime = self._foreign.maybe_make_aware(self._foreign.now())
-        remaining: timedelta = self._foreign.remaining_estimate(datetime.fromtimestamp(moment, now.tzinfo))
+        now: datetime = self.foreign.maybe_make_aware(self.foreign.now())
+        remaining: timedelta = self.foreign.remaining_estimate(datetime.fromtimestamp(moment, now.tzinfo))
         return float(max(math.ceil((now + remaining).timestamp()), math.floor(moment) + 1))
+
+
+class ConditionalTimes(CustomScheduleTimes):
+    """A custom schedule whose `is_due` decides when it is sent. Its future occurrences are only estimates."""
+
+    @property
+    def text(self) -> str:
+        # Its repr can change with its state, which would count as a new schedule.
+        return f"decided by {type(self.foreign).__qualname__}.is_due"
+
+    def next_occurrence_after(self, moment: float) -> float | None:
+        try:
+            return super().next_occurrence_after(moment)
+        except (
+            Exception
+        ):  # Celery's beat never calls `remaining_estimate`, so a class can lack a working one.
+            return None
+
+    def latest_occurrence_in_range(self, moment: float, after: float) -> float | None:
+        return None
+
+    def check(self, last_run_at: float) -> tuple[bool, float]:
+        """Return whether the schedule is due, and after how many seconds it must be checked again."""
+        zone = self.foreign.now().tzinfo or UTC
+        is_due, wait_s = self.foreign.is_due(datetime.fromtimestamp(last_run_at, zone))
+        return bool(is_due), max(wait_s, _SHORTEST_WAIT_S) if isinstance(
+            wait_s, int | float
+        ) else CUSTOM_RECHECK_S
 
 
 @lru_cache(256)  # many schedules share an expression
@@ -124,6 +156,8 @@ def times_from_plan_schedule(declared: Schedule) -> ScheduleTimes:
 
 def times_from_celery_schedule(declared: BaseSchedule) -> ScheduleTimes:
     """Return the occurrences of a Celery schedule object."""
+    if _decides_when_it_is_due(declared):
+        return ConditionalTimes(declared)
     if isinstance(declared, crontab) and _inherits_celery_timing_logic(declared, crontab):
         return get_cached_cron_times(declared, declared.tz)
     if isinstance(declared, solar) and _inherits_celery_timing_logic(declared, solar):
@@ -134,6 +168,18 @@ def times_from_celery_schedule(declared: BaseSchedule) -> ScheduleTimes:
     if isinstance(clocked, datetime):
         return OneOffTime(declared.maybe_make_aware(clocked).timestamp())
     return CustomScheduleTimes(declared)
+
+
+def _decides_when_it_is_due(declared: BaseSchedule) -> bool:
+    """Return whether the application has replaced `is_due`, or something on which that of a `crontab` depends."""
+    if type(declared).__module__.startswith("django_celery_beat."):
+        return False
+    is_crontab = isinstance(declared, crontab)
+    methods = ("is_due", "now", "remaining_delta") if is_crontab else ("is_due",)
+    modules = (str(getattr(getattr(declared, name), "__module__", "")) for name in methods)
+    return (is_crontab and declared.nowfun is not None) or not all(
+        module.startswith(("celery.", "django_celery_beat.")) for module in modules
+    )
 
 
 def _inherits_celery_timing_logic(declared: BaseSchedule, kind: type[BaseSchedule]) -> bool:

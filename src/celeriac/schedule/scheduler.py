@@ -22,7 +22,7 @@ from celeriac.plan import Plan
 from celeriac.schedule.dispatch import DISPATCH_BATCH_SIZE, ScheduleDispatcher
 from celeriac.schedule.leadership import LeaderElection
 from celeriac.schedule.ledger import ScheduleLedger
-from celeriac.schedule.planned import CustomScheduleTimes, PlannedSchedule
+from celeriac.schedule.planned import CUSTOM_RECHECK_S, CustomScheduleTimes, PlannedSchedule
 from celeriac.schedule.reading import InMemoryBeatScheduler, ScheduleReader, app_plan_or_default
 from celeriac.schedule.sending import SchedulePublisher
 from celeriac.schedule.slots import DeclaredSchedule
@@ -32,8 +32,6 @@ from celeriac.transports.settings import BrokerSettings
 
 #: The number of schedules to read in one tick.
 _READ_BATCH_SIZE = 500
-#: How often to query a custom schedule object, whose answer can change.
-_CUSTOM_RECHECK_S = 5.0
 
 
 class DueTimeScheduleQueue:
@@ -92,7 +90,7 @@ class DueTimeScheduleQueue:
         """Add schedules again, each with the time at which it is next due."""
         for declared, due_at in later:
             if isinstance(declared.slots, CustomScheduleTimes):
-                self._enqueue_schedule_at(declared, min(due_at, self._clock.wall() + _CUSTOM_RECHECK_S))
+                self._enqueue_schedule_at(declared, min(due_at, self._clock.wall() + CUSTOM_RECHECK_S))
             elif due_at < math.inf:
                 self._enqueue_schedule_at(declared, due_at)
 

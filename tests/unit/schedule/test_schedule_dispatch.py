@@ -5,10 +5,13 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import pytest
+from celery.schedules import BaseSchedule, crontab, schedule
+from msgspec.structs import replace
 
 import celeriac
 from celeriac.coordination import ABSENT
@@ -18,7 +21,7 @@ from celeriac.plan import Beat, Plan, Pool, Queue, Schedule
 from celeriac.schedule.dispatch import MAX_QUEUED_OCCURRENCES, ScheduleDispatcher
 from celeriac.schedule.leadership import LeaderElection
 from celeriac.schedule.ledger import LedgerEntry, ScheduleLedger, ScheduleState
-from celeriac.schedule.planned import times_from_plan_schedule
+from celeriac.schedule.planned import times_from_celery_schedule, times_from_plan_schedule
 from celeriac.schedule.sending import SchedulePublisher
 from celeriac.schedule.slots import DeclaredSchedule, OneOffTime
 from celeriac.system.clock import Clock
@@ -579,3 +582,119 @@ def test_schedule_paused_until_a_time_resumes_automatically(bench: Bench) -> Non
         leader.process_due(every(30))
     assert bench.sent() == [90]
     assert leader.entry().missed == 0
+
+
+def lead_with_fast_clock(bench: Bench, declared: DeclaredSchedule, ahead_s: float) -> None:
+    fast = bench.leader()
+    fast.dispatcher._clock = Clock(wall=lambda: bench.time.now + ahead_s, steady=bench.time.clock.steady)
+    fast.process_due(declared)
+    fast.leadership.resign()
+
+
+@pytest.mark.parametrize("catch_up", ["last", "none", "all"])
+@pytest.mark.parametrize("ahead_s", [30, 600])
+@pytest.mark.parametrize("is_first", [False, True], ids=["after another", "first leader"])
+def test_frequent_schedule_resumes_after_a_leader_with_a_fast_clock(
+    bench: Bench, catch_up: str, ahead_s: float, is_first: bool
+) -> None:
+    declared = every(10, catch_up=catch_up)
+    if not is_first:
+        lead_with_fast_clock(bench, declared, 0)
+    lead_with_fast_clock(bench, declared, ahead_s)
+    early_ids = {task_id for _, task_id in bench.taken()}
+    leader = bench.leader()
+    for second in (1, 10, 20, 30):
+        bench.time.to(second)
+        leader.process_due(declared)
+    taken = bench.taken()
+    assert [slot - START for slot, _ in taken] == [10, 20, 30]
+    assert not early_ids & {task_id for _, task_id in taken}
+
+
+@pytest.mark.parametrize(("catch_up", "sent_early"), [("last", [3600]), ("none", [])])
+def test_rare_occurrence_is_sent_once_despite_a_fast_clock(
+    bench: Bench, catch_up: str, sent_early: list[int]
+) -> None:
+    declared = every(3600, catch_up=catch_up)
+    lead_with_fast_clock(bench, declared, 0)
+    bench.time.to(3300)
+    lead_with_fast_clock(bench, declared, 600)
+    assert bench.sent() == sent_early
+    leader = bench.leader()
+    for second in (3301, 3600, 7200):
+        bench.time.to(second)
+        leader.process_due(declared)
+    assert sent_early + bench.sent() == [3600, 7200]
+
+
+def test_occurrences_that_an_operator_has_skipped_are_not_rewound(bench: Bench) -> None:
+    leader = bench.leader()
+    leader.process_due(every(10))
+    page = leader.ledger.read("s")
+    assert page is not None
+    leader.ledger.write(page, replace(page.entry, settled=START + 30, skipped=3))
+    for second in (1, 10, 20, 30, 40):
+        bench.time.to(second)
+        leader.process_due(every(10))
+    assert bench.sent() == [40]
+
+
+class WhileThereIsWork(BaseSchedule):
+    """Has no `remaining_estimate`, and is due however recently it has run."""
+
+    def is_due(self, last_run_at: datetime) -> tuple[bool, float]:
+        return 20 <= self.now().timestamp() - START < 50, 10
+
+
+class NotOnHolidays(schedule):
+    def is_due(self, last_run_at: datetime) -> tuple[bool, float]:
+        return (False, 5) if 25 <= self.now().timestamp() - START < 70 else super().is_due(last_run_at)
+
+
+class OnEvenMinutes(crontab):
+    def is_due(self, last_run_at: datetime) -> tuple[bool, float]:
+        is_due, wait_s = super().is_due(last_run_at)
+        return is_due and self.now().minute % 2 == 0, wait_s
+
+
+@pytest.mark.parametrize(
+    ("make", "expected"),
+    [
+        (WhileThereIsWork, [20, 30, 40]),
+        (partial(NotOnHolidays, 20), [20, 70, 90, 110, 130]),
+        (OnEvenMinutes, [120]),
+    ],
+    ids=["condition only", "interval", "crontab"],
+)
+def test_schedule_with_its_own_is_due_is_sent_when_that_says_so(
+    bench: Bench, make: Any, expected: list[int]
+) -> None:
+    custom = make(nowfun=lambda: datetime.fromtimestamp(bench.time.now, UTC), app=bench.app)
+    leader = bench.leader()
+    for second in range(140):
+        bench.time.to(second * 1.001)
+        # Beat wraps the object again whenever it reads the schedules.
+        leader.process_due(
+            DeclaredSchedule(name="s", task="shop.report", slots=times_from_celery_schedule(custom))
+        )
+    assert [int(second) for second in bench.sent()] == expected
+    assert leader.entry().missed == 0
+
+
+def test_next_leader_passes_the_last_run_to_is_due(bench: Bench) -> None:
+    custom = NotOnHolidays(20, nowfun=lambda: datetime.fromtimestamp(bench.time.now, UTC), app=bench.app)
+    declared = DeclaredSchedule(name="s", task="shop.report", slots=times_from_celery_schedule(custom))
+    leader = bench.leader()
+    leader.process_due(declared)
+    bench.time.to(100)
+    leader.process_due(declared)
+    assert bench.lose(leader).process_due(declared) == pytest.approx(9, abs=0.01)
+    assert len(bench.sent()) == 1
+
+
+def test_last_run_is_kept_when_a_schedule_gets_its_own_is_due(bench: Bench) -> None:
+    leader = bench.leader()
+    leader.process_due(every(20))
+    bench.time.to(15)
+    custom = NotOnHolidays(20, nowfun=lambda: datetime.fromtimestamp(bench.time.now, UTC), app=bench.app)
+    assert leader.process_due(DeclaredSchedule("s", "shop.report", times_from_celery_schedule(custom))) == 5

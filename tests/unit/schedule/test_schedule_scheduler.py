@@ -12,12 +12,14 @@ from typing import Any
 
 import pytest
 from celery import Celery
-from celery.schedules import crontab
+from celery.schedules import crontab, schedule
 
 import celeriac
+from celeriac.control.schedules import open_schedule_service
 from celeriac.plan import Beat, Plan, Schedule
 from celeriac.schedule.reading import read_enabled_schedules
 from celeriac.schedule.scheduler import CELERIAC_SCHEDULER, Scheduler, scheduler_class
+from celeriac.system.clock import Clock
 from servers.messages import take_all
 from servers.redis_faults import Proxy
 from servers.redis_server import RedisServer
@@ -172,3 +174,20 @@ def test_custom_scheduler_class_is_kept(
     with caplog.at_level(logging.WARNING):
         assert scheduler_class(app) == expected
     assert bool(caplog.records) == (expected != CELERIAC_SCHEDULER)
+
+
+def test_schedule_whose_condition_is_false_is_neither_sent_nor_overdue(make: Callable[..., Celery]) -> None:
+    calls = []
+
+    class Never(schedule):
+        def is_due(self, last_run_at: Any) -> tuple[bool, float]:
+            calls.append(last_run_at)
+            return False, 0.05
+
+    app = make(beat_schedule={"never": {"task": "shop.note", "schedule": Never(0.05)}})
+    with closing(Scheduler(app)) as scheduler:
+        tick_until(scheduler, lambda: len(calls) >= 3)
+    with open_schedule_service(app, Clock(wall=lambda: time.time() + 3600)) as service:
+        (report,) = service.schedule_reports(["never"])
+    assert (report.state, report.sent, report.due_slot) == ("active", 0, None)
+    assert take_all(app) == []
