@@ -205,6 +205,11 @@ VOCABULARY: dict[str, tuple[int, str]] = {
         "task {task_id} is revoked, but this process cannot decode its message; a worker will discard it "
         "within a minute: {error}",
     ),
+    "task.revoke_unstored": (
+        logging.WARNING,
+        "the revocation of {count} tasks cannot be stored, so a worker that starts later may run their retries: "
+        "{error}",
+    ),
     "task.retrying": (
         logging.WARNING,
         "task {task}[{task_id}] will retry in {delay_s:.3f}s (retry {retry}): {error}",

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sqlite3
+import time
 from contextlib import closing
 from pathlib import Path
 from typing import Any, Protocol
@@ -14,11 +15,11 @@ from celeriac.errors import CoordinationUnavailable
 from celeriac.system.forks import no_fork
 
 _LOCK_TIMEOUT_S = 1.0
-_VALUE_QUERY = "SELECT value FROM celeriac_documents WHERE key = ? AND lapses_at IS NULL"
+_VALUE_QUERY = "SELECT value FROM celeriac_documents WHERE key = ? AND (lapses_at IS NULL OR lapses_at > ?)"
 
 
 class DocumentReader(Protocol):
-    """Reads documents that have no expiry."""
+    """Reads documents."""
 
     clock: StoreClock
 
@@ -40,13 +41,13 @@ class SQLiteDocumentReader:
         self.clock = StoreClock()
 
     def read(self, key: str) -> bytes | None:
-        row = self._fetch_first_row(_VALUE_QUERY, key)
+        row = self._fetch_first_row(_VALUE_QUERY, key, time.time())
         return None if row is None else bytes(row[0])
 
     def may_have_permit_queues(self) -> bool:
         return self._fetch_first_row("SELECT 1 FROM celeriac_limits LIMIT 1") is not None
 
-    def _fetch_first_row(self, query: str, *parameters: str) -> Any:
+    def _fetch_first_row(self, query: str, *parameters: object) -> Any:
         if not self._path.exists():
             return None
         try:

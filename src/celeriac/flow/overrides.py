@@ -5,10 +5,10 @@ Each is one document in the coordination store. An override applies until the pl
 
 from __future__ import annotations
 
+import math
 import threading
 import time
 from collections.abc import Callable, Mapping
-from contextlib import suppress
 from fnmatch import fnmatchcase
 from functools import partial
 from typing import Literal, TypeVar
@@ -27,6 +27,8 @@ from celeriac.system.forks import ProcessLocal
 _MAX_WRITE_ATTEMPTS = 20
 #: How long a process may keep using the pauses and limit overrides that it last read.
 READ_EVERY_S = 1.0
+#: How long a process does not look for revocations after a read has failed.
+_OUTAGE_PAUSE_S = 15.0
 Kind = Literal["queue", "task", "key"]
 KINDS: tuple[Kind, ...] = ("queue", "task", "key")
 
@@ -69,6 +71,11 @@ def pauses_document_key(plan_name: str) -> str:
 def overrides_document_key(plan_name: str) -> str:
     """Return the key of the document that stores a plan's limit overrides."""
     return f"{plan_name[:100]}:limits"
+
+
+def revocations_document_key(plan_name: str) -> str:
+    """Return the key of the document that holds the time at which a plan's latest revocation expires."""
+    return f"{plan_name[:100]}:revocations"
 
 
 def active_pauses(value: bytes | None, now: float | None = None) -> dict[str, Pause]:
@@ -220,6 +227,8 @@ class PauseAndOverrideCache:
         self._overrides: OverridesByName = {}
         #: What `plan_uses_task_dependencies` returns, as of the last read.
         self.outcomes_are_tracked = False
+        self._revocations_expire_at = 0
+        self._failed_at = -math.inf
 
     def find_pause_target_for_task(self, task: str, key: str, queue: str = "") -> str | None:
         """Return the target of the pause that applies to a task, such as "task:shop.*"."""
@@ -260,6 +269,15 @@ class PauseAndOverrideCache:
         self._refresh_if_stale()
         return self.outcomes_are_tracked
 
+    def has_stored_revocations(self) -> bool:
+        """Return whether the store is available and may hold revocations. See `flow.revocations`."""
+        # A worker's event loop asks this, so it must not wait for the store's timeout with every message.
+        if time.monotonic() - self._failed_at > _OUTAGE_PAUSE_S:
+            self._refresh_if_stale()
+        return (
+            time.monotonic() - self._failed_at > _OUTAGE_PAUSE_S and time.time() < self._revocations_expire_at
+        )
+
     def refresh(self) -> None:
         """Read the documents now. Raises `CoordinationError` or `FlowError` if they cannot be read."""
         self._next_read = time.monotonic() + READ_EVERY_S
@@ -271,6 +289,8 @@ class PauseAndOverrideCache:
         self.outcomes_are_tracked = (
             self.outcomes_are_tracked or reader.read(StoreKeyNames(name).document_key("after")) == b"after"
         )
+        expires_at = reader.read(revocations_document_key(name)) or b""
+        self._revocations_expire_at = int(expires_at) if expires_at.isdigit() else 0
 
     def _refresh_if_stale(self) -> None:
         if (fresh_s := self._next_read - time.monotonic()) > 0:
@@ -282,10 +302,10 @@ class PauseAndOverrideCache:
         self._read_ended = ended if self._has_last_read_succeeded else None
         self._has_last_read_succeeded = False
         try:
-            # The worker's pause watcher reports the outage.
-            with suppress(CeleriacError):
-                self.refresh()
-                self._has_last_read_succeeded = True
+            self.refresh()
+            self._has_last_read_succeeded, self._failed_at = True, -math.inf
+        except CeleriacError:  # The worker's pause watcher reports the outage.
+            self._failed_at = time.monotonic()
         finally:
             ended.set()
 

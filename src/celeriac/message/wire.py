@@ -74,7 +74,7 @@ ALONE = "x-celeriac-alone"
 AFTER, UNTIL, UNMET = "x-celeriac-after", "x-celeriac-until", "x-celeriac-unmet"
 #: On a task that waits for other tasks: the ids of those that have been sent and store no result.
 AFTER_IGNORED = "x-celeriac-after-ignored"
-#: On a task that was revoked while it was waiting at the broker.
+#: On a task that was revoked while it was waiting at the broker, or before it sent this message.
 REVOKED = "x-celeriac-revoked"
 #: On an encrypted task: the key's name, and the content type, encoding and compression of the decrypted body.
 SEALED = "celeriac-sealed"
@@ -127,6 +127,7 @@ class Queried:
 # Every plain task passes through these, so they take bare headers and run no Python code.
 has_limit_key: Callable[[Mapping[str, Any]], bool] = methodcaller("__contains__", KEY)
 is_dead_letter: Callable[[Mapping[str, Any]], bool] = methodcaller("__contains__", DEATH)
+is_deferred: Callable[[Mapping[str, Any]], bool] = methodcaller("__contains__", HELD)
 is_replay: Callable[[Mapping[str, Any]], bool] = methodcaller("__contains__", GENERATION)
 is_resumed: Callable[[Mapping[str, Any]], bool] = methodcaller("__contains__", RESUME)
 is_revoked: Callable[[Mapping[str, Any]], bool] = methodcaller("__contains__", REVOKED)

@@ -6,10 +6,12 @@ serializer instead of the call's, and the application's own `apply_async` would 
 
 from __future__ import annotations
 
+import time
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 
 from celery.app.amqp import task_message
+from celery.worker import state
 from kombu.serialization import dumps, loads, prepare_accept_content, registry
 
 from celeriac.compat.celery import BODY_FIELD, EncodedBody
@@ -17,6 +19,7 @@ from celeriac.message import TaskMessage
 from celeriac.message.codec import ForwardedBody, forwarded_properties
 from celeriac.protocols import BoundTask, Options, TaskRequest
 from celeriac.publish.admission import CallMerged
+from celeriac.runtime import flow_of
 from celeriac.steps.run import CURRENT_RUN
 from celeriac.transports.payload import remove_delivery_history_headers
 
@@ -47,6 +50,7 @@ def forward(task: BoundTask, message: TaskMessage, wait_s: float) -> None:
     # A quorum queue's delivery count would pass for crashes of the new message.
     headers |= remove_delivery_history_headers(message.headers)
     headers["eta"] = (datetime.now(UTC) + timedelta(seconds=wait_s)).isoformat() if wait_s else None
+    carry_revocation(task, TaskMessage(headers=headers), request.id)
     event = None
     if app.conf.task_send_sent_event:
         event = {field: headers.get(name) for field, name in _EVENT_FIELDS.items()}
@@ -58,6 +62,18 @@ def forward(task: BoundTask, message: TaskMessage, wait_s: float) -> None:
     }
     with app.producer_or_acquire() as producer, suppress(CallMerged):
         app.amqp.send_task_message(producer, task.name, outgoing, **options)
+
+
+def carry_revocation(task: BoundTask, message: TaskMessage, task_id: str) -> None:
+    """Let the worker that receives a task's next message determine whether the task has been revoked."""
+    message.sent = time.time()
+    # Otherwise that worker finds the revocation in the store, and `cancel` can still find the message.
+    if (
+        task_id in state.revoked
+        and (flow := flow_of(task.app))
+        and flow.context.store_may_be_unreachable_for_workers
+    ):
+        message.revoked = True
 
 
 def own_queue_of(request: TaskRequest) -> str | None:

@@ -32,7 +32,7 @@ from celeriac.protocols import Args, BoundTask, Kwargs, Options, TaskRequest
 from celeriac.publish.admission import CallMerged
 from celeriac.publish.fallback import CURRENT_OUTBOX_BLOCK
 from celeriac.tasks.batched import require_single_call_argument
-from celeriac.tasks.forwarding import own_queue_of
+from celeriac.tasks.forwarding import carry_revocation, own_queue_of
 from celeriac.tasks.pickled import pickle_arguments
 from celeriac.tasks.stages import NO_POLICY, Path, always, policy_of
 
@@ -78,6 +78,7 @@ def _inherit(call: Call) -> None:
         running.headers = request.headers or {}
         call.options = wire.message_group_option(request.properties) | call.options
     message.keep_call_headers(running)
+    carry_revocation(call.task, message, call.task_id)
     # A retry must not repeat the hand-off key or the reason of an earlier deferral.
     if message.once == running.once:
         message.once = message.blocked = None

@@ -51,6 +51,7 @@ from celeriac.transports.settings import management_url_of
 from celeriac.worker.finishing import source_queue_name
 from celeriac.worker.refusing import RefusedMessage
 from celeriac.worker.request import extend_custom_request_classes
+from celeriac.worker.revoking import was_revoked_earlier
 
 _MALFORMED = (InvalidTaskError, ContentDisallowed, DecodeError)
 
@@ -289,7 +290,7 @@ def build_validating_task_strategy(task: Any, app: Any, consumer: Any, **options
         message: Any, body: Any, ack: Any, reject: Any, callbacks: Any, **extra_options: Any
     ) -> Any:
         validate_task_message(message)
-        if is_revoked(message.headers):
+        if is_revoked(message.headers) or was_revoked_earlier(app, message):
             state.revoked.add(message.headers["id"])
         # Use the count of deliveries that were started, as the embedded broker reports it. RabbitMQ's own count
         # also includes messages that a stopping worker had only prefetched.

@@ -4,6 +4,8 @@ Celery's `revoke` only notifies the running workers, which forget it when they s
 hides the message of a queued or delayed task, reports the revocation as a worker would, and deletes the message.
 If the revoking process crashes partway, the next worker to receive the marked message revokes it. The same
 happens if a worker crashes while holding a revoked task.
+
+A task that is not found may be running, and may send another message. `flow.revocations` covers those.
 """
 
 from __future__ import annotations
@@ -19,9 +21,11 @@ from celery.app.task import Context
 from celery.utils.functional import maybe_list
 from kombu.serialization import prepare_accept_content
 
+from celeriac.errors import CeleriacError
 from celeriac.events import emit
 from celeriac.flow.pending import BlockedTaskStore
-from celeriac.message import TaskMessage
+from celeriac.flow.revocations import has_stored_revocation, store_revocations
+from celeriac.message import TaskMessage, wire
 from celeriac.message.codec import to_kombu
 from celeriac.message.validation import request_fields_for_result_backend, validate_task_message
 from celeriac.message.wire import MessageFilter
@@ -54,11 +58,22 @@ class Control(CeleryControl):
         replies = super().broadcast(command, arguments, destination, *args, **kwargs)  # type: ignore[no-untyped-call]
         if command in ("revoke", "terminate") and destination is None:
             ids = list(map(str, maybe_list((arguments or {}).get("task_id")) or ()))
-            _revoke_blocked_tasks(self.app, ids)
+            removed = _revoke_blocked_tasks(self.app, ids)
             _revoke_reserved_tasks(self.app, ids)
-            for _ in revoke_queued_tasks(self.app, MessageFilter(ids=frozenset(ids))):
-                pass
+            for batch in revoke_queued_tasks(self.app, MessageFilter(ids=frozenset(ids))):
+                removed.update(batch)
+            _revoke_later_messages(self.app, [task_id for task_id in ids if task_id not in removed])
         return replies
+
+
+def was_revoked_earlier(app: Celery, message: Any) -> bool:
+    """Return whether a received message belongs to a revoked task, which this worker may not have been told."""
+    headers = message.headers
+    # A task's first delivery does not wait for the store.
+    if not (headers.get("retries") or wire.is_deferred(headers) or message.delivery_info.get("redelivered")):
+        return False
+    flow = flow_of(app)
+    return flow is not None and has_stored_revocation(flow.context, TaskMessage(headers=headers))
 
 
 def can_remove_queued_messages(app: Celery) -> bool:
@@ -88,11 +103,11 @@ def revoke_queued_tasks(
                 yield [message.headers["id"] for message in messages]
 
 
-def _revoke_blocked_tasks(app: Celery, ids: Sequence[str]) -> None:
-    """Revoke those of the tasks that are in the coordination store, and stop the resumable ones."""
+def _revoke_blocked_tasks(app: Celery, ids: Sequence[str]) -> set[str]:
+    """Stop resumable tasks, and revoke the tasks that are in the coordination store. Return the ids of the latter."""
     flow = flow_of(app)
     if flow is None or not flow.coordination_store_exists():
-        return
+        return set()
 
     def record_tasks_as_revoked(messages: Sequence[StoredMessage]) -> list[str]:
         return [
@@ -103,8 +118,18 @@ def _revoke_blocked_tasks(app: Celery, ids: Sequence[str]) -> None:
     flow.record_revoked(ids)
     cancel_journals(flow.context, ids)
     with closing(BlockedTaskStore(flow.context.plan, lambda: app)) as blocked:
-        for _ in blocked.remove(MessageFilter(ids=frozenset(ids)), None, record_tasks_as_revoked):
-            pass
+        batches = blocked.remove(MessageFilter(ids=frozenset(ids)), None, record_tasks_as_revoked)
+        return {task_id for batch in batches for task_id in batch}
+
+
+def _revoke_later_messages(app: Celery, ids: Sequence[str]) -> None:
+    """Store the revocations. The running workers already have them, so a failure is only logged."""
+    flow = flow_of(app)
+    if flow is not None and ids:
+        try:
+            store_revocations(flow.context, ids)
+        except (CeleriacError, OSError) as error:
+            emit("tasks", "task.revoke_unstored", count=len(ids), error=str(error))
 
 
 def _revoke_reserved_tasks(app: Celery, ids: Collection[str]) -> None:

@@ -1,0 +1,73 @@
+"""Which messages a stored revocation applies to."""
+
+from __future__ import annotations
+
+import logging
+import time
+
+import pytest
+from celery.worker.state import REVOKE_EXPIRES
+
+from celeriac.errors import CoordinationUnavailable
+from celeriac.flow.revocations import has_stored_revocation
+from celeriac.message import TaskMessage
+from servers.inline_shop import MakeShop
+
+
+def retry_of(task_id: str, sent: float) -> TaskMessage:
+    message = TaskMessage(headers={"id": task_id, "retries": 1})
+    message.sent = sent
+    return message
+
+
+def test_revoked_id_can_be_used_again_once_workers_would_have_forgotten_it(make_shop: MakeShop) -> None:
+    before = time.time()
+    make_shop().app.control.revoke("nightly")
+    context, later = make_shop().flow.context, time.time() + REVOKE_EXPIRES + 1
+    assert has_stored_revocation(context, retry_of("nightly", before - 86_400))
+    assert has_stored_revocation(context, retry_of("nightly", before + 60))
+    assert not has_stored_revocation(context, retry_of("nightly", later))
+    assert not has_stored_revocation(context, retry_of("another", before))
+
+
+def test_second_revocation_of_an_id_replaces_the_first(
+    make_shop: MakeShop, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    shop, now = make_shop(), time.time()
+    with monkeypatch.context() as yesterday:
+        yesterday.setattr(time, "time", lambda: now - 86_400)
+        shop.app.control.revoke("nightly")
+    shop.app.control.revoke("nightly")
+    assert has_stored_revocation(make_shop().flow.context, retry_of("nightly", now))
+
+
+def test_revoking_a_waiting_task_stores_nothing(make_shop: MakeShop) -> None:
+    shop = make_shop()
+    shop.a.delay().revoke()
+    assert not shop.flow.coordination_store_exists()
+
+
+def test_revoke_warns_if_the_store_cannot_be_created(
+    make_shop: MakeShop, caplog: pytest.LogCaptureFixture
+) -> None:
+    shop = make_shop(coordination="sqlite:///file/coordination.db")
+    (shop.plan.folder / "file").touch()
+    with caplog.at_level(logging.WARNING):
+        shop.app.control.revoke("nightly")
+    assert "the revocation of 1 tasks cannot be stored" in caplog.text
+
+
+def test_unavailable_store_is_not_asked_for_every_retry(
+    make_shop: MakeShop, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    context, reads = make_shop().flow.context, []
+
+    def refuse(key: str) -> None:
+        reads.append(key)
+        raise CoordinationUnavailable("COORD-006", "the coordination store is unavailable.")
+
+    monkeypatch.setattr("celeriac.flow.overrides.READ_EVERY_S", 0)
+    monkeypatch.setattr("celeriac.flow.overrides._OUTAGE_PAUSE_S", 3600)
+    monkeypatch.setattr(context.steering.reader.get(), "read", refuse)
+    assert not any(has_stored_revocation(context, retry_of("nightly", 0)) for _ in range(3))
+    assert len(reads) == 1
