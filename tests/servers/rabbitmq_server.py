@@ -13,7 +13,7 @@ import time
 import urllib.request
 import uuid
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -27,10 +27,11 @@ PROGRAM = Path("/usr/lib/rabbitmq/bin/rabbitmq-server")
 #: The root directory of a newer Debian, which scripts/install-servers creates if the host has an old RabbitMQ. The
 #: variable overrides it, and "/" selects the host.
 NEWER = Path(os.environ.get("CELERIAC_TEST_RABBITMQ") or "/usr/local/lib/rabbitmq-newest")
+_LOOPBACK_ONLY = "-kernel inet_dist_use_interface {127,0,0,1}"
 #: The mounts are private to the server, and disappear when it exits.
 _IN_NEWER = """\
 mount --bind "$1" "$2/mnt" && mount --rbind /dev "$2/dev" && mount -t proc proc "$2/proc" || exit 1
-exec chroot "$2" "$3"
+shift && exec chroot "$@"
 """
 
 
@@ -120,6 +121,22 @@ def running_node(
         node.kill()
 
 
+@contextmanager
+def running_cluster(folder: Path, size: int = 3) -> Iterator[list[RabbitMQNode]]:
+    """Run a cluster of the newest available RabbitMQ in `folder` until the block ends."""
+    root = NEWER if has_newer_rabbitmq() else None
+    nodes: list[RabbitMQNode] = []
+    with ExitStack() as stack:
+        for number in range(size):
+            node = RabbitMQNode(folder / f"member-{number}", False, "", root, peers=tuple(nodes))
+            stack.callback(node.kill)
+            node.wait()
+            nodes.append(node)
+        status = json.loads(nodes[0].control("cluster_status", "--formatter", "json"))
+        assert len(status["running_nodes"]) == size, status
+        yield nodes
+
+
 def has_newer_rabbitmq() -> bool:
     """Return whether a RabbitMQ newer than the system's is installed and can be started."""
     return NEWER.is_dir() and not NEWER.samefile("/") and os.geteuid() == 0
@@ -144,10 +161,19 @@ def _start_node(
 
 
 class RabbitMQNode:
-    """One RabbitMQ server and its epmd. `root` is the root directory to run it in, or None for the host."""
+    """One RabbitMQ server and its epmd. `root` is the root directory to run it in, or None for the host.
+
+    A node joins the cluster of its `peers`, and uses the epmd of the first.
+    """
 
     def __init__(
-        self, folder: Path, management: bool, settings: str, root: Path | None, files: Sequence[Path] = ()
+        self,
+        folder: Path,
+        management: bool,
+        settings: str,
+        root: Path | None,
+        files: Sequence[Path] = (),
+        peers: Sequence[RabbitMQNode] = (),
     ) -> None:
         epmd = shutil.which("epmd")
         if epmd is None or not PROGRAM.exists():
@@ -157,7 +183,12 @@ class RabbitMQNode:
         settings = settings.replace("{folder}", str(seen))
         for file in files:
             shutil.copy(file, folder)
-        port, names_port = free_port(), free_port()
+        port, names_port = free_port(), peers[0]._names_port if peers else free_port()
+        self.name, self._names_port, self._folder = f"celeriac-{port}@localhost", names_port, folder
+        if peers:
+            shutil.copy(peers[0]._folder / ".erlang.cookie", folder)
+            for number, member in enumerate([*peers, self], start=1):
+                settings += f"cluster_formation.classic_config.nodes.{number} = {member.name}\n"
         self.server = RabbitMQServer(port, free_port() if management else None)
         plugins, config = folder / "plugins", folder / "rabbitmq.conf"
         plugins.write_text("[rabbitmq_management].\n" if management else "[].\n")
@@ -173,31 +204,34 @@ class RabbitMQNode:
             "HOME": str(seen),
             "ERL_EPMD_PORT": str(names_port),
             "ERL_EPMD_ADDRESS": "127.0.0.1",
-            "RABBITMQ_NODENAME": f"celeriac-{port}@localhost",
+            "RABBITMQ_NODENAME": self.name,
             "RABBITMQ_NODE_IP_ADDRESS": "127.0.0.1",
             "RABBITMQ_NODE_PORT": str(port),
             "RABBITMQ_DIST_PORT": str(free_port()),
-            "RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS": "-kernel inet_dist_use_interface {127,0,0,1}",
+            "RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS": _LOOPBACK_ONLY,
+            "RABBITMQ_CTL_ERL_ARGS": _LOOPBACK_ONLY,
             "RABBITMQ_MNESIA_BASE": str(seen / "mnesia"),
             "RABBITMQ_LOG_BASE": str(seen / "log"),
             "RABBITMQ_ENABLED_PLUGINS_FILE": str(seen / plugins.name),
             "RABBITMQ_CONFIG_FILE": str(seen / config.name),
             "RABBITMQ_PID_FILE": str(seen / "pid"),
         }
-        program: list[str | Path] = [PROGRAM]
+        self._launcher: list[str | Path] = []
         if root is not None:
-            program = ["unshare", "--mount", "sh", "-c", _IN_NEWER, "rabbitmq", folder, root, PROGRAM]
-        self._program, self._environ = program, environ
-        self._epmd = [epmd, "-port", str(names_port)]
+            self._launcher = ["unshare", "--mount", "sh", "-c", _IN_NEWER, "rabbitmq", folder, root]
+        self._environ = environ
+        self._epmd = None if peers else [epmd, "-port", str(names_port)]
+        self._names: subprocess.Popen[bytes] | None = None
         self._log = folder / "output.log"
         self.start()
 
     def start(self) -> None:
         """Start both processes, keeping any data from an earlier run."""
-        self._names = subprocess.Popen(self._epmd, env=self._environ, stdin=subprocess.DEVNULL)
+        if self._epmd is not None and self._names is None:
+            self._names = subprocess.Popen(self._epmd, env=self._environ, stdin=subprocess.DEVNULL)
         with self._log.open("ab") as out:
             self.process = subprocess.Popen(
-                self._program,
+                [*self._launcher, PROGRAM],
                 env=self._environ,
                 stdin=subprocess.DEVNULL,
                 stdout=out,
@@ -215,6 +249,26 @@ class RabbitMQNode:
         if self.server.management_port is not None:
             _wait_until_it_counts(self.server, self.process, self._log)
 
+    def control(self, *arguments: str, program: str = "rabbitmqctl") -> str:
+        """Run one of RabbitMQ's command-line tools on this node, and return its output."""
+        port = str(free_port())
+        done = subprocess.run(
+            [*self._launcher, PROGRAM.with_name(program), *arguments],
+            env=self._environ | {"RABBITMQ_CTL_DIST_PORT_MIN": port, "RABBITMQ_CTL_DIST_PORT_MAX": port},
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            text=True,
+            timeout=2 * STARTS_WITHIN_S,
+            check=False,
+        )
+        assert done.returncode == 0, done.stdout + done.stderr
+        return done.stdout
+
+    def stop(self) -> None:
+        """Shut the server down cleanly. Its epmd keeps running for the other nodes."""
+        self.control("stop")
+        self.process.wait(STARTS_WITHIN_S)
+
     @contextmanager
     def frozen(self) -> Iterator[None]:
         """Suspend the server, so that it accepts connections but never responds."""
@@ -229,8 +283,10 @@ class RabbitMQNode:
         with suppress(ProcessLookupError):
             os.killpg(self.process.pid, signal.SIGKILL)
         self.process.wait()
-        self._names.kill()
-        self._names.wait()
+        names, self._names = self._names, None
+        if names is not None:
+            names.kill()
+            names.wait()
 
 
 def _wait_until_it_counts(running: RabbitMQServer, server: subprocess.Popen[bytes], log: Path) -> None:

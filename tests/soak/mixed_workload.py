@@ -40,10 +40,10 @@ def record(event, **fields):
     os.close(descriptor)
 
 
-def work(task, calls, key="", is_final=True):
+def work(task, calls, key="", is_final=True, wait=lambda: time.sleep(0.005)):
     run = os.urandom(8).hex()
     record("start", run=run, task=task, key=key, calls=calls)
-    time.sleep(0.005)
+    wait()
     record("end", run=run, is_final=is_final)
 
 
@@ -96,13 +96,13 @@ def send(kind, calls, key, previous_id):
     return TASKS[kind].delay(calls[0], key)
 
 
-def send_calls(first):
+def send_calls(first, weights=WEIGHTS, send=send, calls_per_s=CALLS_PER_S):
     """Send calls, numbered from `first`, until the process is killed or the file `stop` exists."""
     app = celeriac.create_app()
     app.finalize()
     rng, number, previous_id = random.Random(first), first, None
     while not Path("stop").exists():
-        [kind] = rng.choices(list(WEIGHTS), list(WEIGHTS.values()))
+        [kind] = rng.choices(list(weights), list(weights.values()))
         calls = list(range(number, number + {"chain": 2, "chord": 3}.get(kind, 1)))
         key, number, began = f"key-{rng.randrange(20)}", calls[-1] + 1, time.monotonic()
         record("sending", calls=calls, kind=kind, key=key)
@@ -116,7 +116,7 @@ def send_calls(first):
         else:
             record("accepted", calls=calls, id=result.id)
             previous_id = result.id if kind == "plain" else previous_id
-        time.sleep(max(len(calls) / CALLS_PER_S - (time.monotonic() - began), 0))
+        time.sleep(max(len(calls) / calls_per_s - (time.monotonic() - began), 0))
 
 
 if __name__ == "__main__":
