@@ -35,7 +35,7 @@ export PIP_DISABLE_PIP_VERSION_CHECK := 1
 export PYTHONDONTWRITEBYTECODE :=
 
 .DEFAULT_GOAL := help
-.PHONY: help demo up test test-all test-integration test-full examples oldest-celery slow-paths versions cluster timing coverage check newest bench soak docs
+.PHONY: help demo up test test-all test-integration test-full examples oldest-celery slow-paths versions cluster containers timing coverage check newest bench soak docs
 
 help: ## list the targets
 	@sed -n 's/^\([a-z-]*\):.*## \(.*\)/  make \1|\2/p' $(MAKEFILE_LIST) | awk -F'|' '{printf "%-24s %s\n", $$1, $$2}'
@@ -62,7 +62,7 @@ test-integration: $(DEV) ## run the tests that use real workers, and the combina
 test-full: export CELERIAC_TEST_FULL := 1
 test-full: export VERSIONS_TESTS := tests/unit tests/contract
 test-full: export SLOW_PATHS_TESTS := -n $(JOBS) --dist worksteal
-test-full: test test-all versions cluster ## run every variant of every test, on every supported version
+test-full: test test-all versions cluster containers ## run every variant of every test, on every supported version
 
 # Each example starts a whole system, so run one per core. pip skips compiling, because few of the modules are imported.
 examples: JOBS = 2
@@ -89,6 +89,11 @@ versions: $(DEV) ## run the storage tests with the oldest and newest Python, Red
 
 cluster: $(DEV) ## apply the rendered manifests and charts to a real Kubernetes API server
 	scripts/test-versions cluster $(ARGS)
+
+# podman runs in private namespaces, with stand-in images and no registry. docker is the host's, and pulls the official images.
+ENGINE ?= podman
+containers: $(DEV) ## build every template and example, run it with Compose, and send it a task
+	CELERIAC_TEST_ENGINE=$(ENGINE) $(BIN)/python -m pytest --timeout 1800 tests/containers $(ARGS)
 
 timing: $(DEV) ## check the documented timeouts against the clock; needs an idle machine
 	scripts/install-servers

@@ -6,7 +6,7 @@ template: "etl"
 broker: "redis"
 celeriac: "../.."
 _digests:
-  ".dockerignore": 651b4e9bcbccdee5f59f37ac55d18c4ed40a7871
+  ".dockerignore": 82a104607ef3c74ac7caf5b1d3dde1cf2cbda72f
   ".env.example": 4fdaeed498c4edf91c65c75a6dd216b11f0793bc
   ".github/instructions/service-worker-celery.instructions.md": fd98b8f1fa09174f3c88202e3b66bf31844ffbc9
   ".github/prompts/scaffold-worker-celery-service.md": e409ea3d34b52d332781adbbdf396b569d0b62a4
@@ -14,7 +14,7 @@ _digests:
   ".gitignore": 1f190d28878bcabed6ce423df6d685d8246d8185
   ".pre-commit-config.yaml": 39ec3df11024346ef19cc4378eda8bc48ae8502e
   "AGENTS.md": 1f270d2f8a888978535c21f7ebf8055b9b6dd912
-  "Dockerfile": ce603dea3d1b5f4e2bf70afede3c94117a151849
+  "Dockerfile": 7e2542e87b92e3f471d0a1ef29cddd28d9f580b4
   "Makefile": 723216a78660ac46a9a588d0f3d7fe66cbd80520
   "README.md": 0b5d6544437731b01f5197dbdf327e1bc4b64533
   "celeriac.toml": 49d40aa4837da9e655d0099af09808a99792738c

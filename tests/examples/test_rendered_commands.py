@@ -265,7 +265,8 @@ def test_the_etl_worker_runs_as_its_services_would(deployed: Callable[[str], Dep
             volumes = {
                 path.removeprefix("/app/"): etl.root / "volumes" / volume for path, volume in mounted.items()
             }
-            check = service.get("healthcheck", {}).get("test", ["CMD"])[1:]
+            kind, *check = service.get("healthcheck", {}).get("test", ["CMD"])
+            check = ["sh", "-c", *check] if kind == "CMD-SHELL" else check
             etl.run(name, service["command"], of_a_service(service, environment), volumes, check)
         user = etl.ask("worker-api", "send", "src.tasks.etl_tasks.fetch_user_data", "1", "--wait", "60")
         assert '"user_id": 1' in user or "'user_id': 1" in user

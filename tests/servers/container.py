@@ -56,6 +56,8 @@ class Image:
             return  # all stages have the same /venv here
         source, target = rest.split()
         place = Path(self._here(target)) if target.startswith("/") else self.folder / target
+        if (self._context / source).is_file():
+            place = place.parent if not target.endswith("/") else place
         for path in self._sent():
             if source == "." or path == source or path.startswith(f"{source}/"):
                 inside = path if source == "." else path.removeprefix(source).strip("/") or Path(path).name
@@ -63,8 +65,8 @@ class Image:
                 shutil.copy2(self._context / path, place / inside)
 
     def _run(self, rest: str) -> None:
-        if "useradd" in rest:
-            return  # The only step that would modify the host. It creates the mount points.
+        if "useradd" in rest or "chown" in rest:
+            return  # These steps need root. They create the user and the mount points.
         subprocess.run(
             ["sh", "-ec", self._here(rest)],
             cwd=self.folder,

@@ -20,6 +20,7 @@ from celeriac.errors import AppError
 from celeriac.events import emit
 from celeriac.plan import PLAN_VARIABLE, Plan, find_plan, read_plan
 from celeriac.plan.env_file import warn_if_unloaded_dotenv_sets_other_broker
+from celeriac.plan.reading import DJANGO_SETTINGS_VARIABLE
 from celeriac.runtime import Runtime
 
 
@@ -34,6 +35,8 @@ def load_app(plan: Plan, app_path: str | None = None) -> Celery:
     Raises:
         AppError: If the app cannot be found or imported.
     """
+    if plan.django_settings and not os.environ.get(DJANGO_SETTINGS_VARIABLE):
+        os.environ[DJANGO_SETTINGS_VARIABLE] = plan.django_settings
     path = app_path or plan.app
     folder = str(plan.folder.absolute())
     if folder not in sys.path:

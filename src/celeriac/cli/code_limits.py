@@ -17,9 +17,11 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from celeriac.cli.context import app_error_from_import_exception
+from celeriac.deploy.application import application_variables
 from celeriac.deploy.targets import plans_by_environment, read_plan_with_variable_defaults
 from celeriac.errors import CeleriacError, PlanError
 from celeriac.plan import PLAN_VARIABLE, Plan
+from celeriac.plan.reading import APP_VARIABLE
 
 #: The targets that contain stop timeouts or cooldown periods, and whether each one also renders the environments.
 _RENDERS_ENVIRONMENTS = {
@@ -63,7 +65,9 @@ def add_code_time_limits(plan: Plan, target: str) -> tuple[Plan, list[PlanError]
 def _pools_by_app(plan: Plan) -> dict[str, list[str]]:
     pools: dict[str, list[str]] = {}
     for name, pool in plan.pools.items():
-        pools.setdefault(pool.app or plan.app or "", []).append(name)
+        pools.setdefault(pool.app or plan.launch_variables.get(APP_VARIABLE) or plan.app or "", []).append(
+            name
+        )
     return pools
 
 
@@ -75,7 +79,12 @@ def _inspect_in_child(plan: Plan, app_path: str, pools: list[str]) -> dict[str, 
         done = subprocess.run(  # noqa: S603 - this interpreter and this module
             [sys.executable, "-B", "-m", __name__, source, environment, app_path, *pools],
             cwd=plan.folder,
-            env={**os.environ, PLAN_VARIABLE: source, "CELERIAC_ENV": environment},
+            env={
+                **os.environ,
+                **application_variables(plan),
+                PLAN_VARIABLE: source,
+                "CELERIAC_ENV": environment,
+            },
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
             stderr=subprocess.DEVNULL,

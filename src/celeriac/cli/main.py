@@ -82,6 +82,7 @@ COMMAND_GROUPS: dict[str, dict[str, str]] = {
         "check": "Validate the plan.",
         "plan": "Show the plan's processes and their command lines.",
         "render": "Generate files for Compose, Kubernetes, systemd and other tools.",
+        "release": "Run the plan's release command once for this version.",
         "keys": "Generate encryption and signing keys.",
     },
 }

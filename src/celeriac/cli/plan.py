@@ -406,11 +406,14 @@ def render_command(project: Project, target: str, output: Path | None, compare: 
     are not overwritten without --force. --diff compares with DIR, or with the plan's directory.
 
     Stop timeouts also follow the time limits in your code. The command imports the app to find them, and warns if it
-    cannot.
+    cannot. The files also record the app and Django's settings module, if the plan does not name them.
     """
     from celeriac.cli.code_limits import add_code_time_limits
+    from celeriac.deploy.application import with_launch_variables
+    from celeriac.deploy.dependencies import warn_of_undeclared_imports
     from celeriac.deploy.folder import RenderedFolder
     from celeriac.deploy.targets import render
+    from celeriac.onboarding.scaffold.answers import unedited_project_files
     from celeriac.plan import check_container_readiness
 
     plan = read_plan_with_variable_defaults(project)
@@ -419,10 +422,19 @@ def render_command(project: Project, target: str, output: Path | None, compare: 
 
         # A generated project defaults to SQLite, and gets its database from a variable. The SQL contains no URL.
         plan = plan if has_postgres_store(plan) else project.declared_plan
+    plan = with_launch_variables(plan, project.app_path)
     plan, warnings = add_code_time_limits(plan, target)
     files = render(plan, target)
     if target in _CONTAINER_TARGETS:
         warnings += check_container_readiness(plan)
+    if target == "dockerfile":
+        warnings += warn_of_undeclared_imports(plan)
+    if target == "supervisor" and plan.deploy.release:
+        echo(
+            "warning: supervisord does not run [deploy].release; run `celeriac release` first",
+            fg="yellow",
+            err=True,
+        )
     for warning in warnings:
         echo(f"warning: {warning}", fg="yellow", err=True)
     if compare:
@@ -433,7 +445,9 @@ def render_command(project: Project, target: str, output: Path | None, compare: 
     if output is None:
         print_rendered_files(files)
         return 0
-    written = RenderedFolder(output, target, plan.name).write(files, force=force)
+    written = RenderedFolder(output, target, plan.name).write(
+        files, force=force, generated=unedited_project_files(output, files)
+    )
     for word in ("new", "changed", "removed"):
         for path in getattr(written, word):
             echo(f"{word:8} {output / path}")

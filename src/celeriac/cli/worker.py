@@ -82,6 +82,7 @@ def worker_command(project: Project, pool: str, replica: int | None, purge_once:
     if pool in plan.pools:
         warn_if_autoscale_disabled(pool, plan.pools[pool])
         follow_cpu_limit(app, plan.pools[pool])
+        report_missing_tasks(app, plan, pool)
     warn_if_no_recorder(plan, app)
     refuse_root_with_pickle(app)
     if purge_once:
@@ -161,6 +162,26 @@ def follow_cpu_limit(app: Celery, declared: Pool) -> None:
             sender.concurrency = limit
 
     signals.worker_init.connect(set_concurrency, weak=False)
+
+
+def report_missing_tasks(app: Any, plan: Plan, pool: str) -> None:
+    """Make the worker fail its readiness probe, and log why, if it lacks tasks that the plan sends to its pool."""
+    from celery import signals
+
+    from celeriac.app.missing_tasks import describe_missing_tasks
+    from celeriac.events import emit
+
+    # Celery has imported the task modules and set up logging when it sends this signal, but does not consume yet.
+    def check_tasks(**_: Any) -> None:
+        if problem := describe_missing_tasks(app, plan, pool):
+            app.celeriac_heart.missing_tasks = problem
+            text = (
+                f"this worker is not ready, because {problem}. Calls of unknown tasks become dead letters. "
+                "Fix: set app, imports or django_settings under [celeriac], or remove an outdated entry from the plan"
+            )
+            emit("app", "app.misconfigured", problem=text)
+
+    signals.celeryd_after_setup.connect(check_tasks, weak=False)
 
 
 def use_compact_log_format(app: Celery) -> None:

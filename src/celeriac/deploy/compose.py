@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 from urllib.parse import unquote
 
+from celeriac.deploy.application import application_variables
 from celeriac.deploy.env import (
     PASSWORD_VARIABLES,
     REDIS_MAXMEMORY,
@@ -13,6 +14,7 @@ from celeriac.deploy.env import (
     compose_managed_servers,
     env_variables_to_forward,
     escape_dollar_signs_for_compose,
+    fixed_variables,
     rabbitmq_and_postgres_user_name,
 )
 from celeriac.deploy.storage import require_files_on_compose_volumes
@@ -25,6 +27,7 @@ from celeriac.deploy.units import (
     container_image_name,
     deployment_units,
     initial_replicas,
+    release_unit,
     round_up_to_seconds,
     worker_resources,
 )
@@ -45,7 +48,7 @@ If this file is in another directory, use `docker compose --project-directory . 
 
 #: The logging options of every service.
 LOGGING = AnchoredMapping("logging", {"driver": "json-file", "options": {"max-size": "20m", "max-file": "5"}})
-_HEALTHCHECK_TIMING = {"interval": "5s", "timeout": "5s", "retries": 12}
+_HEALTHCHECK_TIMING = {"interval": "5s", "timeout": "5s", "retries": 12, "start_period": "60s"}
 
 _POSTGRES_DEFAULT_CONNECTIONS = 100
 #: The size of a pool that depends on the host. Rendered files must be the same on every machine.
@@ -64,7 +67,8 @@ def render(plan: Plan) -> dict[str, str]:
     environment = AnchoredMapping("environment", _shared_service_environment(plan, local))
     folders = assign_volume_names_to_folders(plan, taken=("state", *(f"{kind}-data" for kind in servers)))
     services: dict[str, Any] = {}
-    all_units = deployment_units(plan)
+    release = release_unit(plan)
+    all_units = (*filter(None, [release]), *deployment_units(plan))
     require_unique_service_names(
         plan,
         "Compose",
@@ -95,6 +99,10 @@ def render(plan: Plan) -> dict[str, str]:
 
 
 def _yaml_comment_for_service(unit: DeploymentUnit) -> str:
+    if unit.kind == "release":
+        return "[deploy].release: the other services start when it has succeeded."
+    if unit.kind == "web":
+        return "[deploy.web]"
     if unit.kind == "console":
         return (
             "[console] needs auth or oidc, because requests to a published port do not come from localhost."
@@ -109,9 +117,7 @@ def _yaml_comment_for_service(unit: DeploymentUnit) -> str:
 
 
 def _shared_service_environment(plan: Plan, local: tuple[ComposeManagedServer, ...]) -> dict[str, Any]:
-    values: dict[str, Any] = {}
-    if plan.environment:
-        values["CELERIAC_ENV"] = plan.environment
+    values: dict[str, Any] = {**fixed_variables(plan)}
     for local_server in local:
         password = f"${{{PASSWORD_VARIABLES[local_server.kind]}:?set it in .env}}"
         values[local_server.variable] = CommentedValue(
@@ -130,7 +136,7 @@ def _shared_service_environment(plan: Plan, local: tuple[ComposeManagedServer, .
             reference = None
         else:
             # An empty value selects the plan's default, so the default need not be repeated here.
-            reference = f"${{{variable.name}:-}}"
+            reference = f"${{{variable.name}:-{application_variables(plan).get(variable.name, '')}}}"
         values[variable.name] = CommentedValue(reference, ", ".join(variable.at))
     return values
 
@@ -149,7 +155,7 @@ def _service_definition(
         "command": list(container_command(unit)),
         "environment": environment,
         "init": CommentedValue(True, "reaps orphaned processes"),
-        "restart": "unless-stopped",
+        "restart": "no" if unit.kind == "release" else "unless-stopped",
         "stop_grace_period": CommentedValue(
             f"{round_up_to_seconds(unit.stop_after)}s", f"{unit.stop_reason}, plus 5s"
         ),
@@ -162,8 +168,11 @@ def _service_definition(
             *(f"{name}:/app/{folder}" for folder, name in folders.items()),
         ],
     }
-    if servers:
-        service["depends_on"] = {kind: {"condition": "service_healthy"} for kind in servers}
+    dependencies = {kind: {"condition": "service_healthy"} for kind in servers}
+    if (release := release_unit(plan)) and unit.kind != "release":
+        dependencies[release.title] = {"condition": "service_completed_successfully"}
+    if dependencies:
+        service["depends_on"] = dependencies
     if unit.port is not None:
         service["ports"] = CommentedValue(
             [f"127.0.0.1:{unit.port}:{unit.port}"], "localhost only; use a reverse proxy for remote access"
@@ -172,20 +181,24 @@ def _service_definition(
     if check:
         service["healthcheck"] = check
     service["logging"] = LOGGING
-    service["deploy"] = _service_deploy_section(unit)
+    if unit.kind != "release":
+        service["deploy"] = _service_deploy_section(unit)
     return service
 
 
 def _healthcheck_definition(unit: DeploymentUnit) -> dict[str, Any] | None:
     if unit.kind == "worker":
-        test = ["CMD", "celeriac", "probe", "--here"]
+        test = ["CMD", "celeriac", "probe", "--here", "--ready"]
         return {"test": test, "interval": "10s", "timeout": "5s", "retries": 3, "start_period": "60s"}
     if unit.port is None:
         return None
     url = f"http://127.0.0.1:{unit.port}{unit.health}"
     script = f"import urllib.request as u; u.urlopen('{url}', timeout=3)"
+    if not unit.health:
+        script = f"import socket as s; s.create_connection((s.gethostname(), {unit.port}), timeout=3)"
     return {
-        "test": ["CMD", "python", "-c", script],
+        # Podman splits the arguments of a CMD check at their spaces.
+        "test": ["CMD-SHELL", f'python -c "{script}"'],
         "interval": "10s",
         "timeout": "5s",
         "start_period": "30s",
@@ -267,7 +280,8 @@ def _password_variable_reference(kind: ServerKind) -> str:
 
 def _redis_service(_plan: Plan, _address: ComposeManagedServer) -> dict[str, Any]:
     start = (
-        'exec redis-server --requirepass "$$REDIS_PASSWORD"'
+        # The entry point leaves root only if it starts the server itself.
+        'exec docker-entrypoint.sh redis-server --requirepass "$$REDIS_PASSWORD"'
         " --appendonly yes --appendfsync everysec --save 3600 1 300 100 60 10000"
         ' --maxmemory "$$REDIS_MAXMEMORY" --maxmemory-policy noeviction'
     )
@@ -308,7 +322,7 @@ def _rabbitmq_service(plan: Plan, local_server: ComposeManagedServer) -> dict[st
         "healthcheck": {
             "test": ["CMD", "rabbitmq-diagnostics", "-q", "check_running"],
             **_HEALTHCHECK_TIMING,
-            "start_period": "30s",
+            "timeout": CommentedValue("30s", "each check starts an Erlang VM"),
         },
     }
 
@@ -333,7 +347,19 @@ def _postgres_service(plan: Plan, local_server: ComposeManagedServer) -> dict[st
         },
         "volumes": ["postgres-data:/var/lib/postgresql/data"],
         "healthcheck": {
-            "test": ["CMD", "pg_isready", "-U", rabbitmq_and_postgres_user_name(plan), "-d", database],
+            "test": CommentedValue(
+                [
+                    "CMD",
+                    "pg_isready",
+                    "-h",
+                    "127.0.0.1",
+                    "-U",
+                    rabbitmq_and_postgres_user_name(plan),
+                    "-d",
+                    "postgres",
+                ],
+                "over TCP, because the server listens only on its socket while it creates the database",
+            ),
             **_HEALTHCHECK_TIMING,
         },
     }

@@ -9,6 +9,7 @@ from urllib.parse import urlsplit
 
 import msgspec
 
+from celeriac.deploy.application import application_variables
 from celeriac.deploy.secrets import contains_secret
 from celeriac.deploy.units import celeriac_render_command_text, has_purge_at_start_queues
 from celeriac.plan import Plan, Variable
@@ -137,6 +138,13 @@ def env_variables_to_forward(
     if plan.environment:
         known.add("CELERIAC_ENV")
     return tuple(variable for name, variable in found.items() if name not in known)
+
+
+def fixed_variables(plan: Plan) -> dict[str, str]:
+    """Return the variables whose values the rendered files contain. The operator sets the forwarded ones instead."""
+    forwarded = {variable.name for variable in env_variables_to_forward(plan)}
+    variables = {name: value for name, value in application_variables(plan).items() if name not in forwarded}
+    return {**variables, "CELERIAC_ENV": plan.environment} if plan.environment else variables
 
 
 def _env_variables_not_referenced_by_plan(plan: Plan) -> Iterator[Variable]:

@@ -6,7 +6,7 @@ import difflib
 import hashlib
 import os
 import re
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from pathlib import Path
 
 import msgspec
@@ -62,8 +62,12 @@ class RenderedFolder:
             if self._was_file_edited_by_hand(path, files.get(path))
         )
 
-    def write(self, files: Mapping[str, str], *, force: bool = False) -> WriteResult:
+    def write(
+        self, files: Mapping[str, str], *, force: bool = False, generated: Collection[str] = ()
+    ) -> WriteResult:
         """Write the files, and delete previously rendered files that are no longer generated.
+
+        `generated` lists files that are known to be unedited, although no checksum of them has been recorded here.
 
         Raises:
             DeployError: If a file was edited and `force` is false (DEPLOY-002), if a file belongs to another project
@@ -83,7 +87,7 @@ class RenderedFolder:
             )
         for key, path in conflicts:
             del self._checksums[key][path]
-        edited = self.manually_edited_files(files)
+        edited = [path for path in self.manually_edited_files(files) if path not in generated]
         if edited and not force:
             raise DeployError(
                 "DEPLOY-002",

@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
-from celeriac.deploy.systemd import host_project_folder, system_user_name
+import re
+import shlex
+
+from celeriac.deploy.env import fixed_variables
+from celeriac.deploy.systemd import host_command, host_project_folder, system_user_name
 from celeriac.deploy.targets import require_unique_service_names
 from celeriac.deploy.units import (
     DeploymentUnit,
@@ -18,7 +22,7 @@ _HEAD = """; {written}
 """
 _PROGRAM = """
 [program:{program}]
-command={folder}/.venv/bin/{command}
+command={command}
 process_name={process}
 numprocs={count}
 numprocs_start=1
@@ -46,6 +50,10 @@ stderr_logfile_backups=5
 def render(plan: Plan) -> dict[str, str]:
     """Return NAME.conf, for a directory that supervisord includes."""
     parts = [_HEAD.format(written=generated_file_header_comment(plan, "supervisor"))]
+    if plan.deploy.release:
+        parts.append(
+            "; supervisord cannot wait for a command. Run `celeriac release` before it starts a new version.\n"
+        )
     running = [unit for unit in deployment_units(plan) if initial_replicas(unit)]
     require_unique_service_names(plan, "supervisor", ((unit.name, unit.title) for unit in running))
     parts += [_supervisord_program_section(plan, unit) for unit in running]
@@ -55,10 +63,11 @@ def render(plan: Plan) -> dict[str, str]:
 
 
 def _supervisord_program_section(plan: Plan, unit: DeploymentUnit) -> str:
-    command = " ".join(unit.argv)
+    # supervisord expands "%", and a space before ";" or "#" starts a comment, even inside quotes.
+    command = re.sub(r" (?=[;#])", " ''", shlex.join(host_command(plan, unit))).replace("%", "%%")
     if unit.kind == "worker":
         command += " --replica %(process_num)d"
-    environment = f'CELERIAC_ENV="{plan.environment}",' if plan.environment else ""
+    environment = "".join(f'{name}="{value}",' for name, value in fixed_variables(plan).items())
     return _PROGRAM.format(
         program=f"{plan.name}-{unit.title}",
         folder=host_project_folder(plan),

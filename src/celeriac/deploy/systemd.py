@@ -2,11 +2,17 @@
 
 from __future__ import annotations
 
+import json
+import re
+
+from celeriac.deploy.env import fixed_variables
+from celeriac.deploy.targets import require_unique_service_names
 from celeriac.deploy.units import (
     DeploymentUnit,
     deployment_units,
     generated_file_header_comment,
     initial_replicas,
+    release_unit,
     round_up_to_seconds,
     worker_resources,
 )
@@ -16,34 +22,35 @@ from celeriac.plan import Plan
 from celeriac.plan.rules.deploying import USER_NAME
 from celeriac.plan.topology import to_dns_label
 
+#: The units of the servers that a process may use, as Debian, Red Hat and the vendors name them.
+_SERVERS = (
+    *("redis-server", "redis", "valkey-server", "valkey", "redis-sentinel", "rabbitmq-server", "pgbouncer"),
+    *("postgresql", *(f"postgresql-{version}" for version in range(14, 19))),
+    *("mysql", "mysqld", "mariadb", "mongod", "memcached", "docker"),
+)
 _SERVICE = """[Unit]
 Description={title} of {name}
 PartOf={name}.target
 After=network-online.target
 Wants=network-online.target
-# Restart indefinitely, so that a long broker outage does not stop the unit permanently.
+# Servers on this host start earlier and stop later, so that a draining worker can store its results.
+After={servers}
+{release}# Restart indefinitely, so that a long broker outage does not stop the unit permanently.
 StartLimitIntervalSec=0
 
 [Service]
-# The process notifies systemd when it is ready.
-Type=notify
-NotifyAccess=main
-User={user}
+{start}User={user}
 Group={user}
 WorkingDirectory={folder}
 # The plan's variables, including secrets. systemd reads this file as root, so it can have mode 600.
 EnvironmentFile=-/etc/{name}/environment
-{environment}ExecStart={folder}/.venv/bin/{command}
-Restart=always
-RestartSec=2
-# Exit code 78 is a configuration error, such as a missing package. The log explains how to fix it.
-RestartPreventExitStatus={cannot_start}
-# Send SIGTERM only to the main process, which drains. After the timeout, kill its children too.
+{environment}{check_release}ExecStart={command}
+{restart}# Send SIGTERM only to the main process, which drains. After the timeout, kill its children too.
 KillMode=mixed
 KillSignal=SIGTERM
 # {stop_reason}, plus 5s
 TimeoutStopSec={stop_s}
-TimeoutStartSec=120
+TimeoutStartSec={start_timeout}
 {out_of_memory}{resources}
 # With [logs] format = "json" each journal entry is one JSON object.
 StandardOutput=journal
@@ -73,6 +80,26 @@ UMask=0027
 # The project directory, including .celeriac/ and any files that tasks write.
 ReadWritePaths={folder}
 """
+_NOTIFY = """# The process notifies systemd when it is ready.
+Type=notify
+NotifyAccess=main
+"""
+_START_BY_KIND = {
+    "web": "Type=exec\n",
+    "release": "# Restart this unit to run the command again.\nType=oneshot\nRemainAfterExit=yes\n",
+}
+_RESTART = "Restart=always\nRestartSec=2\n"
+_RESTART_UNLESS_MISCONFIGURED = f"""{_RESTART}\
+# Exit code 2 is an invalid plan, and 78 another configuration error. The log explains how to fix it.
+RestartPreventExitStatus=2 {CANNOT_START}
+"""
+_AFTER_RELEASE = """# With Requires=, restarting the release command would restart every unit at once.
+Wants={release}
+After={release}
+"""
+_CHECK_RELEASE = """# Start only if the release command has succeeded. Each restart tries a failed one again.
+ExecStartPre=+systemctl is-active --quiet {release}
+"""
 _OUT_OF_MEMORY = """# Keep the worker running if the OOM killer ends one of its child processes.
 OOMPolicy=continue
 """
@@ -92,8 +119,11 @@ def render(plan: Plan) -> dict[str, str]:
     """
     files: dict[str, str] = {}
     wanted: list[str] = []
-    for unit in deployment_units(plan):
-        is_template = unit.kind == "worker" or unit.replicas.max > 1
+    units = (*filter(None, [release_unit(plan)]), *deployment_units(plan))
+    if plan.deploy.release or plan.deploy.web:
+        require_unique_service_names(plan, "systemd", ((unit.name, unit.title) for unit in units))
+    for unit in units:
+        is_template = unit.kind == "worker" or initial_replicas(unit) > 1
         stem = f"{plan.name}-{unit.title}"
         files[f"{stem}@.service" if is_template else f"{stem}.service"] = _service_unit_file(plan, unit)
         if is_template:
@@ -122,17 +152,40 @@ def system_user_name(plan: Plan) -> str:
     return plan.deploy.user or (name if USER_NAME.match(name) else f"u-{to_dns_label(plan.name, 30)}")
 
 
+def host_command(plan: Plan, unit: DeploymentUnit) -> tuple[str, ...]:
+    """Return a unit's command line on a host, where it uses the project's virtual environment."""
+    programs = f"{host_project_folder(plan)}/.venv/bin"
+    if unit.kind in ("web", "release"):
+        return ("/usr/bin/env", f"PATH={programs}:/usr/local/bin:/usr/bin:/bin", *unit.argv)
+    return (f"{programs}/{unit.argv[0]}", *unit.argv[1:])
+
+
+def _quote_argument(argument: str) -> str:
+    """Quote an argument as systemd.service(5) describes, so that no specifier or variable is expanded in it."""
+    if argument == ";":
+        return r"\;"
+    escaped = argument.replace("%", "%%").replace("$", "$$")
+    return escaped if re.fullmatch(r"[\w@+=:,./-]+", escaped) else json.dumps(escaped, ensure_ascii=False)
+
+
 def _service_unit_file(plan: Plan, unit: DeploymentUnit) -> str:
-    command = [*unit.argv, "--replica", "%i"] if unit.kind == "worker" else [*unit.argv]
-    environment = f"Environment=CELERIAC_ENV={plan.environment}\n" if plan.environment else ""
+    command = " ".join(map(_quote_argument, host_command(plan, unit)))
+    release = release_unit(plan)
+    release_name = f"{plan.name}-{release.title}.service" if release and unit.kind != "release" else None
+    environment = "".join(f"Environment={name}={value}\n" for name, value in fixed_variables(plan).items())
     return _unit_file_header_comment(plan) + _SERVICE.format(
         name=plan.name,
         title=unit.title,
         user=system_user_name(plan),
         folder=host_project_folder(plan),
         environment=environment,
-        command=" ".join(command),
-        cannot_start=CANNOT_START,
+        command=f"{command} --replica %i" if unit.kind == "worker" else command,
+        release=_AFTER_RELEASE.format(release=release_name) if release_name else "",
+        check_release=_CHECK_RELEASE.format(release=release_name) if release_name else "",
+        start=_START_BY_KIND.get(unit.kind, _NOTIFY),
+        start_timeout="infinity" if unit.kind == "release" else 120,
+        restart={"release": "", "web": _RESTART}.get(unit.kind, _RESTART_UNLESS_MISCONFIGURED),
+        servers=" ".join(f"{server}.service" for server in _SERVERS),
         stop_reason=unit.stop_reason,
         stop_s=round_up_to_seconds(unit.stop_after),
         out_of_memory=_OUT_OF_MEMORY if unit.kind == "worker" else "",

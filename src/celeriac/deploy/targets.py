@@ -103,7 +103,9 @@ def plans_by_environment(plan: Plan) -> dict[str, Plan]:
         return {}
     return {
         name: replace(
-            read_plan_with_variable_defaults(plan.source, name), code_time_limits=plan.code_time_limits
+            read_plan_with_variable_defaults(plan.source, name),
+            code_time_limits=plan.code_time_limits,
+            launch_variables=plan.launch_variables,
         )
         for name in plan.environments
     }

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import re
+import shlex
 from collections import Counter
 from collections.abc import Callable, Collection
 from datetime import timedelta
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
 import msgspec
 
@@ -17,6 +18,8 @@ from celeriac.plan import Plan, Pool, Process, Replicas, list_plan_processes, po
 from celeriac.plan.rules.deploying import is_folder_inside_project
 from celeriac.plan.time_limits import longest_time_limit, stop_timeout
 from celeriac.plan.topology import (
+    RELEASE,
+    WEB_SERVER,
     ProcessKind,
     flower_settings_by_process_name,
     parse_host_and_port,
@@ -36,6 +39,8 @@ CONTAINER_FOLDER = "/app"
 USER_ID = 10_001
 
 
+#: Gunicorn gives its workers this long to finish their requests.
+_APPLICATION_GRACE = timedelta(seconds=30)
 _HALF_LIMIT_COMMENT = "half of the limit"
 
 
@@ -43,7 +48,8 @@ class DeploymentUnit(msgspec.Struct, frozen=True, kw_only=True):
     """A service of the deployment, with all its replicas.
 
     Attributes:
-        name: The pool's name, or "recorder", "beat", "metrics", "console", "flower" or "flower-NAME".
+        name: The pool's name, or "recorder", "beat", "metrics", "console", "flower", "flower-NAME",
+            "web-server" or "release".
         title: The name in the rendered files. `[deploy.names]` can override it.
         argv: The command line, without the replica number and the path of the plan.
         pool: For workers, the pool's settings with its profile applied.
@@ -51,12 +57,12 @@ class DeploymentUnit(msgspec.Struct, frozen=True, kw_only=True):
         stop_after: How long the process may take to stop before it is killed.
         stop_reason: Explains `stop_after` in a comment.
         port: The port on which it listens, if any.
-        health: The path of its HTTP liveness check.
+        health: The path of its HTTP liveness check. Without one, the check only connects to the port.
     """
 
     name: str
     title: str
-    kind: ProcessKind
+    kind: ProcessKind | Literal["web", "release"]
     argv: tuple[str, ...]
     replicas: Replicas
     pool: Pool | None = None
@@ -76,8 +82,41 @@ def deployment_units(plan: Plan) -> tuple[DeploymentUnit, ...]:
         pools={name: msgspec.structs.replace(pool, replicas=1) for name, pool in plan.pools.items()},
         beat=plan.beat if not plan.beat.replicas else msgspec.structs.replace(plan.beat, replicas=1),
     )
-    return tuple(
+    units = tuple(
         _build_deployment_unit(plan, process) for process in list_plan_processes(single_replica_plan)
+    )
+    web = plan.deploy.web
+    if web is None:
+        return units
+    for unit in units:
+        if unit.port == web.port:
+            raise DeployError(
+                "DEPLOY-018",
+                f'the web server and "{unit.name}" would both listen on port {web.port}',
+                at="[deploy.web].port",
+                fix="give one of them another port",
+            )
+    server = _application_unit(plan, WEB_SERVER, "web", web.command)
+    return (
+        *units,
+        msgspec.structs.replace(server, port=web.port, replicas=Replicas(min=web.replicas, max=web.replicas)),
+    )
+
+
+def release_unit(plan: Plan) -> DeploymentUnit | None:
+    """Return the command that must succeed before the services start, if the plan has one."""
+    return _application_unit(plan, RELEASE, "release", plan.deploy.release) if plan.deploy.release else None
+
+
+def _application_unit(plan: Plan, name: str, kind: Literal["web", "release"], command: str) -> DeploymentUnit:
+    return DeploymentUnit(
+        name=name,
+        title=plan.deploy.names.get(name, name),
+        kind=kind,
+        argv=tuple(shlex.split(command)),
+        replicas=Replicas(min=1, max=1),
+        stop_after=_APPLICATION_GRACE + KILL_DELAY,
+        stop_reason=f"{format_duration(_APPLICATION_GRACE)} grace period",
     )
 
 
@@ -105,6 +144,9 @@ def container_image_name(plan: Plan) -> str:
 
 def container_command(unit: DeploymentUnit) -> tuple[str, ...]:
     """Return a unit's command line for a container, where it must listen on all interfaces."""
+    if unit.kind in ("web", "release"):
+        # Compose and Kubernetes both expand variables in a command, and both read "$$" as "$".
+        return tuple(word.replace("$", "$$") for word in unit.argv)
     if unit.port is None:
         return unit.argv
     return (*unit.argv, "--address", f"{ALL_INTERFACES}:{unit.port}")
@@ -147,7 +189,9 @@ def assign_volume_names_to_folders(plan: Plan, taken: Collection[str]) -> dict[s
 
 
 def initial_replicas(unit: DeploymentUnit) -> int:
-    """Return how many replicas to run without an autoscaler. A pool that scales from zero gets one."""
+    """Return how many replicas to run on one host, without an autoscaler. A pool that scales from zero gets one."""
+    if unit.kind == "web":
+        return 1  # two servers cannot listen on one port
     return max(unit.replicas.min, min(unit.replicas.max, 1))
 
 

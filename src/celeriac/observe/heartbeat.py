@@ -107,6 +107,8 @@ class WorkerHeartbeat:
         self._pid = 0
         self._worker: Any = None
         self._monitor = VitalsMonitor()
+        #: Describes the plan's tasks that this worker cannot run. It is not ready while there are any.
+        self.missing_tasks = ""
 
     def connect_signals(self) -> None:
         """Connect to Celery's worker lifecycle signals."""
@@ -144,7 +146,7 @@ class WorkerHeartbeat:
         """Write a heartbeat if the broker is connected. Otherwise, switch to the "connecting" phase."""
         if self._file is None:
             return
-        self._file.not_ready_reason = not_ready_reason
+        self._file.not_ready_reason = self.missing_tasks or not_ready_reason
         vitals = self.measure_vitals()
         self._file.vitals = b"" if vitals is None else msgspec.json.encode(vitals)
         if is_connected:

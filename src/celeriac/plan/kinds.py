@@ -38,6 +38,7 @@ _COMPUTED_PLAN_FIELDS = frozenset(
         "environment",
         "observing",
         "code_time_limits",
+        "launch_variables",
     }
 )
 

@@ -17,6 +17,7 @@ CELERIAC_TABLE_KEYS = (
     "name",
     "app",
     "imports",
+    "django_settings",
     "broker",
     "broker_api",
     "results",

@@ -29,6 +29,8 @@ from celeriac.plan.tables.security import Security
 from celeriac.plan.tables.tasks import Letters, Policy, Records, Sending, SharedLimit
 
 _WILDCARD = re.compile(r"[*?]|\[[^\]]*\]?")
+#: The app of a Django project that does not name one.
+DJANGO_APP = "celeriac.integrations.django.celery:app"
 
 
 class Variable(msgspec.Struct, frozen=True, kw_only=True):
@@ -55,6 +57,8 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     name: The application's name.
     app: The import path of an existing Celery app, such as "proj.celery:app". If omitted, Celeriac creates an app.
     imports: The modules that define tasks.
+    django_settings: The settings module of a Django project, such as "mysite.settings". It is the default for
+        DJANGO_SETTINGS_MODULE, so that commands and deployments work without `manage.py`.
     broker: The broker URL. The scheme is sqlite, postgresql, postgres, postgresql+psycopg, django, redis, rediss,
         redis+socket, redis+cluster, rediss+cluster, sentinel, amqp, amqps, pyamqp, sqs, memory or filesystem. Given
         a list, a process uses the first broker that is reachable at startup and does not switch later. If the
@@ -104,11 +108,13 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     observing: Whether `--broker` created this plan in memory, to inspect an application that does not use Celeriac.
     code_time_limits: The longest time limit that `celeriac render` found in the app, by environment ("" for none)
         and pool.
+    launch_variables: The variables that `celeriac render` must pass on, because the file alone does not name the app.
     """
 
     name: str = "celeriac"
     app: str | None = None
     imports: tuple[str, ...] = ()
+    django_settings: str = ""
     broker: Annotated[str, AcceptsListMarker()] = "sqlite:///.celeriac/broker.db"
     broker_api: Annotated[str, SecretMarker()] = ""
     results: str = ""
@@ -148,8 +154,11 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     environment: str | None = None
     observing: bool = False
     code_time_limits: dict[str, dict[str, timedelta]] = {}
+    launch_variables: dict[str, str] = {}
 
     def __post_init__(self) -> None:
+        if self.django_settings and self.app is None:
+            msgspec.structs.force_setattr(self, "app", DJANGO_APP)
         if isinstance(self.broker, list | tuple):
             msgspec.structs.force_setattr(self, "brokers", tuple(self.broker))
         if self.brokers and isinstance(self.brokers, tuple) and self.broker not in self.brokers:

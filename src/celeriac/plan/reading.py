@@ -26,6 +26,9 @@ FILE_NAMES = ("celeriac.toml", "pyproject.toml")
 
 #: Passes the plan's path to child processes.
 PLAN_VARIABLE = "CELERIAC_PLAN"
+#: Overrides the plan's `app`.
+APP_VARIABLE = "CELERIAC_APP"
+DJANGO_SETTINGS_VARIABLE = "DJANGO_SETTINGS_MODULE"
 
 #: The environment variables that override plan keys.
 URL_OVERRIDE_VARIABLES = {

@@ -40,6 +40,7 @@ format = "json"
 folder = "{folder}"
 user = "root"
 """
+COMMANDS = """release = "sh -c 'echo $HOME; true'"\nweb.command = "python -m http.server"\n"""
 
 TASKS = """\
 import time
@@ -126,6 +127,7 @@ def test_compose_accepts_the_file_and_requires_passwords(
 
 def test_systemd_accepts_every_unit(shop: Project) -> None:
     analyze = needed("systemd-analyze")
+    shop.write("celeriac.toml", (shop.folder / "celeriac.toml").read_text() + COMMANDS)
     folder = rendered(shop, "systemd")
     units = sorted(str(file) for file in folder.iterdir() if file.suffix in (".service", ".target"))
     verified = shop.run(analyze, "verify", "--man=no", *units, within=60)
@@ -278,9 +280,9 @@ def test_compose_services_run_as_written_are_healthy_and_drain(
     running = {name: in_a_container(shop, service) for name, service in services.items()}
     running["web"].wait_for_log("ready.", within=60)
     for name in ("web", "metrics"):
-        check = services[name]["healthcheck"]["test"]
-        assert check[0] == "CMD"
-        eventually(lambda check=check: shop.run(*check[1:]).returncode == 0, within=60)
+        kind, *check = services[name]["healthcheck"]["test"]
+        check = ["sh", "-c", *check] if kind == "CMD-SHELL" else check
+        eventually(lambda check=check: shop.run(*check).returncode == 0, within=60)
     sent = shop.celeriac("send", "shop.hold")
     assert sent.returncode == 0, sent.stderr
     eventually((shop.folder / "held").exists, within=60)

@@ -45,7 +45,7 @@ services:
       postgres:
         condition: service_healthy
     healthcheck:
-      test: [CMD, celeriac, probe, --here]
+      test: [CMD, celeriac, probe, --here, --ready]
       interval: 10s
       timeout: 5s
       retries: 3
@@ -88,7 +88,7 @@ services:
       postgres:
         condition: service_healthy
     healthcheck:
-      test: [CMD, celeriac, probe, --here]
+      test: [CMD, celeriac, probe, --here, --ready]
       interval: 10s
       timeout: 5s
       retries: 3
@@ -131,7 +131,7 @@ services:
       postgres:
         condition: service_healthy
     healthcheck:
-      test: [CMD, celeriac, probe, --here]
+      test: [CMD, celeriac, probe, --here, --ready]
       interval: 10s
       timeout: 5s
       retries: 3
@@ -174,7 +174,7 @@ services:
       postgres:
         condition: service_healthy
     healthcheck:
-      test: [CMD, celeriac, probe, --here]
+      test: [CMD, celeriac, probe, --here, --ready]
       interval: 10s
       timeout: 5s
       retries: 3
@@ -272,7 +272,7 @@ services:
         condition: service_healthy
     ports: [127.0.0.1:9542:9542] # localhost only; use a reverse proxy for remote access
     healthcheck:
-      test: [CMD, python, -c, "import urllib.request as u; u.urlopen('http://127.0.0.1:9542/health/live', timeout=3)"]
+      test: [CMD-SHELL, "python -c \"import urllib.request as u; u.urlopen('http://127.0.0.1:9542/health/live', timeout=3)\""]
       interval: 10s
       timeout: 5s
       start_period: 30s
@@ -308,7 +308,7 @@ services:
         condition: service_healthy
     ports: [127.0.0.1:5555:5555] # localhost only; use a reverse proxy for remote access
     healthcheck:
-      test: [CMD, python, -c, "import urllib.request as u; u.urlopen('http://127.0.0.1:5555/healthcheck', timeout=3)"]
+      test: [CMD-SHELL, "python -c \"import urllib.request as u; u.urlopen('http://127.0.0.1:5555/healthcheck', timeout=3)\""]
       interval: 10s
       timeout: 5s
       start_period: 30s
@@ -327,7 +327,7 @@ services:
   # [celeriac].broker
   redis:
     image: redis:7-alpine
-    command: [sh, -c, exec redis-server --requirepass "$$REDIS_PASSWORD" --appendonly yes --appendfsync everysec --save 3600 1 300 100 60 10000 --maxmemory "$$REDIS_MAXMEMORY" --maxmemory-policy noeviction] # persists to disk, and rejects writes at the memory limit instead of evicting tasks
+    command: [sh, -c, exec docker-entrypoint.sh redis-server --requirepass "$$REDIS_PASSWORD" --appendonly yes --appendfsync everysec --save 3600 1 300 100 60 10000 --maxmemory "$$REDIS_MAXMEMORY" --maxmemory-policy noeviction] # persists to disk, and rejects writes at the memory limit instead of evicting tasks
     environment:
       REDIS_PASSWORD: "${REDIS_PASSWORD:?set it in .env}"
       REDIS_MAXMEMORY: "${REDIS_MAXMEMORY:-1gb}" # snapshots can need as much memory again
@@ -337,6 +337,7 @@ services:
       interval: 5s
       timeout: 5s
       retries: 12
+      start_period: 60s
     restart: unless-stopped
     stop_grace_period: 60s
     security_opt: [no-new-privileges:true]
@@ -350,10 +351,11 @@ services:
       POSTGRES_DB: assistant
     volumes: [postgres-data:/var/lib/postgresql/data]
     healthcheck:
-      test: [CMD, pg_isready, -U, assistant, -d, assistant]
+      test: [CMD, pg_isready, -h, 127.0.0.1, -U, assistant, -d, postgres] # over TCP, because the server listens only on its socket while it creates the database
       interval: 5s
       timeout: 5s
       retries: 12
+      start_period: 60s
     restart: unless-stopped
     stop_grace_period: 60s
     security_opt: [no-new-privileges:true]

@@ -39,7 +39,7 @@ services:
       postgres:
         condition: service_healthy
     healthcheck:
-      test: [CMD, celeriac, probe, --here]
+      test: [CMD, celeriac, probe, --here, --ready]
       interval: 10s
       timeout: 5s
       retries: 3
@@ -73,7 +73,7 @@ services:
       postgres:
         condition: service_healthy
     healthcheck:
-      test: [CMD, celeriac, probe, --here]
+      test: [CMD, celeriac, probe, --here, --ready]
       interval: 10s
       timeout: 5s
       retries: 3
@@ -107,7 +107,7 @@ services:
       postgres:
         condition: service_healthy
     healthcheck:
-      test: [CMD, celeriac, probe, --here]
+      test: [CMD, celeriac, probe, --here, --ready]
       interval: 10s
       timeout: 5s
       retries: 3
@@ -141,7 +141,7 @@ services:
       postgres:
         condition: service_healthy
     healthcheck:
-      test: [CMD, celeriac, probe, --here]
+      test: [CMD, celeriac, probe, --here, --ready]
       interval: 10s
       timeout: 5s
       retries: 3
@@ -182,7 +182,7 @@ services:
       postgres:
         condition: service_healthy
     healthcheck:
-      test: [CMD, celeriac, probe, --here]
+      test: [CMD, celeriac, probe, --here, --ready]
       interval: 10s
       timeout: 5s
       retries: 3
@@ -216,7 +216,7 @@ services:
       postgres:
         condition: service_healthy
     healthcheck:
-      test: [CMD, celeriac, probe, --here]
+      test: [CMD, celeriac, probe, --here, --ready]
       interval: 10s
       timeout: 5s
       retries: 3
@@ -315,7 +315,7 @@ services:
         condition: service_healthy
     ports: [127.0.0.1:9543:9543] # localhost only; use a reverse proxy for remote access
     healthcheck:
-      test: [CMD, python, -c, "import urllib.request as u; u.urlopen('http://127.0.0.1:9543/health/live', timeout=3)"]
+      test: [CMD-SHELL, "python -c \"import urllib.request as u; u.urlopen('http://127.0.0.1:9543/health/live', timeout=3)\""]
       interval: 10s
       timeout: 5s
       start_period: 30s
@@ -349,7 +349,7 @@ services:
         condition: service_healthy
     ports: [127.0.0.1:5556:5556] # localhost only; use a reverse proxy for remote access
     healthcheck:
-      test: [CMD, python, -c, "import urllib.request as u; u.urlopen('http://127.0.0.1:5556/flower/healthcheck', timeout=3)"]
+      test: [CMD-SHELL, "python -c \"import urllib.request as u; u.urlopen('http://127.0.0.1:5556/flower/healthcheck', timeout=3)\""]
       interval: 10s
       timeout: 5s
       start_period: 30s
@@ -374,10 +374,11 @@ services:
       POSTGRES_DB: catalogue
     volumes: [postgres-data:/var/lib/postgresql/data]
     healthcheck:
-      test: [CMD, pg_isready, -U, catalogue, -d, catalogue]
+      test: [CMD, pg_isready, -h, 127.0.0.1, -U, catalogue, -d, postgres] # over TCP, because the server listens only on its socket while it creates the database
       interval: 5s
       timeout: 5s
       retries: 12
+      start_period: 60s
     restart: unless-stopped
     stop_grace_period: 60s
     security_opt: [no-new-privileges:true]

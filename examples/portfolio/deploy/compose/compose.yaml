@@ -32,6 +32,25 @@ x-logging: &logging
     max-size: 20m
     max-file: "5"
 services:
+  # [deploy].release: the other services start when it has succeeded.
+  release:
+    image: portfolio:latest
+    command: [python, manage.py, migrate, --no-input]
+    environment: *environment
+    init: true # reaps orphaned processes
+    restart: "no"
+    stop_grace_period: 35s # 30s grace period, plus 5s
+    read_only: true
+    tmpfs: [/tmp]
+    cap_drop: [ALL]
+    security_opt: [no-new-privileges:true]
+    volumes: [state:/app/.celeriac, var:/app/var, logs:/app/logs]
+    depends_on:
+      redis:
+        condition: service_healthy
+      postgres:
+        condition: service_healthy
+    logging: *logging
   # [pools.high] consumes high_priority
   high:
     image: portfolio:latest
@@ -50,8 +69,10 @@ services:
         condition: service_healthy
       postgres:
         condition: service_healthy
+      release:
+        condition: service_completed_successfully
     healthcheck:
-      test: [CMD, celeriac, probe, --here]
+      test: [CMD, celeriac, probe, --here, --ready]
       interval: 10s
       timeout: 5s
       retries: 3
@@ -93,8 +114,10 @@ services:
         condition: service_healthy
       postgres:
         condition: service_healthy
+      release:
+        condition: service_completed_successfully
     healthcheck:
-      test: [CMD, celeriac, probe, --here]
+      test: [CMD, celeriac, probe, --here, --ready]
       interval: 10s
       timeout: 5s
       retries: 3
@@ -136,8 +159,10 @@ services:
         condition: service_healthy
       postgres:
         condition: service_healthy
+      release:
+        condition: service_completed_successfully
     healthcheck:
-      test: [CMD, celeriac, probe, --here]
+      test: [CMD, celeriac, probe, --here, --ready]
       interval: 10s
       timeout: 5s
       retries: 3
@@ -180,6 +205,8 @@ services:
         condition: service_healthy
       postgres:
         condition: service_healthy
+      release:
+        condition: service_completed_successfully
     logging: *logging
     deploy:
       replicas: 1
@@ -210,6 +237,8 @@ services:
         condition: service_healthy
       postgres:
         condition: service_healthy
+      release:
+        condition: service_completed_successfully
     logging: *logging
     deploy:
       replicas: 1
@@ -240,9 +269,11 @@ services:
         condition: service_healthy
       postgres:
         condition: service_healthy
+      release:
+        condition: service_completed_successfully
     ports: [127.0.0.1:9543:9543] # localhost only; use a reverse proxy for remote access
     healthcheck:
-      test: [CMD, python, -c, "import urllib.request as u; u.urlopen('http://127.0.0.1:9543/health/live', timeout=3)"]
+      test: [CMD-SHELL, "python -c \"import urllib.request as u; u.urlopen('http://127.0.0.1:9543/health/live', timeout=3)\""]
       interval: 10s
       timeout: 5s
       start_period: 30s
@@ -276,9 +307,11 @@ services:
         condition: service_healthy
       postgres:
         condition: service_healthy
+      release:
+        condition: service_completed_successfully
     ports: [127.0.0.1:5555:5555] # localhost only; use a reverse proxy for remote access
     healthcheck:
-      test: [CMD, python, -c, "import urllib.request as u; u.urlopen('http://127.0.0.1:5555/healthcheck', timeout=3)"]
+      test: [CMD-SHELL, "python -c \"import urllib.request as u; u.urlopen('http://127.0.0.1:5555/healthcheck', timeout=3)\""]
       interval: 10s
       timeout: 5s
       start_period: 30s
@@ -297,7 +330,7 @@ services:
   # [celeriac].broker
   redis:
     image: redis:7-alpine
-    command: [sh, -c, exec redis-server --requirepass "$$REDIS_PASSWORD" --appendonly yes --appendfsync everysec --save 3600 1 300 100 60 10000 --maxmemory "$$REDIS_MAXMEMORY" --maxmemory-policy noeviction] # persists to disk, and rejects writes at the memory limit instead of evicting tasks
+    command: [sh, -c, exec docker-entrypoint.sh redis-server --requirepass "$$REDIS_PASSWORD" --appendonly yes --appendfsync everysec --save 3600 1 300 100 60 10000 --maxmemory "$$REDIS_MAXMEMORY" --maxmemory-policy noeviction] # persists to disk, and rejects writes at the memory limit instead of evicting tasks
     environment:
       REDIS_PASSWORD: "${REDIS_PASSWORD:?set it in .env}"
       REDIS_MAXMEMORY: "${REDIS_MAXMEMORY:-1gb}" # snapshots can need as much memory again
@@ -307,6 +340,7 @@ services:
       interval: 5s
       timeout: 5s
       retries: 12
+      start_period: 60s
     restart: unless-stopped
     stop_grace_period: 60s
     security_opt: [no-new-privileges:true]
@@ -320,10 +354,11 @@ services:
       POSTGRES_DB: portfolio
     volumes: [postgres-data:/var/lib/postgresql/data]
     healthcheck:
-      test: [CMD, pg_isready, -U, portfolio, -d, portfolio]
+      test: [CMD, pg_isready, -h, 127.0.0.1, -U, portfolio, -d, postgres] # over TCP, because the server listens only on its socket while it creates the database
       interval: 5s
       timeout: 5s
       retries: 12
+      start_period: 60s
     restart: unless-stopped
     stop_grace_period: 60s
     security_opt: [no-new-privileges:true]

@@ -23,6 +23,25 @@ x-logging: &logging
     max-size: 20m
     max-file: "5"
 services:
+  # [deploy].release: the other services start when it has succeeded.
+  release:
+    image: showcase:latest
+    command: [python, manage.py, migrate, --no-input]
+    environment: *environment
+    init: true # reaps orphaned processes
+    restart: "no"
+    stop_grace_period: 35s # 30s grace period, plus 5s
+    read_only: true
+    tmpfs: [/tmp]
+    cap_drop: [ALL]
+    security_opt: [no-new-privileges:true]
+    volumes: [state:/app/.celeriac, media:/app/media, logs:/app/logs]
+    depends_on:
+      rabbitmq:
+        condition: service_healthy
+      postgres:
+        condition: service_healthy
+    logging: *logging
   # [pools.heavy] consumes heavy
   heavy:
     image: showcase:latest
@@ -41,8 +60,10 @@ services:
         condition: service_healthy
       postgres:
         condition: service_healthy
+      release:
+        condition: service_completed_successfully
     healthcheck:
-      test: [CMD, celeriac, probe, --here]
+      test: [CMD, celeriac, probe, --here, --ready]
       interval: 10s
       timeout: 5s
       retries: 3
@@ -84,8 +105,10 @@ services:
         condition: service_healthy
       postgres:
         condition: service_healthy
+      release:
+        condition: service_completed_successfully
     healthcheck:
-      test: [CMD, celeriac, probe, --here]
+      test: [CMD, celeriac, probe, --here, --ready]
       interval: 10s
       timeout: 5s
       retries: 3
@@ -128,6 +151,8 @@ services:
         condition: service_healthy
       postgres:
         condition: service_healthy
+      release:
+        condition: service_completed_successfully
     logging: *logging
     deploy:
       replicas: 1
@@ -158,6 +183,8 @@ services:
         condition: service_healthy
       postgres:
         condition: service_healthy
+      release:
+        condition: service_completed_successfully
     logging: *logging
     deploy:
       replicas: 1
@@ -188,9 +215,11 @@ services:
         condition: service_healthy
       postgres:
         condition: service_healthy
+      release:
+        condition: service_completed_successfully
     ports: [127.0.0.1:9541:9541] # localhost only; use a reverse proxy for remote access
     healthcheck:
-      test: [CMD, python, -c, "import urllib.request as u; u.urlopen('http://127.0.0.1:9541/health/live', timeout=3)"]
+      test: [CMD-SHELL, "python -c \"import urllib.request as u; u.urlopen('http://127.0.0.1:9541/health/live', timeout=3)\""]
       interval: 10s
       timeout: 5s
       start_period: 30s
@@ -224,9 +253,11 @@ services:
         condition: service_healthy
       postgres:
         condition: service_healthy
+      release:
+        condition: service_completed_successfully
     ports: [127.0.0.1:5001:5001] # localhost only; use a reverse proxy for remote access
     healthcheck:
-      test: [CMD, python, -c, "import urllib.request as u; u.urlopen('http://127.0.0.1:5001/healthcheck', timeout=3)"]
+      test: [CMD-SHELL, "python -c \"import urllib.request as u; u.urlopen('http://127.0.0.1:5001/healthcheck', timeout=3)\""]
       interval: 10s
       timeout: 5s
       start_period: 30s
@@ -255,9 +286,9 @@ services:
     healthcheck:
       test: [CMD, rabbitmq-diagnostics, -q, check_running]
       interval: 5s
-      timeout: 5s
+      timeout: 30s # each check starts an Erlang VM
       retries: 12
-      start_period: 30s
+      start_period: 60s
     restart: unless-stopped
     stop_grace_period: 60s
     security_opt: [no-new-privileges:true]
@@ -271,10 +302,11 @@ services:
       POSTGRES_DB: showcase
     volumes: [postgres-data:/var/lib/postgresql/data]
     healthcheck:
-      test: [CMD, pg_isready, -U, showcase, -d, showcase]
+      test: [CMD, pg_isready, -h, 127.0.0.1, -U, showcase, -d, postgres] # over TCP, because the server listens only on its socket while it creates the database
       interval: 5s
       timeout: 5s
       retries: 12
+      start_period: 60s
     restart: unless-stopped
     stop_grace_period: 60s
     security_opt: [no-new-privileges:true]

@@ -17,13 +17,15 @@ FROM python:3.11-slim
 # Use a numeric user id, so that Kubernetes can verify that it is not root.
 # Its group must exist too, because Celery treats a worker with an unknown group as root.
 RUN groupadd --gid 10001 celeriac \
- && useradd --no-log-init --uid 10001 --gid 10001 --home-dir /app --shell /usr/sbin/nologin celeriac \
- && mkdir -p /app/.celeriac /app/media /app/logs \
- && chown 10001:10001 /app/.celeriac /app/media /app/logs
+ && useradd --no-log-init --uid 10001 --gid 10001 --home-dir /app --shell /usr/sbin/nologin celeriac
 ENV PATH=/venv/bin:$PATH PYTHONUNBUFFERED=1 PYTHONDONTWRITEBYTECODE=1
 WORKDIR /app
 COPY --from=build /venv /venv
 COPY . .
+# The code belongs to root and must be readable. A new volume takes the owner of its mount point.
+RUN find . ! -perm -o=r -exec chmod a+rX {} + \
+ && mkdir -p /app/.celeriac /app/media /app/logs \
+ && chown -R 10001:10001 /app/.celeriac /app/media /app/logs
 USER 10001
 # Run the command without a shell, so that SIGTERM reaches the worker and it can drain.
 STOPSIGNAL SIGTERM

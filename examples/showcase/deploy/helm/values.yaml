@@ -14,6 +14,8 @@
 image: showcase:latest # [deploy].image
 secret: showcase-environment # the secret with the variables; create it before installing
 environment: production # the value of CELERIAC_ENV
+# The variables that select the app and Django's settings.
+application: {}
 # The keys to read from the secret. Pods do not start without the required ones.
 variables:
   - name: CELERY_BROKER_URL

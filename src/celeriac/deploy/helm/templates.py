@@ -53,6 +53,10 @@ HELPERS = """\
       key: {{ .name }}
       optional: {{ .optional }}
 {{- end }}
+{{- range $name, $value := .Values.application }}
+- name: {{ $name }}
+  value: {{ $value | quote }}
+{{- end }}
 {{- with .Values.environment }}
 - name: CELERIAC_ENV
   value: {{ . | quote }}
@@ -185,6 +189,7 @@ def helm_test_pod_template(plan: Plan, unit: DeploymentUnit) -> str:
     template = pod_template(plan, unit)
     spec = {"restartPolicy": "Never", **template["spec"]}
     spec.pop("topologySpreadConstraints")
+    spec.pop("initContainers", None)
     [container] = spec["containers"]
     keep = ("name", "image", "env", "securityContext", "volumeMounts")
     test_container = {key: container[key] for key in keep}

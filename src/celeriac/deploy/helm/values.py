@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from typing import Any, get_args
 
+from celeriac.deploy.env import fixed_variables
 from celeriac.deploy.keda import autoscaled_pools, cooldown_period_with_comment, describe_secret_keys
 from celeriac.deploy.kubernetes.objects import (
     component_label,
@@ -57,6 +58,10 @@ def chart_values(plan: Plan, *, services: tuple[str, ...], bounded: frozenset[st
             secret_name(plan), "the secret with the variables; create it before installing"
         ),
         "environment": CommentedValue(plan.environment or "", "the value of CELERIAC_ENV"),
+        "application": CommentedValue(
+            {name: value for name, value in fixed_variables(plan).items() if name != "CELERIAC_ENV"},
+            "The variables that select the app and Django's settings.",
+        ),
         "variables": CommentedValue(
             _env_variables_read_from_secret(plan),
             "The keys to read from the secret. Pods do not start without the required ones.",
@@ -190,6 +195,7 @@ def values_schema(plan: Plan, values: list[dict[str, Any]], environments: tuple[
                 "image": _IMAGE,
                 "secret": _SECRET_NAME,
                 "environment": {"enum": ["", *environments]},
+                "application": {"type": "object", "additionalProperties": {"type": "string"}},
                 "variables": {"type": "array", "items": variable},
                 "pools": _object_schema(pools),
                 "services": _object_schema(services),

@@ -5,7 +5,12 @@ from __future__ import annotations
 import re
 from typing import Any
 
-from celeriac.deploy.env import compose_managed_servers, env_variable_for_url_key, env_variables_to_forward
+from celeriac.deploy.env import (
+    compose_managed_servers,
+    env_variable_for_url_key,
+    env_variables_to_forward,
+    fixed_variables,
+)
 from celeriac.deploy.units import DeploymentUnit
 from celeriac.deploy.yaml import CommentedValue
 from celeriac.plan import Plan
@@ -95,9 +100,7 @@ def container_env(plan: Plan) -> list[Any]:
         _env_entry_from_secret(plan, name, ", ".join(dict.fromkeys(keys)), optional=name not in required)
         for name, keys in usages.items()
     ]
-    if plan.environment:
-        variables.append({"name": "CELERIAC_ENV", "value": plan.environment})
-    return variables
+    return [*variables, *({"name": name, "value": value} for name, value in fixed_variables(plan).items())]
 
 
 def secret_instructions(plan: Plan) -> str:

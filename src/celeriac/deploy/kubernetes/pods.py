@@ -78,11 +78,15 @@ def pod_template(plan: Plan, unit: DeploymentUnit) -> dict[str, Any]:
             _topology_spread_constraint(plan, unit, "topology.kubernetes.io/zone"),
         ],
     }
+    init_containers = []
+    if plan.deploy.release:
+        note = f"The first pod of a version runs `{plan.deploy.release}`, and the others wait for it."
+        init_containers.append(CommentedValue(_release_container_spec(plan), note))
     if unit.kind == "worker" and plan.metrics is not None:
-        spec["initContainers"] = CommentedValue(
-            [_metrics_sidecar_container_spec(plan)],
-            "This sidecar stops after the worker, so that the last task is counted.",
-        )
+        note = "This sidecar stops after the worker, so that the last task is counted."
+        init_containers.append(CommentedValue(_metrics_sidecar_container_spec(plan), note))
+    if init_containers:
+        spec["initContainers"] = init_containers
     spec["containers"] = [_main_container_spec(plan, unit)]
     spec["volumes"] = _pod_volume_specs(plan, unit)
     template: dict[str, Any] = {"labels": recommended_labels(plan, unit.title)}
@@ -101,6 +105,13 @@ def _main_container_spec(plan: Plan, unit: DeploymentUnit) -> dict[str, Any]:
     if unit.port is not None:
         container["ports"] = [{"name": "http", "containerPort": unit.port}]
     container.update(_health_probe_specs(unit))
+    if unit.kind == "web":
+        container["lifecycle"] = {
+            "preStop": CommentedValue(
+                {"exec": {"command": ["sleep", "5"]}},
+                "Keep serving until the Service stops routing to this pod.",
+            )
+        }
     if unit.kind == "worker":
         container["lifecycle"] = {
             "preStop": CommentedValue(
@@ -114,6 +125,18 @@ def _main_container_spec(plan: Plan, unit: DeploymentUnit) -> dict[str, Any]:
     container["securityContext"] = _RESTRICTED
     container["volumeMounts"] = _volume_mounts(plan)
     return container
+
+
+def _release_container_spec(plan: Plan) -> dict[str, Any]:
+    return {
+        "name": "release",
+        "image": container_image_name(plan),
+        "command": ["celeriac", "release"],
+        "env": container_env(plan),
+        "resources": {"requests": {"cpu": "10m", "memory": "96Mi"}},
+        "securityContext": _RESTRICTED,
+        "volumeMounts": _volume_mounts(plan),
+    }
 
 
 def _metrics_sidecar_container_spec(plan: Plan) -> dict[str, Any]:
@@ -142,6 +165,9 @@ def _health_probe_specs(unit: DeploymentUnit) -> dict[str, Any]:
         # The probe reads only the heartbeat file, so a broker outage does not restart workers.
         liveness: dict[str, Any] = {"exec": {"command": ["celeriac", "probe"]}}
         readiness: dict[str, Any] = {"exec": {"command": ["celeriac", "probe", "--ready"]}}
+    elif unit.kind == "web":
+        # An HTTP probe names the pod's address as the host, which Django's ALLOWED_HOSTS would refuse.
+        liveness = readiness = {"tcpSocket": {"port": "http"}}
     elif unit.port is not None:
         liveness = readiness = {"httpGet": {"path": unit.health, "port": "http"}}
     else:

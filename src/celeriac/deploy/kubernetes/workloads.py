@@ -162,7 +162,7 @@ def manifests_shared_by_all_services(
 
 
 def network_policy_manifest(plan: Plan, listening: list[DeploymentUnit]) -> KubernetesObject:
-    """Allow ingress to metrics from any namespace, and to the console and Flower from the same namespace.
+    """Allow ingress to the web server and metrics from anywhere, and to the console and Flower from this namespace.
 
     Egress is not restricted, because Celeriac cannot know which services the tasks call.
     """
@@ -179,6 +179,11 @@ def network_policy_manifest(plan: Plan, listening: list[DeploymentUnit]) -> Kube
     ]
     if web_ports:
         ingress.append({"from": [{"podSelector": {}}], "ports": web_ports})
+    ingress += [
+        CommentedValue({"ports": [{"protocol": "TCP", "port": unit.port}]}, "[deploy.web], from anywhere")
+        for unit in listening
+        if unit.kind == "web"
+    ]
     return {
         "apiVersion": "networking.k8s.io/v1",
         "kind": "NetworkPolicy",

@@ -20,11 +20,12 @@ from celeriac.compat.celery import default_and_current_apps
 from celeriac.errors import CeleriacError, PlanError
 from celeriac.integrations.project import load_plan_from_framework_settings
 from celeriac.plan import Plan, check
+from celeriac.plan.model import DJANGO_APP
 from celeriac.tasks import Runtime
 from celeriac.tasks.former_names import former_names_of
 
 #: The import path of the app for a project that does not name one.
-APP_PATH = "celeriac.integrations.django.celery:app"
+APP_PATH = DJANGO_APP
 
 
 @cache

@@ -103,6 +103,16 @@ def read_copier_answers_file(folder: Path) -> tuple[TemplateOptions, dict[str, s
     return answers, digests
 
 
+def unedited_project_files(folder: Path, paths: Iterable[str]) -> set[str]:
+    """Return those of `paths` that are still as `celeriac new` wrote them. Other directories have none."""
+    try:
+        _, digests = read_copier_answers_file(folder)
+        existing = [path for path in paths if (folder / path).is_file()]
+        return {path for path in existing if git_blob_id((folder / path).read_bytes()) == digests.get(path)}
+    except (ScaffoldError, OSError):
+        return set()
+
+
 def _describe_read_error(error: Exception) -> str:
     if isinstance(error, KeyError):
         return f"{error.args[0]} is not said"

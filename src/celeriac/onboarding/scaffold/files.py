@@ -2,17 +2,22 @@
 
 from __future__ import annotations
 
+import os
+import re
 import subprocess
 import tempfile
 from functools import lru_cache
 from pathlib import Path, PurePosixPath
 from typing import Literal, NamedTuple
+from urllib.parse import quote
 
 import msgspec
 from jinja2 import Environment, FileSystemLoader, StrictUndefined
 from msgspec.structs import replace
 
 from celeriac import __version__
+from celeriac.deploy import dockerfile
+from celeriac.deploy.targets import read_plan_with_variable_defaults
 from celeriac.errors import ScaffoldError
 from celeriac.onboarding.scaffold.answers import (
     ANSWERS_FILE,
@@ -22,6 +27,7 @@ from celeriac.onboarding.scaffold.answers import (
     read_copier_answers_file,
     validate_template_options,
 )
+from celeriac.origin import InstallSource
 
 TEMPLATES_FOLDER = Path(__file__).with_name("templates")
 _SUFFIX = ".jinja"
@@ -31,8 +37,11 @@ _SUFFIX = ".jinja"
 Outcome = Literal["added", "replaced", "merged", "beside", "left"]
 
 
-def render_project_files(answers: TemplateOptions) -> dict[str, str]:
-    """Return the text of every file by its path in the project, `.copier-answers.yml` last."""
+def render_project_files(answers: TemplateOptions, folder: Path = Path()) -> dict[str, str]:
+    """Return the text of every file by its path in the project, `.copier-answers.yml` last.
+
+    `folder` is the project's directory, to which the Dockerfile's path of a local Celeriac is relative.
+    """
     context = msgspec.structs.asdict(answers)
     environment = _jinja_environment()
     files = {}
@@ -43,8 +52,31 @@ def render_project_files(answers: TemplateOptions) -> dict[str, str]:
             continue  # This is copier's answers file. Celeriac writes its own, with digests.
         text = environment.get_template(f"{answers.template}/{inside}").render(context)
         files[inside.removesuffix(_SUFFIX)] = text
+    files = dict(
+        sorted({**files, **_render_dockerfile(files, _install_source(answers.celeriac, folder))}.items())
+    )
     digests = {path: git_blob_id(text.encode()) for path, text in files.items()}
     return {**files, ANSWERS_FILE: format_copier_answers_file(answers, __version__, digests)}
+
+
+def _render_dockerfile(files: dict[str, str], install_source: InstallSource) -> dict[str, str]:
+    """Return what `celeriac render dockerfile` writes for a project with these files."""
+    with tempfile.TemporaryDirectory() as scratch:
+        # The renderer needs no source files, because a template declares every package that it imports.
+        for name in ("celeriac.toml", "pyproject.toml", "requirements.txt"):
+            Path(scratch, name).write_text(files[name])
+        plan = read_plan_with_variable_defaults(Path(scratch, "celeriac.toml"))
+        return dockerfile.render(plan, install_source)
+
+
+def _install_source(requirement: str, folder: Path) -> InstallSource:
+    """Convert the value of `TemplateOptions.celeriac`."""
+    if not requirement.startswith("celeriac"):
+        relative = os.path.relpath(requirement, folder) if Path(requirement).is_absolute() else requirement
+        return InstallSource("folder", __version__, f"file:{quote(relative)}")
+    _, _, url = requirement.partition("@")
+    version = re.search(r"[=>~]=\s*([\w.]+)", requirement)
+    return InstallSource("url" if url else "index", version[1] if version else __version__, url.strip())
 
 
 @lru_cache(maxsize=1)
@@ -65,7 +97,7 @@ def generate_project_from_template(folder: Path, answers: TemplateOptions) -> li
         ScaffoldError: If an answer is invalid (NEW-001 to NEW-004), or the directory is not empty (NEW-006) or
             not writable (NEW-007).
     """
-    files = render_project_files(validate_template_options(answers))
+    files = render_project_files(validate_template_options(answers), folder)
     try:
         if folder.exists() and (not folder.is_dir() or any(folder.iterdir())):
             raise ScaffoldError(
@@ -104,7 +136,7 @@ def update_project_from_template(folder: Path, celeriac: str | None = None) -> l
     """
     answers, before = read_copier_answers_file(folder)
     answers = replace(answers, celeriac=celeriac or answers.celeriac)
-    files = render_project_files(validate_template_options(answers))
+    files = render_project_files(validate_template_options(answers), folder)
     changes = []
     for path, text in files.items():
         outcome = _update_or_merge_generated_file(folder, path, text.encode(), before.get(path))

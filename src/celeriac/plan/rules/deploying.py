@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import shlex
 from collections import Counter
 
 from celeriac.plan.brokers import is_host_local_store
@@ -13,6 +14,8 @@ from celeriac.plan.report import PlanPath, ProblemReport, spelling_suggestion_or
 from celeriac.plan.tables.deploying import Deploy
 from celeriac.plan.tables.queues import Pool, Replicas, Resources
 from celeriac.plan.topology import (
+    RELEASE,
+    WEB_SERVER,
     find_name_collisions,
     flower_settings_by_process_name,
     kubernetes_name,
@@ -36,10 +39,12 @@ _VARIABLE_REFERENCE = re.compile(r"\$\{([A-Za-z_][A-Za-z0-9_]*)")
 _VARIABLE = re.compile(r"[A-Za-z_][A-Za-z0-9_]*\Z")
 #: A variable in a `.env` file, including one that is commented out.
 _DOTENV_ASSIGNMENT = re.compile(r"^(?:export +)?#?([A-Z_][A-Z0-9_]*)=", re.MULTILINE)
-#: Variables that Celeriac and Celery read, and the passwords of the servers that Compose runs.
+#: Variables that Celeriac and Celery read, and the settings of the servers that Compose runs.
 _BUILT_IN_VARIABLE = re.compile(
-    r"CELERIAC_|CELERY_|MAX_TASKS_PER_CHILD\Z|(REDIS|RABBITMQ|POSTGRES)_PASSWORD\Z"
+    r"CELERIAC_|CELERY_|(MAX_TASKS_PER_CHILD|REDIS_MAXMEMORY|(REDIS|RABBITMQ|POSTGRES)_PASSWORD)\Z"
 )
+#: The parts of a command in which a shell's special characters are ordinary text.
+_QUOTED = re.compile(r"""\\.|"(\\.|[^"\\])*"|'[^']*'""")
 _URL = re.compile(r"https?://[A-Za-z0-9._-]+(:[0-9]{1,5})?(/[A-Za-z0-9._~/-]*)?\Z")
 
 
@@ -54,6 +59,41 @@ def validate_deployment_settings(plan: Plan, report: ProblemReport) -> None:
     _check_env_variable_names(report, plan.deploy)
     _check_custom_service_names(report, plan)
     _check_prometheus_url(report, plan.deploy)
+    if plan.deploy.release:
+        _check_command(report, plan, ("deploy", "release"), plan.deploy.release)
+    if plan.deploy.web is not None:
+        _check_command(report, plan, ("deploy", "web", "command"), plan.deploy.web.command)
+
+
+def _check_command(report: ProblemReport, plan: Plan, path: PlanPath, command: str) -> None:
+    key = f"[{'.'.join(map(str, path[:-1]))}].{path[-1]}"
+    if any(key in variable.at for variable in plan.variables):
+        report.add(
+            path,
+            "PLAN-271",
+            "the command refers to a variable, whose value would be written into the rendered files.",
+            fix="let a shell read it when the command runs, without braces: sh -c 'program $NAME'",
+        )
+    elif problem := _describe_command_problem(command):
+        report.add(
+            path,
+            "PLAN-272",
+            f"the command {problem}.",
+            fix="write a program and its arguments on one line; for shell syntax, write sh -c 'first && second'",
+        )
+
+
+def _describe_command_problem(command: str) -> str:
+    try:
+        words = shlex.split(command)
+    except ValueError:
+        return "has an unclosed quote or ends with a backslash"
+    if not words or not words[0]:
+        return "is empty"
+    unquoted = _QUOTED.sub("", command)
+    if found := re.search(r"[;&|<>`$]+|\A\s*\w+=", unquoted):
+        return f'contains "{found[0].strip()}", but it does not run in a shell'
+    return ""
 
 
 def _check_replica_min_not_above_max(report: ProblemReport, path: PlanPath, name: str, pool: Pool) -> None:
@@ -254,6 +294,7 @@ def _check_prometheus_url(report: ProblemReport, deploy: Deploy) -> None:
 
 def _check_custom_service_names(report: ProblemReport, plan: Plan) -> None:
     known = (*plan.pools, "recorder", "beat", "metrics", *flower_settings_by_process_name(plan))
+    known += (*([RELEASE] if plan.deploy.release else []), *([WEB_SERVER] if plan.deploy.web else []))
     for name, title in plan.deploy.names.items():
         path = ("deploy", "names", name)
         if name not in known:

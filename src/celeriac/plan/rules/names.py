@@ -61,10 +61,13 @@ def _check_import_module_names(plan: Plan, report: ProblemReport) -> None:
     _check_app_import_path(report, ("app",), plan.app)
     for name, pool in plan.pools.items():
         _check_app_import_path(report, ("pools", name, "app"), pool.app)
-    for index, module in enumerate(plan.imports):
+    modules: dict[PlanPath, str] = {("imports", index): module for index, module in enumerate(plan.imports)}
+    if plan.django_settings:
+        modules["django_settings",] = plan.django_settings
+    for path, module in modules.items():
         if not _MODULE.match(module):
             report.add(
-                ("imports", index),
+                path,
                 "PLAN-019",
                 f'"{truncate_text(module)}" is not a valid module path.',
                 fix='use the form "shop.tasks"',

@@ -152,7 +152,7 @@ def test_an_image_has_git_where_celeriac_comes_from_a_repository():
     of_a_repository = render_project_files(answers(celeriac="celeriac @ git+https://git.example/c@ab12"))[
         "Dockerfile"
     ]
-    assert of_a_repository.index("--yes git") < of_a_repository.index("-r requirements.txt")
+    assert of_a_repository.index("--yes git") < of_a_repository.index("RUN pip install")
     assert "--yes git" not in render_project_files(answers(celeriac="celeriac>=0.1"))["Dockerfile"]
 
 
@@ -163,7 +163,7 @@ def test_the_image_has_every_folder_that_its_plan_lets_containers_write_to(templ
     made = (tmp_path / "Dockerfile").read_text()
     assert "ENTRYPOINT" not in made  # the commands that are rendered begin with celeriac
     for folder in (".celeriac", *writable_folders(plan)):
-        assert folder in re.search(r"chown 10001 (.*)", made)[1].split()
+        assert f"/app/{folder}" in re.search(r"chown -R 10001:10001 (.*)", made)[1].split()
 
 
 def test_the_etl_worker_is_rendered_for_compose_under_the_names_people_know(tmp_path):
@@ -279,6 +279,29 @@ def test_command_creates_a_project_and_prints_the_next_steps(tmp_path):
     assert read_copier_answers_file(tmp_path / "worker-celery-sales")[0].broker == "redis"
 
 
+@pytest.mark.parametrize("template", TEMPLATES)
+@pytest.mark.full(except_for=["django"])
+def test_new_project_renders_without_force_or_warnings(template, tmp_path):
+    said = answers(template, celeriac=default_celeriac_requirement())
+    generate_project_from_template(tmp_path, said)
+
+    def render(*arguments: str) -> tuple[int, str]:
+        command = [sys.executable, "-m", "celeriac", "render", *arguments, "--output", "."]
+        done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
+        return done.returncode, done.stderr
+
+    assert render("dockerfile", "--diff") == (0, "")
+    assert render("compose") == (0, "")
+    generated = (tmp_path / "Dockerfile").read_text()
+    with (tmp_path / "celeriac.toml").open("a") as plan:
+        plan.write('[environments.staging.deploy]\nwritable = ["cache"]\n')
+    (tmp_path / "Dockerfile").write_text(f"{generated}USER root\n")
+    assert "DEPLOY-002" in render("dockerfile")[1]
+    (tmp_path / "Dockerfile").write_text(generated)
+    assert render("dockerfile") == (0, "")
+    assert "/app/cache" in (tmp_path / "Dockerfile").read_text()
+
+
 def test_command_lists_the_templates_if_none_is_given(tmp_path):
     ended = new("shop", folder=tmp_path)
     assert ended.returncode == 2
@@ -313,6 +336,5 @@ def test_a_project_installs_the_celeriac_that_made_it(found, required, monkeypat
 @pytest.mark.parametrize("template", ["django", "showcase"])
 def test_image_of_a_site_names_its_django_settings(template):
     assert (
-        "\nENV DJANGO_SETTINGS_MODULE=config.settings\n"
-        in render_project_files(answers(template))["Dockerfile"]
+        " DJANGO_SETTINGS_MODULE=config.settings\n" in render_project_files(answers(template))["Dockerfile"]
     )

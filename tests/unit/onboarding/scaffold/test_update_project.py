@@ -117,7 +117,10 @@ def test_copier_renders_the_same_files_and_can_update_them(project, templates):
     said = {"name": ANSWERS.name, "template": "etl", "broker": "sqlite", "celeriac": "celeriac"}
     theirs = project.with_name("theirs")
     copier.run_copy(str(templates), theirs, data=said, defaults=True, quiet=True, vcs_ref=f"v{__version__}")
-    assert files(theirs) == files(project)
+    # `celeriac render dockerfile` writes these two.
+    assert files(theirs) == {
+        name: text for name, text in files(project).items() if name not in ("Dockerfile", ".dockerignore")
+    }
 
     edit(project / ANSWERS_FILE, '_src_path: "celeriac"', f'_src_path: "{templates}"')
     edit(project / "README.md", "## Make it yours", "## It is ours")

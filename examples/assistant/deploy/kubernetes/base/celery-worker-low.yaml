@@ -59,8 +59,8 @@ spec:
             matchLabels:
               app.kubernetes.io/name: assistant
               app.kubernetes.io/component: celery-worker-low
-      # This sidecar stops after the worker, so that the last task is counted.
       initContainers:
+        # This sidecar stops after the worker, so that the last task is counted.
         - name: metrics
           image: assistant:latest
           restartPolicy: Always

@@ -59,8 +59,8 @@ spec:
             matchLabels:
               app.kubernetes.io/name: catalogue
               app.kubernetes.io/component: workflow
-      # This sidecar stops after the worker, so that the last task is counted.
       initContainers:
+        # This sidecar stops after the worker, so that the last task is counted.
         - name: metrics
           image: catalogue:latest
           restartPolicy: Always

@@ -31,7 +31,7 @@ spec:
         app.kubernetes.io/part-of: portfolio
         app.kubernetes.io/managed-by: celeriac
       annotations:
-        checksum/plan: df637d7f97209784c6f3a8f4175bd30c9207259cdc677dac13ee1cb8894f0ef4 # restarts the pods when the plan changes
+        checksum/plan: 6160a44c05a84fade23166007e69a946c9770900402787714c9b14d926a0c8c8 # restarts the pods when the plan changes
     spec:
       serviceAccountName: portfolio
       automountServiceAccountToken: false
@@ -59,6 +59,176 @@ spec:
             matchLabels:
               app.kubernetes.io/name: portfolio
               app.kubernetes.io/component: beat
+      initContainers:
+        # The first pod of a version runs `python manage.py migrate --no-input`, and the others wait for it.
+        - name: release
+          image: portfolio:latest
+          command: [celeriac, release]
+          env:
+            - name: REDIS_URL
+              # [celeriac].broker
+              valueFrom:
+                secretKeyRef:
+                  name: portfolio-environment
+                  key: REDIS_URL
+                  optional: false
+            - name: CELERY_RESULT_BACKEND
+              # [celeriac].results
+              valueFrom:
+                secretKeyRef:
+                  name: portfolio-environment
+                  key: CELERY_RESULT_BACKEND
+                  optional: true
+            - name: DATABASE_URL
+              # [celeriac].state
+              valueFrom:
+                secretKeyRef:
+                  name: portfolio-environment
+                  key: DATABASE_URL
+                  optional: false
+            - name: CELERIAC_KEYS
+              # [security].keys
+              valueFrom:
+                secretKeyRef:
+                  name: portfolio-environment
+                  key: CELERIAC_KEYS
+                  optional: true
+            - name: CELERIAC_SENDER
+              # [security].sender
+              valueFrom:
+                secretKeyRef:
+                  name: portfolio-environment
+                  key: CELERIAC_SENDER
+                  optional: true
+            - name: CELERIAC_SIGNING_KEY
+              # [security].signing_key
+              valueFrom:
+                secretKeyRef:
+                  name: portfolio-environment
+                  key: CELERIAC_SIGNING_KEY
+                  optional: true
+            - name: SITE_KEY
+              # [security.senders.site].key
+              valueFrom:
+                secretKeyRef:
+                  name: portfolio-environment
+                  key: SITE_KEY
+                  optional: true
+            - name: WORKERS_KEY
+              # [security.senders.workers].key
+              valueFrom:
+                secretKeyRef:
+                  name: portfolio-environment
+                  key: WORKERS_KEY
+                  optional: true
+            - name: FLOWER_PORT
+              # [flower].address
+              valueFrom:
+                secretKeyRef:
+                  name: portfolio-environment
+                  key: FLOWER_PORT
+                  optional: true
+            - name: FLOWER_BASIC_AUTH
+              # [flower].auth
+              valueFrom:
+                secretKeyRef:
+                  name: portfolio-environment
+                  key: FLOWER_BASIC_AUTH
+                  optional: true
+            - name: METRICS_PORT
+              # [metrics].address
+              valueFrom:
+                secretKeyRef:
+                  name: portfolio-environment
+                  key: METRICS_PORT
+                  optional: true
+            - name: SENTRY_DSN
+              # [sentry].dsn
+              valueFrom:
+                secretKeyRef:
+                  name: portfolio-environment
+                  key: SENTRY_DSN
+                  optional: true
+            - name: DJANGO_DEBUG
+              # [deploy].variables
+              valueFrom:
+                secretKeyRef:
+                  name: portfolio-environment
+                  key: DJANGO_DEBUG
+                  optional: false
+            - name: DJANGO_ALLOWED_HOSTS
+              # [deploy].variables
+              valueFrom:
+                secretKeyRef:
+                  name: portfolio-environment
+                  key: DJANGO_ALLOWED_HOSTS
+                  optional: false
+            - name: DJANGO_SECRET_KEY
+              # [deploy].secrets
+              valueFrom:
+                secretKeyRef:
+                  name: portfolio-environment
+                  key: DJANGO_SECRET_KEY
+                  optional: false
+            - name: EMAIL_HOST
+              # [deploy].optional
+              valueFrom:
+                secretKeyRef:
+                  name: portfolio-environment
+                  key: EMAIL_HOST
+                  optional: true
+            - name: EMAIL_PORT
+              # [deploy].optional
+              valueFrom:
+                secretKeyRef:
+                  name: portfolio-environment
+                  key: EMAIL_PORT
+                  optional: true
+            - name: EMAIL_TIMEOUT
+              # [deploy].optional
+              valueFrom:
+                secretKeyRef:
+                  name: portfolio-environment
+                  key: EMAIL_TIMEOUT
+                  optional: true
+            - name: OWNER_EMAIL
+              # [deploy].optional
+              valueFrom:
+                secretKeyRef:
+                  name: portfolio-environment
+                  key: OWNER_EMAIL
+                  optional: true
+            - name: PORTFOLIO_DATA
+              # [deploy].optional
+              valueFrom:
+                secretKeyRef:
+                  name: portfolio-environment
+                  key: PORTFOLIO_DATA
+                  optional: true
+            - name: CELERIAC_ENV
+              value: production
+          resources:
+            requests:
+              cpu: 10m
+              memory: 96Mi
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities:
+              drop: [ALL]
+          volumeMounts:
+            - name: state
+              mountPath: /app/.celeriac
+            - name: tmp
+              mountPath: /tmp
+            - name: var
+              mountPath: /app/var
+            - name: logs
+              mountPath: /app/logs
+            - name: plan
+              mountPath: /app/celeriac.toml
+              subPath: celeriac.toml
+              readOnly: true
       containers:
         - name: celeriac
           image: portfolio:latest

@@ -133,6 +133,7 @@ data:
     level   = "ERROR"
 
     [deploy]
+    release   = "python manage.py migrate --no-input"
     variables = ["DJANGO_DEBUG", "DJANGO_ALLOWED_HOSTS"]      # read by the site's code
     secrets   = ["DJANGO_SECRET_KEY"]
     optional  = ["EMAIL_HOST", "EMAIL_PORT", "EMAIL_TIMEOUT", "OWNER_EMAIL", "PORTFOLIO_DATA"]

@@ -15,6 +15,10 @@
       key: {{ .name }}
       optional: {{ .optional }}
 {{- end }}
+{{- range $name, $value := .Values.application }}
+- name: {{ $name }}
+  value: {{ $value | quote }}
+{{- end }}
 {{- with .Values.environment }}
 - name: CELERIAC_ENV
   value: {{ . | quote }}

@@ -59,6 +59,35 @@ spec:
             matchLabels:
               app.kubernetes.io/name: showcase
               app.kubernetes.io/component: beat
+      initContainers:
+        # The first pod of a version runs `python manage.py migrate --no-input`, and the others wait for it.
+        - name: release
+          image: {{ $.Values.image | quote }}
+          command: [celeriac, release]
+          env:
+{{ include "celeriac.environment" $ | trim | indent 12 }}
+          resources:
+            requests:
+              cpu: 10m
+              memory: 96Mi
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities:
+              drop: [ALL]
+          volumeMounts:
+            - name: state
+              mountPath: /app/.celeriac
+            - name: tmp
+              mountPath: /tmp
+            - name: media
+              mountPath: /app/media
+            - name: logs
+              mountPath: /app/logs
+            - name: plan
+              mountPath: /app/celeriac.toml
+              subPath: celeriac.toml
+              readOnly: true
       containers:
         - name: celeriac
           image: {{ $.Values.image | quote }}

@@ -76,6 +76,7 @@ data:
     format = "json"
 
     [deploy]
+    release   = "python manage.py migrate --no-input"
     secrets   = ["SECRET_KEY"]                            # read by the site's code
     optional  = ["DEBUG", "SUBSCRIBER_URL"]
     shared    = { media = "20GiB" }                       # pictures that the workers render and the site serves

@@ -31,7 +31,7 @@ spec:
         app.kubernetes.io/part-of: showcase
         app.kubernetes.io/managed-by: celeriac
       annotations:
-        checksum/plan: 148ec606e7bae8928f3ef8008b924f4e6a72b70149eef11aab3cc4b48098f920 # restarts the pods when the plan changes
+        checksum/plan: 76e8469b90a3dfc25c14b4052f86a9f3e0519bc5cb6eb3d3db1c9544c4af5d0c # restarts the pods when the plan changes
     spec:
       serviceAccountName: showcase
       automountServiceAccountToken: false
@@ -59,6 +59,106 @@ spec:
             matchLabels:
               app.kubernetes.io/name: showcase
               app.kubernetes.io/component: metrics
+      initContainers:
+        # The first pod of a version runs `python manage.py migrate --no-input`, and the others wait for it.
+        - name: release
+          image: showcase:latest
+          command: [celeriac, release]
+          env:
+            - name: CELERY_BROKER_URL
+              # [celeriac].broker
+              valueFrom:
+                secretKeyRef:
+                  name: showcase-environment
+                  key: CELERY_BROKER_URL
+                  optional: false
+            - name: CELERY_RESULT_BACKEND
+              # [celeriac].results
+              valueFrom:
+                secretKeyRef:
+                  name: showcase-environment
+                  key: CELERY_RESULT_BACKEND
+                  optional: true
+            - name: DATABASE_URL
+              # [celeriac].state
+              valueFrom:
+                secretKeyRef:
+                  name: showcase-environment
+                  key: DATABASE_URL
+                  optional: false
+            - name: METRICS_PORT
+              # [metrics].address
+              valueFrom:
+                secretKeyRef:
+                  name: showcase-environment
+                  key: METRICS_PORT
+                  optional: true
+            - name: FLOWER_HEAVY_PORT
+              # [flowers.heavy].address
+              valueFrom:
+                secretKeyRef:
+                  name: showcase-environment
+                  key: FLOWER_HEAVY_PORT
+                  optional: true
+            - name: FLOWER_BASIC_AUTH
+              # [flowers.heavy].auth
+              valueFrom:
+                secretKeyRef:
+                  name: showcase-environment
+                  key: FLOWER_BASIC_AUTH
+                  optional: true
+            - name: RABBITMQ_API
+              # [flowers.heavy].broker_api
+              valueFrom:
+                secretKeyRef:
+                  name: showcase-environment
+                  key: RABBITMQ_API
+                  optional: true
+            - name: SECRET_KEY
+              # [deploy].secrets
+              valueFrom:
+                secretKeyRef:
+                  name: showcase-environment
+                  key: SECRET_KEY
+                  optional: false
+            - name: DEBUG
+              # [deploy].optional
+              valueFrom:
+                secretKeyRef:
+                  name: showcase-environment
+                  key: DEBUG
+                  optional: true
+            - name: SUBSCRIBER_URL
+              # [deploy].optional
+              valueFrom:
+                secretKeyRef:
+                  name: showcase-environment
+                  key: SUBSCRIBER_URL
+                  optional: true
+            - name: CELERIAC_ENV
+              value: production
+          resources:
+            requests:
+              cpu: 10m
+              memory: 96Mi
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities:
+              drop: [ALL]
+          volumeMounts:
+            - name: state
+              mountPath: /app/.celeriac
+            - name: tmp
+              mountPath: /tmp
+            - name: media
+              mountPath: /app/media
+            - name: logs
+              mountPath: /app/logs
+            - name: plan
+              mountPath: /app/celeriac.toml
+              subPath: celeriac.toml
+              readOnly: true
       containers:
         - name: celeriac
           image: showcase:latest

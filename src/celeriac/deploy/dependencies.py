@@ -1,0 +1,229 @@
+"""The packages that a project's image installs: those that it declares, and any others that its app imports."""
+
+from __future__ import annotations
+
+import posixpath
+import re
+import tomllib
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from importlib import metadata
+from pathlib import Path
+from typing import Any, Literal
+
+import msgspec
+from packaging.requirements import InvalidRequirement, Requirement
+from packaging.utils import canonicalize_name
+
+from celeriac.deploy.application import application_variables
+from celeriac.deploy.imports import imported_packages
+from celeriac.deploy.targets import plans_by_environment
+from celeriac.errors import PlanError
+from celeriac.plan import Plan
+from celeriac.plan.extras import required_extras
+from celeriac.plan.model import DJANGO_APP
+from celeriac.plan.reading import APP_VARIABLE, DJANGO_SETTINGS_VARIABLE
+from celeriac_probe.dotenv import decode_file_bytes
+
+#: The usual places for production requirements, in order of preference.
+_REQUIREMENTS_FILES = (
+    "requirements.txt",
+    *(f"requirements/{name}.txt" for name in ("production", "prod", "base", "common")),
+)
+_INCLUDE = re.compile(r"(-r|-c|--requirement|--constraint)[\s=]*(\S+)")
+#: A requirement that is a path in the project, such as "-e ." or "./vendor/client".
+_LOCAL_PATH = re.compile(r"((-e|--editable|-f|--find-links)[\s=]*)?(\.|file:|[\w-]+/)")
+
+
+class DeclaredDependencies(msgspec.Struct, frozen=True, kw_only=True):
+    """How a project declares its dependencies.
+
+    Attributes:
+        kind: "pyproject" for a list in pyproject.toml, "requirements" for a requirements file, and "package" if only
+            the project's build backend knows them.
+        requirements: The requirements, as far as they can be read without building the project.
+        files: The requirements file and the files that it includes. Empty if it needs the whole project.
+        main_file: The requirements file.
+        is_package: Whether the project itself can be installed.
+    """
+
+    kind: Literal["pyproject", "requirements", "package", "none"]
+    requirements: tuple[str, ...] = ()
+    files: tuple[str, ...] = ()
+    main_file: str = ""
+    is_package: bool = False
+
+
+class UnlistedImport(msgspec.Struct, frozen=True, kw_only=True):
+    """A package that the app imports, but that the declared dependencies do not install.
+
+    Attributes:
+        name: The distribution's name.
+        requirement: What installs it, or "" if it did not come from a package index.
+        is_declared: Whether `requirement` is from one of the project's extras or dependency groups.
+    """
+
+    name: str
+    requirement: str
+    is_declared: bool = False
+
+
+def read_pyproject(folder: Path) -> dict[str, Any]:
+    """Return the content of a project's pyproject.toml, or an empty mapping if it cannot be read."""
+    try:
+        return tomllib.loads((folder / "pyproject.toml").read_text())
+    except (OSError, ValueError):
+        return {}
+
+
+def declared_dependencies(folder: Path) -> DeclaredDependencies:
+    """Return the dependencies from pyproject.toml, or else from a requirements file, or else from the build backend."""
+    pyproject = read_pyproject(folder)
+    project, poetry = pyproject.get("project", {}), pyproject.get("tool", {}).get("poetry", {})
+    is_package = "build-system" in pyproject and poetry.get("package-mode", True)
+    main_file = next((name for name in _REQUIREMENTS_FILES if (folder / name).is_file()), None)
+    if "dependencies" in project and (project["dependencies"] or main_file is None):
+        return DeclaredDependencies(
+            kind="pyproject", requirements=tuple(project["dependencies"]), is_package=is_package
+        )
+    if main_file is not None:
+        lines = _read_requirements_files(folder, main_file, {})
+        listed = tuple(line for file in lines.values() for line in file)
+        return DeclaredDependencies(
+            kind="requirements",
+            requirements=listed,
+            files=() if any(map(_LOCAL_PATH.match, listed)) else tuple(lines),
+            main_file=main_file,
+            is_package=is_package and bool(project) and (folder / "src").is_dir(),
+        )
+    if is_package or (folder / "setup.py").is_file():
+        return DeclaredDependencies(kind="package", requirements=tuple(poetry.get("dependencies", ())))
+    return DeclaredDependencies(kind="none")
+
+
+def _read_requirements_files(folder: Path, name: str, lines: dict[str, list[str]]) -> dict[str, list[str]]:
+    """Add the requirements of a file and of those that it includes to `lines`, by path."""
+    try:
+        text = decode_file_bytes((folder / name).read_bytes())
+    except (OSError, UnicodeDecodeError):
+        return lines
+    lines[name] = []
+    for line in (re.sub(r"(^|\s)#.*|\s--hash.*|\\$", "", raw).strip() for raw in text.splitlines()):
+        if not (include := _INCLUDE.fullmatch(line)):
+            lines[name].append(line)
+            continue
+        path = posixpath.normpath(posixpath.join(posixpath.dirname(name), include[2]))
+        if path not in lines:
+            _read_requirements_files(folder, path, lines)
+            if include[1] in ("-c", "--constraint") and path in lines:
+                lines[path] = []
+    return lines
+
+
+def celeriac_extras(plan: Plan) -> set[str]:
+    """Return the extras that the selected environment needs, or those of all environments if none is selected."""
+    plans = [plan, *plans_by_environment(plan).values()]
+    return {requirement.extra for variant in plans for requirement in required_extras(variant)}
+
+
+def find_unlisted_imports(plan: Plan) -> list[UnlistedImport]:
+    """Return the packages that the app imports and that the image would otherwise lack, sorted by name.
+
+    A module counts only if it is installed here, or if an extra or a dependency group lists it under its own name.
+    """
+    pyproject, declared = read_pyproject(plan.folder), declared_dependencies(plan.folder)
+    own_name = pyproject.get("project", {}).get("name", "")
+    installed_anyway = _names_with_dependencies(
+        [
+            f"celeriac[{','.join(celeriac_extras(plan))}]",
+            *declared.requirements,
+            *([own_name] if declared.kind == "package" else []),
+        ]
+    ) | {canonicalize_name(own_name)}
+    optional: dict[str, str] = {}
+    for requirement in _parse_requirements(_optional_requirements(pyproject)):
+        optional.setdefault(canonicalize_name(requirement.name), str(requirement))
+    distributions = metadata.packages_distributions()
+    found: dict[str, UnlistedImport] = {}
+    for module in imported_packages(plan.folder, _entry_modules(plan)):
+        names = {canonicalize_name(name) for name in distributions.get(module, ())}
+        if installed_anyway & {*names, canonicalize_name(module)}:
+            continue
+        if listed := optional.keys() & {*names, canonicalize_name(module)}:
+            found |= {
+                name: UnlistedImport(name=name, requirement=optional[name], is_declared=True)
+                for name in listed
+            }
+        # Only the build backend knows what a package installs, and a pinned version could conflict with that.
+        elif declared.kind != "package":
+            found |= {name: UnlistedImport(name=name, requirement=_pin_installed(name)) for name in names}
+    return [found[name] for name in sorted(found)]
+
+
+def warn_of_undeclared_imports(plan: Plan) -> list[PlanError]:
+    """Return a warning for each package that the app imports and the project does not declare anywhere."""
+    return [
+        PlanError(
+            "PLAN-270",
+            f"the app imports {item.name}, which the project does not declare. "
+            + (
+                f"The image installs {item.requirement}, the version that is installed here."
+                if item.requirement
+                else "It was not installed from a package index, so the image lacks it."
+            ),
+            at=str(plan.folder),
+            fix="add it to the dependencies in pyproject.toml or requirements.txt",
+            severity="warning",
+        )
+        for item in find_unlisted_imports(plan)
+        if not item.is_declared
+    ]
+
+
+def _entry_modules(plan: Plan) -> Iterator[str]:
+    for variant in (plan, *plans_by_environment(plan).values()):
+        variables = application_variables(variant)
+        yield from variant.imports
+        if settings := variables.get(DJANGO_SETTINGS_VARIABLE):
+            yield from ("django", settings)
+        for app in (variables.get(APP_VARIABLE, variant.app), *(pool.app for pool in variant.pools.values())):
+            if app and app != DJANGO_APP:
+                # As for `celery -A`, "proj" can mean proj.celery.
+                yield f"{app.partition(':')[0]}.celery"
+
+
+def _optional_requirements(pyproject: dict[str, Any]) -> Iterator[str]:
+    extras = pyproject.get("project", {}).get("optional-dependencies", {})
+    for group in (*extras.values(), *pyproject.get("dependency-groups", {}).values()):
+        yield from (item for item in group if isinstance(item, str))
+
+
+def _parse_requirements(lines: Iterable[str]) -> Iterator[Requirement]:
+    for line in lines:
+        egg = re.search(r"#egg=([\w.-]+)", line)
+        with suppress(InvalidRequirement):  # an option of pip, or a bare URL
+            yield Requirement(egg[1] if egg else line)
+
+
+def _names_with_dependencies(lines: Iterable[str]) -> set[str]:
+    """Return the names of these requirements and of everything that their installed versions depend on."""
+    seen: set[tuple[str, str]] = set()
+    waiting = list(_parse_requirements(lines))
+    while waiting:
+        requirement = waiting.pop()
+        name = canonicalize_name(requirement.name)
+        for extra in ("", *requirement.extras):
+            if (name, extra) not in seen:
+                seen.add((name, extra))
+                with suppress(metadata.PackageNotFoundError):
+                    needed = _parse_requirements(metadata.requires(name) or ())
+                    waiting += [
+                        item for item in needed if not item.marker or item.marker.evaluate({"extra": extra})
+                    ]
+    return {name for name, _ in seen}
+
+
+def _pin_installed(name: str) -> str:
+    installed = metadata.distribution(name)
+    # An index may have an unrelated package with the name of one that was installed from a path or a URL.
+    return "" if installed.read_text("direct_url.json") else f"{name}=={installed.version}"

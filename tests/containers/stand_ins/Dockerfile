@@ -1,0 +1,26 @@
+# Stand-ins for the official images, made from Debian's packages. Each stage replaces one image.
+FROM localhost/bookworm AS python
+ENV PATH=/usr/local/bin:/usr/sbin:/usr/bin LANG=C.UTF-8 PIP_NO_INDEX=1 PIP_FIND_LINKS=/wheels
+RUN python -m compileall -q /usr/lib/python3.11
+
+FROM localhost/bookworm AS redis
+ENV PATH=/usr/local/bin:/usr/sbin:/usr/bin
+COPY --chmod=755 docker-entrypoint.sh /usr/local/bin/
+WORKDIR /data
+ENTRYPOINT ["docker-entrypoint.sh"]
+CMD ["redis-server"]
+
+FROM localhost/trixie AS postgres
+ENV PATH=/usr/local/bin:/usr/lib/postgresql/17/bin:/usr/bin LANG=C.UTF-8 PGDATA=/var/lib/postgresql/data
+COPY --chmod=755 docker-entrypoint.sh /usr/local/bin/
+STOPSIGNAL SIGINT
+ENTRYPOINT ["docker-entrypoint.sh"]
+CMD ["postgres"]
+
+FROM localhost/trixie AS rabbitmq
+ENV PATH=/usr/local/bin:/usr/lib/rabbitmq/bin:/usr/sbin:/usr/bin LANG=C.UTF-8 HOME=/var/lib/rabbitmq RABBITMQ_LOGS=-
+COPY --chmod=755 docker-entrypoint.sh /usr/local/bin/
+RUN install -d -o rabbitmq /etc/rabbitmq /var/lib/rabbitmq /var/log/rabbitmq \
+ && echo '[rabbitmq_management].' > /etc/rabbitmq/enabled_plugins
+ENTRYPOINT ["docker-entrypoint.sh"]
+CMD ["rabbitmq-server"]

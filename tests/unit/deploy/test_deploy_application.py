@@ -1,0 +1,241 @@
+"""What the rendered files carry of the application: its settings, packages, release command and web server."""
+
+from __future__ import annotations
+
+import configparser
+import re
+import shlex
+from importlib.metadata import version
+from pathlib import Path
+from typing import Any
+
+import pytest
+from ruamel.yaml import YAML
+
+from celeriac.deploy.application import application_variables, with_launch_variables
+from celeriac.deploy.dependencies import warn_of_undeclared_imports
+from celeriac.deploy.targets import read_plan_with_variable_defaults, render
+from celeriac.errors import DeployError, PlanError
+from celeriac.plan import Plan
+from celeriac.plan.model import DJANGO_APP
+
+PLAN = """\
+[celeriac]
+name = "shop"
+broker = "redis://redis:6379/0"
+state = "postgresql://postgres/shop"
+{head}
+[queues.default]
+[pools.web]
+queues = ["default"]
+[metrics]
+[deploy]
+{deploy}
+"""
+MANAGE = "# DJANGO_SETTINGS_MODULE', 'old'\nos.environ.setdefault(\n  'DJANGO_SETTINGS_MODULE', 'site_.settings')\n"
+COMMANDS = """release = "python manage.py migrate"\nweb = { command = "gunicorn site_.wsgi", replicas = 3 }"""
+
+
+@pytest.fixture(autouse=True)
+def without_django_settings(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delenv("DJANGO_SETTINGS_MODULE", raising=False)
+
+
+def plan_of(folder: Path, files: dict[str, str] | None = None, *, head: str = "", deploy: str = "") -> Plan:
+    for name, text in {"celeriac.toml": PLAN.format(head=head, deploy=deploy), **(files or {})}.items():
+        (folder / name).parent.mkdir(parents=True, exist_ok=True)
+        (folder / name).write_text(text)
+    return with_launch_variables(read_plan_with_variable_defaults(folder / "celeriac.toml"), None)
+
+
+def documents(text: str) -> list[Any]:
+    return list(YAML(typ="safe", pure=True).load_all(text))
+
+
+def services(plan: Plan) -> Any:
+    return documents(render(plan, "compose")["compose.yaml"])[0]["services"]
+
+
+@pytest.mark.parametrize(
+    ("target", "file"),
+    [
+        ("dockerfile", "Dockerfile"),
+        ("compose", "compose.yaml"),
+        ("systemd", "shop-web@.service"),
+        ("supervisor", "shop.conf"),
+        ("kubernetes", "base/shop-web.yaml"),
+        ("helm", "values.yaml"),
+    ],
+)
+def test_every_target_names_the_app_and_settings_of_manage_py(tmp_path, target, file):
+    text = render(plan_of(tmp_path, {"manage.py": MANAGE}), target)[file]
+    for name, value in (("DJANGO_SETTINGS_MODULE", "site_.settings"), ("CELERIAC_APP", DJANGO_APP)):
+        assert re.search(rf"{name}\W+(value\W+)?{value}", text)
+
+
+def test_settings_in_the_plan_override_those_of_the_rendering_shell(tmp_path, monkeypatch):
+    monkeypatch.setenv("DJANGO_SETTINGS_MODULE", "site_.laptop")
+    plan = plan_of(tmp_path, head='django_settings = "site_.production"')
+    assert application_variables(plan) == {"DJANGO_SETTINGS_MODULE": "site_.production"}
+    assert plan.app == DJANGO_APP
+
+
+def test_app_that_sets_its_own_settings_keeps_them(tmp_path):
+    assert application_variables(plan_of(tmp_path, {"manage.py": MANAGE}, head='app = "site_.celery"')) == {}
+
+
+def test_settings_that_the_operator_sets_are_not_fixed(tmp_path):
+    plan = plan_of(tmp_path, {"manage.py": MANAGE}, deploy='variables = ["DJANGO_SETTINGS_MODULE"]')
+    assert "site_.settings" not in render(plan, "kubernetes")["base/shop-web.yaml"]
+
+
+def test_app_that_cannot_be_written_is_refused(tmp_path):
+    with pytest.raises(DeployError, match="DEPLOY-016"):
+        with_launch_variables(plan_of(tmp_path), "app\nRUN true")
+
+
+def dockerfile(plan: Plan) -> list[str]:
+    return render(plan, "dockerfile")["Dockerfile"].splitlines()
+
+
+def test_image_installs_imported_packages_from_dependency_groups(tmp_path):
+    files = {
+        "pyproject.toml": '[project]\nname = "shop"\ndependencies = []\n'
+        '[dependency-groups]\nsite = ["not-here>=3", "unused"]\ntest = ["pytest"]\n',
+        "shop/__init__.py": "",
+        "shop/tasks.py": "from . import mail\n",
+        "shop/mail.py": "def send():\n    import not_here\n",
+        "shop/test_mail.py": "import pytest\n",
+    }
+    plan = plan_of(tmp_path, files, head='imports = ["shop.tasks"]')
+    assert "RUN pip install 'not-here>=3'" in dockerfile(plan)
+    assert warn_of_undeclared_imports(plan) == []
+
+
+def test_image_pins_imported_packages_that_are_not_declared(tmp_path):
+    files = {
+        "manage.py": MANAGE,
+        "site_/settings.py": "INSTALLED_APPS = ['django_celery_beat', 'shop.apps.Shop']\n",
+        "shop/tasks.py": "import json, kombu, yaml\nfrom typing import TYPE_CHECKING\n"
+        "try:\n    import flask\nexcept ImportError:\n    pass\nif TYPE_CHECKING:\n    import httpx\n",
+    }
+    plan = plan_of(tmp_path, files)
+    pins = [f"{name}=={version(name)}" for name in ("django", "django-celery-beat", "pyyaml")]
+    assert f"RUN pip install {' '.join(pins)}" in dockerfile(plan)
+    assert [warning.code for warning in warn_of_undeclared_imports(plan)] == ["PLAN-270"] * 3
+
+
+@pytest.mark.parametrize(
+    ("files", "expected"),
+    [
+        (
+            {"requirements/production.txt": "-r base.txt  # shared\n", "requirements/base.txt": "PyYAML\n"},
+            [
+                "COPY requirements/base.txt ./requirements/base.txt",
+                "RUN pip install --requirement requirements/production.txt",
+            ],
+        ),
+        (
+            {"requirements.txt": "-e .\npyyaml\n"},
+            ["COPY . .", "RUN pip install --requirement requirements.txt"],
+        ),
+        (
+            {"pyproject.toml": '[project]\nname = "shop"\n', "requirements.txt": "pyyaml\n"},
+            ["COPY requirements.txt ./requirements.txt", "RUN pip install --requirement requirements.txt"],
+        ),
+        ({"setup.py": ""}, ["COPY . .", "RUN pip install ."]),
+    ],
+    ids=["included", "editable", "beside-pyproject", "setup"],
+)
+def test_image_installs_declared_dependencies(tmp_path, files, expected):
+    lines = dockerfile(plan_of(tmp_path, {**files, "tasks.py": "import yaml\n"}, head='imports = ["tasks"]'))
+    at = lines.index(expected[-1])
+    assert lines[at - 1 : at + 2] == [*expected, ""]
+
+
+def test_image_has_the_python_that_the_project_requires(tmp_path):
+    plan = plan_of(tmp_path, {"pyproject.toml": '[project]\nrequires-python = ">=3.12.4"\n'})
+    assert "FROM python:3.12-slim" in dockerfile(plan)
+
+
+def test_volumes_of_every_environment_stay_out_of_the_image(tmp_path):
+    deploy = 'shared = { data = "1GiB" }\n[environments.production.deploy]\nwritable = ["var/cache"]'
+    files = render(plan_of(tmp_path, deploy=deploy), "dockerfile")
+    assert {"data", "var/cache"} <= set(files[".dockerignore"].splitlines())
+    assert (
+        "chown -R 10001:10001 /app/.celeriac /app/data /app/var/cache"
+        in files["Dockerfile"].partition("COPY . .")[2]
+    )
+
+
+def test_compose_starts_every_process_after_the_release_command(tmp_path):
+    found = services(plan_of(tmp_path, deploy=COMMANDS))
+    assert (found["release"]["command"], found["release"]["restart"]) == (
+        ["python", "manage.py", "migrate"],
+        "no",
+    )
+    for name in ("web", "web-server", "recorder", "metrics"):
+        assert found[name]["depends_on"]["release"] == {"condition": "service_completed_successfully"}
+    assert found["web-server"]["command"] == ["gunicorn", "site_.wsgi"]
+    assert found["web-server"]["deploy"]["replicas"] == 1
+
+
+def test_no_health_check_has_an_argument_that_podman_would_split(tmp_path):
+    for service in services(plan_of(tmp_path, deploy=COMMANDS)).values():
+        kind, *arguments = service.get("healthcheck", {}).get("test", ["NONE"])
+        assert kind != "CMD" or " " not in "".join(arguments)
+
+
+def test_pods_wait_for_the_release_command(tmp_path):
+    files = render(plan_of(tmp_path, deploy=COMMANDS), "kubernetes")
+    for name in ("web", "web-server", "recorder"):
+        pod = documents(files[f"base/shop-{name}.yaml"])[0]["spec"]["template"]["spec"]
+        assert pod["initContainers"][0]["command"] == ["celeriac", "release"]
+    deployment, service = documents(files["base/shop-web-server.yaml"])
+    assert (deployment["spec"]["replicas"], service["spec"]["ports"][0]["port"]) == (3, 8000)
+    policy = documents(files["base/shared.yaml"])[-1]
+    assert {"ports": [{"protocol": "TCP", "port": 8000}]} in policy["spec"]["ingress"]
+
+
+def test_units_start_after_the_release_command_and_stop_before_local_servers(tmp_path):
+    files = render(plan_of(tmp_path, deploy=COMMANDS), "systemd")
+    assert "Type=oneshot" in files["shop-release.service"]
+    for name in ("shop-web@.service", "shop-web-server.service", "shop-recorder.service"):
+        after = " ".join(re.findall(r"^After=(.*)\.service", files[name], re.MULTILINE)).replace(
+            ".service", ""
+        )
+        assert {"shop-release", "redis-server", "postgresql", "rabbitmq-server"} <= set(after.split())
+        assert "is-active --quiet shop-release.service" in files[name]
+
+
+def test_special_characters_in_a_command_reach_the_program(tmp_path):
+    script = 'echo "$HOME" 100% ; true'
+    plan = plan_of(tmp_path, deploy=f"web.command = '''sh -c {shlex.quote(script)} '''")
+    assert services(plan)["web-server"]["command"] == ["sh", "-c", script.replace("$", "$$")]
+    assert r' sh -c "echo \"$$HOME\" 100%% ; true"' in render(plan, "systemd")["shop-web-server.service"]
+    parser = configparser.RawConfigParser(inline_comment_prefixes=(";", "#"))
+    parser.read_string(render(plan, "supervisor")["shop.conf"])
+    assert shlex.split(parser["program:shop-web-server"]["command"] % {})[-1] == script
+
+
+@pytest.mark.parametrize(
+    ("deploy", "code"),
+    [
+        ('release = "migrate && seed"', "PLAN-272"),
+        ('release = "DEBUG=0 migrate"', "PLAN-272"),
+        ('release = "sh -c \'migrate"', "PLAN-272"),
+        ('release = "migrate\\nseed"', "PLAN-011"),
+        ('web.command = "serve --port $PORT"', "PLAN-272"),
+        ('web.command = " "', "PLAN-272"),
+        ('web.command = "serve --key ${KEY:-1}"', "PLAN-271"),
+        ('release = "migrate ${KEY:-1}"', "PLAN-271"),
+    ],
+)
+def test_command_that_needs_a_shell_is_refused(tmp_path, deploy, code):
+    with pytest.raises(PlanError, match=code):
+        plan_of(tmp_path, deploy=deploy)
+
+
+def test_web_server_cannot_share_a_port(tmp_path):
+    with pytest.raises(DeployError, match="DEPLOY-018"):
+        render(plan_of(tmp_path, deploy='web = { command = "serve", port = 9540 }'), "compose")
