@@ -1,7 +1,8 @@
-"""Recognizes the messages with which a worker continues a task: its retry, or its chain's next step.
+"""Recognizes the messages that running tasks send.
 
-If such a message is lost before the task's result is stored, the task is redelivered and sends it again. It therefore
-only has to be durable before that result and the acknowledgement, and a batch of tasks can share one commit.
+A task continues with its retry, or with its chain's next step. If such a message is lost before the task's result is
+stored, the task is redelivered and sends it again. It therefore only has to be durable before that result and the
+acknowledgement, and a batch of tasks can share one commit.
 
 Every other message, including one that a task's own code sends, is durable before the send returns.
 """
@@ -13,7 +14,17 @@ from typing import Any
 
 from celeriac.compat.celery import current_task
 from celeriac.message import wire
+from celeriac.system.running_tasks import RUNNING
 from celeriac.transports.sending import OutgoingMessage
+
+
+def is_sent_by_task(outgoing: Sequence[OutgoingMessage]) -> bool:
+    """Return whether a send follows from accepted work, which cannot finish and leave the broker without it."""
+    all_headers = [message.message["headers"] or {} for message in outgoing]
+    if all(headers.get("parent_id") for headers in all_headers):
+        return True
+    # A task's own threads name no parent. Messages from a spool or an outbox have a key, and can wait there.
+    return not any(map(wire.idempotency_key, all_headers)) and RUNNING.has_any
 
 
 def find_continued_task(outgoing: Sequence[OutgoingMessage]) -> Any:

@@ -15,7 +15,7 @@ if importlib.util.find_spec("redis") is None:
         is_permanent=True,
     )
 
-from redis import backoff
+from redis import backoff, exceptions
 from redis.retry import Retry
 
 from celeriac.stores.redis_errors import RedisErrorKind, classify_error, error_message
@@ -28,6 +28,21 @@ def no_retry_policy() -> Retry:
 
 def to_broker_error(error: Exception, at: str) -> BrokerError:
     """Return the coded error for a server or network error. `at` names the server, such as "127.0.0.1:6379/0"."""
+    coded = _describe(error, at)
+    if isinstance(coded, BrokerUnavailable):
+        coded.is_refusal = _is_refusal(error)
+    return coded
+
+
+def _is_refusal(error: Exception) -> bool:
+    """Return whether the server has replied that it did not run a command."""
+    if isinstance(error, exceptions.BusyLoadingError | exceptions.AuthenticationError):
+        return True
+    # A script may lack the permission for one of its later commands.
+    return isinstance(error, exceptions.ResponseError) and classify_error(error).is_transient
+
+
+def _describe(error: Exception, at: str) -> BrokerError:
     message = error_message(error)
     match classify_error(error):
         case RedisErrorKind.FULL:

@@ -3,18 +3,22 @@
 from __future__ import annotations
 
 import threading
+import time
 from collections.abc import Callable, Sequence
+from enum import Enum
 from functools import partial
 from typing import Any, NamedTuple, cast
 from uuid import uuid4
 
 import msgspec
 
+from celeriac.errors import BrokerOutOfMemory, BrokerUnavailable
 from celeriac.message import wire
 from celeriac.stores.resp import Argument
-from celeriac.stores.scripts import EncodedScriptKeys
+from celeriac.stores.scripts import EncodedScriptKeys, LuaScript
 from celeriac.system.clock import Clock
 from celeriac.system.forks import reset_after_fork, reset_if_forked
+from celeriac.transports.follow_ups import is_sent_by_task
 from celeriac.transports.payload import effective_ttl_s, eta_if_in_future
 from celeriac.transports.redis.client import Client, EncodedPushTransaction
 from celeriac.transports.redis.envelope import (
@@ -44,6 +48,16 @@ DEFERRED_DEDUP_KEY_TTL_S = 3600
 _LISTS_KEPT = 1000
 #: The maximum number of messages in one push, which is limited by Lua's stack.
 _PUSHED_MAX = 4000
+#: How long a sender assumes that the server is still out of memory. A refusal costs it a new connection.
+_FULL_FOR_S = 1.0
+
+
+class _WhenFull(Enum):
+    """What a server that is out of memory does with a send."""
+
+    REFUSE = 0
+    ACCEPT = 1
+    USE_MARGIN = 2
 
 
 class EncodedMessage(msgspec.Struct, frozen=True, gc=False):
@@ -79,28 +93,32 @@ class MessageInserter:
     def __init__(self, server: Client, keys: KeyNames, wait_replicas: int = 0) -> None:
         self._server = server
         self._keys = keys
-        self._run = (
-            partial(server.run_script_and_wait_for_replicas, replicas=wait_replicas)
-            if wait_replicas
-            else server.run_script
-        )
+        self._run = partial(self._run_and_wait, wait_replicas) if wait_replicas else server.run_script
         self._may_push = not wait_replicas
         self._packed: dict[tuple[str, str, int], tuple[EncodedScriptKeys, EncodedPushTransaction]] = {}
 
     def insert_messages(
-        self, sender: str, number: int, messages: Sequence[EncodedMessage], *, is_new: bool = False
+        self,
+        sender: str,
+        number: int,
+        messages: Sequence[EncodedMessage],
+        *,
+        is_new: bool = False,
+        uses_margin: bool = False,
     ) -> Sequence[Any]:
         """Store messages atomically under a sender's sequence number, and return the script's reply.
 
-        `is_new` means that this is the first attempt with this number.
+        Args:
+            is_new: Whether this is the first attempt with this number.
+            uses_margin: Whether a server that is out of memory accepts new work too. See send.lua.
         """
         if self._keys.spans_multiple_servers and any(
             message.queue != messages[0].queue for message in messages
         ):
-            return self._insert_queue_by_queue(sender, number, messages)
+            return self._insert_queue_by_queue(sender, number, messages, uses_margin=uses_margin)
         queue, priority = messages[0].queue, messages[0].priority
         raws = [message.raw for message in messages if message.is_unconditional_push_to(queue, priority)]
-        if len(raws) == len(messages) <= _PUSHED_MAX:
+        if len(raws) == len(messages) <= _PUSHED_MAX and not uses_margin:
             keys, template = self._push_keys_and_template(sender, queue, priority)
             if (
                 is_new
@@ -110,9 +128,12 @@ class MessageInserter:
                 return (b"sent",)
             return cast("Sequence[Any]", self._run(PUSH, keys, [number, SENDER_KEY_TTL_S, *raws]))
         self._server.forget_sender_key_watch()
-        may_refuse = any(message.is_new for message in messages)
+        if any(message.is_new for message in messages):
+            when_full = _WhenFull.USE_MARGIN if uses_margin else _WhenFull.REFUSE
+        else:
+            when_full = _WhenFull.ACCEPT
         request = _SendScriptArguments(
-            self._keys, self._keys.sender_sequence_key(queue, sender), number, is_new=may_refuse
+            self._keys, self._keys.sender_sequence_key(queue, sender), number, when_full
         )
         for message in messages:
             request.add_message(message)
@@ -122,8 +143,22 @@ class MessageInserter:
         """Return the time on a queue's server, in seconds since the epoch."""
         return read_server_time(self._server, self._keys.delayed_set_key(queue))
 
+    def _run_and_wait(
+        self,
+        replicas: int,
+        script: LuaScript,
+        keys: Sequence[str] | EncodedScriptKeys,
+        arguments: Sequence[Argument],
+    ) -> Any:
+        try:
+            return self._server.run_script_and_wait_for_replicas(script, keys, arguments, replicas)
+        except BrokerUnavailable as error:
+            # Any other refusal may be that of WAIT, after the script has stored the messages.
+            error.is_refusal = isinstance(error, BrokerOutOfMemory)
+            raise
+
     def _insert_queue_by_queue(
-        self, sender: str, number: int, messages: Sequence[EncodedMessage]
+        self, sender: str, number: int, messages: Sequence[EncodedMessage], *, uses_margin: bool
     ) -> Sequence[Any]:
         """Store messages queue by queue. After a partial failure, a retry skips the queues that succeeded."""
         indexes_by_queue: dict[str, list[int]] = {}
@@ -139,7 +174,12 @@ class MessageInserter:
                 return (b"full", queue_indexes[0], length)
         reply: Sequence[Any] = ()
         for queue_indexes in indexes_by_queue.values():
-            reply = self.insert_messages(sender, number, [messages[index] for index in queue_indexes])
+            share = [messages[index] for index in queue_indexes]
+            try:
+                reply = self.insert_messages(sender, number, share, uses_margin=uses_margin)
+            except BrokerUnavailable as error:
+                error.is_refusal = error.is_refusal and not reply  # An earlier queue has its messages.
+                raise
             if reply[0] == b"full":
                 return (reply[0], queue_indexes[reply[1]], reply[2])
         return reply
@@ -168,12 +208,12 @@ class MessageInserter:
 class _SendScriptArguments:
     """The keys and arguments of one call of send.lua."""
 
-    def __init__(self, keys: KeyNames, name: str, number: int, *, is_new: bool) -> None:
+    def __init__(self, keys: KeyNames, name: str, number: int, when_full: _WhenFull) -> None:
         """Start an empty call. `name` is the key that holds the sender's sequence number."""
         self._names = keys
         self.keys = [name]
         self._indexes = {name: 1}
-        self.arguments: list[Argument] = [number, SENDER_KEY_TTL_S, int(not is_new)]
+        self.arguments: list[Argument] = [number, SENDER_KEY_TTL_S, when_full.value]
 
     def add_message(self, message: EncodedMessage) -> None:
         names, queue, delay_s = self._names, message.queue, message.delay_s
@@ -246,6 +286,7 @@ class DeduplicatingPublisher:
         self._priority_step_of = list_of
         self._ttl_of = ttl_of
         self._timeout_s = timeout_s
+        self._full_until = 0.0
         self._reset_sender_id()
         reset_after_fork(self, DeduplicatingPublisher._reset_sender_id)
 
@@ -287,7 +328,7 @@ class DeduplicatingPublisher:
                 for index, (message, queue) in enumerate(routed)
             ]
             try:
-                reply = self._inserter.insert_messages(sender, number, messages, is_new=sender == self._id)
+                reply = self._insert(outgoing, sender, number, messages)
             except BaseException:
                 for message in outgoing:
                     _message_properties(message)[ATTEMPT] = UnconfirmedSend(sender, number, len(outgoing))
@@ -302,6 +343,23 @@ class DeduplicatingPublisher:
             if length_limit is not None and length_limit.when_full == "block":
                 raise BlockingQueueFull(full)
             raise full
+
+    def _insert(
+        self,
+        outgoing: Sequence[OutgoingMessage],
+        sender: str,
+        number: int,
+        messages: Sequence[EncodedMessage],
+    ) -> Sequence[Any]:
+        """Store the messages. A full server takes those of running tasks, because it could not drain otherwise."""
+        if not (self._full_until and time.monotonic() < self._full_until and is_sent_by_task(outgoing)):
+            try:
+                return self._inserter.insert_messages(sender, number, messages, is_new=sender == self._id)
+            except BrokerOutOfMemory:
+                if not is_sent_by_task(outgoing):
+                    raise
+                self._full_until = time.monotonic() + _FULL_FOR_S
+        return self._inserter.insert_messages(sender, number, messages, uses_margin=True)
 
     def _find_queue_with_ttl(self, routed: Sequence[tuple[OutgoingMessage, str]]) -> str | None:
         """Return the queue of the first message that the broker may have to expire."""

@@ -1,6 +1,7 @@
 -- Store messages atomically. Repeating a send has no effect.
 -- KEYS: 1 the sender, then the keys that the messages refer to by index.
--- ARGV: 1 the number of this send, 2 the TTL of the sender in seconds, 3 "1" if a held message caused this send. Then
+-- ARGV: 1 the number of this send, 2 the TTL of the sender in seconds, 3 what a full server does with it: "0" refuses
+--   it, "1" accepts it because it replaces a held message, and "2" accepts it up to a margin. Then
 --   nine for each message: its list (key index), its delayed set (key index or 0), its delay in ms, its
 --   idempotency key (key index or 0), that key's TTL in seconds, the queue's max_length or 0, the key index of the
 --   queue's ten lists and delayed set if it has a max_length, the priority, and the message.
@@ -11,7 +12,16 @@ if sent and tonumber(sent) >= tonumber(ARGV[1]) then
   redis.call('EXPIRE', KEYS[1], ARGV[2])
   return { 'known' }
 end
-if ARGV[3] == '1' then
+-- Tasks that send more than they consume must not grow the server until its host kills it.
+local function is_within_margin()
+  local info = redis.pcall('INFO', 'memory')
+  if type(info) ~= 'string' then
+    return true
+  end
+  local used, limit = tonumber(info:match('used_memory:(%d+)')), tonumber(info:match('\nmaxmemory:(%d+)'))
+  return not (used and limit) or limit == 0 or used < limit + math.max(limit / 4, 64 * 2 ^ 20)
+end
+if ARGV[3] == '1' or (ARGV[3] == '2' and is_within_margin()) then
   -- Accept this send even when memory is full (see fetch.lua), because the message that caused it is removed next.
   redis.call('DEL', KEYS[1])
 end
