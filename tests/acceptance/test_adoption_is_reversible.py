@@ -122,6 +122,7 @@ def test_workload_behaves_the_same_before_during_and_after_adoption(request, set
     outcomes = [run_workload(shop, adopted_worker)]
     shop.write("shop.py", f"{source}\n{sender_line}\n")
     outcomes.append(run_workload(shop, adopted_worker))
+    outcomes.append(run_workload(shop, stock_worker))
     assert shop.celeriac("adopt", "--revert").returncode == 0
     shop.write("shop.py", source)
     outcomes.append(run_workload(shop, stock_worker))
@@ -137,6 +138,28 @@ def test_workload_behaves_the_same_before_during_and_after_adoption(request, set
             assert [{queue for queue, _ in runs[n : n + 2]} for n in (0, 2, 4)] == [{"celery", "mail"}] * 3
         elif setup == "redis-options":
             assert runs == stock_runs
+
+
+@pytest.mark.parametrize("setup", ["redis", pytest.param("rabbitmq", marks=pytest.mark.full)])
+def test_one_line_and_the_recorder_give_celery_worker_dead_letters_and_history(request, setup):
+    shop = make_shop(request, setup)
+    source = (shop.folder / "shop.py").read_text()
+    shop.write("shop.py", f"{source}\n{adopt(shop)}\n")
+    shop.write("celeriac.toml", (shop.folder / "celeriac.toml").read_text() + "[records]\n")
+    shop.start_celeriac("recorder")
+    shop.start_celery(*WORKER, "-l", "info", "-n", "celery@shop").wait_for_log("celery@shop ready.")
+
+    def report_with_history() -> bool:
+        python(shop, "from shop import mail; mail.delay('fine').get(timeout=60)")
+        return "shop.mail" in shop.celeriac("runs").stdout
+
+    eventually(report_with_history, every=1.0)
+    task_id = python(shop, "from shop import report; print(report.delay('broken').id)").strip()
+    eventually(lambda: task_id in shop.celeriac("dead", "list").stdout, every=0.5)
+    assert "ValueError" in shop.celeriac("why", task_id).stdout
+    assert "pong" in python(
+        shop, "from shop import app; print(app.control.ping(['celery@shop'], timeout=60))"
+    )
 
 
 def test_stock_senders_can_use_a_rabbitmq_queue_that_an_adopted_worker_created(request):

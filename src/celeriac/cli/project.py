@@ -182,7 +182,8 @@ def adopt_command(
     """Generate a plan for the Celery project in PATH, and suggest improvements.
 
     The app is imported in a subprocess, with the same modules as in a worker. Its settings, queues, tasks, routes and
-    schedules are compared with and without the plan. No file is overwritten.
+    schedules are compared with and without the plan. Whatever the project's worker commands and supervisor files
+    specify and the plan does not is listed. No file is overwritten.
 
     Exits with 1 if the plan would change something, or if the project cannot be imported.
     """
@@ -267,24 +268,44 @@ def _adoption_to_json_document(adoption: AdoptionResult) -> dict[str, object]:
 
     document = msgspec.to_builtins(adoption, enc_hook=str)
     assert isinstance(document, dict)
+    document["advice"] += document["omissions"]
     return document
 
 
-def _print_adoption_result(adoption: AdoptionResult, path: str, *, err: bool = False) -> None:
+def _print_comparison(adoption: AdoptionResult, *, err: bool) -> None:
     tasks, schedules = (
         format_count(adoption.tasks, "task"),
         format_count(adoption.schedules, "schedule"),
     )
     counted = f"{adoption.settings} settings, {tasks}, {schedules}"
-    echo(f"{path}: the plan of {adoption.app} (found by {adoption.found_at})", err=err)
-    for pool in adoption.pools:
-        echo(f"  pool {pool.name} reads {', '.join(pool.queues)}  ({pool.at})", err=err)
+    compared = f"\nCompared without the plan and with it: {counted}."
     if adoption.differences:
-        echo(f"\nCompared without the plan and with it: {counted}. These differ:", fg="red", err=err)
+        echo(f"{compared} These differ:", fg="red", err=err)
         for difference in adoption.differences:
             echo(f"  {difference.what}: {difference.before!r} → {difference.after!r}", err=err)
+            if difference.fix:
+                echo(f"    fix: {difference.fix}", err=err)
     else:
-        echo(f"\nCompared without the plan and with it: {counted}. They are the same.", err=err)
+        echo(
+            f"{compared} {'None of those differs.' if adoption.omissions else 'They are the same.'}", err=err
+        )
+    if adoption.omissions:
+        echo(
+            f"\nRead in the project, but missing from the plan ({len(adoption.omissions)}):",
+            fg="yellow",
+            err=err,
+        )
+    for omission in adoption.omissions:
+        echo(f"  {omission.code} {omission.message}\n    at: {omission.at}\n    fix: {omission.fix}", err=err)
+
+
+def _print_adoption_result(adoption: AdoptionResult, path: str, *, err: bool = False) -> None:
+    echo(f"{path}: the plan of {adoption.app} (found by {adoption.found_at})", err=err)
+    for pool in adoption.pools:
+        grace = pool.values.get("grace", "60s").strip('"')
+        runs = "" if pool.values.get("replicas") == "0" else f" as {pool.node}, with {grace} to stop"
+        echo(f"  pool {pool.name} reads {', '.join(pool.queues)}{runs}  ({pool.at})", err=err)
+    _print_comparison(adoption, err=err)
     for place in adoption.connected[:5]:
         echo(f"While it was imported, the app tried to connect to {place}.", err=err)
     if adoption.advice:
@@ -301,7 +322,7 @@ def _print_adoption_result(adoption: AdoptionResult, path: str, *, err: bool = F
         for advice in kept_defaults:
             echo(f"  {advice.at}: {advice.message}", err=err)
     if adoption.sender_line is not None:
-        file = os.path.relpath(adoption.sender_file) if adoption.sender_file else "its WSGI or ASGI module"
+        file = os.path.relpath(adoption.sender_file) if adoption.sender_file else "a module that they import"
         echo(
             "\nThe plan's routes, max_wait and sending limits apply only to senders that load it, such as your web "
             f"process.\nAdd this line at the end of {file}:\n\n  {adoption.sender_line}",
@@ -310,6 +331,8 @@ def _print_adoption_result(adoption: AdoptionResult, path: str, *, err: bool = F
     relative_folder = os.path.relpath(adoption.folder)
     cd_hint = "" if relative_folder == "." else f"cd {quote(relative_folder)}, then "
     echo(f"\nNext: {cd_hint}celeriac check, then celeriac up in place of the commands above.", err=err)
+    if adoption.sender_line is not None and adoption.sender_file is not None:
+        echo("Or keep those commands: add that line, and run celeriac recorder beside them.", err=err)
 
 
 @click.command()

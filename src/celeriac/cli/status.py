@@ -28,6 +28,7 @@ if TYPE_CHECKING:
     from celeriac.control.processes import SupervisorState
     from celeriac.control.spool import SpoolReport
     from celeriac.pending import PendingCounts
+    from celeriac.plan import Plan
     from celeriac.transports.admin import ConsumerState
 
 T = TypeVar("T")
@@ -83,10 +84,22 @@ def status_command(project: Project, as_json: bool) -> None:
         _print_consumer_table(consumers, supervisor)
     if overview.broker_error is None:
         print_queue_table(overview.queues)
+        _note_unlisted_queues(plan)
     else:
         _print_pending_counts_by_store(overview.census)
     for error in filter(None, (broker_error, records_error)):
         echo(f"\n{error}", err=True)
+
+
+def _note_unlisted_queues(plan: Plan) -> None:
+    from celeriac.control.broker import relies_on_workers_for_queue_names
+
+    if relies_on_workers_for_queue_names(plan):
+        echo(
+            "\nThese are the queues that running workers name. RabbitMQ lists the others only through its "
+            "management API, which needs a plan with broker_api.",
+            err=True,
+        )
 
 
 def _call_or_return_error(read: Callable[[], T]) -> tuple[T | None, str | None]:
@@ -177,6 +190,7 @@ def queues_command(project: Project, queue: str | None, as_json: bool, strict: b
         print_json({"queues": overview.queues})
     else:
         print_queue_table(overview.queues)
+    _note_unlisted_queues(plan)
     if records_error is not None:
         echo(f"\n{records_error}", err=True)
     has_outage = records_error is not None or any(not gap.is_unsupported for gap in overview.census.gaps)

@@ -18,11 +18,12 @@ from celeriac.app.pending.siblings import create_app_without_tasks
 from celeriac.control.worker_queries import (
     UnreadableReplies,
     find_workers_without_celeriac,
+    query_consumed_queues,
     query_worker_states,
 )
 from celeriac.errors import AppError, BrokerError, BrokerUnavailable
 from celeriac.pending import BlockedReason, PendingCounts, UnavailableStore
-from celeriac.plan import Plan
+from celeriac.plan import Plan, Queue
 from celeriac.plan.brokers import capabilities_of
 from celeriac.system.alive import process_may_be_alive
 from celeriac.transports.admin import (
@@ -35,7 +36,7 @@ from celeriac.transports.admin import (
 )
 from celeriac.transports.generic import QueueUnavailable, inspection_unsupported_error
 from celeriac.transports.registry import open_admin
-from celeriac.transports.settings import BrokerSettings
+from celeriac.transports.settings import BrokerSettings, management_url_of
 
 if TYPE_CHECKING:
     from celery import Celery
@@ -157,6 +158,8 @@ def read_queue_overview(
         load: Returns the app.
         letters: The number of waiting dead letters by queue, or None to leave it unknown.
     """
+    if load is not None and relies_on_workers_for_queue_names(plan):
+        plan = _add_queues_named_by_workers(plan, load)
     with PendingTasks(plan, load or (lambda: create_app_without_tasks(plan))) as pending:
         pending_counts = pending.count()
         try:
@@ -180,6 +183,19 @@ def read_queue_overview(
         dead = None if letters is None else letters.get(name, 0)
         reports.append(_build_queue_report(plan, state, pending_counts, dead, pauses.get(name)))
     return QueueOverview(pending_counts, reports)
+
+
+def relies_on_workers_for_queue_names(plan: Plan) -> bool:
+    """Return whether only the workers can name the queues, because neither the plan nor the broker lists them."""
+    return plan.observing and capabilities_of(plan.broker).has_management_api and not management_url_of(plan)
+
+
+def _add_queues_named_by_workers(plan: Plan, load: LoadApp) -> Plan:
+    try:
+        names = query_consumed_queues(plan, load())
+    except BrokerError:
+        return plan  # The caller reports an outage when it counts the queues.
+    return replace(plan, queues={name: Queue() for name in names})
 
 
 def read_overview_of_available_queues(

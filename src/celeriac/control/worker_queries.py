@@ -106,6 +106,13 @@ def query_worker_states(plan: Plan, app: Celery, names: Sequence[str] | None = N
     ]
 
 
+def query_consumed_queues(plan: Plan, app: Celery) -> list[str]:
+    """Return the names of the queues that the workers say they consume."""
+    with open_remote_control(plan, app) as control:
+        replies: dict[str, Any] = _make_inspector(control).active_queues() or {}
+    return sorted({queue["name"] for queues in replies.values() for queue in queues})
+
+
 def find_workers_without_celeriac(plan: Plan, app: Celery, names: Sequence[str]) -> list[str]:
     """Return those of the named workers that reply and that run without Celeriac."""
     if not names or not supports_remote_control(app):

@@ -87,6 +87,21 @@ def test_queues_are_listed_although_workers_reply_with_pickle(project, redis_ser
     assert {queue["name"]: queue["consumers"] for queue in status["queues"]}["mail"] is None
 
 
+def test_rabbitmq_queues_are_named_by_the_workers(project, rabbitmq_server, tmp_path):
+    url = rabbitmq_server.new_vhost()
+    shop = project(plan=None, tasks=None, environ={"XDG_STATE_HOME": str(tmp_path / "state")})
+    shop.write("shop.py", f'import celery\napp = celery.Celery("shop", broker="{url}")\n')
+    assert "management API" in shop.celeriac("queues", "--broker", url).stderr
+    options = ("-P", "solo", "-Q", "invoices,mail", "-l", "info", "--without-mingle")
+    shop.start_celery("-A", "shop", "worker", *options).wait_for_log("ready.")
+
+    def consumers() -> dict[str, int]:
+        queues = json.loads(shop.celeriac("queues", "--json", "--broker", url).stdout)["queues"]
+        return {queue["name"]: queue["consumers"] for queue in queues}
+
+    eventually(lambda: consumers() == {"invoices": 1, "mail": 1}, every=0.5)
+
+
 @pytest.mark.parametrize("backend", ["redis", "postgres"])
 def test_result_of_wakes_on_the_backends_notification(request, tmp_path, monkeypatch, backend):
     # With these intervals, only a notification can end the wait.

@@ -134,10 +134,10 @@ def test_settings_of_a_celeryconfig_module_are_preserved(place):
     assert plan.celery.get("task_acks_late") is None  # the project's own
     assert "broker_transport" not in plan.celery
     assert plan.pools["default"].queues == ("main", "bulk")
-    assert plan.pools["default"].queue_order == "round_robin"
     assert plan.celery["broker_transport_options"] == {
         "priority_order": "lowest_first",
         "priority_steps": [0, 3, 6, 9],
+        "queue_order_strategy": "round_robin",
     }
     assert "ADOPT-152" in codes(said)
 
@@ -382,3 +382,17 @@ def test_app_that_exits_after_a_blocked_connection_is_told_how_to_allow_it(tmp_p
     )
     with pytest.raises(AdoptError, match=r"(?s)ADOPT-005.*--allow-connections"):
         snapshot_app_in_subprocess(tmp_path, "tasks")
+
+
+def test_deployment_is_not_called_the_same_if_the_plan_lacks_part_of_it(place):
+    place.write("tasks.py", 'from celery import Celery\n\napp = Celery("tasks")\n')
+    place.write(
+        "supervisord.conf",
+        "[program:work]\ncommand=celery -A tasks -b redis://127.0.0.1:1/5 worker\nstopwaitsecs=600\nuser=shop\n",
+    )
+    done = place.celeriac("adopt", within=90)
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert "the same." not in done.stdout
+    assert 'ADOPT-144 not carried over: user of program "work".' in done.stdout
+    plan = read_plan(place.folder / "celeriac.toml")
+    assert (plan.broker, plan.pools["default"].grace.total_seconds()) == ("redis://127.0.0.1:1/5", 600)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import subprocess
 import sys
 import tempfile
@@ -15,17 +16,26 @@ from typing import IO, Any
 import msgspec
 
 from celeriac.errors import AdoptError
+from celeriac.onboarding.adopting import dagster
 from celeriac.onboarding.adopting.advice import Advice, collect_advice
 from celeriac.onboarding.adopting.comparison import (
     ConfigDifference,
     compare_app_snapshots,
     settings_needed_to_preserve_behaviour,
 )
+from celeriac.onboarding.adopting.deployment import (
+    URL_OPTIONS,
+    find_deployment_differences,
+    list_omissions,
+    list_unset_variables,
+)
 from celeriac.onboarding.adopting.discovery import (
     AppLocation,
     CeleryCommandLine,
+    expand_variables,
     find_app_location,
     find_celery_command_lines,
+    find_node_references,
     find_task_modules,
 )
 from celeriac.onboarding.adopting.snapshot import AppSnapshot, IncludeError, SnapshotFailure, SnapshotRequest
@@ -33,6 +43,7 @@ from celeriac.onboarding.adopting.writing import (
     PoolDraft,
     draft_pools_from_worker_commands,
     render_plan_toml,
+    settings_from_options,
     split_comma_separated_option,
 )
 from celeriac.plan.brokers import BROKERS, scheme_of
@@ -175,10 +186,11 @@ class AdoptionResult(msgspec.Struct, frozen=True, kw_only=True):
         found_at: The option or the line that named the app.
         settings: The number of settings that were compared. `tasks` and `schedules` are counted likewise.
         differences: What the plan changes. This is empty if the adoption succeeded.
+        omissions: What was read in the project's files and is not in the plan.
         advice: Suggested improvements.
         connected: The addresses to which the import tried to connect.
         sender_line: The Python statement that applies the plan in processes that send tasks, or None if the app
-            already applies one.
+            already applies one or its senders cannot.
         sender_file: The file to add it to, or None if the app is in an installed package or has a launcher.
     """
 
@@ -191,6 +203,7 @@ class AdoptionResult(msgspec.Struct, frozen=True, kw_only=True):
     tasks: int
     schedules: int
     differences: list[ConfigDifference]
+    omissions: list[Advice] = []
     advice: list[Advice]
     connected: list[str]
     sender_line: str | None = None
@@ -238,10 +251,19 @@ def adopt_project(
         queues=_collect_cli_option_values(lines, "queues"),
         allow_connections=allow_connections,
     )
-    before = snapshot_app_in_subprocess(location.root, request, deadline_s=timeout_s)
+    environ: dict[str, str] = {}
+
+    def snapshot_without_plan() -> AppSnapshot:
+        return snapshot_app_in_subprocess(location.root, request, environ=environ, deadline_s=timeout_s)
+
+    before = snapshot_without_plan()
+    urls, url_variables = _urls_from_global_options(before, lines)
+    if urls:
+        environ |= urls
+        before = snapshot_without_plan()
     _require_supported_broker(before, location)
     pools = draft_pools_from_worker_commands(before, lines)
-    variables = _find_env_variables_supplying_urls(before, location.root, request, timeout_s)
+    variables = url_variables | _find_env_variables_supplying_urls(before, location.root, request, timeout_s)
     launched = [line for line in lines if line.launcher]
 
     def draft_plan_and_snapshot_app(pins: Mapping[str, Any]) -> tuple[str, AppSnapshot]:
@@ -256,9 +278,7 @@ def adopt_project(
         before, unpinned, has_pool_limits=any("time_limit" in pool.values for pool in pools)
     )
     from_options = {
-        name: value
-        for name, value in _celery_settings_from_cli_options(lines).items()
-        if name not in before.own
+        name: value for name, value in settings_from_options(lines).items() if name not in before.own
     }
     text, after = draft_plan_and_snapshot_app(pins | from_options)
     differences = [
@@ -269,7 +289,7 @@ def adopt_project(
     unstable: list[str] = []
     if differences:
         # A value that also differs between two imports without the plan was not changed by the plan.
-        control = snapshot_app_in_subprocess(location.root, request, deadline_s=timeout_s)
+        control = snapshot_without_plan()
         unstable = [difference.what for difference in compare_app_snapshots(before, control, location.root)]
     sender_line, sender_file = _adopt_statement_for_senders(before, is_launched=bool(launched))
     return AdoptionResult(
@@ -284,13 +304,48 @@ def adopt_project(
         differences=[
             *_report_skipped_launcher_setup(before, launched, app_path),
             *_report_workers_with_unknown_queues(lines),
+            *find_deployment_differences(before, lines, pools, find_node_references(folder), location.root),
             *(difference for difference in differences if difference.what not in unstable),
+        ],
+        omissions=[
+            *list_unset_variables(text),
+            *list_omissions(
+                before,
+                lines,
+                pools,
+                other_apps=[line for line in all_lines if line not in lines],
+                carried=environ,
+            ),
         ],
         advice=collect_advice(before, lines, pools, pins | from_options, unstable),
         connected=before.connected,
         sender_line=sender_line,
         sender_file=sender_file,
     )
+
+
+def _urls_from_global_options(
+    snapshot: AppSnapshot, lines: Sequence[CeleryCommandLine]
+) -> tuple[dict[str, str], dict[str, str]]:
+    """Return the URLs that all commands pass to `celery` and that a plan can supply, because the app sets none.
+
+    Returns:
+        The URLs by the variable from which Celery reads them, and by the variable that the commands take them from.
+    """
+    urls: dict[str, str] = {}
+    variables: dict[str, str] = {}
+    for flag, (setting, variable) in URL_OPTIONS.items():
+        written = {line.global_options.get(flag, "") for line in lines}
+        if len(written) != 1 or setting in snapshot.own or os.environ.get(variable):
+            continue
+        text = written.pop()
+        url = expand_variables(text, os.environ)
+        if url and "$" not in url:
+            urls[variable] = url
+            variables |= {
+                name: url for name in re.findall(r"\$\{?(\w+)", text) if os.environ.get(name) == url
+            }
+    return urls, variables
 
 
 def _find_env_variables_supplying_urls(
@@ -359,7 +414,7 @@ def _adopt_statement_for_senders(
     snapshot: AppSnapshot, *, is_launched: bool
 ) -> tuple[str | None, str | None]:
     """Return the statement that applies the plan in senders, and the project's file to add it to."""
-    if snapshot.has_plan:
+    if snapshot.has_plan or (snapshot.module or "").startswith(dagster.APP_PACKAGE_PREFIX):
         return None, None
     line = f"import celeriac; celeriac.adopt({snapshot.variable})"
     # Senders do not import the module that replaces a launcher.
@@ -370,17 +425,6 @@ def _adopt_statement_for_senders(
 
 def _collect_cli_option_values(lines: Sequence[CeleryCommandLine], option: str) -> tuple[str, ...]:
     return tuple(dict.fromkeys(item for line in lines for item in split_comma_separated_option(line, option)))
-
-
-def _celery_settings_from_cli_options(lines: Sequence[CeleryCommandLine]) -> dict[str, Any]:
-    """Return the settings that are equivalent to command-line options for which a pool has no key."""
-    settings: dict[str, Any] = {}
-    for line in reversed(lines):
-        if scheduler := line.options.get("scheduler"):
-            settings["beat_scheduler"] = scheduler
-        if "task_events" in line.options:
-            settings["worker_send_task_events"] = True
-    return settings
 
 
 def _require_supported_broker(snapshot: AppSnapshot, location: AppLocation) -> None:

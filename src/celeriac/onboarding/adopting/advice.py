@@ -11,7 +11,7 @@ from celeriac.app.settings import SETTINGS
 from celeriac.onboarding.adopting.comparison import uses_task_priorities
 from celeriac.onboarding.adopting.discovery import CeleryCommandLine
 from celeriac.onboarding.adopting.snapshot import AppSnapshot
-from celeriac.onboarding.adopting.writing import PREFORK, PoolDraft, worker_options_without_plan_equivalent
+from celeriac.onboarding.adopting.writing import PREFORK, PoolDraft
 from celeriac.plan.brokers import capabilities_of
 
 #: Settings that projects often define but Celery never reads, each with the plan key that has the intended effect.
@@ -236,14 +236,6 @@ def _advice_on_worker_options(
                 fix="add the queues to a pool that has workers, and remove this pool",
             )
     for line in lines:
-        if line.kind == "worker" and (unsupported := worker_options_without_plan_equivalent(line)):
-            yield make_advice(
-                "ADOPT-144",
-                "omitted, because pools have no such key or the value is a variable: "
-                f"{_format_cli_options(unsupported)}.",
-                at=line.at,
-                fix="set the ones that you need in the pool; docs/reference/plan.md lists its keys",
-            )
         if "without_heartbeat" in line.options:
             yield make_advice(
                 "ADOPT-141",
@@ -316,10 +308,6 @@ def _advice_on_settings_kept_at_celery_defaults(
                 at=f"[celery].{name}",
                 fix="remove the line",
             )
-
-
-def _format_cli_options(options: Mapping[str, str]) -> str:
-    return ", ".join(f"{flag}={value}" if value else flag for flag, value in options.items())
 
 
 def _format_truncated_name_list(names: Sequence[str]) -> str:

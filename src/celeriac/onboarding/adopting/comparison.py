@@ -42,16 +42,21 @@ _FALSY_EQUIVALENT_KEYS = {
 _TIME_LIMIT_SETTING = "task_time_limit"
 _TRANSPORT = "broker_transport"
 _OPTIONS = "broker_transport_options"
-#: How kombu's Redis transport treats priorities. Keeping its four lists also lets stock workers read every message.
-_KOMBU_PRIORITIES = {"priority_order": "lowest_first", "priority_steps": [0, 3, 6, 9]}
+#: How kombu's Redis transport orders messages. Keeping its four lists also lets stock workers read every message.
+_KOMBU_ORDER = {
+    "priority_order": "lowest_first",
+    "priority_steps": [0, 3, 6, 9],
+    "queue_order_strategy": "round_robin",
+}
 
 
 class ConfigDifference(msgspec.Struct, frozen=True, kw_only=True):
-    """A configuration value that the plan changes from `before` to `after`."""
+    """A configuration value that the plan changes from `before` to `after`. `fix` says how to avoid that."""
 
     what: str
     before: Any
     after: Any
+    fix: str | None = None
 
 
 def settings_needed_to_preserve_behaviour(
@@ -85,21 +90,13 @@ def settings_needed_to_preserve_behaviour(
     if is_custom_queue_order_strategy(options.get("queue_order_strategy", "round_robin")):
         pins[_TRANSPORT] = stock_transport
     else:
-        pins[_OPTIONS] = {name: value for name, value in _KOMBU_PRIORITIES.items() if name not in options}
+        pins[_OPTIONS] = {name: value for name, value in _KOMBU_ORDER.items() if name not in options}
     return pins
 
 
 def _replaced_stock_transport(snapshot: AppSnapshot) -> str | None:
     """Return the name of kombu's transport if a plan replaces it with one that orders messages differently."""
     return None if _TRANSPORT in snapshot.own else describe_scheme(snapshot.broker).stock_transport
-
-
-def queue_order_matching_kombu_default(snapshot: AppSnapshot) -> str | None:
-    """Return the `queue_order` that preserves kombu's default, or None if the app sets its own order."""
-    is_default = _replaced_stock_transport(snapshot) and "queue_order_strategy" not in _transport_options(
-        snapshot
-    )
-    return "round_robin" if is_default else None
 
 
 def _transport_options(snapshot: AppSnapshot) -> dict[str, Any]:

@@ -5,27 +5,33 @@ from __future__ import annotations
 import ast
 import os
 import re
-import shlex
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from importlib.util import find_spec
 from itertools import islice, takewhile
 from pathlib import Path
+from string import Template
 
 import msgspec
 from celery.bin.beat import beat
 from celery.bin.worker import worker
-from ruamel.yaml import YAML
-from ruamel.yaml.error import YAMLError
 
 from celeriac.errors import AdoptError
+from celeriac.onboarding.adopting import dagster
+from celeriac.onboarding.adopting.containers import read_container_commands
 from celeriac.onboarding.adopting.multi import expand_multi_command
 from celeriac.onboarding.adopting.services import (
+    Service,
     ServiceCommand,
     read_supervisord_commands,
     read_systemd_commands,
 )
-from celeriac.onboarding.adopting.shell import find_celery_commands, find_program_that_wraps_celery
+from celeriac.onboarding.adopting.shell import (
+    find_celery_commands,
+    find_exported_variables,
+    find_program_that_wraps_celery,
+    split_command_prefix,
+)
 
 _SCRIPT_NAME_PREFIXES = ("Procfile", "Makefile", "Dockerfile", "start", "run", "justfile", "entrypoint")
 _SCRIPT_SUFFIXES = (".sh", ".yml", ".yaml", ".conf", ".service", ".ini", ".toml", ".json", ".mk", ".bash")
@@ -35,7 +41,21 @@ _ENVIRONMENT_MARKERS = ("pyvenv.cfg", "conda-meta")
 _MAX_FILES = 20_000
 _MAX_FILE_BYTES = 500_000
 #: The options of `celery` itself that take a value, and may precede the subcommand.
-_GLOBAL_OPTIONS = ("-A", "--app", "-b", "--broker", "--result-backend", "--loader", "--config", "--workdir")
+_GLOBAL_OPTIONS = {
+    **dict.fromkeys(("-A", "--app"), "--app"),
+    **dict.fromkeys(("-b", "--broker"), "--broker"),
+    **{
+        flag: flag
+        for flag in ("--result-backend", "--loader", "--config", "--workdir", dagster.CONFIG_OPTION)
+    },
+}
+#: A remote control command for certain nodes. Its words may be the items of a YAML list, on separate lines.
+_DESTINATION = re.compile(
+    r"""celery\b.{0,150}?\b(?:inspect|control|status)\b[^;&|]{0,150}?[\s"'](?:-d|--destination)"""
+    r"""[=\s"',\\-]+([^\s"',\]]*[@$][^\s"',\]]*)""",
+    re.DOTALL,
+)
+_COMMENT_LINE = re.compile(r"^[ \t]*[#;].*", re.MULTILINE)
 #: An expansion whose value is unknown: `$NAME`, `${NAME}`, `${{ NAME }}` or `$(command)`, but not `${NAME:-default}`.
 _VARIABLE = re.compile(r"\$(?!\{[A-Za-z_]\w*:?-[^}]*\})[{(A-Za-z_]|`")
 _DEFAULT = re.compile(r"\$\{([A-Za-z_]\w*):?-([^}]*)\}")
@@ -53,6 +73,10 @@ class CeleryCommandLine(msgspec.Struct, frozen=True, kw_only=True):
         unknown: Options whose value is a variable without a default, and variables that may contain options.
         replicas: The number of replicas, if Compose, supervisord or `celery multi` specifies it.
         launcher: The Python program that runs the command, as in `nautobot-server celery worker`.
+        global_options: The options of `celery` itself, such as `--broker`, and those that Celery does not declare.
+        wrapper: The words that precede `celery`, such as `nice -n 5`.
+        service: What else the file specifies for the process.
+        copies: The other places that have the same command.
     """
 
     kind: str
@@ -62,6 +86,22 @@ class CeleryCommandLine(msgspec.Struct, frozen=True, kw_only=True):
     unknown: dict[str, str] = {}
     replicas: str | None = None
     launcher: str | None = None
+    global_options: dict[str, str] = {}
+    wrapper: str = ""
+    service: Service = Service()
+    copies: tuple[CeleryCommandLine, ...] = ()
+
+    @property
+    def is_worker(self) -> bool:
+        """Whether the command starts a worker."""
+        return self.kind == "worker"
+
+
+class NodeReference(msgspec.Struct, frozen=True):
+    """A worker's node name in a command such as `celery inspect ping -d`, with its file and line."""
+
+    node: str
+    at: str
 
 
 def find_celery_command_lines(folder: Path) -> list[CeleryCommandLine]:
@@ -70,28 +110,45 @@ def find_celery_command_lines(folder: Path) -> list[CeleryCommandLine]:
     for path, text in _read_small_text_files(_find_script_and_config_files(folder)):
         if "celery" not in text.lower():
             continue
-        for number, line, replicas in _read_commands(folder, path, text):
+        for number, line, service in _read_commands(folder, path, text):
             for command in _parse_celery_commands_in_line(
-                line, f"{path.relative_to(folder)}:{number}", replicas
+                line, f"{path.relative_to(folder)}:{number}", service
             ):
-                options = (*command.options.items(), *command.unknown.items())
-                found.setdefault(
-                    (command.kind, command.app, command.launcher, tuple(sorted(options))), command
+                options = (
+                    *command.options.items(),
+                    *command.unknown.items(),
+                    *command.global_options.items(),
                 )
+                key = (command.kind, command.app, command.launcher, tuple(sorted(options)))
+                first = found.setdefault(key, command)
+                if first is not command:
+                    found[key] = msgspec.structs.replace(first, copies=(*first.copies, command))
     return list(found.values())
+
+
+def find_node_references(folder: Path) -> list[NodeReference]:
+    """Return the node names that the project's health checks and scripts query."""
+    found = []
+    for path, text in _read_small_text_files(_find_script_and_config_files(folder)):
+        code = _COMMENT_LINE.sub("", text)
+        for match in _DESTINATION.finditer(code):
+            number = code.count("\n", 0, match.start(1)) + 1
+            found.append(NodeReference(match[1], f"{path.relative_to(folder)}:{number}"))
+    return found
 
 
 def _read_commands(folder: Path, path: Path, text: str) -> Iterable[ServiceCommand]:
     services: list[ServiceCommand] = []
     if path.suffix in (".yml", ".yaml"):
-        services = _read_compose_service_commands(text)
+        services = read_container_commands(text)
     elif path.suffix == ".service":
         services = read_systemd_commands(
             _join_continued_lines(text), partial(_find_project_copy, folder, path)
         )
     elif "[program:" in text:
         services = read_supervisord_commands(text)
-    return services or _join_continued_lines(text)
+    script = Service(variables=find_exported_variables(text))
+    return services or ((number, line, script) for number, line in _join_continued_lines(text))
 
 
 def _find_project_copy(folder: Path, unit: Path, installed: str) -> Path | None:
@@ -110,7 +167,7 @@ def _find_project_copy(folder: Path, unit: Path, installed: str) -> Path | None:
     return max(copies, key=similarity, default=None)
 
 
-def _join_continued_lines(text: str) -> Iterator[tuple[int, str, None]]:
+def _join_continued_lines(text: str) -> Iterator[tuple[int, str]]:
     """Yield each line with its number, joining lines that are continued with a backslash."""
     first_line_number = 0
     parts: list[str] = []
@@ -118,31 +175,10 @@ def _join_continued_lines(text: str) -> Iterator[tuple[int, str, None]]:
         first_line_number = first_line_number if parts else number
         parts.append(line.removesuffix("\\"))
         if not line.endswith("\\"):
-            yield first_line_number, "  ".join(parts), None
+            yield first_line_number, "  ".join(parts)
             parts = []
     if parts:
-        yield first_line_number, "  ".join(parts), None
-
-
-def _read_compose_service_commands(text: str) -> list[tuple[int, str, str | None]]:
-    """Return the line number, command and replicas of each service in a Compose file, or [] for other YAML."""
-    found: list[tuple[int, str, str | None]] = []
-    try:
-        services = YAML().load(text)["services"]
-        for service in services.values():
-            for key in ("entrypoint", "command"):
-                words = service.get(key)
-                if words is None:
-                    continue
-                line = (
-                    shlex.join(map(str, words)) if isinstance(words, list) else " ".join(str(words).split())
-                )
-                replicas = (service.get("deploy") or {}).get("replicas", service.get("scale"))
-                number = service.lc.data[key][0] + 1 if key in service.lc.data else services.lc.line + 1
-                found.append((number, line, None if replicas is None else str(replicas)))
-    except (YAMLError, ValueError, KeyError, TypeError, AttributeError):
-        return []
-    return found
+        yield first_line_number, "  ".join(parts)
 
 
 def _walk_project_directories(
@@ -177,7 +213,7 @@ def _find_script_and_config_files(folder: Path) -> Iterator[Path]:
                 yield parent / name
 
 
-def _parse_celery_commands_in_line(line: str, at: str, replicas: str | None) -> Iterator[CeleryCommandLine]:
+def _parse_celery_commands_in_line(line: str, at: str, service: Service) -> Iterator[CeleryCommandLine]:
     for prefix, words in find_celery_commands(line):
         position = _find_celery_subcommand_index(words)
         if position is None:
@@ -186,15 +222,23 @@ def _parse_celery_commands_in_line(line: str, at: str, replicas: str | None) -> 
         app = _find_cli_option_value(before, "-A", "--app") or _find_cli_option_value(after, "-A", "--app")
         app = None if app is None or _VARIABLE.search(app) else expand_variable_defaults(app)
         launcher = find_program_that_wraps_celery(prefix)
-        for options, count in _options_of_each_process(kind, after):
+        variables, wrapper = split_command_prefix(prefix)
+        for own, count in _options_of_each_process(kind, after):
+            parsed = {**_parse_options(before, {}), **own}
+            options = {name: value for name, value in parsed.items() if not name.startswith("-")}
             unknown = {name: value for name, value in options.items() if _VARIABLE.search(value or name)}
             yield CeleryCommandLine(
                 kind="worker" if kind == "multi" else kind,
                 app=app,
                 options={name: value for name, value in options.items() if name not in unknown},
                 unknown=unknown,
-                replicas=count or replicas,
+                replicas=count or service.replicas,
                 launcher=launcher,
+                global_options={
+                    flag: value for flag, value in parsed.items() if flag.startswith("-") and flag != "--app"
+                },
+                wrapper=wrapper,
+                service=msgspec.structs.replace(service, variables={**service.variables, **variables}),
                 at=at,
             )
 
@@ -220,11 +264,17 @@ def _find_celery_subcommand_index(words: list[str]) -> int | None:
 
 
 def _parse_celery_cli_options(words: list[str], kind: str) -> dict[str, str]:
-    """Parse the options that Celery's command declares. Unknown options are ignored."""
+    """Parse the options of `celery worker` or `celery beat`."""
     declared: dict[str, tuple[str, bool]] = {}
     for option in (worker if kind == "worker" else beat).params:
         is_flag = bool(getattr(option, "is_flag", False) or getattr(option, "count", False))
         declared.update(dict.fromkeys(option.opts, (str(option.name), is_flag)))
+    return _parse_options(words, declared)
+
+
+def _parse_options(words: list[str], own: Mapping[str, tuple[str, bool]]) -> dict[str, str]:
+    """Return a command's `own` options by their names, and all other options by their flags."""
+    declared = {**{flag: (name, False) for flag, name in _GLOBAL_OPTIONS.items()}, **own}
     parsed: dict[str, str] = {}
     following = iter(words)
     for word in following:
@@ -234,6 +284,8 @@ def _parse_celery_cli_options(words: list[str], kind: str) -> dict[str, str]:
         if flag not in declared:
             if word.startswith("$") and _VARIABLE.match(word):
                 parsed[word] = ""
+            elif word.startswith("-") and word.strip("-"):
+                parsed[flag] = value
             continue
         name, is_flag = declared[flag]
         parsed[name] = "" if is_flag else value if equals else next(following, "")
@@ -243,6 +295,12 @@ def _parse_celery_cli_options(words: list[str], kind: str) -> dict[str, str]:
 def expand_variable_defaults(text: str) -> str:
     """Replace each `${NAME:-default}` with its default."""
     return _DEFAULT.sub(r"\2", text)
+
+
+def expand_variables(text: str, environ: Mapping[str, str]) -> str:
+    """Replace the variables that are set or have a default, as a shell would."""
+    with_defaults = _DEFAULT.sub(lambda match: environ.get(match[1]) or match[2], text)
+    return Template(with_defaults).safe_substitute(environ)
 
 
 def _find_cli_option_value(words: list[str], short: str, long: str) -> str | None:

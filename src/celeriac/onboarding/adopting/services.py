@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import configparser
+import math
 import os
 import re
 import shlex
@@ -10,38 +11,101 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
 
+import msgspec
+
 from celeriac.errors import PlanError
 from celeriac_probe import dotenv
 
-#: A line number, a command and its number of replicas.
-ServiceCommand = tuple[int, str, str | None]
 
+class Service(msgspec.Struct, frozen=True, kw_only=True):
+    """What a project's file specifies for a process, apart from its command.
+
+    Attributes:
+        name: How to refer to it, such as 'service "worker"'.
+        replicas: The number of replicas, as it is written.
+        stop_timeout_s: How long the process may take to stop, if the file says so.
+        default_stop_timeout_s: The supervisor's default for that, if it applies and is known.
+        health_checks: The commands of its health checks.
+        variables: Its environment variables.
+        other_keys: The keys that are none of the above.
+    """
+
+    name: str = ""
+    replicas: str | None = None
+    stop_timeout_s: float | None = None
+    default_stop_timeout_s: float | None = None
+    health_checks: tuple[str, ...] = ()
+    variables: dict[str, str] = {}
+    other_keys: tuple[str, ...] = ()
+
+
+#: A line number, a command and its other settings.
+ServiceCommand = tuple[int, str, Service]
+
+_SYSTEMD_STOP_TIMEOUT_S, _SUPERVISORD_STOP_TIMEOUT_S = 90.0, 10.0
+_TIME_SPAN = re.compile(r"\s*([0-9]+(?:\.[0-9]+)?)\s*([a-z]*)\s*")
+_SECONDS_BY_UNIT = {
+    **dict.fromkeys(("ms", "msec"), 0.001),
+    **dict.fromkeys(("", "s", "sec", "second", "seconds"), 1),
+    **dict.fromkeys(("m", "min", "minute", "minutes"), 60),
+    **dict.fromkeys(("h", "hr", "hour", "hours"), 3600),
+    **dict.fromkeys(("d", "day", "days"), 86_400),
+}
 _SHELL_VARIABLE = re.compile(r"\$\{(\w+)\}|\$(\w+)")
 _SUPERVISORD_EXPRESSION = re.compile(r"%%|%\((\w+)\)[0-9]*[sd]")
 
 
+def parse_timeout_s(value: object) -> float | None:
+    """Parse a timeout such as 600, "1m30s" or "5min 20s". Return None if it is missing or has another form."""
+    text = str(value)
+    if text == "infinity":
+        return math.inf
+    spans = _TIME_SPAN.findall(text)
+    if not spans or _TIME_SPAN.sub("", text) or any(unit not in _SECONDS_BY_UNIT for _, unit in spans):
+        return None
+    return sum(float(number) * _SECONDS_BY_UNIT[unit] for number, unit in spans)
+
+
 def read_systemd_commands(
-    lines: Iterable[ServiceCommand], find_file: Callable[[str], Path | None]
+    lines: Iterable[tuple[int, str]], find_file: Callable[[str], Path | None]
 ) -> list[ServiceCommand]:
     """Return a unit's start commands. `find_file` returns the project's copy of an `EnvironmentFile`."""
     assigned: dict[str, str] = {}
     from_files: dict[str, str] = {}
     commands = []
-    for number, line, _ in lines:
-        key, _, value = (part.strip() for part in line.partition("="))
+    other_keys: dict[str, None] = {}
+    section, timeout = "[Service]", None
+    for number, line in lines:
+        key, equals, value = (part.strip() for part in line.partition("="))
+        section = key if key.startswith("[") else section
+        if section != "[Service]" or not equals or key.startswith(("#", ";")):
+            continue
         if key == "Environment":
             assigned |= _parse_assignments(value)
-        elif key == "EnvironmentFile" and (path := find_file(value.removeprefix("-"))) is not None:
-            with suppress(PlanError):
-                from_files |= dotenv.read(path, {})
         elif key == "ExecStart":
             commands.append((number, value))
-    variables = {**os.environ, **assigned, **from_files}
+        elif key in ("TimeoutStopSec", "TimeoutSec"):
+            timeout = "infinity" if value == "0" else value
+        else:
+            other_keys[key] = None
+        if key == "EnvironmentFile" and (path := find_file(value.removeprefix("-"))) is not None:
+            with suppress(PlanError):
+                from_files |= dotenv.read(path, {})
+    if timeout is not None and parse_timeout_s(timeout) is None:
+        other_keys["TimeoutStopSec"] = None
+    service = Service(
+        name="the unit",
+        stop_timeout_s=parse_timeout_s(timeout),
+        default_stop_timeout_s=_SYSTEMD_STOP_TIMEOUT_S if timeout is None else None,
+        variables={**assigned, **from_files},
+        other_keys=tuple(other_keys),
+    )
+    variables = {**os.environ, **service.variables}
     return [
         (
             number,
             _SHELL_VARIABLE.sub(lambda match: variables.get(match[1] or match[2], match[0]), command),
-            None,
+            service,
         )
         for number, command in commands
     ]
@@ -55,24 +119,34 @@ def read_supervisord_commands(text: str) -> list[ServiceCommand]:
     except configparser.Error:
         return []
     shared = _expand_expressions(parser.get("supervisord", "environment", fallback=""), "", os.environ)
-    variables = {**os.environ, **_parse_assignments(shared, separators=",")}
-    return list(_supervisord_programs(parser, text, variables))
+    return list(_supervisord_programs(parser, text, _parse_assignments(shared, separators=",")))
 
 
 def _supervisord_programs(
-    parser: configparser.ConfigParser, text: str, variables: Mapping[str, str]
+    parser: configparser.ConfigParser, text: str, shared: Mapping[str, str]
 ) -> Iterator[ServiceCommand]:
+    variables = {**os.environ, **shared}
     for section in parser.sections():
         kind, _, name = section.partition(":")
         if kind != "program" or "command" not in parser[section]:
             continue
         start = text.find(f"[{section}]")
         number = text.count("\n", 0, max(text.find("\ncommand", start) + 1, start)) + 1
-        command, replicas = (
-            _expand_expressions(" ".join(parser[section].get(key, "").split()), name, variables)
-            for key in ("command", "numprocs")
+        values = {
+            key: _expand_expressions(" ".join(value.split()), name, variables)
+            for key, value in parser[section].items()
+        }
+        timeout_s = parse_timeout_s(values.get("stopwaitsecs"))
+        read = ("command", "numprocs", "environment", *(() if timeout_s is None else ("stopwaitsecs",)))
+        service = Service(
+            name=f'program "{name}"',
+            replicas=values.get("numprocs") or None,
+            stop_timeout_s=timeout_s,
+            default_stop_timeout_s=None if "stopwaitsecs" in values else _SUPERVISORD_STOP_TIMEOUT_S,
+            variables={**shared, **_parse_assignments(values.get("environment", ""), separators=",")},
+            other_keys=tuple(key for key in values if key not in read),
         )
-        yield number, command, replicas or None
+        yield number, values["command"], service
 
 
 def _expand_expressions(text: str, program: str, variables: Mapping[str, str]) -> str:

@@ -9,6 +9,8 @@ from collections.abc import Iterator, Sequence
 from functools import cache
 from importlib.metadata import entry_points
 
+from celeriac.onboarding.adopting import dagster
+
 _OPERATORS = "();<>|&"
 #: `${{ x }}`, `${x:-a b}`, `$((1 + 2))`, `$(nproc)` and backticks are one word, whatever they contain.
 _EXPANSION = re.compile(r"\$\{\{.*?\}\}|\$\{[^}]*\}|\$\(\(.*?\)\)|\$\([^()]*\)|`[^`]*`")
@@ -31,6 +33,8 @@ def find_celery_commands(line: str, nesting: int = 0) -> Iterator[tuple[list[str
             following = words[index + 1 :]
             if _PROGRAM.fullmatch(word):
                 yield words[:index], following
+            elif dagster.PROGRAM.fullmatch(word):
+                yield words[:index], dagster.translate_to_celery(following)
             elif words[index : index + 2] == _ENTRY_POINT:
                 yield from find_celery_commands(" ".join(["celery", *following[1:2]]), nesting + 1)
             elif len(word.split()) > 1:
@@ -112,6 +116,31 @@ def find_program_that_wraps_celery(words: Sequence[str]) -> str | None:
         if is_module or is_script or (not is_value and name in _installed_console_script_names()):
             return name
     return None
+
+
+#: Words that lead to `celery` without affecting it: keys, labels, and programs that only locate it.
+_NEUTRAL = re.compile(
+    r"[\w.-]+:|-|-m|@?(?:exec|env)|CMD|ENTRYPOINT|run|then|do|else|poetry|uv|pdm|pipenv|hatch"
+)
+_ASSIGNMENT = re.compile(r"([A-Z_][A-Z0-9_]*)=(.*)")
+_EXPORT = re.compile(r"^[ \t]*export[ \t]+(\w+)=[\"']?([^\"'\s]*)", re.MULTILINE)
+
+
+def split_command_prefix(words: Sequence[str]) -> tuple[dict[str, str], str]:
+    """Return the variables that the words before `celery` assign, and the wrapper among them, such as `nice -n 5`."""
+    variables = {match[1]: match[2] for word in words if (match := _ASSIGNMENT.fullmatch(word))}
+    names = [(word, _BEFORE_NAME.sub("", word, count=1)) for word in words if not _ASSIGNMENT.fullmatch(word)]
+    wrapper = [
+        word
+        for word, name in names
+        if not (_NEUTRAL.fullmatch(word) or _NEUTRAL.fullmatch(name) or _PYTHON.fullmatch(name))
+    ]
+    return variables, " ".join(wrapper)
+
+
+def find_exported_variables(script: str) -> dict[str, str]:
+    """Return the variables that a shell script or Makefile exports."""
+    return dict(_EXPORT.findall(script))
 
 
 @cache

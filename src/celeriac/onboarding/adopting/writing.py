@@ -3,18 +3,23 @@
 from __future__ import annotations
 
 import json
+import math
 import re
 from collections.abc import Iterator, Mapping, Sequence
+from datetime import timedelta
+from itertools import count
 from typing import Any
 
 import msgspec
 
 from celeriac.errors import redacted
-from celeriac.onboarding.adopting.comparison import queue_order_matching_kombu_default
 from celeriac.onboarding.adopting.discovery import CeleryCommandLine, expand_variable_defaults
+from celeriac.onboarding.adopting.services import Service
 from celeriac.onboarding.adopting.snapshot import AppSnapshot
+from celeriac.plan import Pool
 from celeriac.plan.app_urls import lacks_address, remove_address
 from celeriac.plan.brokers import capabilities_of
+from celeriac.units import format_duration
 
 _NAME = re.compile(r"[^A-Za-z0-9._-]+")
 #: Worker options that have a pool key, mapped to that key and the format of its value.
@@ -30,21 +35,15 @@ _POOL_KEY_BY_OPTION = {
 _EXECUTORS = ("prefork", "threads", "solo", "gevent", "eventlet")
 #: A number, or a variable whose default is a number.
 _NUMBER = re.compile(r"(?:[0-9]+(?:\.[0-9]+)?|\$\{\w+:-[0-9]+(?:\.[0-9]+)?\})")
-#: Worker options that are converted elsewhere, or that have no effect under `celeriac up`.
+#: Options that are converted or reported elsewhere.
 _OPTIONS_HANDLED_SEPARATELY = {
-    *(
-        "queues",
-        "exclude_queues",
-        "include",
-        "autoscale",
-        "hostname",
-        "beat",
-        "scheduler",
-        "without_gossip",
-        "without_mingle",
-    ),
-    *("without_heartbeat", "loglevel", "task_events", "pidfile", "detach", "workdir"),
+    *("queues", "exclude_queues", "include", "hostname", "beat", "without_gossip", "without_mingle"),
 }
+#: The options that become settings, unless the app has its own value.
+_SETTING_BY_OPTION = {"scheduler": "beat_scheduler", "task_events": "worker_send_task_events"}
+_DEFAULT_GRACE_S = Pool(queues=()).grace.total_seconds()
+#: Stands in for no stop timeout. Celery itself waits for running tasks without a limit.
+_UNLIMITED_GRACE_S = 86_400.0
 #: Celery's default executor, as TOML text.
 PREFORK = '"prefork"'
 #: The results URL for an app without a result backend.
@@ -52,12 +51,24 @@ NO_RESULTS = "disabled://"
 
 
 class PoolDraft(msgspec.Struct, frozen=True, kw_only=True):
-    """A pool for the generated plan. `values` holds its keys in order, as TOML text, and `at` is their source."""
+    """A pool for the generated plan.
+
+    Attributes:
+        values: Its keys in order, as TOML text.
+        at: The source of those values.
+        sources: The places of all commands that it replaces.
+    """
 
     name: str
     queues: tuple[str, ...]
     values: dict[str, str]
     at: str
+    sources: list[str] = []
+
+    @property
+    def node(self) -> str:
+        """The node name of its first worker."""
+        return f"{self.name}-1@%h"
 
 
 def draft_pools_from_worker_commands(
@@ -66,6 +77,7 @@ def draft_pools_from_worker_commands(
     """Return a pool for each distinct worker command, and one with no replicas for any unconsumed queues."""
     default_queues = tuple(snapshot.queues)
     drafts: list[PoolDraft] = []
+    services: dict[str, list[Service]] = {}
     for line in [line for line in lines if line.kind == "worker"]:
         queue_names = split_comma_separated_option(line, "queues")
         if excluded := split_comma_separated_option(line, "exclude_queues"):
@@ -73,22 +85,23 @@ def draft_pools_from_worker_commands(
         values = dict(_pool_settings_from_worker_options(line.options))
         if line.replicas is not None and line.replicas != "1" and _NUMBER.fullmatch(line.replicas):
             values["replicas"] = _format_toml_number(line.replicas)
-        if any(
-            draft.queues == (queue_names or default_queues) and draft.values == values for draft in drafts
-        ):
-            continue
-        host = expand_variable_defaults(line.options.get("hostname", "")).partition("@")[0].partition("%")[0]
-        name = to_valid_plan_name(host or (queue_names[0] if queue_names else "default"))
-        taken = [draft.name for draft in drafts]
-        number = next((f"{name}-{n}" for n in range(2, 100) if f"{name}-{n}" not in taken), name)
-        drafts.append(
-            PoolDraft(
-                name=number if name in taken else name,
-                queues=queue_names or default_queues,
+        queues = queue_names or default_queues
+        draft = next((draft for draft in drafts if (draft.queues, draft.values) == (queues, values)), None)
+        if draft is None:
+            host = (
+                expand_variable_defaults(line.options.get("hostname", "")).partition("@")[0].partition("%")[0]
+            )
+            name = to_valid_plan_name(host or (queue_names[0] if queue_names else "default"))
+            candidates = (name if number == 1 else f"{name}-{number}" for number in count(1))
+            draft = PoolDraft(
+                name=next(name for name in candidates if name not in services),
+                queues=queues,
                 values=values,
                 at=line.at,
             )
-        )
+            drafts.append(draft)
+        draft.sources.extend(place.at for place in (line, *line.copies))
+        services.setdefault(draft.name, []).extend(place.service for place in (line, *line.copies))
     drafts = [
         _pool_with_time_limit_disabled(draft)
         if _must_pool_opt_out_of_default_time_limit(draft, drafts, snapshot)
@@ -102,6 +115,10 @@ def draft_pools_from_worker_commands(
                 name="default", queues=all_queues, values={}, at="no worker command was found in the project"
             )
         )
+    for draft in drafts:
+        grace_s = max(map(_grace_s, services.get(draft.name, [Service()])))
+        if grace_s != _DEFAULT_GRACE_S:
+            draft.values["grace"] = json.dumps(format_duration(timedelta(seconds=grace_s)))
     consumed = {queue for draft in drafts for queue in draft.queues}
     unconsumed = tuple(
         queue
@@ -121,11 +138,16 @@ def draft_pools_from_worker_commands(
         # A pool without an executor may get another one than Celery's default.
         for draft in drafts:
             draft.values.setdefault("executor", PREFORK)
-    if order := queue_order_matching_kombu_default(snapshot):
-        for draft in drafts:
-            if len(draft.queues) > 1:
-                draft.values["queue_order"] = json.dumps(order)
     return drafts
+
+
+def _grace_s(service: Service) -> float:
+    """Return a grace period that gives running tasks at least as long as the service did."""
+    if service.stop_timeout_s is not None and service.stop_timeout_s != math.inf:
+        return min(max(service.stop_timeout_s, 1.0), 365 * _UNLIMITED_GRACE_S)
+    if service.stop_timeout_s is None and service.default_stop_timeout_s is not None:
+        return max(service.default_stop_timeout_s, _DEFAULT_GRACE_S)
+    return _UNLIMITED_GRACE_S
 
 
 def split_comma_separated_option(line: CeleryCommandLine, option: str) -> tuple[str, ...]:
@@ -133,18 +155,38 @@ def split_comma_separated_option(line: CeleryCommandLine, option: str) -> tuple[
     return tuple(filter(None, expand_variable_defaults(line.options.get(option, "")).split(",")))
 
 
-def worker_options_without_plan_equivalent(line: CeleryCommandLine) -> dict[str, str]:
-    """Return the options of a worker command that are not carried over to its pool, by flag."""
+def settings_from_options(lines: Sequence[CeleryCommandLine]) -> dict[str, Any]:
+    """Return the settings that are equivalent to command-line options for which a pool has no key."""
+    return {
+        setting: line.options[option] or True
+        for line in reversed(lines)
+        for option, setting in _SETTING_BY_OPTION.items()
+        if option in line.options
+    }
+
+
+def options_without_plan_equivalent(line: CeleryCommandLine, snapshot: AppSnapshot) -> dict[str, str]:
+    """Return the options of a command that are not carried over to the plan, by flag."""
+    pool_keys = dict(_pool_settings_from_worker_options(line.options))
+    settings = settings_from_options([line])
     taken = {
         *_OPTIONS_HANDLED_SEPARATELY,
+        *(name for name, (key, _) in _POOL_KEY_BY_OPTION.items() if key in pool_keys),
         *(
             name
-            for name, (key, _) in _POOL_KEY_BY_OPTION.items()
-            if key in dict(_pool_settings_from_worker_options(line.options))
+            for name, setting in _SETTING_BY_OPTION.items()
+            if setting not in snapshot.own or snapshot.settings[setting] == settings.get(setting)
         ),
     }
-    if "autoscale" in line.options:
+    if "autoscale" in pool_keys:
         taken.add("concurrency")
+        # A pool has at least one slot.
+        if line.options["autoscale"].partition(",")[2] not in ("", "0"):
+            taken.add("autoscale")
+    if line.options.get("loglevel", "").upper() == "INFO":
+        taken.add("loglevel")
+    if line.options.get("pidfile") == "":
+        taken.add("pidfile")
     unsupported = {name: value for name, value in line.options.items() if name not in taken}
     return {
         name if name.startswith("$") else f"--{name.replace('_', '-')}": value

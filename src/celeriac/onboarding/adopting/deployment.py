@@ -1,0 +1,188 @@
+"""Comparison of a project's worker commands and supervisor files with the plan that replaces them."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+
+from celeriac.errors import redacted
+from celeriac.onboarding.adopting import dagster
+from celeriac.onboarding.adopting.advice import Advice, make_advice
+from celeriac.onboarding.adopting.comparison import ConfigDifference
+from celeriac.onboarding.adopting.discovery import CeleryCommandLine, NodeReference, expand_variables
+from celeriac.onboarding.adopting.snapshot import AppSnapshot
+from celeriac.onboarding.adopting.writing import PoolDraft, options_without_plan_equivalent
+
+#: The options of `celery` that override a URL, each with the setting and the variable that do the same.
+URL_OPTIONS = {
+    "--broker": ("broker_url", "CELERY_BROKER_URL"),
+    "--result-backend": ("result_backend", "CELERY_RESULT_BACKEND"),
+}
+#: The options of `celery` that change the app's settings, each with the variable that does the same.
+_CONFIG_OPTIONS = {"--config": "CELERY_CONFIG_MODULE", "--loader": "CELERY_LOADER"}
+_KEEP_YOUR_COMMAND = "or keep `celery worker` (docs/adopt.md, step 2)"
+
+
+def find_deployment_differences(
+    snapshot: AppSnapshot,
+    lines: Sequence[CeleryCommandLine],
+    pools: Sequence[PoolDraft],
+    references: Sequence[NodeReference],
+    root: Path,
+) -> list[ConfigDifference]:
+    """Return what stops working, or works on other data, when the plan's processes replace the commands."""
+    nodes = ", ".join(pool.node for pool in pools if pool.values.get("replicas") != "0")
+    found = [
+        ConfigDifference(
+            what=f"the node name that {reference.at} queries",
+            before=reference.node,
+            after=nodes,
+            fix=f"check health with `celeriac probe`, and use the new name elsewhere, {_KEEP_YOUR_COMMAND}",
+        )
+        for reference in references
+        if reference.node.partition("@")[0] not in {pool.node.partition("@")[0] for pool in pools}
+    ]
+    if snapshot.settings["worker_direct"]:
+        names = dict.fromkeys(line.options.get("hostname", "celery@%h") for line in lines if line.is_worker)
+        found.append(
+            ConfigDifference(
+                what="the node names after which worker_direct names its queues",
+                before=", ".join(names) or "celery@%h",
+                after=nodes,
+                fix=f"let the old direct queues empty and send to the new names, {_KEEP_YOUR_COMMAND}",
+            )
+        )
+    for line in lines:
+        found += _global_option_differences(snapshot, line, root)
+    return found
+
+
+def _global_option_differences(
+    snapshot: AppSnapshot, line: CeleryCommandLine, root: Path
+) -> Iterator[ConfigDifference]:
+    used = {"--broker": snapshot.broker, "--result-backend": snapshot.results}
+    used |= {flag: os.environ.get(variable, "") for flag, variable in _CONFIG_OPTIONS.items()}
+    for flag, value in line.global_options.items():
+        if flag in used and expand_variables(value, os.environ) != used[flag]:
+            variable = _CONFIG_OPTIONS.get(flag) or URL_OPTIONS[flag][1]
+            yield ConfigDifference(
+                what=f"{flag} of the command at {line.at}",
+                before=redacted(value),
+                after=redacted(used[flag]) or None,
+                fix=f"set {variable} to that value for every process and command, and adopt again",
+            )
+    config = line.global_options.get(dagster.CONFIG_OPTION)
+    if config is not None and not (root / f"{dagster.CONFIG_MODULE}.py").is_file():
+        yield ConfigDifference(
+            what=f"{dagster.CONFIG_OPTION} of the command at {line.at}",
+            before=config,
+            after=None,
+            fix=f"write its broker_url, result_backend and config_source as settings in {dagster.CONFIG_MODULE}.py, "
+            "and adopt again",
+        )
+
+
+def list_omissions(
+    snapshot: AppSnapshot,
+    lines: Sequence[CeleryCommandLine],
+    pools: Sequence[PoolDraft],
+    *,
+    other_apps: Sequence[CeleryCommandLine],
+    carried: Mapping[str, str],
+) -> list[Advice]:
+    """Return everything that was read in the project's files and is not in the plan.
+
+    Args:
+        snapshot: The app without the plan.
+        lines: The app's commands.
+        pools: The plan's pools.
+        other_apps: The commands of other apps.
+        carried: The environment variables whose values the plan has.
+    """
+    found = [
+        omission
+        for command in lines
+        for line in (command, *command.copies)
+        for omission in (
+            *_omitted_options(snapshot, line, pools, has_copy=line is not command),
+            *_omitted_service_settings(line, carried),
+        )
+    ]
+    for pool in pools:
+        files = [at.rpartition(":")[0] for at in pool.sources]
+        found += [
+            _omission(
+                f'a second command for pool "{pool.name}"',
+                at,
+                "if both commands run, raise the pool's replicas",
+            )
+            for number, at in enumerate(pool.sources)
+            if files[number] in files[:number]
+        ]
+    found += [
+        _omission(f"the {line.kind} of another app, {line.app}", line.at, "keep it, or adopt that app too")
+        for line in other_apps
+    ]
+    return list(dict.fromkeys(found))
+
+
+def list_unset_variables(plan_text: str) -> list[Advice]:
+    """Return an omission for each URL that was replaced by a variable because of its password."""
+    return [
+        _omission(f"the {setting}, because it has a password", "[celeriac]", f"set {variable} to it")
+        for setting, variable in URL_OPTIONS.values()
+        if f"${{{variable}}}" in plan_text and not os.environ.get(variable)
+    ]
+
+
+def _omission(what: str, at: str, fix: str) -> Advice:
+    return make_advice("ADOPT-144", f"not carried over: {redacted(what)}.", at=at, fix=fix)
+
+
+def _omitted_options(
+    snapshot: AppSnapshot, line: CeleryCommandLine, pools: Sequence[PoolDraft], *, has_copy: bool
+) -> Iterator[Advice]:
+    if line.wrapper and not line.launcher:
+        yield _omission(f"the wrapper `{line.wrapper}`", line.at, "put it before `celeriac up`")
+    if has_copy:
+        return
+    options = {
+        **{flag: value for flag, value in line.global_options.items() if flag not in URL_OPTIONS},
+        **options_without_plan_equivalent(line, snapshot),
+    }
+    if options:
+        yield _omission(
+            ", ".join(f"{flag}={value}" if value else flag for flag, value in options.items()),
+            line.at,
+            "set the ones that you need in the plan; docs/reference/plan.md lists its keys",
+        )
+    if line.is_worker and (name := line.options.get("hostname")):
+        node = next(pool.node for pool in pools if line.at in pool.sources)
+        yield _omission(
+            f"the node name {name}, which becomes {node}",
+            line.at,
+            f"update whatever uses the name, {_KEEP_YOUR_COMMAND}",
+        )
+
+
+def _omitted_service_settings(line: CeleryCommandLine, carried: Mapping[str, str]) -> Iterator[Advice]:
+    service = line.service
+    if names := [name for name, value in service.variables.items() if carried.get(name) != value]:
+        yield _omission(
+            f"the environment variables {', '.join(names)}",
+            line.at,
+            "set them for every `celeriac` command, including adopt if the app reads them",
+        )
+    if service.health_checks:
+        yield _omission(f"the health check of {service.name}", line.at, "run `celeriac probe` in its place")
+    keys = list(service.other_keys)
+    if service.replicas is not None and not re.fullmatch(r"[0-9]+|\$\{\w+:-[0-9]+\}", service.replicas):
+        keys.append(f"{service.replicas} replicas")
+    if keys:
+        yield _omission(
+            f"{', '.join(keys)} of {service.name}",
+            line.at,
+            "keep them in the service that runs `celeriac up` or `celeriac worker`",
+        )

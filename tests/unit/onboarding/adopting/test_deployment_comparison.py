@@ -1,0 +1,191 @@
+"""What `adopt` keeps of a project's worker commands and supervisor files, and what it reports."""
+
+from __future__ import annotations
+
+import pytest
+from celery.app.defaults import SETTING_KEYS
+
+from celeriac.onboarding.adopting.deployment import find_deployment_differences, list_omissions
+from celeriac.onboarding.adopting.discovery import find_celery_command_lines, find_node_references
+from celeriac.onboarding.adopting.snapshot import AppSnapshot
+from celeriac.onboarding.adopting.writing import draft_pools_from_worker_commands
+
+WORKER = "celery -A shop worker"
+COMPOSE = f"services:\n  work:\n    command: {WORKER}\n"
+PROGRAM = f"[program:work]\ncommand={WORKER}\n"
+UNIT = f"[Unit]\nDescription=Shop\n[Service]\nExecStart=/opt/bin/{WORKER}\n"
+MANIFEST = """\
+kind: Service
+---
+kind: Deployment
+spec:
+  replicas: 3
+  template:
+    spec:
+      terminationGracePeriodSeconds: 900
+      containers:
+        - name: work
+          command: [celery]
+          args:
+            - -A
+            - shop
+            - worker
+"""
+PROBE = """\
+          livenessProbe:
+            exec:
+              command:
+                - celery
+                - inspect
+                - ping
+                - -d
+                - celery@$(HOSTNAME)
+"""
+
+
+@pytest.fixture
+def compare(tmp_path):
+    def run(files, **settings):
+        for name, text in files.items():
+            (tmp_path / name).write_text(text)
+        snapshot = AppSnapshot(
+            name="shop",
+            settings={**dict.fromkeys(SETTING_KEYS), **settings},
+            own=list(settings),
+            unknown=[],
+            broker="amqp://localhost//",
+            results="",
+            backend="",
+            queues={"celery": {}},
+            declarations={},
+            tasks={},
+            schedules={},
+            is_django=False,
+            connected=[],
+        )
+        lines = find_celery_command_lines(tmp_path)
+        assert lines
+        pools = draft_pools_from_worker_commands(snapshot, lines)
+        references = find_node_references(tmp_path)
+        omissions = list_omissions(snapshot, lines, pools, other_apps=[], carried={})
+        return (
+            pools[0].values,
+            find_deployment_differences(snapshot, lines, pools, references, tmp_path),
+            " ".join(omission.message for omission in omissions),
+        )
+
+    return run
+
+
+@pytest.mark.parametrize(
+    ("files", "grace"),
+    [
+        ({"supervisord.conf": f"{PROGRAM}stopwaitsecs = 600 ; long exports\n"}, '"10m"'),
+        ({"supervisord.conf": PROGRAM}, None),
+        ({"compose.yaml": f"{COMPOSE}    stop_grace_period: 1h30m\n"}, '"90m"'),
+        ({"compose.yaml": f"x-all: &all\n  stop_grace_period: 20s\n{COMPOSE}    <<: *all\n"}, '"20s"'),
+        ({"work.service": f"{UNIT}TimeoutStopSec=5min 20s\n"}, '"320s"'),
+        ({"work.service": f"{UNIT}TimeoutSec=infinity\n"}, '"1d"'),
+        ({"work.service": UNIT}, '"90s"'),
+        ({"work.yaml": MANIFEST}, '"15m"'),
+        ({"Procfile": f"worker: {WORKER} -l info\n"}, '"1d"'),
+        ({"Dockerfile": 'CMD ["python", "-m", "celery", "-A", "shop", "worker"]\n'}, '"1d"'),
+        ({"compose.yaml": COMPOSE, "supervisord.conf": f"{PROGRAM}stopwaitsecs=600\n"}, '"10m"'),
+    ],
+)
+def test_tasks_have_as_long_to_finish_as_before(compare, files, grace):
+    values, differences, omitted = compare(files)
+    assert (values.get("grace"), differences, omitted) == (grace, [], "")
+
+
+def test_unreadable_stop_timeout_is_listed_and_does_not_shorten_the_grace(compare):
+    values, _, omitted = compare({"compose.yaml": f"{COMPOSE}    stop_grace_period: ${{WAIT}}\n"})
+    assert values["grace"] == '"1d"'
+    assert "stop_grace_period" in omitted
+
+
+@pytest.mark.parametrize(
+    ("name", "text", "expected"),
+    [
+        ("Procfile", f"w: {WORKER} -n mail@%h", "the node name mail@%h, which becomes mail-1@%h"),
+        ("Procfile", f"w: {WORKER} -l debug --pidfile=w.pid -O fair", "--loglevel=debug, --pidfile=w.pid"),
+        ("Procfile", f"w: {WORKER} --without-heartbeat", "--without-heartbeat"),
+        ("Procfile", f"w: {WORKER} --autoscale=8,0", "--autoscale=8,0"),
+        ("Procfile", f"w: {WORKER} --tenant=north", "--tenant=north"),
+        ("Procfile", "w: celery --workdir src --skip-checks -A shop worker", "--workdir=src, --skip-checks"),
+        ("Procfile", f"w: REGION=north nice -n 5 {WORKER}", "the wrapper `nice -n 5`"),
+        ("Procfile", f"w: REGION=north {WORKER}", "the environment variables REGION"),
+        ("Procfile", f"a: {WORKER}\nb: {WORKER}", 'a second command for pool "default"'),
+        ("Procfile", "b: celery -A shop beat --max-interval 5", "--max-interval=5"),
+        ("start.sh", f"export REGION=north\nexec {WORKER}", "the environment variables REGION"),
+        ("s.conf", f"{PROGRAM}user=shop\nstopsignal=QUIT\n", 'user, stopsignal of program "work"'),
+        ("s.conf", f'{PROGRAM}environment=A="1",B=2\n', "the environment variables A, B"),
+        ("work.service", f"{UNIT}User=shop\nKillSignal=SIGINT\n", "User, KillSignal of the unit"),
+        ("compose.yaml", f"{COMPOSE}    deploy: {{resources: {{}}}}\n", 'deploy.resources of service "work"'),
+        ("compose.yaml", f"{COMPOSE}    scale: $WORKERS\n", "$WORKERS replicas"),
+        ("compose.yaml", f"{COMPOSE}    healthcheck: {{test: celery inspect ping}}\n", "the health check"),
+    ],
+)
+def test_everything_that_the_plan_lacks_is_listed(compare, name, text, expected):
+    _, differences, omitted = compare({name: text})
+    assert expected in omitted
+    assert differences == []
+
+
+def test_option_that_the_apps_own_setting_would_override_is_listed(compare):
+    assert "--task-events" in compare({"Procfile": f"w: {WORKER} -E"}, worker_send_task_events=False)[2]
+
+
+def test_values_of_variables_are_not_printed(compare):
+    assert "hunter2" not in compare({"compose.yaml": f"{COMPOSE}    environment: [TOKEN=hunter2]\n"})[2]
+
+
+@pytest.mark.parametrize(
+    ("name", "text", "before"),
+    [
+        ("work.yaml", MANIFEST + PROBE, "celery@$(HOSTNAME)"),
+        (
+            "compose.yaml",
+            f'{COMPOSE}    healthcheck:\n      test: ["CMD", "celery", "inspect", "ping", "-d", "w@h"]\n',
+            "w@h",
+        ),
+        (
+            "Dockerfile",
+            f"HEALTHCHECK CMD celery inspect ping --destination=celery@$HOSTNAME\nCMD {WORKER}",
+            "celery@$HOSTNAME",
+        ),
+        ("Procfile", "w: celery -A shop -b redis://:secret@cache/1 worker", "redis://:***@cache/1"),
+        ("Procfile", f"w: {WORKER} --result-backend=$UNSET_URL", "$UNSET_URL"),
+        ("Procfile", "w: celery -A shop --config shop.production worker", "shop.production"),
+        ("Procfile", "w: dagster-celery worker start -A dagster_celery.app -y prod.yaml", "prod.yaml"),
+    ],
+)
+def test_what_would_stop_working_is_a_difference(compare, name, text, before):
+    [difference] = compare({name: text})[1]
+    assert difference.before == before
+    assert name in difference.what
+
+
+def test_direct_queues_are_a_difference(compare):
+    [difference] = compare({"Procfile": f"w: {WORKER}"}, worker_direct=True)[1]
+    assert (difference.before, difference.after) == ("celery@%h", "default-1@%h")
+
+
+def test_kubernetes_manifest_provides_the_replicas(compare):
+    assert compare({"work.yaml": MANIFEST})[0]["replicas"] == "3"
+
+
+def test_dagsters_launcher_becomes_the_command_that_it_runs(tmp_path):
+    (tmp_path / "start.sh").write_text(
+        "/opt/bin/dagster-celery worker start -A dagster_celery.app -n etl -q slow -i a -i b -- -c 2\n"
+        "dagster-celery worker list\n"
+    )
+    [line] = find_celery_command_lines(tmp_path)
+    assert (line.app, line.launcher) == ("dagster_celery.app", None)
+    assert line.options == {
+        "prefetch_multiplier": "1",
+        "hostname": "etl@%h",
+        "queues": "slow",
+        "include": "a,b",
+        "concurrency": "2",
+    }
