@@ -3,17 +3,18 @@
 from __future__ import annotations
 
 import threading
+import time
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import AbstractContextManager
 from typing import Any, NamedTuple
 
 from redis import exceptions
 
-from celeriac.compat.redis_connection import create_unpooled_connection
+from celeriac.compat.redis_connection import create_unpooled_connection, socket_of_connection
 from celeriac.errors import BrokerUnavailable
 from celeriac.stores.redis_connection import configure_pool
 from celeriac.stores.redis_errors import CONNECTION_ERRORS
-from celeriac.stores.redis_sharing import borrow, give_back, is_shared
+from celeriac.stores.redis_sharing import borrow, give_back, is_idle_connection_usable, is_shared
 from celeriac.stores.resp import Argument, encode_command
 from celeriac.stores.scripts import EncodedScriptKeys, LuaScript, encode_script_call
 from celeriac.system.forks import reset_after_fork, reset_if_forked
@@ -21,6 +22,8 @@ from celeriac.transports.redis.errors import to_broker_error
 
 #: How long a master waits for its replicas. It is shorter than any client's timeout.
 _REPLICA_TIMEOUT_MS = 900
+#: A connection that has been unused for this long is checked first. Busy clients save that system call.
+_CHECK_AFTER_S = 0.01
 
 
 class EncodedPushTransaction(NamedTuple):
@@ -70,7 +73,8 @@ class Client:
     """Runs commands and scripts on one lazily opened connection. It is thread-safe and fork-safe.
 
     After a timeout the connection is closed, so a late reply is never read. Calls are not retried, because they may
-    have run. Failures raise `BrokerUnavailable` or `BrokerError`.
+    have run. Failures raise `BrokerUnavailable` or `BrokerError`. A connection that the server has closed between two
+    calls is replaced before anything is sent.
 
     In a process that shares its Redis connections, the client borrows one for each call.
     """
@@ -82,6 +86,7 @@ class Client:
         self._pool = pool
         self.at = at
         self._connection: Any = None
+        self._used_at = 0.0
         self._process_lock = threading.RLock()
         self._turn = _Turn(self._process_lock, self._give_back_connection)
         reset_after_fork(self, Client._drop_connection_after_fork)
@@ -140,7 +145,10 @@ class Client:
         # WAIT covers only the writes of its own connection.
         with self._lock:
             reply = self.run_script(script, keys, arguments)
+            written_on = self._connection
             confirmed = self.run_command("WAIT", replicas, _REPLICA_TIMEOUT_MS)
+            if self._connection is not written_on:
+                confirmed = 0
         if confirmed < replicas:
             raise BrokerUnavailable(
                 "BROKER-037",
@@ -236,6 +244,9 @@ class Client:
             raise
 
     def _ensure_connection(self) -> Any:
+        used_at, self._used_at = self._used_at, time.monotonic()
+        if self._used_at - used_at > _CHECK_AFTER_S and self._is_closed_by_server():
+            self._close_connection()
         if self._connection is None and self._is_sharing:
             self._connection = borrow(self._pool)
         elif self._connection is None:
@@ -244,6 +255,13 @@ class Client:
             self._initialize_connection(connection)
             self._connection = connection
         return self._connection
+
+    def _is_closed_by_server(self) -> bool:
+        connection = self._connection
+        # A borrowed connection is checked by `borrow`, and must be kept for the whole turn.
+        if connection is None or self._is_sharing or socket_of_connection(connection) is None:
+            return False
+        return not is_idle_connection_usable(connection)
 
     def _initialize_connection(self, connection: Any) -> None:
         """Run setup commands on a new connection. Subclasses override this."""

@@ -15,6 +15,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
+import psutil
 import pytest
 from celery import Celery
 from kombu import Connection, Queue
@@ -28,7 +29,9 @@ from celeriac.stores.redis import open_redis
 from celeriac.stores.redis_scripts import ScriptRunner
 from celeriac.stores.scripts import LuaScript
 from celeriac.transports.location import to_kombu_url_and_transport
+from celeriac.transports.redis.client import Client
 from celeriac.transports.redis.keys import KeyNames
+from servers.loops import stopping_endless_loops
 from servers.redis_faults import FaultyRedis
 from servers.redis_server import free_port
 from servers.waiting import eventually
@@ -430,3 +433,50 @@ def test_script_runs_after_the_server_closes_the_connection(tmp_path: Path) -> N
         runner.disconnect()
         eventually(lambda: len(client.client_list(_type="normal")) == 1)
         client.close()
+
+
+def test_remote_control_works_at_the_first_try_after_idle_connections_are_closed(
+    tmp_path: Path, project: Any
+) -> None:
+    with started(tmp_path / "redis") as server, Redis.from_url(server.url) as admin:
+        plan = f'[celeriac]\nname = "shop"\nbroker = "{server.url}"\n[queues.default]\n'
+        shop = project(
+            plan=plan + '[pools.web]\nqueues = ["default"]\nexecutor = "solo"\nmingle = false\n', tasks=None
+        )
+        worker = shop.start_celeriac("worker", "web")
+        worker.wait_for_log("ready.")
+        with (
+            stopping_endless_loops(frozenset({"lease"})),
+            celeriac.create_app(shop.folder / "celeriac.toml") as app,
+        ):
+            eventually(lambda: app.control.ping(timeout=2, limit=1), within=60)
+            for call in (
+                app.control.inspect(timeout=60, limit=1).active,
+                lambda: app.control.ping(timeout=60, limit=1),
+            ):
+                own = {str(connection.laddr.port) for connection in psutil.Process().net_connections()}
+                clients = [
+                    each["id"] for each in admin.client_list() if each["addr"].rpartition(":")[2] in own
+                ]
+                assert sum(admin.client_kill_filter(_id=number, skipme=True) for number in clients)
+                time.sleep(0.05)  # Only a connection that has been idle is checked.
+                assert call()
+        worker.stop()
+
+
+def test_replicas_do_not_confirm_a_write_of_a_connection_that_was_replaced(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with started(tmp_path / "redis") as server, Redis.from_url(server.url) as admin:
+        client = Client(Redis.from_url(server.url).connection_pool, server.url)
+
+        def wait_on_new_connection(*_: object) -> int:
+            admin.client_kill_filter(_type="normal", skipme=True)
+            time.sleep(0.05)
+            assert Client.run_command(client, "PING") == b"PONG"
+            return 1  # A connection without writes is confirmed at once.
+
+        monkeypatch.setattr(client, "run_command", wait_on_new_connection)
+        with pytest.raises(BrokerUnavailable, match="0 of 1 replicas"):
+            client.run_script_and_wait_for_replicas(LuaScript("return 1"), ["key"], [], 1)
+        client.disconnect()
