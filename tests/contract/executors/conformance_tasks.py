@@ -6,6 +6,7 @@ import asyncio
 import os
 import threading
 import time
+import traceback
 from functools import wraps
 from pathlib import Path
 from typing import Any
@@ -109,6 +110,15 @@ def give(value: Any = None) -> Any:
 @task("plain_add", plain=True)
 def plain_add(x: Any, y: Any) -> Any:
     return x + y
+
+
+def _tracer_module() -> str:
+    frames = (frame for frame, _ in traceback.walk_stack(None))
+    return next(frame.f_globals["__name__"] for frame in frames if frame.f_code.co_name == "trace_task")
+
+
+task("tracer")(_tracer_module)
+task("tracer_tracked", track_started=True)(_tracer_module)
 
 
 @task("record")
@@ -288,6 +298,11 @@ def _held(key: str, ended: Any) -> Any:
 @task("hold")
 def hold(key: str, value: Any = None) -> Any:
     return _held(key, lambda: value)
+
+
+@task("hold_tracked", track_started=True)
+def hold_tracked(key: str) -> Any:
+    return _held(key, lambda: None)
 
 
 @task("hold_early", acks_late=False)

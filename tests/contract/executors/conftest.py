@@ -15,6 +15,7 @@ from amqp import NotFound
 from celery import Celery
 
 import celeriac
+from celeriac.compat.source_digests import slow_path_names
 from celeriac.deadletters import Letter, letter_from_message
 from servers.loops import stopping_endless_loops
 from servers.project import Project
@@ -43,7 +44,6 @@ after = 2
 [celery]
 worker_send_task_events = true
 task_send_sent_event = true
-task_track_started = true
 result_extended = true
 worker_eta_task_limit = 2
 """
@@ -133,6 +133,8 @@ class Shop:
         plan = PLAN.format(broker=broker, results=results, executor=executor.name, more=more)
         tasks = (Path(__file__).parent / "conformance_tasks.py").read_text()
         environ = {"CONFORMANCE_COROUTINES": "1" if executor.runs_coroutines else "0"}
+        # A project does not inherit Celeriac's variables.
+        environ["CELERIAC_SLOW_PATHS"] = ",".join(slow_path_names())
         self.project = Project(folder, plan=plan, tasks=tasks, environ=environ)
         self.folder = folder
         self._letters: list[Letter] = []

@@ -10,6 +10,7 @@ from celery.contrib.abortable import AbortableAsyncResult
 from celery.exceptions import SoftTimeLimitExceeded, TimeLimitExceeded
 from celery.result import ResultSet, result_from_tuple
 
+from celeriac.compat.source_digests import slow_path_names
 from servers.waiting import eventually
 
 WITHIN_S = 60.0
@@ -94,6 +95,14 @@ def test_ignored_result_is_only_stored_for_errors_on_request(shop: Any) -> None:
     assert shop.app.AsyncResult(ignored.id).state == "PENDING"
 
 
+def test_suite_runs_the_tracer_that_users_get_by_default(shop: Any) -> None:
+    # The other executors pass a serialized body to the pool, which only Celery's tracer accepts.
+    is_fast = shop.executor.name in ("processes", "asyncio", "threads", "solo") and not slow_path_names()
+    expected = "celeriac.compat.tracer" if is_fast else "celery.app.trace"
+    assert shop.send("tracer").get(timeout=WITHIN_S) == expected
+    assert shop.send("tracer_tracked").get(timeout=WITHIN_S) == "celery.app.trace"
+
+
 def test_a_running_task_shows_its_state_and_its_progress(shop: Any) -> None:
     key = shop.key()
     result = shop.send("progress", key)
@@ -102,7 +111,7 @@ def test_a_running_task_shows_its_state_and_its_progress(shop: Any) -> None:
     shop.end(key)
     assert result.get(timeout=WITHIN_S) == "whole"
     held = shop.key()
-    tracked = shop.send("hold", held)
+    tracked = shop.send("hold_tracked", held)
     eventually(lambda: tracked.state == "STARTED", within=WITHIN_S)
     shop.end(held)
     tracked.get(timeout=WITHIN_S)
@@ -136,7 +145,7 @@ def test_ignore_leaves_no_result_and_no_dead_letter(shop: Any) -> None:
     result = shop.send("ignore")
     eventually(lambda: shop.runs(result.id) == 1, within=WITHIN_S)
     eventually(shop.is_idle, within=WITHIN_S)
-    assert (result.state in {"STARTED", "PENDING", "IGNORED"}, shop.letters_of(result.id)) == (True, [])
+    assert (result.state in {"PENDING", "IGNORED"}, shop.letters_of(result.id)) == (True, [])
     assert shop.runs(result.id) == 1
 
 
