@@ -188,7 +188,7 @@ VOCABULARY: dict[str, tuple[int, str]] = {
     "app.overrules_plan": (logging.WARNING, "the app sets {setting} itself, which overrides {plan}"),
     "letter.unwritten": (
         logging.CRITICAL,
-        "could not write the dead letter of task {task}[{task_id}], which returns to its queue: {error}",
+        "cannot write the dead letter of task {task}[{task_id}] yet, so its message is held: {error}",
     ),
     "task.no_outcome": (
         logging.ERROR,
@@ -197,6 +197,18 @@ VOCABULARY: dict[str, tuple[int, str]] = {
     "task.outcome_unstored": (
         logging.ERROR,
         "could not store the failure of task {task}[{task_id}]: {error}",
+    ),
+    "task.isolated": (
+        logging.WARNING,
+        "task {task}[{task_id}] may have killed its workers; no other task starts here until it has run alone",
+    ),
+    "task.waiting_for_broker": (
+        logging.WARNING,
+        "task {task}[{task_id}] keeps its message until the broker accepts its retry or next step: {error}",
+    ),
+    "worker.overdue": (
+        logging.WARNING,
+        "stopping the running tasks, because the stop timeout of {timeout} is over",
     ),
     "task.stopped": (logging.WARNING, "stopping task {task}[{task_id}], because {why}"),
     "task.stray_error": (logging.ERROR, "unexpected error while handling a message of {queue}: {error}"),

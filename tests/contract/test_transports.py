@@ -20,6 +20,8 @@ from celeriac.errors import QueueFull
 from celeriac.message.wire import MessageFilter
 from celeriac.plan import Plan
 from celeriac.transports.location import to_kombu_url_and_transport
+from celeriac.transports.redis.scripts import REAP
+from celeriac.transports.registry import driver_of
 from servers.sqs_server import REGION
 from servers.waiting import eventually
 
@@ -616,54 +618,47 @@ def test_consumer_learns_which_messages_it_has_lost(broker: Broker, has_finished
     assert not channel.lease_status(reader.messages[1].delivery_tag).is_taken
 
 
-@pytest.mark.parametrize("broker", ["redis", "postgres"], indirect=True)
-def test_crash_of_an_expired_lease_can_be_taken_back_once(broker: Broker) -> None:
-    stalled = broker.connect(lease=0.5)
-    send(stalled, "cut off")
-    reader = Reader(stalled, acks=False, prefetch=1)
-    reader.drain(1)
-    channel, tag = reader.consumer.channel, reader.messages[0].delivery_tag
-    reader.consumer.cancel()
-    with channel.lease._renewal_lock:
-        other = Reader(broker.connect(), acks=False)
-        other.drain(1)
-    assert other.messages[0].delivery_info["deliveries"] == 1
+@leasing_only
+def test_only_a_worker_decides_that_a_message_is_poison(broker: Broker) -> None:
+    send(broker.connect(), "crashes")
+    reader = Reader(broker.connect(), acks=False, prefetch=1)
+    for number in range(6):
+        reader.drain(number + 1)
+        message = reader.messages[number]
+        assert message.delivery_info["deliveries"] == number
+        message.channel.mark_started(message.delivery_tag)
+        message.reject(requeue=True)
+
+
+@not_on_sqs
+def test_run_ids_form_a_set_for_each_task(broker: Broker) -> None:
+    def open_store():
+        connection = broker.connect()
+        return driver_of(connection).run_id_store(connection)
+
+    first, second, writer, reader = "1" + "a" * 15, "3" + "0" * 15, open_store(), open_store()
+    assert reader.read("jobs", "task") == set()
+    for run_id in (first, first, second):
+        writer.add("jobs", "task", run_id)
+    writer.add("jobs", "task:1", first)
+    assert reader.read("jobs", "task") == {first, second}
+    eventually(lambda: writer.remove("jobs", "task", first))
+    assert not writer.remove("jobs", "task", first)
+    eventually(lambda: reader.read("jobs", "task") == {second})
     for _ in range(2):
-        broker.connect().default_channel.uncount_crash(tag, 0)
-    other.messages[0].reject(requeue=True)
-    other.drain(2)
-    assert other.messages[1].delivery_info["deliveries"] == 0
+        writer.clear("jobs", "task")
+    assert (reader.read("jobs", "task"), reader.read("jobs", "task:1")) == (set(), {first})
 
 
-@pytest.mark.parametrize("order", ["cut cut 0 1", "cut cut 1 0", "cut 0 cut 1", "cut 0 cut 1 cut 2"])
-@pytest.mark.parametrize("real_crashes", [0, 1])
-@pytest.mark.parametrize("broker", ["redis", "postgres"], indirect=True)
-def test_crashes_of_successive_consumers_are_taken_back_in_any_order(
-    broker: Broker, real_crashes: int, order: str
-) -> None:
-    def start_next_run():
-        reader = Reader(broker.connect(lease=0.5, letters_after=9), acks=False, prefetch=1)
-        reader.drain(1)
-        reader.consumer.cancel()
-        reader.consumer.channel.mark_started(reader.messages[0].delivery_tag)
-        return reader
-
-    send(broker.connect(), "cut off")
-    reader, lost = start_next_run(), []
-    for step in ["crash"] * real_crashes + order.split():
-        if step.isdigit():
-            message = lost[real_crashes + int(step)]
-            for _ in range(2):
-                broker.connect().default_channel.uncount_crash(
-                    message.delivery_tag, message.delivery_info.get("deliveries", 0)
-                )
-        else:
-            lost.append(reader.messages[0])
-            with reader.consumer.channel.lease._renewal_lock:
-                reader = start_next_run()
-    reader.consumer.channel.unmark_started(reader.messages[0].delivery_tag)
-    reader.messages[0].reject(requeue=True)
-    assert start_next_run().messages[0].delivery_info["deliveries"] == real_crashes
+@pytest.mark.parametrize("broker", ["redis"], indirect=True)
+def test_lease_that_was_renewed_after_it_was_seen_expired_is_not_reaped(broker: Broker) -> None:
+    send(broker.connect(), "running")
+    reader = Reader(broker.connect(), acks=False)
+    reader.drain(1)
+    channel = reader.consumer.channel
+    keys = channel.keys.script_keys_for_queue("jobs", channel.consumer_id)
+    assert channel.dedicated_client.run_script(REAP, keys, (channel.consumer_id, "1", 60)) is None
+    assert waiting(broker.connect()) == 0
 
 
 @pytest.mark.parametrize("broker", ["redis", "postgres"], indirect=True)

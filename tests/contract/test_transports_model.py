@@ -34,8 +34,6 @@ from celeriac.transports.sqlite import consumers
 from servers.redis_server import RedisServer
 
 QUEUES = ("a", "b")
-LETTERS = "celeriac.dead"
-AFTER = 3
 READERS = 3
 
 
@@ -49,7 +47,7 @@ class World:
         self._open: list[Connection] = []
 
     def _connect(self, url: str, transport: str | None) -> Connection:
-        options = {"letters_queue": LETTERS, "letters_after": AFTER, "clock": self._clock, "lease": 86_400}
+        options = {"clock": self._clock, "lease": 86_400}
         connection = Connection(url, transport=transport, transport_options=options)
         for queue in QUEUES:
             Queue(queue, routing_key=queue)(connection.default_channel).declare()
@@ -210,10 +208,7 @@ class TransportAgainstModel(RuleBasedStateMachine):
         self.ids = itertools.count()
         self.expected: dict[int, Expected] = {}
         self.late: list[Any] = []
-        self.poison: dict[int, Expected] = {}
-        self.letters: dict[int, Any] = {}
         self.once: set[str] = set()
-        self.replays = 0
 
     def teardown(self) -> None:
         try:
@@ -326,8 +321,6 @@ class TransportAgainstModel(RuleBasedStateMachine):
     def _gone_back(self, each: Expected, *, is_counted: bool) -> None:
         each.holder, each.message, each.is_started, each.has_gone_back = None, None, False, True
         each.deliveries += is_counted
-        if each.deliveries >= AFTER:
-            self.poison[each.number] = self.expected.pop(each.number)
 
     def _of(self, reader: int) -> list[Expected]:
         return [each for each in self.expected.values() if each.holder == reader]
@@ -359,27 +352,6 @@ class TransportAgainstModel(RuleBasedStateMachine):
     def time_passes(self, seconds: int) -> None:
         self.world.now += seconds
 
-    @rule()
-    def read_a_letter(self) -> None:
-        message = self.sender.default_channel.basic_get(LETTERS)
-        if message is not None:
-            number = message.decode()
-            assert number in self.poison
-            assert message.headers[wire.DEATH]["reason"] == "poison"
-            self.letters[number] = message
-            message.ack()
-
-    @rule(data=st.data())
-    @precondition(lambda self: self.letters)
-    def replay(self, data: st.DataObject) -> None:
-        number = data.draw(st.sampled_from(sorted(self.letters)))
-        letter, dead = self.letters.pop(number), self.poison.pop(number)
-        self.replays += 1
-        headers = {name: value for name, value in letter.headers.items() if name not in (wire.DEATH, "eta")}
-        for _ in range(2):  # whoever replays may do so twice
-            self._publish(number, dead.queue, {**headers, wire.ONCE: f"replay:{self.replays}"})
-        self.expected[number] = Expected(number, dead.queue, 0)
-
     # What holds at the end.
 
     def _everything_is_somewhere(self) -> None:
@@ -398,13 +370,6 @@ class TransportAgainstModel(RuleBasedStateMachine):
                 del self.expected[message.decode()]
                 message.ack()
         assert [each for each in self.expected.values() if each.expires is None] == []
-        while (message := self.sender.default_channel.basic_get(LETTERS)) is not None:
-            assert message.decode() in self.poison
-            self.letters[message.decode()] = message
-            message.ack()
-        unwritten = set(self.poison) - set(self.letters)
-        # One that had expired before it came to be set aside has ended by that.
-        assert [number for number in unwritten if self.poison[number].expires is None] == []
 
 
 def run(make_world: Callable[[], World], examples: int) -> None:

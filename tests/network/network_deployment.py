@@ -24,7 +24,8 @@ from servers.project import Project, Running
 from servers.redis_server import free_port
 from servers.waiting import eventually
 
-LEASE_S = 6
+#: The default lease of a worker.
+LEASE_S = 10
 #: How long the test waits for anything. The promise of 30 s is measured, and `make timing` and the soak enforce it.
 PATIENCE_S = 150
 KINDS_OF_CALL = ("plain", "awaited", "delayed", "limited", "resumable", "outbox")
@@ -46,9 +47,6 @@ results = "{store}"
 coordination = "{store}"
 state = "{records}"
 
-[celery]
-{settings}
-
 [queues.default]
 
 [pools.all]
@@ -61,13 +59,6 @@ concurrency = 1
 [schedules.tick]
 task = "tick"
 every = "1s"
-
-[beat]
-lease = "{lease_s}s"
-
-# A vanished host is a crash, and a dead letter would look like a lost call.
-[letters]
-after = 100
 
 [records]
 
@@ -221,16 +212,7 @@ def running_deployment(
     (folder / "history").touch()
     _create_outbox(folder)
     clock = compile_wrong_clock(folder) if skews_s else None
-    is_amqp = urls["broker"].startswith("amqp")
-    settings = (
-        f"broker_heartbeat = {LEASE_S}" if is_amqp else f"broker_transport_options = {{ lease = {LEASE_S} }}"
-    )
-    values = {
-        "settings": settings,
-        "lease_s": LEASE_S,
-        "console_port": deployment.console_port,
-        "shared": folder,
-    }
+    values = {"console_port": deployment.console_port, "shared": folder}
     with ExitStack() as stack:
         (folder / "celeriac.toml").write_text(PLAN.format(**urls, **values).replace('"network_workload"', ""))
         deployment.app = celeriac.create_app(folder / "celeriac.toml")

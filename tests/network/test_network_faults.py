@@ -27,7 +27,8 @@ ROLES = ("worker-a", "beat", "recorder", "console", "web")
 #: Beats keep correct clocks, because a schedule is a wall-clock time.
 WRONG_CLOCKS = {"worker-a": 600, "worker-b": -600, "web": 30, "recorder": -600, "console": 600}
 #: Every role must work again this soon after the network has healed.
-RECOVERY_S = 30
+#: RabbitMQ keeps delivering to a vanished consumer for two heartbeats of 30 s.
+RECOVERY_S = {"redis": 30, "postgres": 30, "rabbitmq": 90}
 SEED = int(os.environ.get("CELERIAC_TEST_SEED", "1"))
 
 
@@ -185,7 +186,7 @@ def test_sample_of_faults_loses_nothing(broker, clocks, servers, skews_s, tmp_pa
     with running_deployment(tmp_path, servers, skews_s) as deployment:
         deployment.wait_until_every_role_works()
         for _ in range(2):
-            time_budget(run_round(deployment, next(rounds)), RECOVERY_S)
+            time_budget(run_round(deployment, next(rounds)), RECOVERY_S[broker])
         check_guarantees(deployment, count_outcomes(deployment))
         for event in deployment.history("gave up"):
             time_budget(event["waited_s"], 3.5)
@@ -208,7 +209,7 @@ def test_every_role_survives_every_fault(
         for name, value in {"broker": broker, "clocks": clocks, **figures}.items():
             record_property(name, value)
         check_guarantees(deployment, counts)
-        assert slowest_s <= RECOVERY_S
+        assert slowest_s <= RECOVERY_S[broker]
 
 
 @pytest.mark.timeout(900)

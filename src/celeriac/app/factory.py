@@ -247,6 +247,7 @@ def install_celeriac_on_app(app: Celery, plan: Plan) -> Celery:
     app.steps["consumer"].add("celeriac.executors.broker_settings:BrokerSettingsStep")
     app.steps["worker"].add("celeriac.executors.lost_leases:LeaseGuard")
     app.steps["worker"].add("celeriac.executors.draining:DrainingControl")
+    app.steps["worker"].add("celeriac.executors.stopping:StopWatch")
     app.steps["worker"].add("celeriac.app.pending.predecessors:LostDependencyDetectorBootstep")
     if plan.records is not None:
         enable_task_events(app)

@@ -212,9 +212,6 @@ def broker_transport_options_from_plan(plan: Plan) -> dict[str, Any]:
         # By name: Celery answers `inspect stats` with these options, which must therefore be plain values.
         "before_acks": RESULT_BUFFER_PATH,
         "letters_queue": plan.letters.queue,
-        # Celeriac's workers dead-letter a task after `letters.after` crashes and store its failure. The transport
-        # cannot store results, so its higher threshold is only a fallback for other consumers.
-        "letters_after": plan.letters.after + 1,
         "queues": {
             name: {"max_length": queue.max_length, "when_full": queue.when_full}
             for name, queue in plan.queues.items()

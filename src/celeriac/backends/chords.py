@@ -18,7 +18,7 @@ import msgspec
 from celery import states
 from celery.app.task import Context
 from celery.canvas import Signature, group, maybe_signature
-from celery.exceptions import ChordError
+from celery.exceptions import ChordError, Reject
 from celery.result import GroupResult, allow_join_result, result_from_tuple
 from celery.utils.functional import maybe_list
 from kombu.exceptions import OperationalError
@@ -281,7 +281,7 @@ class ChordBackend(ResultBackend):
     def _fire_chord(self, group_id: str, body: Signature, parts: list[FinishedHeaderTask]) -> None:
         try:
             add_dedup_headers_to_body(body, group_id).delay(self.join_part_values(group_id, parts))
-        except OperationalError:
+        except (OperationalError, Reject):
             raise
         except Exception as error:
             # The body cannot be decoded, encoded or routed. A redelivery would fail in the same way.

@@ -85,7 +85,8 @@ def choose_executor(plan: Plan, pool: str, load_app: Callable[[], Celery]) -> Ex
 
 
 def install_executor_selection_bootstep(app: Celery, plan: Plan, pool: str) -> None:
-    """Make the app's worker choose its executor at startup, and log the choice."""
+    """Make the app's worker choose its executor and its stop timeout at startup, and log the choice."""
+    from celeriac.executors.stopping import set_stop_timeout  # noqa: PLC0415 - it imports Celery's worker
 
     class ExecutorStep(bootsteps.Step):
         """Celery constructs this after importing the tasks and sending `worker_init`, but before creating the pool."""
@@ -94,6 +95,7 @@ def install_executor_selection_bootstep(app: Celery, plan: Plan, pool: str) -> N
             super().__init__(worker, **options)
             choice = _switch_worker_to_chosen_executor(worker, choose_executor(plan, pool, lambda: app))
             emit("worker", "worker.executor", executor=choice.executor, reason=choice.reason)
+            set_stop_timeout(worker, plan, pool)
 
     app.steps["worker"].add(ExecutorStep)
 

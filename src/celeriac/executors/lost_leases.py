@@ -23,7 +23,6 @@ from celery.worker import state
 from celeriac.compat.worker import snapshot_request_set
 from celeriac.events import emit
 from celeriac.executors.executor_choice import executor_of_pool_class
-from celeriac.executors.false_crashes import FalseCrashReporter
 from celeriac.executors.interruptible import can_interrupt
 from celeriac.flow.held_permits import HeldPermit
 from celeriac.flow.leases import validity_s
@@ -32,8 +31,9 @@ from celeriac.system.loops import BackgroundLoop
 from celeriac.system.running_tasks import RUNNING
 from celeriac.tasks.stages import policy_of
 from celeriac.transports.driver import LeaseStatus, channel_extensions_or_default
-from celeriac.transports.registry import driver_of
 from celeriac.worker.request import TAKEN_OVER
+from celeriac.worker.run_log import run_log_of
+from celeriac.worker.runs import Runs
 
 CANCEL_ON_CONNECTION_LOSS = "worker_cancel_long_running_tasks_on_connection_loss"
 #: As shares of a lease: how much is left when the task is terminated, and how long the task has to end before it is
@@ -92,7 +92,6 @@ class LeaseGuard(bootsteps.StartStopStep):
         self._started_elsewhere: WeakSet[Any] = WeakSet()
         #: The tasks that may have blocked the main process. Their crashes count, or they could be stopped forever.
         self._blocking: WeakSet[Any] = WeakSet()
-        self._false_crashes = FalseCrashReporter(worker.app)
         # It never waits for a server, unlike the threads that renew.
         self._loop = BackgroundLoop("lost-leases", self._check, validity_s() * _CHECK_EVERY)
         self._asking = BackgroundLoop("redeliveries", self._find_tasks_started_elsewhere, _ASK_EVERY_S)
@@ -106,7 +105,6 @@ class LeaseGuard(bootsteps.StartStopStep):
         self._default_action = None
         if app.conf.value_set_for(CANCEL_ON_CONNECTION_LOSS):
             self._default_action = "stop" if app.conf[CANCEL_ON_CONNECTION_LOSS] else "continue"
-        self._crashes = driver_of(app.connection_for_read()).create_crash_counter(app)
         self._permits.start()
         self._loop.start()
 
@@ -162,7 +160,7 @@ class LeaseGuard(bootsteps.StartStopStep):
             elif action == "stop":
                 grace_s = status.length_s * _KILL_AFTER or _GRACE_S
                 yield _Loss(request, "disconnected", "its worker has lost contact with the broker", grace_s)
-            elif self._crashes is not None:
+            elif not status.length_s:
                 self._asking.start()
 
     def _endangered_requests(self) -> Iterator[tuple[Any, LeaseStatus]]:
@@ -179,11 +177,12 @@ class LeaseGuard(bootsteps.StartStopStep):
                 yield request, status
 
     def _find_tasks_started_elsewhere(self) -> None:
-        assert self._crashes is not None
+        log = run_log_of(self._worker.app)
         suspected = WeakSet(
             request
             for request, _ in self._endangered_requests()
-            if request not in self._started_elsewhere and self._crashes.has_later_start(request.message)
+            if request not in self._started_elsewhere
+            and (Runs.of(request.message) or Runs()).has_later_start(log.read(request.message))
         )
         # A copy also counts as started for the moment until a limit, such as this run's own permit, defers it.
         self._started_elsewhere |= suspected & self._suspected
@@ -197,14 +196,12 @@ class LeaseGuard(bootsteps.StartStopStep):
             return
         if not RUNNING.interrupt(*self._identify(request)):
             return  # Its function has returned, and its outcome is being stored.
-        request.interrupt(loss.cause)
+        request.interrupt(loss.cause, is_suspect=request in self._blocking)
         self._kill_at[request] = time.monotonic() + loss.grace_s
         self._send_signal(request, TERM_SIGNAL)
         emit("tasks", "task.stopped", task=request.name, task_id=request.id, why=loss.why)
         # The broker may be unreachable.
         threading.Thread(target=request.finish_interrupted, name="celeriac-requeue", daemon=True).start()
-        if request.task.acks_late and request not in self._blocking:
-            self._false_crashes.add(request)
 
     def _identify(self, request: Any) -> tuple[int, int | None]:
         return id(request.delivery_info), request.worker_pid if self._has_processes else None

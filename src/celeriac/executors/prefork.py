@@ -22,6 +22,7 @@ from celeriac.system.alive import process_may_be_alive
 from celeriac.system.loops import BackgroundLoop, describe_dead_or_stalled_loops
 from celeriac.system.pool_process import SLOT
 from celeriac.system.task_commands import COMMANDS, TaskCommands
+from celeriac.worker.request import Request
 
 #: The id of a child process with a failed background loop, and a description of the failure.
 _FAILURE = struct.Struct("=q200s")
@@ -111,6 +112,13 @@ class TaskPool(prefork.TaskPool):
             configure_fork_start_method()
             signals.worker_process_init.connect(self._start_health_reporting_in_child, weak=False)
         super().on_start()
+
+    def apply_async(self, target: Any, args: Any = None, kwargs: Any = None, **options: Any) -> Any:
+        """Pass a task to a free child, which may kill the worker before its report of the start has been read."""
+        request = getattr(options.get("accept_callback"), "__self__", None)
+        if self.uses_semaphore and self.options.get("semaphore") is not None and isinstance(request, Request):
+            request.record_start()
+        return super().apply_async(target, args, kwargs, **options)
 
     @property
     def failures(self) -> list[str]:

@@ -56,7 +56,7 @@ class TaskDeferred(Ignore):
 
 
 class TaskSuspended(TaskDeferred):
-    """A resumable task has been republished to continue later. The arguments are an explanation and the cause."""
+    """A resumable task has been republished. The arguments are an explanation, the cause and `has_progressed`."""
 
 
 class Superseded(Ignore):

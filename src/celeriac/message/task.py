@@ -86,6 +86,7 @@ class TaskMessage(msgspec.Struct):
     reserved = _ListHeader(wire.RESERVED)
     deferrals = _Header[int](wire.HELD, int)
     blocked = _Header[str](wire.BLOCKED, str)
+    deferred_run = _Header[str](wire.DEFERRED_RUN, str)
     # Unique and debounced tasks.
     identity = _Header[str](wire.EQUAL, str)
     claim = _Header[str](wire.CLAIM, str)
@@ -162,6 +163,11 @@ class TaskMessage(msgspec.Struct):
     @crashes.setter
     def crashes(self, count: int) -> None:
         self.headers[wire.DEATHS] = [self.generation, self.retries, count]
+
+    def forget_crashes(self) -> None:
+        """Make the message count as a first delivery."""
+        self.headers.pop(wire.DEATHS, None)
+        self.headers.pop(wire.DEFERRED_RUN, None)
 
     @property
     def resume(self) -> wire.Resume | None:

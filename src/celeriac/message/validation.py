@@ -97,10 +97,11 @@ def validate_task(headers: Mapping[str, Any], payload: Any, body: object) -> Non
 
 def request_fields_for_result_backend(message: Any) -> dict[str, Any]:
     """Return the ids and canvas fields that Celery's backends need for a task that has no request object."""
-    payload = message.payload
+    # An AMQP message has no `delivery_info` among its properties. Without it, the write would count as a first run's.
+    payload, properties = message.payload, {**message.properties, "delivery_info": message.delivery_info}
     if isinstance(payload, dict):
-        return {**payload, **message.headers, **message.properties}
-    return {**message.headers, **(payload[2] or {}), **message.properties}
+        return {**payload, **message.headers, **properties}
+    return {**message.headers, **(payload[2] or {}), **properties}
 
 
 def salvage_request_fields(message: Any) -> dict[str, Any] | None:
@@ -129,6 +130,7 @@ def salvage_request_fields(message: Any) -> dict[str, Any] | None:
     for name in ("reply_to", "correlation_id"):
         if type(address := message.properties.get(name)) is str:
             fields[name] = address
+    fields["delivery_info"] = message.delivery_info
     if isinstance(canvas, dict):
         with suppress(MalformedTask):
             _check_canvas(canvas)

@@ -45,6 +45,8 @@ SLOT = "celeriac-slot"
 HELD = "celeriac-held"
 #: On a deferred task that has crashed workers: its generation, its retry count and the number of crashes.
 DEATHS = "x-celeriac-deaths"
+#: On the same: the id of the run that deferred it. This message can arrive before that run has removed its id.
+DEFERRED_RUN = "x-celeriac-run"
 #: On a task under a limit: the value of its limit key. It is empty if the limit counts by task name.
 KEY = "celeriac-key"
 #: On a published task under a limit: its position among the waiting tasks, in microseconds.
@@ -92,7 +94,7 @@ PREFIXES = ("celeriac-", "x-celeriac-")
 #: These describe one call. Its retries keep them, and no other task may inherit them.
 CALL_HEADERS = frozenset(
     {KEY, EQUAL, CLAIM, MERGE, EDITION, TICKET, PLACE, RESERVED, HELD, BLOCKED, DEATHS, CALLS, ALONE, UNMET}
-    | {RESUME, REWIND}
+    | {DEFERRED_RUN, RESUME, REWIND}
 )
 #: Together with its id and retries, these tell the messages of one task apart. Hand-off keys depend on their order.
 COUNTERS = (PLACE, EDITION, GENERATION, HELD, DEATHS)
@@ -174,6 +176,15 @@ def replay_count_from_headers(headers: Mapping[str, Any]) -> int:
     """Return how often a message has been replayed, or 0 if the header is missing or invalid."""
     generation = headers.get(GENERATION, 0)
     return generation if isinstance(generation, int) and generation > 0 else 0
+
+
+def has_crash_count(headers: Mapping[str, Any]) -> bool:
+    """Return whether this attempt had been delivered more than once before it was deferred."""
+    value = headers.get(DEATHS)
+    return type(value) is list and value[:2] == [
+        replay_count_from_headers(headers),
+        headers.get("retries") or 0,
+    ]
 
 
 def crash_count_from_headers(headers: Mapping[str, Any]) -> int:

@@ -2,7 +2,8 @@
 
 It encodes exactly as kombu's producer does, and waits for the broker's confirmation. A failed send is retried on a new
 connection until the deadline. After that, its `UnsentMessageHandler` spools the messages or raises an error. A send has
-one deadline, which includes its wait for a pooled connection and its requests to the coordination store.
+one deadline, which includes its wait for a pooled connection and its requests to the coordination store. Only the
+messages that continue a running task have none: see `continuations`.
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ import time
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
+from functools import cache, partial
 from threading import get_ident
 from typing import TYPE_CHECKING, Any
 
@@ -24,7 +26,13 @@ from celeriac.message.codec import ForwardedBody
 from celeriac.plan.brokers import connection_capabilities
 from celeriac.publish.admission import ATTEMPTS_PER_DEADLINE, Admission, Delivery
 from celeriac.publish.batching import OnPublished, publish_batch, split_into_batches
-from celeriac.publish.fallback import CURRENT_OUTBOX_BLOCK, UnsentMessageHandler, is_in_outbox_block
+from celeriac.publish.continuations import Continuation, find_continued_request
+from celeriac.publish.fallback import (
+    CURRENT_OUTBOX_BLOCK,
+    SpoolOrRaiseFallback,
+    UnsentMessageHandler,
+    is_in_outbox_block,
+)
 from celeriac.publish.validation import ValidatingProducer, is_task_message, max_message_size
 from celeriac.runtime import flow_of
 from celeriac.security import message_guard_of
@@ -81,6 +89,9 @@ class Publisher(ValidatingProducer):
         #: The longest time that a call of the next send has spent on its claim.
         self._claimed_s = 0.0
         client = self.connection
+        # A `SharedPublisher` sends for other tasks, and its callers repeat a failed send themselves.
+        self._continues_tasks = isinstance(fallback, SpoolOrRaiseFallback)
+        self._detour = cache(partial(driver_of(client).create_detour, app))
         # A write to a local file never has an unknown outcome.
         self._can_be_in_doubt = connection_capabilities(client).has_server
         self._retryable_errors: tuple[type[Exception], ...] = (
@@ -348,7 +359,7 @@ class Publisher(ValidatingProducer):
         else:
             self.send(list(batch), False, {}, is_one_batch=True)
 
-    def publish_batches_with_retries(  # noqa: PLR0912, PLR0915
+    def publish_batches_with_retries(
         self,
         waiting: list[list[TaskMessage]],
         retry: bool,
@@ -362,7 +373,27 @@ class Publisher(ValidatingProducer):
             give_up_at: The monotonic deadline of the first batch, if it has already started.
             in_doubt: Whether the first batch may already have been accepted.
         """
-        fallback = self.fallback
+        request = find_continued_request(waiting) if self._continues_tasks else None
+        if request is None:
+            self._publish_until_deadline(waiting, retry, policy, give_up_at, in_doubt, self.fallback)
+            return
+        continuation = Continuation(request, self.fallback, self._detour)
+        continuation.send(
+            lambda is_unsure: self._publish_until_deadline(
+                waiting, True, policy, 0.0, in_doubt or is_unsure, continuation
+            )
+        )
+
+    def _publish_until_deadline(  # noqa: PLR0912, PLR0915
+        self,
+        waiting: list[list[TaskMessage]],
+        retry: bool,
+        policy: dict[str, Any],
+        give_up_at: float,
+        in_doubt: bool,
+        fallback: UnsentMessageHandler,
+    ) -> None:
+        """Publish and remove the `waiting` batches, and pass those that remain at the deadline to `fallback`."""
         sent: list[TaskMessage] = []
         tries, was_queue_missing = 0, False
         while waiting:
@@ -400,9 +431,9 @@ class Publisher(ValidatingProducer):
                     fallback.handle_unsent(outage, sent=sent, left=waiting, in_doubt=False)
                     return
                 full = _queue_full_error(refused, waiting[0][0].queue)
-                waiting[0] = self._handle_full_queue(full, waiting, "", sent)
+                waiting[0] = _handle_full_queue(fallback, full, waiting, "", sent)
             except QueueFull as full:
-                waiting[0] = self._handle_full_queue(full, waiting, full.queue, sent)
+                waiting[0] = _handle_full_queue(fallback, full, waiting, full.queue, sent)
             except self._retryable_errors as error:
                 tries += 1
                 is_refusal = isinstance(error, BrokerUnavailable) and error.is_refusal
@@ -432,17 +463,6 @@ class Publisher(ValidatingProducer):
         """Return the monotonic deadline of the send that starts now, less the time that it has already waited."""
         spent_s, self.waited_s, self._claimed_s = self.waited_s + self._claimed_s, 0.0, 0.0
         return time.monotonic() + time_left_s(self.deadline_s - spent_s)
-
-    def _handle_full_queue(
-        self, error: QueueFull, waiting: list[list[TaskMessage]], queue: str, sent: list[TaskMessage]
-    ) -> list[TaskMessage]:
-        """Call `UnsentMessageHandler.on_queue_full`.
-
-        Spooled messages will run, so a later error must report them as sent.
-        """
-        remaining = self.fallback.on_queue_full(error, queue, sent=sent, left=waiting)
-        sent += [message for message in waiting[0] if not queue or message.queue == queue]
-        return remaining
 
     def _should_wait_and_retry_rejected(
         self, refused: PartlyRejected, messages: Sequence[TaskMessage]
@@ -476,6 +496,22 @@ class Publisher(ValidatingProducer):
         connection = self.connection
         connection.collect(socket_timeout=0.1)
         self.revive(connection)  # type: ignore[no-untyped-call]
+
+
+def _handle_full_queue(
+    fallback: UnsentMessageHandler,
+    error: QueueFull,
+    waiting: list[list[TaskMessage]],
+    queue: str,
+    sent: list[TaskMessage],
+) -> list[TaskMessage]:
+    """Call `UnsentMessageHandler.on_queue_full`.
+
+    Spooled messages will run, so a later error must report them as sent.
+    """
+    remaining = fallback.on_queue_full(error, queue, sent=sent, left=waiting)
+    sent += [message for message in waiting[0] if not queue or message.queue == queue]
+    return remaining
 
 
 def _pool_exhausted_error() -> SendingError:

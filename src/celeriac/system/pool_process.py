@@ -6,6 +6,8 @@ import mmap
 import os
 import struct
 import time
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any
 
 from celery import signals as celery_signals
@@ -32,6 +34,7 @@ class PoolProcessState:
         self.is_pool_process = False
         self._shared = mmap.mmap(-1, _DRAINING + 1)
         self.pid = self._depth = 0
+        self._is_waiting = self._has_waited = False
         # Celery's signals are untyped.
         signals: Any = celery_signals
         signals.worker_init.connect(lambda **_: self._set_worker_stopping(stopping=False), weak=False)
@@ -88,10 +91,35 @@ class PoolProcessState:
     def __exit__(self, *_: object) -> None:
         if self.is_pool_process:
             self._depth -= 1
-            self._shared[self.pid] = self._depth > 0
+            self._update_flag()
+
+    @contextmanager
+    def pausing_time_limits(self) -> Iterator[None]:
+        """Keep time limits from ending this process's task while it sends a message that continues it."""
+        self._is_waiting = True
+        self._update_flag()
+        try:
+            yield
+        finally:
+            self._is_waiting = False
+            self._update_flag()
+
+    def lift_time_limits(self) -> None:
+        """Exempt the rest of this run from time limits, because it has spent its time on waiting for the broker."""
+        self._has_waited = True
+
+    def restore_time_limits(self) -> None:
+        """Undo `lift_time_limits`, because the next run is starting."""
+        if self._has_waited:
+            self._has_waited = False
+            self._update_flag()
+
+    def _update_flag(self) -> None:
+        if self.is_pool_process:
+            self._shared[self.pid] = self._depth > 0 or self._is_waiting or self._has_waited
 
     def is_process_storing_result(self, pid: int) -> bool:
-        """Return whether a pool process is storing an outcome, in which case time limits no longer apply."""
+        """Return whether a pool process is storing an outcome or waiting for the broker, without time limits."""
         return self._shared[pid % PID_LIMIT] == 1
 
 

@@ -9,11 +9,21 @@ from __future__ import annotations
 
 import os
 import stat
+import sys
 from contextlib import suppress
 from pathlib import Path
+from tempfile import TemporaryFile
 
 #: The directory that contains a project's private state.
 STATE_FOLDER = ".celeriac"
+
+
+def open_anonymous_file() -> int:
+    """Return the descriptor of an anonymous file, which is in memory if this Python has `memfd_create`."""
+    if sys.platform == "linux" and hasattr(os, "memfd_create"):
+        return os.memfd_create("celeriac-slot-file", os.MFD_CLOEXEC)
+    with TemporaryFile(buffering=0) as file:
+        return os.dup(file.fileno())
 
 
 def make_private_folder(path: Path) -> None:

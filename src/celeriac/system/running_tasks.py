@@ -34,7 +34,12 @@ class RunningTasks:
         self._own.add(key)
         if SLOT.is_pool_process:
             self._shared[SLOT.pid] = _RUNNING
+            SLOT.restore_time_limits()
         return True
+
+    def is_running(self, key: int) -> bool:
+        """Return whether a run of this process is in progress."""
+        return key in self._own
 
     def end(self, key: int) -> bool:
         """Record the end of a run, and return whether it was interrupted."""

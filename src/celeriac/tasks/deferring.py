@@ -18,6 +18,7 @@ from celeriac.message import TaskMessage, wire
 from celeriac.protocols import BoundTask
 from celeriac.tasks.batched import keep_as_single_call
 from celeriac.tasks.forwarding import forward
+from celeriac.tasks.suspects import RUN_ID
 
 
 def defer(task: BoundTask, message: TaskMessage, refusal: NotNow) -> NoReturn:
@@ -30,8 +31,8 @@ def defer(task: BoundTask, message: TaskMessage, refusal: NotNow) -> NoReturn:
     request, delivery = task.request, task.request.delivery_info or {}
     message.deferrals = times = max(message.deferrals or 0, 0) + 1
     message.blocked = reason = deferral_reason(refusal)
-    if crashes := delivery.get("deliveries"):
-        message.crashes = crashes
+    if run_id := delivery.get(RUN_ID):
+        message.crashes, message.deferred_run = delivery.get("deliveries") or 0, run_id
     message.once = _hand_off_key(message, delivery.get("queue") or delivery.get("routing_key"))
     if isinstance(refusal, Suspension):
         _advance_resumable_task(task, message, refusal)
@@ -47,7 +48,7 @@ def defer(task: BoundTask, message: TaskMessage, refusal: NotNow) -> NoReturn:
     fields = {"task": task.name, "task_id": request.id, "why": refusal.message, "times": times}
     if isinstance(refusal, Suspension):
         emit("tasks", "task.suspended", wait_s=wait_s, cause=reason, **fields)
-        raise TaskSuspended(refusal.message, reason) from None
+        raise TaskSuspended(refusal.message, reason, refusal.has_progressed) from None
     if wait_s:
         emit("tasks", "task.held", wait_s=wait_s, **fields)
     else:
@@ -63,8 +64,8 @@ def _advance_resumable_task(task: BoundTask, message: TaskMessage, suspension: S
     message.resume = wire.Resume(journal, suspensions + 1, suspension.wakes or wakes)
     attempt = [journal, message.generation, message.retries, suspensions]
     message.once = wire.HELD_ONCE + short_sha256_digest(repr(attempt))
-    if message.crashes and suspension.has_progressed:
-        message.crashes = 0
+    if wire.has_crash_count(message.headers) and suspension.has_progressed:
+        message.forget_crashes()
         # The redelivery has stored STARTED with its crash count. Before 0.2, a worker that gets the next message
         # would take that for a later attempt, and could not store its result.
         if not (task.request.ignore_result or task.ignore_result):

@@ -47,9 +47,10 @@ class Deferred(msgspec.Struct, frozen=True):
 
 
 class Suspended(msgspec.Struct, frozen=True):
-    """A resumable task has stopped at a checkpoint, and has been sent again. `cause` is that of its `Suspension`."""
+    """A resumable task has stopped at a checkpoint, and has been sent again. The fields are its `Suspension`'s."""
 
     cause: str
+    has_progressed: bool = False
 
 
 class Merged(msgspec.Struct, frozen=True):
@@ -83,9 +84,14 @@ class Failed(msgspec.Struct, frozen=True):
 
 
 class Interrupted(msgspec.Struct, frozen=True):
-    """The worker has stopped the task, which returns to its queue without spending a retry or counting a crash."""
+    """The worker has stopped the task, which returns to its queue without spending a retry.
+
+    Attributes:
+        is_suspect: Whether the task may be why its worker lost the lease. Otherwise, no crash is counted.
+    """
 
     cause: str
+    is_suspect: bool = False
 
 
 class Crashed(msgspec.Struct, frozen=True):
@@ -114,17 +120,16 @@ def outcome_of(error: BaseException, *, is_from_task: bool) -> Outcome:  # noqa:
         case ResultsUnavailable() | BackendStoreError():
             # The task ran but its outcome could not be stored. A redelivery may succeed, and it is not poison.
             return Crashed(error, "failed")
-        case Reject() if error.requeue:
+        case Reject(requeue=True) | Reject(reason=Reject(requeue=True)):
             return Crashed(error)
         case Reject():
-            # Celery rejects a task whose retry it cannot publish. A redelivery can publish it after the outage.
-            return (
-                Crashed(error, "rejected") if isinstance(error.reason, NotSent) else Failed("rejected", error)
-            )
+            # Celery rejects a task whose retry was not sent. Only a producer of the application gives up like that.
+            is_unsent = isinstance(error.reason, NotSent)
+            return Crashed(error, "rejected") if is_unsent else Failed("rejected", error)
         case Cancelled():
             return Revoked()
         case TaskSuspended():
-            return Suspended(error.args[1])
+            return Suspended(*error.args[1:])
         case TaskDeferred():
             return Deferred(error.args[1])
         case Superseded():

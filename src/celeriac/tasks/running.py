@@ -47,6 +47,7 @@ from celeriac.tasks.outcomes import ProcessDied, is_dead_letter
 from celeriac.tasks.pickled import unpickle_arguments
 from celeriac.tasks.sending import RUNNING_UNIQUE
 from celeriac.tasks.stages import NO_POLICY, Path, always, policy_of
+from celeriac.tasks.suspects import IS_SUSPECT, taking_turns
 
 _WRAPPED_MARKER = "celeriac_guarded"
 #: Marks a `NotNow` from an eager call. For the calling task, it is an ordinary error and not a deferral.
@@ -123,6 +124,13 @@ def _mark_unique(run: Run) -> None:
         run.hold(marked)
 
 
+def _take_turn(run: Run) -> None:
+    """Defer a task that may have killed a worker, while this worker is running another one."""
+    delivery = run.request.delivery_info
+    if delivery and delivery.get(IS_SUSPECT):
+        run.hold(taking_turns(_message_of(run.task, run.request).deferrals or 0))
+
+
 def _ask_hooks(run: Run) -> None:
     """Let the application's hooks defer or fail the task."""
     if run.runtime is not None and run.runtime.hooks:
@@ -181,6 +189,7 @@ def _offer_steps(run: Run) -> None:
 
 RUN_PATH = Path[Run](
     (_mark_unique, lambda policy: policy.unique),
+    (_take_turn, always),
     (_ask_hooks, always),
     (_unpickle, lambda policy: policy.pickle),
     (_open_batch, lambda policy: policy.batch),

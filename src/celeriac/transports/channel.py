@@ -265,11 +265,9 @@ class LeasingChannel(AckingChannel, Channel):
     # Acknowledging.
 
     def mark_started(self, delivery_tag: str) -> None:
-        """Record that a message's task has started, so that a crash of this process counts towards its crash limit."""
         self.qos.mark_started(delivery_tag)
 
     def unmark_started(self, delivery_tag: str) -> None:
-        """Undo `mark_started`, so that requeuing the message does not count towards its crash limit."""
         self.qos.unmark_started(delivery_tag)
 
     def flush_results_before_acks(self) -> None:

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
+from contextvars import ContextVar
 from typing import Any
 
 from amqp import Channel  # type: ignore[import-untyped]
@@ -15,6 +16,8 @@ from celeriac.transports.driver import ChannelExtensions
 
 _BLOCKED = "RabbitMQ is blocking publishers because of a memory or disk alarm"
 _UNCONFIRMED = "RabbitMQ did not confirm the messages in time"
+#: While this is set, a publisher that RabbitMQ blocks calls it with the reason, and waits for the end of the alarm.
+ON_BLOCKED: ContextVar[Callable[[str], None] | None] = ContextVar("celeriac-on-blocked", default=None)
 
 
 class PartlyRejected(Exception):
@@ -152,6 +155,9 @@ class PublisherConfirmChannel:
             if connection.is_blocked and not was_blocked:
                 # RabbitMQ stores these messages when the alarm ends, so sending them again would duplicate them.
                 was_blocked, timeout_s = True, connection.blocked_timeout_s or timeout_s
+                if (on_blocked := ON_BLOCKED.get()) is not None:
+                    on_blocked(_BLOCKED)
+                    timeout_s = None
             remaining_s = None if timeout_s is None else started_at + timeout_s - time.monotonic()
             if remaining_s is not None and remaining_s <= 0:
                 if not was_blocked:

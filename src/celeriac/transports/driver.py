@@ -20,6 +20,9 @@ if TYPE_CHECKING:
 
 #: The name used for connection checks. No queue or key of this name is kept.
 PROBE_QUEUE = "celeriac.anybody-there"
+#: Takes the name of a full queue. Returns an exchange and a routing key with which a message waits at the broker until
+#: the queue has room, or None if they are unavailable.
+Detour = Callable[[str], tuple[str, str] | None]
 
 
 class Driver(ABC):
@@ -32,10 +35,12 @@ class Driver(ABC):
         readings: The functions that take a plan and report on the server, as "module:name", by the reading's name.
         host_timed_headers: The time headers that a worker compares with its own clock. If there are any, the driver
             implements `read_server_time`.
+        run_id_error_event: The event that reports an error of the `RunIdStore`.
     """
 
     readings: ClassVar[Mapping[str, str]] = {}
     host_timed_headers: ClassVar[tuple[str, ...]] = ()
+    run_id_error_event: ClassVar[str] = "broker.trouble"
 
     @abstractmethod
     def open_admin(self, settings: BrokerSettings) -> BrokerAdmin:
@@ -55,8 +60,12 @@ class Driver(ABC):
         """Return the hooks for a process that consumes, without connecting. `publish` is `SharedPublisher.publish`."""
         return Receiver()
 
-    def create_crash_counter(self, app: Any) -> CrashCounter | None:
-        """Return a crash counter without connecting, or None if the broker counts crashes itself."""
+    def run_id_store(self, connection: Any) -> RunIdStore | None:
+        """Return the store of run ids on a kombu connection, without connecting, or None if the broker has none."""
+        return None
+
+    def create_detour(self, app: Any) -> Detour | None:
+        """Return a `Detour` without connecting, if a full queue also rejects the messages that continue a task."""
         return None
 
     def deduplicating_transport(self, transport: type[Any]) -> type[Any] | None:
@@ -128,34 +137,40 @@ class Receiver:
         """Stop what `start` started."""
 
     def accept(self, message: Any, consumer: Any) -> bool:
-        """Prepare a task that Celery's consumer has received. Return False if it went back to the broker instead.
-
-        This may set `delivery_info["deliveries"]`, and calls `attach_crash_counter`.
-        """
+        """Prepare a task that Celery's consumer has received. Return False if it went back to the broker instead."""
         return True
 
-    def attach_crash_counter(self, message: Any) -> None:
-        """Set a `CrashCounter` as `message.deaths` if the message needs one. This makes no request."""
+    def may_have_run(self, message: Any) -> bool:
+        """Return whether an earlier delivery of a message may have started its task. This makes no request."""
+        info = message.delivery_info
+        return bool(info["deliveries"] if "deliveries" in info else info.get("redelivered"))
 
     def renew(self, message: Any, queue: str) -> bool:
         """Replace a dead letter with a copy if redeliveries would make the broker drop it. Return whether it did."""
         return False
 
 
-class CrashCounter(Protocol):
-    """Counts the worker crashes that each task has caused, on a broker that does not count them."""
+#: How long a task's run ids are kept after the last change. A task that ends deletes them earlier.
+RUN_IDS_KEPT_S = 7 * 86_400
 
-    def add(self, task_id: str) -> None:
-        """Record that a redelivered task is starting."""
 
-    def remove_latest_start_marker(self, task_id: str) -> None:
-        """Undo the latest `add`, because the worker was stopped and did not crash."""
+class RunIdStore(Protocol):
+    """A set of run ids for each task, stored at the broker. See `celeriac.worker.crashes`.
 
-    def forget(self, task_id: str) -> None:
-        """Delete the count of a finished task."""
+    A run id has 16 hexadecimal digits. Every method can be repeated, and raises the broker's errors.
+    """
 
-    def has_later_start(self, message: Any) -> bool:
-        """Return whether a redelivery of a running task's message has started, and has not finished."""
+    def read(self, queue: str, task_id: str) -> set[str]:
+        """Return a task's run ids."""
+
+    def add(self, queue: str, task_id: str, run_id: str) -> None:
+        """Add a run id."""
+
+    def remove(self, queue: str, task_id: str, run_id: str) -> bool:
+        """Remove a run id, and return whether it was there."""
+
+    def clear(self, queue: str, task_id: str) -> None:
+        """Remove all of a task's run ids."""
 
 
 class LeaseStatus(NamedTuple):
@@ -205,16 +220,10 @@ class ChannelExtensions:
         return False
 
     def mark_started(self, delivery_tag: Any) -> None:
-        """Record that a message's task has started, so that a crash of this process counts towards its crash limit."""
+        """Record that a message's task is running. If this delivery is lost, the next one gets a higher number."""
 
     def unmark_started(self, delivery_tag: Any) -> None:
-        """Undo `mark_started`, so that requeuing the message does not count towards its crash limit."""
-
-    def uncount_crash(self, delivery_tag: Any, earlier_crashes: int) -> None:
-        """Take back the crash that an expired lease has counted against any consumer's message, if it has.
-
-        `earlier_crashes` is the count with which the message was delivered.
-        """
+        """Undo `mark_started`, so that the message keeps its delivery number when it is requeued."""
 
     def lease_status(self, delivery_tag: Any) -> LeaseStatus:
         """Return whether this consumer still holds an unacknowledged message, without asking the broker."""

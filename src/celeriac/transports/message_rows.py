@@ -36,7 +36,7 @@ class NewMessageRow(msgspec.Struct, frozen=True):
 
 
 class StoredMessageRow(msgspec.Struct, frozen=True):
-    """A stored message. `deliveries` counts the worker crashes during earlier deliveries."""
+    """A stored message. `deliveries` counts the earlier deliveries that were lost while they may have run."""
 
     id: int
     queue: str

@@ -133,7 +133,6 @@ class LeasingTransport(EventLoopTransport):
     It accepts these transport options in addition to kombu's:
 
     - `letters_queue`: The dead-letter queue. Defaults to "celeriac.dead".
-    - `letters_after`: The number of worker crashes after which a task is dead-lettered. Defaults to 3.
     - `queues`: The `max_length` and `when_full` ("block" or "reject") of each bounded queue.
     - `consumer_name`, `lease`, `clock`: The consumer's name, its lease in seconds, and the clock to use.
     - `before_acks`: The import path of a `PreAckBuffer`, which writes buffered results before acknowledgements.
@@ -150,7 +149,6 @@ class LeasingTransport(EventLoopTransport):
         self.room_patience_s = float(options.get("send_within", FULL_QUEUE_TIMEOUT_S))
         self.before_acks: PreAckBuffer = load_pre_ack_buffer(options)
         self.letters_queue: str = options.get("letters_queue", "celeriac.dead")
-        self.letters_after: int = options.get("letters_after", 3)
         self.takes_early = bool(options.get("takes_early"))
         self.lease: Any = None
         self._lease_pid = 0

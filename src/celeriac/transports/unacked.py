@@ -84,15 +84,15 @@ class AckingChannel(ChannelExtensions):
 
     @abstractmethod
     def requeue_rejected(self, held: Any, /) -> None:
-        """Requeue a rejected message. If it has a started mark, count a crash against it."""
+        """Requeue a rejected message. If it has a started mark, raise its delivery number."""
 
     def return_to_queue(self, held: list[Any], /) -> None:
-        """Requeue messages without counting a crash. A broker that counts crashes overrides this."""
+        """Requeue messages with the same delivery number. A broker that numbers deliveries overrides this."""
         for item in held:
             self.requeue_rejected(item)
 
     def set_started_mark(self, held: Any, /) -> None:
-        """Record that a message's task has started, if the broker counts crashes."""
+        """Record that a message's task has started, if the broker numbers deliveries."""
 
     def clear_started_mark(self, held: Any, /) -> None:
         """Undo `set_started_mark`."""

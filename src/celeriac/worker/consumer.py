@@ -20,6 +20,7 @@ from celeriac.compat.pool_errors import report_tracer_errors
 from celeriac.compat.strategy import build_fast_message_handler, task_handler_options_for_direct_acks
 from celeriac.errors import MessageRefused
 from celeriac.events import emit
+from celeriac.message import TaskMessage
 from celeriac.message.validation import (
     MalformedTask,
     PoisonTask,
@@ -28,16 +29,18 @@ from celeriac.message.validation import (
     salvage_request_fields,
     validate_task_message,
 )
-from celeriac.message.wire import crash_count_from_headers, has_sender_clock, is_revoked
+from celeriac.message.wire import crash_count_from_headers, has_crash_count, has_sender_clock, is_revoked
 from celeriac.publish.shared import SharedPublisher
 from celeriac.runtime import runtime_of
 from celeriac.security import message_guard_of
+from celeriac.system.worker_locks import ISOLATION_LOCK, SUSPECT_LOCK
 from celeriac.tasks.former_names import add_strategies_for_former_names
 from celeriac.tasks.policy import (
     apply_policies_to_all_tasks,
     cap_soft_time_limit_at_hard_limit,
     set_default_time_limit,
 )
+from celeriac.tasks.suspects import IS_SUSPECT
 from celeriac.transports.connection import Connection
 from celeriac.transports.driver import (
     Driver,
@@ -48,10 +51,13 @@ from celeriac.transports.driver import (
 from celeriac.transports.host_clock import with_corrected_expiry
 from celeriac.transports.registry import driver_of, measure_clock_offset
 from celeriac.transports.settings import management_url_of
-from celeriac.worker.finishing import source_queue_name
+from celeriac.worker.crashes import source_queue_name
+from celeriac.worker.isolation import Isolation
 from celeriac.worker.refusing import RefusedMessage
 from celeriac.worker.request import extend_custom_request_classes
 from celeriac.worker.revoking import was_revoked_earlier
+from celeriac.worker.run_log import run_log_of
+from celeriac.worker.runs import RUNS, RunKind, Runs, Verdict
 
 _MALFORMED = (InvalidTaskError, ContentDisallowed, DecodeError)
 
@@ -61,6 +67,7 @@ class Consumer(CeleryConsumer):
 
     event_dispatcher: Any  # set by Celery's Events step
     task_consumer: Any  # set by Celery's Tasks step
+    _isolation: Isolation | None = None
 
     def __init__(self, on_task_request: Callable[[Any], None], **options: Any) -> None:
         app, worker = options["app"], options["controller"]
@@ -70,6 +77,8 @@ class Consumer(CeleryConsumer):
         if guard is not None:
             guard.require_keys()
         set_default_time_limit(worker)
+        for lock in (SUSPECT_LOCK, ISOLATION_LOCK):
+            lock.share_with_children()
         self._receivers: dict[Driver, Receiver] = {}
         super().__init__(on_task_request, **options)  # type: ignore[no-untyped-call]
         report_tracer_errors(self.pool)
@@ -163,15 +172,12 @@ class Consumer(CeleryConsumer):
 
     def create_task_handler(self, *args: Any, **kwargs: Any) -> Callable[[Any], None]:
         """Return the message handler. It raises only for a lost connection, and never for a bad message."""
-        connection_errors = (*self.connection_errors, *self.channel_errors, OperationalError)
         accept, handle = self.receiver.accept, self.create_accepted_task_handler(*args, **kwargs)
 
         def on_task_received(message: Any) -> None:
             try:
                 if accept(message, self):
                     handle(message)
-            except connection_errors:
-                raise
             except Exception as error:
                 self._on_unhandled_error(message, error)
 
@@ -182,21 +188,56 @@ class Consumer(CeleryConsumer):
         if self._has_thread_safe_ack and not args:
             kwargs = task_handler_options_for_direct_acks(self) | kwargs
         handle = super().create_task_handler(*args, **kwargs)  # type: ignore[no-untyped-call]
-        guard = message_guard_of(self.app)
+        guard, may_have_run = message_guard_of(self.app), self.receiver.may_have_run
+        is_isolating = ISOLATION_LOCK.flag
+
+        isolation = self._isolation = Isolation(self.timer, partial(self.start_held_message, handle))
 
         def on_task_accepted(message: Any) -> None:
-            if earlier := crash_count_from_headers(message.headers):
-                counted = message.delivery_info.get("deliveries", 0)
-                message.delivery_info["deliveries"] = counted + earlier
+            message.delivery_info.pop(RUNS, None)
+            has_runs = may_have_run(message) or has_crash_count(message.headers)
+            is_isolated = has_runs and self._read_runs(message) is Verdict.ALONE
             if guard is not None:
                 guard.unprotect_in_place(message)
                 message.is_verified = True
             if has_sender_clock(message.headers):
                 own_offset = partial(measure_clock_offset, self.broker_connection, source_queue_name(message))
                 message.headers = with_corrected_expiry(message.headers, own_offset)
-            handle(message)
+            if is_isolated or is_isolating[0]:
+                isolation.hold(message, is_isolated=is_isolated)
+            else:
+                handle(message)
 
         return on_task_accepted
+
+    def start_held_message(self, handle: Callable[[Any], None], message: Any) -> None:
+        """Pass on a message that has waited for another task to run alone, or for its own turn to."""
+        try:
+            handle(message)
+        except Exception as error:
+            self._on_unhandled_error(message, error)
+
+    def _read_runs(self, message: Any) -> Verdict:
+        """Attach the run ids and the delivery number to a message whose task may have run before."""
+        ids = run_log_of(self.app).read(message) - {TaskMessage(headers=message.headers).deferred_run}
+        runs, info = Runs.after(ids), message.delivery_info
+        verdict = runs.verdict(runtime_of(self.app).plan.letters.after)
+        (runs.as_kind(RunKind.ALONE) if verdict is Verdict.ALONE else runs).attach_to(message)
+        if verdict is Verdict.WITHOUT_SUSPECTS:
+            info[IS_SUSPECT] = True
+        # A deferral has published a new message, whose header has the number that the old one had reached.
+        carried = crash_count_from_headers(message.headers)
+        is_numbered = "deliveries" in info
+        info["deliveries"] = (
+            info["deliveries"] + carried if is_numbered else max(carried, runs.delivery_number)
+        )
+        return verdict
+
+    def on_close(self) -> None:
+        """Drop the messages of a connection that has closed."""
+        if self._isolation is not None:
+            self._isolation.reset()
+        super().on_close()  # type: ignore[no-untyped-call]
 
     def on_unknown_message(self, body: Any, message: Any) -> None:
         """Dead-letter a message that has no task name."""
@@ -239,7 +280,12 @@ class Consumer(CeleryConsumer):
         RefusedMessage(self, message, fields).dead_letter(reason, error)
 
     def _on_unhandled_error(self, message: Any, error: Exception) -> None:
-        """Handle an exception that escaped Celery's handler and would otherwise stop the worker."""
+        """Handle an exception that escaped Celery's handler and would otherwise stop the worker.
+
+        The error of a lost connection is raised again.
+        """
+        if isinstance(error, (*self.connection_errors, *self.channel_errors, OperationalError)):
+            raise error
         if message.acknowledged or state.should_stop is not None or state.should_terminate is not None:
             # The message is already acked or will be requeued at shutdown, so only log the error.
             emit("tasks", "task.stray_error", queue=source_queue_name(message), error=repr(error))
@@ -282,7 +328,7 @@ def build_validating_task_strategy(task: Any, app: Any, consumer: Any, **options
     Raises:
         AppError: At worker start-up, if the app has no plan.
     """
-    max_deliveries = runtime_of(app).plan.letters.after
+    max_crashes = runtime_of(app).plan.letters.after
     handle = celery_default(task, app, consumer, **options)
     fast_handler = build_fast_message_handler(task, app, consumer)
 
@@ -292,11 +338,8 @@ def build_validating_task_strategy(task: Any, app: Any, consumer: Any, **options
         validate_task_message(message)
         if is_revoked(message.headers) or was_revoked_earlier(app, message):
             state.revoked.add(message.headers["id"])
-        # Use the count of deliveries that were started, as the embedded broker reports it. RabbitMQ's own count
-        # also includes messages that a stopping worker had only prefetched.
-        deliveries = message.delivery_info.get("deliveries", 0)
-        if deliveries >= max_deliveries:
-            raise PoisonTask(f"its worker died {deliveries} times while running it")
+        elif (runs := Runs.of(message)) is not None and runs.verdict(max_crashes) is Verdict.POISON:
+            raise PoisonTask(f"its worker died {message.delivery_info['deliveries']} times while running it")
         if channel_extensions_or_default(message.channel).has_thread_safe_acks:
             # Celery defers acks to the next loop iteration, because most channels are not thread-safe. Acking
             # immediately frees a prefetch slot within the same iteration.

@@ -1,74 +1,33 @@
-"""Counting of the worker crashes that a message has caused."""
+"""What pools and brokers report about a delivery that has left no outcome."""
 
 from __future__ import annotations
 
 import re
-from collections import OrderedDict
-from threading import Lock
 from typing import Any
 
 from billiard.einfo import ExceptionInfo, ExceptionWithTraceback
 from celery.exceptions import Reject, TimeLimitExceeded, WorkerLostError
-from kombu.message import Message
 
-from celeriac.publish.errors import NotSent
 from celeriac.tasks.outcomes import ProcessDied
-from celeriac.transports.driver import CrashCounter
 
-#: The maximum number of tracked tasks. The oldest are evicted first.
-_MAX_TRACKED_TASKS = 10_000
 #: How a process ended, in the message of a `WorkerLostError`. The rest of the message may quote the task's data.
 _EXIT_STATUS = re.compile(r"signal \d+(?: \(\w+\))?|exitcode -?\d+|MemoryError|SystemExit|KeyboardInterrupt")
 
 
 def unfinished_delivery_count(message: Any) -> int:
-    """Return how many deliveries of a message ended without an outcome, or 0 if the broker does not count them.
+    """Return how many deliveries of a message were lost while its task may have been running.
 
-    The embedded broker reports this in `delivery_info["deliveries"]`, and RabbitMQ quorum queues in
-    `x-delivery-count`.
+    This number orders the results of a task's runs, and appears in its history. It does not decide whether the task is
+    poison, because it includes lost connections.
     """
     count = (message.delivery_info or {}).get("deliveries")
-    if type(count) is not int or count < 0:
-        count = (message.headers or {}).get("x-delivery-count")
     return count if type(count) is int and count >= 0 else 0
 
 
-def crash_counter_of(message: Message) -> CrashCounter | None:
-    """Return the counter that a `Receiver` has attached to a redelivery, on a broker that counts no crashes."""
-    return getattr(message, "deaths", None)
-
-
-class LocalCrashCounter:
-    """Crash counts kept in this worker's memory, for brokers that do not count deliveries.
-
-    Each worker counts separately, so a task runs at most `letters.after` times on each worker.
-    """
-
-    def __init__(self) -> None:
-        self._counts: OrderedDict[str, tuple[int, int]] = OrderedDict()
-        self._lock = Lock()
-
-    def record_crash(self, task_id: str, reported: int, suspensions: int = 0) -> int:
-        """Record a crash and return the task's total. `reported` is the broker's count of earlier crashes.
-
-        The crashes before a resumable task's latest suspension count only as far as its message reports them.
-        """
-        with self._lock:
-            count, counted_at = self._counts.pop(task_id, (0, 0))
-            count = max(count if counted_at == suspensions else 0, reported) + 1
-            self._counts[task_id] = count, suspensions
-            if len(self._counts) > _MAX_TRACKED_TASKS:
-                self._counts.popitem(last=False)
-            return count
-
-    def forget(self, task_id: str) -> None:
-        """Drop the count of a finished task."""
-        if self._counts:
-            with self._lock:
-                self._counts.pop(task_id, None)
-
-
-LOCAL_CRASH_COUNTS = LocalCrashCounter()
+def source_queue_name(message: Any) -> str:
+    """Return the queue that a message came from, or its routing key if the broker does not report the queue."""
+    info = message.delivery_info or {}
+    return str(info.get("queue") or info.get("routing_key") or "")
 
 
 def unwrap_pool_exception(exc_info: ExceptionInfo) -> BaseException:
@@ -87,7 +46,7 @@ def requeue_cause(error: BaseException | None) -> str:
     if isinstance(error, TimeLimitExceeded):
         return "time-limit"
     if isinstance(error, Reject):
-        return "retry-unsent" if isinstance(error.reason, NotSent) else "rejected"
+        return "rejected"
     return "outcome-unstored"
 
 

@@ -9,11 +9,26 @@ from typing import TYPE_CHECKING, Protocol
 
 from celeriac.events import emit
 from celeriac.message import TaskMessage
+from celeriac.message.validation import PoisonTask
 from celeriac.runtime import flow_of, runtime_of
 from celeriac.security import message_before_decryption
 from celeriac.steps.ending import delete_checkpoints
-from celeriac.tasks.outcomes import Crashed, Failed, Interrupted, Merged, Outcome, Revoked, Succeeded
+from celeriac.tasks.outcomes import (
+    Crashed,
+    Deferred,
+    Failed,
+    Interrupted,
+    Merged,
+    Outcome,
+    Revoked,
+    Succeeded,
+    Suspended,
+)
 from celeriac.transports.driver import channel_extensions_or_default
+from celeriac.worker.crashes import source_queue_name
+from celeriac.worker.run_log import run_log_of
+from celeriac.worker.runs import RUNS
+from celeriac.worker.unfinished import UNFINISHED_FAILURES
 
 if TYPE_CHECKING:
     from celery import Celery
@@ -81,46 +96,90 @@ def finish(holder: Holder, outcome: Outcome) -> None:
     2. Publish the dead letter of a failed task.
     3. If the task will never succeed, release its dependents, its reservations and its claim, unless the message
        is untrusted. Delete its checkpoints, unless a dead letter needs them.
-    4. Acknowledge the message, or requeue it after a crash or an interruption, or if step 2 or 3 has failed. If Redis
-       has lost the message in the meantime, requeuing stores it again.
-    5. Report a success to the task's dependents, in the background.
+    4. Update the task's run ids.
+    5. Acknowledge the message, or requeue it after a crash or an interruption. If Redis has lost the message in the
+       meantime, requeuing stores it again.
+    6. Report a success to the task's dependents, in the background.
 
-    A worker that dies before step 4 leaves the message to be delivered again, so every earlier step can be repeated.
+    If step 2 or 3 of a failed task cannot be stored, the message is held, and the remaining steps follow in the
+    background. A worker that dies before step 5 leaves the message to be delivered again, so every earlier step can be
+    repeated.
     """
     flow = flow_of(holder.app)
     if type(outcome) is Succeeded:
+        if RUNS in holder.message.delivery_info:
+            run_log_of(holder.app).record_end(holder.message)
         holder.settle_message(requeue=False)
         if flow is not None:
             flow.release_dependents_of_succeeded_task(TaskMessage(headers=holder.message.headers))
         return
     holder.store_outcome(outcome)
-    message, requeue = TaskMessage(headers=holder.message.headers), isinstance(outcome, Crashed | Interrupted)
+    if isinstance(outcome, Failed):
+        UNFINISHED_FAILURES.complete(_FailureEnding(holder, outcome))
+        return
     if isinstance(outcome, Revoked) and flow is not None:
         flow.release_waiters_of_unsuccessful_task(
-            message, "expired" if outcome.is_expired else "revoked", _later_steps(holder.context)
+            TaskMessage(headers=holder.message.headers),
+            "expired" if outcome.is_expired else "revoked",
+            _later_steps(holder.context),
         )
-    elif isinstance(outcome, Failed):
+    _settle(holder, outcome)
+
+
+class _FailureEnding:
+    """Steps 2 to 5 of `finish` for a failed task. Calling it continues them, and returns whether they are complete."""
+
+    def __init__(self, holder: Holder, failure: Failed) -> None:
+        self._holder, self._failure = holder, failure
+        self._needs_letter, self._has_logged = failure.is_dead_letter, False
+
+    def __call__(self) -> bool:
+        holder, flow = self._holder, flow_of(self._holder.app)
+        message = TaskMessage(headers=holder.message.headers)
         try:
-            if outcome.is_dead_letter:
-                _publish_dead_letter(holder, outcome)
+            if self._needs_letter:
+                _publish_dead_letter(holder, self._failure)
+                self._needs_letter = False
             # An untrusted message can name any task, and any task's claim and reservations.
             if flow is not None and holder.context is not None:
                 flow.release_waiters_of_unsuccessful_task(message, "failed", _later_steps(holder.context))
         except Exception as error:
-            emit(
-                "tasks",
-                "letter.unwritten",
-                task=message.name[:200] or "?",
-                task_id=message.id[:80] or "?",
-                error=repr(error),
-            )
-            requeue = True
-    if flow is not None and not requeue and _may_leave_checkpoints(holder, message, outcome):
+            if not self._has_logged:
+                self._has_logged = True
+                task, task_id = message.name[:200] or "?", message.id[:80] or "?"
+                emit("tasks", "letter.unwritten", task=task, task_id=task_id, error=repr(error))
+            return False
+        _settle(holder, self._failure)
+        return True
+
+
+def _settle(holder: Holder, outcome: Outcome) -> None:
+    delivered, flow = holder.message, flow_of(holder.app)
+    message, requeue = TaskMessage(headers=delivered.headers), isinstance(outcome, Crashed | Interrupted)
+    if flow is not None and _may_leave_checkpoints(holder, message, outcome):
         delete_checkpoints(flow, message, is_cancelled=isinstance(outcome, Revoked))
-    if requeue and not (delivered := holder.message).acknowledged:
+    _update_run_ids(holder, outcome)
+    if requeue and not delivered.acknowledged:
         channel = channel_extensions_or_default(delivered.channel)
         channel.keep_for_requeue(delivered.delivery_tag, message_before_decryption(delivered))
     holder.settle_message(requeue=requeue)
+
+
+def _update_run_ids(holder: Holder, outcome: Outcome) -> None:
+    message = holder.message
+    if RUNS not in (message.delivery_info or ()) and not isinstance(outcome, Crashed):
+        return
+    log = run_log_of(holder.app)
+    match outcome:
+        case Crashed():
+            log.record_crash(message)
+        case Interrupted(is_suspect=is_suspect):
+            if not is_suspect:
+                log.record_stop(message)
+        case Deferred() | Suspended(has_progressed=False):
+            log.record_stop(message, is_deferred=True)
+        case _:
+            log.record_end(message)
 
 
 def _may_leave_checkpoints(holder: Holder, message: TaskMessage, outcome: Outcome) -> bool:
@@ -145,14 +204,8 @@ def storing_failure(task: str, task_id: str) -> Iterator[None]:
         emit("tasks", "task.outcome_unstored", task=task, task_id=task_id, error=repr(error))
 
 
-def source_queue_name(message: Message) -> str:
-    """Return the queue that a message came from, or its routing key if the broker does not report the queue."""
-    info = message.delivery_info or {}
-    return str(info.get("queue") or info.get("routing_key") or "")
-
-
 def _publish_dead_letter(holder: Holder, failure: Failed) -> None:
-    runtime_of(holder.app).sink.publish_dead_letter(
+    letter = runtime_of(holder.app).sink.publish_dead_letter(
         holder.message,
         reason=failure.reason,
         queue=source_queue_name(holder.message),
@@ -163,6 +216,8 @@ def _publish_dead_letter(holder: Holder, failure: Failed) -> None:
         deliveries=holder.deliveries_lost,
         worker=holder.hostname,
     )
+    if isinstance(failure.error, PoisonTask):
+        emit("broker", "broker.poison", letter=letter)
 
 
 def _later_steps(context: Context | None) -> list[str]:

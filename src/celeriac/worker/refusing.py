@@ -9,10 +9,9 @@ from celery.app.task import Context
 from celery.utils.log import get_logger
 
 from celeriac.backends.chords import ChordBackend
-from celeriac.message import TaskMessage
 from celeriac.redaction import sanitize
 from celeriac.tasks.outcomes import Failed, Outcome
-from celeriac.worker.crashes import crash_counter_of, unfinished_delivery_count
+from celeriac.worker.crashes import unfinished_delivery_count
 from celeriac.worker.finishing import BareMessage, finish, storing_failure
 
 logger = get_logger("celeriac.worker.consumer")
@@ -63,10 +62,3 @@ class RefusedMessage(BareMessage):
         ):
             with storing_failure(name, task_id):
                 backend.fail_canvas_from_headers(self._fields, error)
-
-    def settle_message(self, *, requeue: bool) -> None:
-        """Acknowledge the message, or return it to its queue."""
-        super().settle_message(requeue=requeue)
-        if not requeue and (crash_counter := crash_counter_of(self.message)) is not None:
-            # Reset the crash count, because a replay has the same id and must get all of its attempts.
-            crash_counter.forget(TaskMessage(headers=self.message.headers).id[:80] or "?")

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from datetime import UTC, datetime, timedelta
-from functools import cache
-from typing import TYPE_CHECKING
+from functools import cache, wraps
+from typing import TYPE_CHECKING, Any
 
 from billiard.einfo import ExceptionInfo
 from celery import signals, states
@@ -23,6 +23,7 @@ from celeriac.message import TaskMessage
 from celeriac.redaction import redacted, sanitize
 from celeriac.runtime import runtime_of
 from celeriac.steps.ending import has_started
+from celeriac.system.pool_process import SLOT
 from celeriac.tasks.outcomes import (
     Continued,
     Crashed,
@@ -37,17 +38,19 @@ from celeriac.tasks.outcomes import (
     is_dead_letter,
     outcome_of,
 )
+from celeriac.tasks.suspects import IS_SUSPECT, RUN_ID
 from celeriac.transports.driver import channel_extensions_or_default
 from celeriac.worker.crashes import (
-    LOCAL_CRASH_COUNTS,
-    crash_counter_of,
     exception_info,
     requeue_cause,
+    source_queue_name,
     to_worker_lost_error,
     unfinished_delivery_count,
     unwrap_pool_exception,
 )
-from celeriac.worker.finishing import finish, source_queue_name, storing_failure
+from celeriac.worker.finishing import finish, storing_failure
+from celeriac.worker.run_log import run_log_of
+from celeriac.worker.runs import RUNS
 
 if TYPE_CHECKING:
     from celery import Celery
@@ -64,7 +67,7 @@ TAKEN_OVER = "taken-over"
 
 
 class Request(compat.Request):
-    """Celery's request, which records the task's outcome and calls `finish` where Celery would acknowledge it.
+    """Celery's request, which records the task's outcome and calls `finish` once, when the task has ended.
 
     `delivery_info["deliveries"]` is the number of earlier deliveries that ended without an outcome.
     """
@@ -76,6 +79,21 @@ class Request(compat.Request):
     #: The error that the pool has reported.
     _error: BaseException | None = None
     _interruption: Interrupted | None = None
+    _is_started = _is_finished = False
+
+    def __init_subclass__(cls, **options: object) -> None:
+        """Finish a success that Celery does not acknowledge. Its strategy overrides `on_success` in a subclass."""
+        super().__init_subclass__(**options)
+        report_success: Any = cls.on_success
+
+        @wraps(report_success)
+        def on_success(self: Request, *args: Any, **kwargs: Any) -> Any:
+            returned = report_success(self, *args, **kwargs)
+            if not self._is_finished:
+                self._finish_if_acked_early()
+            return returned
+
+        cls.on_success = on_success  # type: ignore[method-assign,assignment]
 
     def __init__(self, message: Message, *args: object, **kwargs: object) -> None:
         super().__init__(message, *args, **kwargs)
@@ -83,7 +101,9 @@ class Request(compat.Request):
         if self.delivery_info["exchange"] and "queue" in message.delivery_info:
             # A retry must return to this queue only, and not to every queue that is bound to the exchange.
             self.delivery_info["queue"] = message.delivery_info["queue"]
-        self._crash_counter = crash_counter_of(message)
+        if RUNS in message.delivery_info:
+            self.delivery_info[RUN_ID] = message.delivery_info[RUNS][0]
+            self.delivery_info[IS_SUSPECT] = IS_SUSPECT in message.delivery_info
         # Pickle writes an object once, so this does not send the body through a pool's pipe a second time.
         self.request_dict[BODY_FIELD] = message.body, message.content_type, message.content_encoding
 
@@ -95,8 +115,8 @@ class Request(compat.Request):
         return eta if due_in_s is None else datetime.now(UTC) + timedelta(seconds=due_in_s)
 
     def on_accepted(self, pid: int, time_accepted: float) -> None:
-        """Mark the message as started, so that a worker crash from now on counts against it."""
-        self._mark_delivery_started()
+        """Record the start of the task, and acknowledge it unless it has `acks_late`."""
+        self.record_start()
         try:
             super().on_accepted(pid, time_accepted)
         except NotImplementedError:
@@ -109,8 +129,31 @@ class Request(compat.Request):
 
     def execute(self, loglevel: int | None = None, logfile: str | None = None) -> object:
         """Run the task in this process, without a pool."""
-        self._mark_delivery_started()
+        self.record_start()
         return super().execute(loglevel, logfile)
+
+    def record_start(self) -> None:
+        """Record that the task is starting, so that a crash from now on counts. Only the first call has an effect."""
+        if self._is_started:
+            return
+        self._is_started, message = True, self.message
+        may_have_run = RUNS in message.delivery_info
+        if self._is_unacked:
+            channel_extensions_or_default(message.channel).mark_started(message.delivery_tag)
+            if may_have_run and not SLOT.is_worker_draining:
+                run_log_of(self.app).record_start(message)
+        if (may_have_run or self.delivery_info["deliveries"]) and not self.ignore_result:
+            self._store_started_state_for_redelivery()
+
+    def cancel(self, *args: Any, **kwargs: Any) -> None:
+        """Stop the task for a cold shutdown, or after the loss of the connection. That is not a crash."""
+        super().cancel(*args, **kwargs)  # type: ignore[no-untyped-call]
+        if self.acknowledged and not self.task.acks_late and not self._is_finished:
+            # The broker no longer has the message, so only a dead letter keeps the task.
+            self.interrupt("shutdown")
+            self.finish_interrupted()
+        else:
+            run_log_of(self.app).record_stop(self.message)
 
     def on_failure(
         self, exc_info: ExceptionInfo, send_failed_event: bool = True, return_ok: bool = False
@@ -198,7 +241,7 @@ class Request(compat.Request):
             # A green pool reports a task that it has killed as a success, for which Celery would skip the redelivery.
             state.successful_requests.discard(self.id)
             return
-        if type(outcome) is Succeeded and not self.task.acks_late:
+        if type(outcome) is Succeeded and not (self.task.acks_late or self.acknowledged):
             self.settle_message(requeue=False)
         else:
             self._finish(outcome)
@@ -208,10 +251,10 @@ class Request(compat.Request):
         if not self.acknowledged:
             self._finish(self._failure_or(Crashed() if requeue else self._failure("rejected")))
 
-    def interrupt(self, cause: str) -> None:
+    def interrupt(self, cause: str, *, is_suspect: bool = False) -> None:
         """Record that this worker is about to stop the task, so that whatever its pool reports is ignored."""
         self.mark_cancelled()
-        self._interruption = Interrupted(cause)
+        self._interruption = Interrupted(cause, is_suspect)
 
     def finish_interrupted(self) -> None:
         """Requeue the interrupted task. One without `acks_late` must not run twice, and fails instead."""
@@ -222,8 +265,6 @@ class Request(compat.Request):
             exc_info = exception_info(error)
             self._finish(replace(self._failure("failed", error, exc_info), exc_info=exc_info))
         elif not self.acknowledged:
-            if self._crash_counter is not None:
-                self._crash_counter.remove_latest_start_marker(self.id)
             channel_extensions_or_default(self.message.channel).unmark_started(self.message.delivery_tag)
             self._finish(self._interruption)
 
@@ -285,21 +326,24 @@ class Request(compat.Request):
             if not self.acknowledged:
                 super().reject(requeue=True)
             return
-        LOCAL_CRASH_COUNTS.forget(self.id)
         super().acknowledge()
-        if self._crash_counter is not None:
-            self._crash_counter.forget(self.id)
 
     @property
     def _is_unacked(self) -> bool:
         return bool(self.task.acks_late) and not self.acknowledged
 
     def _finish(self, outcome: Outcome) -> None:
-        self._outcome = _CONTINUED
-        finish(self, outcome)
+        if self._is_finished:
+            return
+        self._outcome, self._is_finished = _CONTINUED, True
+        try:
+            finish(self, outcome)
+        except BaseException:
+            self._is_finished = False
+            raise
 
     def _finish_if_acked_early(self) -> None:
-        if self.acknowledged and isinstance(self._outcome, Failed):
+        if self.acknowledged and not self.task.acks_late and self._interruption is None:
             self._finish(self._outcome)
 
     def _requeue_after_error(self, error: Exception) -> None:
@@ -308,15 +352,6 @@ class Request(compat.Request):
             raise error
         emit("tasks", "task.stray_error", queue=source_queue_name(self.message), error=repr(error))
         self._finish(Crashed(error))
-
-    def _mark_delivery_started(self) -> None:
-        if self.task.acks_late and not self.acknowledged:
-            if self._crash_counter is not None:
-                self._crash_counter.add(self.id)
-            else:
-                channel_extensions_or_default(self.message.channel).mark_started(self.message.delivery_tag)
-        if (self.delivery_info["deliveries"] or self._crash_counter is not None) and not self.ignore_result:
-            self._store_started_state_for_redelivery()
 
     def _store_started_state_for_redelivery(self) -> None:
         """Store STARTED for a redelivery before it runs.
@@ -337,8 +372,11 @@ class Request(compat.Request):
             if crash.error is not None and not isinstance(crash.error, WorkerLostError):
                 exc_info = to_worker_lost_error(crash.error, exc_info)
             is_cancelled = self.was_cancelled_by_worker
-            if not is_cancelled and (self.has_stored_success() or self.is_retried_when_worker_lost()):
+            has_succeeded = not is_cancelled and self.has_stored_success()
+            if has_succeeded or (not is_cancelled and self.is_retried_when_worker_lost()):
+                self._outcome = Succeeded() if has_succeeded else self._outcome
                 super().on_failure(exc_info, send_failed_event=send_failed_event)
+                self._finish_if_acked_early()
                 return
             may_requeue = may_requeue and self.task.reject_on_worker_lost
         error = unwrap_pool_exception(exc_info)
@@ -347,8 +385,7 @@ class Request(compat.Request):
         if is_cancelled or (is_stopping and may_requeue):
             # This worker has killed the process or is stopping, which is not the task's fault. The unacked message is
             # requeued, uncounted, when the channel closes.
-            if self._crash_counter is not None:
-                self._crash_counter.remove_latest_start_marker(self.id)
+            run_log_of(self.app).record_stop(self.message)
             if not is_cancelled:
                 self.send_event("task-cancelled", cause="shutdown")
         elif may_requeue and self._count_crash(error):
@@ -359,11 +396,8 @@ class Request(compat.Request):
     def _count_crash(self, error: BaseException) -> bool:
         """Count a delivery without an outcome, and return whether the plan allows another."""
         max_deliveries = runtime_of(self.app).plan.letters.after
-        resume = TaskMessage(headers=self.message.headers).resume
-        crash_count = LOCAL_CRASH_COUNTS.record_crash(
-            self.id, self.delivery_info["deliveries"], resume.suspensions if resume else 0
-        )
-        self.delivery_info["deliveries"] = crash_count
+        crash_count = run_log_of(self.app).record_crash(self.message)
+        self.delivery_info["deliveries"] = max(self.deliveries_lost + 1, crash_count)
         if crash_count < max_deliveries:
             self._requeued_after = error
             emit(

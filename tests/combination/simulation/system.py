@@ -42,9 +42,10 @@ from celeriac.stores import sql as sql_store
 from celeriac.system import deadlines
 from celeriac.system.forks import ProcessLocal
 from celeriac.system.pool_process import SLOT
+from celeriac.system.worker_locks import ISOLATION_LOCK, SUSPECT_LOCK, WorkerLock
 from celeriac.transports import host_clock
 from celeriac.transports.sqlite import group_commit
-from celeriac.worker.crashes import LOCAL_CRASH_COUNTS
+from celeriac.worker.unfinished import UNFINISHED_FAILURES
 from simulation.history import Observation
 from simulation.scenario import UNIQUE, Scenario
 from simulation.scheduler import SCHEDULER, ProcessVariable
@@ -86,13 +87,18 @@ def install() -> None:
     def instance(shared: Any) -> ProcessVariable:
         return attribute(shared, "__dict__", lambda: vars(type(shared)()))
 
+    def unshared_lock() -> dict[str, Any]:
+        # A simulated worker does not fork, and nothing would close the file.
+        return vars(WorkerLock()) | {"share_with_children": lambda: None}
+
     def receivers(signal: Any) -> ProcessVariable:
         return attribute(signal, "receivers", signal.receivers.copy().copy)
 
     request_sets = ("revoked", "active_requests", "reserved_requests", "scheduled_requests")
     SCHEDULER.variables += [
         *(instance(getattr(state, name)) for name in request_sets if hasattr(state, name)),
-        *map(instance, (BUFFER, LOCAL_CRASH_COUNTS)),
+        *map(instance, (BUFFER, UNFINISHED_FAILURES)),
+        *(attribute(lock, "__dict__", unshared_lock) for lock in (SUSPECT_LOCK, ISOLATION_LOCK)),
         *map(receivers, (signals.worker_init, signals.worker_ready, signals.worker_shutdown)),
         ProcessVariable(
             state.requests.copy, lambda own: (state.requests.clear(), state.requests.update(own)), dict

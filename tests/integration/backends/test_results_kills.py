@@ -26,8 +26,6 @@ queues = ["default"]
 executor = "prefork"
 concurrency = 2
 replicas = 2
-[letters]
-after = 1000   # The test kills the processes, so no task is poison.
 """
 
 TASKS = """\

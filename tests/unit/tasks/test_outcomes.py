@@ -31,12 +31,20 @@ from celeriac.tasks.outcomes import (
     outcome_of,
 )
 from celeriac.tasks.running import RUN_PATH
+from celeriac.worker import finishing
 from celeriac.worker.finishing import BareMessage, finish
+from servers.waiting import eventually
 
 
-def steps_of(outcome: Outcome, *, can_publish: bool = True) -> list[str]:
+@pytest.fixture(autouse=True)
+def no_run_log(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(finishing, "run_log_of", Mock())
+
+
+def steps_of(outcome: Outcome, *, refusals: int = 0) -> list[str]:
     def publish(*_: object, **__: object) -> None:
-        if not can_publish:
+        if steps.count("refused") < refusals:
+            steps.append("refused")
             raise NotSent("SEND-001", "the broker is down")
         steps.append("dead letter")
 
@@ -96,8 +104,9 @@ def test_a_message_without_a_request_is_settled_only_once(outcome: Outcome, call
     assert (name, options.get("requeue", True)) == (call, True)
 
 
-def test_a_task_whose_dead_letter_cannot_be_published_keeps_its_claim_and_is_requeued() -> None:
-    assert steps_of(Failed("failed"), can_publish=False) == ["store", "requeue"]
+def test_a_task_whose_dead_letter_is_refused_keeps_its_claim_and_its_message_until_it_is_accepted() -> None:
+    steps = steps_of(Failed("failed"), refusals=2)
+    eventually(lambda: steps == ["store", "refused", "refused", "dead letter", "release failed", "ack"])
 
 
 @pytest.mark.parametrize(
@@ -107,6 +116,7 @@ def test_a_task_whose_dead_letter_cannot_be_published_keeps_its_claim_and_is_req
         (TimeLimitExceeded(1), Failed, "timeout"),
         (Reject(), Failed, "rejected"),
         (Reject(requeue=True), Crashed, "poison"),
+        (Reject(Reject(requeue=True)), Crashed, "poison"),
         (Reject(NotSent("SEND-001", "down")), Crashed, "rejected"),
         (ResultsUnavailable("RESULT-001", "down"), Crashed, "failed"),
         (WorkerLostError(), Crashed, "poison"),

@@ -16,12 +16,10 @@ from celeriac.transports.message_rows import payload_to_message_row
 from celeriac.transports.sqlite import consumers, messages, queues
 from celeriac.transports.sqlite.consumers import RunningMessageIdsFile
 from celeriac.transports.sqlite.location import ParsedBrokerUrl
-from celeriac.transports.sqlite.messages import DeadLetterPolicy
 from celeriac.transports.sqlite.store import BrokerFileConnection
 
 QUEUES = ("a", "b")
 LEASE_S = 10.0
-AFTER = 3
 
 
 class Expected:
@@ -42,7 +40,6 @@ class BrokerAgainstModel(RuleBasedStateMachine):
         self.steady = 1_000.0
         self.clock = Clock(wall=lambda: self.now, steady=lambda: self.steady)
         self.expected: dict[int, Expected] = {}  # by row number
-        self.letters = 0
         self.ended = 0  # acked, dropped, expired or merged by a key
         self.sent = 0
         self.pages: dict[int, RunningMessageIdsFile] = {}
@@ -51,7 +48,7 @@ class BrokerAgainstModel(RuleBasedStateMachine):
 
     @initialize()
     def open(self) -> None:
-        self.rule = DeadLetterPolicy("celeriac.dead", AFTER, self.store.broker_file_id())
+        self.store.broker_file_id()
 
     def teardown(self) -> None:
         for opened in self.pages.values():
@@ -191,7 +188,7 @@ class BrokerAgainstModel(RuleBasedStateMachine):
             for owner in gone:
                 started = consumers.read_running_message_ids(self.store.location.folder, owner)
                 reaped = consumers.remove_dead_consumer_and_requeue(
-                    db, self.store.location.folder, owner, self.rule, self.now
+                    db, self.store.location.folder, owner, self.now
                 )
                 assert reaped is not None
                 self._expect_reaped(owner, started)
@@ -210,9 +207,6 @@ class BrokerAgainstModel(RuleBasedStateMachine):
             each.owner = None
             if number in started:
                 each.deliveries += 1
-                if each.deliveries >= AFTER:
-                    self.letters += 1
-                    del self.expected[number]
 
     def _forget(self, owner: int) -> None:
         self.pages.pop(owner).close()
@@ -239,12 +233,10 @@ class BrokerAgainstModel(RuleBasedStateMachine):
             assert {
                 (number, queue, owner, due, deliveries, task_id)
                 for number, queue, owner, due, deliveries, task_id in rows
-                if queue != "celeriac.dead"
             } == {
                 (number, each.queue, each.owner, each.due, each.deliveries, f"t{each.key}")
                 for number, each in self.expected.items()
             }
-            assert sum(row[1] == "celeriac.dead" for row in rows) == self.letters
             assert _lengths(db) == {name: sum(row[1] == name for row in rows) for name in _lengths(db)}
             assert queues.count_ready_and_delayed(db, "a") == sum(
                 each.queue == "a" and each.owner is None for each in self.expected.values()
@@ -252,7 +244,7 @@ class BrokerAgainstModel(RuleBasedStateMachine):
 
     @invariant()
     def nothing_is_lost(self) -> None:
-        assert self.sent == len(self.expected) + self.letters + self.ended
+        assert self.sent == len(self.expected) + self.ended
 
 
 def _with_due(row: Any, due: float | None) -> Any:

@@ -133,7 +133,9 @@ def test_a_message_whose_handler_raises_becomes_a_dead_letter_unless_the_worker_
     shop: Shop, monkeypatch: pytest.MonkeyPatch, is_stopping: bool
 ) -> None:
     consumer = Consumer.__new__(Consumer)
-    vars(consumer).update(app=shop.app, hostname="worker", connection_errors=(), event_dispatcher=None)
+    vars(consumer).update(
+        app=shop.app, hostname="worker", connection_errors=(), channel_errors=(), event_dispatcher=None
+    )
     monkeypatch.setattr(state, "should_stop", 0 if is_stopping else None)
     result = shop.a.delay()
     with shop.app.connection() as connection:

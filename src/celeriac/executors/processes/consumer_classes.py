@@ -159,6 +159,10 @@ def build_slot_consumer_class(base: Any) -> Any:
 
             return on_task_received
 
+        def start_held_message(self, handle: Callable[[Any], None], message: Any) -> None:
+            super().start_held_message(handle, message)
+            self.timer.run_due_tasks()
+
         def on_close(self) -> None:
             self.controller.report_disconnected()
             super().on_close()

@@ -22,14 +22,13 @@ from celeriac.transports.unacked import (
 
 
 class DispatchedReceiver(Receiver):
-    """Completes the messages that the parent's `receiver` has accepted."""
+    """Stands in for the parent's `receiver`, which has already accepted the messages."""
 
     def __init__(self, receiver: Receiver) -> None:
         self._receiver = receiver
 
-    def accept(self, message: Any, consumer: Any) -> bool:
-        self._receiver.attach_crash_counter(message)
-        return True
+    def may_have_run(self, message: Any) -> bool:
+        return self._receiver.may_have_run(message)
 
 
 class _Tracker(UnackedMessageTracker):

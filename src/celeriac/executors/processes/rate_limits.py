@@ -15,8 +15,8 @@ from typing import Any, Generic, TypeVar
 from celery.worker import state
 from kombu.utils.limits import TokenBucket
 
-from celeriac.executors.processes.shared_files import open_anonymous_file
 from celeriac.message import TaskMessage
+from celeriac.system.private_files import open_anonymous_file
 
 #: A digest of the task's name, and the monotonic time of its latest start.
 _RECORD = struct.Struct("<16sd")

@@ -16,8 +16,9 @@ from celeriac.plan.brokers import connection_capabilities
 from celeriac.tasks.outcomes import Continued, Crashed, Interrupted
 from celeriac.transports.channel import LeasingChannel
 from celeriac.transports.driver import channel_extensions_or_default
-from celeriac.worker.crashes import crash_counter_of, exception_info
+from celeriac.worker.crashes import exception_info
 from celeriac.worker.finishing import BareMessage, finish
+from celeriac.worker.runs import RUNS
 
 if TYPE_CHECKING:
     from celery import Celery
@@ -87,9 +88,10 @@ def _running_message(
     """Return the message whose task needs an outcome, if any. `unsettled` is the one that the broker still has."""
     copy = restore_message(dead.slot.copy.read())
     if unsettled is not None:
-        # The slot's count includes the crashes of a resumable task's earlier messages.
-        if "deliveries" in copy.delivery_info:
-            unsettled.delivery_info["deliveries"] = copy.delivery_info["deliveries"]
+        # Only the slot has read the run ids, and the delivery numbers of the task's earlier messages.
+        for name in ("deliveries", RUNS):
+            if name in copy.delivery_info:
+                unsettled.delivery_info[name] = copy.delivery_info[name]
         return unsettled
     task = app.tasks.get(copy.headers.get("task") or run.name)
     if task is not None and not task.acks_late:
@@ -111,15 +113,13 @@ def _settle_running_message(
     if termination is not None and not termination.limit_s:
         # The parent's request has announced the outcome, and has finished a revoked task. A cancelled one runs again.
         outcome = Continued() if termination.request.was_revoked else _INTERRUPTED
-        _update_crash_counter(message, run, is_finished=termination.request.was_revoked)
         finish(BareMessage(app, message, logger, errors), outcome)
     elif is_bystander and not message.acknowledged:
         # The process was killed for an unrelated reason, so requeue the task without counting a crash.
-        _update_crash_counter(message, run, is_finished=False)
         finish(BareMessage(app, message, logger, errors), _INTERRUPTED)
     else:
         if not message.acknowledged:
-            # Do this first, so that the crash counts even if the request cannot be built.
+            # The next delivery then gets a higher number, by which its worker knows to read the run ids.
             channel_extensions_or_default(message.channel).mark_started(message.delivery_tag)
         request = build_request(app, consumer, message, errors)
         request.time_start, request.worker_pid = run.began, dead.pid
@@ -132,9 +132,3 @@ def _settle_running_message(
             # A prefork pool calls both, in this order.
             request.on_failure(exception_info(TimeLimitExceeded(termination.limit_s)))
             request.on_timeout(False, termination.limit_s)
-
-
-def _update_crash_counter(message: Any, run: RunningTaskRecord, *, is_finished: bool) -> None:
-    """Keep a run that this worker has stopped from counting as a crash, on a broker that counts none itself."""
-    if (counter := crash_counter_of(message)) is not None:
-        (counter.forget if is_finished else counter.remove_latest_start_marker)(run.task_id)

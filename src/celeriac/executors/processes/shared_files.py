@@ -8,23 +8,15 @@ from __future__ import annotations
 import mmap
 import os
 import struct
-import sys
 import threading
-from tempfile import TemporaryFile
+
+from celeriac.system.private_files import open_anonymous_file
 
 _LENGTH = struct.Struct("=Q")
 #: A value up to this size is copied into mapped memory, which needs no system call.
 _MAPPED_BYTES = 64 * 1024
 _POSITIONS_BYTES = 16
 _WRITTEN, _READ = 0, 1
-
-
-def open_anonymous_file() -> int:
-    """Return the descriptor of an anonymous file, which is in memory if this Python has `memfd_create`."""
-    if sys.platform == "linux" and hasattr(os, "memfd_create"):
-        return os.memfd_create("celeriac-slot-file", os.MFD_CLOEXEC)
-    with TemporaryFile(buffering=0) as file:
-        return os.dup(file.fileno())
 
 
 class SharedValue:

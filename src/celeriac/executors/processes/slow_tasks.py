@@ -22,8 +22,8 @@ from typing import Any
 
 from celery.utils.log import get_logger
 
-from celeriac.executors.processes.shared_files import open_anonymous_file
 from celeriac.system.forks import delay_forks
+from celeriac.system.private_files import open_anonymous_file
 from celeriac.transports.channel import LeasingChannel
 from celeriac.transports.unacked import UnackedMessageTracker
 

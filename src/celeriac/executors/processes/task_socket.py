@@ -19,7 +19,7 @@ from contextlib import suppress
 from itertools import takewhile
 from typing import NamedTuple
 
-from celeriac.executors.processes.shared_files import open_anonymous_file
+from celeriac.system.private_files import open_anonymous_file
 
 _NUMBER = struct.Struct("=Q")
 #: A larger message is passed as a file.

@@ -43,8 +43,6 @@ _OUTCOME_METRICS = {states.SUCCESS: COMPLETIONS, states.FAILURE: FAILURES, state
 _DROPPED = {states.IGNORED: "ignored", states.REJECTED: "rejected"}
 #: Dead-letter reasons for which no signal is sent, because the task's process was killed.
 _KILLED_REASONS = frozenset({"timeout", "poison"})
-#: Events for dead letters that the broker writes itself, and the reason for each.
-_BROKER_LETTER_REASONS = {"broker.poison": "poison", "broker.set_aside": "malformed"}
 _STARTED_AT = "celeriac_began"
 
 
@@ -135,11 +133,8 @@ class TaskMetrics:
             self._counts.increment(REFUSED, self._queue_label(fields["queue"]), str(fields["why"]))
         elif event == "send.spooled":
             self._counts.increment(SPOOLED, self._queue_label(fields["queue"]))
-        elif event in _BROKER_LETTER_REASONS:
-            self._counts.increment(LETTERS_WRITTEN, _BROKER_LETTER_REASONS[event])
-            if event == "broker.poison":
-                # The broker does not parse the message, so the task's name is unknown.
-                self._counts.increment(FAILURES, OTHER)
+        elif event == "broker.set_aside":
+            self._counts.increment(LETTERS_WRITTEN, "malformed")
 
     def _queue_label(self, routing_key: Any) -> str:
         return self._queue_names_by_routing_key.get(str(routing_key), OTHER)

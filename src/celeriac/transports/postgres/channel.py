@@ -22,7 +22,6 @@ from celeriac.transports.postgres.rows import (
     to_postgres_array_literal,
     to_stored_row,
 )
-from celeriac.transports.postgres.schema import NOW
 
 #: Replaces a message with its dead letter. A message that was consumed without acknowledgement has no row any more.
 _DEAD_LETTER = """
@@ -42,20 +41,6 @@ SELECT held.claim, held.id, m.id IS NOT NULL OR held.id <= coalesce((
 FROM unnest(%s::bigint[], %s::bigint[]) AS held (claim, id) LEFT JOIN {schema}.celeriac_messages AS m USING (id)
 WHERE m.claim IS DISTINCT FROM held.claim
 """
-#: Each correction leaves a receipt, whose key is the message's id followed by the claim. The receipts are added to the
-#: count, because `earlier` may include a crash that was taken back after the delivery.
-_UNCOUNT_CRASH = f"""
-WITH receipt AS (
-    INSERT INTO {{schema}}.celeriac_receipts
-    SELECT %(key)s::uuid, {NOW} + 30 * 86400 FROM {{schema}}.celeriac_messages
-    WHERE id = %(id)s AND claim IS DISTINCT FROM %(claim)s AND deliveries > 0 AND %(earlier)s < deliveries + (
-        SELECT count(*) FROM {{schema}}.celeriac_receipts WHERE key BETWEEN %(first_key)s::uuid AND %(last_key)s::uuid
-    )
-    ON CONFLICT DO NOTHING RETURNING key
-)
-UPDATE {{schema}}.celeriac_messages SET deliveries = deliveries - 1
-WHERE id = %(id)s AND deliveries > 0 AND EXISTS (SELECT FROM receipt)
-"""
 _TAKE_OVER = f"""
 WITH held AS (SELECT id, claim FROM {{schema}}.celeriac_messages WHERE owner = %(dead)s FOR UPDATE), m AS (
     UPDATE {{schema}}.celeriac_messages AS m SET owner = %(successor)s, claim = %(claim)s, started = false
@@ -70,7 +55,7 @@ class Channel(LeasingChannel, MessageEditingChannel):
 
     Attributes:
         started: The messages whose tasks are running.
-        needing_start_mark: The delivered messages against which a crash counts only once their start is recorded.
+        needing_start_mark: The delivered messages whose loss raises their number only once their start is recorded.
     """
 
     def __init__(self, connection: Any, **kwargs: Any) -> None:
@@ -161,30 +146,17 @@ class Channel(LeasingChannel, MessageEditingChannel):
         )
         return {UnackedMessageRef(claim, number).tag: is_requeued for claim, number, is_requeued in rows}
 
-    def uncount_crash(self, delivery_tag: str, earlier_crashes: int) -> None:
-        claim, message_id = UnackedMessageRef.from_tag(delivery_tag)
-        prefix = f"{message_id:016x}"
-        values = {
-            "id": message_id,
-            "claim": claim,
-            "earlier": earlier_crashes,
-            "key": f"{prefix}{claim:016x}",
-            "first_key": prefix + "0" * 16,
-            "last_key": prefix + "f" * 16,
-        }
-        self.database.execute_creating_tables(_UNCOUNT_CRASH, values)
-
     def return_to_queue(self, messages: Sequence[UnackedMessageRef]) -> None:
         self.requeue(messages, was_delivered=True)
 
     def requeue_rejected(self, held: UnackedMessageRef) -> None:
-        """Requeue a rejected message. If its task had started, this counts as a crash towards the crash limit."""
+        """Requeue a rejected message. If its task had started, this raises its delivery number."""
         self.requeue([held], was_delivered=True, crashes=int(held in self.started))
 
-    def dead_letter(self, item: FetchedMessage, why: str, reason: str = "malformed") -> None:
-        """Dead-letter a malformed or poison message."""
+    def dead_letter(self, item: FetchedMessage, why: str) -> None:
+        """Dead-letter a malformed message."""
         transport, (held, stored) = self.connection, item
-        envelope, body, letter = to_dead_letter(stored, "postgresql", reason, why, transport.clock.wall())
+        envelope, body, _ = to_dead_letter(stored, "postgresql", "malformed", why, transport.clock.wall())
         content = encode_body(body)
         values = {
             "queue": transport.letters_queue,
@@ -207,10 +179,7 @@ class Channel(LeasingChannel, MessageEditingChannel):
             self.qos.reject(held.tag, requeue=True)
             emit("broker", "broker.trouble", error=error.message)
             return
-        if reason == "poison":
-            emit("broker", "broker.poison", letter=letter)
-        else:
-            emit("broker", "broker.set_aside", queue=stored.queue, reason=why)
+        emit("broker", "broker.set_aside", queue=stored.queue, reason=why)
         transport.notify_queue_consumers([transport.letters_queue])
 
     # Acting for the consumers of other processes.

@@ -8,7 +8,6 @@ from contextlib import suppress
 from typing import Any, NamedTuple
 
 from celeriac.errors import BrokerError
-from celeriac.message.wire import is_revoked
 from celeriac.transports import delivery
 from celeriac.transports.delivery import BATCH_MAX
 from celeriac.transports.message_rows import StoredMessageRow, row_to_kombu_payload
@@ -81,13 +80,7 @@ class PostgresDeliverer(delivery.MessageDeliverer[FetchedMessage]):
     def payload_if_deliverable(self, item: FetchedMessage) -> dict[str, Any] | None:
         transport, (held, stored) = self._channel.connection, item
         payload = row_to_kombu_payload(stored, held.tag)
-        is_poison = stored.deliveries >= transport.letters_after and stored.queue != transport.letters_queue
-        # The worker revokes a marked task without running it.
-        if is_poison and not is_revoked(payload["headers"]):
-            why = f"its worker died {stored.deliveries} times while running it"
-            self._channel.dead_letter(item, why, "poison")
-            return None
-        if held.claim and (stored.redelivered or transport.letters_after <= 1):
+        if held.claim and stored.redelivered:
             self._channel.needing_start_mark.add(held)
         is_early = payload.pop(IS_EARLY, False)
         if transport.takes_early:
@@ -200,7 +193,7 @@ class PostgresDeliverer(delivery.MessageDeliverer[FetchedMessage]):
             "per_queue": channel.queue_order.fetch_limit_per_queue(capacity, acking),
             "no_ack_capacity": no_ack_capacity,
             # Recording each start would cost a commit per task, so it is done only for redeliveries.
-            "presume_started": channel.connection.letters_after > 1,
+            "presume_started": True,
             "position": None if rescans_ready else cursor.position,
             "due_from": None if rescans_delayed else cursor.due_from,
         }

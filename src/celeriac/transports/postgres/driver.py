@@ -10,9 +10,10 @@ from typing import TYPE_CHECKING, Any, ClassVar
 from celeriac.plan import Plan
 from celeriac.plan.postgres import DEFAULT_SCHEMA, PostgresUrl, parse_broker_url
 from celeriac.transports.admin import BrokerAdmin
-from celeriac.transports.driver import DatabaseDriver
+from celeriac.transports.driver import DatabaseDriver, RunIdStore
 from celeriac.transports.host_clock import ServerTime
 from celeriac.transports.postgres import schema as sql
+from celeriac.transports.postgres.run_ids import PostgresRunIds
 from celeriac.transports.settings import BrokerSettings
 
 if TYPE_CHECKING:
@@ -56,6 +57,9 @@ class PostgresDriver(DatabaseDriver):
             asked_at = time.time()
             ((seconds,),) = session.execute(f"SELECT {sql.NOW}").fetchall()
         return ServerTime(asked_at, seconds)
+
+    def run_id_store(self, connection: Any) -> RunIdStore:
+        return PostgresRunIds(connection)
 
     def backlog_sources(self, plan: Plan, queues: Sequence[str]) -> list[str]:
         return [sql.build_backlog_count_query(parse_broker_url(plan.broker).schema or DEFAULT_SCHEMA, queues)]

@@ -19,6 +19,7 @@ from kombu.entity import Queue
 from celeriac.events import emit
 from celeriac.system.forks import ProcessLocal
 from celeriac.system.loops import BackgroundLoop
+from celeriac.transports.driver import Detour
 from celeriac.transports.host_clock import ClockOffset, clock_offset, corrected_delay_s
 from celeriac.transports.payload import eta_if_in_future, remove_delivery_history_headers
 from celeriac.transports.rabbitmq.clock import read_server_time
@@ -38,6 +39,12 @@ _RENEW_AT_COUNT = 10
 _SLOW_FAILURE_S, _FAILURE_BACKOFF_S = 2.0, 30.0
 #: How often a pool marks the delay queues as used: with delayed tasks, without any, and if there never were any.
 _UPKEEP_S, _IDLE_UPKEEP_S, _LONGEST_UPKEEP_S = 10.0, 60.0, 600.0
+
+
+def is_near_delivery_limit(message: Any) -> bool:
+    """Return whether a quorum queue has requeued a message so often that it must be replaced with a copy."""
+    count = message.headers.get(DELIVERY_COUNT)
+    return isinstance(count, int) and count >= _RENEW_AT_COUNT
 
 
 def republish_message_copy(
@@ -66,6 +73,20 @@ def republish_message_copy(
         # kombu has decompressed the body, unless that failed.
         compression=None if message.errors else headers.get("compression"),
     )
+
+
+def create_detour(connect: Callable[..., Connection]) -> Detour:
+    """Return a route through the shortest delay, which keeps a message until its queue accepts it."""
+    delay_queues = DelayQueues(lambda: connection_with_timeouts(connect), lambda: "quorum")
+
+    def route(queue: str) -> tuple[str, str] | None:
+        try:
+            return delay_queues.prepare_route_for_delay(queue, 1)
+        except Exception as error:
+            emit("broker", "rabbitmq.not_delayed", queue=queue, error=error)
+            return None
+
+    return route
 
 
 class RabbitMQTaskDelayer:
@@ -119,14 +140,12 @@ class RabbitMQTaskDelayer:
             False if the worker must keep the task, to run it now or at its ETA.
         """
         headers = message.headers
-        delay_s, is_near_delivery_limit = 0, False
+        delay_s, needs_copy = 0, False
         due_s = 0.0 if headers.get("eta") is None else self._seconds_until_due(message)
         # A temporary queue, such as a Broadcast queue, may no longer exist when the task is due.
         if (due_s or DELIVERY_COUNT in headers) and not _is_temporary_queue(queue):
-            delay_s = int(due_s)
-            count = headers.get(DELIVERY_COUNT)
-            is_near_delivery_limit = isinstance(count, int) and count >= _RENEW_AT_COUNT
-        if (delay_s >= 1 or is_near_delivery_limit) and self._try_republish(message, queue.name, delay_s):
+            delay_s, needs_copy = int(due_s), is_near_delivery_limit(message)
+        if (delay_s >= 1 or needs_copy) and self._try_republish(message, queue.name, delay_s):
             message.ack()
             return True
         _route_retries_to_queue(message, queue)

@@ -6,12 +6,13 @@ from collections.abc import Callable
 from typing import Any, ClassVar
 
 from celeriac.transports.admin import BrokerAdmin
-from celeriac.transports.driver import CrashCounter, Driver, QueueRebuilder, Receiver
+from celeriac.transports.driver import Detour, Driver, QueueRebuilder, Receiver, RunIdStore
 from celeriac.transports.host_clock import ServerTime
 from celeriac.transports.rabbitmq import clock, rebuilding
 from celeriac.transports.rabbitmq.admin import RabbitMQAdmin
-from celeriac.transports.rabbitmq.crashes import RabbitMQCrashCounter
+from celeriac.transports.rabbitmq.delays import create_detour
 from celeriac.transports.rabbitmq.receiver import RabbitMQReceiver
+from celeriac.transports.rabbitmq.run_ids import RabbitMQRunIds
 from celeriac.transports.settings import BrokerSettings
 
 
@@ -24,6 +25,7 @@ class RabbitMQDriver(Driver):
         "permissions": "celeriac.transports.rabbitmq.readings:forbidden_delay_queue_names",
     }
     host_timed_headers = ("eta", "expires")
+    run_id_error_event = "rabbitmq.deaths_unknown"
 
     def open_admin(self, settings: BrokerSettings) -> BrokerAdmin:
         return RabbitMQAdmin(settings)
@@ -34,8 +36,13 @@ class RabbitMQDriver(Driver):
     def create_receiver(self, app: Any, publish: Callable[..., None], management_url: str | None) -> Receiver:
         return RabbitMQReceiver(app, publish, management_url)
 
-    def create_crash_counter(self, app: Any) -> CrashCounter:
-        return RabbitMQCrashCounter(app.connection_for_write)
+    def run_id_store(self, connection: Any) -> RunIdStore:
+        return RabbitMQRunIds(connection)
+
+    def create_detour(self, app: Any) -> Detour | None:
+        # A classic delay queue would drop the message if the queue were still full.
+        is_safe = app.conf.broker_native_delayed_delivery_queue_type == "quorum"
+        return create_detour(app.connection_for_write) if is_safe else None
 
     def queue_rebuilder(self) -> QueueRebuilder:
         return rebuilding

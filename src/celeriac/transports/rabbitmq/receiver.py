@@ -1,4 +1,4 @@
-"""What a consuming process does for RabbitMQ, which neither delays tasks nor counts crashes."""
+"""What a consuming process does for RabbitMQ, which does not delay tasks."""
 
 from __future__ import annotations
 
@@ -12,16 +12,24 @@ from kombu.entity import Queue
 from celeriac.compat.kombu import queue_of_delivery
 from celeriac.events import emit
 from celeriac.transports.driver import Receiver
-from celeriac.transports.rabbitmq.crashes import FirstRunCounter, RabbitMQCrashCounter, may_have_crashed
-from celeriac.transports.rabbitmq.delays import DELIVERY_COUNT, RabbitMQTaskDelayer, republish_message_copy
+from celeriac.transports.rabbitmq.alarms import ALARMS
+from celeriac.transports.rabbitmq.delays import (
+    ACQUIRED_COUNT,
+    DELIVERY_COUNT,
+    RabbitMQTaskDelayer,
+    is_near_delivery_limit,
+    republish_message_copy,
+)
 
-_RENEW_BACKOFF_S = 60.0
+_RENEW_BACKOFF_S, _ALARM_WAIT_S = 60.0, 5.0
+#: A consumer timeout looks like a message that was given back, and must not make a task run forever.
+_UNSUSPICIOUS_RETURNS = range(5)
 
 logger = get_logger(__name__)
 
 
 class RabbitMQReceiver(Receiver):
-    """Returns early tasks to the delay queues, and counts the crashes of redelivered tasks."""
+    """Returns early tasks to the delay queues, and keeps messages below the delivery limit."""
 
     def __init__(self, app: Any, publish: Callable[..., None], management_url: str | None) -> None:
         self.delays = RabbitMQTaskDelayer(
@@ -30,7 +38,6 @@ class RabbitMQReceiver(Receiver):
             lambda: app.conf.broker_native_delayed_delivery_queue_type,
             management_url,
         )
-        self._crashes = RabbitMQCrashCounter(app.connection_for_write)
         self._publish = publish
         self._renew_after = 0.0
 
@@ -48,14 +55,18 @@ class RabbitMQReceiver(Receiver):
             return False
         if self.delays.republish_if_not_due(message, queue):
             return False
-        if may_have_crashed(message):
-            message.delivery_info["deliveries"] = self._crashes.count(message)
-        self.attach_crash_counter(message)
+        if is_near_delivery_limit(message) and ALARMS.get().is_server_blocking():
+            # Neither a copy nor a run id can be stored. If the task kills its worker, RabbitMQ would soon drop it.
+            consumer.timer.call_after(_ALARM_WAIT_S, consumer.task_consumer.on_message, (message,))
+            return False
         return True
 
-    def attach_crash_counter(self, message: Any) -> None:
-        if message.delivery_info.get("redelivered"):
-            message.deaths = self._crashes if may_have_crashed(message) else FirstRunCounter()
+    def may_have_run(self, message: Any) -> bool:
+        headers = message.headers
+        is_given_back = (
+            not headers.get(DELIVERY_COUNT) and headers.get(ACQUIRED_COUNT) in _UNSUSPICIOUS_RETURNS
+        )
+        return bool(message.delivery_info.get("redelivered")) and not is_given_back
 
     def renew(self, message: Any, queue: str) -> bool:
         # Each attempt to record a letter while the database is unavailable counts towards a quorum queue's delivery

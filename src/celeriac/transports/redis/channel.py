@@ -26,7 +26,7 @@ from celeriac.transports.redis.delivery import (
 )
 from celeriac.transports.redis.envelope import clamped_message_priority, delay_ms, encode_kombu_envelope
 from celeriac.transports.redis.queues import ClusterPublishingChannel, PublishingChannel
-from celeriac.transports.redis.scripts import ACK, INTRODUCE, MOVE, RENEW, UNCOUNT
+from celeriac.transports.redis.scripts import ACK, INTRODUCE, MOVE, RENEW
 from celeriac.transports.redis.sending import EncodedMessage, MessageInserter
 from celeriac.transports.sending import OutgoingMessage
 
@@ -143,7 +143,7 @@ class LeasingChannel(Leasing, PublishingChannel):
     def set_started_mark(self, held: UnackedMessageRef) -> None:
         self.started.add(held)
         lease = self.lease
-        # A worker's first crash counts against all of its messages, so only redelivered ones need to be marked.
+        # The loss of a first delivery always raises its number, so only redelivered messages need to be marked.
         if held.mark and lease is not None and held.consumer == lease.consumer:
             try:
                 lease.server.run_command(
@@ -203,16 +203,11 @@ class LeasingChannel(Leasing, PublishingChannel):
                 found |= dict.fromkeys(tags, bool(self._server.run_command("SISMEMBER", started, "requeued")))
         return found
 
-    def uncount_crash(self, delivery_tag: str, earlier_crashes: int) -> None:
-        number, consumer, queue = delivery_tag.split("-", 2)
-        keys = [self.keys.started_messages_key(queue, consumer), self.keys.crash_counts_key(queue)]
-        self._server.run_script(UNCOUNT, keys, (number,))
-
     def return_to_queue(self, helds: Sequence[UnackedMessageRef]) -> None:
         self._delivery.requeue_held_messages(helds, "0")
 
     def requeue_rejected(self, held: UnackedMessageRef) -> None:
-        """Requeue a rejected message. If its task had started, this counts as a crash towards the crash limit."""
+        """Requeue a rejected message. If its task had started, this raises its delivery number."""
         was_held = self._delivery.requeue_held_messages([held], "1" if held in self.started else "0")
         if not was_held and held.tag in self._requeuing and self.has_lost(held.tag):
             self._store_again(held, self._requeuing[held.tag])
@@ -250,14 +245,10 @@ class LeasingChannel(Leasing, PublishingChannel):
         """Move a message that is not due yet to the delayed set."""
         self._move_held_message(held, self.keys.delayed_set_key(held.queue), delay_ms(delay_s), b"")
 
-    def dead_letter(self, fetched: FetchedMessage, why: str, reason: str = "malformed") -> None:
-        """Dead-letter a malformed or poison message."""
+    def dead_letter(self, fetched: FetchedMessage, why: str) -> None:
+        """Dead-letter a malformed message."""
         dead_letter_queue, now = self.connection.letters_queue, self.connection.clock.wall()
-        held, letter = fetched.held, None
-        if held.queue == dead_letter_queue and reason == "poison":
-            # A dead letter cannot be dead-lettered again. Leave it for the next recorder.
-            self._delivery.requeue_held_messages([held], "-")
-            return
+        held = fetched.held
         try:
             payload: dict[str, Any] | None = to_kombu_payload(fetched)
             body: Any = payload.pop("body") if payload else b""
@@ -268,7 +259,7 @@ class LeasingChannel(Leasing, PublishingChannel):
             payload,
             body,
             named_after=message_sha1(fetched.raw),
-            reason=reason,
+            reason="malformed",
             why=why,
             queue=held.queue,
             deliveries=fetched.deliveries or 0,
@@ -291,8 +282,7 @@ class LeasingChannel(Leasing, PublishingChannel):
             self.delete_undelivered(held)
         else:
             self._move_held_message(held, self.keys.ready_list_key(dead_letter_queue, 0), "", raw)
-        event = {"letter": letter} if reason == "poison" else {"queue": held.queue, "reason": why}
-        emit("broker", "broker.poison" if reason == "poison" else "broker.set_aside", **event)
+        emit("broker", "broker.set_aside", queue=held.queue, reason=why)
 
     def _move_held_message(
         self, held: UnackedMessageRef, key: str, delay: int | str, replacement: bytes

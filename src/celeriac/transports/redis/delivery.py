@@ -59,7 +59,7 @@ class UnackedMessageRef(NamedTuple):
 
 
 class FetchedMessage(NamedTuple):
-    """A fetched message. `deliveries` counts earlier worker crashes, and is None unless it has been redelivered."""
+    """A fetched message. `deliveries` counts its lost deliveries, and is None unless it has been redelivered."""
 
     held: UnackedMessageRef
     priority: int
@@ -111,11 +111,6 @@ class RedisDeliverer(delivery.MessageDeliverer[FetchedMessage]):
         if due is not None and held.number and not is_timed:
             # Store it with the delayed messages, so that it does not occupy the worker.
             self._channel.move_to_delayed_set(held, due - wall)
-            return None
-        if (item.deliveries or 0) >= self._channel.connection.letters_after:
-            self._channel.dead_letter(
-                item, f"its worker died {item.deliveries} times while running it", "poison"
-            )
             return None
         tag = held.tag
         if held.mark:
@@ -380,8 +375,8 @@ class RedisDeliverer(delivery.MessageDeliverer[FetchedMessage]):
     ) -> int:
         """Requeue messages at their original positions, and return how many the consumer still held.
 
-        `mark` is "-" for undelivered messages, "0" to flag them as redelivered, and "1" to also count a crash.
-        `server` defaults to the lease's client.
+        `mark` is "-" for undelivered messages, "0" to flag them as redelivered, and "1" to also raise their
+        delivery numbers. `server` defaults to the lease's client.
         """
         requeued = 0
         server, keys = server or self._channel.lease.server, self._channel.keys

@@ -8,13 +8,14 @@ from collections.abc import Sequence
 from typing import Any, ClassVar
 
 from celeriac.plan import Plan
-from celeriac.plan.brokers import cluster_node_urls
+from celeriac.plan.brokers import cluster_node_urls, connection_capabilities
 from celeriac.transports.admin import BrokerAdmin
-from celeriac.transports.driver import PROBE_QUEUE, Driver
+from celeriac.transports.driver import PROBE_QUEUE, Driver, RunIdStore
 from celeriac.transports.host_clock import ServerTime
 from celeriac.transports.redis.deduplicating import make_deduplicating_redis_transport
 from celeriac.transports.redis.envelope import sent_time_from_tag
 from celeriac.transports.redis.keys import KeyNames
+from celeriac.transports.redis.run_ids import RedisRunIds
 from celeriac.transports.settings import BrokerSettings
 
 
@@ -42,6 +43,10 @@ class RedisDriver(Driver):
         client, asked_at = connection.default_channel.client, time.time()
         seconds, microseconds = client.time()
         return ServerTime(asked_at, seconds + microseconds / 1e6)
+
+    def run_id_store(self, connection: Any) -> RunIdStore | None:
+        # kombu's own transport has the same driver.
+        return RedisRunIds(connection) if connection_capabilities(connection).inherits else None
 
     def deduplicating_transport(self, transport: Any) -> type[Any]:
         return make_deduplicating_redis_transport(transport)

@@ -69,6 +69,9 @@ class KeyNames:
     def dedup_key(self, queue: str, key: str) -> str:
         return f"{self._prefix}celeriac:once:{key}"
 
+    def run_ids_key(self, queue: str, task_id: str) -> str:
+        return self._build_per_queue_key(queue, f"runs:{task_id}")
+
     def sender_sequence_key(self, queue: str, sender: str) -> str:
         return f"{self._prefix}celeriac:sender:{sender}"
 

@@ -68,6 +68,11 @@ class PublishingChannel(MessageEditingMixin, stock.Channel):
     def _create_key_names(self) -> KeyNames:
         return KeyNames(self.global_keyprefix, self.sep)
 
+    @property
+    def dedicated_client(self) -> Any:
+        """The channel's own client, which runs commands and scripts."""
+        return self._server
+
     def create_dedicated_client(self, make: type[Client]) -> Any:
         """Create a client of the class `make` with its own connections."""
         return make(self.make_pool(), self.connection.at)

@@ -170,28 +170,23 @@ class Channel(LeasingChannel, PublishingChannel):
             messages.requeue(db, held, redelivered=True)
 
     def requeue_rejected(self, held: tuple[int, int]) -> None:
-        """Requeue a rejected message. If its task had started, count a crash, which may dead-letter the message."""
-        owner, number = held
-        rule, lease = self.connection.dead_letter_policy, self.lease
+        """Requeue a rejected message. If its task had started, this raises its delivery number."""
+        (owner, number), lease = held, self.lease
         with self.store.write_transaction() as db:
             queue = messages.queue_of_message(db, number)
-            letter = None
             if lease is not None and number in lease.page:
-                letter = messages.count_crash_and_requeue_or_dead_letter(
-                    db, owner, number, rule, self.connection.clock.wall()
-                )
+                messages.requeue_started(db, owner, number)
             else:
                 messages.requeue(db, (held,), redelivered=True)
         if lease is not None:
             lease.page.mark_finished(number)
-        if letter is not None:
-            emit("broker", "broker.poison", letter=letter)
-        notifier.wake_queue_consumers(self.store.location.folder, {queue or rule.queue, rule.queue})
+        if queue is not None:
+            notifier.wake_queue_consumers(self.store.location.folder, (queue,))
 
     def dead_letter(self, item: FetchedRow, why: str) -> None:
         rule, stored = self.connection.dead_letter_policy, item[1]
         with self.store.write_transaction(synced=True) as db:
-            messages.dead_letter(db, stored, rule, "malformed", why, self.connection.clock.wall())
+            messages.dead_letter(db, stored, rule, why, self.connection.clock.wall())
         emit("broker", "broker.set_aside", queue=stored.queue, reason=why)
         notifier.wake_queue_consumers(self.store.location.folder, (rule.queue,))
 

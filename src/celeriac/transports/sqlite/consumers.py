@@ -24,7 +24,6 @@ from celeriac.system.clock import Clock, boot_id
 from celeriac.system.private_files import open_private_file
 from celeriac.transports.message_rows import StoredMessageRow
 from celeriac.transports.sqlite import messages, queues
-from celeriac.transports.sqlite.messages import DeadLetterPolicy
 
 _SLOTS = 8192
 _SLOT = struct.Struct("<q")
@@ -140,12 +139,11 @@ def has_consumer_process_exited(folder: Path, consumer: int) -> bool:
 
 
 class DeadConsumerCleanupResult(NamedTuple):
-    """What happened to a dead consumer's messages: how many were requeued, and which became dead letters."""
+    """What happened to a dead consumer's messages: how many were requeued, and to which queues."""
 
     consumer: int
     name: str
     returned: int
-    letters: tuple[str, ...]
     queues: frozenset[str]
 
 
@@ -195,9 +193,9 @@ def find_dead_consumers(db: sqlite3.Connection, folder: Path, clock: Clock) -> l
 
 
 def remove_dead_consumer_and_requeue(
-    db: sqlite3.Connection, folder: Path, consumer: int, rule: DeadLetterPolicy, now: float
+    db: sqlite3.Connection, folder: Path, consumer: int, now: float
 ) -> DeadConsumerCleanupResult | None:
-    """Remove a dead consumer and requeue its messages, counting a crash against those that were running.
+    """Remove a dead consumer and requeue its messages, raising the delivery numbers of those that were running.
 
     Return None if another process has already removed it.
     """
@@ -206,21 +204,13 @@ def remove_dead_consumer_and_requeue(
         return None
     running = read_running_message_ids(folder, consumer)
     held = db.execute("SELECT id, queue FROM messages WHERE owner = ?", (consumer,)).fetchall()
-    letters = tuple(
-        letter
-        for message, _ in held
-        if message in running
-        and (letter := messages.count_crash_and_requeue_or_dead_letter(db, consumer, message, rule, now))
-        is not None
-    )
+    for message in running:
+        messages.requeue_started(db, consumer, message)
     messages.requeue(
         db, ((consumer, message) for message, _ in held if message not in running), redelivered=True
     )
     _unregister_consumer_from_all_queues(db, consumer, now)
-    touched = {queue for _, queue in held}
-    if letters:
-        touched.add(rule.queue)
-    return DeadConsumerCleanupResult(consumer, str(row[0]), len(held), letters, frozenset(touched))
+    return DeadConsumerCleanupResult(consumer, str(row[0]), len(held), frozenset(queue for _, queue in held))
 
 
 def take_over_dead_consumer_messages(

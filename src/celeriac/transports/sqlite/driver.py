@@ -5,10 +5,11 @@ from __future__ import annotations
 from typing import Any
 
 from celeriac.transports.admin import BrokerAdmin
-from celeriac.transports.driver import PROBE_QUEUE, Driver
+from celeriac.transports.driver import PROBE_QUEUE, Driver, RunIdStore
 from celeriac.transports.settings import BrokerSettings
 from celeriac.transports.sqlite.admin import SQLiteAdmin
 from celeriac.transports.sqlite.location import parse_url
+from celeriac.transports.sqlite.run_ids import SQLiteRunIds
 
 
 class SQLiteDriver(Driver):
@@ -16,6 +17,9 @@ class SQLiteDriver(Driver):
 
     def open_admin(self, settings: BrokerSettings) -> BrokerAdmin:
         return SQLiteAdmin(parse_url(settings.url_with_absolute_path))
+
+    def run_id_store(self, connection: Any) -> RunIdStore:
+        return SQLiteRunIds(connection)
 
     def check_writable(self, channel: Any) -> None:
         channel.queue_declare(PROBE_QUEUE)

@@ -13,7 +13,6 @@ from celeriac.transports.lease import UPKEEP_INTERVAL_S
 from celeriac.transports.sqlite import consumers, messages, notifier, queues
 from celeriac.transports.sqlite.consumers import RunningMessageIdsFile
 from celeriac.transports.sqlite.location import ParsedBrokerUrl
-from celeriac.transports.sqlite.messages import DeadLetterPolicy
 from celeriac.transports.sqlite.notifier import ConsumerWakeupPipe
 from celeriac.transports.sqlite.store import BrokerFileConnection
 
@@ -35,18 +34,17 @@ class Lease(lease.Lease):
         *,
         name: str | None,
         lease_s: float,
-        rule: DeadLetterPolicy,
         clock: Clock,
         on_tick: Callable[[], None],
     ) -> None:
         super().__init__(name=name, lease_s=lease_s, on_tick=on_tick)
         self._store = BrokerFileConnection(location)
         self._folder = location.folder
-        self._rule = rule
         self._clock = clock
         self._queues: set[str] = set()
         self._renewed = self._reaped = clock.steady()
         self._swept, self._has_more = 0.0, False
+        self._store.broker_file_id()  # Opening the file creates the folder of the pipe.
         self.waker = ConsumerWakeupPipe(self._folder, f"{os.getpid()}-{uuid4().hex[:12]}")
         self.number, self.page = self._register_consumer()
         self._reap_dead_consumers()
@@ -134,9 +132,7 @@ class Lease(lease.Lease):
                 # Check again under the write lock, because it may have renewed its lease.
                 is_still_dead = number in consumers.find_dead_consumers(db, self._folder, self._clock)
                 cleanup = (
-                    consumers.remove_dead_consumer_and_requeue(
-                        db, self._folder, number, self._rule, self._clock.wall()
-                    )
+                    consumers.remove_dead_consumer_and_requeue(db, self._folder, number, self._clock.wall())
                     if is_still_dead
                     else None
                 )
@@ -145,8 +141,6 @@ class Lease(lease.Lease):
             (self._folder / f"{number}.page").unlink(missing_ok=True)
             if cleanup.returned:
                 emit("broker", "broker.lease_lapsed", consumer=cleanup.name, returned=cleanup.returned)
-            for letter in cleanup.letters:
-                emit("broker", "broker.poison", letter=letter)
             notifier.wake_queue_consumers(self._folder, cleanup.queues)
 
     def _delete_expired_or_reclaim_space(self) -> bool:

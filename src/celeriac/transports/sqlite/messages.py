@@ -6,7 +6,6 @@ import sqlite3
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
-from celeriac.message.wire import Queried
 from celeriac.transports.message_rows import NewMessageRow, StoredMessageRow, to_dead_letter
 from celeriac.transports.sending import queue_full_error
 from celeriac.transports.sqlite import queues
@@ -15,10 +14,9 @@ STORED_ROW_COLUMNS = "id, queue, priority, deliveries, redelivered, sent, task_i
 
 
 class DeadLetterPolicy(NamedTuple):
-    """The dead-letter queue, the number of worker crashes after which a message goes there, and the broker's id."""
+    """The dead-letter queue, and the broker's id."""
 
     queue: str
-    after: int
     broker: str
 
 
@@ -158,7 +156,7 @@ def delete_acked_messages(db: sqlite3.Connection, held: Iterable[tuple[int, int]
 
 
 def requeue(db: sqlite3.Connection, held: Iterable[tuple[int, int]], *, redelivered: bool) -> int:
-    """Requeue messages, given as (owner, id), at their original positions without counting a crash."""
+    """Requeue messages, given as (owner, id), at their original positions with the same delivery numbers."""
     return sum(
         db.execute(
             "UPDATE messages SET owner = NULL, redelivered = redelivered OR ? WHERE id = ? AND owner = ?",
@@ -178,39 +176,19 @@ def transfer_messages_to_consumer(
     return sorted((StoredMessageRow(*row) for row in rows.fetchall()), key=lambda stored: stored.id)
 
 
-def count_crash_and_requeue_or_dead_letter(
-    db: sqlite3.Connection, owner: int, message: int, rule: DeadLetterPolicy, now: float
-) -> str | None:
-    """Count a crash for a started message and requeue it. At the limit, dead-letter it and return the letter's id."""
-    row = db.execute(
-        "UPDATE messages SET owner = NULL, redelivered = 1, deliveries = deliveries + 1 WHERE id = ? AND owner = ?"
-        f" RETURNING {STORED_ROW_COLUMNS}",
+def requeue_started(db: sqlite3.Connection, owner: int, message: int) -> None:
+    """Requeue a message whose task had started, and raise its delivery number."""
+    db.execute(
+        "UPDATE messages SET owner = NULL, redelivered = 1, deliveries = deliveries + 1 WHERE id = ? AND owner = ?",
         (message, owner),
-    ).fetchone()
-    if row is None or row[3] < rule.after:
-        return None
-    stored = StoredMessageRow(*row)
-    if Queried.revoked.encode() in stored.envelope:
-        # The next worker will revoke it without running it.
-        return None
-    why = f"its worker died {stored.deliveries} times while running it"
-    return dead_letter(db, stored, rule, "poison", why, now)
+    )
 
 
 def dead_letter(
-    db: sqlite3.Connection,
-    stored: StoredMessageRow,
-    rule: DeadLetterPolicy,
-    reason: str,
-    why: str,
-    now: float,
-) -> str | None:
-    """Replace a message with a dead letter, and return the letter's id."""
-    if stored.queue == rule.queue and reason == "poison":
-        # A dead letter cannot be dead-lettered again. Leave it for the next recorder.
-        db.execute("UPDATE messages SET owner = NULL WHERE id = ?", (stored.id,))
-        return None
-    envelope, body, letter = to_dead_letter(stored, rule.broker, reason, why, now)
+    db: sqlite3.Connection, stored: StoredMessageRow, rule: DeadLetterPolicy, why: str, now: float
+) -> None:
+    """Replace a malformed message with a dead letter."""
+    envelope, body, _ = to_dead_letter(stored, rule.broker, "malformed", why, now)
     if queues.read_queue_limits(db, rule.queue) is None:
         queues.declare_queue(db, rule.queue, now=now)
     # Insert instead of updating, because a message that was consumed without acknowledgement has no row.
@@ -219,7 +197,6 @@ def dead_letter(
         "INSERT INTO messages (queue, priority, sent, task_id, task, envelope, body) VALUES (?, 0, ?, ?, ?, ?, ?)",
         (rule.queue, now, stored.task_id, stored.task, envelope, body),
     )
-    return letter
 
 
 #: How long a deduplication key is remembered.

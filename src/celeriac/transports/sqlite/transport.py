@@ -43,7 +43,7 @@ class Transport(SqlTransport):
     @property
     def dead_letter_policy(self) -> DeadLetterPolicy:
         if self._rule is None:
-            self._rule = DeadLetterPolicy(self.letters_queue, self.letters_after, self.store.broker_file_id())
+            self._rule = DeadLetterPolicy(self.letters_queue, self.store.broker_file_id())
         return self._rule
 
     def close_connection(self, connection: Any) -> None:
@@ -55,7 +55,6 @@ class Transport(SqlTransport):
             self.location,
             name=self._options.get("consumer_name"),
             lease_s=float(self._options.get("lease", self.location.lease_s)),
-            rule=self.dead_letter_policy,
             clock=self.clock,
             on_tick=self._run_channel_maintenance,
         )

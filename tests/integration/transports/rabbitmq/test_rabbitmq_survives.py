@@ -21,7 +21,6 @@ from servers.redis_faults import Proxy
 TASKS = """\
 import os, sys, time
 import celeriac
-from celeriac.plan import Letters
 from celery import Celery
 
 app = Celery("t", broker=os.environ["BROKER"])
@@ -29,7 +28,7 @@ app.conf.update(
     task_ignore_result=True, worker_prefetch_multiplier=4,
     task_default_queue_type=os.environ.get("QUEUE_TYPE", "classic"),
 )
-celeriac.adopt(app, celeriac.Plan(letters=Letters(after=int(os.environ.get("LETTERS_AFTER", "3")))))
+celeriac.adopt(app, celeriac.Plan())
 
 def note(name, text):
     with open(name, "ab", buffering=0) as history:  # One write keeps concurrent lines intact.
@@ -153,8 +152,7 @@ def test_nothing_accepted_is_lost_when_workers_are_killed(
         record_property("rabbitmq", connection.connection.server_properties["version"])
     environ = {"BROKER": url, "QUEUE_TYPE": "quorum"}
     if start is processes_worker:
-        # These workers start slowly, so the kills keep hitting the first few tasks of the queue.
-        environ |= PROCESSES | {"LETTERS_AFTER": "100"}
+        environ |= PROCESSES
     shop = project(tasks=TASKS, environ=environ)
     running = kill_workers(shop, kills, start)
     eventually(lambda: set(keys(shop, "ok")) <= set(keys(shop, "ended")), within=120)

@@ -4,10 +4,10 @@
 --   the maximum from each queue with acks, 5 "1" to serve all queues by ascending priority, or "0" to serve one queue
 --   after another by descending priority, 6 the consumer's fence number (see fence.lua), 7 "1" to take nothing while due
 --   messages remain delayed. Then, for each queue: 1 if it uses acks, the number of acks, their message numbers, the
---   number of crash counts to delete, and their hashes.
+--   number of delivery numbers to delete, and their hashes.
 -- Returns {the number of acked messages that were still held, 1 if the lease is valid, the ms until the next delayed
 --   message is due or -1, the layout as "queue priority first-number length length …;…", the concatenated messages in
---   chunks, "position:crashes …" for redelivered messages, the server's time in epoch ms}.
+--   chunks, "position:number …" for redelivered messages, the server's time in epoch ms}.
 -- When its memory is full, Redis checks only a script's first write, and rejects it if it may allocate memory. The
 -- first write here is a no-op that allocates none, so that workers can still drain the queues.
 redis.call('SREM', KEYS[14], '')
@@ -33,7 +33,7 @@ for q = 0, queues - 1 do
   local marks = tonumber(ARGV[arg])
   arg = arg + 1
   if marks > 0 then
-    -- A late ack keeps the crash counts; see ack.lua.
+    -- A late ack keeps the delivery numbers; see ack.lua.
     if gone == acks then
       redis.call('HDEL', KEYS[k + 15], unpack(ARGV, arg, arg + marks - 1))
     end

@@ -1,6 +1,6 @@
 -- Requeue held messages of one queue at their original positions.
--- KEYS: the queue's 17 keys. ARGV: 1 "-" to leave no mark, "0" to mark them as redelivered, or "1" to also count a
---   crash, 2 the TTL of the marks in seconds, then the message numbers, newest first.
+-- KEYS: the queue's 17 keys. ARGV: 1 "-" to leave no mark, "0" to mark them as redelivered, or "1" to also raise
+--   their delivery numbers, 2 the TTL of the marks in seconds, then the message numbers, newest first.
 -- Returns how many of the messages were still held.
 redis.call('SREM', KEYS[14], '') -- lets the script run when memory is full; see fetch.lua
 local given = 0

@@ -1,6 +1,6 @@
 -- Remove a held message from its queue, and atomically store it or its replacement in another key.
 -- KEYS: 1 held, 2 started, 3 returned, 4 the destination.
--- ARGV: 1 the message number, 2 the hash of its crash count or "", 3 the delay in ms for a delayed set, or "" for a list, 4 the
+-- ARGV: 1 the message number, 2 the hash of its delivery number or "", 3 the delay in ms for a delayed set, or "" for a list, 4 the
 --   replacement, or "" for the original with its priority digit, 5 "1" if the message was never held.
 -- Returns 1, or 0 if this consumer no longer holds the message.
 local parked = redis.call('HGET', KEYS[1], ARGV[1])

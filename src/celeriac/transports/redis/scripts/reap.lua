@@ -1,10 +1,9 @@
--- Requeue the messages of a consumer that has died or is leaving, and count a crash for those it may have been running.
--- Starts are not recorded for a first delivery, so it always counts. A redelivery counts only if it had started.
+-- Requeue the messages of a consumer that has died or is leaving, and raise the delivery number of those that it may
+-- have been running. Starts are not recorded for a first delivery, so its number is always raised.
 -- KEYS: the queue's 17 keys, with the held and started keys of that consumer.
--- ARGV: 1 the consumer, 2 the lease expiry that the caller saw, or "" if the consumer is leaving, 3 the TTL of crash
---   counts in seconds.
--- Returns {requeued messages, crashes counted}, or nil if the lease was renewed or another consumer requeued them
---   first.
+-- ARGV: 1 the consumer, 2 the lease expiry that the caller saw, or "" if the consumer is leaving, 3 the TTL of delivery
+--   numbers in seconds.
+-- Returns {requeued messages}, or nil if the lease was renewed or another consumer requeued them first.
 local ends = redis.call('ZSCORE', KEYS[12], ARGV[1])
 if not ends or (ARGV[2] ~= '' and ends ~= ARGV[2]) then
   return false
@@ -14,20 +13,16 @@ local numbers = redis.call('HKEYS', KEYS[13])
 table.sort(numbers, function(a, b)
   return tonumber(a) > tonumber(b)
 end)
-local counted = {}
 for _, number in ipairs(numbers) do
   local parked = redis.call('HGET', KEYS[13], number)
   local message = parked:sub(2)
   local mark = redis.sha1hex(message)
-  local died = 0
+  local raise = 0
   if ARGV[2] ~= '' then
-    died = redis.call('HEXISTS', KEYS[15], mark) == 0 and 1 or redis.call('SISMEMBER', KEYS[14], number)
+    raise = redis.call('HEXISTS', KEYS[15], mark) == 0 and 1 or redis.call('SISMEMBER', KEYS[14], number)
   end
   redis.call('RPUSH', KEYS[1 + tonumber(parked:sub(1, 1))], message)
-  redis.call('HINCRBY', KEYS[15], mark, died)
-  if died == 1 then
-    counted[#counted + 1] = 'counted:' .. number .. ':' .. mark
-  end
+  redis.call('HINCRBY', KEYS[15], mark, raise)
 end
 if #numbers > 0 then
   redis.call('EXPIRE', KEYS[15], ARGV[3])
@@ -36,9 +31,6 @@ redis.call('DEL', KEYS[13], KEYS[14])
 if #numbers > 0 and ARGV[2] ~= '' then
   -- A consumer that is still alive can then tell that its messages were requeued, and not lost with the server's data.
   redis.call('SADD', KEYS[14], 'requeued')
-  for _, member in ipairs(counted) do
-    redis.call('SADD', KEYS[14], member) -- for uncount.lua
-  end
   redis.call('EXPIRE', KEYS[14], ARGV[3])
 end
-return { #numbers, #counted }
+return { #numbers }

@@ -1,0 +1,70 @@
+"""Keeps a deploy from counting as a crash of the tasks that outlast it."""
+
+from __future__ import annotations
+
+import time
+from _thread import start_new_thread
+from datetime import timedelta
+from typing import Any
+from weakref import WeakKeyDictionary, WeakSet
+
+from celery import bootsteps, signals
+from celery.worker import state
+
+from celeriac.compat.worker import snapshot_request_set
+from celeriac.events import emit
+from celeriac.executors.startup import send_sigquit_after
+from celeriac.executors.time_limits import longest_time_limit_in_app
+from celeriac.plan import Plan
+from celeriac.plan.time_limits import stop_timeout
+from celeriac.units import format_duration
+from celeriac.worker.run_log import run_log_of
+
+_POLL_S = 0.25
+#: By worker. One that Celery's own command has started has none, and waits for its tasks as it does in Celery.
+_STOP_TIMEOUTS: WeakKeyDictionary[Any, timedelta] = WeakKeyDictionary()
+
+
+class StopWatch(bootsteps.Step):
+    """The worker bootstep that watches a warm shutdown.
+
+    It removes the run ids of the running tasks at once, because a supervisor may kill the worker at any time. If the
+    worker has a stop timeout, it then starts a cold shutdown, which stops and requeues the remaining tasks.
+    """
+
+    def __init__(self, worker: Any, **options: Any) -> None:
+        super().__init__(worker, **options)
+        self._worker = worker
+        self._is_watching = self._has_ended = False
+        signals.worker_shutting_down.connect(self._on_shutting_down)
+        signals.worker_shutdown.connect(self._on_shutdown)
+
+    def _on_shutting_down(self, how: str, **_: Any) -> None:
+        if how == "Warm" and not self._is_watching:
+            self._is_watching = True
+            # This runs in a signal handler, in which gevent forbids `Thread.start`.
+            start_new_thread(self._watch, (time.monotonic(),))
+
+    def _on_shutdown(self, **_: Any) -> None:
+        self._has_ended = True
+
+    def _watch(self, started_at: float) -> None:
+        log, seen = run_log_of(self._worker.app), WeakSet[Any]()
+        timeout = _STOP_TIMEOUTS.get(self._worker)
+        while not self._has_ended and state.should_terminate is None:
+            running = snapshot_request_set(state.active_requests)
+            if running and timeout is not None and time.monotonic() - started_at >= timeout.total_seconds():
+                emit("worker", "worker.overdue", timeout=format_duration(timeout))
+                send_sigquit_after(0)
+                return
+            for request in running:
+                if request not in seen:
+                    seen.add(request)
+                    log.record_stop(request.message)
+            time.sleep(_POLL_S)
+
+
+def set_stop_timeout(worker: Any, plan: Plan, pool: str) -> None:
+    """Give a worker the time that a rendered deployment waits for it, before the five seconds until it is killed."""
+    longest = longest_time_limit_in_app(plan, worker.app, pool) or timedelta()
+    _STOP_TIMEOUTS[worker] = max(stop_timeout(plan, pool), 2 * longest)

@@ -1,0 +1,107 @@
+"""Makes a running task wait until the broker accepts the messages that continue it.
+
+These are its retry, its deferral, its replacement, and whatever is sent after its function has returned: callbacks, the
+next step of its chain and the body of its chord. Giving up would mean running the function again, or losing the rest of
+the work. The task's own message stays unacknowledged meanwhile, so a crash during the wait loses nothing. A
+worker that is stopping gives up instead, and requeues that message without counting a crash.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING, Any, NoReturn
+
+from celery.exceptions import Reject
+
+from celeriac.compat.celery import current_task
+from celeriac.events import emit
+from celeriac.message import TaskMessage
+from celeriac.publish.fallback import UnsentMessageHandler
+from celeriac.system.backoff import Backoff
+from celeriac.system.pool_process import SLOT
+from celeriac.system.running_tasks import RUNNING
+from celeriac.transports.confirmed import ON_BLOCKED
+
+if TYPE_CHECKING:
+    from celeriac.transports.driver import Detour
+
+_FIRST_PAUSE_S, _LONGEST_PAUSE_S = 0.1, 2.0
+
+
+def find_continued_request(batches: Sequence[Sequence[TaskMessage]]) -> Any:
+    """Return the request of the running task if these messages continue it, and otherwise None."""
+    task = current_task()
+    if task is None or not batches or not batches[0][0].is_task or batches[0][0].is_dead_letter:
+        return None
+    request = task.request
+    if request.called_directly or request.is_eager:
+        return None
+    has_returned = not RUNNING.is_running(id(request.delivery_info))
+    is_own = any(message.id == request.id for batch in batches for message in batch)
+    return request if has_returned or is_own else None
+
+
+class _Refused(Exception):
+    def __init__(self, error: Exception, *, in_doubt: bool) -> None:
+        self.error, self.in_doubt = error, in_doubt
+
+
+class Continuation:
+    """One send that continues a task. It is the publisher's `UnsentMessageHandler` for that send.
+
+    Args:
+        request: The task's request.
+        fallback: The publisher's own handler, whose outbox and spool still apply.
+        detour: Returns another route to a full queue, if the broker needs one.
+    """
+
+    def __init__(
+        self, request: Any, fallback: UnsentMessageHandler, detour: Callable[[], Detour | None]
+    ) -> None:
+        self._request, self._fallback, self._detour = request, fallback, detour
+        self._is_waiting = False
+
+    def send(self, attempt: Callable[[bool], None]) -> None:
+        """Call `attempt` until it has sent everything. Its argument is whether a batch is in doubt."""
+        backoff, in_doubt = Backoff(_FIRST_PAUSE_S, _LONGEST_PAUSE_S), False
+        token = ON_BLOCKED.set(self._start_waiting)
+        try:
+            with SLOT.pausing_time_limits():
+                while True:
+                    is_last = SLOT.is_worker_draining and current_task().acks_late
+                    try:
+                        return attempt(in_doubt)
+                    except _Refused as refusal:
+                        if is_last:
+                            raise Reject("the worker is stopping", requeue=True) from refusal.error
+                        in_doubt = refusal.in_doubt
+                        self._start_waiting(refusal.error)
+                    time.sleep(backoff.next_delay_s())
+        finally:
+            ON_BLOCKED.reset(token)
+
+    def _start_waiting(self, error: object) -> None:
+        if not self._is_waiting:
+            self._is_waiting = True
+            SLOT.lift_time_limits()
+            request, reason = self._request, getattr(error, "message", error)
+            emit("tasks", "task.waiting_for_broker", task=request.task, task_id=request.id, error=reason)
+
+    # `UnsentMessageHandler`.
+
+    def store_instead_of_publishing(self, messages: Sequence[TaskMessage]) -> bool:
+        return self._fallback.store_instead_of_publishing(messages)
+
+    def handle_unsent(self, error: Exception, *, in_doubt: bool, **_: Any) -> NoReturn:
+        raise _Refused(error, in_doubt=in_doubt)
+
+    def on_queue_full(
+        self, error: Exception, queue: str, *, left: Sequence[Sequence[TaskMessage]], **_: Any
+    ) -> NoReturn:
+        # If every slot waited for room in a queue that this worker consumes, nothing would make room.
+        if (detour := self._detour()) is not None:
+            for message in left[0]:
+                if not message.exchange and (route := detour(message.queue)) is not None:
+                    (message.exchange, message.routing_key), message.declare = route, ()
+        raise _Refused(error, in_doubt=False)

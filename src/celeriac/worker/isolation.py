@@ -1,0 +1,84 @@
+"""Runs a task alone in its worker, so that the worker's death can be blamed on it. See `celeriac.worker.runs`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from threading import RLock
+from typing import Any
+
+from celery.worker import state
+
+from celeriac.events import emit
+from celeriac.system.running_tasks import RUNNING
+from celeriac.system.worker_locks import ISOLATION_LOCK
+
+_POLL_S = 0.1
+
+
+class Isolation:
+    """Holds a consumer's messages while one task of its worker waits to run alone, or does.
+
+    Args:
+        timer: The consumer's timer.
+        start: Passes a message on to its task.
+    """
+
+    def __init__(self, timer: Any, start: Callable[[Any], None]) -> None:
+        self._timer, self._start = timer, start
+        self._lock = RLock()
+        self._ordinary: list[Any] = []
+        self._isolated: list[Any] = []
+        #: The message for which this consumer holds `ISOLATION_LOCK`.
+        self._current: Any = None
+        self._has_started = self._was_idle = False
+        self._next_poll: Any = None
+
+    def hold(self, message: Any, *, is_isolated: bool) -> None:
+        """Start a message later: alone, or else once the other task has ended."""
+        with self._lock:
+            (self._isolated if is_isolated else self._ordinary).append(message)
+            self._schedule_poll()
+
+    def reset(self) -> None:
+        """Forget the messages, because the broker requeues them when their connection closes."""
+        with self._lock:
+            if self._next_poll is not None:
+                self._next_poll.cancel()
+            if self._current is not None:
+                ISOLATION_LOCK.release()
+            self._ordinary, self._isolated, self._current, self._next_poll = [], [], None, None
+
+    def _schedule_poll(self) -> None:
+        if self._next_poll is None and (self._ordinary or self._isolated or self._current is not None):
+            self._next_poll = self._timer.call_after(_POLL_S, self._poll)
+
+    def _poll(self) -> None:
+        with self._lock:
+            self._next_poll = None
+            message = self._choose_message()
+            self._schedule_poll()
+        while message is not None:
+            self._start(message)
+            with self._lock:
+                message = self._ordinary.pop(0) if self._ordinary and not ISOLATION_LOCK.flag[0] else None
+
+    def _choose_message(self) -> Any:
+        """Return the message that may start now, if any."""
+        if self._current is not None and self._has_started and self._current.acknowledged:
+            # The other consumers get a moment to start the tasks that have waited.
+            self._current = None
+            ISOLATION_LOCK.release()
+            return self._ordinary.pop(0) if self._ordinary else None
+        if self._current is None and ISOLATION_LOCK.acquire():
+            if not self._isolated:
+                ISOLATION_LOCK.release()
+                return self._ordinary.pop(0) if self._ordinary else None
+            self._current, self._has_started, self._was_idle = self._isolated.pop(0), False, False
+            headers = self._current.headers
+            emit("tasks", "task.isolated", task=headers.get("task"), task_id=headers.get("id"))
+        if self._current is None or self._has_started:
+            return None
+        # Another slot may have passed the lock just before it was taken, and not be running its task yet.
+        was_idle, self._was_idle = self._was_idle, not (state.reserved_requests or RUNNING.has_any)
+        self._has_started = was_idle and self._was_idle
+        return self._current if self._has_started else None

@@ -1,0 +1,79 @@
+"""With default settings, only a task that kills its worker becomes poison."""
+
+from __future__ import annotations
+
+import signal
+
+import pytest
+from celery import chord
+
+from servers.crash_shop import CrashShop, broker_url, kill_whole_worker
+from servers.waiting import eventually
+
+pytestmark = pytest.mark.timeout(600)
+
+
+@pytest.mark.full(except_for=["sqlite-processes", "rabbitmq-prefork"])
+@pytest.mark.parametrize("executor", ["processes", "prefork", "threads", "gevent", "asyncio"])
+@pytest.mark.parametrize("broker", ["sqlite", "redis", "postgres", "rabbitmq"])
+def test_neighbours_of_a_task_that_kills_the_worker_succeed(project, request, broker, executor):
+    shop = CrashShop(project, broker_url(broker, request), pool=f'executor = "{executor}"')
+    healthy = [shop.send("work", f"healthy-{number}", seconds=2) for number in range(3)]
+    body = chord(
+        [shop.app.signature("killer", ("killer", 1), task_id="killer")], shop.app.signature("work")
+    )()
+    shop.keep_a_worker_until(lambda: body.ready() and all(result.ready() for result in healthy))
+    assert eventually(shop.dead_letters) == {"killer": "poison"}
+    assert [result.state for result in healthy] == ["SUCCESS"] * 3
+    assert (shop.app.AsyncResult("killer").state, body.state) == ("FAILURE", "FAILURE")
+    assert shop.count("started")["killer"] == 4
+
+
+@pytest.mark.full(except_for=["prefork"])
+@pytest.mark.parametrize("executor", ["processes", "prefork", "threads"])
+def test_task_that_kills_the_worker_at_once_is_caught(project, executor):
+    shop = CrashShop(project, "sqlite:///broker.db", pool=f'executor = "{executor}"')
+    shop.send("killer", "killer")
+    shop.keep_a_worker_until(shop.dead_letters)
+    assert (shop.dead_letters(), shop.count("started")) == ({"killer": "poison"}, {"killer": 4})
+
+
+@pytest.mark.full(except_for=["processes"])
+@pytest.mark.parametrize("executor", ["processes", "prefork", "threads"])
+def test_nothing_starts_beside_a_last_attempt(project, executor):
+    shop = CrashShop(project, "sqlite:///broker.db", pool=f'executor = "{executor}"')
+    unlucky = shop.send("work", "unlucky", gate="open")
+    for run in range(1, 5):
+        worker = shop.start_worker()
+        eventually(lambda run=run: shop.count("started")["unlucky"] == run, within=120)
+        if run < 4:
+            kill_whole_worker(worker)
+    later = shop.send("work", "later")
+    with pytest.raises(AssertionError):
+        eventually(later.ready, within=2)
+    shop.project.write("open", "")
+    assert [unlucky.get(60), later.get(60)] == ["unlucky", "later"]
+    assert list(shop.count("ended")) == ["unlucky", "later"]
+
+
+@pytest.mark.full(except_for=["rabbitmq-processes"])
+@pytest.mark.parametrize("executor", ["processes", "prefork", "threads"])
+@pytest.mark.parametrize("broker", ["sqlite", "redis", "postgres", "rabbitmq"])
+def test_deploys_never_make_a_long_task_a_suspect(project, request, broker, executor):
+    shop = CrashShop(project, broker_url(broker, request), 2, f'executor = "{executor}"\ngrace = "1s"')
+    result = shop.send("work", "long", gate="open")
+    for run in range(1, 5):
+        worker = shop.start_worker()
+        eventually(lambda run=run: shop.count("started")["long"] == run, within=120)
+        worker.signal(signal.SIGTERM)
+        worker.wait_for_log("the stop timeout of 1s is over")
+        if executor == "threads":
+            kill_whole_worker(worker)
+        else:
+            worker.wait()
+            assert shop.count("left")["long"] == run
+    shop.project.write("open", "")
+    worker = shop.start_worker()
+    assert result.get(120) == "long"
+    assert "may have killed" not in worker.log
+    assert shop.dead_letters() == {}
