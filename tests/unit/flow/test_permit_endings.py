@@ -1,0 +1,69 @@
+"""When a worker stops holding a permit or a reservation, and how long it trusts a renewal."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+
+import pytest
+
+from celeriac import Policy
+from celeriac.coordination.permits import ConcurrencyPermitRequest
+from celeriac.errors import NotNow
+from celeriac.flow import leases
+from celeriac.message import TaskMessage
+from servers.inline_shop import MakeShop
+from servers.messages import take_all
+
+ONE_AT_A_TIME = Policy(concurrency=1)
+
+
+@pytest.mark.parametrize("fails", [False, True])
+def test_permit_is_no_longer_renewed_when_its_task_has_ended(make_shop: MakeShop, fails: bool) -> None:
+    shop = make_shop(tasks={"count_permits": ONE_AT_A_TIME})
+
+    def count_permits() -> None:
+        shop.ran.append(len(shop.flow.leases.seconds_left()))
+        if fails:
+            raise ValueError("no")
+
+    shop.task(count_permits).delay()
+    assert shop.work() == [1]
+    assert shop.flow.leases.seconds_left() == {}
+
+
+def test_slow_renewal_does_not_extend_the_time_for_which_a_permit_is_trusted(
+    make_shop: MakeShop, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    context, clock = make_shop().flow.context, SimpleNamespace(now=1000.0)
+    monkeypatch.setattr(leases, "time", SimpleNamespace(monotonic=lambda: clock.now))
+    monkeypatch.setattr(leases.BackgroundLoop, "start", lambda _: None)
+    store = SimpleNamespace(acquire=context.permits.acquire)
+    held = leases.HeldPermitLeases(SimpleNamespace(permits=store))
+
+    def renew_with_late_reply(*args):
+        renewed = context.permits.renew(*args)
+        clock.now += 12
+        return renewed
+
+    store.renew = renew_with_late_reply
+    assert held.acquire(ConcurrencyPermitRequest("limit", 1, "task", 1), "task", leases.new_run_id())
+    clock.now += 10
+    held._renew_permits()
+    assert list(held.seconds_left().values()) == [leases.validity_s() - 12]
+
+
+def test_task_that_must_wait_gives_up_the_reservation_that_it_has_not_used(make_shop: MakeShop) -> None:
+    shop = make_shop(ONE_AT_A_TIME)
+    first = shop.a.delay("first")
+    (received,) = take_all(shop.app)
+    message = TaskMessage(headers=received.headers)
+    (limit,) = message.reserved
+    permits = shop.flow.context.permits
+    assert permits.running_and_reserved_tickets(limit) == [first.id]
+    message.after = ["unfinished"]
+    with pytest.raises(NotNow), shop.flow.apply_limits_to_task_run(ONE_AT_A_TIME, message):
+        pytest.fail("it ran before its dependency")
+    assert permits.running_and_reserved_tickets(limit) == []
+    shop.a.delay("second")
+    assert shop.blocked() == []
+    assert shop.work() == ["second"]

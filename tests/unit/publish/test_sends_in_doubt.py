@@ -1,0 +1,38 @@
+"""A send whose confirmation was lost stays in doubt, whatever happens to its retries."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from celeriac import NotSent
+from celeriac.errors import BrokerUnavailable
+from celeriac.publish import publisher
+from servers.inline_shop import MakeShop
+from servers.redis_server import RedisServer
+
+
+@pytest.mark.parametrize("loses_reply", [True, False])
+def test_refused_retry_does_not_prove_that_nothing_was_sent(
+    make_shop: MakeShop, redis_server: RedisServer, monkeypatch: pytest.MonkeyPatch, loses_reply: bool
+) -> None:
+    redis_server.flush()
+    shop, publish, attempts = make_shop(broker=redis_server.url), publisher.publish_batch, []
+
+    def fail(*args: Any) -> None:
+        attempts.append(args)
+        error = BrokerUnavailable("BROKER-030", "Redis is unavailable.", fix="wait")
+        if loses_reply and len(attempts) == 1:
+            publish(*args)
+        else:
+            error.is_refusal = True
+        raise error
+
+    monkeypatch.setattr(publisher, "publish_batch", fail)
+    monkeypatch.setattr(publisher.Publisher, "_should_stop_retrying", lambda *_: len(attempts) == 2)
+    with pytest.raises(NotSent) as raised:
+        shop.a.apply_async(task_id="order")
+    assert len(attempts) == 2
+    assert shop.take_queued() == (["order"] if loses_reply else [])
+    assert raised.value.sent_nothing is not loses_reply
