@@ -36,6 +36,7 @@ from celeriac.runtime import make_dead_letter_callback
 from celeriac.security import message_guard_of
 from celeriac.steps.ending import delete_checkpoints_of_letters
 from celeriac.system.clock import SYSTEM, Clock
+from celeriac.tasks.pickled import pickle_mismatch
 from celeriac.units import format_count
 
 if TYPE_CHECKING:
@@ -272,7 +273,10 @@ class DeadLetterService:
             return f'task "{name}" is not registered in this app'
         task = self._app.tasks[name]
         # Tasks with pickled arguments turn Celery's check off.
-        reason = call and task.typing and describe_argument_mismatch(task, call.args, call.kwargs)
+        reason = call and (
+            pickle_mismatch(task, call.args, call.kwargs)
+            or (task.typing and describe_argument_mismatch(task, call.args, call.kwargs))
+        )
         return f"{name} does not take these arguments: {reason}" if reason else None
 
     def replay(

@@ -132,10 +132,11 @@ def _apply_new_eta_and_arguments(
         if guard is None:
             return TaskMessage(None, headers=headers)
         plain = guard.verify_and_decrypt(letter.to_message())
-        # kombu has already decompressed the body.
-        plain.headers.pop("compression", None)
         plain.headers.update(timing_headers)
-        return guard.encrypt_and_sign(plain)
+        protected = guard.encrypt_and_sign(plain)
+        # kombu has decompressed the body, and only encryption compresses it again.
+        protected.headers.pop("compression", None)
+        return protected
     try:
         decode_call(letter, app.conf.accept_content, guard)
     except UnreadableTaskCall as error:

@@ -14,6 +14,7 @@ from kombu.utils import json as kombu_json
 
 from celeriac.errors import SecurityError
 from celeriac.message import TaskMessage
+from celeriac.message.validation import MalformedTask, validate_task
 from celeriac.records import Letter
 from celeriac.security import MessageGuard
 
@@ -71,6 +72,23 @@ def decode_call(letter: Letter, accept_content: list[str], guard: MessageGuard |
     if not (isinstance(args, list) and isinstance(kwargs, dict)):
         raise UnreadableTaskCall("its args are not a list, or its kwargs are not an object")
     return DecodedCall(task=task, args=args, kwargs=kwargs, embed={}, protocol=1)
+
+
+def decode_typed_body(
+    letter: Letter, accept_content: list[str], guard: MessageGuard | None
+) -> TaskMessage | None:
+    """Return a letter's message with its deserialized args, kwargs and canvas, or None if it is JSON or unreadable."""
+    try:
+        message = letter.to_message() if guard is None else guard.verify_and_decrypt(letter.to_message())
+        if message.content_type == JSON:
+            return None
+        body = _loads(
+            message.body, message.content_type, message.content_encoding, _prepare_accept(accept_content)
+        )
+        validate_task(message.headers, body, message.body)
+    except (SecurityError, KombuError, MalformedTask):
+        return None
+    return None if isinstance(body, dict) else message.copy(body=body)
 
 
 def _decode_body(message: TaskMessage, accept_content: list[str]) -> Any:

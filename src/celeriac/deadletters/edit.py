@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 from celery.utils.saferepr import saferepr
+from kombu.serialization import dumps, registry
 from msgspec.structs import replace
 
 from celeriac.deadletters.call import (
@@ -17,9 +18,12 @@ from celeriac.deadletters.call import (
     UnreadableTaskCall,
     blank_invalid_task_headers,
     decode_call,
+    decode_typed_body,
 )
 from celeriac.deadletters.letter import parse_json_or_none, read_task_name_and_ids
+from celeriac.deadletters.typed_values import TypedValues
 from celeriac.errors import LetterError
+from celeriac.message.codec import body_to_bytes
 from celeriac.records import Letter
 from celeriac.security import message_guard_of
 
@@ -62,10 +66,10 @@ _REPLAY_HEADERS = {"retries": 0, "eta": None, "expires": None}
 def edit_letter_call(
     letter: Letter, change: CallEdit, app: Celery, *, fate: Mapping[str, Any] = _REPLAY_HEADERS
 ) -> Letter:
-    """Return the letter with a changed call, encoded as JSON, and with a copy of its original message.
+    """Return the letter with a changed call, and with a copy of its original message.
 
-    A malformed message becomes a valid one. If it has no task id, it takes the letter's id. If the app encrypts or
-    signs messages, this process does so.
+    The call keeps its serializer. A malformed message becomes a valid one in JSON. If it has no task id, it takes
+    the letter's id. If the app encrypts or signs messages, this process does so.
 
     Args:
         letter: The dead letter.
@@ -81,6 +85,14 @@ def edit_letter_call(
     args = change.args if change.args is not None else call.args
     kwargs = change.kwargs if change.kwargs is not None else call.kwargs
     document = json.loads(json.dumps({"args": args, "kwargs": kwargs}))
+    guard, values = message_guard_of(app), TypedValues()
+    typed = decode_typed_body(letter, app.conf.accept_content, guard)
+    if typed is not None:
+        # An editor passes on both parts, although it may have changed only one.
+        if change.args is None or (args and args == call.args):
+            document["args"] = values.to_json(typed.body[0])
+        if change.kwargs is None or (kwargs and kwargs == call.kwargs):
+            document["kwargs"] = values.to_json(typed.body[1])
     for path, new_path in change.moves:
         moved = _pop_value_at_path(document, path)
         if new_path is not None:
@@ -95,9 +107,12 @@ def edit_letter_call(
             known=sorted(name for name in app.tasks if not name.startswith("celery."))[:20],
             fix="specify the task with --task",
         )
-    edited_call = DecodedCall(task=task, embed=call.embed, protocol=call.protocol, **document)
-    edited = _encode_call_into_letter(letter, edited_call, app, fate)
-    guard = message_guard_of(app)
+    if typed is None:
+        edited_call = DecodedCall(task=task, embed=call.embed, protocol=call.protocol, **document)
+    else:
+        restored = {part: values.restore(value) for part, value in document.items()}
+        edited_call = DecodedCall(task=task, embed=typed.body[2] or {}, **restored)
+    edited = _encode_call_into_letter(letter, edited_call, app, fate, typed.content_type if typed else None)
     if guard is not None:
         body = [edited_call.args, edited_call.kwargs, edited_call.embed]
         guard.hide_argument_reprs_if_encrypted(task, (edited.headers, {}, body, None))
@@ -151,9 +166,14 @@ def _path_step_to_key(container: Any, step: str) -> Any:
 
 
 def _encode_call_into_letter(
-    letter: Letter, call: DecodedCall, app: Celery, timing_headers: Mapping[str, Any]
+    letter: Letter,
+    call: DecodedCall,
+    app: Celery,
+    timing_headers: Mapping[str, Any],
+    content_type: str | None,
 ) -> Letter:
-    headers = dict(letter.headers)
+    """Encode a call. Without a `content_type`, its values are those of a JSON document."""
+    headers, encoding = dict(letter.headers), "utf-8"
     # The new body is not compressed.
     headers.pop("compression", None)
     if call.protocol == 1:
@@ -175,13 +195,18 @@ def _encode_call_into_letter(
             argsrepr=saferepr(tuple(call.args), app.amqp.argsrepr_maxsize),
             kwargsrepr=saferepr(call.kwargs, app.amqp.kwargsrepr_maxsize),
         )
-        encoded = json.dumps([call.args, call.kwargs, call.embed]).encode()
+        payload = (call.args, call.kwargs, call.embed)
+        if content_type is None:
+            encoded = json.dumps(payload).encode()
+        else:
+            _, encoding, data = dumps(payload, registry.type_to_name[content_type])
+            encoded = body_to_bytes(data)
     info = read_task_name_and_ids(headers, encoded, JSON)
     return replace(
         letter,
         body=encoded,
-        content_type=JSON,
-        content_encoding="utf-8",
+        content_type=content_type or JSON,
+        content_encoding=encoding,
         headers=headers,
         properties={"correlation_id": info.task_id, **letter.properties},
         task=info.task,

@@ -20,7 +20,7 @@ import msgspec
 from kombu.exceptions import EncodeError
 
 from celeriac import events
-from celeriac.deadletters.call import JSON, UnreadableTaskCall, decode_call
+from celeriac.deadletters.call import JSON, UnreadableTaskCall, decode_call, decode_typed_body
 from celeriac.deadletters.gaps import fill_in_missing_chord_results
 from celeriac.errors import LetterError, QueueFull, SecurityError
 from celeriac.message import TaskMessage, wire
@@ -181,8 +181,11 @@ class DeadLetterReplayer:
             raise already_resolved_error(letter)
         if letter.state == "replaying":
             self._require_no_replay_in_progress(letter, force=force)
+        accept_content, guard = self._app.conf.accept_content, message_guard_of(self._app)
         try:
-            decode_call(letter, self._app.conf.accept_content, message_guard_of(self._app))
+            # A replay forwards the body, so its values need not fit into JSON.
+            if decode_typed_body(letter, accept_content, guard) is None:
+                decode_call(letter, accept_content, guard)
             fill_in_missing_chord_results(letter, self._app)
         except UnreadableTaskCall as error:
             raise LetterError(

@@ -17,6 +17,7 @@ from celeriac.errors import WrongCall
 from celeriac.message.codec import body_to_bytes
 from celeriac.pending import StoredMessage
 from celeriac.tasks.batched import is_batched, require_single_call_argument
+from celeriac.tasks.pickled import pickle_mismatch
 
 #: Stands for an argument that a workflow supplies later, such as the result of the previous step.
 _RESULT = object()
@@ -121,6 +122,8 @@ def can_check_arguments(task: Any) -> bool:
 
 def argument_mismatch(task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str | None:
     """Return why a task's function would reject these arguments, or None if it would not."""
+    if reason := pickle_mismatch(task, args, kwargs):
+        return reason
     if not can_check_arguments(task):
         return None
     if is_batched(getattr(task, "policy", None)):

@@ -273,11 +273,11 @@ class _ReleaseCheck:
                 return
             if call.args is None:
                 continue
-            if not can_check_arguments(task):
-                self._skipped[f"the arguments of {{}} named {task.name}, which has no argument check"] += 1
-            elif reason := argument_mismatch(task, call.args, call.kwargs):
+            if reason := argument_mismatch(task, call.args, call.kwargs):
                 self._add("arguments", task.name, reason, source, example)
                 return
+            if not can_check_arguments(task):
+                self._skipped[f"the arguments of {{}} named {task.name}, which has no argument check"] += 1
 
     def _load_apps_of_pool(self, pool: str) -> list[Celery]:
         """Return the app of a pool, or no app if it cannot be imported here."""

@@ -59,6 +59,11 @@ def require_single_call_argument(task: BoundTask, args: Args | None, kwargs: Kwa
     )
 
 
+def unpickle_batch(task: BoundTask, arguments: Args) -> list[Any]:
+    """Return the argument of each call of a batch, some of which may be packed."""
+    return [require_single_call_argument(task, *unpickle_arguments((each,), {})) for each in arguments]
+
+
 def resolve_batch_task_arguments(task: BoundTask, args: Args, kwargs: Kwargs) -> tuple[Args, Kwargs]:
     """Return the arguments with which the running request calls the function of a batch task.
 
@@ -71,14 +76,7 @@ def resolve_batch_task_arguments(task: BoundTask, args: Args, kwargs: Kwargs) ->
         return args, kwargs
     message = TaskMessage(headers=dict(request.headers or {}))
     if message.calls is not None:
-        if not (task.policy and task.policy.pickle):
-            return args, kwargs
-        return (
-            [
-                require_single_call_argument(task, *unpickle_arguments((argument,), {}))
-                for argument in args[0]
-            ],
-        ), {}
+        return args, kwargs
     argument = require_single_call_argument(task, args, kwargs)
     if not (request.is_eager or _is_awaited(request) or message.alone or message.unmet):
         # Its sender did not know the policy, could not reach the store, or sent it with a delay.

@@ -9,6 +9,7 @@ from __future__ import annotations
 import time
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
+from operator import is_
 
 from celery.app.amqp import task_message
 from celery.worker import state
@@ -17,7 +18,7 @@ from kombu.serialization import dumps, loads, prepare_accept_content, registry
 from celeriac.compat.celery import BODY_FIELD, EncodedBody
 from celeriac.message import TaskMessage
 from celeriac.message.codec import ForwardedBody, forwarded_properties
-from celeriac.protocols import BoundTask, Options, TaskRequest
+from celeriac.protocols import Args, BoundTask, Kwargs, Options, TaskRequest
 from celeriac.publish.admission import CallMerged
 from celeriac.runtime import flow_of
 from celeriac.steps.run import CURRENT_RUN
@@ -74,6 +75,28 @@ def carry_revocation(task: BoundTask, message: TaskMessage, task_id: str) -> Non
         and flow.context.store_may_be_unreachable_for_workers
     ):
         message.revoked = True
+
+
+def remember_serializer(task: BoundTask, request: TaskRequest) -> None:
+    """Keep the serializer of a call that was not sent with its task's, for a retry after the body has been dropped."""
+    body: EncodedBody | None = vars(request).get(BODY_FIELD)
+    if body is not None and (name := registry.type_to_name.get(body[1])) != task.serializer:
+        request.celeriac_serializer = name
+
+
+def keep_encoding(task: BoundTask, args: Args | None, kwargs: Kwargs | None, options: Options) -> None:
+    """Give the running task's retry the compression of its call, and its serializer if that suits the arguments."""
+    request = task.request
+    fields = vars(request)
+    if compression := fields.get("compression"):
+        options.setdefault("compression", compression)
+    serializer = fields.get("celeriac_serializer")
+    if serializer is None or task.serializer == "pickle":
+        return
+    # Apart from pickle, only the task's own serializer is known to take new arguments.
+    values, received = [*(args or ()), *(kwargs or {}).values()], [*request.args, *request.kwargs.values()]
+    if serializer == "pickle" or (len(values) == len(received) and all(map(is_, values, received))):
+        options.setdefault("serializer", serializer)
 
 
 def own_queue_of(request: TaskRequest) -> str | None:

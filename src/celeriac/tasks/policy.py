@@ -21,6 +21,7 @@ from celeriac.security import message_guard_of
 from celeriac.tasks.backoff import exception_classes
 from celeriac.tasks.batched import is_batched, validate_batch_task
 from celeriac.tasks.former_names import register_former_names, validate_former_names
+from celeriac.tasks.pickled import unpack_changed_retries
 from celeriac.tasks.running import wrap_task_run
 from celeriac.tasks.sending import wrap_apply_async
 from celeriac.units import parse_rate
@@ -73,6 +74,7 @@ def copy_policy_to_task_attributes(task: Any, policy: Policy) -> None:
         register_former_names(task.app, task.name, policy.former_names)
     if policy.pickle:
         task.typing = False  # Celery would check the packed arguments against the signature.
+        unpack_changed_retries(task if isinstance(task, type) else type(task))
     if policy.priority is not None:
         task.priority = policy.priority
     if policy.expires is not None:

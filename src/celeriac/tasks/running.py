@@ -39,12 +39,13 @@ from celeriac.system.pool_process import SLOT
 from celeriac.system.running_tasks import RUNNING
 from celeriac.system.task_commands import COMMANDS
 from celeriac.tasks.backoff import retry_if_policy_allows, will_retry
-from celeriac.tasks.batched import resolve_batch_task_arguments
+from celeriac.tasks.batched import resolve_batch_task_arguments, unpickle_batch
 from celeriac.tasks.coroutines import complete_task_coroutine, is_event_loop_running, let_autoretry_see_errors
 from celeriac.tasks.deferring import defer
 from celeriac.tasks.event_loops import is_main_thread
+from celeriac.tasks.forwarding import remember_serializer
 from celeriac.tasks.outcomes import ProcessDied, is_dead_letter
-from celeriac.tasks.pickled import unpickle_arguments
+from celeriac.tasks.pickled import has_pickled_arguments, pickle_not_allowed_error, unpickle_arguments
 from celeriac.tasks.sending import RUNNING_UNIQUE
 from celeriac.tasks.stages import NO_POLICY, Path, always, policy_of
 from celeriac.tasks.suspects import IS_SUSPECT, taking_turns
@@ -137,8 +138,17 @@ def _ask_hooks(run: Run) -> None:
         run.runtime.hooks.admit(run_from_request(run.task, run.request))
 
 
-def _unpickle(run: Run) -> None:
-    run.args, run.kwargs = unpickle_arguments(run.args, run.kwargs)
+def _decode(run: Run) -> None:
+    """Unpack pickled arguments if the policy allows them, whatever the sender's policy was."""
+    task, request = run.task, run.request
+    remember_serializer(task, request)
+    is_batch = bool(request.headers and wire.batch_calls(request.headers))
+    if run.policy.pickle:
+        run.args, run.kwargs = unpickle_arguments(run.args, run.kwargs)
+        if is_batch and has_pickled_arguments(run.args, run.kwargs, is_batch=True):
+            run.args = (unpickle_batch(task, run.args[0]),)
+    elif has_pickled_arguments(run.args, run.kwargs, is_batch=is_batch) and not request.called_directly:
+        raise pickle_not_allowed_error(task.name)
 
 
 def _open_batch(run: Run) -> None:
@@ -191,7 +201,7 @@ RUN_PATH = Path[Run](
     (_mark_unique, lambda policy: policy.unique),
     (_take_turn, always),
     (_ask_hooks, always),
-    (_unpickle, lambda policy: policy.pickle),
+    (_decode, always),
     (_open_batch, lambda policy: policy.batch),
     (_check_for_limits, lambda policy: not policy_has_flow_control(policy)),
     (_acquire_limits, policy_has_flow_control),

@@ -32,7 +32,7 @@ from celeriac.protocols import Args, BoundTask, Kwargs, Options, TaskRequest
 from celeriac.publish.admission import CallMerged
 from celeriac.publish.fallback import CURRENT_OUTBOX_BLOCK
 from celeriac.tasks.batched import require_single_call_argument
-from celeriac.tasks.forwarding import carry_revocation, own_queue_of
+from celeriac.tasks.forwarding import carry_revocation, keep_encoding, own_queue_of
 from celeriac.tasks.pickled import pickle_arguments
 from celeriac.tasks.stages import NO_POLICY, Path, always, policy_of
 
@@ -65,7 +65,7 @@ class Call:
 
 
 def _inherit(call: Call) -> None:
-    """A retry keeps its identity and its queue. Any other call loses those that it has copied."""
+    """A retry keeps its identity, its encoding and its queue. Any other call loses the identity that it has copied."""
     message, request = call.message, call.task.request
     if call.task_id is None or "retries" not in call.options:
         message.remove_call_headers()
@@ -77,6 +77,7 @@ def _inherit(call: Call) -> None:
     if request.id == call.task_id:
         running.headers = request.headers or {}
         call.options = wire.message_group_option(request.properties) | call.options
+        keep_encoding(call.task, call.args, call.kwargs, call.options)
     message.keep_call_headers(running)
     carry_revocation(call.task, message, call.task_id)
     # A retry must not repeat the hand-off key or the reason of an earlier deferral.

@@ -2,10 +2,11 @@
 
 import base64
 import json
+from datetime import date
 
 import pytest
 from celery import chain
-from kombu.serialization import loads
+from kombu.serialization import dumps, loads
 from msgspec.structs import replace
 
 from celeriac.deadletters import CallEdit, edit_letter_call, parse_path_value_pairs
@@ -140,3 +141,26 @@ def test_protocol_1_message_is_edited_in_its_body(bench):
     letter = replace(bench.letter(1), headers={}, body=old)
     mended = edit_letter_call(letter, CallEdit(args=[2]), bench.app)
     assert body_of(mended) == {"task": "shop.add", "id": "i", "args": [2], "kwargs": {}, "taskset": "g"}
+
+
+ROW = {7: (1, 2), 8: (date(2026, 1, 2), "x")}
+
+
+@pytest.mark.parametrize(
+    ("sent", "change", "args", "kwargs"),
+    [
+        (ROW, CallEdit(values=(("args.0.8.1", "y"),)), [{**ROW, 8: (date(2026, 1, 2), "y")}], {"old": (3,)}),
+        (ROW, CallEdit(moves=(("kwargs.old", "kwargs.new"),)), [ROW], {"new": (3,)}),
+        ({1, 2}, CallEdit(task="shop.add"), [{1, 2}], {"old": (3,)}),
+        ({1, 2}, CallEdit(kwargs={"new": 4}), [{1, 2}], {"new": 4}),
+        ({1, 2}, CallEdit(values=(("kwargs.new", 4),)), [{1, 2}], {"old": (3,), "new": 4}),
+    ],
+    ids=["set", "rename", "task", "kwargs", "set beside a set"],
+)
+def test_edit_keeps_the_serializer_and_the_types_of_the_other_values(bench, sent, change, args, kwargs):
+    bench.app.conf.accept_content = ["json", "pickle"]
+    content_type, encoding, body = dumps(((sent,), {"old": (3,)}, {}), "pickle")
+    letter = replace(bench.letter(1), body=body, content_type=content_type, content_encoding=encoding)
+    edited = edit_letter_call(letter, change, bench.app)
+    payload = loads(edited.body, edited.content_type, edited.content_encoding, accept={content_type})
+    assert (list(payload[0]), payload[1]) == (args, kwargs)

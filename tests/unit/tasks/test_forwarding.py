@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import closing
 from copy import deepcopy
 from datetime import timedelta
 from typing import Any, NamedTuple
@@ -14,8 +15,9 @@ from celery import chord, signals
 import celeriac
 from celeriac import Policy
 from celeriac.compat.celery import BODY_FIELD
+from celeriac.control.letters import DeadLetterService, letter_filter
 from celeriac.errors import NotNow
-from celeriac.plan import Batch, Security, Sender
+from celeriac.plan import Batch, Retry, Security, Sender
 from celeriac.security.encryption import new_key, new_signing_pair
 from servers.inline_shop import MakeShop, Shop
 
@@ -180,3 +182,57 @@ def test_batch_keeps_the_serializer_and_the_compression_of_its_calls(
         waits.delay(number)
     assert shop.work() == [[ROW, ROW], [0, 1]]
     assert [message[1:] for message in received] == [(PICKLE, GZIP), ("application/json", None)]
+
+
+@pytest.mark.parametrize("how", ["retry", "new arguments", "autoretry_for", "policy"])
+def test_retry_keeps_the_serializer_and_the_compression(
+    make_shop: MakeShop, security: Security, received: list[Received], how: str
+) -> None:
+    policy = Policy(retry=Retry(limit=1, backoff=timedelta(milliseconds=1))) if how == "policy" else None
+    shop = make_shop(tasks={"waits": policy}, celery=ACCEPT, security=security)
+
+    def waits(self: Any, row: Any) -> None:
+        shop.ran.append(row)
+        if self.request.retries:
+            return
+        if how in ("autoretry_for", "policy"):
+            raise OSError
+        raise self.retry(args=[dict(row)] if how == "new arguments" else None)
+
+    options = {"autoretry_for": (OSError,)} if how == "autoretry_for" else {}
+    shop.task(waits, bind=True, default_retry_delay=0, **options).apply_async((ROW,), **AS_PICKLE)
+    assert shop.work(until=lambda: len(shop.ran) == 2) == [ROW, ROW]
+    assert [message[1:] for message in received] == [(PICKLE, GZIP)] * 2
+
+
+def test_retry_of_a_json_call_can_pass_what_only_the_serializer_of_its_task_takes(
+    make_shop: MakeShop,
+) -> None:
+    shop = make_shop(celery=ACCEPT)
+
+    def waits(self: Any, row: Any) -> None:
+        shop.ran.append(row)
+        if not self.request.retries:
+            raise self.retry(args=[ROW], countdown=0)
+
+    shop.task(waits, bind=True, serializer="pickle").apply_async((1,), serializer="json")
+    assert shop.work() == [1, ROW]
+
+
+def test_replay_keeps_the_body_the_serializer_and_the_compression(
+    make_shop: MakeShop, security: Security, received: list[Received]
+) -> None:
+    shop = make_shop(celery=ACCEPT, security=security)
+
+    @shop.task
+    def waits(row: Any) -> None:
+        shop.ran.append(row)
+        raise ValueError
+
+    waits.apply_async((ROW,), **AS_PICKLE)
+    shop.work()
+    with closing(DeadLetterService(shop.plan, lambda: shop.app)) as letters:
+        letters.record_queued_letters()
+        assert letters.replay([letter.id for letter in letters.page(letter_filter())]).done
+    assert shop.work() == [ROW, ROW]
+    assert received == [Received(received[0].body, PICKLE, GZIP)] * 2

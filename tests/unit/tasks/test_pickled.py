@@ -4,17 +4,22 @@ from __future__ import annotations
 
 import pickle
 from base64 import b64encode
-from datetime import date
+from datetime import date, timedelta
 from fractions import Fraction
 from pathlib import Path
 from typing import Any
 
+import celery
 import pytest
 from kombu.exceptions import EncodeError
 
+import celeriac
 from celeriac import Policy, create_app
-from celeriac.plan import Plan
+from celeriac.doctor.calls import argument_mismatch
+from celeriac.plan import Batch, Plan, Retry
+from celeriac.tasks.pickled import pickle_arguments
 from celeriac.testing.harness import bench
+from servers.inline_shop import MakeShop
 
 HALF = Fraction(1, 2)
 
@@ -48,4 +53,73 @@ def test_another_task_neither_takes_objects_nor_reads_a_pickle(app: Any, tmp_pat
         with pytest.raises(EncodeError):
             app.tasks["shop.plain"].delay(object())
         forged = {"celeriac-pickle": b64encode(pickle.dumps(((HALF,), {}))).decode()}
-        assert app.tasks["shop.plain"].delay(forged).get(timeout=60) == "dict"
+        with pytest.raises(Exception, match="APP-075"):
+            app.tasks["shop.plain"].delay(forged).get(timeout=60)
+
+
+PICKLE = Policy(pickle=True)
+BATCH = Batch(size=2, wait=timedelta(hours=1))
+
+
+def test_pickled_call_is_a_dead_letter_once_the_policy_forbids_it(make_shop: MakeShop) -> None:
+    sent = make_shop(PICKLE).a.delay({"price": 12})
+    shop = make_shop(Policy(retry=Retry(limit=3)))
+    assert shop.work() == []
+    assert shop.take_dead_letters() == {sent.id: "failed"}
+    assert "APP-075" in str(sent.result)
+
+
+def test_json_call_runs_once_the_policy_allows_pickle(make_shop: MakeShop) -> None:
+    make_shop().a.delay({"price": 12})
+    assert make_shop(PICKLE).work() == [{"price": 12}]
+
+
+@pytest.mark.parametrize(
+    ("later", "ran"),
+    [
+        (Policy(batch=BATCH), []),
+        (None, []),
+        (PICKLE, [[HALF, 2]]),
+        (Policy(pickle=True, batch=BATCH), [[HALF, 2]]),
+    ],
+    ids=["no pickle", "neither", "no batch", "both"],
+)
+def test_batch_never_passes_on_packed_calls(
+    make_shop: MakeShop, later: Policy | None, ran: list[Any]
+) -> None:
+    sender = make_shop(Policy(pickle=True, batch=BATCH))
+    sender.flow.sweeper.sweep_due_limits()
+    sender.a.delay(HALF)
+    make_shop(Policy(batch=BATCH)).a.delay(2)
+    shop = make_shop(later)
+    assert shop.work() == ran
+    assert len(shop.take_dead_letters()) == (0 if ran else 1)
+
+
+@pytest.mark.parametrize("base", [celeriac.Task, celery.Task])
+@pytest.mark.parametrize(
+    ("change", "retried"),
+    [({"kwargs": {"since": 2}}, (HALF, 2)), ({"args": [3]}, (3, 1))],
+    ids=["kwargs", "args"],
+)
+def test_retry_that_changes_some_arguments_keeps_the_others(
+    make_shop: MakeShop, base: type, change: dict[str, Any], retried: tuple[Any, ...]
+) -> None:
+    shop = make_shop(tasks={"fit": PICKLE})
+
+    def fit(self: Any, model: Any, *, since: int) -> None:
+        shop.ran.append((model, since))
+        if not self.request.retries:
+            raise self.retry(countdown=0, **change)
+
+    shop.task(fit, bind=True, base=base).delay(HALF, since=1)
+    assert shop.work() == [(HALF, 1), retried]
+
+
+@pytest.mark.parametrize("typing", [True, False])
+def test_checks_predict_that_a_pickled_call_is_refused(make_shop: MakeShop, typing: bool) -> None:
+    shop, (packed, _) = make_shop(PICKLE), pickle_arguments([HALF], {})
+    shop.b.typing = typing
+    for args in (packed, [[2, *packed]]):
+        assert "pickled" in str(argument_mismatch(shop.b, args, {}))
+        assert argument_mismatch(shop.a, args, {}) is None
