@@ -16,6 +16,7 @@ from simulation.scenario import (
     ACTIONS,
     FAULTS,
     FEATURES,
+    FIRST_SEED_WITH_ENCODINGS,
     FIRST_SEED_WITH_SENDERS,
     FIRST_SEED_WITH_STEPS,
     HAND_OFF_FAULTS,
@@ -143,6 +144,11 @@ def test_every_sender_keeps_the_guarantees(simulate):
 
 def test_resumable_calls_keep_the_guarantees(simulate):
     assert_no_violations("redis", simulate("redis", *range(FIRST_SEED_WITH_STEPS, FIRST_SEED_WITH_STEPS + 4)))
+
+
+def test_calls_with_their_own_serializer_arrive_unchanged(simulate):
+    seeds = range(FIRST_SEED_WITH_ENCODINGS, FIRST_SEED_WITH_ENCODINGS + 2)
+    assert_no_violations("redis", simulate("redis", *seeds))
 
 
 @pytest.mark.full

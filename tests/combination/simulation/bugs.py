@@ -50,7 +50,16 @@ def _allow_one_more(limits_of: Any, *args: Any) -> Any:
     return [limit._replace(capacity=limit.capacity + 1) for limit in limits_of(*args)]
 
 
+def _encode_as_json(encode: Any, publisher: Any, message: Any, *options: Any) -> Any:
+    if message.deferrals:
+        message.body, options = tuple(message.body), ("json", None)
+    return encode(publisher, message, *options)
+
+
 BUGS = {
+    "deferral-encoded-again": Bug(
+        "celeriac.publish.publisher:Publisher.encode_message", _encode_as_json, "altered", ("400",)
+    ),
     "delete-before-copy": Bug(
         "celeriac.flow.dispatcher:PermitDispatcher._publish_released_task_batch",
         _confirm_before_publishing,

@@ -160,6 +160,8 @@ def check_counts(history: History, seen: Observation) -> Iterator[str]:
         most = sum(not call.has_succeeded for call in history.calls)
     elif scenario.has("batch"):
         least = -(-least // BATCH_SIZE)
+        if "remove task" in history.actions:  # The model cannot tell which calls were in a dead batch.
+            most = sum(not call.has_succeeded for call in history.calls)
     if scenario.has("ignore_result") and (
         scenario.has("expires") or any(c.is_targeted for c in history.calls)
     ):

@@ -25,6 +25,8 @@ SENDERS = ("beat", "celery beat", "command", "console")
 FIRST_SEED_WITH_SENDERS = 200
 #: From this seed on, some calls are resumable.
 FIRST_SEED_WITH_STEPS = 300
+#: From this seed on, some calls are sent with their own serializer and compression.
+FIRST_SEED_WITH_ENCODINGS = 400
 #: What a call does when it runs.
 BEHAVIOURS = ("retries", "fails", "replaces itself")
 FEATURES = (*SETTINGS, *FORMS, *BEHAVIOURS)
@@ -60,6 +62,7 @@ class Send:
     behaviour: str = "succeeds"
     duration_s: float = 0.1
     resumes: str = ""
+    is_pickled: bool = False
 
 
 @dataclass(frozen=True)
@@ -110,6 +113,10 @@ class Scenario:
     def has_steps(self) -> bool:
         return any(isinstance(step, Send) and step.resumes for step in self.steps)
 
+    @property
+    def has_pickles(self) -> bool:
+        return any(isinstance(step, Send) and step.is_pickled for step in self.steps)
+
     def __str__(self) -> str:
         keyed = "by key" if self.is_keyed else "by task"
         actions = [step.action for step in self.steps if isinstance(step, Act)]
@@ -149,6 +156,8 @@ def generate(seed: int) -> Scenario:
             send = replace(send, form=rng.choice(("plain", "plain", *SENDERS)))
         if seed >= FIRST_SEED_WITH_STEPS:
             send = replace(send, resumes=rng.choice(("", "steps", "sleeps")))
+        if seed >= FIRST_SEED_WITH_ENCODINGS and send.form not in SENDERS:
+            send = replace(send, is_pickled=rng.random() < 0.6)
         groups.append([send, *([Wait(pause_s)] if pause_s else [])])
     for action in actions:
         earliest = 1 if action.startswith("pause") else len(groups) // 2

@@ -32,6 +32,9 @@ _COUNTDOWN_S = 4.0
 _EXPIRES_S = 1.5
 _SLEEP_S = 3.0
 _EVENT = "approved"
+#: A part of every pickled argument. JSON would change its key and its value.
+_PROBE = {7: (1, 2)}
+_AS_PICKLE = {"serializer": "pickle", "compression": "bzip2"}
 
 
 class Crashed(Exception):
@@ -107,7 +110,10 @@ class World:
     # Processes
 
     def _create_node(self) -> Node:
-        return Node(self._deployment, self._run_task)
+        node = Node(self._deployment, self._run_task)
+        if self._scenario.has_pickles:
+            node.app.conf.accept_content = ["json", "pickle"]
+        return node
 
     def _member(self, role: str) -> Member:
         """Return the sender or the operator, restarting it after a crash or a deployment."""
@@ -165,8 +171,11 @@ class World:
         for call in calls:
             call.runs.append(run)
         self.history.log(f"starts {run}")
+        for call, received in zip(calls, arguments, strict=True):
+            if call.send.is_pickled and received["probe"] != _PROBE:
+                self.history.violations.append(f"altered: {call} received {received['probe']}.")
         if calls[0].send.resumes:
-            self._run_steps(run, arguments[0].get("page", 0))
+            self._run_steps(run, arguments[0])
         else:
             time.sleep(max(call.send.duration_s for call in calls))
 
@@ -188,10 +197,13 @@ class World:
                 raise OSError("transient")
             case "replaced":
                 successor = task.si({**argument, "page": argument.get("page", 0) + 1})
+                if calls[0].send.is_pickled:
+                    successor.set(**_AS_PICKLE)
                 return task.replace(successor.set(headers={"tenant": tenant}) if tenant else successor)
         return [call.number for call in calls]
 
-    def _run_steps(self, run: Run, page: int) -> None:
+    def _run_steps(self, run: Run, argument: dict[str, Any]) -> None:
+        page = argument.get("page", 0)
         call, duration_s = run.calls[0], max(call.send.duration_s for call in run.calls)
 
         def step(name: str) -> None:
@@ -213,6 +225,8 @@ class World:
         except Interruption as interruption:
             run.outcome, run.ended_at = "suspended", SCHEDULER.now
             self.history.log(f"{run} stops: {interruption}")
+            if call.send.is_pickled:
+                argument["probe"].clear()  # The next run must receive what was sent.
             raise
 
     def _send(self, send: Send) -> None:
@@ -246,6 +260,7 @@ class World:
             send.form,
             send.behaviour,
             send.resumes or None,
+            "pickled" if send.is_pickled else None,
             send.tenant,
             *(f"needs {each}" for each in call.needs),
         ]
@@ -275,9 +290,12 @@ class World:
     def _publish(self, node: Node, calls: list[Call]) -> list[Any]:
         send, task = calls[0].send, node.tasks[calls[0].send.task]
         arguments = [{"number": call.number, "key": send.key} for call in calls]
+        if send.is_pickled:
+            arguments = [{**argument, "probe": dict(_PROBE)} for argument in arguments]
 
         def options() -> dict[str, Any]:
-            return {"headers": {"tenant": send.tenant}} if send.tenant else {}
+            headers = {"headers": {"tenant": send.tenant}} if send.tenant else {}
+            return headers | (_AS_PICKLE if send.is_pickled else {})
 
         signatures = [task.si(argument).set(**options()) for argument in arguments]
         match send.form:
