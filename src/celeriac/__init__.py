@@ -33,7 +33,24 @@ if TYPE_CHECKING:
     )
     from celeriac.publish import NotSent, PartlySent, send_many
     from celeriac.publish.outbox import outbox, outbox_table
-    from celeriac.steps import aeach, asleep, astep, each, sleep, step, step_key
+    from celeriac.steps import (
+        EventTimeout,
+        aeach,
+        afor_each,
+        afor_each_page,
+        areceive,
+        asleep,
+        astep,
+        each,
+        for_each,
+        for_each_page,
+        on_cancel,
+        receive,
+        retrying,
+        sleep,
+        step,
+        step_key,
+    )
     from celeriac.tasks import HeavyTask, Hooks, LightTask, ReportingTask, Task, result_of
     from celeriac.tasks.typed.results import TaskResult
 
@@ -43,6 +60,7 @@ __all__ = [
     "Batch",
     "Breaker",
     "Debounce",
+    "EventTimeout",
     "HeavyTask",
     "Hooks",
     "Letters",
@@ -65,15 +83,23 @@ __all__ = [
     "add_hooks",
     "adopt",
     "aeach",
+    "afor_each",
+    "afor_each_page",
+    "areceive",
     "asleep",
     "astep",
     "breaker",
     "create_app",
     "each",
+    "for_each",
+    "for_each_page",
+    "on_cancel",
     "outbox",
     "outbox_table",
     "read_plan",
+    "receive",
     "result_of",
+    "retrying",
     "send_many",
     "sleep",
     "step",
@@ -146,7 +172,10 @@ _EXPORT_MODULES = {
         ("HeavyTask", "Hooks", "LightTask", "ReportingTask", "Task", "result_of"), "celeriac.tasks"
     ),
     **dict.fromkeys(("NotSent", "PartlySent", "send_many"), "celeriac.publish"),
-    **dict.fromkeys(("aeach", "asleep", "astep", "each", "sleep", "step", "step_key"), "celeriac.steps"),
+    **dict.fromkeys(("step", "astep", "step_key", "on_cancel", "retrying"), "celeriac.steps"),
+    **dict.fromkeys(("for_each", "afor_each", "for_each_page", "afor_each_page"), "celeriac.steps"),
+    **dict.fromkeys(("each", "aeach", "sleep", "asleep", "receive", "areceive"), "celeriac.steps"),
+    "EventTimeout": "celeriac.errors",
     **dict.fromkeys(("tell", "wait_for"), "celeriac.flow.waiting"),
     **dict.fromkeys(("TypedTask", "task"), "celeriac.app.decorator"),
     **dict.fromkeys(("outbox", "outbox_table"), "celeriac.publish.outbox"),

@@ -146,7 +146,11 @@ class Unmet(TaskError):
 
 
 class StepError(TaskError):
-    """`step`, `each` or `sleep` was used incorrectly. A retry policy does not retry it."""
+    """A resumable task has misused a step, or cannot continue from its checkpoints. It is not retried."""
+
+
+class EventTimeout(StepError, TimeoutError):
+    """The event of a `receive` did not arrive before its timeout."""
 
 
 class DeployError(CeleriacError):

@@ -294,8 +294,14 @@ VOCABULARY: dict[str, tuple[int, str]] = {
     "steps.unstored": (logging.WARNING, "could not update the checkpoints of task {task_id}: {error}"),
     "steps.missing": (
         logging.WARNING,
-        "the checkpoints of task {task}[{task_id}] are not in the coordination store, so it starts again",
+        "the checkpoints of task {task}[{task_id}] are not in the coordination store, so it fails",
     ),
+    "steps.local": (
+        logging.WARNING,
+        "task {task} keeps its checkpoints in a file, so no other host or container can continue it. "
+        "Set coordination to a Redis or PostgreSQL URL",
+    ),
+    "steps.retrying": (logging.WARNING, "task {task} tries {step} again in {delay_s:g}s, after {error}"),
     "task.in_line": (logging.INFO, "task {task}[{task_id}] waits for its turn: {why}"),
     "breaker.opened": (
         logging.ERROR,

@@ -32,6 +32,7 @@ class TaskRequest(Protocol):
     retries: int
     replaced_task_nesting: int
     expires: object
+    timelimit: Sequence[float | None] | None
     ignore_result: bool
     called_directly: bool
     is_eager: bool
@@ -52,6 +53,9 @@ class BoundTask(Protocol):
     policy: Policy | None
     ignore_result: bool
     serializer: str
+    max_retries: int | None
+    time_limit: float | None
+    soft_time_limit: float | None
     throws: Sequence[type[BaseException]]
     run: Callable[..., Any]
 

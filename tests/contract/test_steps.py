@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import contextvars
+import enum
 import itertools
 import json
 import sys
@@ -11,21 +13,29 @@ from collections import Counter
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
-from datetime import timedelta
+from dataclasses import dataclass, field
+from datetime import UTC, datetime, timedelta
+from decimal import Decimal
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Any
+from typing import Any, Generic, NamedTuple, TypeVar
+from uuid import UUID, uuid5
 
+import msgspec
+import pydantic
 import pytest
 from celery import chord
 from celery.exceptions import Reject
 from redis import Redis
+from sqlalchemy import create_engine, text
+from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 
 import celeriac
 from celeriac import Plan, Policy, Retry, Unique
 from celeriac.app.pending import PendingTasks
 from celeriac.control import cancelling
 from celeriac.control.letters import DeadLetterService
+from celeriac.control.why import explain
 from celeriac.deadletters.edit import CallEdit
 from celeriac.errors import CoordinationUnavailable, StepError
 from celeriac.flow import get_flow_control
@@ -34,12 +44,15 @@ from celeriac.flow.overrides import PauseAndOverrideStore
 from celeriac.message import TaskMessage
 from celeriac.message.codec import republishable
 from celeriac.plan import Security
+from celeriac.plan.brokers import SQS
 from celeriac.records import LetterFilter
 from celeriac.security.encryption import new_key
-from celeriac.steps import CHECKPOINT_LISTENERS, START, api, journal, read_progress, run
+from celeriac.steps import CHECKPOINT_LISTENERS, START, journal, read_progress, run, stored
 from celeriac.steps.ending import copy_journals
 from celeriac.system.pool_process import SLOT
 from celeriac.testing.inline import InlineWorker
+from celeriac.worker.run_log import run_log_of
+from celeriac.worker.runs import Runs
 
 #: For behaviour that does not depend on the store.
 on_one_store = pytest.mark.parametrize("coordination_url", ["redis"], indirect=True)
@@ -67,6 +80,7 @@ class Shop:
 
     def task(self, function: Any = None, **options: Any) -> Any:
         def register(function: Any) -> Any:
+            function.__name__ = function.__name__.strip("<>").replace("lambda", "anonymous")
             task = self.app.task(name=function.__name__, shared=False, lazy=False, **options)(function)
             task.__trace__ = None
             return task
@@ -83,6 +97,9 @@ class Shop:
     def deliver(self, message: Any = None) -> Any:
         message = message or self.fetch()
         message.delivery_info["deliveries"] += TaskMessage(headers=message.headers).crashes
+        if message.delivery_info["deliveries"]:  # A worker's consumer does this.
+            earlier = run_log_of(self.app).read(message) - {TaskMessage(headers=message.headers).deferred_run}
+            Runs.after(earlier).attach_to(message)
         self.worker._execute_message(message)
         return message
 
@@ -112,6 +129,16 @@ class Shop:
     def documents(self) -> list[bytes]:
         store = self.flow.store
         return [found.value for found in store.load_documents(store.document_keys("shop/step")) if found]
+
+    def tell(self, value: Any = None, key: Any = 7) -> int:
+        released = celeriac.tell("approval", key=key, value=value, app=self.app)
+        self.drain()
+        return released
+
+    def fail_once(self, what: Any, error: Exception | None = None) -> Any:
+        if self.ran.count(self.note(what)) == 1:
+            raise error or OSError(what)
+        return what
 
     def letter(self) -> str:
         self.letters.record_queued_letters()
@@ -165,7 +192,7 @@ def test_a_task_that_is_interrupted_at_every_checkpoint_does_everything_once(sho
     result = load.delay([10, 20])
     assert shop.drain() == len(interrupting) + 1 == 10
     assert shop.ran == [(1, 2), 10, 20, "a", "b"]
-    assert result.get(timeout=60) == ["list", 0]
+    assert result.get(timeout=60) == ["tuple", 0]
     assert shop.progress(result) is None
 
 
@@ -197,7 +224,7 @@ def test_the_async_forms_resume_even_in_coroutines_that_the_task_starts(shop, in
 
 
 def test_many_and_large_values_survive_and_then_expire(shop, monkeypatch, eventually):
-    monkeypatch.setattr(run, "KEPT_AFTER_RETURN", timedelta(milliseconds=2))
+    monkeypatch.setattr(stored, "KEPT_AFTER_RETURN", timedelta(milliseconds=2))
 
     @shop.task
     def load():
@@ -465,26 +492,37 @@ def test_a_run_that_was_overtaken_stores_nothing_and_stops(shop):
 
 
 @on_one_store
-def test_a_task_whose_checkpoints_are_lost_starts_again(shop, eventually):
-    def lose_once():
-        if len(shop.ran) == 1:
-            store = journal.JournalStore(shop.flow.context)
-            slot = next(store.all_slots())
-            store.write(slot, slot.head, timedelta(milliseconds=1))
-            eventually(lambda: shop.documents() == [])
+@pytest.mark.parametrize("is_running", [False, True])
+def test_a_task_whose_checkpoints_are_lost_starts_again_only_for_an_operator(
+    shop, interrupting, eventually, is_running
+):
+    def lose():
+        store = journal.JournalStore(shop.flow.context)
+        slot = next(store.all_slots())
+        store.write(slot, slot.head, timedelta(milliseconds=1))
+        eventually(lambda: shop.documents() == [])
 
-    @shop.task
+    @shop.task(policy=Policy(retry=Retry(limit=3, backoff=timedelta(0))))
     def load():
-        celeriac.step("first", shop.note, "first")
-        celeriac.step("second", lose_once)
+        celeriac.step("first", shop.note, celeriac.step_key("first"))
+        celeriac.step("second", lambda: lose() if is_running and len(shop.ran) == 1 else None)
 
     result = load.delay()
+    shop.deliver()
+    if not is_running:
+        lose()
     shop.drain()
-    assert (shop.ran, result.state) == (["first", "first"], "SUCCESS")
+    assert (len(shop.ran), "TASK-029" in str(result.result)) == (1, True)
+    shop.letters.replay([shop.letter()])
+    shop.drain()
+    assert len(shop.ran) == 1
+    shop.letters.replay([shop.letter()], from_step=START)
+    shop.drain()
+    assert (len(set(shop.ran)), len(shop.ran), result.backend.get_state(result.id)) == (2, 2, "SUCCESS")
 
 
 @pytest.mark.parametrize("is_encrypted", [False, True])
-def test_a_task_starts_again_if_redis_loses_its_checkpoints_and_its_message(
+def test_a_requeued_task_is_stored_again_if_redis_has_lost_its_message(
     tmp_path, redis_server, is_encrypted, eventually
 ):
     redis_server.flush()
@@ -493,14 +531,16 @@ def test_a_task_starts_again_if_redis_loses_its_checkpoints_and_its_message(
 
         @shop.task(bind=True)
         def load(self, text):
-            celeriac.step("first", shop.note, [text, self.request.delivery_info["priority"]])
-            celeriac.step("second", lambda: redis_server.flush() if len(shop.ran) == 1 else None)
+            shop.note([text, self.request.delivery_info["priority"]])
+            if len(shop.ran) == 1:
+                redis_server.flush()
+                raise Reject("requeued", requeue=True)
 
         result = load.apply_async(("grün",), compression="gzip", priority=3)
         shop.deliver()
         with Redis.from_url(redis_server.url) as client:
-            [stored] = client.lrange("celery\x06\x163", 0, -1)
-        assert ("celeriac-sealed" in json.loads(stored)["headers"]) == is_encrypted
+            [queued] = client.lrange("celery\x06\x163", 0, -1)
+        assert ("celeriac-sealed" in json.loads(queued)["headers"]) == is_encrypted
         eventually(lambda: shop.drain() >= 0 and result.successful())
         assert shop.ran == [["grün", 3]] * 2
 
@@ -522,7 +562,7 @@ def test_cancel_reaches_a_sleeping_task_on_a_broker_that_cannot_remove_it(shop, 
 
 
 @on_one_store
-def test_a_name_that_a_skipped_item_has_used_is_still_refused(shop, interrupting):
+def test_an_item_never_gets_the_step_of_an_earlier_item(shop, interrupting):
     @shop.task
     def load():
         for order in celeriac.each("orders", "xy"):
@@ -530,7 +570,7 @@ def test_a_name_that_a_skipped_item_has_used_is_still_refused(shop, interrupting
 
     result = load.delay()
     shop.drain()
-    assert (shop.ran, "TASK-020" in str(result.result)) == (["x"], True)
+    assert (shop.ran, result.state) == (["x", "y"], "SUCCESS")
 
 
 @on_one_store
@@ -572,7 +612,7 @@ def test_a_newer_call_does_not_replace_a_task_that_has_started(shop):
 
 
 @on_one_store
-def test_a_sleeping_task_whose_arguments_are_changed_starts_afresh(shop):
+def test_a_sleeping_task_whose_arguments_are_changed_keeps_its_steps(shop):
     @shop.task
     def load(text):
         celeriac.step("first", shop.note, text)
@@ -585,7 +625,7 @@ def test_a_sleeping_task_whose_arguments_are_changed_starts_afresh(shop):
     message.payload[0][0] = "new"
     message.body = json.dumps(message.payload).encode()
     shop.deliver(message)
-    assert (shop.ran, len(shop.documents())) == (["old", "new"], 1)
+    assert (shop.ran, len(shop.documents())) == (["old"], 1)
 
 
 @on_one_store
@@ -666,10 +706,11 @@ def failed(shop: Shop) -> Any:
         ({"from_step": "rows"}, [0, 1, 2]),
         ({"from_step": "b"}, ["b", 0, 1, 2]),
         ({"from_step": START}, ["a", "b", 0, 1, 2]),
-        ({"change": CallEdit(args=["new"])}, ["a", "b", 0, 1, 2]),
+        ({"change": CallEdit(args=["new"])}, [1, 2]),
+        ({"change": CallEdit(args=["new"]), "from_step": "b"}, ["b", 0, 1, 2]),
     ],
 )
-def test_a_replay_continues_unless_it_is_rewound_or_edited(shop, failed, interrupting, options, ran):
+def test_a_replay_continues_unless_it_is_rewound(shop, failed, interrupting, options, ran):
     assert shop.letters.replay([shop.letter()], **options).failed == ()
     shop.drain()
     assert (shop.ran, failed.state, shop.progress(failed)) == (ran, "SUCCESS", None)
@@ -818,7 +859,7 @@ MISUSES = {
         "TASK-021",
         lambda: exhaust(celeriac.each("a", lambda _: [object()], cursor=lambda x: x)),
     ),
-    "large": ("TASK-022", lambda: celeriac.step("a", lambda: "x" * 300_000)),
+    "large": ("TASK-022", lambda: celeriac.step("a", lambda: "x" * 1_100_000)),
     "many": ("TASK-024", lambda: [celeriac.step(str(number), int) for number in range(4)]),
     "large in total": ("TASK-024", lambda: [celeriac.step(name, lambda: "x" * 600) for name in "ab"]),
     "no name": ("TASK-026", lambda: celeriac.step(int, int)),
@@ -827,9 +868,24 @@ MISUSES = {
     "no cursor": ("TASK-026", lambda: celeriac.each("a", lambda after: [])),
     "nothing read": ("TASK-026", lambda: exhaust(celeriac.each("a", lambda _: None, cursor=int))),
     "set": ("TASK-026", lambda: celeriac.each("a", {1})),
-    "cursor of None": ("TASK-026", lambda: exhaust(celeriac.each("a", lambda _: [None], cursor=lambda x: x))),
+    "cursor of None": (
+        "TASK-026",
+        lambda: exhaust(celeriac.each("a", lambda _: [None, 1], cursor=lambda x: x)),
+    ),
     "total": ("TASK-026", lambda: celeriac.each("a", [1], total=1.0)),
     "equal cursors": ("TASK-026", lambda: exhaust(celeriac.each("a", lambda _: [1, 1], cursor=int))),
+    "unawaited": ("TASK-026", lambda: celeriac.step("a", lambda: coroutine_function())),  # noqa: PLW0108
+    "no key": ("TASK-026", lambda: celeriac.for_each("a", lambda after: [], print)),
+    "no list": ("TASK-026", lambda: celeriac.for_each("a", iter([1]), print)),
+    "batch": ("TASK-026", lambda: celeriac.for_each("a", [1], print, batch=0)),
+    "async body": ("TASK-026", lambda: celeriac.for_each("a", [1], coroutine_function)),
+    "mixed keys": ("TASK-026", lambda: celeriac.for_each("a", [1, "b"], print, key=lambda x: x)),
+    "same page": ("TASK-026", lambda: celeriac.for_each_page("a", lambda token: "next")),
+    "wait in item": ("TASK-026", lambda: celeriac.for_each("a", [1], lambda _: celeriac.sleep("b", 1))),
+    "retry limit": ("TASK-026", lambda: celeriac.retrying(print, limit="3")),
+    "tie": ("TASK-032", lambda: celeriac.for_each("a", iter([1, 2, 2]), int, key=int)),
+    "order": ("TASK-032", lambda: celeriac.for_each("a", lambda after: [5, 6, 1], pytest.fail, key=int)),
+    "cursor ignored": ("TASK-032", lambda: celeriac.for_each("a", lambda after: [1, 2], int, key=int)),
     "duration": ("TASK-026", lambda: celeriac.sleep("a", "soon")),
 }
 
@@ -856,7 +912,7 @@ def test_misuse_fails_with_a_code_and_is_not_retried(shop, monkeypatch):
 @on_one_store
 def test_a_checkpoint_inside_a_transaction_is_refused(shop, monkeypatch):
     is_open = [False]
-    monkeypatch.setattr(api, "TRANSACTION_CHECKS", [lambda: is_open[0]])
+    monkeypatch.setattr(run, "TRANSACTION_CHECKS", [lambda: is_open[0]])
 
     @shop.task
     def load():
@@ -892,7 +948,7 @@ def test_django_reports_an_open_transaction(project):
 from django.conf import settings
 from django.db import transaction
 import celeriac.integrations.django.task
-from celeriac.steps.api import TRANSACTION_CHECKS
+from celeriac.steps.transactions import TRANSACTION_CHECKS
 
 def is_open():
     return any(check() for check in TRANSACTION_CHECKS)
@@ -905,3 +961,697 @@ print(unconfigured, inside, is_open())
 """
     done = project().run(sys.executable, "-c", script)
     assert done.stdout == "False True False\n", done.stderr
+
+
+RETRY = Policy(retry=Retry(limit=1, backoff=timedelta(0)))
+
+
+def after_key(rows, limit=None):
+    return lambda after: [row for row in rows if after is None or row > after][:limit]
+
+
+# Loops.
+
+
+def test_for_each_handles_every_item_once_with_its_own_steps_and_keys(shop, interrupting):
+    keys = set()
+
+    def charge(row):
+        keys.add((row, celeriac.step_key("charge")))
+        celeriac.step("charge", shop.note, row)
+        celeriac.for_each("parts", ["x", "y"], lambda part: shop.note(f"{row}{part}"))
+
+    def page(token):
+        shop.note(token)
+        return {None: "b", "b": "a", "a": ""}[token]
+
+    @shop.task
+    def load():
+        return [
+            celeriac.for_each("rows", after_key([1, 2]), charge, key=int),
+            celeriac.for_each(
+                "batches", after_key([(n, "k") for n in range(5)], 3), shop.note, key=tuple, batch=2
+            ),
+            celeriac.for_each("filtered", iter([7, 8]), shop.note, key=int),
+            celeriac.for_each_page("pages", page),
+        ]
+
+    result = load.delay()
+    shop.drain()
+    batches = [[(0, "k"), (1, "k")], [(2, "k"), (3, "k")], [(4, "k")]]
+    assert shop.ran == [1, "1x", "1y", 2, "2x", "2y", *batches, 7, 8, None, "b", "a"]
+    assert result.get(timeout=60) == [2, 5, 2, 3]
+    assert len(keys) == len({key for _, key in keys}) == 2
+
+
+@on_one_store
+def test_the_async_loops_accept_every_kind_of_reader(shop, interrupting):
+    async def stream(after):
+        for row in after_key([1, 2])(after):
+            yield row
+
+    async def fetch(after):
+        return after_key([3, 4])(after)
+
+    async def page(token):
+        return None if shop.note(token) else "last"
+
+    @shop.task
+    async def load():
+        for name, read in (("stream", stream), ("fetch", fetch), ("plain", after_key([5]))):
+            await celeriac.afor_each(name, read, shop.note, key=int)
+        return await celeriac.afor_each_page("pages", page)
+
+    result = load.delay()
+    shop.drain()
+    assert (shop.ran, result.get(timeout=60)) == ([1, 2, 3, 4, 5, None, "last"], 2)
+
+
+@on_one_store
+def test_a_retry_repeats_only_the_failed_batch_and_no_item_after_a_reader_error(shop):
+    def write(batch):
+        shop.fail_once(batch) if 4 in batch else shop.note(batch)
+
+    def pages(after):
+        for page in after_key("abc")(after):
+            if page == "c" and "503" not in shop.ran:
+                shop.fail_once("503")
+            yield page
+
+    @shop.task(policy=RETRY)
+    def load():
+        celeriac.for_each("rows", range(7), write, batch=3)
+        celeriac.for_each("pages", pages, shop.note, key=str)
+
+    load.delay()
+    shop.drain()
+    assert shop.ran == [[0, 1, 2], [3, 4, 5], [3, 4, 5], [6], "a", "503", "b", "c"]
+
+
+@on_one_store
+def test_a_tie_between_two_batches_is_refused_before_it_can_be_skipped(shop, interrupting):
+    @shop.task
+    def load():
+        celeriac.for_each(
+            "rows", lambda after: iter(after_key([1, 2, 3, 4, 4])(after)), shop.note, key=int, batch=2
+        )
+
+    result = load.delay()
+    shop.drain()
+    assert (shop.ran, "TASK-032" in str(result.result)) == ([[1, 2]], True)
+
+
+@on_one_store
+@pytest.mark.parametrize("is_iterator", [False, True])
+def test_a_loop_by_position_fails_if_its_items_have_moved(shop, interrupting, is_iterator):
+    @shop.task
+    def load():
+        remaining = [SimpleNamespace(pk=row) for row in range(4) if row not in shop.ran]
+        for row in celeriac.each("rows", iter(remaining)) if is_iterator else ():
+            shop.note(row.pk)
+        celeriac.for_each("rows", remaining, lambda row: shop.note(row.pk))
+
+    result = load.delay()
+    shop.drain()
+    assert (shop.ran, "TASK-031" in str(result.result)) == ([0], True)
+
+
+@on_one_store
+def test_an_item_that_disappears_between_its_steps_is_reported_once(shop, interrupting):
+    def handle(row):
+        celeriac.step("charge", shop.note, row)
+        celeriac.step("mail", shop.note, -row)
+
+    @shop.task
+    def load():
+        celeriac.for_each(
+            "rows",
+            lambda after: [row for row in after_key([1, 2])(after) if row != 1 or not shop.ran],
+            handle,
+            key=int,
+        )
+
+    result = load.delay()
+    shop.drain()
+    assert (shop.ran, "TASK-033" in str(result.result)) == ([1], True)
+    shop.letters.replay([shop.letter()])
+    shop.drain()
+    assert (shop.ran, result.backend.get_state(result.id)) == ([1, 2, -2], "SUCCESS")
+
+
+@on_one_store
+def test_a_drain_lets_the_current_item_finish(shop, stop_worker, monkeypatch):
+    monkeypatch.setattr(run, "_ITEM_GRACE_S", 600)
+
+    def handle(row):
+        shop.note(row)
+        celeriac.step("stop", stop_worker)
+        celeriac.step("mail", shop.note, -row)
+
+    shop.task(lambda: celeriac.for_each("rows", [1, 2], handle)).delay()
+    shop.deliver()
+    assert shop.ran == [1, -1]
+
+
+@on_one_store
+def test_the_steps_of_finished_items_are_dropped_and_their_keys_differ(shop, monkeypatch):
+    monkeypatch.setattr(run, "MAX_STEPS", 4)
+
+    @shop.task
+    def load():
+        celeriac.for_each("new", range(9), lambda _: celeriac.step("charge", int))
+        for row in celeriac.each("old", range(9)):
+            celeriac.step(f"charge-{row}", shop.note, celeriac.step_key("charge"))
+
+    result = load.delay()
+    shop.drain()
+    assert (result.state, len(set(shop.ran))) == ("SUCCESS", 9)
+
+
+@on_one_store
+def test_each_accepts_a_last_page_without_a_cursor_and_a_progress_bar(shop, interrupting):
+    from rich.progress import track
+
+    @shop.task
+    def load():
+        pages = celeriac.each(
+            "pages", lambda token: [("a", 1), ("b", None)][token or 0 :], cursor=lambda page: page[1]
+        )
+        for name, _ in track(pages, disable=True):
+            shop.note(name)
+
+    result = load.delay()
+    shop.drain()
+    assert (shop.ran, result.state) == (["a", "b"], "SUCCESS")
+
+
+# Continuing the same call.
+
+
+@on_one_store
+@pytest.mark.parametrize("has_crashed", [False, True])
+def test_a_renamed_task_keeps_its_steps_and_keys(tmp_path, coordination_url, has_crashed):
+    with closing(Shop(tmp_path, coordination_url, security=Security(encrypt=True, keys=new_key()))) as shop:
+
+        def old():
+            key = celeriac.step("charge", shop.note, celeriac.step_key("charge"))
+            if has_crashed and "old" in shop.app.tasks:
+                raise Reject("crashed", requeue=True)
+            celeriac.sleep("settle", "1h")
+            return key == celeriac.step_key("charge")
+
+        result = shop.task(old).delay()
+        shop.deliver()
+        shop.app.tasks.pop("old")
+        old.__name__ = "new"
+        shop.task(old, policy=Policy(former_names=("old",)))
+        for _ in range(2):
+            shop.wake()
+            shop.drain()
+        assert (len(shop.ran), result.get(timeout=60)) == (1, True)
+
+
+@on_one_store
+def test_a_retry_with_other_arguments_keeps_the_steps(shop):
+    @shop.task(bind=True)
+    def load(self, options):
+        celeriac.step("charge", shop.note, "charged")
+        if not options:
+            raise self.retry(args=({"slow": True},), countdown=0)
+        return options
+
+    result = load.delay({})
+    shop.drain()
+    assert (shop.ran, result.get(timeout=60)) == (["charged"], {"slow": True})
+
+
+@on_one_store
+def test_a_task_that_0_2_has_suspended_resumes_with_the_same_keys(shop):
+    @shop.task
+    def load():
+        pair = celeriac.step("pair", pytest.fail)
+        for row in celeriac.each("rows", "abc"):
+            shop.note((row, celeriac.step(f"charge-{row}", str, "new"), celeriac.step_key("charge")))
+        return pair, celeriac.step_key("report")
+
+    def entry(name, order, body=None, **fields):
+        value = body and {"finished_at": 2.0, "value": [body, "application/json", "utf-8", {}]}
+        return {"name": name, "kind": "step", "order": order, "started_at": 1.0, **(value or {}), **fields}
+
+    journal_id = UUID(int=2)
+    head = {"id": journal_id.hex, "task": "load", "fingerprint": "", "place": None, "sent": None, "owner": ""}
+    head |= {
+        "attempt": [0, 0, 0, 0],
+        "started_at": 1.0,
+        "resumed_at": 1.0,
+        "checkpoint_at": 1.0,
+        "state": "suspended",
+    }
+    head["recent"] = [entry("pair", 0, b"[1, 2]"), entry("charge-b", 2, b'"old"', within=[["rows", 1]])]
+    head["unfinished"] = [entry("rows", 1, kind="each", done=1)]
+    shop.flow.store.compare_and_swap("shop/steps/old/0", 0, msgspec.msgpack.encode(head))
+    result = load.apply_async(
+        task_id="old", retries=0, headers={"x-celeriac-resume": [journal_id.hex, 1, ""]}
+    )
+    shop.drain()
+    key = str(uuid5(journal_id, "0:charge"))
+    assert shop.ran == [("b", "old", key), ("c", "new", key)]
+    assert result.get(timeout=60) == [[1, 2], str(uuid5(journal_id, "0:report"))]
+
+
+# Failures.
+
+
+class CarrierDown(Exception):
+    def __init__(self, *, status):
+        super().__init__(f"status {status}")
+        self.response, self.retry_after = SimpleNamespace(status_code=status), timedelta(seconds=3)
+
+
+@on_one_store
+@pytest.mark.parametrize("is_killed", [False, True])
+def test_a_handled_failure_takes_the_same_branch_in_later_runs(shop, interrupting, is_killed):
+    def refund():
+        shop.fail_once("refund", MemoryError()) if is_killed else shop.note("refund")
+
+    @shop.task
+    def order():
+        try:
+            celeriac.step("ship", shop.fail_once, "ship", CarrierDown(status=503))
+        except CarrierDown as error:
+            celeriac.step("refund", refund)
+            return str(error), error.response.status_code, error.retry_after.seconds
+        return "shipped"
+
+    result = order.delay()
+    shop.drain()
+    assert (shop.ran, result.get(timeout=60)) == (
+        ["ship", *["refund"] * (1 + is_killed)],
+        ["status 503", 503, 3],
+    )
+
+
+@on_one_store
+@pytest.mark.parametrize(
+    "options", [{"policy": RETRY}, {"autoretry_for": (Exception,), "default_retry_delay": 0}]
+)
+def test_a_failure_that_was_compensated_is_tried_again_only_from_its_step(shop, options):
+    @shop.task(**options)
+    def order():
+        class Local(Exception): ...
+
+        try:
+            celeriac.step("ship", shop.fail_once, "ship", Local())
+        except Local:
+            celeriac.step("refund", shop.note, "refund")
+            raise
+
+    result = order.delay()
+    assert shop.drain() == 1
+    assert [(step.name, step.error) for step in shop.progress(result).steps] == [
+        ("ship", "Local"),
+        ("refund", None),
+    ]
+    shop.letters.replay([shop.letter()])
+    shop.drain()
+    assert shop.ran == ["ship", "refund"]
+    shop.letters.replay([shop.letter()], from_step="ship")
+    shop.drain()
+    assert shop.ran == ["ship", "refund", "ship"]
+
+
+@on_one_store
+def test_a_step_that_has_timed_out_does_so_again_and_can_be_repeated(shop, interrupting):
+    async def ask(timeout):
+        if shop.ran.count(shop.note("ask")) == 1:
+            timeout.reschedule(0)
+            await asyncio.sleep(600)
+
+    @shop.task
+    async def agent():
+        try:
+            async with asyncio.timeout(0.01 if shop.ran else None) as timeout:
+                await celeriac.astep("llm", ask, timeout)
+        except TimeoutError:
+            await celeriac.astep("fallback", shop.note, "fallback")
+            await celeriac.astep("llm", ask, None)
+            return "slow"
+
+    result = agent.delay()
+    shop.drain()
+    assert (shop.ran, result.get(timeout=60)) == (["ask", "fallback", "ask"], "slow")
+
+
+@on_one_store
+def test_the_retries_of_a_step_are_counted_across_suspensions(shop):
+    def ship():
+        raise CarrierDown(status=shop.note(503))
+
+    @shop.task(bind=True)
+    def order(self):
+        celeriac.for_each("lines", ["a"], celeriac.retrying(shop.fail_once, backoff=0))
+        try:
+            celeriac.step("ship", celeriac.retrying(ship, limit=2, backoff="1m", on=CarrierDown))
+        except CarrierDown:
+            return self.request.retries
+
+    result = order.delay()
+    for attempts in (1, 2, 3):
+        shop.drain()
+        assert shop.ran == ["a", "a", *[503] * attempts]
+        shop.wake()
+    assert result.get(timeout=60) == 0
+
+
+@on_one_store
+@pytest.mark.parametrize(
+    "wait", [lambda: celeriac.sleep("rest", "30d"), lambda: celeriac.receive("approval"), None]
+)
+def test_a_cancelled_task_compensates_from_the_inside_out(shop, interrupting, wait):
+    def cancel():
+        assert cancelling.cancel(shop.plan, shop.app, [result.id]).compensating == (result.id,)
+
+    def refund():
+        celeriac.step("refund", shop.note, "refund")
+        celeriac.step("apologize", shop.note, "apologize")
+
+    @shop.task
+    def order():
+        with celeriac.on_cancel("undo", refund):
+            with celeriac.on_cancel("unused", shop.note, "unused"):
+                celeriac.step("charge", shop.note, "charge")
+            with celeriac.on_cancel("release", shop.note, "release"):
+                wait() if wait else celeriac.step("slow", cancel)
+                celeriac.step("ship", shop.note, "ship")
+
+    result = order.delay()
+    shop.drain()
+    if wait:
+        cancel()
+        shop.drain()
+    assert (shop.ran, result.state) == (["charge", "release", "refund", "apologize"], "REVOKED")
+    assert shop.progress(result) is None
+
+
+# Events.
+
+
+def test_receive_takes_each_value_once_whether_it_came_first_or_later(shop, interrupting):
+    @shop.task
+    def agent():
+        return [celeriac.receive("approval", key=7) for _ in range(3)]
+
+    assert shop.tell({"approved": True}) == 0
+    result = agent.delay()
+    shop.drain()
+    explanation = explain(shop.plan, shop.app, result.id)
+    assert explanation.sentence == 'agent is waiting for the event "approval" for key 7.'
+    assert (shop.tell("other", key=8), shop.tell("second"), result.state) == (0, 1, "PENDING")
+    assert shop.tell() == 1
+    assert result.get(timeout=60) == [{"approved": True}, "second", None]
+
+
+@on_one_store
+def test_a_value_reaches_all_waiting_tasks_but_not_a_later_call(shop):
+    task = shop.task(lambda: shop.note(celeriac.receive("approval", key=7)))
+    task.delay(), task.delay()
+    shop.drain()
+    assert shop.tell("yes") == 2
+    task.delay()
+    shop.drain()
+    assert shop.ran == ["yes", "yes"]
+    shop.tell("no")
+    assert shop.ran == ["yes", "yes", "no"]
+
+
+@on_one_store
+def test_a_timeout_that_was_handled_stays_a_timeout(shop, eventually):
+    @shop.task
+    def order():
+        try:
+            return celeriac.receive("approval", key=7, timeout=0.5)
+        except TimeoutError:
+            celeriac.sleep(shop.note("expired"), "1h")
+            return "expired"
+
+    result = order.delay()
+    eventually(lambda: [shop.flow.sweeper.sweep_due_limits(), shop.drain()] and shop.ran)
+    shop.tell("late")
+    shop.wake()
+    shop.drain()
+    assert result.get(timeout=60) == "expired"
+
+
+@on_one_store
+@pytest.mark.parametrize(("concurrency", "started"), [(1, [0]), (2, [0, 1, 2])])
+def test_a_waiting_task_keeps_only_a_sole_permit(shop, concurrency, started, eventually):
+    @shop.task(policy=Policy(concurrency=concurrency))
+    def load(number):
+        celeriac.step("start", shop.note, number)
+        celeriac.receive("approval", key=number)
+
+    results = [load.delay(number) for number in range(3)]
+    shop.drain()
+    assert shop.ran == started
+    for number in range(3):
+        shop.tell(key=number)
+    eventually(lambda: shop.drain() >= 0 and all(result.successful() for result in results))
+    assert shop.ran == [0, 1, 2]
+
+
+@on_one_store
+def test_the_value_of_an_event_is_encrypted_and_is_copied_by_a_move(tmp_path, coordination_url):
+    security = Security(encrypt=True, keys=new_key())
+    with (
+        closing(Shop(tmp_path, coordination_url, security=security)) as old,
+        closing(Shop(tmp_path, "sqlite:///new.db", security=security)) as shop,
+    ):
+        old.tell(("s3cret",))
+        [mailbox] = old.flow.store.load_documents(old.flow.store.document_keys("shop/mailboxes/"))
+        assert b"s3cret" not in mailbox.value
+        copy_journals(old.flow.context, shop.flow.context)
+        shop.task(lambda: shop.note(celeriac.receive("approval", key=7))).delay()
+        shop.drain()
+        assert shop.ran == [("s3cret",)]
+
+
+# Concurrent steps.
+
+
+@on_one_store
+@pytest.mark.parametrize("return_exceptions", [False, True])
+def test_a_suspension_waits_for_the_steps_that_are_running(shop, interrupting, return_exceptions):
+    started = []
+
+    async def tool(name):
+        started.append(name)
+        while len(started) < 3 or len(interrupting) < "abc".index(name):
+            await asyncio.sleep(0.01)
+        return name
+
+    @shop.task
+    async def agent():
+        steps = (celeriac.astep(name, tool, name) for name in "abc")
+        return shop.note(await asyncio.gather(*steps, return_exceptions=return_exceptions))
+
+    agent.delay()
+    assert (shop.drain(), sorted(started), shop.ran) == (2, ["a", "b", "c"], [["a", "b", "c"]])
+
+
+@on_one_store
+def test_a_retry_repeats_only_the_gathered_step_that_has_failed(shop):
+    async def slow():
+        while "failing" not in shop.ran:
+            await asyncio.sleep(0.01)
+        await asyncio.sleep(0.1)
+        shop.note("slow")
+
+    @shop.task(policy=RETRY)
+    async def agent():
+        limit = asyncio.Semaphore(2)
+
+        async def call(name, *function):
+            async with limit:
+                await celeriac.astep(name, *function)
+
+        await asyncio.gather(
+            call("a", slow), call("b", shop.fail_once, "failing"), call("c", shop.note, "queued")
+        )
+
+    result = agent.delay()
+    shop.drain()
+    assert (result.state, Counter(shop.ran)) == ("SUCCESS", {"slow": 1, "failing": 2, "queued": 1})
+
+
+@on_one_store
+def test_a_wait_lets_the_other_coroutines_reach_their_own_waits(shop):
+    async def ask():
+        await celeriac.astep("draft", asyncio.sleep, 0.05)
+        await celeriac.astep("ask", shop.note, "asked")
+
+    @shop.task
+    async def agent():
+        return await asyncio.gather(celeriac.areceive("approval", key=7), ask())
+
+    result = agent.delay()
+    assert (shop.drain(), shop.ran, shop.tell("yes")) == (1, ["asked"], 1)
+    assert result.get(timeout=60) == ["yes", None]
+
+
+@on_one_store
+def test_steps_work_in_threads_with_the_context_and_are_refused_in_others(shop, interrupting):
+    @shop.task
+    def load():
+        with ThreadPoolExecutor(3) as pool:
+            futures = [
+                pool.submit(contextvars.copy_context().run, celeriac.step, name, shop.note, name)
+                for name in "abc"
+            ]
+            values = [future.result() for future in futures]
+            return values, pool.submit(celeriac.step_key, "charge").exception().code
+
+    result = load.delay()
+    shop.drain()
+    assert (sorted(shop.ran), result.get(timeout=60)) == (["a", "b", "c"], [["a", "b", "c"], "TASK-026"])
+
+
+# Age.
+
+
+@on_one_store
+def test_a_task_is_suspended_before_its_time_limit(shop):
+    @shop.task(time_limit=100)
+    def load():
+        def handle(row):
+            run.CURRENT_RUN.get().started_at -= shop.note(row)
+
+        celeriac.for_each("rows", [10, 45, 60, 10], handle)
+
+    result = load.delay()
+    shop.deliver()
+    assert (shop.ran, shop.progress(result).cause) == ([10, 45], "age")
+    assert (shop.drain(), shop.ran, result.state) == (2, [10, 45, 60, 10], "SUCCESS")
+
+
+@on_one_store
+@pytest.mark.parametrize(
+    "options",
+    [{"policy": RETRY}, {"autoretry_for": (OSError,), "retry_kwargs": {"max_retries": 1, "countdown": 0}}],
+)
+def test_progress_resets_the_retries(shop, options):
+    def handle(row):
+        shop.fail_once(row)
+        if row == 3:
+            raise OSError
+
+    task = shop.task(lambda: celeriac.for_each("rows", range(4), handle), **options)
+    result = task.delay()
+    shop.drain()
+    assert (shop.ran, result.state) == ([0, 0, 1, 1, 2, 2, 3, 3], "FAILURE")
+
+
+@on_one_store
+def test_a_long_sleep_is_split_on_a_broker_that_limits_delays(shop, monkeypatch):
+    monkeypatch.setattr(run.ResumableRun, "broker", SQS)
+    result = shop.task(lambda: celeriac.sleep("trial", "5d")).delay()
+    for elapsed_days, stage_days in ((0, 3), (3, 2)):
+        monkeypatch.setattr(
+            journal.JournalStore, "now", lambda _, days=elapsed_days: time.time() + days * 86400
+        )
+        shop.drain()
+        shop.wake()
+        message = shop.fetch()
+        due_in_s = TaskMessage(headers=message.headers).due_at - time.time()
+        assert (round(due_in_s / 86400), result.state) == (stage_days, "PENDING")
+        message.requeue()
+    shop.drain()
+    assert result.state == "SUCCESS"
+
+
+# Values and transactions.
+
+T = TypeVar("T")
+
+
+class Size(enum.Enum):
+    LARGE = (1, "l")
+
+
+class Point(NamedTuple):
+    x: int
+    y: Decimal
+
+
+@dataclass(frozen=True, slots=True)
+class Parcel:
+    size: Size
+    stops: list[Point] = field(default_factory=list)
+
+
+class Page(pydantic.BaseModel, Generic[T], extra="allow"):
+    item: T
+    url: pydantic.HttpUrl | None = pydantic.Field(None, alias="URL")
+    note: str = "default"
+
+
+class Login(pydantic.BaseModel):
+    password: pydantic.SecretStr
+
+
+@on_one_store
+def test_values_keep_their_types_in_the_first_run_and_in_later_ones(shop, interrupting):
+    parcel = Parcel(Size.LARGE, [Point(1, Decimal("1.5"))])
+    values = [
+        (datetime.now(UTC), 1),
+        {1: {2}, (3, 4): frozenset(), "1": timedelta(1), None: Path("a")},
+        parcel,
+        Page[Parcel](item=parcel, URL="https://example.com/", more=(1,)),
+    ]
+
+    @shop.task
+    def load():
+        first = celeriac.step("values", lambda: values)
+        shop.note((repr(first), first[-1].model_dump(exclude_unset=True).keys()))
+
+    load.delay()
+    shop.drain()
+    CHECKPOINT_LISTENERS.clear()
+    load.delay()
+    refused = shop.task(lambda: celeriac.step("login", lambda: Login(password="s3cret"))).delay()
+    shop.drain()
+    assert shop.ran == [(repr(values), {"item", "url", "more"})] * 2
+    assert "TASK-021" in str(refused.result)
+
+
+class Base(DeclarativeBase): ...
+
+
+class Row(Base):
+    __tablename__ = "rows"
+    id: Mapped[int] = mapped_column(primary_key=True)
+
+
+@on_one_store
+def test_uncommitted_sqlalchemy_changes_are_refused_but_reads_are_not(shop, tmp_path):
+    engine = create_engine(f"sqlite:///{tmp_path}/rows.db")
+    Base.metadata.create_all(engine)
+    bodies = {
+        "read": lambda session, _: session.execute(text("SELECT 1")),
+        "committed": lambda session, row: (session.add(Row(id=row)), session.commit()),
+        "added": lambda session, row: session.add(Row(id=row + 10)),
+        "executed": lambda session, _: session.execute(text("/* all */ DELETE FROM rows")),
+    }
+
+    @shop.task
+    def load(name):
+        with Session(engine) as session:
+            celeriac.for_each("rows", [1, 2], lambda row: bodies[name](session, row))
+
+    results = {name: load.delay(name) for name in bodies}
+    shop.drain()
+    engine.dispose()
+    assert [name for name, result in results.items() if "TASK-025" in str(result.result)] == [
+        "added",
+        "executed",
+    ]
+    assert [results[name].state for name in ("read", "committed")] == ["SUCCESS"] * 2

@@ -60,8 +60,7 @@ def remember_start(task: Any, **_: Any) -> None:
 def resumable(self, call: str) -> None:
     celeriac.step("first", note, "stepped", call, since=self.request.began_at)
     note("stored", call)
-    for item in celeriac.each("items", range(3)):
-        note("item", call, item=item)
+    celeriac.for_each("items", range(3), lambda item: note("item", call, item=item))
     celeriac.sleep("settle", "500ms")
     note("ran", call)
 

@@ -132,6 +132,8 @@ def _print_cancel_result(cancelled: CancelResult, *, as_json: bool) -> None:
     echo(f"Cancelled {format_count(cancelled.count, 'task')}.")
     for task_id in cancelled.told:
         echo(f"{task_id} has not ended yet. The workers were told to cancel it. {_why_command_hint(task_id)}")
+    for task_id in cancelled.compensating:
+        echo(f"{task_id} runs its on_cancel before it ends. To end it without that, cancel it again.")
     for task_id in cancelled.ended:
         echo(f"{task_id} had already finished. {_why_command_hint(task_id)}", err=True)
     for task_id in cancelled.unknown:

@@ -237,14 +237,14 @@ def replay_dead_letters(
     With --as-task, --rename, --unset or --set, each letter is edited first. A letter whose edited call the application
     does not accept is neither changed nor replayed.
 
-    A resumable task continues after its last checkpoint, unless you edit its call or pass --from-step or --from-start.
-    `celeriac why` lists its steps.
+    A resumable task continues after its last checkpoint, also after an edit, unless you pass --from-step or
+    --from-start. `celeriac why` lists its steps.
     """
     from celeriac.control.steps import choose_replay_start
     from celeriac.deadletters import CallEdit, parse_moves, parse_path_value_pairs
 
     is_edited = bool(as_task or renamed or removed or values)
-    start = choose_replay_start(from_step, from_start=from_start, is_edited=is_edited)
+    start = choose_replay_start(from_step, from_start=from_start)
     change = None
     if is_edited:
         change = CallEdit(

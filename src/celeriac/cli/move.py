@@ -44,7 +44,8 @@ def move_command(project: Project, source: str | None, target: str, *, as_json: 
     )
     if moved.held:
         echo(
-            f"Workers of the old broker still hold {format_count(moved.held, 'task')}. Repeat this when they are done."
+            f"Workers of the old broker still hold {format_count(moved.held, 'task')}. Repeat this after you have "
+            "stopped them, because a worker that stops returns its resumable tasks to the old broker."
         )
     if moved.scheduled:
         echo(

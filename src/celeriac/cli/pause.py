@@ -75,16 +75,19 @@ def _print_pause_changes(
 @click.command()
 @click.argument("event")
 @click.option("--key", default="", help="The key that the tasks are waiting for, such as an order number.")
+@click.option(
+    "--value", help="What `receive` returns. It is parsed as JSON if possible, and is otherwise a string."
+)
 @json_option
 @pass_project
-def tell_command(project: Project, event: str, key: str, as_json: bool) -> None:
+def tell_command(project: Project, event: str, key: str, value: str | None, as_json: bool) -> None:
     """Report EVENT, and release the tasks that are waiting for it.
 
-    Tasks that start waiting for it within the next 24 hours run immediately.
+    Tasks that start waiting for it within the next 24 hours run immediately. A value is kept for 30 days.
     """
-    from celeriac.flow.waiting import tell
+    from celeriac.control.steps import parse_event_value, tell_event
 
-    sent = tell(event, key=key, app=project.app())
+    sent = tell_event(project.plan, project.app(), event, key, parse_event_value(value))
     if as_json:
         print_json({"sent": sent})
     else:

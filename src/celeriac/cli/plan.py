@@ -306,6 +306,7 @@ def find_plan_and_app_problems(project: Project, no_app: bool) -> list[CeleriacE
     from celeriac.executors.time_limits import find_time_limits_ignored_by_pools
     from celeriac.plan import check, check_schedule_arguments
     from celeriac.plan.brokers import scheme_of
+    from celeriac.steps.hosts import find_checkpoints_on_one_host
     from celeriac.tasks.former_names import former_names_of, validate_former_names
 
     try:
@@ -334,6 +335,7 @@ def find_plan_and_app_problems(project: Project, no_app: bool) -> list[CeleriacE
         *check_schedule_arguments(plan, argument_errors),
         *find_time_limits_ignored_by_pools(plan, app),
         *find_limits_that_pools_can_exceed(plan, app),
+        *find_checkpoints_on_one_host(plan, app),
         *check_tasks_owned_by_other_apps(app, plan),
         *_warnings_for_missing_pools_or_tasks(plan, tasks),
     ]

@@ -29,6 +29,7 @@ VERBS: dict[str, str] = {
     "discard": "discard dead letters",
     "cancel": "cancel tasks",
     "reschedule": "reschedule delayed tasks",
+    "tell": "report events to waiting tasks",
     "purge": "purge queues",
     "rebuild": "recreate queues",
     "move": "move tasks and schedules to another broker",

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
 from datetime import timedelta
 from typing import TYPE_CHECKING
 
@@ -21,14 +22,14 @@ from celeriac.control.broker import (
 )
 from celeriac.control.results import read_backend_result
 from celeriac.control.worker_queries import open_remote_control, query_running_and_reserved_tasks
-from celeriac.errors import BrokerError
+from celeriac.errors import BrokerError, CoordinationError
 from celeriac.events import emit
 from celeriac.flow import get_flow_control
 from celeriac.pending import TaskFilter, TaskLookupResult, UnavailableStore
 from celeriac.plan import Plan
 from celeriac.plan.brokers import capabilities_of, connection_capabilities
 from celeriac.runtime import runtime_of
-from celeriac.steps.ending import cancel_journals
+from celeriac.steps.ending import cancel_journals, request_compensation
 from celeriac.transports.admin import DELAYED
 from celeriac.units import format_count
 
@@ -51,6 +52,7 @@ class CancelResult(msgspec.Struct, frozen=True, kw_only=True):
         withdrawn: Tasks that were waiting, and were revoked and removed.
         stopped: Tasks that a worker was holding, and has stopped.
         told: Tasks that the workers were told to stop, and that have not been seen to end.
+        compensating: Tasks that were asked to run their `on_cancel` functions, after which they end as revoked.
         ended: Tasks that had already finished, or that ran to completion anyway.
         unknown: Tasks that were not found.
         unseen: One sentence for each store that could not be searched. It may still hold matching tasks.
@@ -60,6 +62,7 @@ class CancelResult(msgspec.Struct, frozen=True, kw_only=True):
     withdrawn: tuple[str, ...] = ()
     stopped: tuple[str, ...] = ()
     told: tuple[str, ...] = ()
+    compensating: tuple[str, ...] = ()
     ended: tuple[str, ...] = ()
     unknown: tuple[str, ...] = ()
     unseen: tuple[str, ...] = ()
@@ -68,7 +71,7 @@ class CancelResult(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def count(self) -> int:
         """The number of tasks that will not run, or not to completion."""
-        return len(self.withdrawn) + len(self.stopped) + len(self.told)
+        return len(self.withdrawn) + len(self.stopped) + len(self.told) + len(self.compensating)
 
 
 class MatchingTaskIds(msgspec.Struct, frozen=True):
@@ -139,9 +142,20 @@ def cancel(plan: Plan, app: Celery, ids: Sequence[str]) -> CancelResult:
         audited_action(plan, "cancel", describe_by_id_or_count(tuple(ids), "task")) as entry,
         PendingTasks(plan, lambda: app) as pending,
     ):
-        cancelled = _cancel_tasks_by_id(plan, app, pending, ids)
+        cancelled = _cancel_or_compensate(plan, app, pending, ids)
         entry.outcome = f"cancelled {format_count(cancelled.count, 'task')}"
         return cancelled
+
+
+def _cancel_or_compensate(plan: Plan, app: Celery, pending: PendingTasks, ids: Sequence[str]) -> CancelResult:
+    flow, compensating = get_flow_control(app), []
+    # During an outage, the removal reports that the store could not be searched.
+    with suppress(CoordinationError):
+        if ids and flow.coordination_store_exists():
+            compensating = request_compensation(flow, ids, lambda task_id: _has_ended(app, pending, task_id))
+    others = [task_id for task_id in ids if task_id not in compensating]
+    cancelled = _cancel_tasks_by_id(plan, app, pending, others) if others else CancelResult()
+    return msgspec.structs.replace(cancelled, compensating=tuple(compensating))
 
 
 def _cancel_tasks_by_id(plan: Plan, app: Celery, pending: PendingTasks, ids: Sequence[str]) -> CancelResult:
@@ -249,7 +263,7 @@ def cancel_matching(
             running=running,
         )
         held = _matching_tasks_on_workers(plan, app, choice, queue) if running else []
-        cancelled = _cancel_tasks_by_id(plan, app, pending, held) if held else CancelResult()
+        cancelled = _cancel_or_compensate(plan, app, pending, held)
         cancelled = msgspec.structs.replace(
             cancelled,
             withdrawn=(*removal.ids, *cancelled.withdrawn),

@@ -1,22 +1,28 @@
-"""The steps of resumable tasks, as `celeriac why`, the console and the doctor show them."""
+"""What operators see of resumable tasks, and how they replay them and send them events."""
 
 from __future__ import annotations
 
+import json
 from collections.abc import Sequence
 from contextlib import closing
 
 import msgspec
+from celery import Celery
 
-from celeriac.errors import LetterError
+from celeriac.control.acting import audited_action
+from celeriac.errors import AppError, LetterError
 from celeriac.flow.context import FlowContext
+from celeriac.flow.waiting import tell
 from celeriac.plan import Plan
 from celeriac.steps import START, Progress, StepProgress
 from celeriac.steps.progress import read_progress_of_each
-from celeriac.units import format_elapsed_seconds, format_local_time
+from celeriac.units import format_count, format_elapsed_seconds, format_local_time
 
 #: Why a task has stopped at a checkpoint, by the cause of its suspension.
 SUSPENSION_CAUSES = {
     "sleep": "it went to sleep",
+    "receive": "it began to wait for an event",
+    "age": "its time limit was near",
     "shutdown": "its worker was shut down",
     "pause": "it was paused",
     "crash": "it had to be sent again after a crash",
@@ -43,7 +49,7 @@ def read_checkpoints(plan: Plan, task_ids: Sequence[str]) -> dict[str, Progress]
         return read_progress_of_each(context, task_ids)
 
 
-def choose_replay_start(from_step: str | None, *, from_start: bool, is_edited: bool) -> str | None:
+def choose_replay_start(from_step: str | None, *, from_start: bool) -> str | None:
     """Return the `from_step` of a replay for an operator's choices.
 
     Raises:
@@ -55,11 +61,36 @@ def choose_replay_start(from_step: str | None, *, from_start: bool, is_edited: b
         problem, fix = "the step's name is empty", "name one of the steps that `celeriac why` lists"
     elif from_start:
         problem, fix = "it cannot also be replayed from the start", "choose one of the two"
-    elif is_edited:
-        problem, fix = "an edited call always runs from the start", "leave out either the step or the edit"
     else:
         return from_step
     raise LetterError("LETTER-031", f"cannot replay a task from a step: {problem}.", fix=fix)
+
+
+def parse_event_value(text: str | None) -> object:
+    """Return the value that an operator has typed: JSON, or else a string.
+
+    Raises:
+        AppError: If it begins like a JSON object or list, and is not one.
+    """
+    try:
+        return json.loads(text) if text else None
+    except ValueError as error:
+        if text and text.lstrip().startswith(("{", "[")):
+            raise AppError(
+                "APP-091",
+                f"the value is not valid JSON: {error}",
+                at="value",
+                fix="put names and strings in double quotes, and write true and false in lower case",
+            ) from None
+        return text
+
+
+def tell_event(plan: Plan, app: Celery, event: str, key: str, value: object) -> int:
+    """Report an event as the current user, and return the number of tasks that it has released."""
+    with audited_action(plan, "tell", f"event {event}" + (f" with the key {key}" if key else "")) as entry:
+        released = tell(event, key=key, value=value, app=app)
+        entry.outcome = f"released {format_count(released, 'task')}"
+        return released
 
 
 def seconds_without_checkpoint(progress: Progress, now: float) -> float:
@@ -92,6 +123,10 @@ def _is_asleep(step: StepProgress) -> bool:
 
 
 def _describe_status(step: StepProgress) -> str:
+    if step.error is not None:
+        return f"failed with {step.error}"
+    if _is_asleep(step) and step.event is not None:
+        return f"waiting until {format_local_time(step.wake_at)}" if step.wake_at else "waiting"
     if _is_asleep(step):
         return f"sleeping until {format_local_time(step.wake_at or step.started_at)}"
     items = f"{step.done:,} {'item' if step.done == 1 else 'items'}"

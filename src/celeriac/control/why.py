@@ -434,10 +434,18 @@ def _describe_checkpoints(
 ) -> Explanation:
     explanation = replace(explanation, checkpoints=progress)
     position = describe_position(progress)
-    due_at = explanation.pending and explanation.pending.state == "scheduled" and explanation.pending.due_at
+    pending = explanation.pending
+    # A task that can compensate sleeps in the coordination store.
+    due_at = pending and (pending.state == "scheduled" or pending.reason == "event") and pending.due_at
+    if progress.is_cancelling:
+        said = "It has been cancelled, and ends once it has compensated. To end it now, cancel it again."
+        return replace(explanation, sentence=f"{explanation.sentence} {said}")
+    if pending and pending.reason == "event" and progress.cause == "receive":
+        return _describe_receive(explanation, pending, progress)
     if due_at and (progress.state, progress.cause) == ("suspended", "sleep"):
         sentence = f"{progress.task} is sleeping {position} until {format_local_time(due_at)}."
-        return replace(explanation, verdict="delayed", sentence=sentence)
+        next_step = None if pending and pending.reason == "event" else explanation.next_step
+        return replace(explanation, verdict="delayed", sentence=sentence, next_step=next_step)
     if explanation.verdict != "running":
         cause = SUSPENSION_CAUSES.get(progress.cause) if progress.state == "suspended" else None
         because = f", because {cause}" if cause else ""
@@ -461,6 +469,20 @@ def _describe_checkpoints(
         sentence=f"{explanation.sentence} It has stalled {position}: it has reached no checkpoint for "
         f"{format_elapsed_seconds(quiet_s)}, and its stall_after is {format_duration(limit)}.",
         next_step=f"see which line it is at: celeriac why --live {quoted_id}",
+    )
+
+
+def _describe_receive(explanation: Explanation, pending: PendingTask, progress: Checkpoints) -> Explanation:
+    """Describe a task that waits in `receive`. It is parked for a limited time even if it has no timeout."""
+    waits = (step for step in progress.steps if step.event and step.finished_at is None)
+    pending = replace(pending, due_at=min((step.wake_at for step in waits if step.wake_at), default=None))
+    verdict, sentence, next_step = describe_blocked_task(pending)
+    return replace(
+        explanation,
+        verdict=verdict,
+        sentence=sentence,
+        next_step=f"{next_step} --value JSON",
+        pending=pending,
     )
 
 

@@ -21,7 +21,7 @@ from celeriac.flow.dependencies import TaskDependencyTracker
 from celeriac.flow.dispatcher import PermitDispatcher
 from celeriac.flow.execution import TaskRunLimitEnforcer
 from celeriac.flow.identity import is_unique_or_debounced, policy_has_flow_control
-from celeriac.flow.messages import permit_ticket_of_task_id
+from celeriac.flow.messages import decode_stored_message, permit_ticket_of_task_id
 from celeriac.flow.outcomes import TaskOutcomeRecorder
 from celeriac.flow.rates import SharedRateLimiter
 from celeriac.flow.releases import PermitReleaser
@@ -171,6 +171,15 @@ class FlowControl:
     def emit_event(self, event: str) -> int:
         """Release the tasks that are waiting for an event, and return their number."""
         return self.dispatcher.release_all_parked_tasks(self.dependencies.record_event(event))
+
+    def end_wait(self, task_id: str) -> bool:
+        """Release a resumable task that is parked at an event, and return whether it was parked."""
+        message = TaskMessage(headers={"id": task_id})
+        handoffs = self.dependencies.release_timed_out_task(message)
+        if handoffs:
+            self.dependencies.cancel_timeout_timer(decode_stored_message(handoffs[0].message))
+            self.dispatcher.publish_released_tasks(handoffs)
+        return bool(handoffs)
 
     def release_paused_tasks(self, target: str) -> None:
         """Release the tasks that a pause has held back."""

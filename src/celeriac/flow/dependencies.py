@@ -30,6 +30,7 @@ from celeriac.flow.messages import (
     permit_ticket_of_task_id,
 )
 from celeriac.message import TaskMessage
+from celeriac.message.dependencies import split_event
 
 #: How long an event also counts for tasks that start waiting after it.
 _EVENT_TTL = timedelta(days=1)
@@ -48,7 +49,7 @@ def describe_dependency(kind: str, subject: str) -> str:
     """Describe what a task is waiting for, as the object of a sentence."""
     if kind == "after":
         return f"the end of task {subject}"
-    name, _, key = subject.partition("=")
+    name, key = split_event(subject)
     return f'the event "{name}"' + (f" with the key {key}" if key else "")
 
 
@@ -288,7 +289,8 @@ def _mark_message_timed_out(message: TaskMessage) -> TaskMessage:
     """Return the message without its dependencies. A worker fails it if it timed out, or discards it if it expired."""
     message, waits = message.copy(), message.after
     message.after = []
-    if waits:
+    # A resumable task decides by itself whether its wait is over.
+    if waits and message.resume is None:
         # An expired task is marked too, because a worker whose clock is behind would otherwise run it.
         awaited = describe_dependency(*parse_dependency_header_item(waits[0]))
         end = "the timeout" if message.until == dependency_wait_deadline(message) else "the task expired"

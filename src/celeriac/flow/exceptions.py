@@ -35,13 +35,15 @@ class Suspension(NotNow):
     """A resumable task has stopped at a checkpoint, and must be sent again.
 
     Attributes:
-        cause: "sleep", "shutdown", "pause", "crash" or "test".
+        cause: "sleep", "receive", "shutdown", "pause", "age", "crash" or "test".
+        parked_for: How long it may be parked in the coordination store, instead of waiting at the broker.
         wakes: The key of the sleep that the next message ends.
         has_progressed: Whether it has stored a checkpoint since its last crash.
     """
 
     cause = wakes = ""
     has_progressed = False
+    parked_for = timedelta()
 
 
 class Cancelled(Ignore):

@@ -185,16 +185,19 @@ class TaskRunLimitEnforcer:
         permits, run.permits = run.permits, []
         unused, run.unused = run.unused, []
         by_reservation: dict[timedelta, list[Permit]] = {}
+        wait = refusal.wait if refusal else timedelta()
+        if isinstance(refusal, Suspension):
+            wait += refusal.parked_for
         for limit, permit in permits:
             self.leases.stop_renewing(permit)
             # A shared limit is only held back if its other tasks could not run either.
             stays_reserved = limit.kind != "limit" or run.is_waiting_for_shared_rate
             if isinstance(refusal, Suspension):
                 # Only a limit of one promises order. Any other would be idle while the task sleeps.
-                stays_reserved = limit.capacity == 1 or (stays_reserved and not refusal.wait)
+                stays_reserved = limit.capacity == 1 or (stays_reserved and not wait)
             reserve_for = timedelta()
             if refusal is not None and stays_reserved and permit.ticket == ticket_of(run.message):
-                reserve_for = refusal.wait + reservation_ttl(limit.kind)
+                reserve_for = wait + reservation_ttl(limit.kind)
             by_reservation.setdefault(reserve_for, []).append(permit)
         # With a capacity of one, the whole limit would wait for the batch.
         may_wait = refusal is None and all(limit.capacity > 1 for limit, _ in permits)

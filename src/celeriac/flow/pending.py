@@ -40,6 +40,7 @@ from celeriac.flow.legacy import CLAIMS_MARKED, group_and_position_of_legacy_mes
 from celeriac.flow.messages import decode_stored_message, permit_ticket_of_task_id
 from celeriac.flow.unique import claim_name_of_marker, iter_claims, waiting_duplicate_marker
 from celeriac.message import TaskMessage, wire
+from celeriac.message.dependencies import split_event
 from celeriac.pending import BlockedReason, PendingCount, PendingState, PendingTask, Revoke, TaskFilter
 from celeriac.plan import Plan, matching_task_pattern
 
@@ -343,7 +344,7 @@ class BlockedTaskStore:
                 dependency_wait_deadline(message) or None,
             )
             if kind == "event":
-                blocked_by, _, key = blocked_by.partition("=")
+                blocked_by, key = split_event(blocked_by)
         return PendingTask(
             id=message.id,
             task=message.name,

@@ -12,6 +12,15 @@ from celery.result import AsyncResult, EagerResult, GroupResult
 from celeriac.errors import AppError
 from celeriac.message import wire
 
+#: In the event at which a `receive` is parked, this precedes the round. See `flow.mailboxes`.
+ROUND_SEPARATOR = "\x1f"
+
+
+def split_event(event: str) -> tuple[str, str]:
+    """Return the name and the key in the text of an `AwaitedEvent`."""
+    name, _, key = event.partition(ROUND_SEPARATOR)[0].partition("=")
+    return name, key
+
 
 class AwaitedEvent(NamedTuple):
     """An event that a task waits for. `until` is its timeout in epoch seconds, if it has one."""

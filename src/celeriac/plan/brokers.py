@@ -63,6 +63,7 @@ class BrokerCapabilities(msgspec.Struct, frozen=True, kw_only=True):
         max_in_hand_setting: The broker setting that changes `max_in_hand`, and the transport option that states it.
         max_in_hand_until: The first server version on which workers change `max_in_hand` themselves.
         max_in_hand_ceiling: How long a message may stay unacknowledged with any settings.
+        max_delay: The longest delay that one message can safely have. A longer sleep is split into stages.
         stored_queue_name: Returns the name under which it stores a queue.
         max_queue_name_chars: The greatest length of such a name, if a valid plan can exceed it.
         max_size_bytes: The default message size limit.
@@ -109,6 +110,7 @@ class BrokerCapabilities(msgspec.Struct, frozen=True, kw_only=True):
     max_in_hand_setting: str = ""
     max_in_hand_until: str = ""
     max_in_hand_ceiling: timedelta | None = None
+    max_delay: timedelta | None = None
     stored_queue_name: Callable[[str], str] = str
     max_queue_name_chars: int | None = None
     max_size_bytes: int | None = None
@@ -228,6 +230,8 @@ SQS = BrokerCapabilities(
     purges_slowly=True,
     expires_queues=False,
     max_in_hand_ceiling=timedelta(hours=12),
+    # A queue keeps messages for 14 days at most, and for 4 unless Celeriac has created it.
+    max_delay=timedelta(days=3),
     stored_queue_name=_sqs_queue_name,
     max_queue_name_chars=80,
     # SQS accepts 1 MiB, and encoding nearly doubles the size of a body.

@@ -1,21 +1,34 @@
-"""Resumable tasks: `step`, `each` and `sleep` store checkpoints, from which a task's next run continues."""
+"""Resumable tasks: steps, loops and waits store checkpoints, from which a task's next run continues."""
 
-from celeriac.steps.api import aeach, asleep, astep, each, sleep, step, step_key
+from celeriac.errors import EventTimeout
+from celeriac.steps.api import astep, on_cancel, step, step_key
+from celeriac.steps.iterators import aeach, each
 from celeriac.steps.journal import START
+from celeriac.steps.loops import afor_each, afor_each_page, for_each, for_each_page
 from celeriac.steps.progress import Progress, StepProgress, read_progress
 from celeriac.steps.run import CHECKPOINT_LISTENERS, Checkpoint
+from celeriac.steps.waits import areceive, asleep, receive, retrying, sleep
 
 __all__ = [
     "CHECKPOINT_LISTENERS",
     "START",
     "Checkpoint",
+    "EventTimeout",
     "Progress",
     "StepProgress",
     "aeach",
+    "afor_each",
+    "afor_each_page",
+    "areceive",
     "asleep",
     "astep",
     "each",
+    "for_each",
+    "for_each_page",
+    "on_cancel",
     "read_progress",
+    "receive",
+    "retrying",
     "sleep",
     "step",
     "step_key",

@@ -1,5 +1,8 @@
 """Finds the journal of a delivered message, and decides whether the message may continue it.
 
+A message that names its journal is trusted, whatever its task name and arguments have become. Only a call's first
+message cannot name one, and has to be recognized when it is redelivered or replayed.
+
 A journal passes only to a strictly later message of its call. A run that has lost its journal can therefore
 acknowledge its own message, because the later one exists. A redelivered message is not later, so it does not claim:
 it sends the task again, which also resets the broker's crash count.
@@ -7,52 +10,50 @@ it sends the task again, which also resets the broker's crash count.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Literal, NamedTuple
 from uuid import uuid4
 
 from msgspec.structs import replace
 
-from celeriac.events import emit
 from celeriac.message import TaskMessage
 from celeriac.steps.journal import START, Attempt, Entry, Head, JournalStore, Slot
 
 #: "replay" means that the task has returned before, so its steps are read and nothing is written.
-Verdict = Literal["run", "replay", "resend", "outdated", "cancelled"]
+Verdict = Literal["run", "replay", "resend", "outdated", "cancelled", "missing"]
 
 
 class Delivery(NamedTuple):
     """A delivered message.
 
     Attributes:
-        fingerprint: A digest of the task's name and arguments, or None if it is unknown.
+        fingerprints: A digest of the arguments with each name of the task, starting with the current one. It is empty
+            if they are unknown.
         crashes: How many earlier deliveries ended without an outcome.
-        is_pickle: Whether its serializer is pickle, with which equal arguments may have another fingerprint.
     """
 
     message: TaskMessage
-    fingerprint: str | None = None
+    fingerprints: Sequence[str] = ()
     crashes: int = 0
     is_redelivered: bool = False
-    is_pickle: bool = False
 
-    def belongs_to(self, head: Head) -> bool:
+    def belongs_to(self, head: Head) -> bool:  # noqa: PLR0911
         """Return whether this is a message of the call that started a journal, and not another with its task id."""
-        message, attempt = self.message, Attempt.of(self.message)
-        if head.state == "cancelled" and attempt.generation > head.attempt.generation:
-            return False
-        has_same_arguments = self.fingerprint in (None, head.fingerprint)
-        if message.resume is not None:
-            return message.resume.journal == head.id and (
-                has_same_arguments or (self.is_pickle and attempt[:2] == head.attempt[:2])
-            )
-        # A call's first message cannot name the journal, and neither can its dead letter.
+        message = self.message
+        is_new_replay = message.generation > head.attempt.generation
         is_other_place = None not in (message.place, head.place) and message.place != head.place
-        if not has_same_arguments or message.name != head.task or is_other_place:
+        if head.state == "cancelled" and is_new_replay:
+            return False
+        if message.resume is not None:
+            return message.resume.journal == head.id
+        if is_new_replay and head.state in ("running", "failed"):
+            return not is_other_place  # An operator may have edited the dead letter.
+        if is_other_place or (self.fingerprints and head.fingerprint not in self.fingerprints):
             return False
         if not message.is_repeat and (message.sent, head.sent) != (None, None):
             return message.sent == head.sent
         if head.has_ended:
-            return self.is_redelivered or attempt.generation > head.attempt.generation
+            return self.is_redelivered or is_new_replay
         return self.is_redelivered or message.is_repeat or bool(message.moves)
 
 
@@ -65,9 +66,11 @@ class Claim(NamedTuple):
 
 
 def find_journal(slots: list[Slot], delivery: Delivery) -> Slot | None:
-    """Return the slot with the journal of a message. If several match, the latest call is the most likely."""
+    """Return the slot with the journal of a message. If several match, the latest with its arguments is chosen."""
     matching = [
-        (slot.head.started_at, slot) for slot in slots if slot.head and delivery.belongs_to(slot.head)
+        ((slot.head.fingerprint in delivery.fingerprints, slot.head.started_at), slot)
+        for slot in slots
+        if slot.head and delivery.belongs_to(slot.head)
     ]
     return max(matching, key=lambda pair: pair[0])[1] if matching else None
 
@@ -92,22 +95,22 @@ def claim(store: JournalStore, delivery: Delivery, owner: str) -> Claim:
 def _start(store: JournalStore, slots: list[Slot], delivery: Delivery, owner: str) -> Claim | None:
     message, now = delivery.message, store.now()
     named = message.resume.journal if message.resume else None
+    if named is not None and message.rewind != START:
+        return Claim("missing", Slot(""), [])
 
     def worth(slot: Slot) -> tuple[int, float]:
         head = slot.head
         if head is None:
             return 1, 0.0
-        # A retry or an edited dead letter with other arguments ends the journal that it came from.
-        is_replaced = head.id == named or (
-            head.state != "suspended" and head.attempt.generation < message.generation
-        )
-        return 0 if is_replaced else 2 if head.has_ended else 3, head.checkpoint_at
+        return 0 if head.id == named else 2 if head.has_ended else 3, head.checkpoint_at
 
     slot = min(slots, key=worth)
     head = Head(
-        id=uuid4().hex,
+        # A redelivery of this message must find it. Its epoch must differ from any that the lost journal had.
+        id=named or uuid4().hex,
+        epoch=int(now) if named else 0,
         task=message.name,
-        fingerprint=delivery.fingerprint or "",
+        fingerprint=delivery.fingerprints[0],
         place=message.place,
         sent=message.sent,
         attempt=Attempt.of(message),
@@ -115,21 +118,21 @@ def _start(store: JournalStore, slots: list[Slot], delivery: Delivery, owner: st
         started_at=now,
         resumed_at=now,
         checkpoint_at=now,
+        has_item_keys=True,
     )
     written = store.write(slot, head)
     if written is None:
         return None
     if slot.head is not None:
         store.expire_segments(slot.head)
-    if named is not None and (slot.head is None or slot.head.id != named):
-        emit("tasks", "steps.missing", task=message.name, task_id=message.id)
     return Claim("run", written, [])
 
 
 def _continue(store: JournalStore, slot: Slot, delivery: Delivery, owner: str) -> Claim | None:
     head, attempt = slot.head, Attempt.of(delivery.message)
     assert head is not None
-    rewind = delivery.message.rewind if attempt.generation > head.attempt.generation else None
+    is_new_replay = attempt.generation > head.attempt.generation
+    rewind = delivery.message.rewind if is_new_replay else None
     if head.state == "cancelled":
         return Claim("cancelled", slot, [])
     if attempt < head.attempt:
@@ -144,6 +147,8 @@ def _continue(store: JournalStore, slot: Slot, delivery: Delivery, owner: str) -
     finished, now = store.finished_entries(head), store.now()
     claimed = replace(
         head,
+        fingerprint=delivery.fingerprints[0],
+        forgiven=0 if is_new_replay else head.forgiven,
         attempt=attempt,
         owner=owner,
         state="running",
@@ -154,7 +159,14 @@ def _continue(store: JournalStore, slot: Slot, delivery: Delivery, owner: str) -
     )
     if rewind is not None:
         finished = _entries_before(rewind, finished, head.unfinished)
-        claimed = replace(claimed, epoch=head.epoch + 1, segments=0, recent=tuple(finished), unfinished=())
+        claimed = replace(
+            claimed,
+            epoch=head.epoch + 1,
+            segments=0,
+            recent=tuple(finished),
+            unfinished=(),
+            is_cancelling=False,
+        )
     written = store.write(slot, claimed)
     if written is None:
         return None
@@ -168,6 +180,6 @@ def _entries_before(name: str, finished: list[Entry], unfinished: tuple[Entry, .
     if name == START:
         return []
     for position, entry in enumerate([*finished, *unfinished]):
-        if entry.name == name:
+        if entry.step == name:
             return [earlier for earlier in finished[:position] if earlier.order < entry.order]
     return finished

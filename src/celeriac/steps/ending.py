@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import time
 from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from datetime import timedelta
+
+from msgspec.structs import replace
 
 from celeriac.coordination import ABSENT, tables_exist
 from celeriac.errors import CoordinationError
@@ -14,6 +17,7 @@ from celeriac.flow import FlowControl
 from celeriac.flow.context import FlowContext
 from celeriac.flow.export import is_same_store
 from celeriac.flow.identity import short_sha256_digest
+from celeriac.flow.mailboxes import Mailboxes
 from celeriac.message import TaskMessage
 from celeriac.steps.claiming import Delivery, find_journal
 from celeriac.steps.journal import Attempt, Head, JournalStore, Slot
@@ -22,6 +26,7 @@ from celeriac.system.forks import ProcessLocal
 from celeriac.system.loops import BackgroundLoop
 
 _RETRY_EVERY_S = 5.0
+_PARKED_WITHIN_S = 2.0
 _COPY_REMEMBERED = timedelta(days=30)
 
 _unfinished: ProcessLocal[deque[Callable[[], None]]] = ProcessLocal(lambda: deque(maxlen=10_000))
@@ -109,10 +114,39 @@ def cancel_journals(context: FlowContext, task_ids: Sequence[str]) -> list[str]:
     return list(dict.fromkeys(cancelled))
 
 
+def request_compensation(
+    flow: FlowControl, task_ids: Sequence[str], has_ended: Callable[[str], bool]
+) -> list[str]:
+    """Cancel those tasks that have entered `on_cancel` by letting them run it, and return their ids.
+
+    One that has been asked before is left out, so that a second cancellation ends it. Raises `CoordinationError`
+    during an outage.
+    """
+    store, asked = JournalStore(flow.context), {}
+    for task_id, slots in zip(task_ids, store.slots_of_each(task_ids), strict=True):
+        for found in slots:
+            slot = found
+            while (head := slot.head) and head.compensates and not (head.has_ended or head.is_cancelling):
+                # The journal does not show whether a failed task is being retried or is a dead letter.
+                if head.state != "suspended" and has_ended(task_id):
+                    break
+                if store.write(slot, replace(head, is_cancelling=True)) is not None:
+                    asked[task_id] = head.state == "suspended" and head.cause in ("sleep", "receive")
+                    break
+                slot = store.reread(slot)
+    # A task is parked shortly after it has stored its suspension.
+    give_up_at = time.monotonic() + _PARKED_WITHIN_S
+    for task_id in filter(asked.get, asked):
+        while not flow.end_wait(task_id) and time.monotonic() < give_up_at:
+            time.sleep(0.05)
+    return list(asked)
+
+
 def copy_journals(source: FlowContext, target: FlowContext) -> None:
-    """Copy all checkpoints to the store of another broker. Raises `CoordinationError` during an outage."""
+    """Copy checkpoints and events to the store of another broker. Raises `CoordinationError` during an outage."""
     if not tables_exist(source.plan.coordination, source.plan.folder) or is_same_store(source, target):
         return
+    Mailboxes(source).copy_to(Mailboxes(target))
     old, new = JournalStore(source), JournalStore(target)
     for slot in old.all_slots():
         # A repeated move must not bring back the journal of a task that has since finished there.

@@ -3,6 +3,8 @@
 A checkpoint is one conditional write of the journal's head, whose version is the fencing token. Once the head has
 grown, its finished steps move to a segment. A segment contains only what a head has already committed, so it needs no
 fence of its own.
+
+Release 0.2 reads and writes the same documents. It ignores the fields that it does not know, but not another `Kind`.
 """
 
 from __future__ import annotations
@@ -18,8 +20,8 @@ from msgspec.structs import replace
 from celeriac.coordination import ABSENT, ConditionalWrite, Coordination, VersionedValue
 from celeriac.flow.context import FlowContext
 from celeriac.flow.key_names import digest_if_too_long
+from celeriac.flow.values import StoredValue
 from celeriac.message import TaskMessage
-from celeriac.steps.values import StoredValue
 
 #: In place of a step's name: the start of the task.
 START = ""
@@ -53,14 +55,19 @@ class Attempt(NamedTuple):
 
 
 class Entry(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A step, a loop or a sleep. Times are epoch seconds.
+    """A step, a loop, a sleep or a `receive`, or the failure of one. Times are epoch seconds.
 
     Attributes:
+        name: For a failure, the name of its step, a tab, and the number of the attempt.
+        finished_at: For a failure, when the task went on to another step.
         order: Its position among the entries, by when they started.
-        value: A step's result, or a loop's cursor.
-        shown: The cursor as operators see it.
-        done: The number of finished items.
-        within: The loops in which it began, each with the position of its current item.
+        value: A step's result, a loop's cursor, or a failure's exception.
+        shown: The cursor or the exception's class, as operators see it.
+        done: The number of finished items, or of a retried function's failed attempts.
+        within: The loops in which it began, each with the number that identifies its current item.
+        checksum: Covers the finished items of a loop that counts positions.
+        event: What a `receive` waits for, with its key.
+        reported: The unfinished items whose disappearance has already made the loop fail.
     """
 
     name: str
@@ -75,10 +82,23 @@ class Entry(msgspec.Struct, frozen=True, omit_defaults=True):
     total: int | None = None
     wake_at: float | None = None
     within: tuple[tuple[str, int], ...] = ()
+    checksum: int | None = None
+    event: str | None = None
+    reported: tuple[int, ...] = ()
+
+    @property
+    def step(self) -> str:
+        """The name of the step, without the number of a failure."""
+        return self.name.partition("\t")[0]
+
+    @property
+    def is_failure(self) -> bool:
+        """Whether it records that its step has raised."""
+        return "\t" in self.name
 
     @property
     def size(self) -> int:
-        """Roughly how many bytes it occupies."""
+        """Roughly how many bytes it occupies. Every release must compute the same, to agree on the segments."""
         return 80 + len(self.name) + (len(self.value.body) if self.value else 0)
 
 
@@ -87,7 +107,8 @@ class Head(msgspec.Struct, frozen=True, kw_only=True):
 
     Attributes:
         id: A random name for the call, which its later messages carry.
-        fingerprint: A digest of the call's name and arguments.
+        task: The name that the task had when the journal began. Seals and signatures cover it.
+        fingerprint: A digest of the name and the arguments in the latest message.
         place, sent: The headers of the first message, which tell it from another call with the same task id.
         attempt, owner: The latest message that has claimed the journal, and a random name for its run.
         cause: Why the task is suspended.
@@ -95,7 +116,12 @@ class Head(msgspec.Struct, frozen=True, kw_only=True):
         epoch: How often an operator has replayed the task from an earlier step.
         segments: The number of segments.
         recent: The finished entries that are in no segment.
-        unfinished: The loops and sleeps in progress.
+        unfinished: What can still change or disappear: the loops and waits in progress, the entries of the current
+            items, and the failures after which no step has begun.
+        has_item_keys: Whether `step_key` depends on the current item of an `each`. In release 0.2, it does not.
+        forgiven: The number of retries that the task had used when it last made progress.
+        compensates: Whether the task has entered `on_cancel`, so that a cancellation must let it run.
+        is_cancelling: Whether such a task has been cancelled.
     """
 
     id: str
@@ -116,6 +142,10 @@ class Head(msgspec.Struct, frozen=True, kw_only=True):
     segments: int = 0
     recent: tuple[Entry, ...] = ()
     unfinished: tuple[Entry, ...] = ()
+    has_item_keys: bool = False
+    forgiven: int = 0
+    compensates: bool = False
+    is_cancelling: bool = False
 
     @property
     def has_ended(self) -> bool:

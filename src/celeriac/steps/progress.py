@@ -13,13 +13,15 @@ from celeriac.steps.journal import Entry, Head, JournalStore, Kind
 
 
 class StepProgress(msgspec.Struct, frozen=True, kw_only=True):
-    """A finished step, or a loop or a sleep in any state. Times are epoch seconds.
+    """A finished or failed step, or a loop or a wait in any state. Times are epoch seconds.
 
     Attributes:
         duration_s: How long it has run. For a loop, this is the sum over the task's runs.
         cursor: The cursor of a loop's last finished item, as text for display.
         done, total: The number of a loop's finished items, and of all its items if that is known.
-        wake_at: When a sleep ends.
+        wake_at: When a sleep ends, or a `receive` times out.
+        event: The event of a `receive`, followed by "=" and its key if it has one. Its kind is "sleep".
+        error: The class of the exception, if the step has failed and the task has gone on.
     """
 
     name: str
@@ -31,6 +33,8 @@ class StepProgress(msgspec.Struct, frozen=True, kw_only=True):
     done: int
     total: int | None
     wake_at: float | None
+    event: str | None = None
+    error: str | None = None
 
 
 class Progress(msgspec.Struct, frozen=True, kw_only=True):
@@ -39,9 +43,11 @@ class Progress(msgspec.Struct, frozen=True, kw_only=True):
     Attributes:
         steps: In the order in which they started.
         state: How the latest run has left them. A run that was killed leaves "running".
-        cause: Why the task is suspended: "sleep", "shutdown", "pause", "crash" or "test". It is empty for `NotNow`.
+        cause: Why the task is suspended: "sleep", "receive", "shutdown", "pause", "age", "crash" or "test".
+            It is empty for `NotNow`.
         started_at, resumed_at: When the first run and the latest run opened the checkpoints.
         checkpoint_at: When the latest checkpoint was stored, or else `started_at`.
+        is_cancelling: Whether it has been cancelled, and has yet to finish its `on_cancel`.
     """
 
     task: str
@@ -52,6 +58,7 @@ class Progress(msgspec.Struct, frozen=True, kw_only=True):
     resumed_at: float
     checkpoint_at: float
     runs: int
+    is_cancelling: bool = False
 
 
 def read_progress(context: FlowContext, task_id: str) -> Progress | None:
@@ -77,7 +84,11 @@ def read_progress_of_each(context: FlowContext, task_ids: Sequence[str]) -> dict
 def progress_of(store: JournalStore, head: Head) -> Progress:
     """Return the progress in a journal whose task has not ended."""
     assert head.state in ("running", "suspended", "failed")
-    entries = {entry.name: entry for entry in (*store.finished_entries(head), *head.unfinished)}
+    entries = {
+        entry.name: entry
+        for entry in (*store.finished_entries(head), *head.unfinished)
+        if entry.finished_at or not entry.is_failure
+    }
     return Progress(
         task=head.task,
         steps=tuple(map(_step_progress, sorted(entries.values(), key=lambda entry: entry.order))),
@@ -87,18 +98,21 @@ def progress_of(store: JournalStore, head: Head) -> Progress:
         resumed_at=head.resumed_at,
         checkpoint_at=head.checkpoint_at,
         runs=head.runs,
+        is_cancelling=head.is_cancelling,
     )
 
 
 def _step_progress(entry: Entry) -> StepProgress:
     return StepProgress(
-        name=entry.name,
+        name=entry.step,
         kind=entry.kind,
         started_at=entry.started_at,
         duration_s=entry.duration_s,
         finished_at=entry.finished_at,
-        cursor=entry.shown,
+        cursor=None if entry.is_failure else entry.shown,
         done=entry.done,
         total=entry.total,
         wake_at=entry.wake_at,
+        event=entry.event,
+        error=entry.shown if entry.is_failure else None,
     )

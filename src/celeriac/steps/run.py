@@ -1,21 +1,24 @@
-"""One run of a resumable task: it holds the journal, stores checkpoints, and stops at one when it must."""
+"""One run of a resumable task: it claims the journal, performs steps, and stops at a checkpoint when it must."""
 
 from __future__ import annotations
 
+import asyncio
+import math
 import threading
 import time
-from collections.abc import Callable
-from contextlib import AbstractContextManager
+from collections.abc import Awaitable, Callable, Coroutine, Iterator
+from contextlib import AbstractContextManager, contextmanager, suppress
 from contextvars import ContextVar
 from copy import deepcopy
+from dataclasses import dataclass
 from datetime import timedelta
+from functools import cache, partial
 from types import TracebackType
-from typing import Any, NamedTuple, Protocol
+from typing import Any, NamedTuple, Protocol, TypeVar
 from uuid import UUID, uuid4, uuid5
 
 from celery.exceptions import Ignore, Reject, TaskPredicate
 from kombu.serialization import loads, prepare_accept_content
-from msgspec.structs import replace
 
 from celeriac.compat.celery import EncodedBody
 from celeriac.errors import CoordinationError, CoordinationUnavailable, NotNow, StepError
@@ -23,21 +26,45 @@ from celeriac.events import emit
 from celeriac.flow import FlowControl
 from celeriac.flow.exceptions import OUTAGE_WAIT, Blocked, Cancelled, Superseded, Suspension
 from celeriac.flow.identity import digest_of_arguments
+from celeriac.flow.values import ValueCodec
 from celeriac.message import TaskMessage, wire
 from celeriac.plan import Policy
+from celeriac.plan.brokers import BrokerCapabilities, capabilities_of
 from celeriac.protocols import Args, BoundTask, Kwargs, TaskRequest
 from celeriac.steps.claiming import Delivery, claim
 from celeriac.steps.ending import retry_in_background
-from celeriac.steps.journal import KEPT_AFTER_RETURN, Entry, Head, JournalStore, Kind, Slot
-from celeriac.steps.values import StoredValue, ValueCodec
+from celeriac.steps.handling import FailureLedger
+from celeriac.steps.journal import Entry, JournalStore, Kind
+from celeriac.steps.scopes import SCOPE, Mode, Scope, enclosing_scopes
+from celeriac.steps.stored import ClaimedJournal, JournalLost
+from celeriac.steps.transactions import (
+    TRANSACTION_CHECKS,
+    SqlAlchemyWork,
+    stop_watching_sqlalchemy,
+    watch_sqlalchemy,
+)
 from celeriac.system.backoff import Backoff
 from celeriac.system.pool_process import SLOT
 from celeriac.units import format_size
+
+T = TypeVar("T")
 
 MAX_STEPS = 10_000
 MAX_TOTAL_BYTES = 16 * 1024 * 1024
 #: A worker stops consuming a paused queue within this time. Until then, it would take the task straight back.
 _QUEUE_PAUSE_WAIT = timedelta(seconds=3)
+#: How long the current item may go on after the task was asked to stop. Its code outside steps would run again.
+_ITEM_GRACE_S = 5.0
+_POLL_S = 0.02
+#: On a request: the number of retries that the task had used when it last made progress.
+_FORGIVEN_FIELD = "celeriac_forgiven_retries"
+#: A parked task wakes after this time at the latest, and so keeps its mailbox from expiring.
+_LONGEST_PARKING_S = 10 * 86400.0
+#: A task can be parked at only one event. It looks for the others at this interval.
+_OTHER_EVENTS_S = 60.0
+
+#: The worker's own soft and hard time limits, for the tasks that have none.
+POOL_TIME_LIMITS: list[float | None] = [None, None]
 
 
 class Checkpoint(NamedTuple):
@@ -57,11 +84,28 @@ class Interruption(BaseException):
     """Unwinds a task that stops at a checkpoint. `except Exception` does not catch it."""
 
 
+class Cancellation(Interruption):
+    """Unwinds a cancelled task through its `on_cancel` blocks."""
+
+
+@dataclass(eq=False)
+class Wait:
+    """What a sleep or a `receive` is waiting for: a time on the store's clock, or an event before that time."""
+
+    name: str
+    until: float
+    event: str = ""
+    #: Whether it has begun in this run, so that the message cannot be the one that ends it.
+    is_new: bool = False
+
+
 class TaskRun(Protocol):
     """The parts of `tasks.running.Run` that steps use."""
 
     steps: ResumableRun | None
     body: EncodedBody | None
+    started_at: float
+    main_task: asyncio.Task[Any] | None
 
     @property
     def task(self) -> BoundTask: ...
@@ -91,6 +135,38 @@ def steps_of(run: TaskRun) -> ResumableRun | None:
     return run.steps
 
 
+def forgiven_retries(task: BoundTask) -> int:
+    """Return how many of the running task's retries do not count, because it has made progress since."""
+    # Celery's `autoretry_for` asks after the run has ended.
+    forgiven: int = vars(task.request).get(_FORGIVEN_FIELD, 0)
+    return forgiven
+
+
+async def await_as_main_task(coroutine: Coroutine[Any, Any, T]) -> T:
+    """Await a task's coroutine. If it fails or returns while steps are running, let them store their results."""
+    run = CURRENT_RUN.get()
+    if run is None or run.main_task is not None:
+        return await coroutine
+    run.main_task = main_task = asyncio.current_task()
+    try:
+        result = await coroutine
+    except asyncio.CancelledError:
+        if main_task is None or run.steps is None or not run.steps.is_unwinding:
+            raise
+        main_task.uncancel()
+        raise Interruption from None
+    except (Exception, Cancellation):
+        if run.steps is not None:
+            await run.steps.let_steps_finish()
+        raise
+    else:
+        if run.steps is not None:
+            await run.steps.let_steps_finish()
+        return result
+    finally:
+        run.main_task = None
+
+
 def _delivered_arguments(run: TaskRun) -> tuple[Args, Kwargs]:
     """Decode a run's arguments again, because the task may have changed them in place."""
     if run.body is None:  # Celery's tracer was called without a message.
@@ -101,16 +177,37 @@ def _delivered_arguments(run: TaskRun) -> tuple[Args, Kwargs]:
     return payload[0], payload[1]
 
 
+def _time_limit_s(run: TaskRun) -> float:
+    sent_hard, sent_soft = run.request.timelimit or (None, None)
+    soft = sent_soft or run.task.soft_time_limit or POOL_TIME_LIMITS[0]
+    hard = sent_hard or run.task.time_limit or POOL_TIME_LIMITS[1]
+    return min(map(float, filter(None, (soft, hard))), default=math.inf)
+
+
+@cache
+def _warn_of_local_store(task: str) -> None:
+    emit("tasks", "steps.local", task=task)
+
+
 class ResumableRun:
     """The checkpoints of a running task. Leaving it as a context stores how the run has ended.
 
-    Methods that use the store wait while it is unavailable, and raise `Interruption` if the task must stop.
+    Several coroutines or threads can perform steps at once. Methods that use the store wait while it is unavailable,
+    and raise `Interruption` if the task must stop.
+
+    Attributes:
+        journal, codec, failures: Available once it is open.
+        is_unwinding: Whether an `Interruption` has been raised.
+        is_compensating: Whether a `Cancellation` has been raised.
     """
 
+    journal: ClaimedJournal
+    codec: ValueCodec
+    failures: FailureLedger
+
     def __init__(self, run: TaskRun, flow: FlowControl) -> None:
-        self._run, self._flow = run, flow
+        self._run, self.flow = run, flow
         self._store = JournalStore(flow.context)
-        self._codec = ValueCodec(run.task)
         request, info = run.request, run.request.delivery_info or {}
         self._arguments = _delivered_arguments(run)
         headers = {
@@ -120,23 +217,28 @@ class ResumableRun:
             "retries": request.retries,
         }
         self._message = message = TaskMessage(headers=headers)
-        call = [run.task.name, request.replaced_task_nesting or 0, message.revision or 0, *self._arguments]
+        call = [request.replaced_task_nesting or 0, message.revision or 0, *self._arguments]
+        names = (run.task.name, *(run.policy.former_names or ()))
+        fingerprints = [digest_of_arguments([name, *call]) for name in names]
         crashes = info.get("deliveries") or 0
-        is_redelivered, is_pickle = bool(crashes or info.get("redelivered")), run.task.serializer == "pickle"
-        self._delivery = Delivery(message, digest_of_arguments(call), crashes, is_redelivered, is_pickle)
+        self._delivery = Delivery(message, fingerprints, crashes, bool(crashes or info.get("redelivered")))
         self._queue = str(info.get("queue") or info.get("routing_key") or "")
+        self._time_limit_s = _time_limit_s(run)
         self._owner = uuid4().hex
-        self._lock = threading.RLock()
-        self._slot = Slot("")
-        self._finished: dict[str, Entry] = {}
-        self._unfinished: dict[str, Entry] = {}
-        #: The names that this run has used, in order, and the position of each loop's current item.
-        self._names: dict[str, None] = {}
-        self.current_items: dict[str, int] = {}
-        self._next_order = self._size = 0
-        self._is_writable = self._has_progressed = self._has_left = False
+        self._writing = threading.RLock()
+        self._database_work = SqlAlchemyWork()
+        #: The names that this run has used.
+        self._names: set[str] = set()
+        #: The scopes whose work is in progress, apart from those that are waiting for the run to stop.
+        self._running: set[Scope] = set()
+        self._waits: set[Wait] = set()
+        self._scopes_entered = 0
+        self._checkpoint_at, self._longest_gap_s, self._asked_at = run.started_at, 0.0, math.inf
+        self.is_open = self.is_unwinding = self.is_compensating = False
+        self._has_progressed = self._is_ending = self._has_left = False
         #: Why the run has to stop. It stays set, so that a task cannot continue by catching `Interruption`.
         self._stop: Exception | None = None
+        self._parked_at: Wait | None = None
 
     @property
     def task_name(self) -> str:
@@ -144,24 +246,28 @@ class ResumableRun:
         return self._message.name
 
     @property
-    def is_open(self) -> bool:
-        """Whether the journal has been read, so that `open` makes no request."""
-        return self._slot.head is not None
+    def broker(self) -> BrokerCapabilities:
+        """What the task's broker can do."""
+        return capabilities_of(str(self._run.task.app.conf.broker_write_url or ""))
 
-    @property
-    def _head(self) -> Head:
-        assert self._slot.head is not None
-        return self._slot.head
+    def now(self) -> float:
+        """Return the store's time in epoch seconds."""
+        return self._store.now()
 
     # Opening.
 
-    def open(self) -> None:
+    async def open(self, mode: Mode) -> None:
         """Claim the journal, unless this run already has."""
-        with self._lock:
-            self._raise_if_stopped()
-            if not self.is_open:
-                self._wait_for_store(self._claim)
-                self._raise_if_stopped()
+        watch_sqlalchemy(self._database_work)
+        if not self.is_open:
+            await self.request(mode, self._claim)
+        if self._stop is not None and not self.journal_is_ours:
+            await self._halt(mode)
+
+    @property
+    def journal_is_ours(self) -> bool:
+        """Whether the results of running steps can still be stored."""
+        return self.is_open and self.journal.is_writable and not self._has_left
 
     def open_or_defer(self) -> None:
         """Claim the journal before the task's function starts. During an outage, the task waits at the broker."""
@@ -170,224 +276,447 @@ class ResumableRun:
         except CoordinationUnavailable as error:
             message = f"{self.task_name} is deferred because its checkpoints cannot be read: {error.message}"
             raise Blocked("TASK-027", message, wait=OUTAGE_WAIT, at=error.at, fix=error.fix) from error
-        self._raise_if_stopped()
+        if self._stop is not None:
+            raise Interruption(str(self._stop))
 
     def _claim(self) -> None:
-        verdict, self._slot, finished = claim(self._store, self._delivery, self._owner)
-        head, request = self._head, self._run.request
-        self._finished = {entry.name: entry for entry in finished}
-        self._unfinished = {entry.name: entry for entry in head.unfinished}
-        self._next_order = max((entry.order + 1 for entry in (*finished, *head.unfinished)), default=0)
-        self._size = sum(entry.size for entry in finished)
-        self._is_writable = verdict == "run"
-        # Retries and deferrals copy these from the request.
-        request.headers = dict(request.headers or {})
-        earlier = self._message.resume or wire.Resume("", 0, "")
-        TaskMessage(headers=request.headers).resume = earlier._replace(journal=head.id)
-        request.expires = None
-        if verdict == "resend":
-            self._has_progressed = head.has_progressed
-            self._stop = self._suspension("crash", "its previous run was cut short")
-        elif verdict == "outdated":
-            self._stop = Superseded(request.id)
-        elif verdict == "cancelled":
-            self._stop = Cancelled()
+        with self._writing:
+            if self.is_open or self._stop is not None:
+                return
+            claimed = claim(self._store, self._delivery, self._owner)
+            head, task, request = claimed.slot.head, self._run.task, self._run.request
+            if head is None:
+                self._stop = self._missing_journal_error()
+                return
+            self.journal = ClaimedJournal(self._store, claimed)
+            is_pickled = bool(self._run.policy.pickle)
+            self.codec = ValueCodec(task.app, head.task, head.id, task.serializer, is_pickled=is_pickled)
+            self.failures = FailureLedger(self.journal, self.codec)
+            vars(request)[_FORGIVEN_FIELD] = head.forgiven
+            # Retries and deferrals copy these from the request.
+            request.headers, request.expires = dict(request.headers or {}), None
+            following = TaskMessage(headers=request.headers)
+            following.resume = (self._message.resume or wire.Resume("", 0, ""))._replace(journal=head.id)
+            following.rewind = following.until = None
+            if claimed.verdict == "resend":
+                self._has_progressed = head.has_progressed
+                self._stop = self._suspension("crash", "its previous run was cut short")
+            elif claimed.verdict == "outdated":
+                self._stop = Superseded(request.id)
+            elif claimed.verdict == "cancelled":
+                self._stop = Cancelled()
+            self.is_open = True
+        if self.flow.context.store_may_be_unreachable_for_workers:
+            _warn_of_local_store(task.name)
 
-    # Entries.
+    def _missing_journal_error(self) -> StepError:
+        emit("tasks", "steps.missing", task=self.task_name, task_id=self._message.id)
+        return StepError(
+            "TASK-029",
+            "the task has started before, but its checkpoints are not in the coordination store",
+            at=self.task_name,
+            fix="give all workers the same coordination store, and replay the task. If the checkpoints are lost, "
+            "replay it with --from-start, which repeats all steps with new idempotency keys",
+        )
 
-    def begin(self, name: str, kind: Kind) -> Entry:
+    # Names and scopes.
+
+    def scopes(self) -> list[Scope]:
+        """Return the scopes that the caller is in, starting with the innermost."""
+        return list(enclosing_scopes(self))
+
+    def full_name(self, name: str) -> str:
+        """Return the name under which a step of the caller is stored. Inside an item, it has that item's prefix."""
+        return next((scope.prefix for scope in enclosing_scopes(self) if scope.kind == "item"), "") + name
+
+    def is_used(self, full_name: str) -> bool:
+        """Return whether this run has performed a step of this name."""
+        return full_name in self._names
+
+    def key(self, name: str) -> str:
+        """Return the idempotency key for a name in the caller's scope."""
+        items = [scope.prefix for scope in self.scopes() if scope.kind == "iteration"]
+        return self._key("".join(items if self.journal.head.has_item_keys else ()) + self.full_name(name))
+
+    def _key(self, name: str) -> str:
+        head = self.journal.head
+        return str(uuid5(UUID(head.id), f"{head.epoch}:{name}"))
+
+    def new_entry(self, full_name: str, kind: Kind) -> Entry:
+        """Return an entry that starts now, in the caller's scope."""
+        if len(self.journal) >= MAX_STEPS:
+            raise self._limit_error(full_name, f"{MAX_STEPS} steps")
+        within = tuple((scope.name, scope.item) for scope in reversed(self.scopes()) if scope.kind != "step")
+        return Entry(full_name, kind, self.journal.next_order(), self.now(), within=within)
+
+    @contextmanager
+    def running(self, scope: Scope) -> Iterator[None]:
+        """Run a block in a scope. If it raises, the steps inside it can be tried again."""
+        token = SCOPE.set(scope)
+        self._running.add(scope)
+        self._scopes_entered += 1
+        try:
+            yield
+        except BaseException:
+            self.release_names(scope)
+            raise
+        finally:
+            scope.has_ended = True
+            self._running.discard(scope)
+            with suppress(ValueError):  # An abandoned coroutine is closed in another context.
+                SCOPE.reset(token)
+
+    def new_scope(self, full_name: str, **fields: Any) -> Scope:
+        """Return a scope inside the caller's."""
+        return Scope(
+            self, next(enclosing_scopes(self), None), fields.pop("kind", "step"), full_name, **fields
+        )
+
+    def release_names(self, scope: Scope) -> None:
+        """Let the names that were used inside a scope be used again."""
+        if scope.names:
+            self._names.difference_update(scope.names)
+            self.failures.reset(scope.names)
+            scope.names.clear()
+
+    def begin(self, full_name: str, kind: Kind, scopes: list[Scope]) -> Entry:
         """Return what is stored of a step, or else a new entry.
 
         Raises:
-            StepError: If this run has used the name before, or the task has too many steps.
+            StepError: If this run has used the name before, the task has too many steps, or a transaction is open.
         """
-        self._raise_if_stopped()
-        if name in self._names:
+        self.refuse_open_transaction(full_name)
+        if full_name in self._names:
             raise StepError(
                 "TASK-020",
-                f'the step "{name}" was used twice in one run',
+                f'the step "{full_name}" was used twice in one run',
                 at=self.task_name,
-                fix='give each step its own name, such as f"page-{number}", or loop with celeriac.each()',
+                fix='give each step its own name, such as f"turn-{number}", or loop with celeriac.for_each()',
             )
-        entry = self._finished.get(name) or self._unfinished.get(name)
+        entry = self.journal.find(full_name)
         if entry is None or entry.kind != kind:
-            if len(self._finished) + len(self._unfinished) >= MAX_STEPS:
-                raise self._limit_error(name, f"{MAX_STEPS} steps")
-            entry = Entry(name, kind, self._next_order, self.now(), within=tuple(self.current_items.items()))
-            self._next_order += 1
-        if entry.finished_at is None:
-            self._stop_if_asked()
-        self._names[name] = None
+            entry = self.new_entry(full_name, kind)
+        self._names.add(full_name)
+        for scope in scopes:
+            scope.names.append(full_name)
+            scope.has_step = scope.has_step or kind != "sleep"
+            if scope.kind == "item":
+                break
         if entry.done:
-            # A later item must not receive the value of a step with the same name in an item that is now skipped.
-            for inner in self._finished.values():
-                if dict(inner.within).get(name, entry.done) < entry.done:
-                    self._names[inner.name] = None
+            # Release 0.2 keeps the steps of finished items. A later item must not receive their values.
+            for inner in self.journal.settled_entries():
+                if dict(inner.within).get(full_name, entry.done) < entry.done:
+                    self._names.add(inner.name)
         return entry
 
-    def abandon(self, name: str) -> None:
-        """Allow another attempt at a step that has raised, and at the steps inside it."""
-        while name in self._names:
-            self._names.popitem()
+    def release_name(self, full_name: str) -> None:
+        """Allow another attempt at a step that has raised."""
+        self._names.discard(full_name)
 
-    def note(self, entry: Entry) -> None:
-        """Record the state of a loop or a sleep. The next write includes it."""
-        with self._lock:
-            self._unfinished[entry.name] = entry
+    def refuse_open_transaction(self, full_name: str) -> None:
+        """Raise `StepError` if a checkpoint here would record work that can still be rolled back."""
+        is_open = any(check() for check in TRANSACTION_CHECKS)
+        if is_open or self._database_work.has_uncommitted_changes(self.scopes):
+            raise StepError(
+                "TASK-025",
+                f'the step "{full_name}" is inside a database transaction, whose rollback would undo finished work',
+                at=self.task_name,
+                fix="begin and commit the transaction inside the step's function, or inside the loop's body",
+            )
 
-    def store(self, entry: Entry) -> None:
-        """Store a checkpoint: a finished entry, or the state of a loop.
+    # Performing steps.
+
+    async def perform(
+        self,
+        mode: Mode,
+        name: str,
+        kind: Kind,
+        work: Callable[[Entry], Awaitable[Entry]],
+        *,
+        is_compensation: bool = False,
+    ) -> Entry:
+        """Return a step's finished entry, or raise its failure. If neither is stored, `work` produces it."""
+        full_name, outer = self.full_name(name), self.scopes()
+        scope = self.new_scope(full_name, is_compensation=is_compensation)
+        with self.running(scope):
+            await self.open(mode)
+            entry, started = self.begin(full_name, kind, outer), time.monotonic()
+            try:
+                await self._repeat_stored_failure(mode, full_name)
+                if entry.finished_at is not None:
+                    return entry
+                await self.start(mode, full_name)
+                entry = await work(entry)
+                await self.finish(mode, scope, entry)
+            except BaseException as error:
+                self.release_name(full_name)
+                if self._is_result(error) and not (scope.is_interrupted or self.is_unwinding):
+                    self.release_names(scope)
+                    self.failures.record(entry, error, time.monotonic() - started)
+                raise
+        await self.reach_checkpoint(mode, full_name, entry.done)
+        return entry
+
+    @staticmethod
+    def _is_result(error: BaseException) -> bool:
+        is_control_flow = isinstance(error, TaskPredicate | NotNow | MemoryError)
+        return isinstance(error, Exception | asyncio.CancelledError) and not is_control_flow
+
+    async def _repeat_stored_failure(self, mode: Mode, full_name: str) -> None:
+        if (stored := self.failures.stored_failure(full_name)) is None:
+            return
+        entry, error = stored
+        if not isinstance(error, asyncio.CancelledError):
+            raise error
+        # Only the timeout or the task group that cancelled the step can raise what the task then saw.
+        if mode.is_async:
+            await mode.pause(entry.duration_s * 1.1 + 1)
+
+    async def start(self, mode: Mode, full_name: str) -> None:
+        """Prepare for new work: store the failures that have led here, and stop if the task must."""
+        if self.failures.begin(full_name, self.now(), is_main=self._is_main_caller()):
+            await self.write(mode)
+        await self.stop_before_work(mode)
+
+    async def finish(self, mode: Mode, scope: Scope, entry: Entry) -> None:
+        """Store an entry whose work has ended.
 
         Raises:
-            StepError: If the task's values are too large in total.
+            StepError: If a transaction is open, or the task's values are too large in total.
         """
-        with self._lock:
-            self._raise_if_stopped()
-            is_finished = entry.finished_at is not None
-            if not is_finished:
-                self._unfinished[entry.name] = entry
-            elif self._size + entry.size > MAX_TOTAL_BYTES:
-                raise self._limit_error(entry.name, f"{format_size(MAX_TOTAL_BYTES)} of values")
-            if self._is_writable:
-                self._wait_for_store(lambda: self._write(entry if is_finished else None, has_progressed=True))
-                self._raise_if_stopped()
-            self._has_progressed = True
-            if is_finished:
-                self._unfinished.pop(entry.name, None)
-                self._finished[entry.name] = entry
-                self._size += entry.size
+        await self.require_complete(mode, scope)
+        if self.journal.size + entry.size > MAX_TOTAL_BYTES:
+            raise self._limit_error(entry.name, f"{format_size(MAX_TOTAL_BYTES)} of values")
+        self.journal.note(entry, lambda other: entry.name in dict(other.within))
+        self.note_progress(resets_retries=entry.kind != "sleep" or entry.event is not None)
+        await self.write(mode)
 
-    def reach_checkpoint(self, name: str, done: int = 0) -> None:
-        """Stop here if the worker is draining, the task is paused or a listener asks for it."""
-        if CHECKPOINT_LISTENERS:
-            checkpoint = Checkpoint(self.task_name, self._message.id, name, done)
-            if any([listener(checkpoint) for listener in CHECKPOINT_LISTENERS]):  # noqa: C419 - call them all
-                self._interrupt(self._suspension("test", "a test has interrupted it"))
-        if self._delivery.crashes and self._has_progressed and self._is_writable:
-            # Only a new message has no crashes.
-            self._interrupt(self._suspension("crash", "it has made progress since its worker crashed"))
-        self._stop_if_asked()
+    async def require_complete(self, mode: Mode, scope: Scope) -> None:
+        """Raise unless the work of a scope that has returned is complete and committed."""
+        if scope.is_interrupted:
+            await self._halt(mode)
+        self.refuse_open_transaction(scope.name)
 
-    def sleep(self, entry: Entry) -> None:
-        """Suspend the task until a sleep is over, or return if it is."""
-        key, left_s = self.key(entry.name), (entry.wake_at or 0) - self.now()
-        # The broker has timed the message that ends this sleep, and an operator may have rescheduled it.
-        resume = self._message.resume
-        if left_s > 0 and not (resume and resume.wakes == key):
-            self.note(entry)
-            wait = timedelta(seconds=left_s)
-            self._interrupt(self._suspension("sleep", f'it sleeps in "{entry.name}"', wait, key))
+    def note_progress(self, *, resets_retries: bool = True) -> None:
+        """Record that a step or an item has finished. The next write includes that."""
+        now = time.monotonic()
+        self._longest_gap_s, self._checkpoint_at = max(self._longest_gap_s, now - self._checkpoint_at), now
+        self._has_progressed = True
+        if resets_retries:
+            vars(self._run.request)[_FORGIVEN_FIELD] = self._message.retries
 
-    def now(self) -> float:
-        """Return the store's time in epoch seconds."""
-        return self._store.now()
+    def _is_main_caller(self) -> bool:
+        if asyncio._get_running_loop() is not None:
+            return asyncio.current_task() is self._run.main_task
+        return self._run.task.request is self._run.request
 
-    def key(self, name: str) -> str:
-        """Return a step's idempotency key."""
-        return str(uuid5(UUID(self._head.id), f"{self._head.epoch}:{name}"))
-
-    def encode(self, value: object, name: str) -> StoredValue:
-        """Serialize a result or a cursor."""
-        return self._codec.encode(value, name, self._head.id)
-
-    def decode(self, entry: Entry) -> Any:
-        """Return an entry's result or cursor, or None if it has none."""
-        return None if entry.value is None else self._codec.decode(entry.value, entry.name, self._head.id)
-
-    def describe(self, cursor: object) -> str:
-        """Return a cursor as operators may see it."""
-        return self._codec.describe(cursor)
-
-    def _limit_error(self, name: str, limit: str) -> StepError:
+    def _limit_error(self, full_name: str, limit: str) -> StepError:
         return StepError(
             "TASK-024",
-            f'the step "{name}" exceeds the limit of {limit} for one task',
+            f'the step "{full_name}" exceeds the limit of {limit} for one task',
             at=self.task_name,
-            fix="loop with celeriac.each(), which stores only a cursor, or split the task",
+            fix="loop with celeriac.for_each(), which keeps only the steps of the current item, or split the task",
         )
+
+    # Using the store.
+
+    async def write(self, mode: Mode, **changes: Any) -> None:
+        """Store the entries that have been noted."""
+        await self.request(mode, partial(self._write, **changes))
+        if self._stop is not None and not self.journal_is_ours:
+            await self._halt(mode)
+
+    async def request(self, mode: Mode, function: Callable[[], T]) -> T:
+        """Call a function that uses the store, again and again until the store is available."""
+        backoff = Backoff(0.1, 2.0)
+        while not self._has_left:
+            try:
+                return await mode.request(function)
+            except CoordinationUnavailable as error:
+                fields = {"task": self.task_name, "task_id": self._message.id, "error": error.message}
+                emit("tasks", "steps.waiting", **fields)
+            if SLOT.is_worker_draining:
+                self._stop = self._stop or self._suspension("shutdown", "its worker is shutting down")
+                await self._halt(mode)
+            await mode.pause(backoff.next_delay_s())
+        raise Interruption("the task has ended")
+
+    def _write(self, **changes: Any) -> None:
+        with self._writing:
+            if not self._has_left:
+                self._write_head(**changes)
+
+    def _write_head(self, **changes: Any) -> None:
+        if self._has_progressed:
+            at = self.now() - (time.monotonic() - self._checkpoint_at)
+            changes |= {
+                "has_progressed": True,
+                "checkpoint_at": at,
+                "forgiven": vars(self._run.request)[_FORGIVEN_FIELD],
+            }
+        try:
+            self.journal.write(**changes)
+        except JournalLost as lost:
+            if lost.current is None:
+                self._stop = self._missing_journal_error()
+            else:
+                self._stop = (
+                    Cancelled() if lost.current.state == "cancelled" else Superseded(self._message.id)
+                )
 
     # Stopping.
 
-    def _stop_if_asked(self) -> None:
-        self._raise_if_stopped()
-        if not self._is_writable:
-            return
+    async def reach_checkpoint(self, mode: Mode, full_name: str, done: int = 0) -> None:
+        """Stop here if the worker is draining, the task is paused or a listener asks for it."""
+        if CHECKPOINT_LISTENERS:
+            checkpoint = Checkpoint(self.task_name, self._message.id, full_name, done)
+            if any([listener(checkpoint) for listener in CHECKPOINT_LISTENERS]):  # noqa: C419 - call them all
+                self._stop = self._stop or self._suspension("test", "a test has interrupted it")
+        await self._stop_if_asked(mode, self._requested_suspension())
+
+    async def stop_before_work(self, mode: Mode) -> None:
+        """Stop instead of beginning a step or an item, also if that could outlast the time limit."""
+        age_s = time.monotonic() - self._run.started_at
+        is_old = age_s + max(self._time_limit_s / 2, 2 * self._longest_gap_s) > self._time_limit_s
+        if is_old and self._has_progressed and self.journal_is_ours:
+            self._stop = self._stop or self._suspension("age", "its time limit is near")
+        await self._stop_if_asked(mode, self._requested_suspension())
+        await self.unwind_if_cancelled(mode)
+        # A step that is running may finish the steps inside it, but nothing else begins.
+        scopes = self.scopes()
+        may_continue = len(scopes) > 1 and not any(scope.kind == "item" for scope in scopes)
+        if self._is_ending and not (may_continue or any(scope.is_compensation for scope in scopes)):
+            raise Interruption("the task has ended")
+
+    def _requested_suspension(self) -> Suspension | None:
+        if not self.journal_is_ours:
+            return None
+        if self._delivery.crashes and self._has_progressed:
+            # Only a new message has no crashes.
+            return self._suspension("crash", "it has made progress since its worker crashed")
         if SLOT.is_worker_draining:
-            self._interrupt(self._suspension("shutdown", "its worker is shutting down"))
-        pause = self._flow.steering.find_pause_target_for_task(
+            return self._suspension("shutdown", "its worker is shutting down")
+        pause = self.flow.steering.find_pause_target_for_task(
             self.task_name, self._message.key or "", self._queue
         )
-        if pause is not None:
-            wait = _QUEUE_PAUSE_WAIT if pause.startswith("queue:") else timedelta()
-            self._interrupt(self._suspension("pause", f"{pause} is paused", wait))
+        if pause is None:
+            return None
+        wait = _QUEUE_PAUSE_WAIT if pause.startswith("queue:") else timedelta()
+        return self._suspension("pause", f"{pause} is paused", wait)
 
-    def _suspension(self, cause: str, why: str, wait: timedelta = timedelta(), wakes: str = "") -> Suspension:
+    async def _stop_if_asked(self, mode: Mode, requested: Suspension | None) -> None:
+        if requested is None:
+            self._asked_at = math.inf
+        elif self._stop is None:
+            self._asked_at = min(self._asked_at, time.monotonic())
+            scopes = self.scopes()
+            is_in_item = any(scope.kind == "item" for scope in scopes)
+            may_finish_item = is_in_item and time.monotonic() < self._asked_at + _ITEM_GRACE_S
+            # The crash count is reset at once, because the item may crash again after each of its steps.
+            if (requested.cause == "crash" or not may_finish_item) and (
+                mode.can_wait_for_others or self._running.issubset(scopes)
+            ):
+                self._stop = requested
+        if self._stop is not None or self._has_left:
+            await self._halt(mode)
+
+    async def unwind_if_cancelled(self, mode: Mode) -> None:
+        """Raise `Cancellation` if the task has been asked to compensate, unless the caller is doing that."""
+        if self.journal.head.is_cancelling and not any(scope.is_compensation for scope in self.scopes()):
+            await self._wait_for_other_steps(mode)
+            self.is_compensating = True
+            raise Cancellation("the task was cancelled")
+
+    async def _halt(self, mode: Mode) -> None:
+        """Raise `Interruption` once no other step is running."""
+        for scope in self.scopes():
+            scope.is_interrupted = True
+        await self._wait_for_other_steps(mode)
+        main_task, was_unwinding, self.is_unwinding = self._run.main_task, self.is_unwinding, True
+        if main_task is not None and not was_unwinding and mode.is_async and not self._is_main_caller():
+            # `gather(return_exceptions=True)` would hand the interruption to the task as a result.
+            main_task.cancel()
+        raise Interruption(str(self._stop or "the task has ended"))
+
+    async def _wait_for_other_steps(self, mode: Mode) -> None:
+        self._running.difference_update(self.scopes())
+        while self._running and self.journal_is_ours and mode.can_wait_for_others:
+            await mode.pause(_POLL_S)
+
+    async def let_steps_finish(self) -> None:
+        """Wait for the steps that are still running although the task's coroutine has ended. No others begin."""
+        self._is_ending = True
+        while self._running and self.journal_is_ours:
+            await asyncio.sleep(_POLL_S)
+
+    def _suspension(self, cause: str, why: str, wait: timedelta = timedelta()) -> Suspension:
         suspension = Suspension(
             "TASK-028", f"it continues from its last checkpoint, because {why}", wait=wait
         )
-        suspension.cause, suspension.wakes = cause, wakes
+        suspension.cause = cause
         return suspension
 
-    def _interrupt(self, stop: Exception) -> None:
-        self._stop = self._stop or stop
-        self._raise_if_stopped()
+    # Waiting.
 
-    def _raise_if_stopped(self) -> None:
-        if self._stop is not None or self._has_left:
-            raise Interruption(str(self._stop or "the task has ended"))
+    def has_slept(self, wait: Wait) -> bool:
+        """Return whether a sleep is over. The broker has timed its message, which an operator may have rescheduled."""
+        resume = None if wait.is_new else self._message.resume
+        return self.now() >= wait.until or bool(resume and resume.wakes == self._key(wait.name))
 
-    def _wait_for_store(self, request: Callable[[], None]) -> None:
-        backoff = Backoff(0.1, 2.0)
-        while True:
-            try:
-                request()
-            except CoordinationUnavailable as error:
-                emit(
-                    "tasks",
-                    "steps.waiting",
-                    task=self.task_name,
-                    task_id=self._message.id,
-                    error=error.message,
-                )
-            else:
-                return
-            if SLOT.is_worker_draining:
-                self._interrupt(self._suspension("shutdown", "its worker is shutting down"))
-            time.sleep(backoff.next_delay_s())
-            self._raise_if_stopped()
+    @contextmanager
+    def waiting(self, wait: Wait) -> Iterator[None]:
+        """Let a suspension during the block end when `wait` does."""
+        self._waits.add(wait)
+        try:
+            yield
+        finally:
+            self._waits.discard(wait)
 
-    # Writing.
-
-    def _write(self, finished: Entry | None = None, ttl: timedelta | None = None, **changes: Any) -> None:
-        """Write the head. If the journal is no longer this run's, set `_stop` instead."""
-        stored = self._head
-        head = stored if ttl else self._store.compact(stored)
-        unfinished = tuple(
-            entry for entry in self._unfinished.values() if not finished or entry.name != finished.name
+    async def suspend_when_idle(self, mode: Mode, give_up_at: float) -> None:
+        """Suspend the task until its first wait ends. While other steps run, wait in place until `give_up_at`."""
+        own, entered = (
+            self._running.intersection(self.scopes()),
+            -1 if mode.is_async else self._scopes_entered,
         )
-        if changes.get("has_progressed"):
-            changes["checkpoint_at"] = self.now()
-        recent = (*head.recent, finished) if finished else head.recent
-        head = replace(head, recent=recent, unfinished=unfinished, **changes)
-        slot = self._slot
-        while (written := self._store.write(slot, head, ttl)) is None:
-            slot = self._store.reread(slot)
-            # If it is still this run's, an earlier write has taken effect without a reply.
-            if slot.head is None or slot.head.owner != self._owner:
-                self._lose_journal(slot.head)
-                return
-        self._slot = written
+        self._running -= own
+        try:
+            # A coroutine that is between two steps gets the time to begin the second.
+            while mode.can_wait_for_others and (self._running or entered != self._scopes_entered):
+                if self._stop is not None or self._has_left:
+                    break
+                if self.now() >= give_up_at:
+                    return
+                await self.unwind_if_cancelled(mode)
+                entered = self._scopes_entered
+                await mode.pause(_POLL_S)
+        finally:
+            self._running |= own
+        if self._is_ending:
+            raise Interruption("the task has ended")
+        self._stop = self._stop or self._suspension_for_waits()
+        await self._halt(mode)
 
-    def _lose_journal(self, current: Head | None) -> None:
-        own, self._is_writable = self._head, False
-        is_same = current is not None and current.id == own.id
-        if current is None or not is_same or current.state == "cancelled":
-            self._store.expire_segments(own)
-        if current is None or not is_same:
-            # Nothing proves that another message exists. If another worker has this one, requeueing does nothing.
-            self._stop = Reject("its checkpoints have disappeared", requeue=True)
+    def _suspension_for_waits(self) -> Suspension:
+        waits, broker = sorted(self._waits, key=lambda wait: wait.until), self.broker
+        first, left_s = waits[0], max(waits[0].until - self.now(), 0.0)
+        awaited = [wait for wait in waits if wait.event]
+        if awaited:
+            left_s = min(left_s, _OTHER_EVENTS_S if len(awaited) > 1 else _LONGEST_PARKING_S)
+            suspension = self._suspension("receive", f'it waits in "{awaited[0].name}"')
+            self._parked_at = Wait(awaited[0].name, self.now() + left_s, awaited[0].event)
+        elif self.journal.head.compensates and not broker.is_in_process:
+            # A cancellation must wake it, and not every broker can deliver a delayed message early.
+            suspension = self._suspension("sleep", f'it sleeps in "{first.name}"')
+            self._parked_at = Wait(first.name, first.until, f"sleep={self._key(first.name)}")
         else:
-            self._stop = Cancelled() if current.state == "cancelled" else Superseded(self._message.id)
+            stage_s = min(left_s, broker.max_delay.total_seconds()) if broker.max_delay else left_s
+            suspension = self._suspension("sleep", f'it sleeps in "{first.name}"', timedelta(seconds=stage_s))
+            suspension.wakes = self._key(first.name) if stage_s == left_s else ""
+            return suspension
+        suspension.parked_for = timedelta(seconds=max(left_s, 0.001))
+        return suspension
+
+    # Ending.
 
     def __enter__(self) -> None:
         """Do nothing. The journal is opened when it is needed."""
@@ -396,14 +725,15 @@ class ResumableRun:
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         """Store how the run has ended, and turn an interruption into the exception that the run path expects."""
-        self._has_left = True  # A thread that is waiting for the store releases the lock.
-        with self._lock:
-            if self._is_writable:
+        self._has_left = True
+        stop_watching_sqlalchemy()
+        with self._writing:
+            if self.is_open and self.journal.is_writable:
                 self._store_end(error)
             stop = self._stop
         request = self._run.request
         if error is not None or stop is not None:
-            # A suspension or a retry sends these, and continues only if they are the same.
+            # A retry sends these.
             request.args, request.kwargs = self._arguments
         is_terminated = not isinstance(error, Exception | Interruption | BaseExceptionGroup | None)
         if (
@@ -414,38 +744,57 @@ class ResumableRun:
             return
         if isinstance(stop, Suspension):
             stop.has_progressed = self._has_progressed
+            self._direct_next_message(stop)
         elif isinstance(stop, Cancelled):
             emit("tasks", "steps.cancelled", task=self.task_name, task_id=request.id)
         raise stop from None
+
+    def _direct_next_message(self, suspension: Suspension) -> None:
+        if self.is_open and self.journal.head.is_cancelling and not self.is_compensating:
+            suspension.wait, suspension.parked_for, suspension.wakes = timedelta(), timedelta(), ""
+        elif suspension.parked_for and self._parked_at is not None:
+            following = TaskMessage(headers=self._run.request.headers or {})
+            following.after, following.until = [f"event/{self._parked_at.event}"], self._parked_at.until
+            following.key = following.key or ""
+            if following.place is None:  # Flow control then takes the time to be on this host's clock.
+                following.until += time.time() - self.now()
 
     def _store_end(self, error: BaseException | None) -> None:
         is_failure = isinstance(error, Exception) and not isinstance(error, Ignore)
         is_last = error is None or isinstance(error, Ignore)
         is_last = is_last or (isinstance(error, Exception) and self._run.ends_without_dead_letter(error))
-        advanced = tuple(entry for entry in self._unfinished.values() if entry.kind == "each")
-        has_advanced = not {(entry.name, entry.done) for entry in advanced if entry.done} <= {
-            (entry.name, entry.done) for entry in self._head.unfinished
-        }
-        changes: dict[str, Any] = {"has_progressed": True} if has_advanced else {}
+        has_compensated = self.is_compensating and (
+            error is None or isinstance(error, Cancellation) or _has_only(error, Cancellation)
+        )
+        end = self.journal.cancel if has_compensated else self._finish
         try:
             if isinstance(self._stop, Suspension):
-                self._write(state="suspended", cause=self._stop.cause, **changes)
+                self._write_head(state="suspended", cause=self._stop.cause)
+            elif has_compensated:
+                self._stop = Cancelled()
+                end()
             elif is_last:
-                self._finish()
+                end()
             else:
+                assert error is not None
+                self.failures.end_with(error)
                 is_waiting = isinstance(error, NotNow)
-                self._write(
-                    state="suspended" if is_waiting else "failed" if is_failure else "running", **changes
-                )
-            self._has_progressed = self._has_progressed or has_advanced
+                self._write_head(state="suspended" if is_waiting else "failed" if is_failure else "running")
         except CoordinationError as outage:
             emit("tasks", "steps.unstored", task_id=self._message.id, error=outage.message)
-            if is_last and self._stop is None:
-                retry_in_background(self._finish)
-        if isinstance(self._stop, Reject) and is_last:
-            self._stop = None  # The task has ended, and needs its checkpoints no more.
+            if (is_last or has_compensated) and not isinstance(self._stop, Suspension):
+                retry_in_background(end)
 
     def _finish(self) -> None:
-        self._write(ttl=KEPT_AFTER_RETURN, state="finished")
-        if self._is_writable:
-            self._store.expire_segments(self._head, KEPT_AFTER_RETURN)
+        try:
+            self.journal.finish()
+        except JournalLost as lost:
+            # If the journal has only disappeared, the task has still ended.
+            if lost.current is not None:
+                self._stop = (
+                    Cancelled() if lost.current.state == "cancelled" else Superseded(self._message.id)
+                )
+
+
+def _has_only(error: BaseException, kind: type[BaseException]) -> bool:
+    return isinstance(error, BaseExceptionGroup) and error.split(kind)[1] is None

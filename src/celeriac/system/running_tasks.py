@@ -74,6 +74,11 @@ class RunningTasks:
         return self._shared[pid % PID_LIMIT] == _INTERRUPTED and _is_alive(pid)
 
     @property
+    def has_own(self) -> bool:
+        """Whether this process is running a task."""
+        return bool(self._own)
+
+    @property
     def has_any(self) -> bool:
         """Whether any process of the worker is running a task that has not been interrupted."""
         if self._own.copy() - self._interrupted:

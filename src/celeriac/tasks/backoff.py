@@ -5,15 +5,20 @@ from __future__ import annotations
 from datetime import timedelta
 from functools import lru_cache
 from random import random
-from typing import Any
+from typing import Any, TypeVar
 
 from kombu.utils.imports import symbol_by_name
 
-from celeriac.errors import AppError, StepError, WrongCall
+from celeriac.errors import AppError, WrongCall
 from celeriac.events import emit
 from celeriac.plan import Retry
 from celeriac.protocols import BoundTask
+from celeriac.steps.failures import is_final
+from celeriac.steps.run import forgiven_retries
 
+T = TypeVar("T", bound=BoundTask)
+
+_FORGIVEN_MARKER = "celeriac_forgiven"
 _LOGGED_MARKER = "celeriac_announced"
 #: Every cap is reached after this many doublings, and more could overflow.
 _DOUBLINGS = 60
@@ -74,9 +79,23 @@ def will_retry(task: BoundTask, error: Exception) -> bool:
     policy: Retry | None = task.policy.retry if task.policy is not None else None
     if policy is None or request.called_directly or not isinstance(error, exception_classes(policy.on)):
         return False
-    return not isinstance(error, WrongCall | StepError) and (
-        policy.limit is None or request.retries < policy.limit
-    )
+    if isinstance(error, WrongCall) or is_final(error):
+        return False
+    return policy.limit is None or request.retries - forgiven_retries(task) < policy.limit
+
+
+def with_forgiven_retries(task: T) -> T:
+    """Return the task, or a copy whose `max_retries` leaves out the retries before its latest progress.
+
+    The message's count cannot be reset, because it orders the attempts.
+    """
+    forgiven = forgiven_retries(task)
+    if not forgiven or _FORGIVEN_MARKER in vars(task):
+        return task
+    twin = object.__new__(type(task))
+    vars(twin).update(vars(task), **{_FORGIVEN_MARKER: forgiven})
+    twin.max_retries = None if task.max_retries is None else task.max_retries + forgiven
+    return twin
 
 
 def retry_if_policy_allows(task: BoundTask, error: Exception) -> None:
@@ -85,10 +104,10 @@ def retry_if_policy_allows(task: BoundTask, error: Exception) -> None:
     if policy is None or not will_retry(task, error):
         return
     request = task.request
-    attempt = request.retries + 1
+    attempt = request.retries - forgiven_retries(task) + 1
     # Jitter does not need a cryptographic random number.
     delay = next_delay(attempt, policy, random())  # noqa: S311
-    retry = task.retry(exc=error, countdown=delay.total_seconds(), throw=False)
+    retry = with_forgiven_retries(task).retry(exc=error, countdown=delay.total_seconds(), throw=False)
     setattr(retry, _LOGGED_MARKER, True)
     emit(
         "tasks",

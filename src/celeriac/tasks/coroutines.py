@@ -15,6 +15,7 @@ from greenlet import getcurrent
 from celeriac.compat.celery import find_pydantic_result_dumper, wrap_autoretried_function
 from celeriac.errors import TaskError
 from celeriac.protocols import BoundTask
+from celeriac.steps.run import await_as_main_task
 from celeriac.tasks.event_loops import run_in_process_loop
 from celeriac.tasks.typed.waiting import wait_until_ready
 
@@ -75,6 +76,7 @@ def run_coroutine(coroutine: Coroutine[Any, Any, Any]) -> Any:
         TaskError: If a `CancelledError` escapes from the coroutine (TASK-001).
     """
     drive = getattr(getcurrent(), DRIVER, None)
+    coroutine = await_as_main_task(coroutine)
     for around in AROUND:
         coroutine = _await_inside_context_manager(around, coroutine)
     try:

@@ -19,12 +19,12 @@ import selectors
 import sys
 import threading
 from collections import deque
-from collections.abc import Callable, Coroutine, Generator
-from contextlib import suppress
+from collections.abc import Callable, Coroutine, Generator, Iterator
+from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Any, Generic, TypeVar
 
-from greenlet import getcurrent
+from greenlet import getcurrent, greenlet, settrace
 
 from celeriac.compat.python import cancel_awaited_subtasks
 from celeriac.system.forks import ProcessLocal
@@ -213,7 +213,10 @@ class _CoroutineStepRunner:
             sys.set_asyncgen_hooks(*hooks)
             _set_current_asyncio_task(loop, task)
             try:
-                return step()
+                if self.greenlet.parent is None:
+                    return step()
+                with _hiding_loop_from_other_greenlets(loop, task):
+                    return step()
             finally:
                 _clear_current_asyncio_task(loop, task)
                 sys.set_asyncgen_hooks(*previous_hooks)
@@ -227,6 +230,33 @@ class _CoroutineStepRunner:
         if error is not None:
             raise error
         return value
+
+
+@contextmanager
+def _hiding_loop_from_other_greenlets(
+    loop: asyncio.AbstractEventLoop, task: asyncio.Task[Any]
+) -> Iterator[None]:
+    """Hide the running loop while a blocking call lets gevent or eventlet run the thread's other tasks."""
+    own = getcurrent()
+
+    def is_own(other: greenlet | None) -> bool:
+        # SQLAlchemy runs its asyncio calls in child greenlets.
+        while other is not None and other is not own:
+            other = other.parent
+        return other is own
+
+    def on_switch(event: str, pair: tuple[greenlet, greenlet]) -> None:
+        was_own, will_be_own = map(is_own, pair)
+        if was_own != will_be_own:
+            (_set_current_asyncio_task if will_be_own else _clear_current_asyncio_task)(loop, task)
+        if previous is not None:
+            previous(event, pair)
+
+    previous = settrace(on_switch)
+    try:
+        yield
+    finally:
+        settrace(previous)
 
 
 def _set_current_asyncio_task(loop: asyncio.AbstractEventLoop, task: asyncio.Task[Any]) -> None:

@@ -18,6 +18,7 @@ from celeriac.flow.waiting import TELL_TASK, register_emit_event_task
 from celeriac.plan import Plan, Policy, TaskResults, policy_for
 from celeriac.runtime import plan_with_app_policies
 from celeriac.security import message_guard_of
+from celeriac.steps.run import POOL_TIME_LIMITS
 from celeriac.tasks.backoff import exception_classes
 from celeriac.tasks.batched import is_batched, validate_batch_task
 from celeriac.tasks.former_names import register_former_names, validate_former_names
@@ -193,6 +194,7 @@ def set_default_time_limit(worker: Any) -> None:
     """
     if worker.time_limit is None and worker.soft_time_limit is None:
         worker.pool.options["timeout"] = TIME_LIMIT_S
+    POOL_TIME_LIMITS[:] = worker.soft_time_limit, worker.pool.options.get("timeout") or worker.time_limit
 
 
 def cap_soft_time_limit_at_hard_limit(task: Any, pool_soft_limit_s: float | None) -> None:

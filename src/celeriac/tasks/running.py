@@ -9,6 +9,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import sys
 import time
 from contextlib import AbstractContextManager, ExitStack
@@ -16,6 +17,7 @@ from contextvars import Token
 from datetime import timedelta
 from functools import wraps
 from types import CoroutineType
+from typing import Any
 
 import msgspec
 from celery import states
@@ -67,6 +69,7 @@ class Run(msgspec.Struct):
         batch: The arguments of the function, if they differ because the task has a batch.
         steps: Its checkpoints, once it uses any.
         body: The body of its message, from which a task with checkpoints decodes its arguments again.
+        main_task: The asyncio task in which its coroutine is running.
     """
 
     task: BoundTask
@@ -81,6 +84,8 @@ class Run(msgspec.Struct):
     steps: ResumableRun | None = None
     body: EncodedBody | None = None
     offered: Token[TaskRun | None] | None = None
+    started_at: float = msgspec.field(default_factory=time.monotonic)
+    main_task: asyncio.Task[Any] | None = None
 
     @property
     def is_in_worker(self) -> bool:

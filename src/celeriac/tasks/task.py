@@ -8,6 +8,9 @@ import celery
 
 from celeriac.plan import Policy
 from celeriac.protocols import BoundTask
+from celeriac.steps.failures import is_final
+from celeriac.steps.run import forgiven_retries
+from celeriac.tasks.backoff import with_forgiven_retries
 from celeriac.tasks.policy import REQUEST, STRATEGY, copy_policy_to_task_attributes, effective_policy
 from celeriac.tasks.running import wrap_task_run
 from celeriac.tasks.sending import is_plain_call, send_with_policy
@@ -38,6 +41,30 @@ class Task(celery.Task):
         super().on_bound(app)  # type: ignore[no-untyped-call]
         if cls.name:
             copy_policy_to_task_attributes(cls, effective_policy(app, cls.name, cls.policy))
+
+    def retry(
+        self,
+        args: Any = None,
+        kwargs: Any = None,
+        exc: Any = None,
+        throw: bool = True,
+        eta: Any = None,
+        countdown: Any = None,
+        max_retries: int | None = None,
+        **options: Any,
+    ) -> Any:
+        """Retry the task, as in Celery. The retries before a resumable task's latest progress do not count.
+
+        Raises:
+            StepError: If it is `exc`, because it would happen again. The same goes for a step's stored failure.
+        """
+        if is_final(exc):
+            raise exc
+        task = cast("BoundTask", self)
+        if max_retries is not None:
+            max_retries += forgiven_retries(task)
+        stock: Any = super(Task, cast("Task", with_forgiven_retries(task)))
+        return stock.retry(args, kwargs, exc, throw, eta, countdown, max_retries, **options)
 
     def apply_async(
         self,

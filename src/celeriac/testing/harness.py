@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
@@ -56,6 +56,7 @@ class Harness:
         *,
         reset: Callable[[], object] | None = None,
         state: Callable[[], object] | None = None,
+        events: Mapping[str, Sequence[object]] | None = None,
     ) -> Any:
         """Check that a task ends the same way if it is interrupted at every checkpoint, and return its result.
 
@@ -66,6 +67,8 @@ class Harness:
             call: A signature, such as `import_orders.s("shop")`.
             reset: Undoes the task's side effects. It is called before each call.
             state: Returns the task's side effects, such as the rows of a table. They are compared like the result.
+            events: For each event, a list of what the task's calls of `receive` get, in order. The value
+                `celeriac.EventTimeout` lets one time out.
 
         Raises:
             AssertionError: If the result, the state, the steps or the number of a loop's items differ.
@@ -78,7 +81,7 @@ class Harness:
                 "tasks can be interrupted at their checkpoints only in inline mode.",
                 fix='remove the mode from the test\'s "celeriac" marker',
             )
-        return ResumptionCheck(call, self.drain, reset, state).run()
+        return ResumptionCheck(call, self.drain, reset, state, events or {}).run()
 
 
 @contextmanager

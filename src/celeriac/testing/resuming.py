@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import reprlib
 from collections import Counter
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Mapping, Sequence
 from copy import deepcopy
 from dataclasses import dataclass, field
 from typing import Any
@@ -12,9 +12,14 @@ from uuid import uuid4
 
 from celery import signals, states
 from celery.canvas import Signature
+from msgspec.structs import replace
 
-from celeriac.errors import TestingError
+from celeriac.errors import EventTimeout, TestingError
+from celeriac.flow import get_flow_control
+from celeriac.flow.waiting import tell
+from celeriac.message.dependencies import split_event
 from celeriac.steps import CHECKPOINT_LISTENERS, Checkpoint
+from celeriac.steps.journal import JournalStore
 
 #: How many single interruptions are tried in the search for the one that changes the outcome.
 _MAX_SEARCHED = 30
@@ -48,6 +53,7 @@ class ResumptionCheck:
         drain: Runs the queued tasks.
         reset: Undoes the task's side effects.
         state: Returns its side effects.
+        events: For each event, the values for the task's calls of `receive`.
     """
 
     def __init__(
@@ -56,6 +62,7 @@ class ResumptionCheck:
         drain: Callable[[], None],
         reset: Callable[[], object] | None,
         state: Callable[[], object] | None,
+        events: Mapping[str, Sequence[object]],
     ) -> None:
         if type(call) is not Signature:
             raise TestingError(
@@ -63,7 +70,14 @@ class ResumptionCheck:
                 f"the check needs one call of a task, and got {type(call).__name__}.",
                 fix="pass a signature, such as import_orders.s(shop)",
             )
+        if not all(isinstance(values, list | tuple) for values in events.values()):
+            raise TestingError(
+                "TEST-012",
+                "each event needs a list, with one value for each time that the task receives it.",
+                fix='write it like events={"approval": [{"approved": True}]}',
+            )
         self._call, self._drain, self._reset, self._state = call, drain, reset, state
+        self._events = events
 
     def run(self) -> Any:
         """Return the task's result.
@@ -82,7 +96,7 @@ class ResumptionCheck:
                 f"{name} did not finish. It was merged, revoked, or is waiting for something."
             )
         if not expected.checkpoints:
-            raise AssertionError(f"{name} reached no checkpoint. Use celeriac.step, each or sleep in it.")
+            raise AssertionError(f"{name} reached no checkpoint. Use celeriac.step, for_each or sleep in it.")
         # A task that makes no progress would otherwise be interrupted for ever.
         interrupted = self._send(range(len(expected.checkpoints)))
         if _describe_difference(expected, interrupted) is None:
@@ -137,11 +151,43 @@ class ResumptionCheck:
         try:
             self._call.clone().apply_async(task_id=own_id)
             self._drain()
+            values = {event: list(values) for event, values in self._events.items()}
+            while not call.has_ended and self._answer_receive(own_id, values):
+                self._drain()
         finally:
             signals.task_postrun.disconnect(on_end)
             CHECKPOINT_LISTENERS.remove(on_checkpoint)
         call.state = None if self._state is None else deepcopy(self._state())
         return call
+
+    def _answer_receive(self, task_id: str, values: dict[str, list[object]]) -> bool:
+        """Give the task the next value of an event that it is waiting for. Return False if it waits for none."""
+        app = self._call.app
+        flow = get_flow_control(app)
+        store = JournalStore(flow.context)
+        for slot in store.slots(task_id):
+            entries = slot.head.unfinished if slot.head else ()
+            waiting = next((entry for entry in entries if entry.event and not entry.finished_at), None)
+            if slot.head is None or waiting is None or not flow.is_task_blocked(task_id):
+                continue
+            event, key = split_event(waiting.event or "")
+            if not values.get(event):
+                raise AssertionError(
+                    f'{self._call.task} is waiting for the event "{event}", and the check has no value left for it. '
+                    f'Pass events={{"{event}": [value]}}, or celeriac.EventTimeout as the value.'
+                )
+            if (value := values[event].pop(0)) is EventTimeout and waiting.wake_at is None:
+                raise AssertionError(f'{self._call.task} waits for the event "{event}" without a timeout.')
+            if value is EventTimeout:
+                due = (
+                    replace(entry, wake_at=entry.started_at) if entry is waiting else entry
+                    for entry in entries
+                )
+                store.write(slot, replace(slot.head, unfinished=tuple(due)))
+            elif tell(event, key=key, value=value, app=app):
+                return True
+            return flow.end_wait(task_id)
+        return False
 
 
 def _describe_difference(expected: _Call, actual: _Call) -> str | None:

@@ -55,6 +55,12 @@ def load():
             note("failed")
             raise ValueError("bad order")
     celeriac.sleep("settle", "1h")
+
+@shared_task(name="shop.approve")
+async def approve():
+    async with celeriac.on_cancel("undo", note, "undone"):
+        for turn in range(3):
+            await celeriac.astep(f"note-{turn}", note, repr(await celeriac.areceive("approval", key=7)))
 """
 
 
@@ -101,7 +107,6 @@ def test_steps_are_shown_and_a_dead_task_is_replayed_from_any_of_them(project, m
         (("--from-step", "unpak"), "unpack"),
         (("--from-step", ""), "name is empty"),
         (("--from-step", "unpack", "--from-start"), "choose one"),
-        (("--from-step", "unpack", "--set", "kwargs.a=1"), "always runs from the start"),
     ]:
         refused = shop.celeriac("dead", "replay", task_id, *options)
         assert refused.returncode != 0
@@ -133,3 +138,35 @@ def test_steps_are_shown_and_a_dead_task_is_replayed_from_any_of_them(project, m
     asleep = eventually(lambda: why("delayed", 'is sleeping in the step "settle" until'))
     assert not asleep["is_stalled"]
     assert lines(shop, "ran") == expected
+
+
+def test_a_waiting_task_gets_values_from_the_command_and_the_console_and_compensates(project, monkeypatch):
+    relax_timeouts(monkeypatch)
+    shop = project(plan=PLAN, tasks=TASKS)
+    shop.start_celeriac("worker", "web")
+    task_id = shop.celeriac("send", "shop.approve").stdout.split()[0]
+
+    def wait_for_question(*ran):
+        eventually(lambda: lines(shop, "ran") == list(ran))
+        eventually(lambda: "tell approval --key 7 --value JSON" in shop.celeriac("why", task_id).stdout)
+
+    wait_for_question()
+    assert "APP-091" in shop.celeriac("tell", "approval", "--key", "7", "--value", "{ok: 1}").stderr
+    assert shop.celeriac("tell", "approval", "--key", "7", "--value", '{"ok": 1}').stdout == "1 task sent.\n"
+    wait_for_question("{'ok': 1}")
+    with open_console(shop) as console:
+        assert "Send event" in console.get(f"/tasks/{task_id}").text
+        assert "CONSOLE-060" in console.post(f"/tasks/{task_id}/tell", json={"event": "paid"}).text
+        assert console.post(f"/tasks/{task_id}/tell", json={"value": [True]}).status_code == 200
+    wait_for_question("{'ok': 1}", "[True]")
+    assert "runs its on_cancel" in shop.celeriac("cancel", task_id).stdout
+    eventually(lambda: json.loads(shop.celeriac("why", task_id, "--json").stdout)["verdict"] == "revoked")
+    assert lines(shop, "ran") == ["{'ok': 1}", "[True]", "undone"]
+
+
+def test_check_warns_if_only_one_host_has_the_checkpoints(project):
+    broker = 'name = "shop"\nbroker = "amqp://127.0.0.1:1//"'
+    shop = project(plan=PLAN.replace('name = "shop"', broker), tasks=TASKS)
+    assert "PLAN-290 the checkpoints of shop.approve" in shop.celeriac("check").stderr
+    shop.write("celeriac.toml", PLAN)
+    assert "PLAN-290" not in shop.celeriac("check").stderr

@@ -30,7 +30,7 @@ concurrency = {concurrency}
 """
 
 TASKS = """\
-import asyncio, itertools, os, signal, time
+import asyncio, contextlib, itertools, os, signal, time
 from celery import shared_task
 import celeriac
 
@@ -45,10 +45,12 @@ def rows(after):
 @shared_task(name="shop.load", bind=True)
 def load(self):
     celeriac.step("download", note, "download")
-    for row in celeriac.each("rows", rows, cursor=int):
-        note(row)
-        time.sleep(0.02)
+    celeriac.for_each("rows", rows, lambda row: time.sleep(0.02) or note(row), key=int)
     celeriac.sleep("settle", "200ms")
+    celeriac.step("tell", celeriac.tell, "first", key=self.request.id, value=(1, 2))
+    assert celeriac.receive("first", key=self.request.id) == (1, 2)
+    with contextlib.suppress(celeriac.EventTimeout):
+        celeriac.receive("never", timeout="1s")
     return self.request.retries
 
 @shared_task(name="shop.aload", bind=True)
@@ -57,7 +59,7 @@ async def aload(self):
     async for row in celeriac.aeach("rows", rows, cursor=int):
         note(row)
         await asyncio.sleep(0.02)
-    await celeriac.asleep("settle", "200ms")
+    await asyncio.gather(celeriac.asleep("settle", "200ms"), celeriac.astep("beside", asyncio.sleep, 0.05))
     return self.request.retries
 
 def die_once(number):

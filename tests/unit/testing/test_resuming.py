@@ -1,7 +1,12 @@
 """The check that a task ends the same way if it is interrupted at every checkpoint."""
 
+import asyncio
 import itertools
+import re
+from pathlib import Path
+from types import SimpleNamespace
 
+import pydantic
 import pytest
 
 import celeriac
@@ -49,6 +54,22 @@ def test_async_task_that_sleeps_passes(check):
         return await celeriac.astep("first", lambda: 10)
 
     assert check(load) == 10
+
+
+def test_events_and_timeouts_are_given_to_the_task(check):
+    def load():
+        answers = [celeriac.receive("approval", key=1), celeriac.receive("approval", key=1)]
+        try:
+            celeriac.receive("approval", key=2, timeout="3d")
+        except celeriac.EventTimeout:
+            celeriac.step("remind", celeriac.retrying(int, backoff="1h"))
+        return answers
+
+    assert check(load, events={"approval": ["yes", None, celeriac.EventTimeout]}) == ["yes", None]
+    with pytest.raises(AssertionError, match='waiting for the event "approval", and the check has no value'):
+        check(load, events={"approval": ["yes"]})
+    with pytest.raises(MisuseError, match="TEST-012"):
+        check(load, events={"approval": "yes"})
 
 
 def total_in_a_variable():
@@ -104,3 +125,73 @@ def test_side_effect_outside_a_step_is_found(check):
 def test_anything_but_a_signature_is_refused(harness):
     with pytest.raises(MisuseError, match="TEST-011"):
         harness.assert_resumable(total_in_a_variable)
+
+
+class CarrierDown(Exception): ...
+
+
+class Reply(pydantic.BaseModel):
+    text: str = ""
+    tool_calls: list[str] = []
+
+
+@pytest.fixture
+def how_to(harness):
+    """Return a function that defines a task of the how-to, with stand-ins for the names that it uses."""
+    page = (Path(__file__).parents[3] / "docs/how-to/resumable-tasks.md").read_text()
+
+    def define(name, **names):
+        [block] = [
+            block for block in re.findall(r"```python\n(.*?)```", page, re.S) if f"def {name}(" in block
+        ]
+        names |= {"celeriac": celeriac, "asyncio": asyncio, "app": harness.app, "__name__": "how_to"}
+        exec(block.replace("@celeriac.task", "@app.task(shared=False)"), names)
+        return names[name]
+
+    return define
+
+
+def test_the_import_of_the_how_to_can_be_resumed(harness, how_to):
+    saved, failures = [], itertools.cycle([False, True])
+
+    def list_contacts(account, page_token):
+        if next(failures):
+            raise ConnectionError
+        return {"contacts": [page_token], "next_token": {None: "b", "b": "a"}.get(page_token)}
+
+    task = how_to(
+        "import_contacts", crm=SimpleNamespace(list_contacts=list_contacts), upsert_contacts=saved.extend
+    )
+    assert harness.assert_resumable(task.s("acme"), reset=saved.clear, state=lambda: saved) == 3
+    assert saved == [None, "b", "a"]
+
+
+@pytest.mark.parametrize(("failures", "result", "last"), [(3, "shipped", []), (4, "refunded", ["refund"])])
+def test_the_saga_of_the_how_to_can_be_resumed(harness, how_to, failures, result, last):
+    calls = []
+
+    def ship(order_id):
+        calls.append("ship")
+        if calls.count("ship") <= failures:
+            raise CarrierDown
+
+    payments = SimpleNamespace(
+        charge=lambda *_, **__: calls.append("charge"), refund=lambda *_, **__: calls.append("refund")
+    )
+    task = how_to("fulfil", payments=payments, ship=ship, CarrierDown=CarrierDown)
+    assert harness.assert_resumable(task.s(1), reset=calls.clear, state=lambda: calls) == result
+    assert calls == ["charge", *["ship"] * 4, *last]
+
+
+def test_the_agent_of_the_how_to_can_be_resumed(harness, how_to):
+    calls = []
+    task = how_to(
+        "agent",
+        ask_model=lambda messages: Reply(tool_calls=["search", "mail"]),
+        request_approval=lambda key, _: calls.append(key),
+        run_tool=calls.append,
+    )
+    options = {"reset": calls.clear, "state": lambda: sorted(calls)}
+    events = {"approval": [{"approved": True}, celeriac.EventTimeout]}
+    assert harness.assert_resumable(task.s("run7", "Refund it"), events=events, **options) == "expired"
+    assert sorted(calls) == ["mail", "run7-0", "run7-1", "search"]

@@ -83,8 +83,11 @@ def load_data(self: Any, data: Data, destination: str, batch: str | None = None)
     rows = take(data)
     batch = batch or self.request.root_id or hashlib.sha256(repr(rows).encode()).hexdigest()
     load_id = celeriac.step("start", lambda: uuid4().hex)
-    for first in celeriac.each("stage", range(0, len(rows), CHUNK_ROWS)):
+
+    def stage(first: int) -> None:
         warehouse.stage(destination, load_id, first, rows[first : first + CHUNK_ROWS])
+
+    celeriac.for_each("stage", range(0, len(rows), CHUNK_ROWS), stage)
     celeriac.step("publish", warehouse.publish, destination, load_id, batch, len(rows))
     warehouse.unstage(destination, load_id)
     return {"rows_loaded": len(rows)}

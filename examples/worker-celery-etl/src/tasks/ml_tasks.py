@@ -73,6 +73,7 @@ def train_model(
         if trees > model.n_estimators:
             model.set_params(n_estimators=trees).fit(X_train, y_train)
             put(draft, pickle.dumps(model))
+        report(self, progress=trees, total=TREES)
 
     def validate() -> float:
         fresh = RandomForestClassifier(n_estimators=TREES, max_depth=max_depth, random_state=0)
@@ -84,9 +85,7 @@ def train_model(
         put(Path(model_path), saved.getvalue())
         return float(model.score(X_test, y_test))
 
-    for trees in celeriac.each("grow", range(STEP, TREES + 1, STEP)):
-        grow(trees)
-        report(self, progress=trees, total=TREES)
+    celeriac.for_each("grow", range(STEP, TREES + 1, STEP), grow)
     validated = celeriac.step("validate", validate)
     accuracy = celeriac.step("save", save)
     draft.unlink(missing_ok=True)

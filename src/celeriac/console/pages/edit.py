@@ -70,7 +70,6 @@ def replay_dead_letter(context: ConsoleContext, request: PageRequest) -> ActionR
     start = choose_replay_start(
         request.form.get("from_step") or None,
         from_start=request.bool_parameter("from_start"),
-        is_edited=change is not None,
     )
     if change is not None:
         # Validates the queue, so that a failed request does not leave the edit behind.

@@ -32,7 +32,7 @@ from celeriac.control.privacy import PrivacyRules
 from celeriac.control.progress import LiveTaskInfo, Progress, inspect_running_task
 from celeriac.control.repeats import UNPLANNED, explain_repeats
 from celeriac.control.search import UNFINISHED, lifecycle_state, tags_of_task
-from celeriac.control.steps import step_rows
+from celeriac.control.steps import parse_event_value, step_rows, tell_event
 from celeriac.control.tracebacks import Frame, parse_traceback_frames
 from celeriac.control.why import Explanation, explain
 from celeriac.deadletters import CallEdit, DecodedCall
@@ -287,6 +287,7 @@ def show_task(context: ConsoleContext, request: PageRequest) -> PageContent:
         {
             "can_cancel": state in UNFINISHED,
             "can_reschedule": state == "scheduled" and task_data.pending is not None,
+            "awaited_event": _awaited_event(task_data),
             "can_rerun": state not in (None, *UNFINISHED)
             and not is_open
             and rerunning.find_original_call(context.app(), run) is not None,
@@ -329,7 +330,9 @@ def cancel_task(context: ConsoleContext, request: PageRequest) -> ActionResult:
     """Cancel a waiting or running task."""
     task_id = request.path["task"]
     outcome = cancelling.cancel(context.plan, context.app(), [task_id])
-    if outcome.told:
+    if outcome.compensating:
+        message = "The task runs its on_cancel before it ends. To end it without that, cancel it again."
+    elif outcome.told:
         message = (
             "The task was revoked, but has not been confirmed as stopped. "
             "A task that is running in a thread cannot be interrupted, and will run to its end."
@@ -358,6 +361,29 @@ def reschedule_task(context: ConsoleContext, request: PageRequest) -> ActionResu
         )
     outcome = rescheduling.reschedule(context.plan, context.app(), task_id, due_at=due_at, change=change)
     return ActionResult("Rescheduled.", task_page_path(task_id), outcome)
+
+
+def _awaited_event(task_data: _StoredTaskData) -> str | None:
+    """Return the name of the event that the task is waiting for, if it is."""
+    pending, explanation = task_data.pending, task_data.answer
+    is_waiting = explanation is not None and explanation.verdict == "waiting"
+    return pending.blocked_by if is_waiting and pending and pending.reason == "event" else None
+
+
+def tell_task(context: ConsoleContext, request: PageRequest) -> ActionResult:
+    """Report the event that a task is waiting for, with its key."""
+    value = parse_event_value(request.form.get("value"))
+    context.invalidate_cache()
+    task_data = _StoredTaskData(context, request.path["task"])
+    event = _awaited_event(task_data)
+    if event is None or task_data.pending is None or request.form.get("event", event) != event:
+        raise ConsoleError(
+            "CONSOLE-060",
+            "The task is not waiting for this event. Nothing was sent.",
+            fix="reload the page, or report the event with `celeriac tell`",
+        )
+    released = tell_event(context.plan, context.app(), event, task_data.pending.key or "", value)
+    return ActionResult("The event was reported.", task_page_path(task_data.id), {"sent": released})
 
 
 def rerun_task(context: ConsoleContext, request: PageRequest) -> ActionResult:
@@ -503,6 +529,16 @@ SECTION = ConsoleSection(
     ],
     [
         ActionRoute("/tasks/{task}/cancel", "cancel", cancel_task, "Cancel a waiting or running task"),
+        ActionRoute(
+            "/tasks/{task}/tell",
+            "tell",
+            tell_task,
+            "Report the event that a task is waiting for",
+            {
+                "value": "What `receive` returns. It is parsed as JSON if possible, and is otherwise a string.",
+                "event": "If given, nothing is sent unless the task is waiting for an event of this name.",
+            },
+        ),
         ActionRoute("/tasks/{task}/rerun", "rerun", rerun_task, "Send a finished task again under a new id"),
         ActionRoute(
             "/tasks/{task}/reschedule",

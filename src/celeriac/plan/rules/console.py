@@ -15,8 +15,8 @@ _PREFIX = re.compile(r"/?(?:[\w~-][\w.~-]*(?:/|\Z))*", re.ASCII)
 ROLES = ("viewer", "operator", "admin")
 #: A copy of the names in `celeriac.control.acting`, which this layer cannot import.
 VERBS = (
-    "replay", "edit", "discard", "cancel", "reschedule", "purge", "rebuild", "run", "pause", "resume", "skip", "reset",
-    "send", "reveal", "stop", "limit", "move", "enqueue", "rerun", "scale", "drain", "events",
+    "replay", "edit", "discard", "cancel", "reschedule", "tell", "purge", "rebuild", "run", "pause", "resume", "skip",
+    "reset", "send", "reveal", "stop", "limit", "move", "enqueue", "rerun", "scale", "drain", "events",
 )  # fmt: skip
 
 

@@ -12,13 +12,11 @@ import inspect
 from collections.abc import Callable, Iterator
 from functools import lru_cache
 from types import CodeType
-from typing import Any, NoReturn
+from typing import Any
 
 _COLLECTING = frozenset(
     {"batched", "chunked", "ichunked", "grouper", "pairwise", "set", "frozenset", "deque"}
 )
-#: The built-in `map` is lazy. One that is written in Python belongs to a pool.
-_COLLECTING_IN_PYTHON = _COLLECTING | {"map"}
 
 
 class GuardedItems(Iterator[Any]):
@@ -26,25 +24,31 @@ class GuardedItems(Iterator[Any]):
 
     def __init__(self, iterator: Iterator[Any], error: Callable[[str], Exception]) -> None:
         self._iterator, self._error = iterator, error
+        self._has_started = False
 
     def __iter__(self) -> Iterator[Any]:
         frame = inspect.currentframe()
         caller, frame = frame and frame.f_back, None
         if caller is not None and (name := _collecting_function(caller.f_code, caller.f_lasti)):
             raise self._error(f"{name}() collects its items")
+        self._has_started = True
         return self
 
     def __next__(self) -> Any:
         return next(self._iterator)
 
-    def __length_hint__(self) -> NoReturn:
-        raise self._error("its items are being collected")
+    def __length_hint__(self) -> int:
+        # `list` asks after it has started the iteration, and a progress bar asks before.
+        if self._has_started:
+            raise self._error("its items are being collected")
+        return 0
 
 
 @lru_cache(maxsize=256)
 def _collecting_function(code: CodeType, offset: int) -> str:
     """Return the name of the function that starts an iteration at `offset`, if it collects the items, or else ""."""
-    if code.co_name in _COLLECTING_IN_PYTHON:
+    # The built-in `map` is lazy. One that is a method belongs to a pool.
+    if code.co_name in _COLLECTING or code.co_qualname.endswith("Executor.map"):
         return code.co_name
     return name if (name := _function_called_at(code, offset)) in _COLLECTING else ""
 

@@ -1,0 +1,88 @@
+"""Finds the run that a step belongs to, and checks the arguments that all steps share."""
+
+from __future__ import annotations
+
+import inspect
+from datetime import timedelta
+
+from celeriac.errors import StepError
+from celeriac.steps.run import CURRENT_RUN, ResumableRun, steps_of
+from celeriac.steps.scopes import Mode
+from celeriac.system.running_tasks import RUNNING
+from celeriac.units import parse_duration
+
+MAX_NAME_CHARS = 200
+_LONGEST_WAIT = timedelta(days=36525)
+
+
+def current_steps(name: object) -> ResumableRun | None:
+    """Return the run that the step `name` belongs to, or None outside a worker."""
+    if not (isinstance(name, str) and 0 < len(name) <= MAX_NAME_CHARS and name.isprintable()):
+        raise misuse(
+            f"{name!r:.40}",
+            "its name is invalid",
+            f"pass a printable string of 1 to {MAX_NAME_CHARS} characters first",
+        )
+    run = CURRENT_RUN.get()
+    if run is None and RUNNING.has_own:
+        raise misuse(
+            name,
+            "its thread does not know which task it belongs to",
+            "pass the task's context to the thread: pool.submit(contextvars.copy_context().run, function, *args)",
+        )
+    return None if run is None else steps_of(run)
+
+
+def is_eager() -> bool:
+    """Return whether the caller is in a task that runs eagerly, which skips delays."""
+    run = CURRENT_RUN.get()
+    return run is not None and run.request.is_eager
+
+
+def require_function(name: str, function: object, mode: Mode) -> None:
+    """Raise `StepError` unless calling `function` in this mode does its work."""
+    if not callable(function):
+        problem = f"it needs a function, and got {type(function).__name__}"
+        raise misuse(name, problem, 'pass the function and then its arguments: step("name", load, path)')
+    if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
+        raise misuse(name, "its function is a generator, which would not run", "return instead of yielding")
+    if not mode.is_async and inspect.iscoroutinefunction(function):
+        raise _coroutine_error(name)
+
+
+def require_completed(name: str, result: object) -> None:
+    """Raise `StepError` if a function has returned a coroutine, whose work has not been done."""
+    if inspect.iscoroutine(result):
+        result.close()
+        raise _coroutine_error(name)
+
+
+def _coroutine_error(name: str) -> StepError:
+    return misuse(
+        name, "its function is a coroutine function", "await the async form, such as celeriac.astep()"
+    )
+
+
+def seconds_of(name: str, duration: object) -> float:
+    """Return a duration in seconds, or raise `StepError` if it is invalid."""
+    try:
+        if isinstance(duration, int | float):
+            duration = timedelta(seconds=duration)
+        if not isinstance(duration, timedelta):
+            duration = parse_duration(str(duration))
+    except (ValueError, OverflowError) as error:
+        raise misuse(name, f"its duration is invalid: {error}", 'write it like "1h"') from None
+    if duration > _LONGEST_WAIT:
+        raise misuse(name, "its duration is longer than a hundred years", 'write it like "1h"')
+    return max(duration.total_seconds(), 0.0)
+
+
+def misuse(name: str, problem: str, fix: str) -> StepError:
+    """Return the error for a step that was called incorrectly."""
+    return StepError("TASK-026", f'the step "{name}" cannot run: {problem}', at=current_task_name(), fix=fix)
+
+
+def current_task_name() -> str | None:
+    """Return the name of the running task, as the location of an error."""
+    run = CURRENT_RUN.get()
+    return None if run is None else run.task.name

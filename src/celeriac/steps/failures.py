@@ -1,0 +1,113 @@
+"""The stored form of an exception, from which a later run raises one that the same `except` clause catches."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import suppress
+from types import SimpleNamespace
+from typing import Any
+
+from celeriac.errors import StepError
+from celeriac.flow.value_types import find_class, reference_to, subclasses_named
+from celeriac.flow.values import StoredValue, ValueCodec
+
+_HANDLED = "celeriac_is_handled"
+_MAX_TEXT_CHARS = 10_000
+
+
+def is_final(error: BaseException | None) -> bool:
+    """Return whether a retry of the task would raise this again: it is a misuse, or a step's stored failure."""
+    return isinstance(error, StepError) or hasattr(error, _HANDLED)
+
+
+def mark_as_handled(error: BaseException, step: str) -> None:
+    """Record that every later run raises this exception, and say so in its traceback."""
+    if not hasattr(error, _HANDLED):
+        vars(error)[_HANDLED] = True
+        with suppress(AttributeError):  # It is frozen.
+            error.add_note(
+                f'The task went on after this failure of the step "{step}", so every later run raises it again. '
+                "To try the step again, replay the task with --from-step."
+            )
+
+
+def related_errors(error: BaseException | None) -> Iterator[BaseException]:
+    """Yield an exception, its causes and its members."""
+    pending, seen = [error], set()
+    while pending:
+        if (current := pending.pop()) is not None and id(current) not in seen:
+            seen.add(id(current))
+            yield current
+            pending += (current.__cause__, current.__context__)
+            pending += current.exceptions if isinstance(current, BaseExceptionGroup) else ()
+
+
+def encode_failure(codec: ValueCodec, error: BaseException, name: str) -> StoredValue:
+    """Serialize an exception with its class, its arguments and as many of its attributes as possible."""
+    try:
+        return codec.encode(_describe(codec, error), name)
+    except Exception:  # It is too large, or one of its methods has raised.
+        with_text = {"classes": _classes_of(error), "args": []}
+        with suppress(Exception):
+            with_text["args"] = [ascii(str(error))[1:-1][:_MAX_TEXT_CHARS]]
+        return codec.encode(with_text, name)
+
+
+def _classes_of(error: BaseException) -> list[str]:
+    return [reference_to(kind) for kind in type(error).__mro__ if issubclass(kind, BaseException)]
+
+
+def _describe(codec: ValueCodec, error: BaseException) -> dict[str, Any]:
+    def is_storable(value: object) -> bool:
+        try:
+            codec.decode(codec.encode(value, "attribute"), "attribute")
+        except StepError:
+            return False
+        return True
+
+    described: dict[str, Any] = {"classes": _classes_of(error), "attributes": {}, "objects": {}}
+    if isinstance(error, BaseExceptionGroup):
+        return described | {
+            "args": [error.message],
+            "members": [_describe(codec, item) for item in error.exceptions],
+        }
+    described["args"] = [item if is_storable(item) else str(item) for item in error.args]
+    for name, value in vars(error).items():
+        if name in (_HANDLED, "__notes__"):
+            continue
+        if is_storable(value):
+            described["attributes"][name] = value
+        else:
+            # A handler often reads something like `error.response.status_code`.
+            described["objects"][name] = {
+                key: item
+                for key, item in getattr(value, "__dict__", {}).items()
+                if type(item) in (type(None), bool, int, float, str) and not key.startswith("_")
+            }
+    return described
+
+
+def rebuild_failure(described: dict[str, Any]) -> BaseException:
+    """Return an exception like the one that `encode_failure` has serialized. Its class's constructor is not called."""
+    args = list(described["args"])
+    if "members" in described:
+        args.append([rebuild_failure(member) for member in described["members"]])
+    for reference in described["classes"]:
+        with suppress(TypeError):  # The class cannot be created in this way.
+            if (kind := _find_exception_class(reference)) is not None:
+                builtin: Any = next(base for base in kind.__mro__ if base.__module__ == "builtins")
+                error: BaseException = builtin.__new__(kind, *args)
+                builtin.__init__(error, *args)
+                objects = described.get("objects", {})
+                vars(error).update(described.get("attributes", {}))
+                vars(error).update({name: SimpleNamespace(**fields) for name, fields in objects.items()})
+                return error
+    return Exception(*args)
+
+
+def _find_exception_class(reference: str) -> type[BaseException] | None:
+    if (found := find_class(reference)) is not None:
+        return found if issubclass(found, BaseException) else None
+    # Each call of a function, or each client of a library such as botocore, can create a class of this name.
+    kinds = tuple(dict.fromkeys(subclasses_named(Exception, reference)))
+    return type(kinds[0].__name__, kinds, {}) if len(kinds) > 1 else next(iter(kinds), None)

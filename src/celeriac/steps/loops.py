@@ -1,0 +1,383 @@
+"""`for_each` and `for_each_page`: loops whose body is a function, so that an item is finished when it returns."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import AsyncIterable, Awaitable, Callable, Iterable, Mapping, Sequence, Sized
+from copy import copy
+from functools import reduce
+from itertools import pairwise
+from typing import Any, NamedTuple, TypeVar, overload
+
+from msgspec.structs import replace
+
+from celeriac.errors import StepError
+from celeriac.flow.identity import digest_of_arguments
+from celeriac.steps.arguments import (
+    current_steps,
+    current_task_name,
+    misuse,
+    require_completed,
+    require_function,
+)
+from celeriac.steps.journal import Entry
+from celeriac.steps.position import Position, add_to_checksum, require_total
+from celeriac.steps.run import ResumableRun
+from celeriac.steps.scopes import ASYNC, BLOCKING, Mode, Scope, drive
+
+T = TypeVar("T")
+_Items = Iterable[T] | AsyncIterable[T]
+_END: Any = object()
+
+
+@overload
+def for_each(
+    name: str,
+    items: Callable[[Any], Iterable[T]] | Iterable[T],
+    body: Callable[[list[T]], object],
+    /,
+    *,
+    key: Callable[[T], Any] | None = None,
+    batch: int,
+    total: int | None = None,
+) -> int: ...
+@overload
+def for_each(
+    name: str,
+    items: Callable[[Any], Iterable[T]] | Iterable[T],
+    body: Callable[[T], object],
+    /,
+    *,
+    key: Callable[[T], Any] | None = None,
+    total: int | None = None,
+) -> int: ...
+def for_each(
+    name: str,
+    items: Any,
+    body: Callable[[Any], object],
+    /,
+    *,
+    key: Callable[[Any], Any] | None = None,
+    batch: int | None = None,
+    total: int | None = None,
+) -> int:
+    """Call a function for each item. A later run of the task continues after the last item for which it has returned.
+
+    Steps and `step_key` inside the body belong to the current item. The position is stored once a second and when the
+    task stops or fails, so a killed task repeats up to a second of items.
+
+    Args:
+        name: Identifies the loop within the task.
+        items: A function that takes a key, or None at first, and returns the items after it in the order of their keys.
+            It is called again until it returns none, so it may limit their number. Or else a list.
+        body: Handles one item, or a list of items if `batch` is set. Its result is ignored.
+        key: Returns an item's key, such as its primary key or a tuple. Keys must increase strictly. Only a list that is
+            the same in every run needs none.
+        batch: The most items for one call of the body.
+        total: The number of items, for the progress display. It defaults to the length of a list.
+
+    Returns:
+        The number of items, over all runs.
+
+    Raises:
+        StepError: If the keys do not increase, a list has changed, or a database transaction is open.
+    """
+    return drive(_for_each(BLOCKING, name, items, body, key, batch, total))
+
+
+async def afor_each(
+    name: str,
+    items: Callable[[Any], _Items[T] | Awaitable[_Items[T]]] | _Items[T],
+    body: Callable[[Any], object],
+    /,
+    *,
+    key: Callable[[T], Any] | None = None,
+    batch: int | None = None,
+    total: int | None = None,
+) -> int:
+    """The `async` form of `for_each`. It awaits coroutine functions, and calls other functions in a thread."""
+    return await _for_each(ASYNC, name, items, body, key, batch, total)
+
+
+def for_each_page(name: str, body: Callable[[Any], object], /) -> int:
+    """Call a function for each page of an API whose page tokens have no order.
+
+    Steps and `step_key` inside the body belong to the current page.
+
+    Args:
+        name: Identifies the loop within the task.
+        body: Takes a token, or None at first. It fetches and handles that page, and returns the token of the next one.
+            None or "" ends the loop.
+
+    Returns:
+        The number of pages, over all runs.
+
+    Raises:
+        StepError: If the body returns the token that it was given, or a database transaction is open.
+    """
+    return drive(_for_each_page(BLOCKING, name, body))
+
+
+async def afor_each_page(name: str, body: Callable[[Any], object], /) -> int:
+    """The `async` form of `for_each_page`."""
+    return await _for_each_page(ASYNC, name, body)
+
+
+class _Loop:
+    """Calls the body of a loop. Outside a worker, it stores nothing."""
+
+    def __init__(self, mode: Mode, name: str, body: Callable[[Any], object]) -> None:
+        self.mode, self.name, self._body = mode, name, body
+        self.done = 0
+        self.cursor: Any = None
+
+    async def call(self, identity: object, argument: object) -> Any:
+        """Call the body. `identity` is the same in every run, and different for every item."""
+        result = await self.mode.call(self._body, argument)
+        require_completed(self.name, result)
+        return result
+
+    def prepare(self, cursor: object) -> object:
+        """Return a cursor for `advance`, in a form that the body cannot change. Raise if it cannot be stored."""
+        return cursor
+
+    async def advance(self, count: int, cursor: Any = None, checksum: int | None = None) -> None:
+        """Count the items of the last call as finished."""
+        self.done += count
+
+    def require_same_items(self, skipped: int, checksum: int) -> None:
+        """See `Position.require_same_items`."""
+
+
+class _StoredLoop(_Loop):
+    def __init__(
+        self, mode: Mode, name: str, body: Callable[[Any], object], steps: ResumableRun, position: Position
+    ) -> None:
+        super().__init__(mode, name, body)
+        self._steps, self._position = steps, position
+        self.done, self.cursor = position.entry.done, position.cursor()
+        self._item: Scope | None = None
+        within = (dict(entry.within) for entry in steps.journal.open_entries() if entry.finished_at)
+        #: The items that an earlier run has left between two of their steps.
+        self._begun = {items[position.entry.name] for items in within if position.entry.name in items}
+
+    async def call(self, identity: object, argument: object) -> Any:
+        steps, name, number = (
+            self._steps,
+            self._position.entry.name,
+            int(digest_of_arguments(identity)[:15], 16),
+        )
+        if self._item is None:
+            self.require_begun_item(number)
+        else:
+            await steps.stop_before_work(self.mode)
+        self._item = item = steps.new_scope(name, kind="item", item=number)
+        with steps.running(item):
+            result = await super().call(identity, argument)
+            await steps.require_complete(self.mode, item)
+        steps.release_names(item)
+        return result
+
+    def require_begun_item(self, first: int | None) -> None:
+        """Raise `StepError` if the run does not start with the item that the last run has left unfinished."""
+        entry, begun, self._begun = self._position.entry, self._begun, set()
+        if missing := begun - {first, *entry.reported}:
+            self._steps.journal.note(replace(entry, reported=(*entry.reported, *missing)))
+            raise StepError(
+                "TASK-033",
+                f'the loop "{entry.name}" was stopped between the steps of an item that is no longer its next one',
+                at=self._steps.task_name,
+                fix="make the reader return an item or a batch until its last step has finished, and replay the task. "
+                "The replay goes on even without that item",
+            )
+
+    def prepare(self, cursor: object) -> object:
+        return self._position.cursor_fields(cursor)
+
+    async def advance(self, count: int, cursor: Any = None, checksum: int | None = None) -> None:
+        assert self._item is not None
+        self.done += count
+        await self._position.advance(self._item, count, checksum=checksum, **(cursor or {}))
+
+    def require_same_items(self, skipped: int, checksum: int) -> None:
+        self._position.require_same_items(skipped, checksum)
+
+
+async def _run_loop(
+    mode: Mode,
+    name: str,
+    body: Callable[[Any], object],
+    total: int | None,
+    walk: Callable[[_Loop], Awaitable[None]],
+) -> int:
+    require_function(name, body, mode)
+    steps = current_steps(name)
+    if steps is None:
+        await walk(loop := _Loop(mode, name, body))
+        return loop.done
+
+    async def work(entry: Entry) -> Entry:
+        position = Position(steps, mode, entry, total)
+        steps.journal.note(position.entry)
+        await walk(loop := _StoredLoop(mode, name, body, steps, position))
+        loop.require_begun_item(None)
+        return position.finished(loop.done - position.entry.done)
+
+    return (await steps.perform(mode, name, "each", work)).done
+
+
+async def _for_each_page(mode: Mode, name: str, body: Callable[[Any], object]) -> int:
+    async def walk(loop: _Loop) -> None:
+        token = loop.cursor
+        while (following := await loop.call([loop.done, token], copy(token))) not in (None, ""):
+            if following == token or isinstance(following, bool):
+                problem = "its body did not return the token of another page"
+                raise misuse(name, problem, "return the next page's token, or None after the last page")
+            token = following
+            await loop.advance(1, loop.prepare(token))
+        # No cursor stands for the end, so the last page is stored together with the end of the loop.
+        loop.done += 1
+
+    return await _run_loop(mode, name, body, None, walk)
+
+
+async def _for_each(
+    mode: Mode,
+    name: str,
+    items: Any,
+    body: Callable[[Any], object],
+    key: Callable[[Any], Any] | None,
+    batch: int | None,
+    total: int | None,
+) -> int:
+    require_total(name, total)
+    if batch is not None and not (type(batch) is int and batch > 0):
+        raise misuse(name, f"its batch is {batch!r:.40}", "pass the number of items for one call as an int")
+    is_list = isinstance(items, list | tuple | range)
+    is_source = callable(items) or (
+        isinstance(items, Iterable | AsyncIterable) and not isinstance(items, Mapping)
+    )
+    if not (is_list if key is None else callable(key) and is_source):
+        raise misuse(
+            name,
+            "it needs a list, or else `key` and a function that returns the items after a key",
+            'write for_each("name", lambda after: read(after), handle, key=lambda item: item.id)',
+        )
+
+    async def walk(loop: _Loop) -> None:
+        if key is None:
+            await _walk_by_position(loop, items, batch)
+        else:
+            await _walk_by_key(loop, _KeyedReader(loop, items, key), batch)
+
+    return await _run_loop(mode, name, body, len(items) if total is None and is_list else total, walk)
+
+
+async def _walk_by_position(loop: _Loop, items: Sequence[Any], batch: int | None) -> None:
+    # The body must not move the items that follow.
+    given, items = items, items if isinstance(items, range) else tuple(items)
+    checksum = reduce(add_to_checksum, items[: loop.done], 0)
+    loop.require_same_items(len(items[: loop.done]), checksum)
+    for start in range(loop.done, len(items), batch or 1):
+        chunk = list(items[start : start + (batch or 1)])
+        count, checksum = len(chunk), reduce(add_to_checksum, chunk, checksum)
+        await loop.call([start, checksum], chunk if batch else chunk[0])
+        if len(given) != len(items):
+            raise misuse(
+                loop.name, "its body has changed the length of its list", "read a changing list by key"
+            )
+        await loop.advance(count, checksum=checksum)
+
+
+class _Keyed(NamedTuple):
+    key: Any
+    item: Any
+
+
+class _KeyedReader:
+    """Reads the items after a loop's cursor, and checks the order of their keys."""
+
+    def __init__(self, loop: _Loop, source: Any, key: Callable[[Any], Any]) -> None:
+        self._loop, self._source, self._key = loop, source, key
+        self._last = loop.cursor if callable(source) else None
+        self._items: Any = None
+
+    async def open(self) -> bool:
+        """Start to read the items after the last one. Return False if the source can be read only once."""
+        items, mode = self._source, self._loop.mode
+        if callable(items):
+            items = await mode.call(items, copy(self._last))
+            require_completed(self._loop.name, items)
+        elif self._items is not None:
+            return False
+        if mode.is_async and isinstance(items, AsyncIterable):
+            self._items = aiter(items)
+            if not isinstance(items, Sized):
+                return True
+            items = [item async for item in self._items]
+        if not isinstance(items, Iterable) or isinstance(items, str | Mapping):
+            problem = f"the function that reads its items returned {type(items).__name__}"
+            raise misuse(self._loop.name, problem, "return or yield the items")
+        if isinstance(items, Sized):
+            # These are in memory, so a wrong order is found before the first of them is handled.
+            items = list(items)
+            for earlier, later in pairwise(map(self._key_of, items)):
+                self._require_order(earlier, later)
+        self._items = iter(items)
+        return True
+
+    async def read(self) -> _Keyed | None:
+        """Return the next item, or None if those that the reader has returned are exhausted."""
+        while True:
+            is_async = hasattr(self._items, "__anext__")
+            item = await anext(self._items, _END) if is_async else next(self._items, _END)
+            if item is _END:
+                return None
+            key, cursor = self._key_of(item), self._loop.cursor
+            if self._last is not None:
+                self._require_order(self._last, key)
+            self._last = key
+            if callable(self._source) or cursor is None or self._is_before(cursor, key):
+                return _Keyed(key, item)
+
+    def _key_of(self, item: object) -> Any:
+        if (key := self._key(item)) is None or inspect.iscoroutine(key):
+            raise misuse(
+                self._loop.name, "an item has no key", "return the item's key, which must not be None"
+            )
+        return copy(key)
+
+    def _is_before(self, earlier: Any, later: Any) -> bool:
+        try:
+            return bool(earlier < later)
+        except TypeError as error:
+            raise misuse(
+                self._loop.name,
+                f"its keys cannot be compared: {error}",
+                "use keys of one type that has an order",
+            ) from None
+
+    def _require_order(self, earlier: Any, later: Any) -> None:
+        if not self._is_before(earlier, later):
+            relation = "the same key as" if earlier == later else "a lower key than"
+            raise StepError(
+                "TASK-032",
+                f'an item of the loop "{self._loop.name}" has {relation} an earlier one, so a later run could skip it',
+                at=current_task_name(),
+                fix="sort the items by a unique key, such as id or (updated_at, id), and return only those after the "
+                "key that the reader is given",
+            )
+
+
+async def _walk_by_key(loop: _Loop, reader: _KeyedReader, batch: int | None) -> None:
+    while await reader.open() and (following := await reader.read()) is not None:
+        while following is not None:
+            chunk: list[_Keyed] = []
+            # One item is read ahead. If it had the same key, a run that started after this one would skip it.
+            while following is not None and len(chunk) < (batch or 1):
+                chunk.append(following)
+                following = await reader.read()
+            keys, items = [keyed.key for keyed in chunk], [keyed.item for keyed in chunk]
+            cursor = loop.prepare(keys[-1])
+            await loop.call(keys, items if batch else items[0])
+            await loop.advance(len(keys), cursor)

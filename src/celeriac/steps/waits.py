@@ -1,0 +1,271 @@
+"""`sleep`, `receive` and `retrying`, which suspend a task instead of occupying its slot."""
+
+from __future__ import annotations
+
+import inspect
+import itertools
+import math
+from collections.abc import Callable
+from datetime import timedelta
+from functools import partial, wraps
+from typing import Any, ParamSpec, TypeVar, cast
+
+from celery.exceptions import SoftTimeLimitExceeded, TaskPredicate
+from msgspec.structs import replace
+
+from celeriac.errors import EventTimeout, NotNow
+from celeriac.events import emit
+from celeriac.flow.key_names import digest_if_too_long
+from celeriac.flow.mailboxes import Mailboxes, Receiver
+from celeriac.flow.waiting import event_codec, validated_event
+from celeriac.steps.arguments import current_steps, is_eager, misuse, require_function, seconds_of
+from celeriac.steps.failures import is_final
+from celeriac.steps.journal import Entry
+from celeriac.steps.run import ResumableRun, Wait
+from celeriac.steps.scopes import ASYNC, BLOCKING, Mode, drive
+from celeriac.system.backoff import doubled_delay_s
+
+P = ParamSpec("P")
+R = TypeVar("R")
+Duration = str | timedelta | float
+
+#: How often a `receive` looks for its event while other steps keep the task running.
+_LOOK_EVERY_S = 1.0
+#: A shorter backoff is not worth a suspension.
+_LONGEST_IN_PLACE_S = 5.0
+_LONGEST_BACKOFF_S = 600.0
+
+
+def sleep(name: str, duration: str | timedelta | float) -> None:
+    """Suspend the task, and continue it after a time. It occupies no slot in between.
+
+    Outside a worker this blocks, except in an eager call, which skips the wait as it skips a countdown.
+
+    Args:
+        name: Identifies the sleep within the task, or within the current item of a loop.
+        duration: A text such as "1h", a `timedelta`, or seconds.
+
+    Raises:
+        StepError: If the name is repeated, the duration is invalid, or a database transaction is open.
+    """
+    drive(_sleep(BLOCKING, name, duration))
+
+
+async def asleep(name: str, duration: str | timedelta | float) -> None:
+    """The `async` form of `sleep`."""
+    await _sleep(ASYNC, name, duration)
+
+
+async def _sleep(mode: Mode, name: str, duration: Duration) -> None:
+    duration_s, steps = seconds_of(name, duration), current_steps(name)
+    if steps is None:
+        await mode.pause(0 if is_eager() else duration_s)
+        return
+
+    async def work(entry: Entry) -> Entry:
+        wake_at, is_new = entry.wake_at or entry.started_at + duration_s, entry.wake_at is None
+        steps.journal.note(entry := replace(entry, wake_at=wake_at))
+        await _sleep_until(steps, mode, Wait(entry.name, wake_at, is_new=is_new))
+        return _finished(steps, entry)
+
+    _require_step_in_item(steps, name)
+    await steps.perform(mode, name, "sleep", work)
+
+
+async def _sleep_until(steps: ResumableRun, mode: Mode, wait: Wait) -> None:
+    with steps.waiting(wait):
+        while not steps.has_slept(wait):
+            await steps.suspend_when_idle(mode, wait.until)
+
+
+def _finished(steps: ResumableRun, entry: Entry) -> Entry:
+    now = steps.now()
+    return replace(entry, duration_s=max(now - entry.started_at, 0), finished_at=now)
+
+
+def _require_step_in_item(steps: ResumableRun, name: str) -> None:
+    item = next((scope for scope in steps.scopes() if scope.kind == "item"), None)
+    if item is not None and not item.has_step:
+        raise misuse(
+            name,
+            "no step precedes it in the loop's body, and whatever the body has done would be repeated after the wait",
+            "make the work before the wait a step. If there is none, move the wait behind the body's first step",
+        )
+
+
+def receive(event: str, *, key: object = "", timeout: str | timedelta | float | None = None) -> Any:
+    """Wait for an event, and return the value that was passed to `tell`. The task occupies no slot in between.
+
+    An event that came first also counts. Each call takes one report, in the order in which they were made, and later
+    runs of the task get the same value.
+
+    Args:
+        event: The name of the event.
+        key: Selects one event of that name, such as an order number. It is compared as text.
+        timeout: How long to wait, such as "3d". By default there is no limit.
+
+    Raises:
+        EventTimeout: If the timeout has passed. It is a `TimeoutError`.
+        StepError: Outside a worker, or if a database transaction is open.
+    """
+    return drive(_receive(BLOCKING, event, key, timeout))
+
+
+async def areceive(event: str, *, key: object = "", timeout: str | timedelta | float | None = None) -> Any:
+    """The `async` form of `receive`."""
+    return await _receive(ASYNC, event, key, timeout)
+
+
+async def _receive(mode: Mode, event: str, key: object, timeout: Duration | None) -> Any:
+    subject = str(validated_event(event, key))
+    timeout_s, steps = None if timeout is None else seconds_of(event, timeout), current_steps(event)
+    if steps is None:
+        raise misuse(
+            event,
+            "only a worker can wait for an event",
+            "send the task with delay(), or use celeriac_resumable",
+        )
+
+    async def work(entry: Entry) -> Entry:
+        until = entry.wake_at or (None if timeout_s is None else entry.started_at + timeout_s)
+        steps.journal.note(entry := replace(entry, wake_at=until, event=subject))
+        head, mailboxes = steps.journal.head, Mailboxes(steps.flow.context)
+        receiver = Receiver(
+            head.id, f"{head.epoch}:{entry.name}", min(head.started_at, head.sent or math.inf)
+        )
+        wait = Wait(entry.name, until or math.inf)
+        with steps.waiting(wait):
+            while isinstance(
+                found := await steps.request(mode, partial(mailboxes.take, subject, receiver)), str
+            ):
+                if steps.now() >= wait.until:
+                    steps.journal.forget([entry.name])  # A replay waits again.
+                    raise EventTimeout(
+                        "TASK-030",
+                        f'the event "{subject}" did not arrive before the timeout',
+                        at=steps.task_name,
+                        fix="catch celeriac.EventTimeout, or replay the task to let it wait again",
+                    )
+                wait.event = found
+                await steps.suspend_when_idle(mode, steps.now() + _LOOK_EVERY_S)
+        value = found.value and event_codec(steps.flow.context.app, subject).decode(found.value, event)
+        return replace(_finished(steps, entry), value=steps.codec.encode(value, entry.name))
+
+    _require_step_in_item(steps, event)
+    first = f"receive {digest_if_too_long(subject if subject.isprintable() else ascii(subject))}"
+    names = (first if number == 1 else f"{first} #{number}" for number in itertools.count(1))
+    name = next(name for name in names if not steps.is_used(steps.full_name(name)))
+    entry = await steps.perform(mode, name, "sleep", work)
+    return entry.value and steps.codec.decode(entry.value, entry.name)
+
+
+def retrying(
+    function: Callable[P, R],
+    /,
+    *,
+    limit: int = 3,
+    backoff: str | timedelta | float = "1s",
+    on: type[Exception] | tuple[type[Exception], ...] = Exception,
+) -> Callable[P, R]:
+    """Return a function that calls `function` again if it raises. Use it for a step or for the body of a loop.
+
+    The count survives a deploy or a crash, and is separate from the task's retries. The task is suspended for any
+    delay above 5 seconds. After the last attempt, the exception reaches the caller.
+
+    Args:
+        function: A function or a coroutine function.
+        limit: The number of retries after the first attempt.
+        backoff: The delay before the first retry. It doubles with each retry, up to 10 minutes.
+        on: The exceptions to retry.
+    """
+    name = getattr(function, "__name__", type(function).__name__)
+    require_function(name, function, ASYNC)
+    kinds = on if isinstance(on, tuple) else (on,)
+    if not all(isinstance(kind, type) and issubclass(kind, Exception) for kind in kinds):
+        raise misuse(name, "`on` is not an exception class", "pass a class, or a tuple of classes")
+    if type(limit) is not int or limit < 0:
+        raise misuse(name, f"its limit is {limit!r:.40}", "pass the number of retries as an int")
+    retry = partial(_retry, name=name, limit=limit, backoff_s=seconds_of(name, backoff), kinds=kinds)
+
+    @wraps(function, updated=())
+    async def await_with_retries(*args: P.args, **kwargs: P.kwargs) -> Any:
+        return await retry(ASYNC, partial(function, *args, **kwargs))
+
+    @wraps(function, updated=())
+    def call_with_retries(*args: P.args, **kwargs: P.kwargs) -> Any:
+        return drive(retry(BLOCKING, partial(function, *args, **kwargs)))
+
+    chosen = await_with_retries if inspect.iscoroutinefunction(function) else call_with_retries
+    return cast("Callable[P, R]", chosen)
+
+
+async def _retry(
+    mode: Mode,
+    call: Callable[[], Any],
+    *,
+    name: str,
+    limit: int,
+    backoff_s: float,
+    kinds: tuple[type[Exception], ...],
+) -> Any:
+    def may_retry(error: Exception, failed: int) -> bool:
+        is_signal = isinstance(error, TaskPredicate | NotNow | MemoryError | SoftTimeLimitExceeded)
+        return failed < limit and isinstance(error, kinds) and not (is_signal or is_final(error))
+
+    def delay_s(failed: int) -> float:
+        return doubled_delay_s(
+            backoff_s * 2.0 ** min(failed - 2, 60), backoff_s, max(backoff_s, _LONGEST_BACKOFF_S)
+        )
+
+    async def attempt() -> Any:
+        result = await mode.call(call)
+        if inspect.iscoroutine(result):
+            result.close()
+            raise misuse(
+                name, "it returns a coroutine, whose errors would not be retried", "pass an async def"
+            )
+        return result
+
+    steps = current_steps(name)
+    if steps is None:
+        for failed in itertools.count():
+            try:
+                return await attempt()
+            except Exception as error:
+                if not may_retry(error, failed):
+                    raise
+            await mode.pause(0 if is_eager() else delay_s(failed + 1))
+    assert steps is not None
+    await steps.open(mode)
+    outer = next(iter(steps.scopes()), None)
+    place = "" if outer is None else f"{outer.name}/" if outer.kind == "step" else outer.prefix
+    full_name = f"{place}retry of {name}"
+    entry = steps.journal.find(full_name) or steps.new_entry(full_name, "sleep")
+    while True:
+        if entry.wake_at is not None:
+            await _back_off(steps, mode, Wait(f"{full_name} at {entry.wake_at}", entry.wake_at))
+        try:
+            with steps.running(steps.new_scope(full_name)):
+                result = await attempt()
+        except Exception as error:
+            if not may_retry(error, entry.done):
+                steps.journal.forget([full_name])
+                raise
+            wait_s = delay_s(entry.done + 1)
+            emit(
+                "tasks", "steps.retrying", task=steps.task_name, step=name, delay_s=wait_s, error=repr(error)
+            )
+            steps.journal.note(entry := replace(entry, done=entry.done + 1, wake_at=steps.now() + wait_s))
+        else:
+            steps.journal.forget([full_name])
+            return result
+        await steps.write(mode)
+
+
+async def _back_off(steps: ResumableRun, mode: Mode, wait: Wait) -> None:
+    left_s = wait.until - steps.now()
+    if 0 < left_s <= _LONGEST_IN_PLACE_S and not (steps.has_slept(wait) or steps.broker.runs_inline):
+        await mode.pause(left_s)
+    else:
+        await _sleep_until(steps, mode, wait)
+    await steps.stop_before_work(mode)
