@@ -396,3 +396,12 @@ def test_deployment_is_not_called_the_same_if_the_plan_lacks_part_of_it(place):
     assert 'ADOPT-144 not carried over: user of program "work".' in done.stdout
     plan = read_plan(place.folder / "celeriac.toml")
     assert (plan.broker, plan.pools["default"].grace.total_seconds()) == ("redis://127.0.0.1:1/5", 600)
+
+
+def test_settings_module_of_the_workers_service_is_used_and_kept(place):
+    place.write("production.py", DJANGO_SETTINGS)
+    place.write("site_app.py", DJANGO_CELERY.format(settings="missing", name="site"))
+    place.write("shop/__init__.py", "")
+    place.write("Procfile", "worker: DJANGO_SETTINGS_MODULE=production celery -A site_app worker\n")
+    assert adopted(place)["omissions"] == []
+    assert read_plan(place.folder / "celeriac.toml").django_settings == "production"

@@ -47,6 +47,7 @@ from celeriac.onboarding.adopting.writing import (
     split_comma_separated_option,
 )
 from celeriac.plan.brokers import BROKERS, scheme_of
+from celeriac.plan.reading import DJANGO_SETTINGS_VARIABLE
 from celeriac.system.children import kill_process_group, popen_options_for_detached_child
 
 #: The default timeout for importing a project.
@@ -251,7 +252,7 @@ def adopt_project(
         queues=_collect_cli_option_values(lines, "queues"),
         allow_connections=allow_connections,
     )
-    environ: dict[str, str] = {}
+    environ = _django_settings_variable(lines)
 
     def snapshot_without_plan() -> AppSnapshot:
         return snapshot_app_in_subprocess(location.root, request, environ=environ, deadline_s=timeout_s)
@@ -263,13 +264,22 @@ def adopt_project(
         before = snapshot_without_plan()
     _require_supported_broker(before, location)
     pools = draft_pools_from_worker_commands(before, lines)
-    variables = url_variables | _find_env_variables_supplying_urls(before, location.root, request, timeout_s)
+    variables = url_variables | _find_env_variables_supplying_urls(
+        before, location.root, request, timeout_s, environ
+    )
     launched = [line for line in lines if line.launcher]
 
     def draft_plan_and_snapshot_app(pins: Mapping[str, Any]) -> tuple[str, AppSnapshot]:
         beats = int(_project_uses_beat(before, lines))
         text = render_plan_toml(
-            before, location.path, pools, pins, beats=beats, imports=request.includes, environ=variables
+            before,
+            location.path,
+            pools,
+            pins,
+            beats=beats,
+            imports=request.includes,
+            environ=variables,
+            django_settings=environ.get(DJANGO_SETTINGS_VARIABLE) if before.is_django else None,
         )
         return text, _snapshot_app_with_draft_plan(text, location.root, request, before, timeout_s)
 
@@ -324,6 +334,13 @@ def adopt_project(
     )
 
 
+def _django_settings_variable(lines: Sequence[CeleryCommandLine]) -> dict[str, str]:
+    """Return DJANGO_SETTINGS_MODULE with its value in this environment, or else the one that all commands have."""
+    in_files = {line.service.variables.get(DJANGO_SETTINGS_VARIABLE, "") for line in lines}
+    module = os.environ.get(DJANGO_SETTINGS_VARIABLE) or (in_files.pop() if len(in_files) == 1 else "")
+    return {DJANGO_SETTINGS_VARIABLE: module} if re.fullmatch(r"[\w.]+", module) else {}
+
+
 def _urls_from_global_options(
     snapshot: AppSnapshot, lines: Sequence[CeleryCommandLine]
 ) -> tuple[dict[str, str], dict[str, str]]:
@@ -349,7 +366,7 @@ def _urls_from_global_options(
 
 
 def _find_env_variables_supplying_urls(
-    before: AppSnapshot, root: Path, request: SnapshotRequest, timeout_s: float
+    before: AppSnapshot, root: Path, request: SnapshotRequest, timeout_s: float, environ: Mapping[str, str]
 ) -> dict[str, str]:
     """Return the environment variables from which the app takes its broker URL and its result backend URL.
 
@@ -367,7 +384,9 @@ def _find_env_variables_supplying_urls(
         return confirmed
     marked = {name: f"{value}#{name}" for name, value in candidates.items()}
     try:
-        probed = snapshot_app_in_subprocess(root, request, environ=marked, deadline_s=timeout_s)
+        probed = snapshot_app_in_subprocess(
+            root, request, environ={**environ, **marked}, deadline_s=timeout_s
+        )
     except AdoptError:
         # The app rejected one of the values, so it reads that variable.
         return confirmed | candidates if len(candidates) == 1 else confirmed

@@ -203,6 +203,7 @@ def render_plan_toml(
     beats: int,
     imports: Sequence[str],
     environ: Mapping[str, str],
+    django_settings: str | None = None,
 ) -> str:
     """Return the plan as TOML.
 
@@ -212,6 +213,7 @@ def render_plan_toml(
     head = {
         "name": to_valid_plan_name(snapshot.name),
         "app": app_path,
+        "django_settings": django_settings,
         "imports": list(imports),
         "broker": url_for_plan(
             snapshot.broker,
