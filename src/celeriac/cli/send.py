@@ -1,12 +1,14 @@
-"""`celeriac send`: send one task, and wait for its result if asked."""
+"""`celeriac send`: send one task and wait for its result if asked, or send a file of calls."""
 
 from __future__ import annotations
 
 import json
 import re
+import sys
 import time
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any
+from contextlib import redirect_stdout
+from typing import TYPE_CHECKING, Any, BinaryIO
 
 import click
 
@@ -20,6 +22,7 @@ from celeriac.redaction import shell_quote
 if TYPE_CHECKING:
     from celery import Celery
 
+    from celeriac.cli.parameters import Parameter, TaskParameters
     from celeriac.control.submitting import TaskCall
     from celeriac.plan import Plan
 
@@ -64,6 +67,31 @@ class CommandAcceptingNegativeNumbers(click.Command):
     help="Wait for the result and print it, optionally with a timeout.",
 )
 @click.option("--unchecked", is_flag=True, help="Send the task even if this app has not registered it.")
+@click.option(
+    "--from",
+    "source",
+    type=click.File("rb"),
+    metavar="FILE",
+    help="Send one call for each record of a JSON Lines, JSON or CSV file, or of standard input if FILE is -.",
+)
+@click.option(
+    "--format",
+    "file_format",
+    type=click.Choice(["csv", "jsonl", "json"]),
+    help="The file's format. By default, it is detected.",
+)
+@click.option("--as", "target", metavar="NAME", help="Pass each whole record as this parameter.")
+@click.option("--encoding", help="The file's encoding, if it is not UTF-8 and has no byte-order mark.")
+@click.option(
+    "--decimal", type=click.Choice([".", ","]), help="The decimal mark of the numbers in a CSV file."
+)
+@click.option(
+    "--start-line",
+    type=click.IntRange(min=1),
+    metavar="N",
+    help="Skip the records before this line, to continue after a failure.",
+)
+@click.option("--dry-run", is_flag=True, help="Print each call as JSON, and send nothing.")
 @json_option
 @pass_project
 def send_command(
@@ -77,22 +105,50 @@ def send_command(
     priority: int | None,
     wait: float | None,
     unchecked: bool,
+    source: BinaryIO | None = None,
+    dry_run: bool = False,
     as_json: bool,
+    **file_options: Any,
 ) -> int:
     """Send TASK with ARGS. Each argument is parsed as JSON if possible, and is otherwise a string.
+
+    Text that is not JSON is refused for a parameter whose annotation is a number, a collection or a model.
+
+    With --from, a JSON object or CSV row supplies keyword arguments, and a JSON array positional ones. ARGS and
+    --kwarg apply to every call. The whole file is checked before anything is sent.
 
     Put --wait after ARGS, because it takes the next number as its timeout. Put `--` before text that begins with a
     dash.
 
     Exits with 1 if the task failed or did not finish in time.
     """
+    from celeriac.cli.parameters import TaskParameters
+    from celeriac.cli.send_file import print_calls, read_calls, send_calls
     from celeriac.control.submitting import TaskCall
 
-    app = project.app(with_tasks=True)
+    if source is None and any(value is not None for value in file_options.values()):
+        raise click.UsageError("--format, --as, --encoding, --decimal and --start-line need --from")
+    if wait is not None and (source is not None or dry_run):
+        raise click.UsageError("--wait cannot be combined with --from or --dry-run")
+    # The app's own output must not be mixed with the task ids.
+    with redirect_stdout(sys.stderr):
+        app = project.app(with_tasks=True)
     if wait is not None:
         require_result_storage(app, task)
-    options = {"countdown": countdown, "priority": priority}
-    call = TaskCall(task, [parse_json_or_text(text) for text in args], parse_kwargs(kwargs), queue, options)
+    parameters = TaskParameters(app.tasks.get(task))
+    call = TaskCall(
+        task,
+        [parse_argument(parameters.find(position), text) for position, text in enumerate(args)],
+        parse_kwargs(kwargs, parameters),
+        queue,
+        {"countdown": countdown, "priority": priority},
+    )
+    if source is not None or dry_run:
+        if not unchecked:
+            require_registered_task(app, task)
+        calls = read_calls(app, call, parameters, source, **file_options)
+        print_calls(calls) if dry_run else send_calls(project.plan, app, calls, as_json=as_json)
+        return 0
     sent = send_task(project.plan, app, call, unchecked=unchecked, wait=wait)
     if wait is None:
         print_json({"task_id": sent.id, "task": task}) if as_json else echo(sent.id)
@@ -103,12 +159,36 @@ def send_command(
 def parse_json_or_text(text: str) -> Any:
     """Parse the text as JSON, or return it unchanged if it is not JSON."""
     try:
-        return json.loads(text)
-    except ValueError:
+        return json.loads(text.removeprefix("\ufeff"))
+    except (ValueError, RecursionError):
         return text
 
 
-def parse_kwargs(pairs: Sequence[str]) -> dict[str, Any]:
+def parse_argument(parameter: Parameter, text: str) -> Any:
+    """Parse the text as JSON, or return it unchanged if it is not JSON and the parameter may take a string.
+
+    Raises:
+        CommandError: UP-026 if the parameter's annotation rules a string out.
+    """
+    from celeriac.cli.call_files import wrong_value_error
+
+    value = parse_json_or_text(text)
+    if not isinstance(value, str):
+        return value
+    looks_like_json = value == text and text.lstrip("\ufeff \t\r\n").startswith(("{", "[", "```"))
+    if parameter.takes_only_json or (parameter.rejects_text and looks_like_json):
+        try:
+            return parameter.parse(text)
+        except ValueError:
+            raise wrong_value_error(
+                parameter, text, "the command line", ", or read a file with --from"
+            ) from None
+    if looks_like_json and not parameter.types:
+        echo(f"warning: the value of {parameter.name} is not valid JSON, and is sent as a string", err=True)
+    return value
+
+
+def parse_kwargs(pairs: Sequence[str], parameters: TaskParameters | None = None) -> dict[str, Any]:
     """Parse `name=value` pairs.
 
     Raises:
@@ -121,7 +201,7 @@ def parse_kwargs(pairs: Sequence[str]) -> dict[str, Any]:
             raise CommandError(
                 "UP-020", f'"{pair}" is not a keyword argument', at="--kwarg", fix="write --kwarg name=value"
             )
-        kwargs[name] = parse_json_or_text(text)
+        kwargs[name] = parse_argument(parameters.find(name), text) if parameters else parse_json_or_text(text)
     return kwargs
 
 
@@ -134,26 +214,11 @@ def send_task(plan: Plan, app: Celery, call: TaskCall, *, unchecked: bool, wait:
     """
     from kombu.exceptions import OperationalError
 
-    from celeriac.control.submitting import app_task_names, submit
-    from celeriac.plan.report import closest_match
+    from celeriac.control.submitting import submit
 
     task = call.task
-
-    def require_registered_task() -> None:
-        if unchecked or task in app.tasks:
-            return
-        close = closest_match(task, app_task_names(app))
-        raise CommandError(
-            "UP-021",
-            f'there is no task "{task}"',
-            known=app_task_names(app),
-            fix=f'send "{close}", or add --unchecked'
-            if close
-            else "import its module in the plan, or add --unchecked",
-        )
-
     try:
-        return submit(plan, app, call, require_registered_task)
+        return submit(plan, app, call, lambda: None if unchecked else require_registered_task(app, task))
     except CeleriacError:
         raise
     except (OperationalError, OSError, RuntimeError) as error:
@@ -170,6 +235,24 @@ def send_task(plan: Plan, app: Celery, call: TaskCall, *, unchecked: bool, wait:
         if wait not in (None, _FOREVER):
             fix = f"check the task's signature. --wait took {wait:g} as its timeout, so put it after the arguments"
         raise CommandError("UP-022", f"{task} does not take these arguments: {error}", fix=fix) from error
+
+
+def require_registered_task(app: Celery, task: str) -> None:
+    """Raise `CommandError` (UP-021) if the app has no task with this name."""
+    from celeriac.control.submitting import app_task_names
+    from celeriac.plan.report import closest_match
+
+    if task in app.tasks:
+        return
+    close = closest_match(task, app_task_names(app))
+    raise CommandError(
+        "UP-021",
+        f'there is no task "{task}"',
+        known=app_task_names(app),
+        fix=f'send "{close}", or add --unchecked'
+        if close
+        else "import its module in the plan, or add --unchecked",
+    )
 
 
 def require_result_storage(app: Celery, task: str) -> None:

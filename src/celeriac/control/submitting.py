@@ -2,17 +2,22 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from celeriac.compat.sending import describe_argument_mismatch
 from celeriac.control.acting import audited_action
 from celeriac.errors import ConsoleError
 from celeriac.plan import Plan
+from celeriac.publish import send_many
+from celeriac.units import format_count
 
 if TYPE_CHECKING:
     from celery import Celery
     from celery.result import AsyncResult
+
+#: The number of calls that `submit_many` sends at a time.
+BATCH_SIZE = 500
 
 
 class TaskCall(NamedTuple):
@@ -54,8 +59,7 @@ def submit(plan: Plan, app: Celery, call: TaskCall, validate: Callable[[], None]
     """
     with audited_action(plan, "enqueue", call.task) as entry:
         validate()
-        options = {**call.options, "queue": call.queue}
-        given = {name: value for name, value in options.items() if value is not None}
+        given = _given_options(call)
         task = app.tasks.get(call.task)
         result: AsyncResult = (
             app.send_task(call.task, call.args, call.kwargs, **given)
@@ -64,6 +68,34 @@ def submit(plan: Plan, app: Celery, call: TaskCall, validate: Callable[[], None]
         )
         entry.outcome = f"sent {result.id}"
         return result
+
+
+def submit_many(
+    plan: Plan, app: Celery, calls: Sequence[TaskCall], on_sent: Callable[[list[str]], None]
+) -> None:
+    """Send calls to one task in batches, as the current user, and record that in one entry of the audit log.
+
+    Args:
+        plan: The plan.
+        app: The Celery app. A task that it has not registered is sent by name.
+        calls: The calls, in order.
+        on_sent: Called with the task ids of each batch that the broker has accepted.
+    """
+    name = calls[0].task
+    task = app.tasks.get(name) or name
+    with audited_action(plan, "enqueue", name) as entry:
+        for start in range(0, len(calls), BATCH_SIZE):
+            batch = calls[start : start + BATCH_SIZE]
+            results = send_many(
+                [(task, call.args, call.kwargs, _given_options(call)) for call in batch], app=app
+            )
+            on_sent([str(result.id) for result in results])
+        entry.outcome = f"sent {format_count(len(calls), 'task')}"
+
+
+def _given_options(call: TaskCall) -> dict[str, Any]:
+    options = {**call.options, "queue": call.queue}
+    return {name: value for name, value in options.items() if value is not None}
 
 
 def _validate_call(plan: Plan, app: Celery, call: TaskCall) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import importlib
 import mmap
 import pkgutil
+import zlib
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, contextmanager
 from dataclasses import dataclass
@@ -281,6 +282,10 @@ class Node:
                 entry = scheduler.Entry(name="often", task=task, schedule=1.0, args=args, app=self.app)
                 with scheduler.connection:
                     return scheduler.apply_async(entry, producer=scheduler.producer, advance=False)
+            case "command" if zlib.crc32(occurrence.encode()) % 2:
+                task_ids: list[str] = []
+                submitting.submit_many(self.plan, self.app, [call], task_ids.extend)
+                return self.app.AsyncResult(task_ids[0])
             case "command":
                 return send_task(self.plan, self.app, call, unchecked=False)
         return self.app.AsyncResult(submitting.send_new_task(self.plan, self.app, call))

@@ -1,0 +1,127 @@
+"""`celeriac send --from`: check the calls of a file, and print or send them."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Sequence
+from functools import partial
+from typing import TYPE_CHECKING, BinaryIO, NamedTuple
+
+from celeriac import redaction
+from celeriac.cli.call_files import CallFile, Record
+from celeriac.cli.output import echo, echo_unredacted, print_json, progress_reporter
+from celeriac.compat.sending import describe_argument_mismatch
+from celeriac.control.submitting import BATCH_SIZE, TaskCall, submit_many
+from celeriac.errors import CeleriacError, CommandError, SuperviseError
+from celeriac.units import format_count
+
+if TYPE_CHECKING:
+    from celery import Celery
+
+    from celeriac.cli.parameters import TaskParameters
+    from celeriac.plan import Plan
+
+
+class NumberedCall(NamedTuple):
+    """A call, and the line on which its record starts."""
+
+    line: int
+    call: TaskCall
+
+
+def read_calls(
+    app: Celery,
+    shared: TaskCall,
+    parameters: TaskParameters,
+    source: BinaryIO | None,
+    *,
+    file_format: str | None = None,
+    target: str | None = None,
+    encoding: str | None = None,
+    decimal: str | None = None,
+    start_line: int | None = None,
+) -> list[NumberedCall]:
+    """Return `shared` extended by each record of a file, or by itself if there is no file.
+
+    Raises:
+        CommandError: If the file is malformed, or the task does not take the arguments of a record.
+    """
+    name, records = None, [Record(1, [], {})]
+    if source is not None:
+        name = "standard input" if source is sys.stdin.buffer else source.name
+        file = CallFile(name, parameters, partial(echo, err=True), len(shared.args), target, decimal)
+        records = file.read(source.read(), file_format, encoding)
+    task = app.tasks.get(shared.task)
+    calls = []
+    for line, args, kwargs in records:
+        call = shared._replace(args=[*shared.args, *args], kwargs={**shared.kwargs, **kwargs})
+        if repeated := sorted(shared.kwargs.keys() & kwargs.keys()):
+            problem: str | None = f"{repeated[0]} is also given with --kwarg"
+        else:
+            problem = None if task is None else describe_argument_mismatch(task, call.args, call.kwargs)
+        if problem is not None:
+            raise CommandError(
+                "UP-022",
+                f"{shared.task} does not take these arguments: {problem}",
+                at=name and f"{name}:{line}",
+                known=parameters.named,
+                fix="see the task's signature; to pass each whole record as one parameter, add --as NAME",
+            )
+        if line >= (start_line or 1):
+            calls.append(NumberedCall(line, call))
+    if not calls:
+        raise CommandError(
+            "UP-025", f"the file has no calls from line {start_line} on", at=name, fix="lower --start-line"
+        )
+    return calls
+
+
+def print_calls(calls: Sequence[NumberedCall]) -> None:
+    """Print the arguments of each call as a line of JSON."""
+    for _, call in calls:
+        echo_unredacted(redaction.to_redacted_json({"args": call.args, "kwargs": call.kwargs}))
+
+
+def send_calls(plan: Plan, app: Celery, calls: Sequence[NumberedCall], *, as_json: bool) -> None:
+    """Send the calls with a progress bar, and print the ids of those that were sent.
+
+    Raises:
+        SuperviseError: UP-027 if not all of them were sent.
+    """
+    task = calls[0].call.task
+    task_ids: list[str] = []
+    try:
+        with progress_reporter(f"sending {task}", len(calls)) as advance:
+
+            def count_batch(sent: list[str]) -> None:
+                task_ids.extend(sent)
+                advance(len(sent))
+
+            submit_many(plan, app, [call for _, call in calls], count_batch)
+    except (Exception, KeyboardInterrupt) as error:  # Each broker and serializer has its own exceptions.
+        if len(task_ids) == len(calls):
+            raise
+        raise _incomplete_error(calls, len(task_ids), error) from error
+    finally:
+        # The progress bar would redirect these lines to standard error.
+        if as_json:
+            print_json({"task": task, "task_ids": task_ids})
+        elif task_ids:
+            echo("\n".join(task_ids))
+    echo(f"sent {format_count(len(task_ids), 'task')}", err=True)
+
+
+def _incomplete_error(calls: Sequence[NumberedCall], sent: int, error: BaseException) -> SuperviseError:
+    batch = calls[sent : sent + BATCH_SIZE]
+    first, last = batch[0].line, batch[-1].line
+    is_certain = isinstance(error, CeleriacError) and error.sent_nothing
+    doubt = "" if is_certain else f", and those of lines {first} to {last} may have been"
+    reason = error.message if isinstance(error, CeleriacError) else str(error) or type(error).__name__
+    shares_line = sent > 0 and calls[sent - 1].line == first
+    return SuperviseError(
+        "UP-027",
+        f"{sent} of {format_count(len(calls), 'call')} were sent{doubt}. Sending stopped: {reason}",
+        fix=f"remove the cause, and continue with a file that lacks the first {sent} calls"
+        if shares_line
+        else f"remove the cause, and continue with --start-line {first}",
+    )
