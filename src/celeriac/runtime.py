@@ -96,6 +96,17 @@ def runtime_of(app: Celery) -> Runtime:
     return runtime
 
 
+def configured_plan(app: Celery) -> Plan:
+    """Return the app's plan with the broker that the app uses, which is known only once its settings are loaded.
+
+    Raises:
+        AppError: If the app was neither created nor adopted by Celeriac.
+    """
+    runtime_of(app)
+    app.conf.get("broker_url")
+    return runtime_of(app).plan
+
+
 def find_runtime(app: Celery) -> Runtime | None:
     """Return the app's runtime, or None if it has no plan."""
     return getattr(app, "celeriac", None)

@@ -52,7 +52,7 @@ def add_code_time_limits(plan: Plan, target: str) -> tuple[Plan, list[PlanError]
         PlanError(
             "PLAN-255",
             f"{reason.rstrip('.')}. The stop timeouts therefore ignore any time limits in the code, and a task "
-            "that outlasts them is killed and redelivered.",
+            "that outlasts them is killed.",
             at=", ".join(pools),
             fix="render where the app's packages and variables are available, or put the time limits in the plan",
             severity="warning",

@@ -264,8 +264,12 @@ class Project:
         from celeriac.app.loading import configure_app_for_worker_pool, load_app
 
         pool_app_path = self.declared_plan.pools[pool].app
-        with _convert_import_errors(self.declared_plan):
-            app = self.app() if pool_app_path is None else load_app(self.declared_plan, pool_app_path)
+        plan = self.declared_plan
+        if pool_app_path is not None and self._leaves_broker_to_app:
+            # Importing the project's app here would register its tasks in the pool's worker.
+            plan = self._resolve_broker(self._read_app_urls_in_child, hold=False)
+        with _convert_import_errors(plan):
+            app = self.app() if pool_app_path is None else load_app(plan, pool_app_path)
             configure_app_for_worker_pool(app, self.declared_plan, pool)
         return app
 

@@ -48,4 +48,6 @@ def asgi(
             return load_app(loaded_plan)
         return app() if callable(app) and not hasattr(app, "tasks") else app
 
-    return build_application(loaded_plan, load_celery_app, who)
+    return build_application(
+        loaded_plan, load_celery_app, who, has_own_app=app is not None or loaded_plan.app is not None
+    )

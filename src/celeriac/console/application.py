@@ -67,9 +67,11 @@ class _SlashAllowingPathConvertor(PathConvertor):
 register_url_convertor("celeriac_name", _SlashAllowingPathConvertor())
 
 
-def build_application(plan: Plan, load: Callable[[], Celery], who: Authenticator | None) -> Starlette:
+def build_application(
+    plan: Plan, load: Callable[[], Celery], who: Authenticator | None, *, has_own_app: bool = False
+) -> Starlette:
     """Return the console for a plan. `load` returns the Celery app. See `celeriac.console.asgi` for `who`."""
-    site = RequestHandlerFactory(ConsoleContext(plan, load))
+    site = RequestHandlerFactory(ConsoleContext(plan, load, has_own_app=has_own_app))
     routes = [
         *(
             _build_route(page.path, site.make_page_handler(page), "GET")

@@ -8,7 +8,7 @@ from collections.abc import Callable, Hashable, Iterator
 from concurrent.futures import Future, wait
 from contextlib import contextmanager
 from contextvars import Context, ContextVar
-from functools import partial
+from functools import cache, partial
 from typing import Any, Generic, NamedTuple, TypeVar, cast
 
 from celery import Celery
@@ -21,8 +21,9 @@ from celeriac.control.operations import BulkOperationService
 from celeriac.control.privacy import PrivacyRules
 from celeriac.control.runs import History
 from celeriac.control.search import TaskSearch
-from celeriac.errors import CeleriacError, ConsoleUnavailable
+from celeriac.errors import AppError, CeleriacError, ConsoleUnavailable
 from celeriac.plan import Plan
+from celeriac.plan.app_urls import AppUrls, apply_app_urls, lacks_address
 from celeriac.records.stats import StatsStore
 from celeriac.redaction import sanitize
 from celeriac.system.deadlines import start_call
@@ -81,14 +82,33 @@ class _CacheEntry:
 class ConsoleContext:
     """The plan, the Celery app and the `control` services. Safe to use from several threads."""
 
-    def __init__(self, plan: Plan, load: Callable[[], Celery]) -> None:
-        self.plan = plan
+    def __init__(self, plan: Plan, load: Callable[[], Celery], *, has_own_app: bool = False) -> None:
+        self._declared_plan = plan
+        self._has_own_app = has_own_app
         self.trends = QueueDrainEstimator()
-        self._load = load
+        self._load = cache(load)
         self._app_lock = threading.Lock()
         self._cache_lock = threading.Lock()
         self._cache: dict[Hashable, _CacheEntry] = {}
         self._first_call_expiry: dict[Hashable, float] = {}
+
+    @cached_property
+    def plan(self) -> Plan:
+        """The plan, with the broker and the result backend that the project's own app sets.
+
+        Raises:
+            AppError: If the app cannot be imported, and the plan leaves the broker's address to it.
+        """
+        declared = self._declared_plan
+        if not self._has_own_app:
+            return declared
+        try:
+            with self._app_lock:
+                return apply_app_urls(declared, AppUrls.from_settings(self._load().conf))
+        except AppError:
+            if lacks_address(declared.broker):
+                raise
+            return declared
 
     @cached_property
     def _app(self) -> Celery:

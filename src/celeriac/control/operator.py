@@ -17,7 +17,7 @@ from celeriac.errors import AppError, BrokerError
 from celeriac.pending import PendingState, TaskFilter, TaskLookupResult, TaskScanResult
 from celeriac.plan import Plan
 from celeriac.records import Letter, LetterFilter, RunRecord, RunState
-from celeriac.runtime import runtime_of
+from celeriac.runtime import configured_plan
 
 if TYPE_CHECKING:
     from celery import Celery
@@ -151,7 +151,7 @@ class Operator:
     def _plan(self) -> Plan:
         # Reading a setting makes the app select its broker, which can replace the plan in its runtime.
         self._app.conf.get("broker_url")
-        return runtime_of(self._app).plan
+        return configured_plan(self._app)
 
     def _open_letters(self) -> closing[DeadLetterService]:
         return closing(DeadLetterService(self._plan, lambda: self._app))

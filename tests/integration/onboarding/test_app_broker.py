@@ -11,6 +11,8 @@ from redis import Redis
 
 import celeriac
 from celeriac.compat.celery import default_and_current_apps, set_default_and_current_apps
+from celeriac.console.context import ConsoleContext
+from celeriac.control.operator import Operator
 from celeriac.plan.app_urls import remove_address
 from celeriac.runtime import runtime_of
 from servers.waiting import eventually
@@ -121,6 +123,30 @@ def test_default_stores_of_a_server_follow_the_apps_broker(tmp_path, is_set_late
     app.conf.broker_url = url
     plan = runtime_of(app).plan
     assert (plan.broker, plan.coordination, plan.results, app.conf.result_backend) == (url,) * 4
+
+
+def test_operator_and_mounted_console_follow_an_app_that_is_not_configured_yet(tmp_path, redis_server):
+    redis_server.flush()
+    plan, url = celeriac.Plan(folder=tmp_path, broker=STALE), redis_server.database(4)
+    with Celery(set_as_current=False, broker=url) as sender:
+        sender.send_task("shop.work")
+
+    def make_app() -> Celery:
+        app = Celery(set_as_current=False)
+        app.config_from_object({"broker_url": url})
+        return celeriac.adopt(app, plan)
+
+    assert {queue.name: queue.ready for queue in Operator(make_app()).queues()}["celery"] == 1
+    assert ConsoleContext(plan, make_app, has_own_app=True).plan.broker == url
+
+
+def test_pool_with_its_own_app_uses_the_broker_of_the_projects_app(make_shop, redis_server):
+    shop = make_shop("redis://...")
+    shop.write("heavy.py", "from celery import Celery\napp = Celery('heavy')\n")
+    shop.write("celeriac.toml", PLAN.format(broker='"redis://..."') + 'app = "heavy"\n')
+    worker = shop.start_celeriac("worker", "default")
+    worker.wait_for_log("ready.")
+    assert f"127.0.0.1:{redis_server.port}/4" in worker.log
 
 
 def test_stores_in_files_stay_where_they_are(tmp_path):

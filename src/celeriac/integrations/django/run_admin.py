@@ -36,6 +36,7 @@ from celeriac.integrations.django.project import project_app, project_plan
 from celeriac.records import RunFilter, RunRecord
 from celeriac.records.run import RUN_STATES
 from celeriac.redaction import sanitize_line
+from celeriac.runtime import configured_plan
 
 #: The maximum length of the list. Older runs are reached with the time filter.
 MAX_LISTED_RUNS = 10_000
@@ -44,7 +45,7 @@ MAX_LISTED_RUNS = 10_000
 @cache
 def get_run_history() -> History:
     """Return the project's run history, which is thread-safe."""
-    return History(project_app().celeriac.plan)  # type: ignore[attr-defined]
+    return History(configured_plan(project_app()))
 
 
 class TaskRunQuerySet:
