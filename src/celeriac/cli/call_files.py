@@ -64,6 +64,7 @@ class CallFile:
         first_position: The number of positional arguments that precede those of a record.
         target: The parameter that receives each whole record, if any.
         decimal: The decimal mark of CSV numbers, if the user has specified it.
+        ignored: The columns or keys that are not sent.
     """
 
     name: str
@@ -72,6 +73,7 @@ class CallFile:
     first_position: int = 0
     target: str | None = None
     decimal: str | None = None
+    ignored: Sequence[str] = ()
 
     def read(self, content: bytes, kind: str | None = None, encoding: str | None = None) -> list[Record]:
         """Return the records. `kind` is "csv", "jsonl" or "json", and is detected by default.
@@ -159,6 +161,8 @@ class CallFile:
         def convert(key: int | str, item: Any) -> Any:
             return self._parse(self.parameters.find(key), item, line) if isinstance(item, str) else item
 
+        if isinstance(value, dict):
+            value = {name: item for name, item in value.items() if name not in self.ignored}
         if self.target is not None:
             return Record(line, [], {self.target: convert(self.target, value)})
         if isinstance(value, dict):
@@ -171,7 +175,7 @@ class CallFile:
             return parameter.parse(text, decimal_comma=decimal_comma)
         except ValueError:
             hint = (
-                ", or add --decimal ,"
+                "; if the comma is a decimal mark, add --decimal ,"
                 if re.fullmatch(r"[-+\s]*\d+,\d+\s*", text) and not self.decimal
                 else ""
             )
@@ -199,7 +203,7 @@ class CallFile:
         columns = {
             name: self._convert_column(name, [(row.line, row.cells[index]) for row in rows], delimiter)
             for index, name in enumerate(names)
-            if name
+            if name and name not in self.ignored
         }
         for row in rows:
             values = {name: column[row.line] for name, column in columns.items() if row.line in column}
@@ -228,7 +232,7 @@ class CallFile:
     def _column_name(self, cell: str) -> str:
         """Return the parameter that a header cell names, ignoring case and separators, or else the cell."""
         text = cell.strip().removeprefix("\ufeff").strip('"')
-        if self.target is not None or text in self.parameters.named:
+        if self.target is not None or text in self.ignored or text in self.parameters.named:
             return text
         return next((name for name in self.parameters.named if _simplify(name) == _simplify(text)), text)
 
@@ -256,11 +260,12 @@ class CallFile:
         delimiter, header = max(candidates, key=rank)
         for name in filter(None, map(self._column_name, header.cells)):
             is_name = self.target is not None or name.isidentifier()
-            if not (name in self.parameters.named or (self._takes_any_column and is_name)):
+            if not (name in (*self.parameters.named, *self.ignored) or (self._takes_any_column and is_name)):
                 error = self._malformed(
                     f'the column "{_shown(name)}" is not a parameter of the task',
                     header.line,
-                    "name the task's parameters in the first row, or pass each row as one argument with --as NAME",
+                    "name the task's parameters in the first row, skip a column with --ignore NAME, "
+                    "or pass each row as one argument with --as NAME",
                 )
                 error.known = tuple(self.parameters.named)
                 raise error

@@ -81,6 +81,9 @@ class CommandAcceptingNegativeNumbers(click.Command):
     help="The file's format. By default, it is detected.",
 )
 @click.option("--as", "target", metavar="NAME", help="Pass each whole record as this parameter.")
+@click.option(
+    "--ignore", "ignored", multiple=True, metavar="NAME", help="Skip this column or key. May be repeated."
+)
 @click.option("--encoding", help="The file's encoding, if it is not UTF-8 and has no byte-order mark.")
 @click.option(
     "--decimal", type=click.Choice([".", ","]), help="The decimal mark of the numbers in a CSV file."
@@ -126,8 +129,8 @@ def send_command(
     from celeriac.cli.send_file import print_calls, read_calls, send_calls
     from celeriac.control.submitting import TaskCall
 
-    if source is None and any(value is not None for value in file_options.values()):
-        raise click.UsageError("--format, --as, --encoding, --decimal and --start-line need --from")
+    if source is None and any(file_options.values()):
+        raise click.UsageError("--format, --as, --ignore, --encoding, --decimal and --start-line need --from")
     if wait is not None and (source is not None or dry_run):
         raise click.UsageError("--wait cannot be combined with --from or --dry-run")
     # The app's own output must not be mixed with the task ids.

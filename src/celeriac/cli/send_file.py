@@ -39,6 +39,7 @@ def read_calls(
     target: str | None = None,
     encoding: str | None = None,
     decimal: str | None = None,
+    ignored: Sequence[str] = (),
     start_line: int | None = None,
 ) -> list[NumberedCall]:
     """Return `shared` extended by each record of a file, or by itself if there is no file.
@@ -49,7 +50,7 @@ def read_calls(
     name, records = None, [Record(1, [], {})]
     if source is not None:
         name = "standard input" if source is sys.stdin.buffer else source.name
-        file = CallFile(name, parameters, partial(echo, err=True), len(shared.args), target, decimal)
+        file = CallFile(name, parameters, partial(echo, err=True), len(shared.args), target, decimal, ignored)
         records = file.read(source.read(), file_format, encoding)
     task = app.tasks.get(shared.task)
     calls = []
@@ -65,7 +66,7 @@ def read_calls(
                 f"{shared.task} does not take these arguments: {problem}",
                 at=name and f"{name}:{line}",
                 known=parameters.named,
-                fix="see the task's signature; to pass each whole record as one parameter, add --as NAME",
+                fix="see the task's signature; --ignore NAME skips a key, and --as NAME passes each record whole",
             )
         if line >= (start_line or 1):
             calls.append(NumberedCall(line, call))

@@ -121,6 +121,8 @@ def test_options_resolve_what_a_file_leaves_open():
     assert read("zip_code;count;price\n01234;2;1,5\n", decimal=",") == CALLS[:1]
     assert read(LINES, function=typed, target="order") == [{"order": call} for call in CALLS]
     assert read("a,b c\n1,2\n", function=typed, target="order") == [{"order": {"a": "1", "b c": "2"}}]
+    assert read("Row No.,zip_code,count,price\n7,01234,2,1.5\n", ignored=["Row No."]) == CALLS[:1]
+    assert read(LINES, ignored=["zip_code", "price"]) == [{"count": 2}, {"count": 3}]
     assert read('["a", 1]\n') == [["a", 1]]
 
 
