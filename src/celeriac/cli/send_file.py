@@ -17,6 +17,7 @@ from celeriac.units import format_count
 
 if TYPE_CHECKING:
     from celery import Celery
+    from celery.result import AsyncResult
 
     from celeriac.cli.parameters import TaskParameters
     from celeriac.plan import Plan
@@ -94,8 +95,8 @@ def send_calls(plan: Plan, app: Celery, calls: Sequence[NumberedCall], *, as_jso
     try:
         with progress_reporter(f"sending {task}", len(calls)) as advance:
 
-            def count_batch(sent: list[str]) -> None:
-                task_ids.extend(sent)
+            def count_batch(sent: list[AsyncResult]) -> None:
+                task_ids.extend(str(result.id) for result in sent)
                 advance(len(sent))
 
             submit_many(plan, app, [call for _, call in calls], count_batch)
@@ -109,7 +110,7 @@ def send_calls(plan: Plan, app: Celery, calls: Sequence[NumberedCall], *, as_jso
             print_json({"task": task, "task_ids": task_ids})
         elif task_ids:
             echo("\n".join(task_ids))
-    echo(f"sent {format_count(len(task_ids), 'task')}", err=True)
+    echo(f"sent {format_count(len(task_ids), 'call')}", err=True)
 
 
 def _incomplete_error(calls: Sequence[NumberedCall], sent: int, error: BaseException) -> SuperviseError:

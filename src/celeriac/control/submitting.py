@@ -71,7 +71,7 @@ def submit(plan: Plan, app: Celery, call: TaskCall, validate: Callable[[], None]
 
 
 def submit_many(
-    plan: Plan, app: Celery, calls: Sequence[TaskCall], on_sent: Callable[[list[str]], None]
+    plan: Plan, app: Celery, calls: Sequence[TaskCall], on_sent: Callable[[list[AsyncResult]], None]
 ) -> None:
     """Send calls to one task in batches, as the current user, and record that in one entry of the audit log.
 
@@ -79,7 +79,7 @@ def submit_many(
         plan: The plan.
         app: The Celery app. A task that it has not registered is sent by name.
         calls: The calls, in order.
-        on_sent: Called with the task ids of each batch that the broker has accepted.
+        on_sent: Called with the results of each batch that the broker has accepted.
     """
     name = calls[0].task
     task = app.tasks.get(name) or name
@@ -89,8 +89,8 @@ def submit_many(
             results = send_many(
                 [(task, call.args, call.kwargs, _given_options(call)) for call in batch], app=app
             )
-            on_sent([str(result.id) for result in results])
-        entry.outcome = f"sent {format_count(len(calls), 'task')}"
+            on_sent(results)
+        entry.outcome = f"sent {format_count(len(calls), 'call')}"
 
 
 def _given_options(call: TaskCall) -> dict[str, Any]:

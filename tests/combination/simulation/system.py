@@ -283,9 +283,9 @@ class Node:
                 with scheduler.connection:
                     return scheduler.apply_async(entry, producer=scheduler.producer, advance=False)
             case "command" if zlib.crc32(occurrence.encode()) % 2:
-                task_ids: list[str] = []
-                submitting.submit_many(self.plan, self.app, [call], task_ids.extend)
-                return self.app.AsyncResult(task_ids[0])
+                results: list[Any] = []
+                submitting.submit_many(self.plan, self.app, [call], results.extend)
+                return results[0]
             case "command":
                 return send_task(self.plan, self.app, call, unchecked=False)
         return self.app.AsyncResult(submitting.send_new_task(self.plan, self.app, call))
