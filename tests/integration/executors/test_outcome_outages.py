@@ -117,7 +117,8 @@ def test_chord_fires_after_an_outage_while_its_body_was_being_sent(project, serv
     eventually((shop.folder / "sending").exists)
     server.kill()
     shop.write("send", "")
-    restart_after_the_task_gives_up(server, shop, worker)
+    worker.wait_for_log("keeps its message")
+    server.start()
     eventually((shop.folder / "body").exists)
     eventually(lambda: (shop.folder / "body").read_text() == "[1, 1]")
 

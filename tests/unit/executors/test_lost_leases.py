@@ -48,8 +48,9 @@ def test_permit_is_given_up_if_that_renewal_is_late_or_refused(is_given_up, afte
 )
 def test_copy_that_is_deferred_at_once_does_not_stop_a_task(monkeypatch, answers, is_stopped):
     monkeypatch.setattr(lost_leases, "flow_of", lambda _: Mock())
-    guard, request = lost_leases.LeaseGuard(Mock()), Mock()
-    guard._crashes = Mock(**{"has_later_start.side_effect": answers})
+    guard, request = lost_leases.LeaseGuard(Mock()), Mock(**{"message.delivery_info": {}})
+    log = Mock(**{"read.side_effect": [{"1" * 16} if has_started else set() for has_started in answers]})
+    monkeypatch.setattr(lost_leases, "run_log_of", lambda _: log)
     monkeypatch.setattr(guard, "_endangered_requests", lambda: [(request, None)])
     for _ in answers:
         guard._find_tasks_started_elsewhere()

@@ -477,7 +477,7 @@ def test_outage_does_not_expire_a_lease(broker: Broker) -> None:
     assert (broker.count("consumers"), get(second)) == (2, None)
 
 
-def test_only_started_redeliveries_become_poison(broker: Broker) -> None:
+def test_only_started_redeliveries_get_a_higher_number(broker: Broker) -> None:
     send(broker.connect(), "killer", "bystander")
     for _ in range(3):
         worker = broker.connect()
@@ -486,10 +486,8 @@ def test_only_started_redeliveries_become_poison(broker: Broker) -> None:
         killer.channel.mark_started(killer.delivery_tag)
         expire(broker, silence(worker))
     survivor = broker.connect()
-    bystander = eventually(lambda: get(survivor))
-    assert (bystander.payload, bystander.delivery_info["deliveries"]) == ("bystander", 1)
-    letter = get(survivor, "celeriac.dead")
-    assert (letter.payload, letter.headers[wire.DEATH]["reason"]) == ("killer", "poison")
+    redelivered = eventually(lambda: get(survivor)), get(survivor)
+    assert {m.payload: m.delivery_info["deliveries"] for m in redelivered} == {"killer": 3, "bystander": 1}
 
 
 def test_requeued_messages_return_to_their_original_order(broker: Broker) -> None:
