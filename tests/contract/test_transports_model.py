@@ -87,9 +87,7 @@ class SQLiteWorld(World):
         channel, number = survivor.default_channel, self.lease_of(connection).number
         with channel.store.write_transaction() as db:
             folder = Path(channel.store.location.folder)
-            consumers.remove_dead_consumer_and_requeue(
-                db, folder, number, channel.connection.dead_letter_policy, self.now
-            )
+            consumers.remove_dead_consumer_and_requeue(db, folder, number, self.now)
 
     def close(self) -> None:
         super().close()
