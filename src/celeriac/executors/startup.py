@@ -6,6 +6,7 @@ import os
 import signal
 import time
 from _thread import start_new_thread
+from importlib import import_module
 from typing import Any
 
 from billiard.common import REMAP_SIGTERM
@@ -35,7 +36,17 @@ def _on_worker_ready(sender: Any, **_: Any) -> None:
     executor = executor_of_pool_class(get_implementation(worker.pool_cls))
     if executor in ("asyncio", "gevent", "eventlet"):
         COMMANDS.track_shared_process()
+    if executor == "gevent":
+        _run_cold_shutdown_in_greenlet()
     _warn_of_unenforced_time_limits(worker, executor)
+
+
+def _run_cold_shutdown_in_greenlet() -> None:
+    """Move Celery's handler of SIGQUIT out of gevent's hub, where its wait for the running tasks would raise."""
+    handler = signal.getsignal(signal.SIGQUIT)
+    if callable(handler):
+        spawn = import_module("gevent").spawn
+        signal.signal(signal.SIGQUIT, lambda number, _frame: spawn(handler, number, None))
 
 
 def _warn_of_unenforced_time_limits(worker: Any, executor: str | None) -> None:

@@ -7,12 +7,13 @@ keep. A process that has started a session of its own, as a daemon does, is left
 
 from __future__ import annotations
 
+import atexit
 import os
 import subprocess
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from contextvars import ContextVar
 from functools import wraps
@@ -40,13 +41,21 @@ class TaskCommands:
         pool_pid: The pool process of the run. None if it shares its process with other runs.
     """
 
-    __slots__ = ("_found", "_may_have_any", "_pool_pid", "_started_at", "is_interrupted", "owner")
+    __slots__ = (
+        "_may_have_any",
+        "_pool_pid",
+        "_started_at",
+        "found",
+        "is_interrupted",
+        "is_running",
+        "owner",
+    )
 
     def __init__(self, owner: str, started_at: float, pool_pid: int | None = None) -> None:
         self.owner, self._started_at, self._pool_pid = owner, started_at, pool_pid
-        self._found: tuple[Process, ...] = ()
+        self.found: tuple[Process, ...] = ()
         self._may_have_any = pool_pid is not None
-        self.is_interrupted = False
+        self.is_running, self.is_interrupted = True, False
 
     @classmethod
     def of_pool_process(cls, pid: int, started_at: float) -> TaskCommands:
@@ -57,7 +66,7 @@ class TaskCommands:
         """Record a command of a run that shares its process."""
         psutil = _psutil()
         with suppress(psutil.Error):
-            self._found = (*filter(_is_running, self._found), psutil.Process(pid))
+            self.found = (*filter(_is_running, self.found), psutil.Process(pid))
         self._may_have_any = True
 
     def find(self) -> bool:
@@ -80,31 +89,24 @@ class TaskCommands:
             process
             for process in candidates
             if process in own
-            or process in self._found
+            or process in self.found
             or (self._is_from_run(process) and self._is_marked(process))
         ]
-        self._found = tuple(filter(_is_command, _with_descendants(roots, children)))
-        return bool(self._found)
+        self.found = tuple(filter(_is_command, _with_descendants(roots, children)))
+        return bool(self.found)
 
     def end(self) -> None:
-        """Send SIGTERM to the commands that `find` has recorded, and SIGKILL to those that outlast it."""
-        psutil = _psutil()
-        for process in self._found:
-            with suppress(psutil.Error):
-                process.terminate()
-        kill_at = time.monotonic() + _GRACE_S
-        while any(map(_is_running, self._found)) and time.monotonic() < kill_at:
-            time.sleep(_POLL_S)
-        for process in filter(_is_running, self._found):
-            with suppress(psutil.Error):
-                for each in (process, *process.children(recursive=True)):
-                    with suppress(psutil.Error):
-                        each.kill()
+        """End the commands that `find` has recorded."""
+        _end_processes(self.found)
 
-    def end_in_background(self) -> None:
+    def end_in_background(self, then: Callable[[], None] = lambda: None) -> None:
         """Call `end` in a thread, for which the process waits before it exits."""
-        if self._found:
-            threading.Thread(target=self.end, name="celeriac-end-commands", daemon=False).start()
+
+        def end_and_continue() -> None:
+            self.end()
+            then()
+
+        threading.Thread(target=end_and_continue, name="celeriac-end-commands", daemon=False).start()
 
     def _is_from_run(self, process: Process) -> bool:
         with suppress(_psutil().Error):
@@ -131,6 +133,8 @@ class CommandTracker:
         self._of_pool_process: TaskCommands | None = None
         self._of_context: ContextVar[TaskCommands | None] = ContextVar("celeriac-commands", default=None)
         self._is_watching_popen = False
+        #: The runs of a shared process whose commands must not outlive it.
+        self._unended: set[TaskCommands] = set()
         self._numbers = count(1)
 
     def track_pool_process(self) -> None:
@@ -145,6 +149,7 @@ class CommandTracker:
             popen: Any = subprocess.Popen
             popen.__init__ = self._recording(popen.__init__)
             popen.send_signal = self._finding_first(popen.send_signal)
+            atexit.register(self._end_at_exit, os.getpid())
 
     def begin(self) -> TaskCommands | None:
         """Start tracking a run. Return None if this process never interrupts one."""
@@ -168,14 +173,24 @@ class CommandTracker:
         if commands is None:
             return
         if not self._pool_pid:
+            commands.is_running = False
             if (commands.is_interrupted or is_killed) and commands.find():
-                commands.end_in_background()
+                commands.end_in_background(then=lambda: self._unended.discard(commands))
+            else:
+                self._unended.discard(commands)
             return
         self._of_pool_process = None
         # The worker's main process ends the commands of a pool process that it kills.
         if commands.is_interrupted and os.getpid() == self._pool_pid and commands.find():
             self.has_ended_commands = True
             commands.end()
+
+    def _end_at_exit(self, pid: int) -> None:
+        # A cold shutdown abandons greenlets, including those that are ending commands.
+        if os.getpid() == pid and self._unended:
+            _end_processes(
+                [each for commands in list(self._unended) if commands.find() for each in commands.found]
+            )
 
     def _recording(self, initialize: Callable[..., None]) -> Callable[..., None]:
         @wraps(initialize)
@@ -191,6 +206,8 @@ class CommandTracker:
             initialize(popen, *args, **options)
             if commands is not None:
                 commands.add(popen.pid)
+                if commands.is_running:
+                    self._unended.add(commands)
 
         return initialize_and_record
 
@@ -206,6 +223,22 @@ class CommandTracker:
         return find_and_send
 
 
+def _end_processes(processes: Sequence[Process]) -> None:
+    """Send SIGTERM, and SIGKILL to the processes that outlast it."""
+    psutil = _psutil()
+    for process in processes:
+        with suppress(psutil.Error):
+            process.terminate()
+    kill_at = time.monotonic() + _GRACE_S
+    while any(map(_is_running, processes)) and time.monotonic() < kill_at:
+        time.sleep(_POLL_S)
+    for process in filter(_is_running, processes):
+        with suppress(psutil.Error):
+            for each in (process, *process.children(recursive=True)):
+                with suppress(psutil.Error):
+                    each.kill()
+
+
 def _psutil() -> Any:
     import psutil  # noqa: PLC0415 - slow to import, and most workers never interrupt a task
 
@@ -213,8 +246,10 @@ def _psutil() -> Any:
 
 
 def _processes_in_session() -> list[Process]:
-    psutil, session, found = _psutil(), os.getsid(0), []
-    for pid in psutil.pids():
+    psutil, session, pids, found = _psutil(), os.getsid(0), [], []
+    with suppress(OSError):  # A sandbox may hide the processes, which must not prevent a time limit.
+        pids = psutil.pids()
+    for pid in pids:
         with suppress(OSError, psutil.Error):
             if pid and os.getsid(pid) == session:
                 found.append(psutil.Process(pid))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import signal
+from contextlib import closing
 from uuid import uuid4
 
 import psutil
@@ -24,6 +25,7 @@ queues = ["default"]
 executor = "{executor}"
 concurrency = 2
 mingle = false
+grace = "1s"
 [letters]
 after = 1
 """
@@ -218,3 +220,16 @@ def test_crash_of_a_slot_ends_the_commands_of_its_task(shop):
 def test_coroutine_catches_its_soft_time_limit_and_can_await_its_clean_up(shop):
     require(shop, "processes", "prefork", "asyncio")
     assert shop.app.send_task("shop.tidy", soft_time_limit=1).get(60) is True
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("executor", ["processes", "prefork", "asyncio", "gevent"])
+def test_cold_shutdown_ends_the_commands_and_leaves_no_slot(tmp_path, executor):
+    with closing(Shop(tmp_path, executor)) as shop:
+        key, _ = shop.start("convert")
+        assert all(is_running(shop.process(key, name)) for name in (*COMMANDS, "daemon"))
+        slots = psutil.Process(shop.worker.pid).children() if executor in ("processes", "prefork") else []
+        shop.worker.signal(signal.SIGQUIT)
+        shop.wait_until_ended(key)
+        shop.worker.wait()
+        eventually(lambda: not any(map(is_running, slots)), within=60)

@@ -155,7 +155,8 @@ class SlotProcessHandle:
             if run.hard_s and spent_s >= run.hard_s:
                 self.memory[Field.TIMED_OUT_RUN] = run.number
                 self.terminate(TerminationRequest(run.number, limit_s=run.hard_s), TERM_SIGNAL)
-                self._kill_at = now + _AFTER_LIMIT_S
+                # Finding the task's commands has taken some time.
+                self._kill_at = time.monotonic() + _AFTER_LIMIT_S
             elif run.soft_s and spent_s >= run.soft_s and self._soft_limited_run != run.number:
                 self._soft_limited_run = run.number
                 self._signal_run(run.number, signal.SIGUSR1)
