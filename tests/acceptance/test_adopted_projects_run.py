@@ -161,7 +161,9 @@ def test_adopted_project_runs_with_the_printed_commands(shape: str, broker: str,
         assert migrated.returncode == 0, migrated.stderr
 
     adopted = place.celeriac("adopt", *options, within=120)
-    assert "They are the same." in adopted.stdout, adopted.stdout + adopted.stderr
+    # A plan has no equivalent of that project's --logfile.
+    verdict = "None of those differs." if shape == "fastapi" else "They are the same."
+    assert verdict in adopted.stdout, adopted.stdout + adopted.stderr
     following = NEXT.search(adopted.stdout)
     assert following, adopted.stdout
     there = f"cd {following['folder'] or '.'} && "
