@@ -1049,6 +1049,21 @@ def test_a_retry_repeats_only_the_failed_batch_and_no_item_after_a_reader_error(
 
 
 @on_one_store
+def test_each_batch_and_page_is_stored_before_the_next_begins(shop):
+    @shop.task(bind=True)
+    def load(self):
+        def stored(_):
+            return shop.note(sum(step.done for step in shop.progress(self.request).steps))
+
+        celeriac.for_each("rows", range(4), stored, batch=2)
+        celeriac.for_each_page("pages", lambda token: None if stored(token) > 4 else "next")
+
+    load.delay()
+    shop.drain()
+    assert shop.ran == [0, 2, 4, 5]
+
+
+@on_one_store
 def test_a_tie_between_two_batches_is_refused_before_it_can_be_skipped(shop, interrupting):
     @shop.task
     def load():

@@ -63,8 +63,8 @@ def for_each(
 ) -> int:
     """Call a function for each item. A later run of the task continues after the last item for which it has returned.
 
-    Steps and `step_key` inside the body belong to the current item. The position is stored once a second and when the
-    task stops or fails, so a killed task repeats up to a second of items.
+    Steps and `step_key` inside the body belong to the current item. The position is stored after each batch, or
+    else once a second and when the task stops or fails, so a killed task repeats one batch or up to a second of items.
 
     Args:
         name: Identifies the loop within the task.
@@ -130,6 +130,8 @@ class _Loop:
         self.mode, self.name, self._body = mode, name, body
         self.done = 0
         self.cursor: Any = None
+        #: Whether the body handles batches or pages.
+        self.has_chunks = False
 
     async def call(self, identity: object, argument: object) -> Any:
         """Call the body. `identity` is the same in every run, and different for every item."""
@@ -197,7 +199,9 @@ class _StoredLoop(_Loop):
     async def advance(self, count: int, cursor: Any = None, checksum: int | None = None) -> None:
         assert self._item is not None
         self.done += count
-        await self._position.advance(self._item, count, checksum=checksum, **(cursor or {}))
+        await self._position.advance(
+            self._item, count, is_chunk=self.has_chunks, checksum=checksum, **(cursor or {})
+        )
 
     def require_same_items(self, skipped: int, checksum: int) -> None:
         self._position.require_same_items(skipped, checksum)
@@ -228,7 +232,7 @@ async def _run_loop(
 
 async def _for_each_page(mode: Mode, name: str, body: Callable[[Any], object]) -> int:
     async def walk(loop: _Loop) -> None:
-        token = loop.cursor
+        token, loop.has_chunks = loop.cursor, True
         while (following := await loop.call([loop.done, token], copy(token))) not in (None, ""):
             if following == token or isinstance(following, bool):
                 problem = "its body did not return the token of another page"
@@ -265,6 +269,7 @@ async def _for_each(
         )
 
     async def walk(loop: _Loop) -> None:
+        loop.has_chunks = batch is not None
         if key is None:
             await _walk_by_position(loop, items, batch)
         else:

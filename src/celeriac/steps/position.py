@@ -39,15 +39,18 @@ class Position:
         codec = self._steps.codec
         return {"value": codec.encode(cursor, self.entry.name), "shown": codec.describe(cursor)}
 
-    async def advance(self, item: Scope, count: int, **fields: Any) -> None:
-        """Count items as finished, and drop their steps. That is a checkpoint."""
+    async def advance(self, item: Scope, count: int, *, is_chunk: bool = False, **fields: Any) -> None:
+        """Count items as finished, and drop their steps. That is a checkpoint.
+
+        A batch or a page (`is_chunk`) is enough work to be stored at once.
+        """
         steps, now, within = self._steps, time.monotonic(), (item.name, item.item)
         duration_s, done = now - self._counted_from, self.entry.done + count
         self.entry = replace(self.entry, done=done, duration_s=duration_s, **fields)
         had_steps = steps.journal.note(self.entry, lambda entry: within in entry.within)
         steps.note_progress()
         # While its steps are stored, the item counts as unfinished, and the reader must return it again.
-        if (had_steps and item.kind == "item") or now - self._stored_at >= _STORE_EVERY_S:
+        if is_chunk or (had_steps and item.kind == "item") or now - self._stored_at >= _STORE_EVERY_S:
             await steps.write(self._mode)
             self._stored_at = time.monotonic()
         await steps.reach_checkpoint(self._mode, self.entry.name, done)

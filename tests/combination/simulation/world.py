@@ -8,7 +8,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from dataclasses import replace
 from math import inf
 from typing import Any, TypeVar
@@ -214,12 +214,17 @@ class World:
             celeriac.step(name, work)
             call.stored.add((name, run.task_id, page))
 
+        def handle(item: int) -> None:
+            time.sleep(duration_s / properties.ITEMS)
+            call.items.append(item)
+
         try:
             step("first")
-            for item in celeriac.each("items", range(properties.ITEMS)):
-                time.sleep(duration_s / properties.ITEMS)
-                call.items.append(item)
-            if call.send.resumes == "sleeps":
+            celeriac.for_each("items", range(properties.ITEMS), handle)
+            if call.send.resumes == "sleeps" and call.number % 2:
+                with suppress(celeriac.EventTimeout):
+                    celeriac.receive("approval", timeout=_SLEEP_S)
+            elif call.send.resumes == "sleeps":
                 celeriac.sleep("settle", _SLEEP_S)
             step("last")
         except Interruption as interruption:
