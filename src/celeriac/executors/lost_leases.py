@@ -92,6 +92,8 @@ class LeaseGuard(bootsteps.StartStopStep):
         self._started_elsewhere: WeakSet[Any] = WeakSet()
         #: The tasks that may have blocked the main process. Their crashes count, or they could be stopped forever.
         self._blocking: WeakSet[Any] = WeakSet()
+        #: The tasks whose messages the broker has taken back. Their run ids are removed, because they are alive.
+        self._orphaned: WeakSet[Any] = WeakSet()
         # It never waits for a server, unlike the threads that renew.
         self._loop = BackgroundLoop("lost-leases", self._check, validity_s() * _CHECK_EVERY)
         self._asking = BackgroundLoop("redeliveries", self._find_tasks_started_elsewhere, _ASK_EVERY_S)
@@ -152,6 +154,8 @@ class LeaseGuard(bootsteps.StartStopStep):
 
     def _lost_messages(self) -> Iterator[_Loss]:
         for request, status in self._endangered_requests():
+            if (status.is_taken or not status.length_s) and request not in self._orphaned:
+                self._remove_run_id(request)
             action = policy_of(request.task).on_lease_loss or self._default_action
             if action == "continue":
                 continue
@@ -162,6 +166,14 @@ class LeaseGuard(bootsteps.StartStopStep):
                 yield _Loss(request, "disconnected", "its worker has lost contact with the broker", grace_s)
             elif not status.length_s:
                 self._asking.start()
+
+    def _remove_run_id(self, request: Any) -> None:
+        self._orphaned.add(request)
+        if request not in self._blocking:
+            stop = run_log_of(self._worker.app).record_stop
+            threading.Thread(
+                target=stop, args=(request.message,), name="celeriac-run-id", daemon=True
+            ).start()
 
     def _endangered_requests(self) -> Iterator[tuple[Any, LeaseStatus]]:
         """Yield the running tasks whose message may soon be delivered again, or has been."""

@@ -60,6 +60,8 @@ from celeriac.worker.run_log import run_log_of
 from celeriac.worker.runs import RUNS, RunKind, Runs, Verdict
 
 _MALFORMED = (InvalidTaskError, ContentDisallowed, DecodeError)
+#: How long a worker that has lost its connection gets to remove its run ids, before they count against a task.
+_RECONNECTION_S = 5.0
 
 
 class Consumer(CeleryConsumer):
@@ -193,10 +195,8 @@ class Consumer(CeleryConsumer):
 
         isolation = self._isolation = Isolation(self.timer, partial(self.start_held_message, handle))
 
-        def on_task_accepted(message: Any) -> None:
-            message.delivery_info.pop(RUNS, None)
-            has_runs = may_have_run(message) or has_crash_count(message.headers)
-            is_isolated = has_runs and self._read_runs(message) is Verdict.ALONE
+        def admit(message: Any, runs: Runs | None = None) -> None:
+            is_isolated = runs is not None and self._attach_runs(message, runs) is Verdict.ALONE
             if guard is not None:
                 guard.unprotect_in_place(message)
                 message.is_verified = True
@@ -208,19 +208,35 @@ class Consumer(CeleryConsumer):
             else:
                 handle(message)
 
+        def admit_after_second_reading(runs: Runs, message: Any) -> None:
+            admit(message, runs.updated(run_log_of(self.app).read(message)))
+
+        def on_task_accepted(message: Any) -> None:
+            info = message.delivery_info
+            info.pop(RUNS, None)
+            if not (may_have_run(message) or has_crash_count(message.headers)):
+                return admit(message)
+            ids = run_log_of(self.app).read(message) - {TaskMessage(headers=message.headers).deferred_run}
+            runs = Runs.after(ids)
+            # A broker without leases delivers a message again the moment that a connection is lost.
+            is_too_early = runs.may_be_running and info.get("redelivered") and "deliveries" not in info
+            if not is_too_early or runs.verdict(runtime_of(self.app).plan.letters.after) is Verdict.FREELY:
+                return admit(message, runs)
+            later = partial(self.start_held_message, partial(admit_after_second_reading, runs), message)
+            return isolation.call_later(_RECONNECTION_S, later)
+
         return on_task_accepted
 
     def start_held_message(self, handle: Callable[[Any], None], message: Any) -> None:
-        """Pass on a message that has waited for another task to run alone, or for its own turn to."""
+        """Pass on a message that has waited in `Isolation`."""
         try:
             handle(message)
         except Exception as error:
             self._on_unhandled_error(message, error)
 
-    def _read_runs(self, message: Any) -> Verdict:
+    def _attach_runs(self, message: Any, runs: Runs) -> Verdict:
         """Attach the run ids and the delivery number to a message whose task may have run before."""
-        ids = run_log_of(self.app).read(message) - {TaskMessage(headers=message.headers).deferred_run}
-        runs, info = Runs.after(ids), message.delivery_info
+        info = message.delivery_info
         verdict = runs.verdict(runtime_of(self.app).plan.letters.after)
         (runs.as_kind(RunKind.ALONE) if verdict is Verdict.ALONE else runs).attach_to(message)
         if verdict is Verdict.WITHOUT_SUSPECTS:

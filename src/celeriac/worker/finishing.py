@@ -173,6 +173,8 @@ def _update_run_ids(holder: Holder, outcome: Outcome) -> None:
     match outcome:
         case Crashed():
             log.record_crash(message)
+            # The next delivery then gets a higher number, by which its worker knows to read the run ids.
+            channel_extensions_or_default(message.channel).mark_started(message.delivery_tag)
         case Interrupted(is_suspect=is_suspect):
             if not is_suspect:
                 log.record_stop(message)

@@ -32,6 +32,7 @@ class Isolation:
         self._current: Any = None
         self._has_started = self._was_idle = False
         self._next_poll: Any = None
+        self._generation = 0
 
     def hold(self, message: Any, *, is_isolated: bool) -> None:
         """Start a message later: alone, or else once the other task has ended."""
@@ -39,9 +40,15 @@ class Isolation:
             (self._isolated if is_isolated else self._ordinary).append(message)
             self._schedule_poll()
 
+    def call_later(self, delay_s: float, call: Callable[[], None]) -> None:
+        """Make a call about a message after a delay, unless its connection has closed by then."""
+        generation = self._generation
+        self._timer.call_after(delay_s, lambda: call() if generation == self._generation else None)
+
     def reset(self) -> None:
         """Forget the messages, because the broker requeues them when their connection closes."""
         with self._lock:
+            self._generation += 1
             if self._next_poll is not None:
                 self._next_poll.cancel()
             if self._current is not None:

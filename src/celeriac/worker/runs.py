@@ -29,7 +29,7 @@ class RunKind(StrEnum):
     SHARED, ALONE = "1", "2"
     #: Its worker has seen it end without an outcome.
     CRASHED = "3"
-    #: Its worker has stopped it. This only keeps `Runs.delivery_number` from falling.
+    #: Its worker has stopped it, or has lost its message. This only keeps `Runs.delivery_number` from falling.
     STOPPED = "4"
 
 
@@ -89,8 +89,17 @@ class Runs(NamedTuple):
 
     def has_later_start(self, current: Iterable[str]) -> bool:
         """Return whether the task's current ids show that another delivery has started since this one."""
-        started = {run_id[1:] for run_id in current if run_id[0] in (RunKind.SHARED, RunKind.ALONE)}
-        return bool(started - self._runs_of(*RunKind) - {self.own[1:]})
+        return bool({run_id[1:] for run_id in current} - self._runs_of(*RunKind) - {self.own[1:]})
+
+    @property
+    def may_be_running(self) -> bool:
+        """Whether an earlier run may still be going on, in a worker that has only lost its connection."""
+        return bool(self._runs_of(RunKind.SHARED, RunKind.ALONE) - self._runs_of(RunKind.CRASHED))
+
+    def updated(self, current: Iterable[str]) -> Runs:
+        """Return the runs with the current ids of the earlier ones. Other ids belong to later deliveries."""
+        known = self._runs_of(*RunKind)
+        return self._replace(earlier=frozenset(run_id for run_id in current if run_id[1:] in known))
 
     def _runs_of(self, *kinds: RunKind) -> set[str]:
         return {run_id[1:] for run_id in self.earlier if run_id[:1] in kinds}

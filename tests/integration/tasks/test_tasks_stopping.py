@@ -189,7 +189,7 @@ class Unreliable:
 
 
 @pytest.mark.parametrize("kind", ["failed", "malformed", "unknown-task"])
-def test_message_is_requeued_until_its_dead_letter_can_be_written(tmp_path, kind, caplog):
+def test_message_is_held_until_its_dead_letter_can_be_written(tmp_path, kind, caplog):
     plan = celeriac.Plan(name="shop", folder=tmp_path, queues={"default": celeriac.Queue()})
     app = celeriac.adopt(Celery("shop", set_as_current=False), plan)
     sink = Unreliable(LetterPublisher(app, "celeriac.dead"), failures=1)
@@ -212,5 +212,5 @@ def test_message_is_requeued_until_its_dead_letter_can_be_written(tmp_path, kind
         [letter] = eventually(lambda: take_letters(app))
     assert letter.reason == kind
     assert sink.failures == 0
-    assert len(runs) == (2 if kind == "failed" else 0)
-    assert "could not write the dead letter" in caplog.text
+    assert len(runs) == (1 if kind == "failed" else 0)
+    assert "cannot write the dead letter" in caplog.text

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import re
 import signal
 
 import pytest
 from celery import chord
 
 from servers.crash_shop import CrashShop, broker_url, kill_whole_worker
+from servers.redis_faults import Proxy
 from servers.waiting import eventually
 
 pytestmark = pytest.mark.timeout(600)
@@ -77,3 +79,38 @@ def test_deploys_never_make_a_long_task_a_suspect(project, request, broker, exec
     assert result.get(120) == "long"
     assert "may have killed" not in worker.log
     assert shop.dead_letters() == {}
+
+
+@pytest.mark.full
+def test_reconnections_in_quick_succession_make_no_suspect(project, rabbitmq_server):
+    url, proxies = rabbitmq_server.new_vhost(), [Proxy(rabbitmq_server.port) for _ in range(3)]
+    shop, workers = CrashShop(project, url, 1), []
+    plan = (shop.project.folder / "celeriac.toml").read_text()
+    shop.project.write("celeriac.toml", plan.replace(url, "${BROKER}"))
+    for replica, proxy in enumerate(proxies, 1):
+        shop.project.environ["BROKER"] = url.replace(f":{rabbitmq_server.port}", f":{proxy.port}")
+        workers.append(shop.start_worker(replica))
+    try:
+        for worker in workers:
+            worker.wait_for_log("ready.")
+        result = shop.send("work", "long", gate="open")
+        for run in range(1, 5):
+            eventually(lambda run=run: shop.count("started")["long"] >= run)
+            # Each cut goes to the worker that has the message, while the earlier runs are still alive.
+            latest = max(
+                workers, key=lambda worker: re.findall(r"(.*) INFO +Task work.*received", worker.log)[-1:]
+            )
+            proxy = proxies[workers.index(latest)]
+            proxy.cut()
+        eventually(
+            lambda: (
+                shop.count("started")["long"] - shop.count("left")["long"] == 1 < shop.count("left")["long"]
+            )
+        )
+        shop.project.write("open", "")
+        assert result.get(120) == "long"
+        assert shop.dead_letters() == {}
+        assert not any("may have killed" in worker.log for worker in workers)
+    finally:
+        for proxy in proxies:
+            proxy.close()

@@ -57,5 +57,13 @@ def test_stopping_a_run_does_not_lower_the_delivery_number():
 
 def test_only_a_new_start_of_another_delivery_is_a_later_start():
     runs = runs_of("s")
-    assert not runs.has_later_start({*runs.earlier, runs.own, RunKind.STOPPED + "7" * 15})
+    assert not runs.has_later_start({*runs.earlier, runs.own, runs.as_kind(RunKind.STOPPED).own})
     assert runs.has_later_start({RunKind.SHARED + "7" * 15})
+
+
+def test_second_reading_drops_the_runs_that_were_alive_and_ignores_later_ones():
+    runs, later = runs_of("ssa"), RunKind.SHARED + "7" * 15
+    assert (runs.verdict(3), runs.may_be_running) == (Verdict.POISON, True)
+    updated = runs.updated({*runs_of("xxx").earlier, later})
+    assert (updated.verdict(3), updated.may_be_running) == (Verdict.FREELY, False)
+    assert updated.has_later_start({later})

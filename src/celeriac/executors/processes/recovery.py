@@ -15,7 +15,6 @@ from celeriac.executors.processes.slot_memory import RunningTaskRecord
 from celeriac.plan.brokers import connection_capabilities
 from celeriac.tasks.outcomes import Continued, Crashed, Interrupted
 from celeriac.transports.channel import LeasingChannel
-from celeriac.transports.driver import channel_extensions_or_default
 from celeriac.worker.crashes import exception_info
 from celeriac.worker.finishing import BareMessage, finish
 from celeriac.worker.runs import RUNS
@@ -118,9 +117,6 @@ def _settle_running_message(
         # The process was killed for an unrelated reason, so requeue the task without counting a crash.
         finish(BareMessage(app, message, logger, errors), _INTERRUPTED)
     else:
-        if not message.acknowledged:
-            # The next delivery then gets a higher number, by which its worker knows to read the run ids.
-            channel_extensions_or_default(message.channel).mark_started(message.delivery_tag)
         request = build_request(app, consumer, message, errors)
         request.time_start, request.worker_pid = run.began, dead.pid
         request.acknowledged = message.acknowledged
