@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
+from threading import Thread
 from typing import Any
 from weakref import WeakValueDictionary
 
@@ -29,6 +30,7 @@ from celeriac.cli.send import send_task
 from celeriac.control import broker, cancelling, letters, moving, pausing, rescheduling, submitting
 from celeriac.coordination import tables
 from celeriac.errors import CeleriacError
+from celeriac.executors import stopping
 from celeriac.flow import get_flow_control
 from celeriac.pending import TaskFilter
 from celeriac.plan import read_plan
@@ -95,6 +97,8 @@ def install() -> None:
     def receivers(signal: Any) -> ProcessVariable:
         return attribute(signal, "receivers", signal.receivers.copy().copy)
 
+    # The scheduler knows only the threads of `threading`.
+    stopping.start_new_thread = lambda target, args: Thread(target=target, args=args, daemon=True).start()
     request_sets = ("revoked", "active_requests", "reserved_requests", "scheduled_requests")
     SCHEDULER.variables += [
         *(instance(getattr(state, name)) for name in request_sets if hasattr(state, name)),

@@ -392,7 +392,7 @@ def flaky(self):
 
 
 @pytest.mark.parametrize("executor", ["prefork", "threads", "processes"])
-def test_task_is_requeued_if_its_retry_cannot_be_published(project, eventually, executor: str) -> None:
+def test_task_waits_until_its_retry_can_be_published(project, eventually, executor: str) -> None:
     plan = f"""
         [celeriac]
         imports = ["shop_tasks"]
@@ -411,7 +411,7 @@ def test_task_is_requeued_if_its_retry_cannot_be_published(project, eventually, 
     with closing(sqlite3.connect(shop.folder / ".celeriac/broker.db", timeout=60)) as broker:
         broker.execute("BEGIN EXCLUSIVE")
         shop.write("locked", "")
-        worker.wait_for_log("SEND-001")
+        worker.wait_for_log("keeps its message")
     eventually(lambda: "succeeded" in worker.log or "is now dead letter" in worker.log)
     assert "dead letter" not in worker.log
     assert f"shop.flaky[{task_id}] succeeded" in worker.log

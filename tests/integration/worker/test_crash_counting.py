@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import signal
+from contextlib import suppress
 
 import pytest
 from celery import chord
@@ -94,14 +95,17 @@ def test_reconnections_in_quick_succession_make_no_suspect(project, rabbitmq_ser
         for worker in workers:
             worker.wait_for_log("ready.")
         result = shop.send("work", "long", gate="open")
-        for run in range(1, 5):
-            eventually(lambda run=run: shop.count("started")["long"] >= run)
+        eventually(lambda: shop.count("started"))
+        while (runs := shop.count("started")["long"]) < 5:
             # Each cut goes to the worker that has the message, while the earlier runs are still alive.
             latest = max(
                 workers, key=lambda worker: re.findall(r"(.*) INFO +Task work.*received", worker.log)[-1:]
             )
             proxy = proxies[workers.index(latest)]
             proxy.cut()
+            # The message may also return to a worker that is still running it.
+            with suppress(AssertionError):
+                eventually(lambda runs=runs: shop.count("started")["long"] > runs, within=12)
         eventually(
             lambda: (
                 shop.count("started")["long"] - shop.count("left")["long"] == 1 < shop.count("left")["long"]
