@@ -37,8 +37,8 @@ _digests:
   "src/tables.py": dff4168552ac417360791d59bb34e15e8374f21e
   "src/tasks/__init__.py": 11cdd2fcdf13e22c9be8b7533af90eb8b4c2bdc9
   "src/tasks/cleanup_tasks.py": 56f3d3cc9e34885626dbb1a8f5d807bc1a84247d
-  "src/tasks/etl_tasks.py": 4ad26f9c2025196ba26a80e1c7deed316096fd73
-  "src/tasks/ml_tasks.py": 3a0beaefc460ce56d6c879dd49895f819cb0966c
+  "src/tasks/etl_tasks.py": dfc8ddc55cee2fca389d0c0606c0aea149462566
+  "src/tasks/ml_tasks.py": 4554fcb27df635f0f631e5140039f2566afae507
   "src/tasks/report_tasks.py": e6c9f8eb6df8c835997c7973f044340847670328
   "src/tasks/sync_tasks.py": 7b6bde16c2070c8e031cb7044baef8a20b630c92
   "src/utils/__init__.py": e4dab78de4f605076a4a5ef12af93a42b8d80281
