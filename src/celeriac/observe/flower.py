@@ -65,9 +65,9 @@ def run_flower(
     ):
         if secret:
             os.environ[name] = secret
-        elif not os.environ.get(name):
-            # Flower would treat an empty variable as a password that no one can enter.
-            os.environ.pop(name, None)
+    # Compose passes unset variables as empty ones, which Flower would read as an invalid port or an unusable password.
+    for name in [name for name, value in os.environ.items() if name.startswith("FLOWER_") and not value]:
+        del os.environ[name]
     arguments = flower_command_line_options(flower, plan.state_folder.absolute())
     if require_auth:
         _require_auth_if_exposed(flower, arguments)

@@ -62,3 +62,13 @@ def test_missing_flower_error_names_the_extra(monkeypatch):
     monkeypatch.setattr(room.importlib.util, "find_spec", lambda name: None)
     with pytest.raises(AppError, match=r"\[flower\]"):
         run_flower(celeriac.create_app(PLAN), PLAN, Flower(), lambda: None)
+
+
+def test_empty_flower_variable_counts_as_unset(monkeypatch):
+    monkeypatch.setenv("FLOWER_PORT", "")
+    monkeypatch.setenv("FLOWER_BASIC_AUTH", "")
+    # This check is the first to parse Flower's variables.
+    with pytest.raises(AppError, match="APP-069"):
+        run_flower(
+            celeriac.create_app(PLAN), PLAN, Flower(address="0.0.0.0:5555"), lambda: None, require_auth=True
+        )
