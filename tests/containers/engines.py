@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import json
 import os
 import shutil
@@ -89,13 +90,19 @@ class PrivatePodman(Docker):
 
     def build(self, folder: Path, tag: str, requirements: Iterable[str]) -> None:
         self.provide_images(["python:3.11-slim"])
-        self._download_wheels(list(requirements))
-        self._build(folder, tag, "--volume=/var/lib/containers/wheels:/wheels:ro")
+        # Podman's layer cache doubles the time of a first build, so only finished images are reused.
+        cached = f"localhost/built:{_digest_of_files(folder)}"
+        if not self.cli("images", "--quiet", cached):
+            self._download_wheels(list(requirements))
+            self._build(folder, tag, f"--tag={cached}", "--volume=/var/lib/containers/wheels:/wheels:ro")
+        self.cli("tag", cached, f"docker.io/library/{tag}")
 
     def _build(self, folder: Path, tag: str, *options: str) -> None:
         limits = ("--ulimit=nofile=4096:4096", "--ulimit=nproc=4096:4096")
         name = f"--tag=docker.io/library/{tag}"
-        self.cli("build", "--pull=never", "--layers", "--isolation=chroot", *limits, name, *options, folder)
+        self.cli(
+            "build", "--pull=never", "--layers=false", "--isolation=chroot", *limits, name, *options, folder
+        )
 
     def _import_roots(self) -> None:
         for suite in _PACKAGES:
@@ -128,7 +135,7 @@ class PrivatePodman(Docker):
 
     def run_health_checks(self, stopped: threading.Event) -> None:
         """Run the health checks until they pass. Podman leaves their timers to systemd, which is absent here."""
-        while not stopped.wait(3):
+        while not stopped.wait(5):
             waiting = self.cli(
                 "ps", "--quiet", "--filter=health=starting", "--filter=health=unhealthy", check=False
             )
@@ -178,6 +185,14 @@ def private_podman(cache: Path) -> Iterator[tuple[PrivatePodman, Path]]:
             process.wait()
 
 
+def _digest_of_files(folder: Path) -> str:
+    digest = hashlib.sha256()
+    for file in sorted(folder.rglob("*")):
+        if file.is_file() and file.name != ".env":
+            digest.update(f"{file.relative_to(folder)}\0{file.stat().st_mode}\0".encode() + file.read_bytes())
+    return digest.hexdigest()[:32]
+
+
 def _engine_variables(work: Path) -> dict[str, str]:
     return {
         "PATH": "/usr/sbin:/usr/bin:/sbin:/bin",
@@ -208,5 +223,6 @@ def run_command(
     )
     if check and done.returncode:
         output = (done.stdout + done.stderr)[-4000:]
-        raise AssertionError(f"{' '.join(arguments)} exited with {done.returncode}:\n{output}")
+        last_line = output.strip().rpartition("\n")[2]
+        raise AssertionError(f"{last_line}\n{' '.join(arguments)} exited with {done.returncode}:\n{output}")
     return done.stdout

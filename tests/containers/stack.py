@@ -93,7 +93,15 @@ class Stack:
     def up(self, *arguments: str) -> None:
         """Start the services, and wait until all of them are healthy. The release command must have succeeded."""
         self.compose("up", "--detach", "--no-build", *arguments)
-        eventually(lambda: not self.unhealthy(), within=WITHIN_S, every=2)
+        eventually(lambda: not self.unhealthy(), within=WITHIN_S, every=5)
+
+    def up_with_one_worker_per_pool(self) -> None:
+        """Like `up`, for a production plan whose replicas would not fit on a small machine."""
+        services = YAML(typ="safe", pure=True).load(self.folder / "compose.yaml")["services"]
+        scaled = [
+            name for name, service in services.items() if service.get("deploy", {}).get("replicas", 1) > 1
+        ]
+        self.up(*(f"--scale={name}=1" for name in scaled))
 
     def containers(self, *services: str) -> list[dict[str, Any]]:
         ids = self.compose("ps", "--all", "--quiet", *services).split()

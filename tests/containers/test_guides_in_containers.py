@@ -100,10 +100,11 @@ def test_documented_upgrade_keeps_the_new_workers_and_drains_the_old(shop: Stack
     shop.compose("exec", "--detach", "recorder", "sh", "-c", RELEASE_TASK_WHEN_DRAINING)
 
     def run(script: str) -> None:
+        # pytest shows the old workers' logs if the test fails.
+        script = script.replace("docker rm", "docker compose logs web && docker rm")
         script = script.replace("docker compose", shlex.join(shop.engine.compose_command()))
-        shop.engine.run(
-            "sh", "-ec", re.sub(r"\bdocker (?=stop|rm)", f"{shop.engine.program} ", script), cwd=shop.folder
-        )
+        script = re.sub(r"\bdocker (?=stop|rm)", f"{shop.engine.program} ", script)
+        sys.stdout.write(shop.engine.run("sh", "-ec", script, cwd=shop.folder))
 
     run("\n".join(for_one_pool))
     new = {container["Id"]: container["State"]["StartedAt"] for container in shop.containers("web")}
@@ -112,7 +113,7 @@ def test_documented_upgrade_keeps_the_new_workers_and_drains_the_old(shop: Stack
     run(last)
     assert {container["Id"]: container["State"]["StartedAt"] for container in shop.containers("web")} == new
     assert shop.containers("recorder")[0]["Config"]["Image"].endswith("shop:1.5")
-    assert shop.exec("recorder", "cat", ".celeriac/runs").split() == ["started", "ended"]
+    assert shop.exec("recorder", "cat", ".celeriac/runs") == "started\nended\n"
 
 
 RELEASE_TASK_WHEN_DRAINING = (

@@ -49,7 +49,7 @@ def test_new_project_runs_a_task(stack: Callable[..., Stack], template: str) -> 
             with (project.folder / ".env").open("a") as file:
                 file.write("CELERY_BROKER_URL=redis://server:6379/0\n")
         project.up("server")
-    project.up()
+    project.up_with_one_worker_per_pool()
     if task:
         assert project.send(task)
         return
@@ -77,7 +77,7 @@ def test_assistant_example_runs_a_task(stack: Callable[..., Stack]) -> None:
     assistant = example(stack, "assistant")
     urls = dict.fromkeys(("MODEL_URL", "SEARCH_URL", "LANGFUSE_HOST"), UNUSED)
     assistant.build({**urls, "SMTP_URL": "smtp://unused.invalid:25", "LANGFUSE_PUBLIC_KEY": "public"})
-    assistant.up()
+    assistant.up_with_one_worker_per_pool()
     assert assistant.send("app.tasks.leaderboard.refresh").endswith("0")
 
 
@@ -100,7 +100,7 @@ def test_cluster_example_runs_a_task(stack: Callable[..., Stack]) -> None:
     eventually(
         lambda: "state:ok" in catalogue.exec("redis-0", "redis-cli", "cluster", "info"), within=WITHIN_S
     )
-    catalogue.up()
+    catalogue.up_with_one_worker_per_pool()
     assert catalogue.send("catalogue.housekeeping.remove_old_lists").endswith("0")
 
 
@@ -118,7 +118,7 @@ def test_portfolio_example_migrates_and_runs_a_task(stack: Callable[..., Stack])
             "DJANGO_ALLOWED_HOSTS": "localhost",
         }
     )
-    portfolio.up()
+    portfolio.up_with_one_worker_per_pool()
     assert portfolio.send("apps.main.tasks.update_analytics")
 
 
@@ -126,7 +126,7 @@ def test_showcase_example_migrates_and_runs_a_task(stack: Callable[..., Stack]) 
     showcase = example(stack, "showcase")
     showcase.write({"media/from-a-laptop.png": "", "logs/from-a-laptop.txt": ""})
     showcase.build()
-    showcase.up()
+    showcase.up_with_one_worker_per_pool()
     assert showcase.send("gallery.light.light_task").endswith("0")
     assert "laptop" not in showcase.exec("light", "find", "media", "logs")
 
@@ -134,6 +134,6 @@ def test_showcase_example_migrates_and_runs_a_task(stack: Callable[..., Stack]) 
 def test_etl_example_runs_a_task(stack: Callable[..., Stack]) -> None:
     etl = example(stack, "worker-celery-etl")
     etl.build(ETL_VARIABLES)
-    etl.up()
+    etl.up_with_one_worker_per_pool()
     rows = '[{"category": "books", "value": 12.5, "count": 3}]'
     assert "rows_loaded" in etl.send("src.tasks.etl_tasks.load_data", rows, "sales")
