@@ -86,7 +86,9 @@ class RunLog:
     def record_crash(self, message: Any) -> int:
         """Record that a run has ended without an outcome, and return the task's crashes. This can be repeated."""
         started = Runs.of(message)
-        runs = (started or Runs()).as_kind(RunKind.CRASHED)
+        # The inline worker of a test, and an application's own consumer, do not read a redelivery's ids.
+        earlier = () if started else self.read(message)
+        runs = (started or (Runs.after(earlier) if earlier else Runs())).as_kind(RunKind.CRASHED)
         if runs != started:
             removal = [_Change("remove", started.own)] if started and self._has_store else []
             self._write(message, _Change("add", runs.own), *removal)

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 from celery.concurrency.solo import TaskPool
-from celery.exceptions import WorkerLostError
+from celery.exceptions import Reject, WorkerLostError
 from celery.worker import state
 
 from celeriac.flow.exceptions import Cancelled
@@ -144,3 +144,18 @@ def test_a_message_whose_handler_raises_becomes_a_dead_letter_unless_the_worker_
     assert (shop.take_queued(), shop.take_dead_letters(), result.state) == (
         ([result.id], {}, "PENDING") if is_stopping else ([], {result.id: "failed"}, "FAILURE")
     )
+
+
+@pytest.mark.parametrize("shop", [3], indirect=True)
+def test_an_inline_task_that_always_requeues_itself_becomes_a_dead_letter(shop: Shop) -> None:
+    runs = []
+
+    def stubborn() -> None:
+        runs.append(1)
+        raise Reject(requeue=len(runs) < 10)
+
+    result = shop.task(stubborn).delay()
+    apply_policies_to_all_tasks(shop.app)
+    with closing(InlineWorker(shop.app)) as worker:
+        worker.run_queued_tasks()
+    assert (len(runs), shop.take_dead_letters()) == (3, {result.id: "poison"})
