@@ -58,6 +58,7 @@ class BoundTask(Protocol):
     soft_time_limit: float | None
     throws: Sequence[type[BaseException]]
     run: Callable[..., Any]
+    on_replace: Callable[..., Any]
 
     @property
     def app(self) -> Celery: ...

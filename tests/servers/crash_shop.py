@@ -10,6 +10,7 @@ import pytest
 
 from celeriac import create_app, read_plan
 from celeriac.message import TaskMessage
+from celeriac.transports.registry import driver_of
 from servers.kills import keys
 from servers.project import Project, Running
 from servers.waiting import eventually
@@ -66,6 +67,12 @@ def flaky(self, key, gate=""):
     if not self.request.retries:
         raise self.retry(countdown=0)
     note("ended", key)
+
+@celeriac.task(name="replaced", bind=True)
+def replaced(self, key, gate=""):
+    note("started", key)
+    wait_for(gate)
+    return self.replace(work.si("one") | work.si("two"))
 
 @celeriac.task(name="broken")
 def broken(key, gate=""):
@@ -124,6 +131,10 @@ class CrashShop:
     def count(self, event: str):
         """Count the lines of "started", "left" or "ended" by key."""
         return keys(self.project, event)
+
+    def run_ids(self, task_id: str) -> set[str]:
+        with self.app.connection_for_write() as connection:
+            return driver_of(connection).run_id_store(connection).read("default", task_id)
 
     def dead_letters(self) -> dict[str, str]:
         """Return the reason of each dead letter so far, by task id."""

@@ -49,7 +49,7 @@ def worker_command(project: Project, pool: str, replica: int | None, purge_once:
     """Run one worker of POOL.
 
     This starts a standard `celery worker`, with the command line that `celeriac plan` shows. On SIGTERM, the
-    worker finishes its running tasks and exits.
+    worker finishes its running tasks and exits. It stops and requeues those that outlast the pool's stop timeout.
     """
     from celeriac.plan import celery_arguments, celery_environ
     from celeriac.plan.app_urls import AppUrls, apply_app_urls

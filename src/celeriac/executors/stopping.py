@@ -13,6 +13,8 @@ from celery.worker import state
 
 from celeriac.compat.worker import snapshot_request_set
 from celeriac.events import emit
+from celeriac.executors.executor_choice import executor_of_pool_class
+from celeriac.executors.interruptible import can_interrupt
 from celeriac.executors.startup import send_sigquit_after
 from celeriac.executors.time_limits import longest_time_limit_in_app
 from celeriac.plan import Plan
@@ -50,10 +52,13 @@ class StopWatch(bootsteps.Step):
 
     def _watch(self, started_at: float) -> None:
         log, seen = run_log_of(self._worker.app), WeakSet[Any]()
+        executor = executor_of_pool_class(type(self._worker.pool))
         timeout = _STOP_TIMEOUTS.get(self._worker)
         while not self._has_ended and state.should_terminate is None:
             running = snapshot_request_set(state.active_requests)
-            if running and timeout is not None and time.monotonic() - started_at >= timeout.total_seconds():
+            # A task that cannot be stopped would be requeued, and might then still finish.
+            can_stop = running and all(can_interrupt(executor, request.task) for request in running)
+            if can_stop and timeout is not None and time.monotonic() - started_at >= timeout.total_seconds():
                 emit("worker", "worker.overdue", timeout=format_duration(timeout))
                 send_sigquit_after(0)
                 return

@@ -10,6 +10,8 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Sequence
+from contextvars import ContextVar
+from functools import wraps
 from typing import TYPE_CHECKING, Any, NoReturn
 
 from celery.exceptions import Reject
@@ -27,6 +29,22 @@ if TYPE_CHECKING:
     from celeriac.transports.driver import Detour
 
 _FIRST_PAUSE_S, _LONGEST_PAUSE_S = 0.1, 2.0
+#: Set while a task sends its replacement. Of a chain or a group, only the last task has the id of the original.
+_IS_REPLACING: ContextVar[bool] = ContextVar("celeriac-replacing", default=False)
+
+
+def continuing(send: Callable[..., Any]) -> Callable[..., Any]:
+    """Wrap a task's `on_replace`, so that whatever it sends counts as continuing the task."""
+
+    @wraps(send)
+    def send_replacement(*args: Any, **kwargs: Any) -> Any:
+        token = _IS_REPLACING.set(True)
+        try:
+            return send(*args, **kwargs)
+        finally:
+            _IS_REPLACING.reset(token)
+
+    return send_replacement
 
 
 def find_continued_request(batches: Sequence[Sequence[TaskMessage]]) -> Any:
@@ -39,7 +57,7 @@ def find_continued_request(batches: Sequence[Sequence[TaskMessage]]) -> Any:
         return None
     has_returned = not RUNNING.is_running(id(request.delivery_info))
     is_own = any(message.id == request.id for batch in batches for message in batch)
-    return request if has_returned or is_own else None
+    return request if has_returned or is_own or _IS_REPLACING.get() else None
 
 
 class _Refused(Exception):

@@ -40,6 +40,12 @@ class WorkerLock:
         self.flag[0] = 1
         return True
 
+    def is_held(self) -> bool:
+        """Return whether a live process holds the lock, and clear the flag of a dead one."""
+        if self.flag[0] and self.acquire():
+            self.release()
+        return bool(self.flag[0])
+
     def release(self) -> None:
         """Release the lock, from any thread of the process that holds it."""
         self.flag[0] = 0

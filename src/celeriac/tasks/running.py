@@ -35,6 +35,7 @@ from celeriac.message import TaskMessage, wire
 from celeriac.message.task import epoch_seconds
 from celeriac.plan import Policy
 from celeriac.protocols import Args, BoundTask, Kwargs, TaskRequest
+from celeriac.publish.continuations import continuing
 from celeriac.runtime import Runtime, find_runtime
 from celeriac.steps.run import CURRENT_RUN, Interruption, ResumableRun, TaskRun, steps_of
 from celeriac.system.pool_process import SLOT
@@ -268,6 +269,7 @@ def wrap_task_run(task: BoundTask) -> None:
 
     setattr(run_with_policy, _WRAPPED_MARKER, True)
     task.run = run_with_policy
+    task.on_replace = continuing(task.on_replace)
 
 
 def _discard_outcome() -> None:

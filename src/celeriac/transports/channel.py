@@ -258,6 +258,15 @@ class LeasingChannel(AckingChannel, Channel):
         except BrokerUnavailable as error:
             emit("broker", "broker.trouble", error=error.message)
 
+    def pause_deliveries(self, *, is_paused: bool) -> bool:
+        self.qos.is_paused = is_paused
+        if is_paused:
+            self.requeue_prefetched_messages()
+        else:
+            self.request_fetch()
+            self.wake()
+        return True
+
     def stop_delivering(self) -> None:
         """Deliver no more messages, because the process is about to exit. Any thread may call this."""
         self._delivery.is_stopped = True

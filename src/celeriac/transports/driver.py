@@ -225,6 +225,14 @@ class ChannelExtensions:
     def unmark_started(self, delivery_tag: Any) -> None:
         """Undo `mark_started`, so that the message keeps its delivery number when it is requeued."""
 
+    def pause_deliveries(self, *, is_paused: bool) -> bool:
+        """Receive no tasks for now, or resume, and keep the unacknowledged ones. Return False if that is impossible.
+
+        While it is paused, the channel's `qos.return_unstarted` gives a message to the other consumers. Only the
+        thread that receives messages may call this.
+        """
+        return False
+
     def lease_status(self, delivery_tag: Any) -> LeaseStatus:
         """Return whether this consumer still holds an unacknowledged message, without asking the broker."""
         return HELD

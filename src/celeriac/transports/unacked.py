@@ -152,13 +152,17 @@ class UnackedMessageTracker(QoS):
         self.ack_flush_threshold = sys.maxsize
         #: Whether the delivery loop sends acks only between two messages, when the task's events have been sent too.
         self.waits_for_end_of_delivery = False
+        #: Whether the channel takes no further messages.
+        self.is_paused = False
 
     # Called by kombu.
 
     def can_consume(self) -> bool:
-        return not self.prefetch_count or len(self._held) < self.prefetch_count
+        return not self.is_paused and (not self.prefetch_count or len(self._held) < self.prefetch_count)
 
     def can_consume_max_estimate(self) -> int | None:
+        if self.is_paused:
+            return 0
         return max(self.prefetch_count - len(self._held), 0) if self.prefetch_count else None
 
     def append(self, message: Any, delivery_tag: str) -> None:

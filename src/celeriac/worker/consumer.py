@@ -193,7 +193,7 @@ class Consumer(CeleryConsumer):
         guard, may_have_run = message_guard_of(self.app), self.receiver.may_have_run
         is_isolating = ISOLATION_LOCK.flag
 
-        isolation = self._isolation = Isolation(self.timer, partial(self.start_held_message, handle))
+        isolation = self._isolation = Isolation(self, partial(self.start_held_message, handle))
 
         def admit(message: Any, runs: Runs | None = None) -> None:
             is_isolated = runs is not None and self._attach_runs(message, runs) is Verdict.ALONE

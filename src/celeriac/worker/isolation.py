@@ -11,20 +11,23 @@ from celery.worker import state
 from celeriac.events import emit
 from celeriac.system.running_tasks import RUNNING
 from celeriac.system.worker_locks import ISOLATION_LOCK
+from celeriac.transports.driver import ChannelExtensions, channel_extensions_or_default
 
 _POLL_S = 0.1
 
 
 class Isolation:
-    """Holds a consumer's messages while one task of its worker waits to run alone, or does.
+    """Starts none of a consumer's other messages while one task of its worker waits to run alone, or does.
+
+    The consumer stops receiving, and returns those messages for other workers to take.
 
     Args:
-        timer: The consumer's timer.
+        consumer: Celery's consumer.
         start: Passes a message on to its task.
     """
 
-    def __init__(self, timer: Any, start: Callable[[Any], None]) -> None:
-        self._timer, self._start = timer, start
+    def __init__(self, consumer: Any, start: Callable[[Any], None]) -> None:
+        self._timer, self._call_soon, self._start = consumer.timer, consumer.call_soon, start
         self._lock = RLock()
         self._ordinary: list[Any] = []
         self._isolated: list[Any] = []
@@ -33,6 +36,7 @@ class Isolation:
         self._has_started = self._was_idle = False
         self._next_poll: Any = None
         self._generation = 0
+        self._paused_channel: ChannelExtensions | None = None
 
     def hold(self, message: Any, *, is_isolated: bool) -> None:
         """Start a message later: alone, or else once the other task has ended."""
@@ -54,9 +58,11 @@ class Isolation:
             if self._current is not None:
                 ISOLATION_LOCK.release()
             self._ordinary, self._isolated, self._current, self._next_poll = [], [], None, None
+            self._paused_channel = None
 
     def _schedule_poll(self) -> None:
-        if self._next_poll is None and (self._ordinary or self._isolated or self._current is not None):
+        has_work = self._ordinary or self._isolated or self._current is not None or self._paused_channel
+        if self._next_poll is None and has_work:
             self._next_poll = self._timer.call_after(_POLL_S, self._poll)
 
     def _poll(self) -> None:
@@ -64,10 +70,26 @@ class Isolation:
             self._next_poll = None
             message = self._choose_message()
             self._schedule_poll()
+        if self._ordinary or self._paused_channel:
+            self._call_soon(self._pause_or_resume)
         while message is not None:
             self._start(message)
             with self._lock:
                 message = self._ordinary.pop(0) if self._ordinary and not ISOLATION_LOCK.flag[0] else None
+
+    def _pause_or_resume(self) -> None:
+        with self._lock:
+            if not ISOLATION_LOCK.flag[0]:
+                if self._paused_channel is not None:
+                    self._paused_channel.pause_deliveries(is_paused=False)
+                self._paused_channel = None
+            elif self._ordinary:
+                channel = channel_extensions_or_default(self._ordinary[0].channel)
+                if channel.pause_deliveries(is_paused=True):
+                    self._paused_channel = channel
+                    while self._ordinary:
+                        message = self._ordinary.pop()
+                        message.channel.qos.return_unstarted(message.delivery_tag)
 
     def _choose_message(self) -> Any:
         """Return the message that may start now, if any."""

@@ -145,9 +145,12 @@ class Request(compat.Request):
         if (may_have_run or self.delivery_info["deliveries"]) and not self.ignore_result:
             self._store_started_state_for_redelivery()
 
-    def cancel(self, *args: Any, **kwargs: Any) -> None:
+    def cancel(self, pool: Any, *args: Any, **kwargs: Any) -> None:
         """Stop the task for a cold shutdown, or after the loss of the connection. That is not a crash."""
-        super().cancel(*args, **kwargs)  # type: ignore[no-untyped-call]
+        if pool.is_green and self.time_start:
+            # The pool reports a task that it has killed as a success, which would acknowledge its message.
+            self.interrupt("shutdown")
+        super().cancel(pool, *args, **kwargs)  # type: ignore[no-untyped-call]
         if self.acknowledged and not self.task.acks_late and not self._is_finished:
             # The broker no longer has the message, so only a dead letter keeps the task.
             self.interrupt("shutdown")

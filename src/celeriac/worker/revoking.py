@@ -70,7 +70,10 @@ def was_revoked_earlier(app: Celery, message: Any) -> bool:
     """Return whether a received message belongs to a revoked task, which this worker may not have been told."""
     headers = message.headers
     # A task's first delivery does not wait for the store.
-    if not (headers.get("retries") or wire.is_deferred(headers) or message.delivery_info.get("redelivered")):
+    is_later_message = (
+        headers.get("retries") or headers.get("replaced_task_nesting") or wire.is_deferred(headers)
+    )
+    if not (is_later_message or message.delivery_info.get("redelivered")):
         return False
     flow = flow_of(app)
     return flow is not None and has_stored_revocation(flow.context, TaskMessage(headers=headers))

@@ -9,6 +9,7 @@ from contextlib import suppress
 import pytest
 from celery import chord
 
+from celeriac.worker.runs import RunKind
 from servers.crash_shop import CrashShop, broker_url, kill_whole_worker
 from servers.redis_faults import Proxy
 from servers.waiting import eventually
@@ -41,10 +42,11 @@ def test_task_that_kills_the_worker_at_once_is_caught(project, executor):
     assert (shop.dead_letters(), shop.count("started")) == ({"killer": "poison"}, {"killer": 4})
 
 
-@pytest.mark.full(except_for=["processes"])
+@pytest.mark.full(except_for=["sqlite-processes"])
 @pytest.mark.parametrize("executor", ["processes", "prefork", "threads"])
-def test_nothing_starts_beside_a_last_attempt(project, executor):
-    shop = CrashShop(project, "sqlite:///broker.db", pool=f'executor = "{executor}"')
+@pytest.mark.parametrize("broker", ["sqlite", "redis", "postgres", "rabbitmq"])
+def test_nothing_starts_beside_a_last_attempt(project, request, broker, executor):
+    shop = CrashShop(project, broker_url(broker, request), 2, f'executor = "{executor}"')
     unlucky = shop.send("work", "unlucky", gate="open")
     for run in range(1, 5):
         worker = shop.start_worker()
@@ -54,13 +56,15 @@ def test_nothing_starts_beside_a_last_attempt(project, executor):
     later = shop.send("work", "later")
     with pytest.raises(AssertionError):
         eventually(later.ready, within=2)
+    other = shop.start_worker(2)
+    assert later.get(120) == "later"
+    other.stop()
     shop.project.write("open", "")
-    assert [unlucky.get(60), later.get(60)] == ["unlucky", "later"]
-    assert list(shop.count("ended")) == ["unlucky", "later"]
+    assert [unlucky.get(60), shop.send("work", "afterwards").get(60)] == ["unlucky", "afterwards"]
 
 
-@pytest.mark.full(except_for=["rabbitmq-processes"])
-@pytest.mark.parametrize("executor", ["processes", "prefork", "threads"])
+@pytest.mark.full(except_for=["rabbitmq-processes", "sqlite-gevent"])
+@pytest.mark.parametrize("executor", ["processes", "prefork", "threads", "gevent", "eventlet"])
 @pytest.mark.parametrize("broker", ["sqlite", "redis", "postgres", "rabbitmq"])
 def test_deploys_never_make_a_long_task_a_suspect(project, request, broker, executor):
     shop = CrashShop(project, broker_url(broker, request), 2, f'executor = "{executor}"\ngrace = "1s"')
@@ -69,10 +73,11 @@ def test_deploys_never_make_a_long_task_a_suspect(project, request, broker, exec
         worker = shop.start_worker()
         eventually(lambda run=run: shop.count("started")["long"] == run, within=120)
         worker.signal(signal.SIGTERM)
-        worker.wait_for_log("the stop timeout of 1s is over")
         if executor == "threads":
+            eventually(lambda: not any(run_id[0] == RunKind.SHARED for run_id in shop.run_ids("long")))
             kill_whole_worker(worker)
         else:
+            worker.wait_for_log("the stop timeout of 1s is over")
             worker.wait()
             assert shop.count("left")["long"] == run
     shop.project.write("open", "")

@@ -24,24 +24,27 @@ def server(tmp_path_factory):
 @pytest.mark.full(except_for=["processes"])
 @pytest.mark.parametrize("executor", ["processes", "prefork", "threads"])
 def test_no_function_runs_again_because_of_an_outage(project, server, executor):
-    shop = CrashShop(project, server.url, 3, f'executor = "{executor}"')
+    shop = CrashShop(project, server.url, 4, f'executor = "{executor}"')
     worker = shop.start_worker()
     worker.wait_for_log("ready.")
     first = shop.app.signature("work", ("first",), {"gate": "open"})
     last = (first | shop.app.signature("work", ("second",), immutable=True)).delay()
     shop.send("broken", "broken", gate="open")
-    eventually(lambda: len(shop.count("started")) == 2)
-    flaky = shop.app.send_task("flaky", ("flaky", "open"), time_limit=8)
+    replaced = shop.send("replaced", "replaced", gate="open")
     eventually(lambda: len(shop.count("started")) == 3)
+    flaky = shop.app.send_task("flaky", ("flaky", "open"), time_limit=8)
+    eventually(lambda: len(shop.count("started")) == 4)
     server.kill()
     shop.project.write("open", "")
     limit_ends_at = time.monotonic() + 9
-    eventually(lambda: worker.log.count("keeps its message") == 2 and "its message is held" in worker.log)
+    eventually(lambda: worker.log.count("keeps its message") == 3 and "its message is held" in worker.log)
     eventually(lambda: time.monotonic() > limit_ends_at)
     server.start()
-    assert (last.get(90), flaky.get(90)) == ("second", None)
+    assert (last.get(90), flaky.get(90), replaced.get(90)) == ("second", None, "two")
     assert eventually(shop.dead_letters) == {"broken": "failed"}
-    assert shop.count("started") == {"first": 1, "second": 1, "broken": 1, "flaky": 2}
+    assert shop.count("started") == dict.fromkeys(
+        ["first", "second", "broken", "replaced", "one", "two"], 1
+    ) | {"flaky": 2}
 
 
 def test_stopping_worker_gives_up_and_leaves_the_task_in_its_queue(project, server):

@@ -71,6 +71,10 @@ class Channel(AckingChannel, base.StdChannel):
         """Take no more messages, because the process is about to exit. Any thread may call this."""
         self._is_stopped = True
 
+    def pause_deliveries(self, *, is_paused: bool) -> bool:
+        """Do nothing, because the parent pauses for all slots."""
+        return True
+
     def _deliver_available(self) -> None:
         now = time.monotonic()
         until, self._is_delivering = now + ACK_BATCH_WINDOW_S, True

@@ -19,6 +19,7 @@ from celeriac.executors.processes.rate_limits import RateLimitQueues, SharedRate
 from celeriac.executors.processes.read_ahead import ReadAheadSize
 from celeriac.executors.processes.slot import SlotProcessHandle
 from celeriac.executors.processes.task_socket import Report, TaskSocket
+from celeriac.system.worker_locks import ISOLATION_LOCK
 from celeriac.transports.driver import HELD, LeaseStatus
 from celeriac.transports.payload import eta_if_in_future
 from celeriac.transports.unacked import PushingChannel
@@ -137,7 +138,7 @@ class Dispatcher:
         return status
 
     def _offer_waiting(self) -> None:
-        while self._waiting and not self.is_stopping:
+        while self._waiting and not (self.is_stopping or ISOLATION_LOCK.flag[0]):
             delivery, number = self._waiting[0], next(self._numbers)
             if not self.socket.offer(number, delivery.content):
                 return
@@ -196,6 +197,7 @@ class Dispatcher:
         if channel is None or self.is_stopping:
             return
         self._update_prefetch_count()
+        self._follow_isolation(channel)
         if self._limited:
             # The limit may have changed.
             self._release_limited()
@@ -212,6 +214,14 @@ class Dispatcher:
                 emit("broker", "broker.given_back", count=len(self.unclaimed_messages()))
             if not self._size.per_slot:
                 self.stop_reading_ahead()
+
+    def _follow_isolation(self, channel: PushingChannel) -> None:
+        """Leave the messages to other workers while a slot has a task that must run alone."""
+        is_isolating = ISOLATION_LOCK.is_held()
+        if is_isolating != channel.qos.is_paused:
+            channel.pause_deliveries(is_paused=is_isolating)
+        if channel.qos.is_paused:
+            self._give_back(lambda _: True)
 
     def _update_prefetch_count(self) -> None:
         multiplier = self._consumer.prefetch_multiplier

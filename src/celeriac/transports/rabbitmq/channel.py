@@ -7,7 +7,7 @@ import sys
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from itertools import count
@@ -202,14 +202,32 @@ class Channel(PushingChannel, ReopenableChannel):
 
     def stop_reading_ahead(self) -> None:
         self.read_ahead_count = self._raised_prefetch_count = 0
+        self._throttle_consumers(self._subscriptions.values())
+        self._on_prefetch_count_changed()
+        self.wake()
+
+    def pause_deliveries(self, *, is_paused: bool) -> bool:
+        consumers = [sub for sub in self._subscriptions.values() if not sub.no_ack]
+        if self.owner is None:
+            return False
+        declared = (self.owner.topology.declared_queue_options(sub.queue) for sub in consumers)
+        # RabbitMQ deletes an auto-delete queue with its last consumer.
+        if is_paused and any(options and options.auto_delete for options in declared):
+            return False
+        self.qos.is_paused = is_paused
+        if is_paused:
+            self._throttle_consumers(consumers)
+        self.needs_maintenance = True
+        self.wake()
+        return True
+
+    def _throttle_consumers(self, subscriptions: Iterable[_Subscription]) -> None:
         # After either error, RabbitMQ has requeued the messages itself.
         with suppress(ChannelError), self._suppress_recoverable_disconnect():
-            for subscription in list(self._subscriptions.values()):
+            for subscription in list(subscriptions):
                 if (tag := subscription.server_tag) is not None:
                     subscription.server_tag, subscription.is_throttled = None, True
                     super().basic_cancel(tag)
-        self._on_prefetch_count_changed()
-        self.wake()
 
     def basic_consume(
         self,
@@ -419,7 +437,7 @@ class Channel(PushingChannel, ReopenableChannel):
                 return False
             if subscription.server_tag is not None:
                 return self._restart_consumer_for_new_prefetch(subscription, subscription.server_tag)
-            if (
+            if (self.qos.is_paused and not subscription.no_ack) or (
                 subscription.is_throttled
                 and self._deliveries.count_unacked_of_consumer(subscription.tag) >= self._prefetch_limit
             ):
