@@ -20,12 +20,15 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, Generic, NamedTuple, TypeVar
 from uuid import UUID, uuid5
+from zoneinfo import ZoneInfo
 
 import msgspec
 import pydantic
 import pytest
 from celery import chord
 from celery.exceptions import Reject
+from django.core.exceptions import ValidationError as DjangoValidationError
+from django.utils.text import format_lazy
 from redis import Redis
 from sqlalchemy import create_engine, text
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
@@ -1315,6 +1318,127 @@ def test_a_step_that_has_timed_out_does_so_again_and_can_be_repeated(shop, inter
     result = agent.delay()
     shop.drain()
     assert (shop.ran, result.get(timeout=60)) == (["ask", "fallback", "ask"], "slow")
+
+
+@on_one_store
+def test_a_timeout_around_several_steps_expires_again_although_the_earlier_ones_are_skipped(shop):
+    async def work(what, seconds):
+        await asyncio.sleep(seconds if what not in shop.ran else 0)
+        shop.note(what)
+
+    async def ship(timeout):
+        if shop.ran.count(shop.note("ship")) == 1:
+            timeout.reschedule(0)
+            await asyncio.sleep(600)
+
+    @shop.task
+    async def order():
+        try:
+            async with asyncio.timeout(1.5 if shop.ran else None) as timeout:
+                await celeriac.astep("charge", work, "charge", 1.5)
+                await celeriac.astep("ship", ship, timeout)
+            outcome = "shipped"
+        except TimeoutError:
+            await celeriac.astep("refund", work, "refund", 0)
+            outcome = "refunded"
+        await celeriac.asleep("settle", "1h")
+        return outcome
+
+    result = order.delay()
+    shop.drain()
+    shop.wake()
+    shop.drain()
+    assert (shop.ran, result.get(timeout=60)) == (["charge", "ship", "refund"], "refunded")
+
+
+@on_one_store
+def test_gathered_steps_fail_in_the_same_order_in_every_run(shop):
+    async def fail(error, seconds):
+        await asyncio.sleep(seconds)
+        raise error
+
+    @shop.task
+    async def both():
+        try:
+            await asyncio.gather(
+                celeriac.astep("a", fail, KeyError(), 0.5), celeriac.astep("b", fail, OSError(), 0)
+            )
+        except (KeyError, OSError) as error:
+            await celeriac.astep(type(error).__name__, shop.note, type(error).__name__)
+        await celeriac.asleep("settle", "1h")
+
+    result = both.delay()
+    shop.drain()
+    shop.wake()
+    shop.drain()
+    assert (shop.ran, result.state) == (["OSError"], "SUCCESS")
+
+
+def reject_form():
+    raise DjangoValidationError(
+        {"email": [DjangoValidationError(format_lazy("not an address"), code="invalid")]}
+    )
+
+
+@on_one_store
+@pytest.mark.parametrize(
+    ("fail", "describe"),
+    [
+        (
+            lambda: pydantic.TypeAdapter(list[int]).validate_python(["x"]),
+            lambda error: (
+                error.title,
+                [(item["type"], item["loc"], item["msg"]) for item in error.errors()],
+            ),
+        ),
+        (reject_form, lambda error: (error.message_dict, error.error_dict["email"][0].code)),
+        (lambda: Path("/no/such/file").read_text(), lambda error: (error.filename, str(error))),
+    ],
+)
+def test_a_stored_exception_keeps_what_its_handler_reads(shop, interrupting, fail, describe):
+    seen = []
+
+    @shop.task
+    def parse():
+        try:
+            celeriac.step("parse", fail)
+        except Exception as error:
+            seen.append((type(error), describe(error)))
+            celeriac.step("repair", shop.note, "repair")
+
+    result = parse.delay()
+    shop.drain()
+    assert (result.state, len(seen)) == ("SUCCESS", 2)
+    assert seen[0] == seen[1]
+
+
+@on_one_store
+def test_a_time_keeps_its_zone(shop):
+    @shop.task
+    def noon():
+        return str(celeriac.step("now", datetime, 2026, 3, 28, 12, tzinfo=ZoneInfo("Europe/Paris")).tzinfo)
+
+    result = noon.delay()
+    shop.drain()
+    assert result.get(timeout=60) == "Europe/Paris"
+
+
+@on_one_store
+def test_each_call_of_a_retried_function_has_its_own_count(shop):
+    def fetch(what):
+        if shop.note(what) == "details":
+            raise ConnectionError(what)
+
+    @shop.task
+    def load():
+        get = celeriac.retrying(fetch, limit=1, backoff="1m")
+        celeriac.for_each_page("pages", lambda _: get("list") or get("details"))
+
+    result = load.delay()
+    for _ in range(2):
+        shop.drain()
+        shop.wake()
+    assert (shop.ran.count("details"), result.state) == (2, "FAILURE")
 
 
 @on_one_store

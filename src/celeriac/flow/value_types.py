@@ -9,13 +9,14 @@ from __future__ import annotations
 import dataclasses
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from datetime import date, time, timedelta
+from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum
 from importlib import import_module
 from pathlib import Path, PurePath
 from typing import Any, TypeVar
 from uuid import UUID
+from zoneinfo import ZoneInfo
 
 T = TypeVar("T")
 Shape = list[Any] | None
@@ -81,6 +82,8 @@ class Flattener:
                 return data, ["namedtuple", reference_to(kind), shapes]
             tag = next(tag for tag, base in _COLLECTIONS.items() if isinstance(value, base))
             return data, [tag, shapes] if shapes or tag != "list" else None
+        if isinstance(value, datetime) and isinstance(value.tzinfo, ZoneInfo) and value.tzinfo.key:
+            return value, ["zone", value.tzinfo.key]
         if isinstance(value, _KNOWN_TO_SERIALIZERS):
             return value, None
         if kind not in self._known:
@@ -126,7 +129,7 @@ class Flattener:
         return value, None
 
 
-def restore(data: Any, shape: Shape) -> Any:  # noqa: PLR0911 - one for each tag
+def restore(data: Any, shape: Shape) -> Any:  # noqa: PLR0911, PLR0912 - one for each tag
     """Return the value that `Flattener.flatten` has separated. A missing class raises `LookupError`."""
     match shape:
         case None:
@@ -140,6 +143,8 @@ def restore(data: Any, shape: Shape) -> Any:  # noqa: PLR0911 - one for each tag
             return dict(zip(_restore_each(keys, key_shapes), items, strict=True))
         case ["timedelta"]:
             return timedelta(*data)
+        case ["zone", key]:
+            return data.astimezone(ZoneInfo(key)) if isinstance(data, datetime) else data
         case ["path"]:
             return Path(data)
         case ["enum", reference, inner]:

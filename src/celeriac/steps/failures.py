@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import json
+import sys
 from collections.abc import Iterator
 from contextlib import suppress
+from importlib import import_module
 from types import SimpleNamespace
 from typing import Any
 
@@ -13,6 +16,8 @@ from celeriac.flow.values import StoredValue, ValueCodec
 
 _HANDLED = "celeriac_is_handled"
 _MAX_TEXT_CHARS = 10_000
+#: Built-in exceptions keep these outside of their `__dict__` and their arguments.
+_BUILTIN_FIELDS = {OSError: ("filename", "filename2"), ImportError: ("name", "path")}
 
 
 def is_final(error: BaseException | None) -> bool:
@@ -57,7 +62,7 @@ def _classes_of(error: BaseException) -> list[str]:
     return [reference_to(kind) for kind in type(error).__mro__ if issubclass(kind, BaseException)]
 
 
-def _describe(codec: ValueCodec, error: BaseException) -> dict[str, Any]:
+def _describe(codec: ValueCodec, error: BaseException, *enclosing: BaseException) -> dict[str, Any]:
     def is_storable(value: object) -> bool:
         try:
             codec.decode(codec.encode(value, "attribute"), "attribute")
@@ -65,18 +70,48 @@ def _describe(codec: ValueCodec, error: BaseException) -> dict[str, Any]:
             return False
         return True
 
-    described: dict[str, Any] = {"classes": _classes_of(error), "attributes": {}, "objects": {}}
+    def describe_errors(value: object) -> list[Any] | None:
+        """Describe a container of exceptions, such as the `error_list` of Django's `ValidationError`."""
+        if isinstance(value, BaseException):
+            is_cycle = any(value is outer for outer in enclosing)
+            return (
+                ["self"]
+                if value is error
+                else None
+                if is_cycle
+                else ["error", _describe(codec, value, error, *enclosing)]
+            )
+        if isinstance(value, list | dict) and value:
+            members = [
+                describe_errors(item) for item in (value.values() if isinstance(value, dict) else value)
+            ]
+            keys = list(map(str, value)) if isinstance(value, dict) else None
+            return ["members", members, keys] if all(members) else None
+        return None
+
+    described: dict[str, Any] = {"classes": _classes_of(error), "attributes": {}, "objects": {}, "errors": {}}
     if isinstance(error, BaseExceptionGroup):
         return described | {
             "args": [error.message],
             "members": [_describe(codec, item) for item in error.exceptions],
         }
     described["args"] = [item if is_storable(item) else str(item) for item in error.args]
+    if isinstance(error, getattr(sys.modules.get("pydantic_core"), "ValidationError", ())):
+        invalid: Any = error
+        return described | {"pydantic": [invalid.title, json.loads(invalid.json(include_url=False))]}
+    fields = [name for kind, names in _BUILTIN_FIELDS.items() if isinstance(error, kind) for name in names]
+    described["fields"] = {
+        name: value for name in fields if (value := getattr(error, name)) and is_storable(value)
+    }
     for name, value in vars(error).items():
         if name in (_HANDLED, "__notes__"):
             continue
         if is_storable(value):
             described["attributes"][name] = value
+        elif (errors := describe_errors(value)) is not None:
+            described["errors"][name] = errors
+        elif type(value).__name__ == "__proxy__":  # Django's lazily translated text
+            described["attributes"][name] = str(value)
         else:
             # A handler often reads something like `error.response.status_code`.
             described["objects"][name] = {
@@ -88,21 +123,61 @@ def _describe(codec: ValueCodec, error: BaseException) -> dict[str, Any]:
 
 
 def rebuild_failure(described: dict[str, Any]) -> BaseException:
-    """Return an exception like the one that `encode_failure` has serialized. Its class's constructor is not called."""
+    """Return an exception like the one that `encode_failure` has serialized. Its class's constructor is not called.
+
+    Raises:
+        StepError: If its class exists but cannot be created, because a base class could take another branch.
+    """
+    if "pydantic" in described:
+        return _rebuild_validation_error(*described["pydantic"])
     args = list(described["args"])
     if "members" in described:
         args.append([rebuild_failure(member) for member in described["members"]])
-    for reference in described["classes"]:
-        with suppress(TypeError):  # The class cannot be created in this way.
-            if (kind := _find_exception_class(reference)) is not None:
-                builtin: Any = next(base for base in kind.__mro__ if base.__module__ == "builtins")
-                error: BaseException = builtin.__new__(kind, *args)
-                builtin.__init__(error, *args)
-                objects = described.get("objects", {})
-                vars(error).update(described.get("attributes", {}))
-                vars(error).update({name: SimpleNamespace(**fields) for name, fields in objects.items()})
-                return error
-    return Exception(*args)
+    kind = next(filter(None, map(_find_exception_class, described["classes"])), Exception)
+    builtin: Any = next(base for base in kind.__mro__ if base.__module__ == "builtins")
+    try:
+        error: BaseException = builtin.__new__(kind, *args)
+        builtin.__init__(error, *args)
+    except TypeError as refusal:
+        raise StepError(
+            "TASK-023",
+            f"the stored {kind.__qualname__} of a failed step cannot be raised again: {refusal}",
+            fix="catch it inside the step's function, and return a value or raise an exception of your own",
+        ) from None
+    for name, value in described.get("fields", {}).items():
+        setattr(error, name, value)
+    vars(error).update(described.get("attributes", {}))
+    vars(error).update(
+        {name: SimpleNamespace(**fields) for name, fields in described.get("objects", {}).items()}
+    )
+    vars(error).update(
+        {name: _rebuild_errors(item, error) for name, item in described.get("errors", {}).items()}
+    )
+    return error
+
+
+def _rebuild_errors(described: list[Any], owner: BaseException) -> Any:
+    match described:
+        case ["error", inner]:
+            return rebuild_failure(inner)
+        case ["members", members, keys]:
+            items = [_rebuild_errors(member, owner) for member in members]
+            return items if keys is None else dict(zip(keys, items, strict=True))
+    return owner
+
+
+def _rebuild_validation_error(title: str, errors: list[dict[str, Any]]) -> BaseException:
+    core = import_module("pydantic_core")
+    lines = [
+        {
+            "type": core.PydanticCustomError(item["type"], item["msg"], item.get("ctx")),
+            "loc": tuple(item["loc"]),
+            "input": item.get("input"),
+        }
+        for item in errors
+    ]
+    error: BaseException = core.ValidationError.from_exception_data(title, lines)
+    return error
 
 
 def _find_exception_class(reference: str) -> type[BaseException] | None:

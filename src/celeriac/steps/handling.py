@@ -50,6 +50,15 @@ class FailureLedger:
             return None
         return entry, rebuild_failure(self._codec.decode(entry.value, entry.name))
 
+    def count_faster_failures(self, failure: Entry) -> int:
+        """Return how many stored failures of other steps came while this one's step was running."""
+        ended_at = failure.started_at + failure.duration_s
+        return sum(
+            other.is_failure and failure.started_at <= other.started_at + other.duration_s < ended_at
+            for other in (*self._journal.settled_entries(), *self._journal.open_entries())
+            if other.step != failure.step
+        )
+
     def record(self, step: Entry, error: BaseException, duration_s: float) -> None:
         """Count a failed attempt, which is new or stored."""
         with self._lock:

@@ -6,6 +6,7 @@ import asyncio
 import math
 import threading
 import time
+from collections import Counter
 from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from contextlib import AbstractContextManager, contextmanager, suppress
 from contextvars import ContextVar
@@ -233,6 +234,7 @@ class ResumableRun:
         self._running: set[Scope] = set()
         self._waits: set[Wait] = set()
         self._scopes_entered = 0
+        self._retried_calls: Counter[str] = Counter()
         self._checkpoint_at, self._longest_gap_s, self._asked_at = run.started_at, 0.0, math.inf
         self.is_open = self.is_unwinding = self.is_compensating = False
         self._has_progressed = self._is_ending = self._has_left = False
@@ -332,6 +334,12 @@ class ResumableRun:
     def is_used(self, full_name: str) -> bool:
         """Return whether this run has performed a step of this name."""
         return full_name in self._names
+
+    def count_retried_call(self, name: str) -> int:
+        """Return the number of this call among those of one retried function in the caller's scope, starting at 1."""
+        calls = next((scope.retried_calls for scope in self.scopes()), self._retried_calls)
+        calls[name] += 1
+        return calls[name]
 
     def key(self, name: str) -> str:
         """Return the idempotency key for a name in the caller's scope."""
@@ -452,7 +460,9 @@ class ResumableRun:
                 self.release_name(full_name)
                 if self._is_result(error) and not (scope.is_interrupted or self.is_unwinding):
                     self.release_names(scope)
-                    self.failures.record(entry, error, time.monotonic() - started)
+                    # The timeout that has cancelled it may also cover earlier steps, which a later run skips.
+                    since = self._run.started_at if isinstance(error, asyncio.CancelledError) else started
+                    self.failures.record(entry, error, time.monotonic() - since)
                 raise
         await self.reach_checkpoint(mode, full_name, entry.done)
         return entry
@@ -467,6 +477,9 @@ class ResumableRun:
             return
         entry, error = stored
         if not isinstance(error, asyncio.CancelledError):
+            if mode.is_async and (earlier := self.failures.count_faster_failures(entry)):
+                # `gather` raises whichever failure comes first.
+                await mode.pause(earlier * _POLL_S)
             raise error
         # Only the timeout or the task group that cancelled the step can raise what the task then saw.
         if mode.is_async:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 import time
+from collections import Counter
 from collections.abc import Callable, Coroutine, Iterator
 from contextvars import ContextVar
 from dataclasses import dataclass, field
@@ -26,6 +27,7 @@ class Scope:
         name: The full name of the step or the loop.
         item: A number that identifies the item in every run.
         names: The names that have been used inside it.
+        retried_calls: How often each function of `retrying` has been called inside it.
         has_step: Whether a step or a loop has begun inside the item.
         is_interrupted: Whether the task was stopped inside it, so that what it returns must not be stored.
     """
@@ -36,6 +38,7 @@ class Scope:
     name: str
     item: int = 0
     names: list[str] = field(default_factory=list)
+    retried_calls: Counter[str] = field(default_factory=Counter)
     has_step: bool = False
     is_compensation: bool = False
     is_interrupted: bool = False

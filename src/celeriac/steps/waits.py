@@ -239,7 +239,8 @@ async def _retry(
     await steps.open(mode)
     outer = next(iter(steps.scopes()), None)
     place = "" if outer is None else f"{outer.name}/" if outer.kind == "step" else outer.prefix
-    full_name = f"{place}retry of {name}"
+    number = steps.count_retried_call(name)
+    full_name = f"{place}retry of {name}" + (f" #{number}" if number > 1 else "")
     entry = steps.journal.find(full_name) or steps.new_entry(full_name, "sleep")
     while True:
         if entry.wake_at is not None:
