@@ -160,6 +160,8 @@ def _settle(holder: Holder, outcome: Outcome) -> None:
         delete_checkpoints(flow, message, is_cancelled=isinstance(outcome, Revoked))
     _update_run_ids(holder, outcome)
     if requeue and not delivered.acknowledged:
+        # kombu's own transports store `delivery_info` with a message that they requeue.
+        delivered.delivery_info.pop(RUNS, None)
         channel = channel_extensions_or_default(delivered.channel)
         channel.keep_for_requeue(delivered.delivery_tag, message_before_decryption(delivered))
     holder.settle_message(requeue=requeue)
