@@ -1,6 +1,6 @@
 """With default settings, killing whole workers loses no task and dead-letters no healthy one.
 
-Three workers of four slots run tasks of 50 ms to 3 s, some of which retry. A random worker loses all of its processes
+Three workers of four slots run tasks of 50 ms to 2 s, some of which retry. A random worker loses all of its processes
 at a random moment, and is replaced. Two tasks that kill their own worker are sent halfway through.
 """
 
@@ -35,7 +35,7 @@ def test_killed_workers_harm_no_healthy_task(broker, kills, project, request, re
             if draw.random() < 0.1:
                 shop.send("flaky", key)
             else:
-                shop.send("work", key, seconds=draw.choice([0.05, 0.05, 0.2, 0.5, 1.0, 3.0]))
+                shop.send("work", key, seconds=draw.choice([0.05, 0.05, 0.2, 0.5, 1.0, 2.0]))
             accepted.append(key)
 
     def ready_workers() -> list[int]:

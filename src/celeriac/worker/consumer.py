@@ -219,7 +219,7 @@ class Consumer(CeleryConsumer):
             ids = run_log_of(self.app).read(message) - {TaskMessage(headers=message.headers).deferred_run}
             runs = Runs.after(ids)
             # A broker without leases delivers a message again the moment that a connection is lost.
-            is_too_early = runs.may_be_running and info.get("redelivered") and "deliveries" not in info
+            is_too_early = runs.has_unseen_end and info.get("redelivered") and "deliveries" not in info
             if not is_too_early or runs.verdict(runtime_of(self.app).plan.letters.after) is Verdict.FREELY:
                 return admit(message, runs)
             later = partial(self.start_held_message, partial(admit_after_second_reading, runs), message)

@@ -6,9 +6,10 @@ A crash is a run that started, and whose process died before it reported an outc
 2. A run that ends, or that its worker stops, removes its own id. Removal can be repeated or arrive late.
 3. The ids that remain are the crashes. A first delivery is among them only if its worker saw it crash.
 4. When a whole worker dies, each task that it was running is only a suspect. With two attempts left, a suspect does
-   not run beside another one. On its last attempt it runs alone.
+   not run beside another one. From its last attempt on, it runs alone.
 
-A task is poison once it has `letters.after` crashes, if at least one of them was certainly its own.
+A task is poison once it has `letters.after` crashes, if its worker has seen one of them, or if it was alone in two.
+Workers also die for other reasons, and once could be chance.
 """
 
 from __future__ import annotations
@@ -81,9 +82,10 @@ class Runs(NamedTuple):
     def verdict(self, max_crashes: int) -> Verdict:
         """Return how the task may run, if it becomes a dead letter after `max_crashes`."""
         attempts_left = max_crashes - self.crashes
-        if attempts_left <= 0 and self._runs_of(RunKind.ALONE, RunKind.CRASHED):
+        is_proven = self._runs_of(RunKind.CRASHED) or len(self._runs_of(RunKind.ALONE)) >= min(max_crashes, 2)
+        if attempts_left <= 0 and is_proven:
             return Verdict.POISON
-        if attempts_left > 2 or not self._runs_of(RunKind.SHARED) - self._runs_of(RunKind.CRASHED):
+        if attempts_left > 2 or not self.has_unseen_end:
             return Verdict.FREELY
         return Verdict.WITHOUT_SUSPECTS if attempts_left == 2 else Verdict.ALONE
 
@@ -92,8 +94,8 @@ class Runs(NamedTuple):
         return bool({run_id[1:] for run_id in current} - self._runs_of(*RunKind) - {self.own[1:]})
 
     @property
-    def may_be_running(self) -> bool:
-        """Whether an earlier run may still be going on, in a worker that has only lost its connection."""
+    def has_unseen_end(self) -> bool:
+        """Whether no worker has seen the end of an earlier run. It has died with its worker, or is still going on."""
         return bool(self._runs_of(RunKind.SHARED, RunKind.ALONE) - self._runs_of(RunKind.CRASHED))
 
     def updated(self, current: Iterable[str]) -> Runs:

@@ -285,11 +285,11 @@ def test_task_that_kills_its_worker_fails_and_becomes_a_dead_letter(tmp_path):
     try:
         shop = Shop(project, "solo")
         sent = shop.send("shop.die", "worker", "kill")
-        for _ in range(3):
+        for _ in range(4):
             shop.worker.wait(within=60)
             shop.start_worker("solo")
         letter = shop.letter_of(sent)
-        assert (letter.reason, letter.deliveries, shop.runs("worker")) == ("poison", 3, 3)
+        assert (letter.reason, letter.deliveries, shop.runs("worker")) == ("poison", 4, 4)
         with pytest.raises(WorkerLostError):
             sent.get(timeout=60)
         assert shop.works()

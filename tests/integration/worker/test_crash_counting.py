@@ -30,7 +30,7 @@ def test_neighbours_of_a_task_that_kills_the_worker_succeed(project, request, br
     assert eventually(shop.dead_letters) == {"killer": "poison"}
     assert [result.state for result in healthy] == ["SUCCESS"] * 3
     assert (shop.app.AsyncResult("killer").state, body.state) == ("FAILURE", "FAILURE")
-    assert shop.count("started")["killer"] == 4
+    assert shop.count("started")["killer"] == 5
 
 
 @pytest.mark.full(except_for=["prefork"])
@@ -39,7 +39,7 @@ def test_task_that_kills_the_worker_at_once_is_caught(project, executor):
     shop = CrashShop(project, "sqlite:///broker.db", pool=f'executor = "{executor}"')
     shop.send("killer", "killer")
     shop.keep_a_worker_until(shop.dead_letters)
-    assert (shop.dead_letters(), shop.count("started")) == ({"killer": "poison"}, {"killer": 4})
+    assert (shop.dead_letters(), shop.count("started")) == ({"killer": "poison"}, {"killer": 5})
 
 
 @pytest.mark.full(except_for=["sqlite-processes"])

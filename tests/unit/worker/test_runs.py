@@ -22,7 +22,8 @@ def runs_of(history):
         ("xxxxx", Verdict.FREELY),
         ("s", Verdict.WITHOUT_SUSPECTS),
         ("ss", Verdict.ALONE),
-        ("ssa", Verdict.POISON),
+        ("ssa", Verdict.ALONE),
+        ("ssaa", Verdict.POISON),
         ("sssss", Verdict.ALONE),
         ("cc", Verdict.FREELY),
         ("cs", Verdict.ALONE),
@@ -43,7 +44,7 @@ def test_task_that_kills_every_worker_is_caught(after):
     history = ""
     while (verdict := runs_of(history).verdict(after)) is not Verdict.POISON:
         history += "a" if verdict is Verdict.ALONE else "s"
-    assert len(history) == max(after, 2)
+    assert len(history) == (2 if after == 1 else after + 1)
 
 
 def test_crash_whose_start_has_not_been_removed_yet_counts_once():
@@ -62,8 +63,8 @@ def test_only_a_new_start_of_another_delivery_is_a_later_start():
 
 
 def test_second_reading_drops_the_runs_that_were_alive_and_ignores_later_ones():
-    runs, later = runs_of("ssa"), RunKind.SHARED + "7" * 15
-    assert (runs.verdict(3), runs.may_be_running) == (Verdict.POISON, True)
-    updated = runs.updated({*runs_of("xxx").earlier, later})
-    assert (updated.verdict(3), updated.may_be_running) == (Verdict.FREELY, False)
+    runs, later = runs_of("ssaa"), RunKind.SHARED + "7" * 15
+    assert (runs.verdict(3), runs.has_unseen_end) == (Verdict.POISON, True)
+    updated = runs.updated({*runs_of("xxxx").earlier, later})
+    assert (updated.verdict(3), updated.has_unseen_end) == (Verdict.FREELY, False)
     assert updated.has_later_start({later})

@@ -225,8 +225,8 @@ class Letters(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
     """Settings for dead letters, the stored copies of tasks that failed permanently.
 
     queue: The queue that carries dead letters to the recorder. It must not be a task queue.
-    after: The number of worker crashes after which a task is dead-lettered as poison. If a whole worker dies during a
-        task's first run, that is not counted.
+    after: The number of worker crashes after which a task is dead-lettered as poison. A task that kills its whole
+        worker runs twice more, alone, so that no other task is blamed.
     keep: How long to retain a replayed or discarded dead letter.
     handler: A task to send, at most once, for each new dead letter. It receives `task_id` and `reason`.
     lost_after: How long a chord's header tasks may be missing from all queues and workers before the recorder fails

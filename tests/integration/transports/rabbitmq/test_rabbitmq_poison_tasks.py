@@ -54,7 +54,7 @@ def live():
 @pytest.mark.timeout(400)
 @pytest.mark.parametrize("queue_type", ["classic", "quorum"])
 @pytest.mark.full(except_for=["quorum"])
-def test_task_that_kills_its_worker_is_dead_lettered_after_three_counted_runs(
+def test_task_that_kills_its_worker_is_dead_lettered(
     rabbitmq_server: RabbitMQServer,
     project: Callable[..., Project],
     eventually: Callable[..., Any],
@@ -69,7 +69,7 @@ def test_task_that_kills_its_worker_is_dead_lettered_after_three_counted_runs(
 
     send = "from celeriac import create_app; create_app(); import shop_tasks as t; t.die.delay()"
     shop.run("python", "-c", send + "; [t.live.delay() for _ in range(5)]").check_returncode()
-    for run in (1, 2, 3, 4):
+    for run in range(1, 6):
         shop.start_celeriac("worker", "web").wait(within=90)
         assert count("died") == run
     last = shop.start_celeriac("worker", "web")
@@ -83,7 +83,7 @@ def test_task_that_kills_its_worker_is_dead_lettered_after_three_counted_runs(
         return 0
 
     assert eventually(letters) == 1
-    assert (count("died"), last.is_running()) == (4, True)
+    assert (count("died"), last.is_running()) == (5, True)
 
 
 def test_often_requeued_task_is_republished_before_the_delivery_limit(

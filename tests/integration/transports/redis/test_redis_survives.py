@@ -226,19 +226,19 @@ def test_task_longer_than_the_lease_runs_once(
 
 
 @pytest.mark.full
-def test_task_that_kills_its_worker_becomes_a_dead_letter_after_three_counted_runs(
+def test_task_that_kills_its_worker_becomes_a_dead_letter(
     server: FaultyRedis, project: Callable[..., Project], eventually: Callable[..., Any]
 ) -> None:
     shop = project(tasks=TASKS, environ={"BROKER": server.url, "LEASE": "1"})
     script = "import shop_tasks as t; t.die.delay(); [t.run.delay(f'k{n}') for n in range(20)]"
     shop.run(sys.executable, "-c", script).check_returncode()
-    for round_ in range(1, 5):
+    for round_ in range(1, 6):
         worker(shop, f"round-{round_}").wait(within=60)
         assert len(lines(shop, "died")) == round_
     last = worker(shop, "last")
     eventually(lambda: set(keys(shop, "ended")) == {f"k{n}" for n in range(20)}, within=60)
     eventually(lambda: state(server.url, "celeriac.dead").ready == 1, within=60)
-    assert len(lines(shop, "died")) == 4
+    assert len(lines(shop, "died")) == 5
     assert last.is_running()
 
 

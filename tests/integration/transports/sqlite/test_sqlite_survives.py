@@ -188,7 +188,7 @@ def test_task_longer_than_the_lease_runs_once(
 
 
 @pytest.mark.full
-def test_task_that_kills_its_worker_becomes_a_dead_letter_after_three_counted_runs(
+def test_task_that_kills_its_worker_becomes_a_dead_letter(
     project: Callable[..., Project], eventually: Callable[..., Any]
 ) -> None:
     shop = project(
@@ -199,7 +199,7 @@ def test_task_that_kills_its_worker_becomes_a_dead_letter_after_three_counted_ru
         "-c",
         "import shop_tasks as t; t.die.delay(); [t.run.delay(f'k{n}') for n in range(20)]",
     )
-    for round_ in range(1, 5):
+    for round_ in range(1, 6):
         killed = worker(shop, f"round-{round_}")
         killed.wait(within=60)
         assert len(lines(shop, "died")) == round_
@@ -209,7 +209,7 @@ def test_task_that_kills_its_worker_becomes_a_dead_letter_after_three_counted_ru
     assert states["celeriac.dead"].ready == 1, (
         "exactly the poison became a letter, nothing that was only prefetched"
     )
-    assert len(lines(shop, "died")) == 4
+    assert len(lines(shop, "died")) == 5
     assert last.is_running()
 
 
