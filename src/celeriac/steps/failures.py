@@ -140,7 +140,7 @@ def rebuild_failure(described: dict[str, Any]) -> BaseException:
         builtin.__init__(error, *args)
     except TypeError as refusal:
         raise StepError(
-            "TASK-023",
+            "TASK-034",
             f"the stored {kind.__qualname__} of a failed step cannot be raised again: {refusal}",
             fix="catch it inside the step's function, and return a value or raise an exception of your own",
         ) from None
