@@ -55,6 +55,7 @@ INVOCATIONS = [
     "purge default --yes",
     "queues",
     "rebuild default",
+    "release",
     "render compose --output rendered",
     "reschedule some-task-id --eta 1h",
     "restart",

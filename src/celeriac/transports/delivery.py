@@ -63,6 +63,7 @@ class MessageDeliverer(ABC, Generic[Item]):
         self._has_postponed_acks = False
         self._delivering_thread_id: int | None = None
         self._requeue_lock = threading.RLock()
+        self._is_requeueing_batch = False
         self.next_due_time: float | None = None
         #: Set by a consumer that is about to exit, so that its prefetched messages stay undelivered.
         self.is_stopped = False
@@ -205,6 +206,10 @@ class MessageDeliverer(ABC, Generic[Item]):
         self._should_fetch = False
         if not self._is_batch_measured:
             self._adapt_batch_size(now)
+        if self._is_requeueing_batch:
+            # The lease thread has emptied the buffer. A fetch would overtake the messages that it is giving back.
+            with self._requeue_lock:
+                pass
         try:
             messages = self._fetch_batch(wall)
         except AcksBlockedByResults:
@@ -282,12 +287,14 @@ class MessageDeliverer(ABC, Generic[Item]):
         prefetched = []
         # A caller that finds the buffer empty must still wait until another thread has requeued its messages.
         with self._requeue_lock:
-            while self._prefetched:
-                try:
-                    prefetched.append(self._prefetched.popleft())
-                except IndexError:
-                    break
-            self._requeue_leased_messages(prefetched)
+            self._is_requeueing_batch = True
+            try:
+                with suppress(IndexError):
+                    while self._prefetched:
+                        prefetched.append(self._prefetched.popleft())
+                self._requeue_leased_messages(prefetched)
+            finally:
+                self._is_requeueing_batch = False
 
     def _requeue_leased_messages(self, prefetched: list[Item]) -> None:
         leased = [item for item in prefetched if self._is_message_leased(item)]

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import signal
 import sys
+import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
@@ -18,8 +19,10 @@ from redis import Redis
 
 from celeriac.errors import BrokerUnavailable
 from celeriac.transports.admin import QueueState
+from celeriac.transports.delivery import BATCH_MAX
 from celeriac.transports.location import to_kombu_url_and_transport
 from celeriac.transports.redis.admin import RedisAdmin
+from celeriac.transports.redis.delivery import RedisDeliverer
 from celeriac.transports.redis.scripts import FETCH
 from celeriac.transports.settings import BrokerSettings
 from servers.kills import keys, kill_workers, lines
@@ -438,6 +441,35 @@ def test_messages_keep_their_order_when_the_fetch_reply_is_lost(server: FaultyRe
             read(400)
     assert proxy.lost
     assert got == list(range(400))
+
+
+def test_a_fetch_does_not_overtake_a_stalled_batch_that_is_being_requeued(
+    server: FaultyRedis, monkeypatch
+) -> None:
+    requeue, is_requeueing = RedisDeliverer._requeue_messages, threading.Event()
+
+    def requeue_slowly(deliverer, items) -> None:
+        is_requeueing.set()
+        time.sleep(0.3)
+        requeue(deliverer, items)
+
+    monkeypatch.setattr(RedisDeliverer, "_requeue_messages", requeue_slowly)
+    with Connection(server.url, transport=TRANSPORT) as connection:
+        producer = connection.Producer()
+        with producer.batch():
+            for number in range(2 * BATCH_MAX):
+                producer.publish(number, routing_key="jobs", declare=[JOBS])
+        got: list[int] = []
+
+        def receive(body, message) -> None:
+            got.append(body)
+            if body == 0:
+                assert is_requeueing.wait(30)
+
+        with connection.Consumer([JOBS], callbacks=[receive]):
+            while len(got) < 2 * BATCH_MAX:
+                connection.drain_events(timeout=30)
+    assert got == list(range(2 * BATCH_MAX))
 
 
 @pytest.mark.full
