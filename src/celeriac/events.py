@@ -125,7 +125,7 @@ VOCABULARY: dict[str, tuple[int, str]] = {
         "a finished task of queue {queue} could not be acked, retrying: {error}",
     ),
     "broker.unread": (logging.WARNING, "ignored a broadcast message that cannot be read: {error}"),
-    "broker.poison": (logging.ERROR, "a message killed its worker too often and is now dead letter {letter}"),
+    "broker.poison": (logging.ERROR, "the task of dead letter {letter} killed its worker too often"),
     "broker.set_aside": (logging.ERROR, "a message of queue {queue} is now a dead letter: {reason}"),
     "results.waiting": (logging.WARNING, "results cannot be stored, retrying: {error}"),
     "results.refused": (

@@ -205,6 +205,9 @@ def test_task_that_kills_its_worker_becomes_a_dead_letter(
         assert len(lines(shop, "died")) == round_
     last = worker(shop, "last")
     eventually(lambda: set(keys(shop, "ended")) == {f"k{n}" for n in range(20)}, within=60)
+    eventually(
+        lambda: "celeriac.dead" in {state.name for state in view(shop).queues() if state.ready}, within=60
+    )
     states = {state.name: state for state in view(shop).queues()}
     assert states["celeriac.dead"].ready == 1, (
         "exactly the poison became a letter, nothing that was only prefetched"
