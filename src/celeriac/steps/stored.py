@@ -14,7 +14,7 @@ from celeriac.steps.journal import KEPT_AFTER_RETURN, Entry, Head, JournalStore
 
 
 class JournalLost(Exception):
-    """The journal is no longer this run's. `current` is its head, or None if it has disappeared."""
+    """This run no longer owns the journal. `current` is its head, or None if it has disappeared."""
 
     def __init__(self, current: Head | None) -> None:
         super().__init__()

@@ -66,7 +66,7 @@ class Runs(NamedTuple):
         message.delivery_info[RUNS] = [self.own, *self.earlier]
 
     def as_kind(self, kind: RunKind) -> Runs:
-        """Return the same runs, with another kind of own id."""
+        """Return a copy in which the id of the current run has the given kind."""
         return self._replace(own=kind + self.own[1:])
 
     @property
