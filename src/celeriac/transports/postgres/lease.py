@@ -7,14 +7,15 @@ import secrets
 import time
 from collections import deque
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from celeriac.errors import BrokerError
 from celeriac.events import emit
 from celeriac.system.waker import EventLoopWaker
 from celeriac.transports import lease
 from celeriac.transports.postgres.database import BrokerDatabase
-from celeriac.transports.postgres.rows import to_postgres_array_literal
+from celeriac.transports.postgres.renewal import LeaseRenewer
+from celeriac.transports.postgres.renewal import renew_lease_and_reap_expired as renew_lease_and_reap_expired  # noqa: PLC0414
 from celeriac.transports.postgres.schema import NOW, PLANS_EXCHANGE
 
 if TYPE_CHECKING:
@@ -46,24 +47,6 @@ def random_bigint() -> int:
     return secrets.randbits(62) + 1
 
 
-def renew_lease_and_reap_expired(
-    transport: Transport,
-    database: BrokerDatabase,
-    consumer: int,
-    running: str | None = None,
-    lost_claims: str | None = None,
-) -> dict[str, Any]:
-    """Renew any consumer's lease, reap the expired ones, and return the reply of `celeriac_renew`."""
-    reply: dict[str, Any] = database.execute_creating_tables(
-        "SELECT * FROM {schema}.celeriac_renew(%s, %s, %s)", (consumer, running, lost_claims)
-    )[0][0]
-    for name, returned in reply["reaped"]:
-        if returned:
-            emit("broker", "broker.lease_lapsed", consumer=name, returned=returned)
-    transport.notify_queue_consumers(reply["requeued"])
-    return reply
-
-
 class Lease(lease.Lease):
     """The lease of one kombu connection.
 
@@ -88,12 +71,13 @@ class Lease(lease.Lease):
         self._lost_claims: deque[tuple[int, int]] = deque()
         self._renewals = 0
         self._renewed_at = self._sweep_at = 0.0
-        self._should_sweep = self.is_failing = False
+        self.is_failing = False
+        self._renewer = LeaseRenewer(transport, self._renewal_database)
         with self._database.borrow_connection() as session:
             self.renews_in_transactions = session.needs_begin
         self._register_consumer()
         # Reap now, because a short-lived process would exit before its first renewal.
-        self._should_sweep = renew_lease_and_reap_expired(transport, self._database, self.consumer)["sweeps"]
+        self._renewer.renew(self.consumer)
         self._renewed_at = time.monotonic()
         self.waker = EventLoopWaker()
         self._loop.start()
@@ -168,16 +152,10 @@ class Lease(lease.Lease):
             running = [
                 held.id for channel in list(self._transport.channels) for held in tuple(channel.started)
             ]
-            lost = to_postgres_array_literal(claim for _, claim in tuple(self._lost_claims))
+            lost = [claim for _, claim in tuple(self._lost_claims)]
             try:
-                reply = renew_lease_and_reap_expired(
-                    self._transport,
-                    self._renewal_database,
-                    self.consumer,
-                    to_postgres_array_literal(sorted(running)[:1000]),
-                    lost,
-                )
-                if reply["lease_s"] is None:
+                is_renewed = self._renewer.renew(self.consumer, sorted(running)[:1000], lost)
+                if not is_renewed:
                     self._register_consumer()
                     emit("broker", "broker.lease_lapsed", consumer=self._name, returned="all that it held")
                 self._save_consumed_queue_names()
@@ -189,18 +167,18 @@ class Lease(lease.Lease):
             self._renewals += 1
             while self._lost_claims and self._lost_claims[0][0] < self._renewals:
                 self._lost_claims.popleft()
-            self._renewed_at, self._should_sweep = requested_at, reply["sweeps"]
+            self._renewed_at = requested_at
             was_failing, self.is_failing = self.is_failing, False
             if was_failing and self._queues:
                 self._transport.notifier.subscribe(self._wake_channels_for_queue)
-            if was_failing or reply["lease_s"] is None:
+            if was_failing or not is_renewed:
                 self._wake_channels_for_queue(None)
 
     def _renew_and_reap_if_due(self) -> None:
         if time.monotonic() - self._renewed_at >= min(1.0, self._lease_s / 5):
             self.renew()
         started_at, has_more = time.monotonic(), False
-        if self._should_sweep and started_at >= self._sweep_at:
+        if self._renewer.is_first and started_at >= self._sweep_at:
             try:
                 ((has_more,),) = self._renewal_database.execute_creating_tables(
                     "SELECT * FROM {schema}.celeriac_sweep()"

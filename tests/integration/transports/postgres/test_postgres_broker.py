@@ -27,7 +27,7 @@ from celeriac.errors import BrokerError, BrokerUnavailable, QueueFull, ResultsUn
 from celeriac.message import TaskMessage, wire
 from celeriac.plan.postgres import parse_broker_url
 from celeriac.transports import registry
-from celeriac.transports.postgres import pacing, restoring, schema
+from celeriac.transports.postgres import pacing, renewal, restoring, schema
 from celeriac.transports.postgres.rows import to_json
 from celeriac.transports.postgres.schema import (
     build_backlog_count_query,
@@ -475,6 +475,24 @@ def test_outage_does_not_expire_a_lease(broker: Broker) -> None:
     broker.session.execute("UPDATE celeriac_consumers SET renewed = renewed - 3600, expires = expires - 3600")
     leases[1].renew()
     assert (broker.count("consumers"), get(second)) == (2, None)
+
+
+def test_renewal_reads_no_dead_rows_beside_an_old_transaction(broker: Broker) -> None:
+    connection = broker.connect()
+    assert get(connection) is None
+    lease = silence(connection)
+    explain = "EXPLAIN (ANALYZE, BUFFERS, FORMAT JSON)" + renewal._EXTEND.format(schema=broker.schema)
+    with broker.open_session() as dump:
+        dump.execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ; SELECT FROM celeriac_consumers")
+        broker.session.execute(
+            "DO $$ BEGIN FOR n IN 1 .. 3000 LOOP UPDATE celeriac_consumers SET pid = n; END LOOP; END $$"
+        )
+        plans = []
+        for _ in range(2):  # One of them may fill its page, and then checks the primary key.
+            lease.renew()
+            plans.append(broker.value(explain, "{}", lease._renewer._address, lease.consumer, 600)[0]["Plan"])
+    assert [plan["Actual Rows"] for plan in plans] == [1, 1]
+    assert min(plan["Shared Hit Blocks"] for plan in plans) < 10
 
 
 def test_only_started_redeliveries_get_a_higher_number(broker: Broker) -> None:
