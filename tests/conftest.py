@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import inspect
 import logging
 import os
 import shutil
@@ -12,6 +13,7 @@ from collections import Counter
 from collections.abc import Callable, Generator, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
+from typing import Any
 
 import pytest
 from hypothesis import HealthCheck, settings
@@ -166,6 +168,28 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
     reasons = Counter(report.longrepr[2] for report in terminalreporter.stats.get("skipped", ()))
     for reason, count in reasons.most_common():
         terminalreporter.write_line(f"{count:5} skipped: {reason.removeprefix('Skipped: ')}")
+
+
+@pytest.fixture
+def virtual_time() -> Any:
+    """Run the test on simulated threads and clocks: `virtual_time.settle()`, `.advance(seconds)` and `.now`.
+
+    Other threads run only while the test waits. The test runs in a fork, so it must create the objects that it tests.
+    """
+    from combination.simulation.scheduler import SCHEDULER
+
+    return SCHEDULER
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> bool | None:
+    if "virtual_time" not in pyfuncitem.fixturenames:
+        return None
+    from servers.virtual_time import run_on_virtual_time
+
+    arguments = {name: pyfuncitem.funcargs[name] for name in inspect.signature(pyfuncitem.obj).parameters}
+    run_on_virtual_time(lambda: pyfuncitem.obj(**arguments))
+    return True
 
 
 @pytest.fixture

@@ -112,6 +112,23 @@ class Scheduler:
             self._pollers[fiber] = poller
         self._hub.switch()
 
+    def settle(self) -> None:
+        """Let the other threads run until each waits for an event or a later time. Only yields move the clock."""
+        for _ in range(_MOST_SPINS):
+            self.wait(0)
+            soon = self.now + _SHORTEST_WAIT_S
+            has_yielded = any(
+                due <= soon and fiber.ticket == ticket for due, _, fiber, ticket in self._timers
+            )
+            if not (self._runnable or has_yielded):
+                return
+        raise AssertionError("busy loop: a thread never waits.")
+
+    def advance(self, duration_s: float) -> None:
+        """Move the clock forward, run everything that becomes due in order, and then `settle`."""
+        sleep(duration_s)
+        self.settle()
+
     def kill(self, process: Process) -> None:
         """Stop a process as SIGKILL does. If the caller belongs to it, this never returns."""
         process.is_alive = False
@@ -137,6 +154,7 @@ class Scheduler:
         for fiber, poller in self._pollers.items():
             if fiber.process.is_alive and poller.poll(0):
                 return fiber, fiber.ticket
+        assert self._timers, "deadlock: every thread is waiting without a timeout."
         due, _, fiber, ticket = heapq.heappop(self._timers)
         if due > self.now and fiber.ticket == ticket:
             self.now = due
