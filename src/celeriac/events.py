@@ -132,6 +132,7 @@ VOCABULARY: dict[str, tuple[int, str]] = {
         logging.ERROR,
         "the result backend rejected the result of task {task_id} ({state}), so it is not stored: {error}",
     ),
+    "janitor.failed": (logging.WARNING, "expired {chore} cannot be deleted, retrying: {error}"),
     "results.not_deleted": (logging.WARNING, "expired results cannot be deleted, retrying: {error}"),
     "results.late_write_refused": (
         logging.WARNING,

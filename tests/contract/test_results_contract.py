@@ -17,6 +17,7 @@ from celery.app.task import Context
 from celery.canvas import Signature
 from celery.exceptions import BackendStoreError, ChordError, TimeoutError  # noqa: A004
 
+from celeriac.app.retention import chores_of
 from celeriac.backends import BACKENDS
 from celeriac.backends.buffer import BUFFER
 from celeriac.backends.chord_manifests import decode_manifest
@@ -352,21 +353,12 @@ def test_expired_result_is_hidden_and_deleted(app: Celery, eventually: Any) -> N
     eventually(lambda: left_in(short) == 0)
 
 
-def test_writers_delete_expired_results_as_fast_as_they_expire(
-    app: Celery, monkeypatch: pytest.MonkeyPatch, eventually: Any
-) -> None:
-    monkeypatch.setattr("celeriac.backends.sql._PRUNE_EVERY_S", 0.05)
+def test_expired_results_are_deleted_without_a_further_write(app: Celery, eventually: Any) -> None:
     app.conf.result_expires = 0.05
-    short = app._get_backend()
-    for index in range(1000):
+    short = app.backend
+    for index in range(300):
         short.store_result(f"t{index}", index, "SUCCESS")
-
-    def count_after_a_write() -> int:
-        short.store_result(str(uuid4()), 1, "SUCCESS")
-        return left_in(short)
-
-    # A writer only prunes for a few milliseconds, so after a stall the next one has to continue.
-    eventually(lambda: count_after_a_write() < 400, every=0.1)
+    eventually(lambda: not any(chore.run() for chore in chores_of(app)) and left_in(short) == 0)
 
 
 def test_failures_can_be_kept_longer_than_other_results(app: Celery, eventually: Any) -> None:

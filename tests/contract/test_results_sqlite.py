@@ -295,18 +295,3 @@ def test_rejected_write_is_retried_until_there_is_disk_space(tmp_path: Path) -> 
     backend._sleep = free  # the wait between two tries is when somebody frees space
     backend.store_result("big", "x" * 100_000, "SUCCESS")
     assert backend.get_result("big") == "x" * 100_000
-
-
-def test_a_result_is_stored_although_expired_ones_cannot_be_deleted(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
-    backend = _backend(tmp_path / "results.db")
-    backend.store_result("old", 1, "SUCCESS")
-    backend.file.connection().executescript(
-        "UPDATE results SET expires_at = 1;"
-        "CREATE TRIGGER kept BEFORE DELETE ON results BEGIN SELECT RAISE(ABORT, 'not this one'); END"
-    )
-    backend._prune_at = 0.0
-    backend.store_result("new", 2, "SUCCESS")
-    assert backend.get_result("new") == 2
-    assert "expired results cannot be deleted" in caplog.text

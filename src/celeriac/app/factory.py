@@ -245,6 +245,7 @@ def install_celeriac_on_app(app: Celery, plan: Plan) -> Celery:
     install_pause_watcher(app)
     install_sweeper(app)
     app.steps["consumer"].add("celeriac.executors.broker_settings:BrokerSettingsStep")
+    app.steps["worker"].add("celeriac.app.retention:JanitorStep")
     app.steps["worker"].add("celeriac.executors.lost_leases:LeaseGuard")
     app.steps["worker"].add("celeriac.executors.draining:DrainingControl")
     app.steps["worker"].add("celeriac.executors.stopping:StopWatch")

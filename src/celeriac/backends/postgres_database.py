@@ -170,7 +170,7 @@ class PostgresDatabase:
         self._write_statement = build_results_statement(self.dialect)
         self.pool = get_shared_connection_pool(self._url)
         self.listener = self.pool.listener
-        self._has_tables = False
+        self._has_tables = self._is_in_use = False
 
     @contextmanager
     def autocommit_executor(self) -> Iterator[Execute]:
@@ -209,16 +209,31 @@ class PostgresDatabase:
     def task_ids_to_query_parameter(self, task_ids: Sequence[str]) -> Sequence[str]:
         return task_ids
 
+    @contextmanager
+    def temporary_use(self) -> Iterator[bool]:
+        was_in_use = self._is_in_use
+        try:
+            yield self._has_tables or self._find_tables()
+        finally:
+            if not was_in_use:
+                self.close()
+
+    def _find_tables(self) -> bool:
+        with self._translate_errors(), self.pool.borrow_connection(self, _LIMITS) as session:
+            return read_format_version(session, self._url, _FORMAT_TABLE) is not None
+
     def reclaim_space(self, for_s: float) -> bool:
         # Autovacuum reclaims the space.
         return False
 
     def close(self) -> None:
         """Close the connections, unless the broker is using them too."""
+        self._is_in_use = False
         self.pool.remove_user(self)
 
     @contextmanager
     def _session(self) -> Iterator[AutocommitConnection]:
+        self._is_in_use = True
         with self._translate_errors(), self.pool.borrow_connection(self, _LIMITS) as session:
             if not self._has_tables:
                 _ensure_tables(session, self._url)

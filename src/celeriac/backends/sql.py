@@ -18,6 +18,7 @@ from celeriac.backends.sql_tables import (
     ResultsDatabase,
     delete_batch_of_rows,
     escape_id_for_database,
+    expired_condition,
     stored_result_and_superseded_query,
     unexpired_condition,
     write_decision_parameters,
@@ -25,16 +26,13 @@ from celeriac.backends.sql_tables import (
 from celeriac.backends.sql_values import SqlKeyValueMixin
 from celeriac.backends.waiting import WaitingBackend
 from celeriac.compat.python import cached_property
-from celeriac.errors import ResultsError
 from celeriac.events import emit
+from celeriac.system.janitor import SLICE_S
 
 if TYPE_CHECKING:
     from celery import Celery
 
 _IDS_PER_READ = 1000
-#: How often, and for how long, a writing process deletes expired rows.
-_PRUNE_EVERY_S = 1.0
-_PRUNE_FOR_S = 0.02
 
 
 class SqlBackend(WaitingBackend, ChordBackend, SqlKeyValueMixin):
@@ -43,7 +41,7 @@ class SqlBackend(WaitingBackend, ChordBackend, SqlKeyValueMixin):
     Results expire after `result_expires`, and failures after `result_failure_expires`. Reads never return expired rows.
     """
 
-    #: Writers delete expired rows, so beat does not have to schedule `celery.backend_cleanup`.
+    #: The janitor deletes expired rows, so beat does not have to schedule `celery.backend_cleanup`.
     supports_autoexpire = True
     supports_native_join = True
     supports_result_compression = True
@@ -63,7 +61,6 @@ class SqlBackend(WaitingBackend, ChordBackend, SqlKeyValueMixin):
             f"SELECT r.task_id, r.payload {results} r.task_id {sql.one_of} AND r.ready AND "
             f"{unexpired_condition(sql)}"
         )
-        self._prune_at = time.monotonic() + _PRUNE_EVERY_S
 
     @cached_property
     def chords(self) -> SqlChordStore:
@@ -77,7 +74,6 @@ class SqlBackend(WaitingBackend, ChordBackend, SqlKeyValueMixin):
     def write(self, outcomes: list[PendingResultWrite]) -> None:
         """Store outcomes atomically and in order, skipping those that the rules in `order` reject."""
         refused = self.database.write(outcomes)
-        self._delete_expired_rows_if_due()
         for outcome in refused:
             # A write after a stored success is an ordinary redelivery, and is not reported.
             if self._read_write_decision(outcome.task_id, outcome.run) is ResultWriteDecision.OVERTAKEN:
@@ -172,35 +168,41 @@ class SqlBackend(WaitingBackend, ChordBackend, SqlKeyValueMixin):
 
     def cleanup(self) -> None:
         """Delete all expired rows."""
-        while self.call_with_retries(self.prune, _PRUNE_EVERY_S):
+        while self.call_with_retries(self.prune, SLICE_S):
             pass
 
     def prune(self, for_s: float) -> bool:
         """Delete expired rows in small batches for up to `for_s`, and return whether more work remains."""
         deadline = time.monotonic() + for_s
-        is_expired = f"expires_at <= {self.database.dialect.now}"
-        while any(
-            [
-                delete_batch_of_rows(self.database, "results", is_expired),
-                delete_batch_of_rows(self.database, "groups", is_expired),
-                self.chords.delete_expired(),
-            ]
-        ):
+        oldest = f"{expired_condition(self.database.dialect)} ORDER BY expires_at"
+        tables = self._tables_with_expired_rows()
+        while tables := [
+            table
+            for table in tables
+            if (
+                self.chords.delete_expired()
+                if table == "chords"
+                else delete_batch_of_rows(self.database, table, oldest)
+            )
+        ]:
             if time.monotonic() >= deadline:
                 return True
         return self.database.reclaim_space(for_s)
 
-    def _delete_expired_rows_if_due(self) -> None:
-        """Delete expired rows if that is due, using at most a fifth of this process's time."""
-        if time.monotonic() < self._prune_at:
-            return
-        self._prune_at = time.monotonic() + _PRUNE_EVERY_S
-        try:
-            if self.prune(_PRUNE_FOR_S):
-                self._prune_at = time.monotonic() + 5 * _PRUNE_FOR_S
-        except ResultsError as error:
-            # A failure to prune must not fail the write.
-            emit("backends", "results.not_deleted", error=error.message)
+    def delete_expired(self) -> bool:
+        """Like `prune`, for the janitor. It neither creates the store nor leaves a connection of its own open."""
+        with self.database.temporary_use() as exists:
+            return exists and self.prune(SLICE_S)
+
+    def _tables_with_expired_rows(self) -> list[str]:
+        sql = self.database.dialect
+        query = " UNION ALL ".join(
+            f"SELECT '{table}' WHERE "
+            f"(SELECT min(expires_at) FROM {sql.prefix}{table} WHERE expires_at IS NOT NULL) <= {sql.now}"
+            for table in ("results", "groups", "chords")
+        )
+        with self.database.autocommit_executor() as execute:
+            return [table for (table,) in execute(query, {}).fetchall()]
 
     def __reduce__(self, args: tuple[Any, ...] = (), kwargs: dict[str, Any] | None = None) -> Any:
         return super().__reduce__(args, {**(kwargs or {}), "expires": self.expires, "url": self.url})

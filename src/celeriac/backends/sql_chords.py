@@ -18,6 +18,7 @@ from celeriac.backends.sql_tables import (
     ResultsDatabase,
     delete_batch_of_rows,
     escape_id_for_database,
+    expired_condition,
     stored_result_and_superseded_query,
     write_decision_parameters,
 )
@@ -242,10 +243,8 @@ class SqlChordStore:
 
     def delete_expired(self) -> bool:
         """Delete one batch of expired chords with their header task outcomes, and return whether there may be more."""
-        is_expired = f"expires_at <= {self._database.dialect.now}"
+        is_expired = expired_condition(self._database.dialect)
         with self._database.autocommit_executor() as execute:
-            if execute(f"SELECT 1 FROM {self._chords} WHERE {is_expired} LIMIT 1", {}).fetchone() is None:
-                return False
             # Mark them as fired first, so that a late part cannot find a partly deleted chord.
             some = self._database.dialect.row_limit_condition("chords", f"{is_expired} AND state <> 'fired'")
             execute(

@@ -70,6 +70,9 @@ class ResultsDatabase(Protocol):
     def task_ids_to_query_parameter(self, task_ids: Sequence[str]) -> Any:
         """Convert ids to the parameter that `SqlDialect.one_of` expects."""
 
+    def temporary_use(self) -> AbstractContextManager[bool]:
+        """Yield whether the tables exist. Afterwards, close any connection that only the block has needed."""
+
     def reclaim_space(self, for_s: float) -> bool:
         """Reclaim disk space for up to `for_s`, and return whether more can be reclaimed."""
 
@@ -121,6 +124,12 @@ CREATE TABLE {p}chord_parts (
     PRIMARY KEY (group_id, task_id, position)
 );
 """
+
+
+def expired_condition(sql: SqlDialect) -> str:
+    """Return the SQL condition that a row has expired."""
+    # PostgreSQL cannot search an index for the value of a volatile function, unless it is in a subquery.
+    return f"expires_at <= (SELECT {sql.now})"
 
 
 def unexpired_condition(sql: SqlDialect) -> str:

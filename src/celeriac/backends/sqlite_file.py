@@ -131,6 +131,15 @@ class SQLiteResultsDatabase:
         with self.autocommit_executor() as execute:
             return int(execute("PRAGMA data_version", {}).fetchone()[0])
 
+    @contextmanager
+    def temporary_use(self) -> Iterator[bool]:
+        # A child that is forked meanwhile would rely on this connection's file locks, and take none of its own.
+        with no_fork:
+            try:
+                yield self.path.exists()
+            finally:
+                self.close()
+
     def reclaim_space(self, for_s: float) -> bool:
         with no_fork, _translate_errors(self.path):
             return sqlite.reclaim_space(self.connection(), for_s)

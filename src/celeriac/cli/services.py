@@ -33,6 +33,7 @@ def recorder_command(project: Project) -> None:
     import os
 
     from celeriac.app.pending.monitor import count_ready_tasks
+    from celeriac.app.retention import chores_of
     from celeriac.deadletters import DeadLetterRecorder, LostChordMonitor
     from celeriac.history.background import record_task_history_in_background
     from celeriac.observe.logs import set_up_logs
@@ -40,6 +41,7 @@ def recorder_command(project: Project) -> None:
     from celeriac.records import AuditLog, DeadLetterStore
     from celeriac.runtime import make_dead_letter_callback
     from celeriac.supervise.parent_link import notify_ready
+    from celeriac.system.janitor import get_janitor
     from celeriac.transports.registry import driver_of
     from celeriac.transports.settings import management_url_of
 
@@ -52,6 +54,7 @@ def recorder_command(project: Project) -> None:
         closing(DeadLetterStore(plan.state, plan.folder)) as records,
         closing(AuditLog(plan.state, plan.folder)) as audit,
         record_task_history_in_background(plan, app, count_ready_tasks) as wait_for_run_recorder,
+        get_janitor().running(*chores_of(app)),
     ):
 
         def notify_ready_once_recording() -> None:

@@ -10,12 +10,20 @@ from typing import Any, Protocol
 from urllib.parse import quote
 
 from celeriac.coordination.clock import StoreClock
-from celeriac.coordination.protocol import Coordination
+from celeriac.coordination.protocol import MARKER, Coordination
 from celeriac.errors import CoordinationUnavailable
 from celeriac.system.forks import no_fork
 
 _LOCK_TIMEOUT_S = 1.0
 _VALUE_QUERY = "SELECT value FROM celeriac_documents WHERE key = ? AND (lapses_at IS NULL OR lapses_at > ?)"
+#: Selects the SQL tables that have rows to delete at the time `{now}`. A leader's lease keeps its term number.
+EXPIRED_TABLES_QUERY = " UNION ALL ".join(
+    f"SELECT 'celeriac_{table}' WHERE (SELECT min(lapses_at) FROM celeriac_{table}{which}) <= {{now}}"  # noqa: S608
+    for table, which in {
+        **dict.fromkeys(("claims", "documents", "counts", "lines", "places"), ""),
+        "leases": f" WHERE holder = '{MARKER}'",
+    }.items()
+)
 
 
 class DocumentReader(Protocol):
@@ -28,6 +36,9 @@ class DocumentReader(Protocol):
 
     def may_have_permit_queues(self) -> bool:
         """Return False if the store certainly has no permit queues. Raise `CoordinationError` on failure."""
+
+    def may_have_expired_rows(self) -> bool:
+        """Return False if `Coordination.delete_expired` has nothing to do. Raise `CoordinationError` on failure."""
 
     def close(self) -> None:
         """Close all connections."""
@@ -46,6 +57,9 @@ class SQLiteDocumentReader:
 
     def may_have_permit_queues(self) -> bool:
         return self._fetch_first_row("SELECT 1 FROM celeriac_limits LIMIT 1") is not None
+
+    def may_have_expired_rows(self) -> bool:
+        return self._fetch_first_row(EXPIRED_TABLES_QUERY.format(now=time.time())) is not None
 
     def _fetch_first_row(self, query: str, *parameters: object) -> Any:
         if not self._path.exists():
@@ -87,6 +101,9 @@ class ServerDocumentReader:
         return None if found is None else found.value
 
     def may_have_permit_queues(self) -> bool:
+        return True
+
+    def may_have_expired_rows(self) -> bool:
         return True
 
     def close(self) -> None:

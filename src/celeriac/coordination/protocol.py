@@ -162,6 +162,9 @@ class Coordination(Protocol):
     def time_until_reservation(self, key: str, who: str) -> timedelta | None:
         """Return the time until the reservation of `who` is due (zero if overdue), or None if there is none."""
 
+    def delete_expired(self) -> bool:
+        """Delete one batch of expired entries, and return whether more may remain. This never creates the store."""
+
     def close(self) -> None:
         """Close all connections."""
 

@@ -238,6 +238,10 @@ class RedisCoordination:
     def redacted_url(self) -> str:
         return redacted(self._url)
 
+    def delete_expired(self) -> bool:
+        # The server deletes expired keys.
+        return False
+
     def close(self) -> None:
         self._runner.disconnect()
         self._client.close()

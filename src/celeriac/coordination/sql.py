@@ -8,21 +8,21 @@ from before a reboot expire by wall time.
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from datetime import timedelta
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from sqlalchemy import (
     DOUBLE_PRECISION,
     ColumnElement,
     Connection,
     Float,
-    Table,
     bindparam,
     case,
     cast,
     func,
+    inspect,
     literal,
     or_,
     select,
@@ -30,6 +30,7 @@ from sqlalchemy import (
 from sqlalchemy.exc import DBAPIError
 
 from celeriac.coordination.clock import StoreClock
+from celeriac.coordination.document_reader import EXPIRED_TABLES_QUERY
 from celeriac.coordination.permits import PermitStore
 from celeriac.coordination.permits_sql import DatabaseAccessors, SqlPermitStore
 from celeriac.coordination.protocol import (
@@ -56,8 +57,6 @@ from celeriac.coordination.tables import (
     create_tables,
     documents,
     leases,
-    lines,
-    places,
 )
 from celeriac.errors import CoordinationError, CoordinationUnavailable
 from celeriac.stores.sql import (
@@ -70,13 +69,13 @@ from celeriac.stores.sql import (
     open_engine,
     outage_reason,
 )
+from celeriac.stores.sqlite import AdaptiveBatchSize, reclaim_space
 from celeriac.system.clock import SYSTEM, Clock, boot_id
 
-if TYPE_CHECKING:
-    from sqlalchemy import Delete
-
-#: The interval at which each process deletes expired rows.
-_PRUNE_EVERY_S = 60.0
+#: How long one batch of deletions may take. On SQLite it blocks all writers.
+_SQLITE_BATCH_S, _POSTGRES_BATCH_S = 0.02, 0.5
+_MAX_DELETE_ROWS = 1000
+_POSTGRES_NOW = "date_part('epoch', statement_timestamp())"
 _BUCKETS = 10
 #: The SQLSTATEs of a missing privilege. Without USAGE on a schema, PostgreSQL reports its tables as undefined.
 _ACCESS_LOST = ("42501", "42P01")
@@ -102,7 +101,9 @@ class SqlCoordination:
         self._insert = insert_function_for_dialect(self._engine.dialect)
         self._is_ready = False
         self._clock_offset_s = 0.0
-        self._pruned_at = clock.steady()
+        self._delete_batch = AdaptiveBatchSize(
+            _SQLITE_BATCH_S if self._is_sqlite else _POSTGRES_BATCH_S, _MAX_DELETE_ROWS
+        )
         self._has_permits = False
         self.clock = StoreClock(None if self._is_sqlite else self._read_server_time, clock)
 
@@ -383,7 +384,6 @@ class SqlCoordination:
                 begin_write_transaction(connection)
                 yield connection
                 connection.commit()
-        self._delete_expired_rows()
 
     def _ensure_tables(self) -> None:
         if self._is_ready:
@@ -410,23 +410,37 @@ class SqlCoordination:
             connection.commit()
         return stored_offset_s
 
-    def _delete_expired_rows(self) -> None:
-        """Periodically delete expired rows. Leases other than markers are retained for their term numbers."""
-        if self._clock.steady() - self._pruned_at < _PRUNE_EVERY_S:
-            return
-        self._pruned_at = self._clock.steady()
-        # The caller's write has already committed, so a failure here must not be reported to it.
+    def delete_expired(self) -> bool:
+        if not self._is_ready:
+            with self._translate_errors(), open_connection(self._engine) as connection:
+                if not inspect(connection).has_table(leases.name):
+                    return False
+        with self._read_connection() as connection:
+            now = repr(self._read_database_time(connection)) if self._is_sqlite else _POSTGRES_NOW
+            tables = connection.exec_driver_sql(EXPIRED_TABLES_QUERY.format(now=now)).scalars().all()
+        has_more = False
+        for table in tables:
+            has_more |= self._delete_expired_batch(table, now)
+        if tables and self._is_sqlite:
+            with self._read_connection() as connection:
+                driver: Any = connection.connection.driver_connection
+                reclaim_space(driver, _SQLITE_BATCH_S)
+        return has_more
+
+    def _delete_expired_batch(self, table: str, now: str) -> bool:
+        size = self._delete_batch.rows
+        which = f" AND holder = '{MARKER}'" if table == leases.name else ""
+        rows = f"FROM {table} WHERE lapses_at <= {now}{which} LIMIT {size}"
+        condition = (
+            f"rowid IN (SELECT rowid {rows})"
+            if self._is_sqlite
+            else f"ctid = ANY(ARRAY(SELECT ctid {rows} FOR UPDATE SKIP LOCKED))"
+        )
         with (
-            suppress(CoordinationError),
             self._write_transaction(survives_power_loss=False, timeout_s=SLOW_TIMEOUT_S) as connection,
+            self._delete_batch.measure_and_adjust(),
         ):
-            for table in (claims, documents, counts, lines, places):
-                connection.execute(_delete_expired_statement(table, self._current_time_sql_expression()))
-            connection.execute(
-                _delete_expired_statement(leases, self._current_time_sql_expression()).where(
-                    leases.c.holder == MARKER
-                )
-            )
+            return connection.exec_driver_sql(f"DELETE FROM {table} WHERE {condition}").rowcount == size  # noqa: S608
 
     @contextmanager
     def _translate_errors(self) -> Iterator[None]:
@@ -458,7 +472,3 @@ def _overwrite_documents(
     if new:
         update = documents.update().where(documents.c.key == bindparam("at"))
         connection.execute(update.values(lapses_at=expires_at), new)
-
-
-def _delete_expired_statement(table: Table, now: ColumnElement[float]) -> Delete:
-    return table.delete().where(table.c.lapses_at <= now)

@@ -21,6 +21,7 @@ from celeriac.publish.shared import SharedPublisher
 from celeriac.records import Letter
 from celeriac.system.backoff import Backoff
 from celeriac.system.clock import SYSTEM, Clock
+from celeriac.system.janitor import Chore, get_janitor
 from celeriac.system.stopping import stop_on_signals
 from celeriac.transports.driver import Receiver, transport_extensions_or_default
 from celeriac.transports.registry import driver_of
@@ -37,7 +38,6 @@ _IDLE_S = 0.5
 #: A batch is written once no letter has arrived for this long.
 _BATCH_IDLE_S = 0.02
 _FIRST_RETRY_S, _LONGEST_RETRY_S = 0.2, 10.0
-_PRUNE_EVERY_S = 600.0
 
 
 class DeadLetterRecorder:
@@ -71,13 +71,12 @@ class DeadLetterRecorder:
         self._app = app
         self._records = records
         self._queue = dead_letter_queue(app, queue)
-        self._pruners = [] if prune_audit is None else [prune_audit]
+        self._chores = [] if prune_audit is None else [Chore("audit entries", prune_audit)]
         if keep is not None:
-            self._pruners.append(lambda: records.prune(keep))
+            self._chores.append(Chore("dead letters", lambda: records.prune(keep)))
         self._clock = clock
         self._on_new = on_new
         self._stopping = threading.Event()
-        self._prune_at = 0.0
         self._publisher = SharedPublisher(app)
 
     @cached_property
@@ -93,7 +92,7 @@ class DeadLetterRecorder:
         Args:
             on_ready: Called whenever the recorder starts consuming.
         """
-        with stop_on_signals(self.stop):
+        with stop_on_signals(self.stop), get_janitor().running(*self._chores):
             backoff = Backoff(_FIRST_RETRY_S, _LONGEST_RETRY_S)
             while not self._stopping.is_set():
                 connection = self._create_consuming_connection()
@@ -178,7 +177,6 @@ class DeadLetterRecorder:
         with self._create_consumer(connection.channel(), batch):
             on_ready()
             while not self._stopping.is_set():
-                self._delete_expired_records()
                 self._fill_batch(connection, batch, _IDLE_S)
                 self._commit_and_ack_batch(batch)
 
@@ -254,17 +252,6 @@ class DeadLetterRecorder:
             raise
         except Exception:
             return self._records.insert_letters([_reduce_to_storable_fields(letter)])
-
-    def _delete_expired_records(self) -> None:
-        """Delete one batch of the letters and of the audit entries whose retention period has ended."""
-        if self._clock.steady() < self._prune_at:
-            return
-        try:
-            if sum(prune() for prune in self._pruners):
-                return
-        except RecordsUnavailable as error:
-            events.emit("deadletters", "recorder.waiting", pause_s=_PRUNE_EVERY_S, error=error)
-        self._prune_at = self._clock.steady() + _PRUNE_EVERY_S
 
 
 def _reduce_to_storable_fields(letter: Letter) -> Letter:

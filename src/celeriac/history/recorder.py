@@ -19,6 +19,7 @@ from celeriac.plan.tables.tasks import Records as Kept
 from celeriac.records import Run
 from celeriac.system.backoff import Backoff
 from celeriac.system.clock import SYSTEM, Clock
+from celeriac.system.janitor import Chore, get_janitor
 from celeriac.transports.driver import channel_extensions_or_default
 
 if TYPE_CHECKING:
@@ -55,7 +56,6 @@ class RunRecorder:
         self._stopping = threading.Event()
         self._buffered_runs: list[Run] = []
         self._dropped: Counter[str] = Counter()
-        self._prune_at = 0.0
         self._retry_at = 0.0
         self._write_backoff = Backoff(_FIRST_PAUSE_S, _LONGEST_PAUSE_S)
 
@@ -64,6 +64,11 @@ class RunRecorder:
 
         `on_ready` is called each time that the recorder starts listening.
         """
+        chore = Chore("task runs", lambda: self._runs.prune(self._settings.keep), PRUNE_EVERY_S)
+        with get_janitor().running(chore):
+            self._record_until_stopped(on_ready)
+
+    def _record_until_stopped(self, on_ready: Callable[[], object]) -> None:
         backoff = Backoff(_FIRST_PAUSE_S, _LONGEST_PAUSE_S)
 
         def on_listening() -> None:
@@ -101,7 +106,6 @@ class RunRecorder:
                     self._read_event_batch(connection)
                     self._write_buffered_events()
                     self._log_dropped_event_counts()
-                    self._prune_expired_runs()
             self._write_buffered_events(is_last=True)
             self._log_dropped_event_counts()
         finally:
@@ -199,14 +203,3 @@ class RunRecorder:
             if count:
                 events.emit("observe", "runs.dropped", count=count, reason=reason)
         self._dropped.clear()
-
-    def _prune_expired_runs(self) -> None:
-        """Delete one batch of expired runs. The next batch is deleted after more events have been read."""
-        if self._clock.steady() < self._prune_at:
-            return
-        try:
-            is_done = self._runs.prune(self._settings.keep) == 0
-        except RecordsUnavailable:
-            is_done = True
-        if is_done:
-            self._prune_at = self._clock.steady() + PRUNE_EVERY_S

@@ -104,6 +104,7 @@ def test_pruning_deletes_expired_rows_but_keeps_term_numbers(
     store.add_to_counter("c", MINUTE)
     machine.wait(120)
     store.claim("other", "a", MINUTE)
+    store.delete_expired()
     with sqlite3.connect(file) as database:
         rows = {
             table: database.execute(f"SELECT count(*) FROM celeriac_{table}").fetchone()[0]
@@ -184,22 +185,11 @@ def test_unused_reservations_and_rate_states_are_deleted(
     for who in "abc":
         store.request_rate_slot("r", who, RateSpec(MINUTE, timedelta()))
     machine.wait(59 * 60)
-    store.claim("k", "a", MINUTE)
+    store.delete_expired()
     counted = "SELECT (SELECT count(*) FROM celeriac_lines), (SELECT count(*) FROM celeriac_places)"
     with sqlite3.connect(file) as database:
         assert database.execute(counted).fetchone() == (1, 2)
     machine.wait(2 * 3600)
-    store.claim("k", "a", MINUTE)
+    store.delete_expired()
     with sqlite3.connect(file) as database:
         assert database.execute(counted).fetchone() == (0, 0)
-
-
-def test_write_succeeds_although_pruning_fails(store: SqlCoordination, machine: Machine, file: Path) -> None:
-    assert store.claim("old", "a", MINUTE)
-    with sqlite3.connect(file) as db:
-        db.execute(
-            "CREATE TRIGGER kept BEFORE DELETE ON celeriac_claims BEGIN SELECT RAISE(ABORT, 'not this one'); END"
-        )
-    machine.wait(120)
-    version = store.compare_and_swap("d", ABSENT, b"new")
-    assert store.load_document("d") == (b"new", version)

@@ -131,3 +131,16 @@ def test_entry_round_trips() -> None:
 
 def test_empty_folder_has_no_counts(tmp_path: Path) -> None:
     assert CounterFileDirectory(tmp_path / "not there").read_totals() == {}
+
+
+def test_files_of_ended_processes_are_merged_without_a_scrape(tmp_path):
+    folder = CounterFileDirectory(tmp_path)
+    lasting = folder.create_file()
+    for _ in range(100):
+        file = folder.create_file()
+        file.increment(("sent",))
+        file.close()
+        lasting.increment(("sent",))
+        assert folder.count_files() <= 16
+    assert folder.read_totals() == {("sent",): (200.0,)}
+    lasting.close()

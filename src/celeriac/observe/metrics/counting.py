@@ -20,7 +20,7 @@ from celeriac.compat.python import cached_property
 from celeriac.events import emit
 from celeriac.flow.exceptions import Cancelled, TaskSuspended
 from celeriac.message import wire
-from celeriac.observe.metrics.counts import MappedCounterFile
+from celeriac.observe.metrics.counts import CounterFileDirectory, MappedCounterFile
 from celeriac.observe.metrics.names import (
     COMPLETIONS,
     DROPS,
@@ -204,7 +204,7 @@ class ProcessCounts:
 
     def _create_counts_file(self) -> None:
         try:
-            self._file = MappedCounterFile(self.folder)
+            self._file = CounterFileDirectory(self.folder).create_file()
         except OSError as error:
             self._is_broken = True
             emit("observe", "metrics.uncounted", folder=self.folder, error=error)

@@ -19,13 +19,15 @@ import threading
 import time
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
+from itertools import islice
 from pathlib import Path
 
 import msgspec
 
 from celeriac.plan import Plan
 from celeriac.system import private_files
-from celeriac.system.forks import ProcessLocal
+from celeriac.system.forks import ProcessLocal, no_fork
 from celeriac.system.locks import hold_file_lock, lock_file_for_this_process
 
 #: The metric family's name, followed by its label values.
@@ -41,6 +43,7 @@ _FIRST_BYTES = 16 * 1024
 _ALIGNED = 8
 #: This process's files, by path. Reading one through another descriptor would release its lock.
 _own_files: ProcessLocal[dict[Path, MappedCounterFile]] = ProcessLocal(dict)
+_creating = ProcessLocal(threading.Lock)
 #: The maximum size of a file. Keys that do not fit are not counted.
 _LARGEST_BYTES = 8 * 1024 * 1024
 
@@ -199,6 +202,10 @@ OTHER = "other"
 NAMES_MAX = 500
 #: The suffix of a file that is still being created.
 _DRAFT = ".draft"
+#: A younger draft may belong to a process that has not locked it yet.
+_DRAFT_KEPT_S = 60.0
+#: A new process merges files once the folder has this many, and reads at most this many.
+_MERGE_FROM_FILES, _MAX_MERGED_FILES = 16, 100
 
 
 def counter_files_folder(plan: Plan) -> Path:
@@ -221,22 +228,44 @@ class CounterFileDirectory:
         if not self.folder.is_dir():
             return {}
         with hold_file_lock(self.folder / "lock"):
-            total, merged_names = self._read_total_file()
-            files = self._counter_files()
-            dead = [path for path in files if not is_counter_file_owner_alive(path)]
-            sums = dict(total)
-            for path in dead:
-                if path.name not in merged_names:
-                    _add_entries_to_sums(sums, decode_counter_entries(read_file_or_empty(path)))
-            if dead:
-                self._replace_totals_file(sums, [path.name for path in dead])
-                for path in dead:
-                    path.unlink(missing_ok=True)
-                self._delete_incomplete_files()
-            for path in files:
-                if path not in dead:
-                    _add_entries_to_sums(sums, decode_counter_entries(read_file_or_empty(path)))
+            sums, live = self._merge_dead_files(self._counter_files())
+            for path in live:
+                _add_entries_to_sums(sums, decode_counter_entries(read_file_or_empty(path)))
         return sums
+
+    def create_file(self) -> MappedCounterFile:
+        """Return a file for this process, after merging some of those that dead processes have left.
+
+        A host that only sends tasks has no janitor, and may never be scraped.
+
+        Raises:
+            OSError: If the file cannot be created.
+        """
+        # A child would inherit the folder's lock. The other lock hides another app's half-created file.
+        with no_fork, _creating.get():
+            if self.count_files() >= _MERGE_FROM_FILES:
+                with suppress(OSError), hold_file_lock(self.folder / "lock", waits=False) as is_held:
+                    if is_held:
+                        self._merge_dead_files(self._counter_files(), _MAX_MERGED_FILES)
+            return MappedCounterFile(self.folder)
+
+    def _merge_dead_files(
+        self, files: list[Path], at_most: int | None = None
+    ) -> tuple[dict[Key, Values], list[Path]]:
+        """Return the new total and the remaining files. The caller holds the folder's lock."""
+        sums, merged_names = self._read_total_file()
+        ownerless = (
+            path for path in files if path.name not in merged_names and not is_counter_file_owner_alive(path)
+        )
+        for path in list(islice(ownerless, at_most)):
+            _add_entries_to_sums(sums, decode_counter_entries(read_file_or_empty(path)))
+            merged_names.add(path.name)
+        if dead := [path for path in files if path.name in merged_names]:
+            self._replace_totals_file(sums, [path.name for path in dead])
+            for path in dead:
+                path.unlink(missing_ok=True)
+            self._delete_incomplete_files()
+        return sums, [path for path in files if path.name not in merged_names]
 
     def count_files(self) -> int:
         """Return the number of counter files, including those of dead processes that have not been merged."""
@@ -262,8 +291,9 @@ class CounterFileDirectory:
     def _delete_incomplete_files(self) -> None:
         """Delete the files of processes that died while creating them."""
         for draft in self.folder.glob(f"*{_DRAFT}"):
-            if not is_counter_file_owner_alive(draft):
-                draft.unlink(missing_ok=True)
+            with suppress(FileNotFoundError):
+                if time.time() - draft.stat().st_mtime > _DRAFT_KEPT_S:
+                    draft.unlink()
 
 
 def _add_entries_to_sums(sums: dict[Key, Values], entries: Iterable[tuple[Key, Values]]) -> None:
