@@ -13,6 +13,7 @@ from redis import Redis
 from ruamel.yaml import YAML
 
 from servers.assistant import WITHIN_S, Assistant, new_assistant, task_ids_in_broker
+from servers.example_renderings import render_example
 from servers.redis_tls_server import PASSWORD, USER, TlsRedisServer
 from servers.waiting import eventually
 
@@ -51,7 +52,7 @@ LEAK = """
 
 kept = []
 
-@shared_task(name="app.tasks.cleanup.leak")
+@celeriac.task(name="app.tasks.cleanup.leak")
 def leak(mebibytes):
     import psutil
     while psutil.Process().memory_info().rss < mebibytes * 2**20:
@@ -297,7 +298,7 @@ def test_malformed_message_is_dead_lettered_counted_and_alerted(production, redi
         within=WITHIN_S,
         every=0.5,
     )
-    rules = (production.folder / "deploy" / "prometheus" / "rules.yaml").read_text()
+    rules = render_example("assistant", "prometheus")["rules.yaml"]
     alerts = {
         rule["alert"]: rule
         for group in YAML(typ="safe").load(rules)["groups"]

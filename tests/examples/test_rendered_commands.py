@@ -19,9 +19,11 @@ import pytest
 from redis import Redis
 from ruamel.yaml import YAML
 
+from celeriac.deploy.folder import RenderedFolder
 from servers.assistant import new_assistant
 from servers.container import Container, Image
 from servers.example import EXAMPLES, LEFT_BEHIND
+from servers.example_renderings import render_example
 from servers.postgres_server import PostgresServer
 from servers.project import PROGRAMS
 from servers.redis_server import free_port, running_redis
@@ -52,12 +54,16 @@ class Deployed:
             str(ROOT),
         ]
         subprocess.run(wheel, cwd=self.project, check=True)
-        rendered = self.project / "deploy" / "dockerfile" / "Dockerfile"
-        self.image = Image(
-            rendered if rendered.exists() else self.project / "Dockerfile", self.project, folder / "image"
-        )
+        if not (self.project / "Dockerfile").exists():
+            self.render("dockerfile", ".")
+        self.image = Image(self.project / "Dockerfile", self.project, folder / "image")
         self._addresses = addresses
         self.containers: dict[str, Container] = {}
+
+    def render(self, target: str, folder: str) -> Path:
+        """Write the files of a target that the example does not commit, and return their directory."""
+        RenderedFolder(self.project / folder, target).write(render_example(self.name, target), force=True)
+        return self.project / folder
 
     def environment(self, values: Mapping[str, str]) -> dict[str, str]:
         """The .env that somebody has filled in: `celeriac render env`, with its passwords and these values."""
@@ -186,7 +192,7 @@ def test_the_assistant_runs_as_its_pods_would(deployed: Callable[[str], Deployed
                 "LANGFUSE_SECRET_KEY": "sk-local",
             }
         )
-        for each in documents(assistant.project / "deploy" / "kubernetes" / "base"):
+        for each in documents(assistant.render("kubernetes", "deploy/kubernetes") / "base"):
             if each["kind"] == "Deployment" and each["spec"]["replicas"]:
                 start_pod(assistant, each, secret)
         high, low, recorder = "celery-worker-high", "celery-worker-low", "assistant-recorder"

@@ -9,6 +9,8 @@ from typing import NamedTuple
 
 import pytest
 
+from servers.example_renderings import render_example
+
 ROOT = Path(__file__).resolve().parents[2]
 PAGE = ROOT / "tests" / "examples" / "README.md"
 SIZES = {"S0": 25, "S1": 15, "S2": 17, "S3": 21, "S4": 20}
@@ -35,7 +37,11 @@ def missing(cell: str) -> list[str]:
     for name in NAMED.findall(cell):
         path, _, test = name.partition("::")
         file = ROOT / path
-        if not file.exists() or (test and not re.search(rf"def {re.escape(test)}\(", file.read_text())):
+        if generated := re.fullmatch(r"examples/([\w-]+)/deploy/(\w+)/?(.*)", path):
+            example, target, inside = generated.groups()
+            if not any(Path(each).is_relative_to(inside) for each in render_example(example, target)):
+                gone.append(name)
+        elif not file.exists() or (test and not re.search(rf"def {re.escape(test)}\(", file.read_text())):
             gone.append(name)
     return gone
 

@@ -9,8 +9,7 @@ from pathlib import Path
 from typing import Any
 from uuid import uuid4
 
-from celery import shared_task
-
+import celeriac
 from flights import store
 from flights.rows import COLUMNS, Flight, MalformedRows, defects, flight_of, kind_of_weather
 from flights.source import table
@@ -18,7 +17,7 @@ from flights.source import table
 DATABASE = Path("flights.db")
 
 
-@shared_task(name="flights.extract")
+@celeriac.task(name="flights.extract")
 def extract(copy: str, first_row: int, start: int, end: int) -> str:
     """Extract a chunk from the working copy and return the chunk's path."""
     with Path(copy).open("rb") as file:
@@ -26,7 +25,7 @@ def extract(copy: str, first_row: int, start: int, end: int) -> str:
         return _put("chunks", first_row, "csv", file.read(end - start).decode())
 
 
-@shared_task(name="flights.validate")
+@celeriac.task(name="flights.validate")
 def validate(chunk: str, repairs: dict[str, dict[str, str]] | None = None) -> str:
     """Validate every row of a chunk and return the path of the validated chunk.
 
@@ -48,7 +47,7 @@ def validate(chunk: str, repairs: dict[str, dict[str, str]] | None = None) -> st
     return _put("sound", _first_row(chunk), "csv", "\n".join(rows) + "\n")
 
 
-@shared_task(name="flights.transform")
+@celeriac.task(name="flights.transform")
 def transform(chunk: str) -> str:
     """Convert validated rows to flight records with their weather, and return the output path."""
     flights = [
@@ -57,7 +56,7 @@ def transform(chunk: str) -> str:
     return _put("transformed", _first_row(chunk), "json", json.dumps(flights))
 
 
-@shared_task(name="flights.load")
+@celeriac.task(name="flights.load")
 def load(chunk: str) -> int:
     """Load a chunk's flights and return their count."""
     flights = [Flight(*values) for values in json.loads(Path(chunk).read_text())]
@@ -65,7 +64,7 @@ def load(chunk: str) -> int:
     return len(flights)
 
 
-@shared_task(name="flights.summarise")
+@celeriac.task(name="flights.summarise")
 def summarise(loaded: list[int]) -> dict[str, Any]:
     """Summarize delays by airline and by weather. As the chord's body, this runs after every load."""
     store.note_summary(DATABASE, len(loaded), sum(loaded))

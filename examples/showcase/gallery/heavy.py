@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+import celeriac
 from celeriac import HeavyTask
-from celery import shared_task
 from django.utils import timezone
 
 from gallery.files import write_whole
@@ -11,7 +11,7 @@ from gallery.mandelbrot import View, check_detail, render
 from gallery.models import Picture, Scene
 
 
-@shared_task(base=HeavyTask, bind=True)
+@celeriac.task(base=HeavyTask, bind=True)
 def heavy_task(self: HeavyTask, detail: int, scene: str = "whole") -> int:
     """Render a picture and return its ID.
 

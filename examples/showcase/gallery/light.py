@@ -6,8 +6,8 @@ import json
 from hashlib import sha256
 from urllib.request import Request, urlopen
 
+import celeriac
 from celeriac import LightTask
-from celery import shared_task
 from django.conf import settings
 from django.db.models import QuerySet
 from django.utils import timezone
@@ -20,7 +20,7 @@ NEWEST_IN_FEED = 50
 ANSWERS_WITHIN_S = 10
 
 
-@shared_task(base=LightTask)
+@celeriac.task(base=LightTask)
 def light_task(picture: int | None = None) -> int:
     """Publish one picture, or all rendered pictures by default: notify the subscriber and rewrite the feed.
 
@@ -46,7 +46,7 @@ def light_task(picture: int | None = None) -> int:
     return len(published)
 
 
-@shared_task(base=LightTask)
+@celeriac.task(base=LightTask)
 def tell_subscriber(url: str) -> int:
     """Send the newest pictures to a new subscriber and return their count.
 

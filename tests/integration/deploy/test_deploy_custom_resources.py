@@ -14,6 +14,7 @@ from ruamel.yaml import YAML
 
 from celeriac.deploy.targets import read_plan_with_variable_defaults, render
 from servers.custom_resources import schema_violations
+from servers.example_renderings import render_example
 
 ROOT = Path(__file__).resolve().parents[3]
 SCHEMAS = ROOT / "src" / "celeriac" / "deploy" / "schemas"
@@ -80,8 +81,14 @@ def rendered(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
         for target in ("keda", "prometheus"):
             for path, text in render(plan, target).items():
                 keep(f"assistant {path}", text)
-    for file in ROOT.glob("examples/*/deploy/*/*.yaml"):
-        keep(str(file.relative_to(ROOT)), file.read_text())
+    for example, target in (
+        ("assistant", "prometheus"),
+        ("portfolio", "prometheus"),
+        ("showcase", "prometheus"),
+        ("showcase", "keda"),
+    ):
+        for path, text in render_example(example, target).items():
+            keep(f"examples/{example} {target} {path}", text)
     return found
 
 

@@ -15,8 +15,8 @@ from celeriac.deploy.targets import read_plan_with_variable_defaults, render
 from celeriac.deploy.yaml import strip_comments_and_anchors
 from celeriac.errors import DeployError
 from celeriac.plan import Plan, check_container_readiness
+from servers.example_renderings import production_plan
 
-EXAMPLES = sorted((Path(__file__).resolve().parents[3] / "examples").glob("*/deploy/kubernetes"))
 PLAN = """\
 [celeriac]
 name = "{name}"
@@ -68,11 +68,9 @@ def assert_api_server_rules(plan: Plan) -> None:
         assert {claim["claimName"] for claim in used if claim} <= claims
 
 
-@pytest.mark.parametrize("folder", EXAMPLES, ids=lambda folder: folder.parents[1].name)
-def test_example_follows_the_rules_of_the_api_server(folder):
-    assert_api_server_rules(
-        read_plan_with_variable_defaults(folder.parents[1] / "celeriac.toml", "production")
-    )
+@pytest.mark.parametrize("example", ["assistant", "cluster", "portfolio", "showcase"])
+def test_example_follows_the_rules_of_the_api_server(example):
+    assert_api_server_rules(production_plan(example))
 
 
 @pytest.mark.parametrize(

@@ -9,12 +9,15 @@ from pathlib import Path
 import pytest
 from packaging.requirements import Requirement
 
-from celeriac.deploy.folder import CHECKSUMS_FILE, RenderedFolder
+from celeriac.app.queues import max_wait_seconds_by_queue
+from celeriac.deploy.folder import RenderedFolder
 from celeriac.deploy.targets import read_plan_with_variable_defaults, render
+from celeriac.executors.autoscale import QueueSample, ScalingBounds, ScalingController
 from celeriac.plan.extras import required_extras
+from servers.example import EXAMPLES
+from servers.example_renderings import DEPLOYED, production_plan, render_example
 
-EXAMPLES = Path(__file__).resolve().parents[3] / "examples"
-RENDERED = sorted(ledger.parent for ledger in EXAMPLES.glob(f"*/deploy/*/{CHECKSUMS_FILE}"))
+RENDERED = [EXAMPLES / name / "deploy" / "compose" for name in DEPLOYED]
 
 
 def test_examples_carry_rendered_files():
@@ -50,3 +53,29 @@ def test_example_installs_the_extras_of_its_production_plan(folder: Path):
     }
     # The rendered image brings Celeriac itself, so a project need not name it.
     assert all(needed <= Requirement(line).extras for line in listed if line.startswith("celeriac"))
+
+
+@pytest.mark.parametrize("example", ["assistant", "cluster", "portfolio", "showcase"])
+def test_example_renders_each_target_of_its_makefile(example: str):
+    [targets] = re.findall(r"for target in (.*);", (EXAMPLES / example / "Makefile").read_text())
+    assert all(render_example(example, target) for target in targets.split())
+    manifests = "".join(render_example(example, "kubernetes").values())
+    for pool in production_plan(example).pools:
+        assert f"celeriac, worker, {pool}" in manifests
+
+
+def test_cluster_example_scales_out_above_100_queued_tasks():
+    plan = production_plan("cluster")
+    pool = plan.pools["data"]
+    bounds = ScalingBounds(pool.replica_range.min, pool.replica_range.max)
+    controller = ScalingController(max_wait_seconds_by_queue(plan, pool.queues), slots_each=pool.concurrency)
+
+    def workers_at(second: int, queued: int) -> int:
+        # These tasks are so short that none of them waits long.
+        sample = QueueSample(name="data_queue", messages=queued, oldest_age_s=0.5)
+        return controller.decide_size(
+            bounds, [sample], units=3, running=8, ended=200 * second, now=second
+        ).units
+
+    assert {workers_at(second, 0) for second in range(30)} == {3}
+    assert workers_at(30, 101) == 6

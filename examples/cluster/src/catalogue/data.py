@@ -5,13 +5,13 @@ from __future__ import annotations
 import csv
 from dataclasses import dataclass
 
-from celery import shared_task
 from sqlalchemy import delete, insert
 
+import celeriac
 from catalogue.rows import folder, prices, rows
 
 
-@shared_task(name="catalogue.data.load")
+@celeriac.task(name="catalogue.data.load")
 def load(name: str) -> int:
     """Replace a supplier's stored prices with a price list, and return the number of prices."""
     supplier = name.removesuffix(".csv")
@@ -42,7 +42,7 @@ class Trend:
         return mean + rise * (count - middle)
 
 
-@shared_task(name="catalogue.data.forecast")
+@celeriac.task(name="catalogue.data.forecast")
 def forecast(trend: Trend) -> int:
     """Return the forecast for next week's price, in cents."""
     return round(trend.next())

@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import time
 
-from celery import shared_task
-
+import celeriac
 from catalogue.rows import folder
 
 
-@shared_task(name="catalogue.housekeeping.remove_old_lists")
+@celeriac.task(name="catalogue.housekeeping.remove_old_lists")
 def remove_old_lists(days: float = 30) -> int:
     """Delete price lists that were last fetched more than `days` ago, and return their count."""
     old = [each for each in folder("lists").iterdir() if each.stat().st_mtime < time.time() - days * 86_400]

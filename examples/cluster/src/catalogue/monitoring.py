@@ -5,15 +5,14 @@ from __future__ import annotations
 import logging
 import time
 
-from celery import shared_task
-
+import celeriac
 from catalogue.rows import folder
 
 _OLD_S = 2 * 3600
 logger = logging.getLogger(__name__)
 
 
-@shared_task(name="catalogue.monitoring.check")
+@celeriac.task(name="catalogue.monitoring.check")
 def check() -> None:
     """Log a warning if the catalogue has not been refreshed for two hours."""
     made = folder(".") / "catalogue.json"

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from celery import shared_task
 from sqlalchemy import delete, func, insert, select
 
+import celeriac
 from catalogue.rows import orders, prices, rows
 
 
-@shared_task(name="catalogue.orders.confirm")
+@celeriac.task(name="catalogue.orders.confirm")
 def confirm(order_id: str, part: str, amount: int) -> int:
     """Confirm an order at the lowest current price and return its total in cents.
 

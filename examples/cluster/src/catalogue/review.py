@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import time
 
-from celery import shared_task
 from sqlalchemy import delete, insert
 
+import celeriac
 from catalogue.rows import reviews, rows
 
 
-@shared_task(name="catalogue.review.handle_dead_letter")
+@celeriac.task(name="catalogue.review.handle_dead_letter")
 def handle_dead_letter(task_id: str, reason: str) -> None:
     """Add a dead letter to the review list."""
     with rows() as connection:

@@ -5,14 +5,13 @@ from __future__ import annotations
 import os
 from urllib.request import urlopen
 
-from celery import shared_task
-
+import celeriac
 from catalogue.rows import folder
 
 _WITHIN_S = 10
 
 
-@shared_task(name="catalogue.sync.fetch")
+@celeriac.task(name="catalogue.sync.fetch")
 def fetch(supplier: str) -> str:
     """Download a supplier's price list and return its file name.
 

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import json
 
-from celery import chain, chord, shared_task
+from celery import chain, chord
 from sqlalchemy import func, select
 
+import celeriac
 from catalogue.data import load
 from catalogue.rows import folder, prices, rows
 from catalogue.sync import fetch
@@ -14,13 +15,13 @@ from catalogue.sync import fetch
 SUPPLIERS = ("bolts", "cables", "gears")
 
 
-@shared_task(name="catalogue.workflow.refresh")
+@celeriac.task(name="catalogue.workflow.refresh")
 def refresh() -> str:
     """Start a refresh and return the ID of its final task."""
     return str(chord([chain(fetch.s(each), load.s()) for each in SUPPLIERS])(publish.s()).id)
 
 
-@shared_task(name="catalogue.workflow.publish")
+@celeriac.task(name="catalogue.workflow.publish")
 def publish(counts: list[int]) -> int:
     """Write the catalogue with each part's lowest price, and return the number of parts."""
     with rows() as connection:

@@ -6,8 +6,9 @@ import wave
 from pathlib import Path
 
 import numpy as np
-from celery import shared_task
 from numpy.typing import NDArray
+
+import celeriac
 
 LOW_HZ = (697, 770, 852, 941)
 HIGH_HZ = (1209, 1336, 1477, 1633)
@@ -19,7 +20,7 @@ _PURITY = 0.6
 _SILENCE = 1e-4
 
 
-@shared_task
+@celeriac.task
 def transcribe(path: str) -> str:
     """Return the keys pressed in a 16-bit mono WAV file, in order. A held key counts once."""
     with wave.open(path, "rb") as file:

@@ -5,9 +5,9 @@ from __future__ import annotations
 import time
 from typing import Any
 
-from celery import shared_task
 from sqlalchemy import text as sql
 
+import celeriac
 from app.core.http import http
 from app.core.rows import rows
 from app.core.settings import settings
@@ -16,7 +16,7 @@ from app.tasks import langfuse
 MODEL = "passages-1"
 
 
-@shared_task(bind=True)
+@celeriac.task(bind=True)
 def answer(self: Any, person: str, question: str) -> str:
     """Query the model, store its answer, and send a task to export the trace."""
     asked_at = time.time()

@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import time
 
-from celery import shared_task
-
+import celeriac
 from app.core.settings import settings
 
 
-@shared_task
+@celeriac.task
 def remove_old_files(older_than_h: float = 24) -> int:
     """Delete uploads last modified more than `older_than_h` hours ago, and return their count."""
     before = time.time() - older_than_h * 3600

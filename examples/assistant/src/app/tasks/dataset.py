@@ -5,14 +5,14 @@ from __future__ import annotations
 import json
 from datetime import UTC, date, datetime, time, timedelta
 
-from celery import shared_task
 from sqlalchemy import text
 
+import celeriac
 from app.core.rows import rows
 from app.core.settings import settings
 
 
-@shared_task
+@celeriac.task
 def export_day(day: str) -> tuple[str, int]:
     """Write a day's answers as JSON lines, and return the file's path and line count.
 
@@ -37,7 +37,7 @@ def export_day(day: str) -> tuple[str, int]:
     return str(path), len(asked)
 
 
-@shared_task
+@celeriac.task
 def export_yesterday() -> tuple[str, int]:
     """Export the previous UTC day."""
     yesterday = (datetime.now(UTC) - timedelta(days=1)).date()

@@ -7,12 +7,11 @@ from email.message import EmailMessage
 from typing import Any
 from urllib.parse import urlsplit
 
-from celery import shared_task
-
+import celeriac
 from app.core.settings import settings
 
 
-@shared_task(bind=True)
+@celeriac.task(bind=True)
 def send(self: Any, to: str, subject: str, body: str) -> str:
     """Send a plain-text message and return its Message-ID.
 

@@ -7,17 +7,17 @@ import zlib
 from collections import Counter
 
 import numpy as np
-from celery import shared_task
 from numpy.typing import NDArray
 from sqlalchemy import text as sql
 
+import celeriac
 from app.core.rows import rows
 
 DIMENSIONS = 512
 Vector = NDArray[np.float32]
 
 
-@shared_task
+@celeriac.task
 def embed(document: str, text: str) -> int:
     """Store a document's vector under its name, and return its number of distinct words."""
     words = Counter(words_of(text))

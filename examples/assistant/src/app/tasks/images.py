@@ -6,16 +6,16 @@ import colorsys
 import hashlib
 import textwrap
 
-from celery import shared_task
 from PIL import Image, ImageDraw, ImageFont
 
+import celeriac
 from app.core.settings import settings
 
 SIZE = (1200, 630)  # the size of link previews on social networks
 _MARGIN = 80
 
 
-@shared_task
+@celeriac.task
 def render_card(text: str) -> str:
     """Draw `text` on a background whose colour is derived from it, and return the PNG's path."""
     digest = hashlib.sha256(text.encode()).hexdigest()

@@ -4,13 +4,12 @@ from __future__ import annotations
 
 from datetime import UTC, datetime
 
-from celery import shared_task
-
+import celeriac
 from app.core.http import http
 from app.core.settings import settings
 
 
-@shared_task
+@celeriac.task
 def export_trace(trace: str, question: str, answer: str, began: float, ended: float) -> int:
     """Post one exchange to Langfuse's ingestion API and return the number of accepted events.
 

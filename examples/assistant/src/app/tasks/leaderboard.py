@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from celery import shared_task
 from sqlalchemy import text
 
+import celeriac
 from app.core.rows import rows
 
 
-@shared_task
+@celeriac.task
 def refresh() -> int:
     """Recompute the leaderboard and return the number of users on it."""
     with rows() as db:

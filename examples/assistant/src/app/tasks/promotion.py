@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from celery import shared_task
 from sqlalchemy import text
 
+import celeriac
 from app.core.rows import rows
 
 
-@shared_task
+@celeriac.task
 def promote(least: int = 3) -> int:
     """Store each question asked at least `least` times with its newest answer, and return the count."""
     with rows() as db:

@@ -6,14 +6,14 @@ import gzip
 import hashlib
 from pathlib import Path
 
-from celery import shared_task
 from sqlalchemy import text
 
+import celeriac
 from app.core.rows import rows
 from app.core.settings import settings
 
 
-@shared_task
+@celeriac.task
 def store(path: str) -> str:
     """Compress and store an upload, and return the SHA-256 digest that `read` takes.
 

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 from typing import TypedDict
 
-from celery import shared_task
-
+import celeriac
 from app.core.http import http
 from app.core.settings import settings
 
@@ -19,7 +18,7 @@ class Hit(TypedDict):
     score: float
 
 
-@shared_task
+@celeriac.task
 def search(query: str, limit: int = 3) -> list[Hit]:
     """Return the pages that match `query`, best match first."""
     reply = http.get(f"{settings().search_url}/search", params={"q": query, "limit": limit})
