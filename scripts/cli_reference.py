@@ -34,6 +34,7 @@ Errors are printed to standard error with an [error code](errors.md).
 | 1 | The operation failed |
 | 2 | The plan or the command line is invalid |
 | 3 | The project is already running |
+| 4 | The verdict of `check --pending` is unknown |
 | 78 | A configuration error that a restart cannot fix, such as a missing package |
 | 130 | Interrupted |
 

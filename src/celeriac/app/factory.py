@@ -193,6 +193,10 @@ def _prepare_executor_on_worker_init(**kwargs: Any) -> None:
     symbol_by_name("celeriac.executors.startup:on_worker_init")(**kwargs)
 
 
+def _record_release(sender: Any, **_: Any) -> None:
+    symbol_by_name("celeriac.app.releases:record_in_background")(sender)
+
+
 def _enable_task_stack_and_log_inspection(**_: Any) -> None:
     # Only workers need these control commands and their imports.
     symbol_by_name("celeriac.app.live:enable_stack_dumps_and_log_buffering")()
@@ -242,6 +246,7 @@ def install_celeriac_on_app(app: Celery, plan: Plan) -> Celery:
     signals.worker_init.connect(
         _prepare_executor_on_worker_init, weak=False, dispatch_uid="celeriac.app.startup"
     )
+    signals.worker_ready.connect(_record_release, weak=False, dispatch_uid="celeriac.app.releases")
     install_pause_watcher(app)
     install_sweeper(app)
     app.steps["consumer"].add("celeriac.executors.broker_settings:BrokerSettingsStep")

@@ -205,31 +205,47 @@ def print_plan(plan: Plan, processes: tuple[Process, ...], choices: Mapping[str,
     metavar="QUEUE",
     help="With --pending, skip a queue that belongs to another project. Can be repeated.",
 )
+@click.option(
+    "--ignore-task",
+    "ignored_tasks",
+    multiple=True,
+    metavar="TASK",
+    help="With --pending, skip the tasks with this name or glob. Can be repeated.",
+)
 @json_option
 @pass_project
 def check_command(
-    project: Project, no_app: bool, pending: bool, ignored_queues: tuple[str, ...], as_json: bool
+    project: Project,
+    no_app: bool,
+    pending: bool,
+    ignored_queues: tuple[str, ...],
+    ignored_tasks: tuple[str, ...],
+    as_json: bool,
 ) -> int:
     """Check the plan: queues, pools, tasks, schedules, limits.
 
-    With --pending, also compare the pending tasks, dead letters and schedules with the code. This finds the calls that
-    would fail because a task was renamed, its signature changed or its queue is gone. It only reads.
+    With --pending, also compare the code with the pending tasks, dead letters and schedules, and with the release that
+    the workers have recorded. The verdict is safe, broken or unknown. It only reads.
 
-    Exits with 1 if the plan has errors, a call would fail, or a store is unavailable. Warnings do not affect the exit
-    code.
+    Exits with 1 if the plan has errors, a call would fail, or a store is unavailable, and with 4 if the verdict is
+    unknown for another reason. Warnings about the plan do not affect the exit code.
     """
     if pending and no_app:
         raise click.UsageError("--pending needs the app, so it cannot be combined with --no-app")
     if ignored_queues and not pending:
         raise click.UsageError("--ignore-queue requires --pending")
+    if ignored_tasks and not pending:
+        raise click.UsageError("--ignore-task requires --pending")
     problems = [*find_plan_and_app_problems(project, no_app), *find_deployment_warnings(project)]
-    release = _check_release(project, problems, ignored_queues) if pending else None
+    release = _check_release(project, problems, ignored_queues, ignored_tasks) if pending else None
     problems += release.errors() if release else ()
     errors = [problem for problem in problems if problem_severity(problem) == "error"]
+    is_unknown = pending and (release is None or release.verdict == "unknown")
+    exit_code = 1 if errors else 4 if is_unknown else 0
     if as_json:
         print_json(
             {
-                "ok": not errors,
+                "ok": not exit_code,
                 "problems": [
                     {
                         "severity": problem_severity(problem),
@@ -244,14 +260,15 @@ def check_command(
                 **({"pending": release} if pending else {}),
             }
         )
-        return 1 if errors else 0
+        return exit_code
     for problem in problems:
         echo(f"{problem_severity(problem)}: {problem}", err=True)
     if pending:
         _print_release_coverage(project, release)
     if errors:
         echo(format_count(len(errors), "error"), err=True)
-        return 1
+    if exit_code:
+        return exit_code
     plan = project.declared_plan
     if not pending and (plan.brokers or (not no_app and project.plan.because)):
         echo(f"broker: {describe_broker(project.plan_with_reachable_broker())}")
@@ -266,7 +283,10 @@ def check_command(
 
 
 def _check_release(
-    project: Project, problems: list[CeleriacError], ignored_queues: tuple[str, ...]
+    project: Project,
+    problems: list[CeleriacError],
+    ignored_queues: tuple[str, ...],
+    ignored_tasks: tuple[str, ...],
 ) -> ReleaseReport | None:
     """Compare the stored work with the project. Return None if `problems` include that it cannot be loaded."""
     from celeriac.doctor.release import check_release
@@ -278,7 +298,7 @@ def _check_release(
     except PlanError:
         return None
     return check_release(
-        plan, project.app(with_tasks=True), partial(_load_pool_tasks, project), ignored_queues
+        plan, project.app(with_tasks=True), partial(_load_pool_tasks, project), ignored_queues, ignored_tasks
     )
 
 
@@ -286,11 +306,18 @@ def _print_release_coverage(project: Project, release: ReleaseReport | None) -> 
     if release is None:
         echo("not inspected: any pending task, because the project cannot be loaded", fg="yellow")
         return
+    for change in release.incompatible:
+        if not change.is_breaking:
+            echo(f"warning: {change.as_error()}", err=True)
     counts = [format_count(count, source) for source, count in release.checked.items()]
     echo(f"broker: {describe_broker(project.plan_with_reachable_broker())}")
     echo(f"inspected: {', '.join(counts) or 'no pending tasks, dead letters or schedules'}")
+    echo(
+        f"compared with release: {', '.join(release.compared_with) or 'none, because no worker has recorded one'}"
+    )
     for gap in release.not_inspected:
         echo(f"not inspected: {gap}", fg="yellow")
+    echo(f"verdict: {release.verdict}", bold=True)
 
 
 def problem_severity(problem: CeleriacError) -> str:

@@ -19,6 +19,8 @@ from celery.canvas import _chain, _chord
 from celery.schedules import crontab
 from kombu.utils.objects import cached_property
 
+from celeriac.compat.validation import find_pydantic_wrapper
+
 #: The classes of chains and chords, for type checks. Calling the public names can return other types.
 CHAIN, CHORD = _chain, _chord
 
@@ -249,13 +251,8 @@ def find_pydantic_result_dumper(function: Callable[..., Any]) -> Callable[[Any],
 
     Celery keeps the option's settings only in the closure of its wrapper.
     """
-
-    def is_wrapper(candidate: Callable[..., Any]) -> bool:
-        code = getattr(candidate, "__code__", None)
-        return any(code is item for item in base.pydantic_wrapper.__code__.co_consts if item is not None)
-
-    wrapper = inspect.unwrap(function, stop=is_wrapper)
-    if not is_wrapper(wrapper):
+    wrapper = find_pydantic_wrapper(function)
+    if wrapper is None:
         return None
     settings = inspect.getclosurevars(wrapper).nonlocals
     hints = settings.get("type_hints") or {}

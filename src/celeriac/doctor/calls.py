@@ -8,11 +8,15 @@ from difflib import get_close_matches
 from functools import lru_cache
 from typing import Any, NamedTuple
 
+from celery import Task
 from celery.utils.functional import head_from_fun
 
+from celeriac.app.manifest import declared_signature
 from celeriac.app.pending.revoking import to_kombu_message
 from celeriac.compat.sending import describe_argument_mismatch
+from celeriac.compat.validation import find_pydantic_validator
 from celeriac.deadletters import DecodedCall, Letter
+from celeriac.doctor.compatibility import binding_error
 from celeriac.errors import WrongCall
 from celeriac.message.codec import body_to_bytes
 from celeriac.pending import StoredMessage
@@ -116,8 +120,45 @@ def _as_dict(value: object) -> dict[str, Any]:
 
 
 def can_check_arguments(task: Any) -> bool:
-    """Return False if a task has turned off Celery's argument check, as tasks with pickled arguments do."""
-    return bool(task.typing)
+    """Return False if a task has turned off Celery's argument check, or may change its arguments in `__call__`."""
+    return bool(task.typing) and task.__class__.__call__ is Task.__call__
+
+
+def argument_doubt(task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str | None:
+    """Return why a call without an `argument_mismatch` may still be rejected, or None if it is certain to fit."""
+    if can_check_arguments(task) and is_batched(getattr(task, "policy", None)):
+        return None
+    if (signature := declared_signature(task)) is None:
+        return "its signature cannot be inspected"
+    if reason := binding_error(signature, args, dict(kwargs)):
+        return f"they fit only if a decorator or a base class changes them ({reason})"
+    if _awaits_result(args) and find_pydantic_validator(task.__class__):
+        return "it validates a result that does not exist yet"
+    return _model_mismatch(task, args, kwargs) if not can_check_arguments(task) else None
+
+
+def _awaits_result(args: Sequence[Any]) -> bool:
+    return any(argument is _RESULT for argument in args)
+
+
+def _model_mismatch(task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str | None:
+    validate = find_pydantic_validator(task.__class__)
+    if validate is None or _awaits_result(args):
+        return None
+    from pydantic import ValidationError  # noqa: PLC0415 - optional, and already imported by such a task
+
+    try:
+        validate(*args, **kwargs)
+    except ValidationError as invalid:
+        # The message may quote the argument.
+        first = invalid.errors()[0]
+        return f"{'.'.join(map(str, (invalid.title, *first['loc'])))} fails validation ({first['type']})"
+    except Exception as error:  # A validator is the application's own code.
+        signature = declared_signature(task)
+        return (
+            signature and binding_error(signature, args, dict(kwargs))
+        ) or f"a validator raises {type(error).__name__}"
+    return None
 
 
 def argument_mismatch(task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str | None:
@@ -132,7 +173,7 @@ def argument_mismatch(task: Any, args: Sequence[Any], kwargs: Mapping[str, Any])
         except WrongCall as error:
             return error.message
     if hasattr(task, "__header__"):
-        return describe_argument_mismatch(task, args, kwargs)
+        return describe_argument_mismatch(task, args, kwargs) or _model_mismatch(task, args, kwargs)
     # Celery does not check the calls of a task that is written as a class.
     try:
         _class_argument_check(task.__class__)(*args, **kwargs)

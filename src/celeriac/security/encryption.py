@@ -32,7 +32,8 @@ class KeyRing:
         """Create a ring from one or more 32-byte keys, newest first."""
         self._cipher = import_aead_cipher_module().AESGCM
         self._keys = {key_fingerprint(key): key for key in keys}
-        self.newest = key_fingerprint(keys[0])
+        self.fingerprints = tuple(self._keys)
+        self.newest = self.fingerprints[0]
 
     def encrypt(self, body: bytes, bound: bytes) -> bytes:
         """Encrypt a body with the newest key. `bound` is associated data, which must be identical for decryption."""

@@ -7,10 +7,12 @@ from contextlib import closing
 
 import pytest
 
+from celeriac.app.releases import read_releases
 from celeriac.plan import read_plan
 from celeriac.records import DeadLetterStore, Letter
 from celeriac.security import new_key
 from servers.project import Project
+from servers.waiting import eventually
 
 PLAN = """\
 [celeriac]
@@ -22,6 +24,7 @@ broker = "{broker}"
 [pools.web]
 queues = ["default", "bulk"]
 """
+EXIT_CODES = {"safe": 0, "broken": 1, "unknown": 4}
 SQLITE = "sqlite:///.celeriac/broker.db"
 
 TASKS = """\
@@ -56,7 +59,8 @@ def check(shop: Project, *options: str) -> tuple[dict[tuple[str, str], dict[str,
     ended = shop.celeriac("check", "--pending", "--json", *options)
     document = json.loads(ended.stdout)
     report = document["pending"]
-    assert ended.returncode == (1 if report["broken"] or report["unavailable"] else 0), ended.stdout
+    assert ended.returncode == (1 if report["unavailable"] else EXIT_CODES[report["verdict"]]), ended.stdout
+    assert document["ok"] == (report["verdict"] == "safe")
     return {(calls["problem"], calls["name"]): calls["counts"] for calls in report["broken"]}, report
 
 
@@ -79,7 +83,9 @@ def test_renames_signatures_and_queues_are_reported_wherever_the_tasks_are(proje
         "export.apply_async(['users'], queue='bulk')",
     )
     broken, report = check(shop)
-    assert (broken, report["checked"], report["not_inspected"]) == ({}, {"pending task": 7}, [])
+    assert (broken, report["checked"]) == ({}, {"pending task": 7})
+    # Nothing shows that this directory has the records of a deployment on Redis.
+    assert report["verdict"] == ("unknown" if broker.startswith("redis") else "safe")
 
     changed = TASKS.replace("(order)", "(order, currency)").replace("self, table", "self")
     shop.write("shop_tasks.py", changed.replace("shop.send_mail", "mail.send_mail"))
@@ -154,16 +160,49 @@ def test_encrypted_arguments_are_inspected_only_with_the_key(project):
     assert check(shop)[0] == {("arguments", "shop.total"): {"pending task": 1}}
 
     shop.environ["KEYS"] = new_key()
+    assert check(shop)[0] == {("refused", "shop.total"): {"pending task": 1}}
+
+    shop.environ["KEYS"] = ""
     broken, report = check(shop)
     assert broken == {}
     assert report["not_inspected"][0].startswith("the arguments of 1 task named shop.total")
 
 
-def test_rabbitmq_reports_the_tasks_that_it_cannot_show(project, rabbitmq_server):
-    shop = project(plan=PLAN.format(broker=rabbitmq_server.new_vhost()), tasks=TASKS)
+def test_rabbitmq_is_judged_by_the_release_that_a_worker_recorded(project, rabbitmq_server):
+    plan = PLAN.format(broker=rabbitmq_server.new_vhost())
+    shop = project(plan=plan, tasks=TASKS)
     send(shop, "total.delay([1])")
+    report = check(shop)[1]
+    assert report["verdict"] == "unknown"
+    assert any("the names and arguments of 1 task" in gap for gap in report["not_inspected"])
 
-    assert any("the names and arguments of 1 task" in gap for gap in check(shop)[1]["not_inspected"])
+    run_worker_once(shop)
+    send(shop, "total.apply_async([[1]], queue='bulk')")
+    assert check(shop)[1]["verdict"] == "safe"
+
+    shop.write("shop_tasks.py", TASKS.replace("shop.total", "sums.all"))
+    assert check(shop)[1]["verdict"] == "broken"
+
+    shop.write("celeriac.toml", plan.replace("[queues.bulk]\n", "").replace(', "bulk"', ""))
+    assert check(shop)[0] == {("queue", "bulk"): {"pending task": 1}}
+
+
+@pytest.mark.full(except_for=["redis"])
+def test_empty_queue_does_not_make_an_incompatible_change_safe(project, broker):
+    shop = project(plan=PLAN.format(broker=broker), tasks=TASKS, environ={"CELERIAC_RELEASE": "v1"})
+    run_worker_once(shop)
+    shop.write("shop_tasks.py", TASKS.replace("(order)", "(order, currency)"))
+
+    report = check(shop)[1]
+    assert (report["verdict"], report["compared_with"]) == ("unknown", ["v1"])
+    assert "currency" in report["incompatible"][0]["reason"]
+    assert check(shop, "--ignore-task", "shop.ch*")[1]["verdict"] == "safe"
+
+
+def run_worker_once(shop: Project) -> None:
+    worker = shop.start_celeriac("worker", "web")
+    eventually(lambda: read_releases(read_plan(shop.folder / "celeriac.toml")))
+    worker.stop()
 
 
 def test_unreachable_broker_fails_the_check(project, tmp_path):
@@ -175,5 +214,5 @@ def test_unreachable_broker_fails_the_check(project, tmp_path):
 def test_check_creates_no_files(project):
     shop = project(plan=PLAN.format(broker=SQLITE), tasks=TASKS)
 
-    assert check(shop)[1]["checked"] == {}
+    assert check(shop)[1]["verdict"] == "unknown"
     assert not (shop.folder / ".celeriac").exists()

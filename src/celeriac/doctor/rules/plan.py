@@ -8,7 +8,7 @@ from contextlib import suppress
 
 from celeriac.deadletters import UnreadableTaskCall, decode_call
 from celeriac.doctor import fast_paths
-from celeriac.doctor.calls import argument_mismatch, can_check_arguments, likely_new_name
+from celeriac.doctor.calls import argument_doubt, argument_mismatch, likely_new_name
 from celeriac.doctor.finding import Finding, Subject, format_once_or_n_times, format_short_name_list, rule
 from celeriac.doctor.snapshot import ReadingUnavailable, SystemSnapshot
 from celeriac.errors import PlanError
@@ -110,7 +110,9 @@ def check_calls_match_signatures(snapshot: SystemSnapshot) -> Iterator[Finding]:
         is_fixed = False
         with suppress(UnreadableTaskCall):
             call = decode_call(letter, app.conf.accept_content, message_guard_of(app))
-            is_fixed = can_check_arguments(task) and not argument_mismatch(task, call.args, call.kwargs)
+            is_fixed = not any(
+                check(task, call.args, call.kwargs) for check in (argument_mismatch, argument_doubt)
+            )
         replay = f"celeriac dead replay --task {shell_quote(letter.task)}"
         edit = "add --set or --rename"
         yield Finding(
