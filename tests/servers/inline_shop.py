@@ -26,7 +26,7 @@ class Shop:
         self.plan = Plan(
             folder=folder,
             broker=plan.pop("broker", f"sqlite:///{folder}/broker.db?durability=relaxed"),
-            results=f"sqlite:///{folder}/results.db",
+            results=plan.pop("results", f"sqlite:///{folder}/results.db"),
             tasks={
                 name: policy for name, policy in {"a": a, "b": b, **plan.pop("tasks", {})}.items() if policy
             },

@@ -18,7 +18,7 @@ import msgspec
 from celery import states
 from celery.app.task import Context
 from celery.canvas import Signature, group, maybe_signature
-from celery.exceptions import ChordError, Reject
+from celery.exceptions import ChordError, Reject, TaskRevokedError
 from celery.result import GroupResult, allow_join_result, result_from_tuple
 from celery.utils.functional import maybe_list
 from kombu.exceptions import OperationalError
@@ -33,6 +33,8 @@ from celeriac.events import emit
 from celeriac.message import TaskMessage
 
 _LAST_POSITION = 2**31
+#: How long a chord is kept without any progress. A header task may be delayed, or asleep, for a year.
+IDLE_CHORD_KEPT_S = 400 * 86_400.0
 
 
 class ChordAction(Enum):
@@ -87,9 +89,8 @@ class ChordProgress(NamedTuple):
 class ChordStore(Protocol):
     """The storage in which a result backend tracks the progress of chords.
 
-    An unfinished chord is kept until it fires, because a dead letter can be replayed at any time, unless
-    `result_chord_expires` is set. A fired chord is remembered as long as results are, so that late duplicates are
-    ignored.
+    An unfinished or failed chord is kept for `ChordBackend.keep_idle_chords_s` after its last change. A fired chord is
+    remembered as long as results are, so that late duplicates are ignored.
     """
 
     def set_expected_size(self, group_id: str, size: int, note: bytes = b"") -> None:
@@ -129,6 +130,9 @@ class ChordStore(Protocol):
         The outcomes of its header tasks are kept, because the chord can still complete if the failed ones are replayed.
         """
 
+    def expire_if_failed(self, group_id: str, after_s: float) -> None:
+        """Set the remaining lifetime of a failed chord. Any other chord is unchanged."""
+
 
 def decide_chord_action(size: int | None, arrived: int, failed: int, state: str) -> ChordAction:
     """Decide whether a chord keeps waiting, finishes, or completes after an earlier failure.
@@ -167,9 +171,14 @@ class ChordBackend(ResultBackend):
 
     @property
     def keep_chords_s(self) -> float | None:
-        """How long an unfinished chord is kept after its last change, or None to keep it until it completes."""
+        """The limit that `result_chord_expires` sets on the lifetime of an unfinished chord, if any."""
         chord_expires = self.app.conf.get("result_chord_expires")
         return None if chord_expires is None else self.prepare_expires(chord_expires) or None
+
+    @property
+    def keep_idle_chords_s(self) -> float | None:
+        """How long an unfinished chord is kept after its last change, or None for no expiry."""
+        return IDLE_CHORD_KEPT_S if self.app.conf.get("result_chord_expires") is None else self.keep_chords_s
 
     @property
     def keep_fired_s(self) -> float | None:
@@ -268,6 +277,9 @@ class ChordBackend(ResultBackend):
             failure = ChordError(f"Dependency {failed.task_id} raised {failed.value!r}")
             failure.__cause__ = failed.value
             self.fail_chord(group_id, body, failure)
+            # A revoked task leaves no dead letter to replay.
+            if any(part.failed and isinstance(part.value, TaskRevokedError) for part in parts):
+                self.abandon_chord(group_id)
             return
         self._fire_chord(group_id, body, parts)
         if is_mended:
@@ -310,6 +322,11 @@ class ChordBackend(ResultBackend):
         # Celery does not tell an enclosing chord that this body, which is among its parts, will not run.
         self._fail_skipped_header_tasks(body, states.FAILURE, failure)
         self.call_with_retries(self.chords.mark_failed, group_id)
+
+    def abandon_chord(self, group_id: str) -> None:
+        """Let a failed chord that can no longer complete expire like a fired one."""
+        if self.keep_fired_s is not None:
+            self.call_with_retries(self.chords.expire_if_failed, group_id, self.keep_fired_s)
 
     def _fail_skipped_header_tasks(
         self, signature: Mapping[str, Any], state: str, error: BaseException

@@ -38,7 +38,7 @@ class PostgresBackend(SqlBackend):
         return PostgresChordStore(
             self._notifier.database,
             self.decode_result,
-            keep_s=self.keep_chords_s,
+            keep_s=self.keep_idle_chords_s,
             keep_fired_s=self.keep_fired_s,
         )
 

@@ -66,7 +66,7 @@ class SqlBackend(WaitingBackend, ChordBackend, SqlKeyValueMixin):
     def chords(self) -> SqlChordStore:
         """The chord store."""
         return SqlChordStore(
-            self.database, self.decode_result, keep_s=self.keep_chords_s, keep_fired_s=self.keep_fired_s
+            self.database, self.decode_result, keep_s=self.keep_idle_chords_s, keep_fired_s=self.keep_fired_s
         )
 
     # Single results.

@@ -241,6 +241,14 @@ class SqlChordStore:
             )
             execute(f"DELETE FROM {self._groups} WHERE group_id = :id", {"id": _manifest_row_id(group_id)})
 
+    def expire_if_failed(self, group_id: str, after_s: float) -> None:
+        with self._database.autocommit_executor() as execute:
+            execute(
+                f"UPDATE {self._chords} SET expires_at = {self._expiry_expression} "
+                "WHERE group_id = :id AND state = 'failed'",
+                {"id": escape_id_for_database(group_id), "keep_s": after_s},
+            )
+
     def delete_expired(self) -> bool:
         """Delete one batch of expired chords with their header task outcomes, and return whether there may be more."""
         is_expired = expired_condition(self._database.dialect)

@@ -65,7 +65,7 @@ class SQLiteBackend(SqlBackend):
     def chords(self) -> SqlChordStore:
         """The chord store."""
         return SQLiteChordStore(
-            self.file, self.decode_result, keep_s=self.keep_chords_s, keep_fired_s=self.keep_fired_s
+            self.file, self.decode_result, keep_s=self.keep_idle_chords_s, keep_fired_s=self.keep_fired_s
         )
 
     @contextmanager

@@ -35,6 +35,7 @@ def recorder_command(project: Project) -> None:
     from celeriac.app.pending.monitor import count_ready_tasks
     from celeriac.app.retention import chores_of
     from celeriac.deadletters import DeadLetterRecorder, LostChordMonitor
+    from celeriac.deadletters.chord_retention import chord_renewal_chore
     from celeriac.history.background import record_task_history_in_background
     from celeriac.observe.logs import set_up_logs
     from celeriac.publish.shared import SharedPublisher
@@ -54,7 +55,7 @@ def recorder_command(project: Project) -> None:
         closing(DeadLetterStore(plan.state, plan.folder)) as records,
         closing(AuditLog(plan.state, plan.folder)) as audit,
         record_task_history_in_background(plan, app, count_ready_tasks) as wait_for_run_recorder,
-        get_janitor().running(*chores_of(app)),
+        get_janitor().running(*chores_of(app), chord_renewal_chore(app, records)),
     ):
 
         def notify_ready_once_recording() -> None:

@@ -26,6 +26,7 @@ from celeriac.deadletters import (
     edit_letter_call,
     get_letter_or_raise,
 )
+from celeriac.deadletters.chord_retention import may_be_in_chord, release_chords
 from celeriac.errors import BrokerError, CeleriacError, CoordinationError, LetterError
 from celeriac.events import emit
 from celeriac.flow.context import FlowContext
@@ -36,6 +37,7 @@ from celeriac.runtime import make_dead_letter_callback
 from celeriac.security import message_guard_of
 from celeriac.steps.ending import delete_checkpoints_of_letters
 from celeriac.system.clock import SYSTEM, Clock
+from celeriac.system.deadlines import deadline
 from celeriac.tasks.pickled import pickle_mismatch
 from celeriac.units import format_count
 
@@ -46,6 +48,7 @@ if TYPE_CHECKING:
 OPEN: tuple[State, ...] = ("waiting", "replaying")
 _PAGE_SIZE = 200
 _CATCH_UP_S = 5.0
+_RELEASE_CHORDS_S = 20.0
 
 
 class LetterView(msgspec.Struct, frozen=True, kw_only=True):
@@ -414,7 +417,7 @@ class DeadLetterService:
         for start in range(0, len(ids), _PAGE_SIZE):
             batch = ids[start : start + _PAGE_SIZE]
             done = self._records.discard_all(batch)
-            self._delete_checkpoints(list(done))
+            self._release_replay_state(list(done))
             yield from (
                 (letter_id, None if letter_id in done else _run_catching_error(self._discard_one, letter_id))
                 for letter_id in batch
@@ -422,10 +425,21 @@ class DeadLetterService:
 
     def _discard_one(self, letter_id: str) -> None:
         if self._records.discard(self._require_unresolved_letter(letter_id).id):
-            self._delete_checkpoints([letter_id])
+            self._release_replay_state([letter_id])
 
-    def _delete_checkpoints(self, ids: Sequence[str]) -> None:
-        letters = self._records.get_all(ids).values()
+    def _release_replay_state(self, ids: Sequence[str]) -> None:
+        """Release what has been kept only for a replay of these discarded dead letters."""
+        letters = list(self._records.get_all(ids).values())
+        self._delete_checkpoints(letters)
+        if members := [letter for letter in letters if may_be_in_chord(letter)]:
+            try:
+                app = self._app
+                with deadline(_RELEASE_CHORDS_S):
+                    release_chords(app, members)
+            except Exception as error:  # The letters are discarded, even if the app cannot be loaded.
+                emit("deadletters", "chords.unseen", error=error)
+
+    def _delete_checkpoints(self, letters: Sequence[Letter]) -> None:
         # An untrusted message can name any task.
         messages = [
             letter.to_message()

@@ -7,7 +7,7 @@ import sqlite3
 import sys
 import time
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, NamedTuple, ParamSpec, TypeVar
 
@@ -40,12 +40,14 @@ class FileFormat(NamedTuple):
         version: The schema version.
         tables: The statements that create the schema.
         has_log: Whether it uses a write-ahead log, which lets readers continue during a write.
+        added_indexes: CREATE INDEX IF NOT EXISTS statements, for files of releases that work without these indexes.
     """
 
     application_id: int
     version: int
     tables: Iterable[str]
     has_log: bool = True
+    added_indexes: Iterable[str] = ()
 
 
 class ForeignFileError(Exception):
@@ -148,6 +150,8 @@ def open_sqlite(
                 _create_schema(connection, kind)
             if kind.has_log and not read_only:
                 space.limit_wal_size(connection)
+            if not read_only:
+                _add_indexes(connection, kind)
         except BaseException:
             connection.close()
             raise
@@ -179,6 +183,14 @@ def _has_expected_file_format(connection: Connection, kind: FileFormat, *, may_b
     if application or tables or not may_be_empty:
         raise ForeignFileError
     return False
+
+
+def _add_indexes(connection: Connection, kind: FileFormat) -> None:
+    """Create the missing indexes. That takes no lock if there are none."""
+    for statement in kind.added_indexes:
+        # A locked or full file must still open. The next connection tries again.
+        with suppress(sqlite3.OperationalError):
+            connection.execute(statement)
 
 
 def _create_schema(connection: Connection, kind: FileFormat) -> None:

@@ -50,9 +50,8 @@ _green_clients: weakref.WeakKeyDictionary[Any, dict[str, Redis]] = weakref.WeakK
 class RedisBackend(ChordBackend, redis_results.RedisBackend):
     """Stores results, groups and chords in Redis.
 
-    Results expire after `result_expires`, and failures after `result_failure_expires`. An unfinished chord is kept
-    until it fires, or for `result_chord_expires` after its last change if that is set. On a cluster all keys are on one
-    master, because a chord reads its parts' results atomically.
+    Results expire after `result_expires`, and failures after `result_failure_expires`. On a cluster all keys are on
+    one master, because a chord reads its parts' results atomically.
     """
 
     ResultConsumer: Any = ResultConsumer

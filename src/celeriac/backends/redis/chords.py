@@ -45,7 +45,8 @@ class RedisChordStore:
         #: The ids of the unfinished chords that have a manifest, sorted by send time.
         self._open_chords_key = f"{prefix}celeriac:chords"
         self._store: ResultScriptRunner = backend.store
-        self._keep_ms = round((backend.keep_chords_s or 0) * 1000)
+        self._keep_ms = round((backend.keep_idle_chords_s or 0) * 1000)
+        self._keep_unstarted_ms = round((backend.keep_chords_s or 0) * 1000) or _ORPHAN_TTL_MS
         self._keep_fired_ms = round((backend.keep_fired_s or 0) * 1000)
         #: The chord that was completed last, which is known not to have the legacy format.
         self._last_completed_chord_id: str | None = None
@@ -61,7 +62,7 @@ class RedisChordStore:
             self._open_chords_key,
         ]
         now_ms = round(time.time() * 1000)
-        self._store.run("expect", keys, [size, self._keep_ms or _ORPHAN_TTL_MS, group_id, note, now_ms])
+        self._store.run("expect", keys, [size, self._keep_unstarted_ms, group_id, note, now_ms])
 
     def count_task_added_to_chord(self, group_id: str, task_id: str) -> None:
         keys = [
@@ -69,13 +70,13 @@ class RedisChordStore:
             f"{self._prefix}celeriac:added:{task_id}",
             self._group_key(group_id, ".c"),
         ]
-        arguments = [self._keep_ms or _ORPHAN_TTL_MS, _ADDED_PART_TTL_MS]
+        arguments = [self._keep_unstarted_ms, _ADDED_PART_TTL_MS]
         if self._store.run("add", [*keys, self._legacy.chord_key(group_id)], arguments) == b"former":
             self._legacy.count_task_added_to_chord(group_id)
 
     def store_nested_header_structure(self, group_id: str, payload: Payload) -> None:
         with translating_errors():
-            self._store.client.set(self._group_key(group_id), payload, px=self._keep_ms or _ORPHAN_TTL_MS)
+            self._store.client.set(self._group_key(group_id), payload, px=self._keep_unstarted_ms)
 
     def record_header_task_outcome(self, part: HeaderTaskOutcome) -> ChordAction:
         reply = self._run_header_task_arrival_script(part)
@@ -211,6 +212,10 @@ class RedisChordStore:
         self._store_final_chord_state(
             group_id, [self._group_key(group_id, ".c"), self._group_key(group_id)], "failed", self._keep_ms
         )
+
+    def expire_if_failed(self, group_id: str, after_s: float) -> None:
+        keys = [self._group_key(group_id, end) for end in (".c", "", ".j", ".t", ".s", ".d")]
+        self._store.run("expire_failed", keys, [round(after_s * 1000)])
 
     def _store_final_chord_state(self, group_id: str, keys: list[str], state: str, keep_ms: int) -> None:
         own = [*keys[:2], self._open_chords_key, self._manifest_key(group_id), *keys[2:]]

@@ -91,7 +91,14 @@ def _split_schema_statements() -> Iterator[str]:
 
 
 #: The application id is "celr" in ASCII.
-_BROKER = FileFormat(0x63656C72, 1, tuple(_split_schema_statements()))
+_BROKER = FileFormat(
+    0x63656C72,
+    1,
+    tuple(_split_schema_statements()),
+    added_indexes=[
+        "CREATE INDEX IF NOT EXISTS delayed_by_queue ON messages (queue, due) WHERE due IS NOT NULL"
+    ],
+)
 
 
 @contextmanager

@@ -7,6 +7,12 @@ from typing import NamedTuple
 
 #: The maximum number of rows deleted in one transaction, so that senders are not blocked for long.
 DELETE_BATCH_SIZE = 500
+#: Each state has its own partial index. A condition on the queue alone would read the messages of all queues.
+_WAITING = (
+    "SELECT id FROM messages WHERE queue = :queue AND owner IS NULL AND due IS NULL"
+    " UNION ALL SELECT id FROM messages WHERE queue = :queue AND due IS NOT NULL"
+)
+_LEASED = "SELECT id FROM messages INDEXED BY held WHERE queue = :queue AND owner IS NOT NULL"
 
 
 class QueueLimits(NamedTuple):
@@ -50,20 +56,18 @@ def read_queue_limits(db: sqlite3.Connection, name: str) -> QueueLimits | None:
 
 def count_ready_and_delayed(db: sqlite3.Connection, name: str) -> int:
     """Count a queue's ready and delayed messages."""
-    return int(
-        db.execute("SELECT count(*) FROM messages WHERE queue = ? AND owner IS NULL", (name,)).fetchone()[0]
-    )
+    return int(db.execute(f"SELECT count(*) FROM ({_WAITING})", {"queue": name}).fetchone()[0])
 
 
 def purge_message_batch(db: sqlite3.Connection, name: str) -> int:
     """Delete up to `DELETE_BATCH_SIZE` ready or delayed messages, and return their number."""
-    waiting = "SELECT id FROM messages WHERE queue = ? AND owner IS NULL LIMIT ?"
-    return db.execute(f"DELETE FROM messages WHERE id IN ({waiting})", (name, DELETE_BATCH_SIZE)).rowcount
+    statement = f"DELETE FROM messages WHERE id IN ({_WAITING} LIMIT {DELETE_BATCH_SIZE})"
+    return db.execute(statement, {"queue": name}).rowcount
 
 
 def delete_queue(db: sqlite3.Connection, name: str) -> None:
     """Delete a queue with its messages and bindings."""
-    db.execute("DELETE FROM messages WHERE queue = ?", (name,))
+    db.execute(f"DELETE FROM messages WHERE id IN ({_WAITING} UNION ALL {_LEASED})", {"queue": name})
     db.execute("DELETE FROM bindings WHERE queue = ?", (name,))
     db.execute("DELETE FROM readers WHERE queue = ?", (name,))
     db.execute("DELETE FROM queues WHERE name = ?", (name,))
