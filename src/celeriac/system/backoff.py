@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import time
+from collections.abc import Iterator
+
 
 def doubled_delay_s(previous_s: float, first_s: float, longest_s: float) -> float:
     """Return the delay that follows `previous_s`, which is 0 before the first failure."""
@@ -20,6 +23,13 @@ class Backoff:
         """Count a failure, and return how long to wait before the next attempt."""
         self._delay_s = doubled_delay_s(self._delay_s, self._first_s, self._longest_s)
         return self._delay_s
+
+    def attempts(self, count: int) -> Iterator[int]:
+        """Yield the numbers of `count` attempts, and sleep before each one but the first."""
+        for number in range(count):
+            if number:
+                time.sleep(self.next_delay_s())
+            yield number
 
     def reset(self) -> None:
         """Return to the first delay, because an attempt has succeeded."""

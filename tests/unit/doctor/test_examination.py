@@ -76,3 +76,10 @@ def test_each_rule_has_a_unique_code_and_name():
 def test_doctor_reference_is_current():
     root = Path(__file__).resolve().parents[3]
     subprocess.run([sys.executable, "scripts/doctor_reference.py", "--check"], cwd=root, check=True)
+
+
+def test_rabbitmq_rules_are_not_counted_as_checked_without_the_management_api(tmp_path) -> None:
+    plan = Plan(name="shop", folder=tmp_path, broker="amqp://127.0.0.1:1//")
+    rules = select_rules(["rabbitmq-alarm", "queue-expires", "policy-discards"])
+    examined = run_rules(plan, pytest.fail, rules=rules, within_s=60)
+    assert (examined.judged, ["broker_api" in rule.why for rule in examined.unjudged]) == (0, [True] * 3)

@@ -16,7 +16,7 @@ from amqp import Channel, Message  # type: ignore[import-untyped]
 from celeriac.system.deadlines import call_with_timeout
 from celeriac.transports.host_clock import ServerTime
 from celeriac.transports.rabbitmq.alarms import ALARMS
-from celeriac.transports.rabbitmq.reconnecting import connection_with_timeouts
+from celeriac.transports.rabbitmq.reconnecting import connection_with_timeouts, temporary_connection
 
 #: The queue, and its dead-letter exchange. The documented permissions for crash counts cover this name. Release 0.2
 #: uses "celeriac.started.clock", which is a classic queue.
@@ -34,17 +34,11 @@ def read_server_time(client: Any) -> ServerTime:
 
 
 def _read_and_disconnect(connection: Any) -> ServerTime:
-    try:
-        connection.ensure_connection(max_retries=0)
+    with temporary_connection(connection, retries=0):
         # Celeriac's channel would make the connection reconnect in the background.
         channel = Channel(connection.connection, auto_decode=False)
         channel.open()
-        server_time = _dead_letter_a_message(channel)
-    except BaseException:
-        connection.collect()
-        raise
-    connection.release()
-    return server_time
+        return _dead_letter_a_message(channel)
 
 
 def _dead_letter_a_message(channel: Any) -> ServerTime:

@@ -17,8 +17,8 @@ import hashlib
 import re
 import threading
 import time
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Collection, Iterable, Mapping
+from contextlib import suppress
 from typing import Any
 
 from amqp import Channel, spec  # type: ignore[import-untyped]
@@ -36,6 +36,7 @@ from kombu.transport.native_delayed_delivery import (
 from celeriac.events import emit
 from celeriac.transports.rabbitmq import management
 from celeriac.transports.rabbitmq.options import seconds_option
+from celeriac.transports.rabbitmq.reconnecting import temporary_connection
 
 #: The prefix of all queues and exchanges that are used for delays.
 PREFIX = "celery_delayed_"
@@ -224,7 +225,7 @@ class DelayQueues:
         if time.monotonic() >= self._recount_at:
             self._recount_at = time.monotonic() + _RECOUNT_S
             self._workers = 1
-            with suppress(TimeoutError), self._temporary_connection() as connection:
+            with suppress(TimeoutError), temporary_connection(self._connect()) as connection:
                 replies = [_declare_queue_passively(connection.default_channel, queue) for queue in queues]
                 self._workers = max([1, *(reply.consumer_count for reply in replies if reply)])
         return self._workers
@@ -249,7 +250,7 @@ class DelayQueues:
             emit("broker", "rabbitmq.delay_queue_missing", error=", ".join(missing))
         if missing or not self._has_declared_levels:
             # kombu does not close the channel that it opens for this.
-            with self._temporary_connection() as connection:
+            with temporary_connection(self._connect()) as connection:
                 declare_native_delayed_delivery_exchanges_and_queues(connection, self._level_type())
             self._has_declared_levels = True
         for queue in queues:
@@ -323,18 +324,6 @@ class DelayQueues:
             connection.collect()
             raise
         return result
-
-    @contextmanager
-    def _temporary_connection(self) -> Iterator[Connection]:
-        connection = self._connect()
-        try:
-            connection.ensure_connection(max_retries=1, interval_start=0)
-            yield connection
-        except BaseException:
-            # The closing handshake would wait for the request that has timed out.
-            connection.collect()
-            raise
-        connection.release()
 
     def _disconnect(self) -> None:
         connection, self._connection = self._connection, None

@@ -16,21 +16,19 @@ _BROKER_TIMEOUT_S = 5.0
 
 
 def read_rabbitmq_alarms(plan: Plan) -> list[RabbitMQAlarm]:
-    """Return the active alarms, or an empty list if the plan does not specify the management API.
+    """Return the active alarms.
 
     Raises:
-        OSError, ValueError: If the API cannot be queried.
+        OSError, ValueError: If the plan does not specify the management API, or it cannot be queried.
     """
-    api = management_url_of(plan)
-    return (
-        [
-            alarm
-            for node in management.get_api_json(api, "nodes")
-            for alarm in _parse_rabbitmq_node_alarms(node)
-        ]
-        if api
-        else []
-    )
+    nodes = management.get_api_json(_require_api(plan), "nodes")
+    return [alarm for node in nodes for alarm in _parse_rabbitmq_node_alarms(node)]
+
+
+def _require_api(plan: Plan) -> str:
+    if (api := management_url_of(plan)) is None:
+        raise ValueError("set broker_api under [celeriac] to the URL of RabbitMQ's management API")
+    return api
 
 
 def _parse_rabbitmq_node_alarms(node: dict[str, Any]) -> Iterator[RabbitMQAlarm]:
@@ -51,14 +49,12 @@ def _parse_rabbitmq_node_alarms(node: dict[str, Any]) -> Iterator[RabbitMQAlarm]
 
 
 def read_harmful_policies(plan: Plan) -> list[HarmfulPolicy]:
-    """Return the policies that discard or delay the plan's tasks, if the plan specifies the management API.
+    """Return the policies that discard or delay the plan's tasks.
 
     Raises:
-        OSError, ValueError: If the API cannot be queried.
+        OSError, ValueError: If the plan does not specify the management API, or it cannot be queried.
     """
-    api = management_url_of(plan)
-    if api is None:
-        return []
+    api = _require_api(plan)
     settings = BrokerSettings.from_plan(plan)
     virtual_host = settings.create_connection(_BROKER_TIMEOUT_S).virtual_host or "/"
     return find_harmful_policies(read_queues_with_policies(api, virtual_host, plan, settings.queues))

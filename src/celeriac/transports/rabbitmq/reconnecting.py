@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from typing import Any
 
 from celeriac.system.backoff import Backoff
@@ -18,6 +18,19 @@ def connection_with_timeouts(connect: Callable[..., Any]) -> Any:
     """Return a new kombu connection on which a request to a frozen server or a lost node times out."""
     timeouts = {"read_timeout": _REQUEST_TIMEOUT_S, "write_timeout": _REQUEST_TIMEOUT_S}
     return connect(transport_options=timeouts | connect().transport_options)
+
+
+@contextmanager
+def temporary_connection(connection: Any, *, retries: int = 1) -> Iterator[Any]:
+    """Open a new kombu connection for a block, and close it afterwards."""
+    try:
+        connection.ensure_connection(max_retries=retries, interval_start=0)
+        yield connection
+    except BaseException:
+        # The closing handshake would wait for the request that has timed out.
+        connection.collect()
+        raise
+    connection.release()
 
 
 class Reconnector:

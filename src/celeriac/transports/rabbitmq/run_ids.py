@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
 from amqp.exceptions import NotFound, RecoverableConnectionError  # type: ignore[import-untyped]
 
+from celeriac.system.backoff import Backoff
 from celeriac.transports.driver import RUN_IDS_KEPT_S
 from celeriac.transports.rabbitmq.alarms import ALARMS
 
@@ -16,8 +16,6 @@ _PREFIX = "celeriac.started."
 #: Without a type, a virtual host whose default is "quorum" would start a Raft group for each task.
 _ARGUMENTS = {"x-expires": RUN_IDS_KEPT_S * 1000, "x-queue-type": "classic"}
 _CONFIRM_TIMEOUT_S = 5.0
-#: A worker that reads the queue hides its messages for a moment, so a missing run id is looked for again.
-_SEARCH_PAUSES_S = (0.0, 0.05, 0.2)
 
 
 class RabbitMQRunIds:
@@ -44,8 +42,8 @@ class RabbitMQRunIds:
             channel.basic_publish_confirm(marker, routing_key=name, confirm_timeout=_CONFIRM_TIMEOUT_S)
 
     def remove(self, queue: str, task_id: str, run_id: str) -> bool:
-        for pause_s in _SEARCH_PAUSES_S:
-            time.sleep(pause_s)
+        # A worker that reads the queue hides its messages for a moment, so a missing run id is looked for again.
+        for _ in Backoff(0.08, 0.2).attempts(3):
             with self._open_channel() as channel:
                 found = [
                     marker for marker in _fetch_markers(channel, task_id) if _run_id_of(marker) == run_id
