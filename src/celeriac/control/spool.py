@@ -39,8 +39,8 @@ class SpoolReport(msgspec.Struct, frozen=True, kw_only=True):
 
 def read_spool_report(plan: Plan) -> SpoolReport | None:
     """Return the state of this host's spool, or None if the plan has none. Raise `NotSent` if it is unusable."""
-    spool, settings = open_spool(plan), plan.sending.spool
-    if spool is None or settings is None:
+    spool = open_spool(plan)
+    if spool is None:
         return None
     stats = spool.stats()
     return SpoolReport(
@@ -48,7 +48,7 @@ def read_spool_report(plan: Plan) -> SpoolReport | None:
         tasks=stats.tasks,
         aside=stats.aside,
         size_bytes=stats.size_bytes,
-        max_size_bytes=settings.max_size,
+        max_size_bytes=spool.max_size_bytes,
         oldest_age_s=None if stats.oldest is None else max(time.time() - stats.oldest, 0.0),
         troubles=tuple(f"{number}: {error}" for number, error in spool.quarantined_errors()[:10])
         if stats.aside

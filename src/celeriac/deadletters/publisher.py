@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import socket
 import traceback as tracebacks
+from functools import partial
 from types import TracebackType
 from typing import TYPE_CHECKING, Any
 
@@ -16,17 +17,24 @@ from celeriac.deadletters.letter import (
     read_task_name_and_ids,
     unauthenticated_letter_id,
 )
+from celeriac.errors import QueueFull
 from celeriac.message import TaskMessage, wire
+from celeriac.message.codec import republishable
+from celeriac.publish.rescue import rescue
 from celeriac.publish.shared import SharedPublisher
 from celeriac.redaction import sanitize
 from celeriac.security import message_before_decryption
 from celeriac.system.clock import SYSTEM, Clock
+from celeriac.system.deadlines import DeadlineExceeded, call_with_timeout
+from celeriac.system.pool_process import SLOT
 
 if TYPE_CHECKING:
     from celery import Celery
 
 TRACEBACK_BYTES_MAX = 64 * 1024
 MESSAGE_BYTES_MAX = 8 * 1024
+#: A worker is killed five seconds after its stop timeout, and must have spooled all its letters by then.
+_STOPPING_TIMEOUT_S = 2.0
 _TRUNCATION_MARKER = "\n… (cut) …\n"
 
 
@@ -45,7 +53,8 @@ class LetterPublisher:
             timeout_s: How long to retry while the broker is unavailable. The default is the `[sending]` deadline.
         """
         self._queue = dead_letter_queue(app, queue)
-        self._clock = clock
+        self._app, self._clock = app, clock
+        self._has_timed_out = False
         self._publisher = SharedPublisher(app, timeout_s)
 
     def publish_dead_letter(
@@ -63,7 +72,8 @@ class LetterPublisher:
     ) -> str:
         """Publish a message as a dead letter, and return the letter's id once the broker has confirmed it.
 
-        If this raises an exception, the caller must not acknowledge the original message.
+        If this raises an exception, the caller must not acknowledge the original message. If that has already
+        happened, a letter that the broker refuses is spooled.
 
         Args:
             message: The kombu message, with its body still encoded.
@@ -76,6 +86,7 @@ class LetterPublisher:
             deliveries: The number of deliveries that ended in a worker crash.
             worker: The name of the worker.
         """
+        is_only_copy = getattr(message, "acknowledged", False)
         # Keep the message encrypted and signed, so that the letter reveals no more than the original.
         message = message_before_decryption(message)
         headers = dict(message.headers or {})
@@ -97,16 +108,15 @@ class LetterPublisher:
         }
         # kombu has decompressed the body, unless that failed.
         compression = None if getattr(message, "errors", None) else headers.get("compression")
-        self._publisher.publish(
-            body,
-            queue=self._queue.name,
-            headers=headers,
-            properties=message.properties or {},
-            content_type=message.content_type,
-            content_encoding=message.content_encoding,
-            compression=compression,
-            declare=self._queue,
+        content = message.content_type, message.content_encoding
+        outgoing = republishable(
+            body, self._queue.name, headers, message.properties or {}, *content, compression
         )
+        outgoing.declare = [self._queue]
+        if is_only_copy:
+            self._publish_or_spool(outgoing)
+        else:
+            self._publisher.publish_all([outgoing])
         events.emit(
             "deadletters",
             "letter.written",
@@ -116,6 +126,20 @@ class LetterPublisher:
             reason=reason,
         )
         return letter
+
+    def _publish_or_spool(self, letter: TaskMessage) -> None:
+        if self._has_timed_out and rescue(self._app, [letter], "the broker is away"):
+            return
+        publish, is_stopping = partial(self._publisher.publish_all, [letter.copy()]), SLOT.is_worker_draining
+        try:
+            if is_stopping:
+                call_with_timeout(publish, _STOPPING_TIMEOUT_S)
+            else:
+                publish()
+        except (DeadlineExceeded, QueueFull, *self._publisher.broker_error_types) as error:
+            self._has_timed_out = is_stopping
+            if not rescue(self._app, [letter], str(error)):
+                raise
 
     def close(self) -> None:
         """Close the connection. The next `publish_dead_letter` reconnects."""

@@ -23,6 +23,7 @@ from celeriac.observe.heartbeat import heartbeats_folder
 from celeriac.pending import PendingCounts, PendingState, TaskFilter
 from celeriac.plan import Plan
 from celeriac.plan.brokers import capabilities_of
+from celeriac.publish.spool import Spool
 from celeriac.records import DeadLetterStore, FailureSummary, Letter, LetterCount, LetterFilter, RunRecord
 from celeriac.records.database import has_current_schema
 from celeriac.records.stats import PERIODS, StatsStore
@@ -458,7 +459,6 @@ class SystemSnapshot:
         return breakers.list_breaker_reports(self.plan)
 
     def _read_spool_report(self) -> spool.SpoolReport | None:
-        settings = self.plan.sending.spool
-        if settings is None or not (self.plan.folder / settings.path).exists():
+        if not Spool.of(self.plan).path.exists():
             return None
         return spool.read_spool_report(self.plan)

@@ -19,6 +19,7 @@ from celeriac.executors.startup import send_sigquit_after
 from celeriac.executors.time_limits import longest_time_limit_in_app
 from celeriac.plan import Plan
 from celeriac.plan.time_limits import stop_timeout
+from celeriac.publish.rescue import forward_rescued, wait_for_rescued
 from celeriac.units import format_duration
 from celeriac.worker.run_log import run_log_of
 
@@ -31,24 +32,39 @@ class StopWatch(bootsteps.Step):
     """The worker bootstep that watches a warm shutdown.
 
     It removes the run ids of the running tasks at once, because a supervisor may kill the worker at any time. If the
-    worker has a stop timeout, it then starts a cold shutdown, which stops and requeues the remaining tasks.
+    worker has a stop timeout, it then starts a cold shutdown, which stops and requeues the remaining tasks. Until
+    then, it also waits for the broker to accept the messages that it has had to spool. The next worker sends the rest.
     """
 
     def __init__(self, worker: Any, **options: Any) -> None:
         super().__init__(worker, **options)
         self._worker = worker
         self._is_watching = self._has_ended = False
+        self._created_at = time.time()
+        self._stopping_since: float | None = None
+        signals.worker_ready.connect(self._on_ready)
         signals.worker_shutting_down.connect(self._on_shutting_down)
         signals.worker_shutdown.connect(self._on_shutdown)
 
+    def _on_ready(self, **_: Any) -> None:
+        forward_rescued(self._worker.app)
+
     def _on_shutting_down(self, how: str, **_: Any) -> None:
         if how == "Warm" and not self._is_watching:
-            self._is_watching = True
+            self._is_watching, self._stopping_since = True, time.monotonic()
             # This runs in a signal handler, in which gevent forbids `Thread.start`.
             start_new_thread(self._watch, (time.monotonic(),))
 
-    def _on_shutdown(self, **_: Any) -> None:
+    def _on_shutdown(self, sender: Any = None, **_: Any) -> None:
         self._has_ended = True
+        if sender is self._worker:
+            timeout = _STOP_TIMEOUTS.get(self._worker, timedelta.max)
+            ends_at = (self._stopping_since or time.monotonic()) + timeout.total_seconds()
+            wait_for_rescued(
+                sender.app,
+                self._created_at,
+                lambda: state.should_terminate is None and time.monotonic() < ends_at,
+            )
 
     def _watch(self, started_at: float) -> None:
         log, seen = run_log_of(self._worker.app), WeakSet[Any]()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import threading
 import weakref
 from collections.abc import Callable
@@ -31,6 +32,7 @@ from celeriac.publish.draining import SpoolForwarder, drain_spool_before_exit
 from celeriac.publish.fallback import CURRENT_OUTBOX_BLOCK, SpoolOrRaiseFallback
 from celeriac.publish.pool import ProducerPool
 from celeriac.publish.publisher import Publisher
+from celeriac.publish.rescue import rescue
 from celeriac.publish.shared import create_publishing_connection
 from celeriac.publish.spool import Spool
 from celeriac.publish.validation import (
@@ -93,9 +95,11 @@ class AMQP(compat.AMQP):
         deadline_s = sending.deadline.total_seconds()
         limit = app.conf.broker_pool_limit
         runtime = getattr(app, "celeriac", None)
-        spool = open_spool(runtime.plan) if runtime is not None else None
+        spool = Spool.of(runtime.plan) if runtime is not None and runtime.plan.sending.spool else None
         connection = create_publishing_connection(app, deadline_s)
-        fallback = SpoolOrRaiseFallback(app, spool, connection_capabilities(connection).stores_once)
+        fallback = SpoolOrRaiseFallback(
+            app, spool, connection_capabilities(connection).stores_once, partial(rescue, app)
+        )
         if spool is not None:
             SpoolForwarder(app, spool, fallback.mark_broker_recovered)
         connections = connection.Pool()
@@ -148,9 +152,9 @@ class AMQP(compat.AMQP):
 
 
 def open_spool(plan: Plan) -> Spool | None:
-    """Return the plan's spool on this host, or None if the plan has no spool."""
-    settings = plan.sending.spool
-    return None if settings is None else Spool((plan.folder / settings.path).absolute(), settings.max_size)
+    """Return this host's spool, or None if the plan declares none and no worker has had to create one."""
+    spool = Spool.of(plan)
+    return spool if plan.sending.spool is not None or os.path.exists(spool.path) else None  # noqa: PTH110 - never raises
 
 
 def drain_spool_when_worker_is_ready(app: Any) -> None:

@@ -3,7 +3,8 @@
 These are its retry, its deferral, its replacement, and whatever is sent after its function has returned: callbacks, the
 next step of its chain and the body of its chord. Giving up would mean running the function again, or losing the rest of
 the work. The task's own message stays unacknowledged meanwhile, so a crash during the wait loses nothing. A
-worker that is stopping gives up instead, and requeues that message without counting a crash.
+worker that is stopping gives up instead, and requeues that message without counting a crash. If the task was
+acknowledged early, there is no message to requeue, so it spools the new ones: see `rescue`.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from celery.exceptions import Reject
 from celeriac.compat.celery import current_task
 from celeriac.events import emit
 from celeriac.message import TaskMessage
-from celeriac.publish.fallback import UnsentMessageHandler
+from celeriac.publish.fallback import SpoolOrRaiseFallback
 from celeriac.system.backoff import Backoff
 from celeriac.system.pool_process import SLOT
 from celeriac.system.running_tasks import RUNNING
@@ -61,7 +62,8 @@ def find_continued_request(batches: Sequence[Sequence[TaskMessage]]) -> Any:
 
 
 class _Refused(Exception):
-    def __init__(self, error: Exception, *, in_doubt: bool) -> None:
+    def __init__(self, error: Exception, left: Sequence[Sequence[TaskMessage]], *, in_doubt: bool) -> None:
+        self.unsent = [message for batch in left for message in batch]
         self.error, self.in_doubt = error, in_doubt
 
 
@@ -75,7 +77,7 @@ class Continuation:
     """
 
     def __init__(
-        self, request: Any, fallback: UnsentMessageHandler, detour: Callable[[], Detour | None]
+        self, request: Any, fallback: SpoolOrRaiseFallback, detour: Callable[[], Detour | None]
     ) -> None:
         self._request, self._fallback, self._detour = request, fallback, detour
         self._is_waiting = False
@@ -93,11 +95,19 @@ class Continuation:
                     except _Refused as refusal:
                         if is_last:
                             raise Reject("the worker is stopping", requeue=True) from refusal.error
+                        if self._rescue(refusal):
+                            return None
                         in_doubt = refusal.in_doubt
                         self._start_waiting(refusal.error)
                     time.sleep(backoff.next_delay_s())
         finally:
             ON_BLOCKED.reset(token)
+
+    def _rescue(self, refusal: _Refused) -> bool:
+        rescue = self._fallback.rescue
+        if rescue is None or not SLOT.is_worker_draining or current_task().acks_late:
+            return False
+        return rescue(refusal.unsent, str(refusal.error))
 
     def _start_waiting(self, error: object) -> None:
         if not self._is_waiting:
@@ -111,8 +121,10 @@ class Continuation:
     def store_instead_of_publishing(self, messages: Sequence[TaskMessage]) -> bool:
         return self._fallback.store_instead_of_publishing(messages)
 
-    def handle_unsent(self, error: Exception, *, in_doubt: bool, **_: Any) -> NoReturn:
-        raise _Refused(error, in_doubt=in_doubt)
+    def handle_unsent(
+        self, error: Exception, *, left: Sequence[Sequence[TaskMessage]], in_doubt: bool, **_: Any
+    ) -> NoReturn:
+        raise _Refused(error, left, in_doubt=in_doubt)
 
     def on_queue_full(
         self, error: Exception, queue: str, *, left: Sequence[Sequence[TaskMessage]], **_: Any
@@ -122,4 +134,4 @@ class Continuation:
             for message in left[0]:
                 if not message.exchange and (route := detour(message.queue)) is not None:
                     (message.exchange, message.routing_key), message.declare = route, ()
-        raise _Refused(error, in_doubt=False)
+        raise _Refused(error, left, in_doubt=False)

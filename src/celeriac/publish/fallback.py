@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Protocol
@@ -27,6 +27,10 @@ _BYPASS_S = 2.0
 #: The maximum number of task ids in an error message.
 _MAX_NAMED_TASKS = 3
 _IN_DOUBT = "The broker did not reply, so it may have taken them anyway."
+
+
+#: Spools messages for a reason, and returns whether that has succeeded.
+Rescue = Callable[[Sequence[TaskMessage], str], bool]
 
 
 class UnsentMessageHandler(Protocol):
@@ -90,9 +94,13 @@ class SpoolOrRaiseFallback:
         app: The Celery app.
         spool: Stores tasks during an outage, if the plan has one.
         takes_once: Whether the broker stores a batch atomically and deduplicates it.
+        rescue: Stores the messages that continue a task whose worker can neither wait nor requeue it.
     """
 
-    def __init__(self, app: Celery, spool: Spool | None, takes_once: bool) -> None:
+    def __init__(
+        self, app: Celery, spool: Spool | None, takes_once: bool, rescue: Rescue | None = None
+    ) -> None:
+        self.rescue = rescue
         self._app = app
         self.spool = spool
         self._broker_deduplicates = takes_once

@@ -354,7 +354,7 @@ class Publisher(ValidatingProducer):
 
     def send_stored_messages(self, batch: Sequence[TaskMessage]) -> None:
         """Send messages from the spool or the outbox, without retrying. Plain ones stay one batch."""
-        if any(message.reserved for message in batch):  # Their sender has already admitted them.
+        if any(message.reserved or message.is_dead_letter for message in batch):  # These need no admission.
             self.publish_batches_with_retries([list(batch)], False, {})
         else:
             self.send(list(batch), False, {}, is_one_batch=True)
@@ -377,6 +377,7 @@ class Publisher(ValidatingProducer):
         if request is None:
             self._publish_until_deadline(waiting, retry, policy, give_up_at, in_doubt, self.fallback)
             return
+        assert isinstance(self.fallback, SpoolOrRaiseFallback)
         continuation = Continuation(request, self.fallback, self._detour)
         continuation.send(
             lambda is_unsure: self._publish_until_deadline(

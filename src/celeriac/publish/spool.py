@@ -20,6 +20,8 @@ from kombu.utils.json import dumps
 from celeriac.events import emit
 from celeriac.message import TaskMessage
 from celeriac.message.codec import encode_record
+from celeriac.plan import Plan
+from celeriac.plan.tables.tasks import Spool as SpoolSettings
 from celeriac.publish.errors import NotSent
 from celeriac.stores import sqlite
 from celeriac.system.forks import no_fork
@@ -68,8 +70,14 @@ class Spool:
 
     def __init__(self, path: Path, max_size_bytes: int) -> None:
         self.path = path
-        self._max_size_bytes = max_size_bytes
+        self.max_size_bytes = max_size_bytes
         self.last_writer_pid: int | None = None
+
+    @classmethod
+    def of(cls, plan: Plan) -> Spool:
+        """Return the plan's spool on this host, or the default one if it declares none. This creates no file."""
+        settings = plan.sending.spool or SpoolSettings()
+        return cls((plan.folder / settings.path).absolute(), settings.max_size)
 
     def store_messages(self, *records: Sequence[TaskMessage]) -> None:
         """Store each list of messages as one record, all or none. Once this returns, they survive a power failure."""
@@ -77,11 +85,11 @@ class Spool:
         size = sum(len(payload) for _, payload in payloads)
         with self._open_transaction() as db:
             used_bytes = db.execute("SELECT coalesce(sum(bytes), 0) FROM records").fetchone()[0]
-            if used_bytes + size > self._max_size_bytes:
+            if used_bytes + size > self.max_size_bytes:
                 raise NotSent(
                     "SEND-003",
                     f"the broker is unavailable, and the spool is full: it holds {used_bytes} of "
-                    f"{self._max_size_bytes} bytes, and {size} more do not fit. Nothing was sent.",
+                    f"{self.max_size_bytes} bytes, and {size} more do not fit. Nothing was sent.",
                     at=str(self.path),
                     fix="bring the broker back, or raise [sending.spool].max_size",
                 )

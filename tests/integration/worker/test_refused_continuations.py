@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import signal
 import time
 
 import pytest
+from redis import Redis
 
 from celeriac.errors import QueueFull
-from servers.crash_shop import CrashShop
+from celeriac.publish.spool import Spool
+from servers.crash_shop import CrashShop, kill_whole_worker
 from servers.redis_faults import FaultyRedis
 from servers.waiting import eventually
 
@@ -62,6 +65,69 @@ def test_stopping_worker_gives_up_and_leaves_the_task_in_its_queue(project, serv
     shop.start_worker()
     assert last.get(90) == "second"
     assert shop.dead_letters() == {}
+
+
+def refuse_early_acked_tasks(project, server, pool: str):
+    """Start tasks that are acknowledged early, and let them end after the broker has died."""
+    shop = CrashShop(project, server.url, 4, f"{pool}\n[celery]\ntask_acks_late = false")
+    worker = shop.start_worker()
+    first = shop.app.signature("work", ("first",), {"gate": "open"})
+    results = [(first | shop.app.signature("work", ("second",), immutable=True)).delay()]
+    results += [shop.send(name, name, gate="open") for name in ("flaky", "replaced")]
+    shop.send("broken", "broken", gate="open")
+    eventually(lambda: len(shop.count("started")) == 4)
+    with Redis.from_url(server.url) as client:
+        eventually(lambda: not client.keys("*{default}:held*"))
+    server.kill()
+    shop.project.write("open", "")
+    worker.process.terminate()
+    return shop, worker, results
+
+
+def assert_everything_continues_once(shop, results) -> None:
+    shop.start_worker()
+    assert [result.get(90) for result in results] == ["second", None, "two"]
+    assert eventually(shop.dead_letters) == {"broken": "failed"}
+    assert {key: count for key, count in shop.count("started").items() if count > 1} == {"flaky": 2}
+
+
+@pytest.mark.full(except_for=["processes"])
+@pytest.mark.parametrize("executor", ["processes", "prefork", "threads"])
+def test_next_worker_sends_what_early_acked_tasks_could_not(project, server, executor):
+    shop, worker, results = refuse_early_acked_tasks(project, server, f'executor = "{executor}"')
+    eventually(lambda: Spool.of(shop.app.celeriac.plan).stats().tasks == 4)
+    kill_whole_worker(worker)
+    server.start()
+    assert_everything_continues_once(shop, results)
+
+
+@pytest.mark.full
+def test_stopping_worker_waits_to_send_its_spool_because_its_disk_may_be_deleted(project, server):
+    shop, worker, results = refuse_early_acked_tasks(project, server, 'grace = "5m"')
+    spool = Spool.of(shop.app.celeriac.plan)
+    eventually(lambda: spool.stats().tasks == 4)
+    server.start()
+    worker.wait()
+    spool.path.unlink()
+    assert_everything_continues_once(shop, results)
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("executor", ["processes", "prefork"])
+def test_early_acked_task_that_is_stopped_during_an_outage_becomes_a_dead_letter(project, server, executor):
+    pool = f'executor = "{executor}"\ngrace = "1s"\n[celery]\ntask_acks_late = false'
+    shop = CrashShop(project, server.url, 1, pool)
+    worker = shop.start_worker()
+    shop.send("work", "long", gate="never")
+    eventually(lambda: shop.count("started"))
+    with Redis.from_url(server.url) as client:
+        eventually(lambda: not client.keys("*{default}:held*"))
+    server.kill()
+    worker.signal(signal.SIGQUIT)
+    worker.wait()
+    server.start()
+    shop.start_worker()
+    assert eventually(shop.dead_letters) == {"long": "failed"}
 
 
 def test_retry_into_a_full_queue_does_not_block_the_slot_that_would_empty_it(project, rabbitmq_server):
