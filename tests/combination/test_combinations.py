@@ -146,6 +146,10 @@ def test_resumable_calls_keep_the_guarantees(simulate):
     assert_no_violations("redis", simulate("redis", *range(FIRST_SEED_WITH_STEPS, FIRST_SEED_WITH_STEPS + 4)))
 
 
+def test_a_crash_in_replace_repeats_no_step_of_the_replacement(simulate):
+    assert_no_violations("sqlite", simulate("sqlite", 417))
+
+
 def test_calls_with_their_own_serializer_arrive_unchanged(simulate):
     seeds = range(FIRST_SEED_WITH_ENCODINGS, FIRST_SEED_WITH_ENCODINGS + 2)
     assert_no_violations("redis", simulate("redis", *seeds))

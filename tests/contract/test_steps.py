@@ -53,6 +53,7 @@ from celeriac.security.encryption import new_key
 from celeriac.steps import CHECKPOINT_LISTENERS, START, journal, read_progress, run, stored
 from celeriac.steps.ending import copy_journals
 from celeriac.system.pool_process import SLOT
+from celeriac.tasks import deferring
 from celeriac.testing.inline import InlineWorker
 from celeriac.worker.run_log import run_log_of
 from celeriac.worker.runs import Runs
@@ -1466,8 +1467,13 @@ def test_the_retries_of_a_step_are_counted_across_suspensions(shop):
 @pytest.mark.parametrize(
     "wait", [lambda: celeriac.sleep("rest", "30d"), lambda: celeriac.receive("approval"), None]
 )
-def test_a_cancelled_task_compensates_from_the_inside_out(shop, interrupting, wait):
+@pytest.mark.parametrize("is_revoked", [False, True])
+def test_a_cancelled_task_compensates_from_the_inside_out(shop, interrupting, wait, is_revoked):
     def cancel():
+        if is_revoked:
+            result.revoke(terminate=True)
+            result.revoke()
+            return
         assert cancelling.cancel(shop.plan, shop.app, [result.id]).compensating == (result.id,)
 
     def refund():
@@ -1490,6 +1496,141 @@ def test_a_cancelled_task_compensates_from_the_inside_out(shop, interrupting, wa
         shop.drain()
     assert (shop.ran, result.state) == (["charge", "release", "refund", "apologize"], "REVOKED")
     assert shop.progress(result) is None
+
+
+@on_one_store
+def test_a_cancellation_wakes_a_task_that_is_parked_after_it(shop, monkeypatch):
+    def undo():
+        celeriac.step("refund", shop.note, "refund")
+        celeriac.sleep("confirm", "1h")
+
+    @shop.task
+    def order():
+        with celeriac.on_cancel("undo", undo):
+            celeriac.receive("approval")
+
+    def cancel_first(*args, forward=deferring.forward):
+        monkeypatch.setattr(deferring, "forward", forward)
+        cancelling.cancel(shop.plan, shop.app, [result.id])
+        forward(*args)
+
+    monkeypatch.setattr(deferring, "forward", cancel_first)
+    result = order.delay()
+    assert (shop.drain(), shop.ran) == (2, ["refund"])
+    result.revoke(terminate=True)
+    assert (result.state, shop.progress(result)) == ("REVOKED", None)
+
+
+@on_one_store
+@pytest.mark.parametrize("then", ["return", "step", "replace", "raise", "finish an outer step"])
+def test_a_misuse_fails_a_task_that_catches_it(shop, then):
+    def send_mails():
+        for user in "ab":
+            with suppress(Exception):
+                celeriac.step("mail", shop.note, user)
+
+    @shop.task(bind=True)
+    def notify(self):
+        celeriac.step("outer", send_mails) if "outer" in then else send_mails()
+        if then == "step":
+            celeriac.step("report", shop.note, "report")
+        elif then == "replace":
+            self.replace(notify.s())
+        elif then == "raise":
+            raise OSError
+
+    result = notify.delay()
+    assert (shop.drain(), shop.ran, "TASK-020" in str(result.result)) == (1, ["a"], True)
+    assert [step.name for step in shop.progress(result).steps] == ["mail"]
+
+
+@on_one_store
+@pytest.mark.parametrize("is_in_chain", [False, True])
+def test_a_replacement_that_is_sent_twice_runs_its_steps_once(shop, is_in_chain):
+    @shop.task
+    def charge():
+        celeriac.step("charge", shop.note, "charge")
+
+    @shop.task(bind=True)
+    def order(self):
+        celeriac.step("reserve", int)
+        try:
+            self.replace(charge.si())
+        finally:
+            shop.fail_once("sent", MemoryError())
+
+    result = (order.si() | shop.task(lambda: None).si() if is_in_chain else order).delay()
+    shop.drain()
+    assert (Counter(shop.ran), result.state) == ({"sent": 2, "charge": 1}, "SUCCESS")
+
+
+@on_one_store
+def test_a_redelivery_that_finds_no_checkpoints_is_logged(shop, caplog):
+    @shop.task
+    def load():
+        shop.fail_once("start", MemoryError())
+        celeriac.step("first", int)
+
+    crashed, other = load.delay(), load.delay()
+    shop.drain()
+    [warning] = [text for text in caplog.messages if "no checkpoints" in text]
+    assert (crashed.id in warning, crashed.state, other.state) == (True, "SUCCESS", "SUCCESS")
+
+
+@on_one_store
+@pytest.mark.parametrize("is_killed", [False, True])
+def test_a_loop_counts_the_finished_items_that_its_reader_leaves_out(shop, monkeypatch, is_killed):
+    def rows(after=None):
+        return [row for row in range(1, 61) if row > (after or 0) and row not in shop.ran]
+
+    sources = {
+        "pages": lambda: lambda after: rows(after)[:7],
+        "iterator": lambda: lambda after: iter(rows(after)),
+        "list": rows,
+    }
+
+    def handle(chunk):
+        for row in chunk if isinstance(chunk, list) else [chunk]:
+            if shop.note(row) in (2, 3, 14, 45, 60):
+                # A killed run stores nothing more.
+                run.CURRENT_RUN.get().steps.journal.is_writable = not is_killed
+                raise OSError
+
+    @shop.task(policy=Policy(retry=Retry(limit=9, backoff=timedelta(0))))
+    def load(source, batch):
+        return celeriac.for_each("rows", sources[source](), handle, key=int, batch=batch)
+
+    for case in itertools.product(sources, [None, 4]):
+        shop.ran.clear()
+        result = load.delay(*case)
+        shop.drain()
+        assert (result.get(timeout=60), len(shop.ran)) == (60, 60), case
+
+
+@on_one_store
+def test_a_loop_does_not_count_items_that_were_deleted_while_it_was_suspended(shop, interrupting):
+    @shop.task
+    def load():
+        return celeriac.for_each("rows", [1, 4] if shop.ran else [1, 2, 3, 4], shop.note, key=int)
+
+    result = load.delay()
+    shop.drain()
+    assert (shop.ran, result.get(timeout=60)) == ([1, 4], 2)
+
+
+@on_one_store
+def test_a_list_that_shrinks_before_the_first_checkpoint_is_refused_until_a_replay(shop):
+    @shop.task(policy=RETRY)
+    def load():
+        rows = [row for row in range(3) if row not in shop.ran]
+        return celeriac.for_each("rows", rows, lambda row: shop.note(row) if row else shop.fail_once(row))
+
+    result = load.delay()
+    shop.drain()
+    assert "TASK-031" in str(result.result)
+    shop.letters.replay([shop.letter()])
+    shop.drain()
+    assert shop.ran == [0, 1, 2]
 
 
 # Events.

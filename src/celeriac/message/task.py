@@ -110,6 +110,7 @@ class TaskMessage(msgspec.Struct):
     moves = _Header[int](wire.MOVES, int)
     successors = _Header[str](wire.SUCCESSORS, str)
     revoked = _Header[bool](wire.REVOKED, int)
+    replaces = _Header[str](wire.REPLACES, str)
     rewind = _Header[str](wire.REWIND, str)
     # Protection. These may hold anything, because an invalid value must not pass for a missing one.
     seal = _Header[object](wire.SEALED, object)

@@ -88,6 +88,8 @@ MOVES = "x-celeriac-moves"
 RESUME = "x-celeriac-resume"
 #: On a replayed task: the step from which it runs again, or "" for its start.
 REWIND = "x-celeriac-rewind"
+#: On the replacement of a task that has checkpoints: a key that is the same if that task sends it again.
+REPLACES = "x-celeriac-replaces"
 
 #: Every header above starts with one of these.
 PREFIXES = ("celeriac-", "x-celeriac-")

@@ -79,7 +79,15 @@ def seconds_of(name: str, duration: object) -> float:
 
 def misuse(name: str, problem: str, fix: str) -> StepError:
     """Return the error for a step that was called incorrectly."""
-    return StepError("TASK-026", f'the step "{name}" cannot run: {problem}', at=current_task_name(), fix=fix)
+    return refusal("TASK-026", f'the step "{name}" cannot run: {problem}', fix=fix)
+
+
+def refusal(code: str, message: str, *, fix: str) -> StepError:
+    """Return an error that fails the running task, even if the task catches it."""
+    run = CURRENT_RUN.get()
+    if run is not None and (steps := steps_of(run)) is not None:
+        return steps.refusal(code, message, fix=fix)
+    return StepError(code, message, at=current_task_name(), fix=fix)
 
 
 def current_task_name() -> str | None:

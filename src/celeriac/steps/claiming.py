@@ -46,6 +46,8 @@ class Delivery(NamedTuple):
             return False
         if message.resume is not None:
             return message.resume.journal == head.id
+        if message.replaces and message.replaces == head.replaces and head.fingerprint in self.fingerprints:
+            return True
         if is_new_replay and head.state in ("running", "failed"):
             return not is_other_place  # An operator may have edited the dead letter.
         if is_other_place or (self.fingerprints and head.fingerprint not in self.fingerprints):
@@ -113,6 +115,7 @@ def _start(store: JournalStore, slots: list[Slot], delivery: Delivery, owner: st
         fingerprint=delivery.fingerprints[0],
         place=message.place,
         sent=message.sent,
+        replaces=message.replaces,
         attempt=Attempt.of(message),
         owner=owner,
         started_at=now,
@@ -154,9 +157,14 @@ def _continue(store: JournalStore, slot: Slot, delivery: Delivery, owner: str) -
         state="running",
         cause="",
         has_progressed=False,
+        must_wake=False,
         resumed_at=now,
         runs=head.runs + 1,
     )
+    if is_new_replay or head.fingerprint not in delivery.fingerprints:
+        # An operator or a retry may have removed items from a list.
+        unfinished = (entry if entry.horizon else replace(entry, expected=0) for entry in head.unfinished)
+        claimed = replace(claimed, unfinished=tuple(unfinished))
     if rewind is not None:
         finished = _entries_before(rewind, finished, head.unfinished)
         claimed = replace(

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -26,7 +25,6 @@ from celeriac.system.forks import ProcessLocal
 from celeriac.system.loops import BackgroundLoop
 
 _RETRY_EVERY_S = 5.0
-_PARKED_WITHIN_S = 2.0
 _COPY_REMEMBERED = timedelta(days=30)
 
 _unfinished: ProcessLocal[deque[Callable[[], None]]] = ProcessLocal(lambda: deque(maxlen=10_000))
@@ -44,7 +42,7 @@ _retrying = BackgroundLoop("checkpoints", _retry_unfinished, _RETRY_EVERY_S, fir
 
 
 def retry_in_background(request: Callable[[], None]) -> None:
-    """Repeat the deletion of a journal until the store is available, or the process exits."""
+    """Repeat a request until the store is available, or the process exits."""
     _unfinished.get().append(request)
     _retrying.start()
 
@@ -115,31 +113,51 @@ def cancel_journals(context: FlowContext, task_ids: Sequence[str]) -> list[str]:
 
 
 def request_compensation(
-    flow: FlowControl, task_ids: Sequence[str], has_ended: Callable[[str], bool]
+    flow: FlowControl, task_ids: Sequence[str], has_ended: Callable[[str], bool], *, is_patient: bool = False
 ) -> list[str]:
     """Cancel those tasks that have entered `on_cancel` by letting them run it, and return their ids.
 
-    One that has been asked before is left out, so that a second cancellation ends it. Raises `CoordinationError`
-    during an outage.
+    Unless `is_patient` is set, one that has been asked before is left out, so that a second cancellation ends it.
+    Raises `CoordinationError` during an outage.
     """
-    store, asked = JournalStore(flow.context), {}
+    store, asked = JournalStore(flow.context), []
     for task_id, slots in zip(task_ids, store.slots_of_each(task_ids), strict=True):
         for found in slots:
             slot = found
-            while (head := slot.head) and head.compensates and not (head.has_ended or head.is_cancelling):
+            while (head := slot.head) and head.compensates and not head.has_ended:
+                if head.is_cancelling and not is_patient:
+                    break
                 # The journal does not show whether a failed task is being retried or is a dead letter.
                 if head.state != "suspended" and has_ended(task_id):
                     break
-                if store.write(slot, replace(head, is_cancelling=True)) is not None:
-                    asked[task_id] = head.state == "suspended" and head.cause in ("sleep", "receive")
+                is_waiting = head.state == "suspended" and head.cause in ("sleep", "receive")
+                if head.is_cancelling or store.write(
+                    slot, replace(head, is_cancelling=True, must_wake=is_waiting)
+                ):
+                    asked.append(task_id)
+                    if is_waiting:
+                        flow.end_wait(task_id)
                     break
                 slot = store.reread(slot)
-    # A task is parked shortly after it has stored its suspension.
-    give_up_at = time.monotonic() + _PARKED_WITHIN_S
-    for task_id in filter(asked.get, asked):
-        while not flow.end_wait(task_id) and time.monotonic() < give_up_at:
-            time.sleep(0.05)
-    return list(asked)
+    return list(dict.fromkeys(asked))
+
+
+def wake_if_cancelled(flow: FlowControl, message: TaskMessage) -> None:
+    """Release a task that has just been parked, if a cancellation came too early to find it there.
+
+    A cancellation writes the journal and then looks for the parked task. The worker parks the task and then reads the
+    journal. At least one of them therefore sees the other.
+    """
+
+    def wake() -> None:
+        slot = journal_of(flow, message)
+        if slot is not None and slot.head is not None and slot.head.must_wake:
+            flow.end_wait(message.id)
+
+    try:
+        wake()
+    except CoordinationError:
+        retry_in_background(wake)
 
 
 def copy_journals(source: FlowContext, target: FlowContext) -> None:

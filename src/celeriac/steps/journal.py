@@ -68,6 +68,8 @@ class Entry(msgspec.Struct, frozen=True, omit_defaults=True):
         checksum: Covers the finished items of a loop that counts positions.
         event: What a `receive` waits for, with its key.
         reported: The unfinished items whose disappearance has already made the loop fail.
+        expected, horizon: What `done` will be after the items that the loop may have begun, and the key of the last
+            one. A loop that counts positions has only the length of its list.
     """
 
     name: str
@@ -85,6 +87,8 @@ class Entry(msgspec.Struct, frozen=True, omit_defaults=True):
     checksum: int | None = None
     event: str | None = None
     reported: tuple[int, ...] = ()
+    expected: int = 0
+    horizon: StoredValue | None = None
 
     @property
     def step(self) -> str:
@@ -122,6 +126,8 @@ class Head(msgspec.Struct, frozen=True, kw_only=True):
         forgiven: The number of retries that the task had used when it last made progress.
         compensates: Whether the task has entered `on_cancel`, so that a cancellation must let it run.
         is_cancelling: Whether such a task has been cancelled.
+        must_wake: Whether that has happened since its last run was suspended.
+        replaces: The header of the first message, if a resumable task has sent that as its replacement.
     """
 
     id: str
@@ -146,6 +152,8 @@ class Head(msgspec.Struct, frozen=True, kw_only=True):
     forgiven: int = 0
     compensates: bool = False
     is_cancelling: bool = False
+    must_wake: bool = False
+    replaces: str | None = None
 
     @property
     def has_ended(self) -> bool:

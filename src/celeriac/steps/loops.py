@@ -2,32 +2,29 @@
 
 from __future__ import annotations
 
-import inspect
-from collections.abc import AsyncIterable, Awaitable, Callable, Iterable, Mapping, Sequence, Sized
+from collections.abc import AsyncIterable, Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from copy import copy
 from functools import reduce
-from itertools import pairwise
-from typing import Any, NamedTuple, TypeVar, overload
+from typing import Any, TypeVar, overload
 
-from msgspec.structs import replace
-
-from celeriac.errors import StepError
 from celeriac.flow.identity import digest_of_arguments
 from celeriac.steps.arguments import (
     current_steps,
-    current_task_name,
     misuse,
+    refusal,
     require_completed,
     require_function,
 )
+from celeriac.steps.counting import Horizon
 from celeriac.steps.journal import Entry
 from celeriac.steps.position import Position, add_to_checksum, require_total
+from celeriac.steps.reading import Keyed, KeyedReader
 from celeriac.steps.run import ResumableRun
 from celeriac.steps.scopes import ASYNC, BLOCKING, Mode, Scope, drive
 
 T = TypeVar("T")
 _Items = Iterable[T] | AsyncIterable[T]
-_END: Any = object()
 
 
 @overload
@@ -133,8 +130,11 @@ class _Loop:
         #: Whether the body handles batches or pages.
         self.has_chunks = False
 
-    async def call(self, identity: object, argument: object) -> Any:
-        """Call the body. `identity` is the same in every run, and different for every item."""
+    async def call(self, identity: list[Any], argument: object, following: object = None) -> Any:
+        """Call the body. `identity` is the same in every run, and different for every item.
+
+        In a loop with keys, it is the list of the keys, and `following` is the next one.
+        """
         result = await self.mode.call(self._body, argument)
         require_completed(self.name, result)
         return result
@@ -150,6 +150,14 @@ class _Loop:
     def require_same_items(self, skipped: int, checksum: int) -> None:
         """See `Position.require_same_items`."""
 
+    async def require_length(self, length: int) -> None:
+        """See `Position.require_length`."""
+
+    @contextmanager
+    def counting(self, reader: KeyedReader) -> Iterator[None]:
+        """Count the items that an earlier run has handled, even if the reader no longer returns them."""
+        yield
+
 
 class _StoredLoop(_Loop):
     def __init__(
@@ -159,11 +167,12 @@ class _StoredLoop(_Loop):
         self._steps, self._position = steps, position
         self.done, self.cursor = position.entry.done, position.cursor()
         self._item: Scope | None = None
+        self._horizon: Horizon | None = None
         within = (dict(entry.within) for entry in steps.journal.open_entries() if entry.finished_at)
         #: The items that an earlier run has left between two of their steps.
         self._begun = {items[position.entry.name] for items in within if position.entry.name in items}
 
-    async def call(self, identity: object, argument: object) -> Any:
+    async def call(self, identity: list[Any], argument: object, following: object = None) -> Any:
         steps, name, number = (
             self._steps,
             self._position.entry.name,
@@ -173,6 +182,8 @@ class _StoredLoop(_Loop):
             self.require_begun_item(number)
         else:
             await steps.stop_before_work(self.mode)
+        if self._horizon is not None:
+            await self._horizon.cover(identity, following)
         self._item = item = steps.new_scope(name, kind="item", item=number)
         with steps.running(item):
             result = await super().call(identity, argument)
@@ -184,11 +195,10 @@ class _StoredLoop(_Loop):
         """Raise `StepError` if the run does not start with the item that the last run has left unfinished."""
         entry, begun, self._begun = self._position.entry, self._begun, set()
         if missing := begun - {first, *entry.reported}:
-            self._steps.journal.note(replace(entry, reported=(*entry.reported, *missing)))
-            raise StepError(
+            self._position.note(reported=(*entry.reported, *missing))
+            raise refusal(
                 "TASK-033",
                 f'the loop "{entry.name}" was stopped between the steps of an item that is no longer its next one',
-                at=self._steps.task_name,
                 fix="make the reader return an item or a batch until its last step has finished, and replay the task. "
                 "The replay goes on even without that item",
             )
@@ -205,6 +215,20 @@ class _StoredLoop(_Loop):
 
     def require_same_items(self, skipped: int, checksum: int) -> None:
         self._position.require_same_items(skipped, checksum)
+
+    async def require_length(self, length: int) -> None:
+        await self._position.require_length(length)
+
+    @contextmanager
+    def counting(self, reader: KeyedReader) -> Iterator[None]:
+        self._horizon = horizon = Horizon(self._steps, self.mode, self._position, reader)
+        try:
+            yield
+        except BaseException:
+            horizon.retract()
+            raise
+        horizon.close()
+        self.done = self._position.entry.done
 
 
 async def _run_loop(
@@ -273,7 +297,9 @@ async def _for_each(
         if key is None:
             await _walk_by_position(loop, items, batch)
         else:
-            await _walk_by_key(loop, _KeyedReader(loop, items, key), batch)
+            reader = KeyedReader(mode, name, loop.cursor, items, key)
+            with loop.counting(reader):
+                await _walk_by_key(loop, reader, batch)
 
     return await _run_loop(mode, name, body, len(items) if total is None and is_list else total, walk)
 
@@ -283,6 +309,7 @@ async def _walk_by_position(loop: _Loop, items: Sequence[Any], batch: int | None
     given, items = items, items if isinstance(items, range) else tuple(items)
     checksum = reduce(add_to_checksum, items[: loop.done], 0)
     loop.require_same_items(len(items[: loop.done]), checksum)
+    await loop.require_length(len(items))
     for start in range(loop.done, len(items), batch or 1):
         chunk = list(items[start : start + (batch or 1)])
         count, checksum = len(chunk), reduce(add_to_checksum, chunk, checksum)
@@ -294,95 +321,15 @@ async def _walk_by_position(loop: _Loop, items: Sequence[Any], batch: int | None
         await loop.advance(count, checksum=checksum)
 
 
-class _Keyed(NamedTuple):
-    key: Any
-    item: Any
-
-
-class _KeyedReader:
-    """Reads the items after a loop's cursor, and checks the order of their keys."""
-
-    def __init__(self, loop: _Loop, source: Any, key: Callable[[Any], Any]) -> None:
-        self._loop, self._source, self._key = loop, source, key
-        self._last = loop.cursor if callable(source) else None
-        self._items: Any = None
-
-    async def open(self) -> bool:
-        """Start to read the items after the last one. Return False if the source can be read only once."""
-        items, mode = self._source, self._loop.mode
-        if callable(items):
-            items = await mode.call(items, copy(self._last))
-            require_completed(self._loop.name, items)
-        elif self._items is not None:
-            return False
-        if mode.is_async and isinstance(items, AsyncIterable):
-            self._items = aiter(items)
-            if not isinstance(items, Sized):
-                return True
-            items = [item async for item in self._items]
-        if not isinstance(items, Iterable) or isinstance(items, str | Mapping):
-            problem = f"the function that reads its items returned {type(items).__name__}"
-            raise misuse(self._loop.name, problem, "return or yield the items")
-        if isinstance(items, Sized):
-            # These are in memory, so a wrong order is found before the first of them is handled.
-            items = list(items)
-            for earlier, later in pairwise(map(self._key_of, items)):
-                self._require_order(earlier, later)
-        self._items = iter(items)
-        return True
-
-    async def read(self) -> _Keyed | None:
-        """Return the next item, or None if those that the reader has returned are exhausted."""
-        while True:
-            is_async = hasattr(self._items, "__anext__")
-            item = await anext(self._items, _END) if is_async else next(self._items, _END)
-            if item is _END:
-                return None
-            key, cursor = self._key_of(item), self._loop.cursor
-            if self._last is not None:
-                self._require_order(self._last, key)
-            self._last = key
-            if callable(self._source) or cursor is None or self._is_before(cursor, key):
-                return _Keyed(key, item)
-
-    def _key_of(self, item: object) -> Any:
-        if (key := self._key(item)) is None or inspect.iscoroutine(key):
-            raise misuse(
-                self._loop.name, "an item has no key", "return the item's key, which must not be None"
-            )
-        return copy(key)
-
-    def _is_before(self, earlier: Any, later: Any) -> bool:
-        try:
-            return bool(earlier < later)
-        except TypeError as error:
-            raise misuse(
-                self._loop.name,
-                f"its keys cannot be compared: {error}",
-                "use keys of one type that has an order",
-            ) from None
-
-    def _require_order(self, earlier: Any, later: Any) -> None:
-        if not self._is_before(earlier, later):
-            relation = "the same key as" if earlier == later else "a lower key than"
-            raise StepError(
-                "TASK-032",
-                f'an item of the loop "{self._loop.name}" has {relation} an earlier one, so a later run could skip it',
-                at=current_task_name(),
-                fix="sort the items by a unique key, such as id or (updated_at, id), and return only those after the "
-                "key that the reader is given",
-            )
-
-
-async def _walk_by_key(loop: _Loop, reader: _KeyedReader, batch: int | None) -> None:
+async def _walk_by_key(loop: _Loop, reader: KeyedReader, batch: int | None) -> None:
     while await reader.open() and (following := await reader.read()) is not None:
         while following is not None:
-            chunk: list[_Keyed] = []
+            chunk: list[Keyed] = []
             # One item is read ahead. If it had the same key, a run that started after this one would skip it.
             while following is not None and len(chunk) < (batch or 1):
                 chunk.append(following)
                 following = await reader.read()
             keys, items = [keyed.key for keyed in chunk], [keyed.item for keyed in chunk]
             cursor = loop.prepare(keys[-1])
-            await loop.call(keys, items if batch else items[0])
+            await loop.call(keys, items if batch else items[0], following and following.key)
             await loop.advance(len(keys), cursor)

@@ -12,7 +12,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from celeriac.errors import StepError
-from celeriac.steps.arguments import misuse
+from celeriac.steps.arguments import misuse, refusal
 from celeriac.steps.journal import Entry
 from celeriac.steps.run import ResumableRun
 from celeriac.steps.scopes import Mode, Scope
@@ -39,6 +39,11 @@ class Position:
         codec = self._steps.codec
         return {"value": codec.encode(cursor, self.entry.name), "shown": codec.describe(cursor)}
 
+    def note(self, **fields: Any) -> None:
+        """Change the entry. The next write includes that."""
+        self.entry = replace(self.entry, **fields)
+        self._steps.journal.note(self.entry)
+
     async def advance(self, item: Scope, count: int, *, is_chunk: bool = False, **fields: Any) -> None:
         """Count items as finished, and drop their steps. That is a checkpoint.
 
@@ -59,20 +64,36 @@ class Position:
         """Return the entry of the loop once it has ended, with `more` items than it has advanced over."""
         duration_s, done = time.monotonic() - self._counted_from, self.entry.done + more
         return replace(
-            self.entry, value=None, done=done, duration_s=duration_s, finished_at=self._steps.now()
+            self.entry,
+            expected=0,
+            horizon=None,
+            value=None,
+            done=done,
+            duration_s=duration_s,
+            finished_at=self._steps.now(),
         )
 
     def require_same_items(self, skipped: int, checksum: int) -> None:
         """Raise `StepError` unless the items that a loop has skipped by position are those that it has finished."""
         # Release 0.2 stores no checksum.
         if skipped < self.entry.done or self.entry.checksum not in (None, checksum):
-            raise StepError(
-                "TASK-031",
-                f'the loop "{self.entry.name}" counts positions, but its items are not the same as in the last run',
-                at=self._steps.task_name,
-                fix="loop with celeriac.for_each() and a key, or get the items from a step. "
-                "Then replay the task with --from-step",
-            )
+            raise self._changed_items_error()
+
+    async def require_length(self, length: int) -> None:
+        """Raise `StepError` if a list has shrunk before the first checkpoint, from which on the checksum covers it."""
+        if not self.entry.done and length != self.entry.expected:
+            if length < self.entry.expected:
+                raise self._changed_items_error()
+            self.note(expected=length)
+            await self._steps.write(self._mode)
+
+    def _changed_items_error(self) -> StepError:
+        return refusal(
+            "TASK-031",
+            f'the loop "{self.entry.name}" counts positions, but its items are not the same as in the last run',
+            fix="loop with celeriac.for_each() and a key, or get the items from a step. "
+            "Then replay the task with --from-step",
+        )
 
 
 def require_total(name: str, total: object) -> None:

@@ -256,6 +256,25 @@ class ResumableRun:
         """Return the store's time in epoch seconds."""
         return self._store.now()
 
+    def refusal(self, code: str, message: str, *, fix: str) -> StepError:
+        """Return an error that fails the task. If `except Exception` catches it, the task stops at its next step."""
+        error = StepError(code, message, at=self.task_name, fix=fix)
+        self._stop = self._stop or error
+        for scope in self.scopes():
+            scope.is_interrupted = True
+        return error
+
+    @property
+    def is_refused(self) -> bool:
+        """Whether the task will fail with a `StepError`, whatever it does."""
+        return isinstance(self._stop, StepError)
+
+    def origin_of_replacement(self) -> str | None:
+        """Return the key for the task's replacement, if it has checkpoints. Raise a refusal that it has caught."""
+        if isinstance(self._stop, StepError):
+            raise self._stop
+        return self._key(f"\treplacement {self._message.generation}") if self.is_open else None
+
     # Opening.
 
     async def open(self, mode: Mode) -> None:
@@ -263,7 +282,7 @@ class ResumableRun:
         watch_sqlalchemy(self._database_work)
         if not self.is_open:
             await self.request(mode, self._claim)
-        if self._stop is not None and not self.journal_is_ours:
+        if self.is_refused or (self._stop is not None and not self.journal_is_ours):
             await self._halt(mode)
 
     @property
@@ -395,10 +414,9 @@ class ResumableRun:
         """
         self.refuse_open_transaction(full_name)
         if full_name in self._names:
-            raise StepError(
+            raise self.refusal(
                 "TASK-020",
                 f'the step "{full_name}" was used twice in one run',
-                at=self.task_name,
                 fix='give each step its own name, such as f"turn-{number}", or loop with celeriac.for_each()',
             )
         entry = self.journal.find(full_name)
@@ -425,10 +443,9 @@ class ResumableRun:
         """Raise `StepError` if a checkpoint here would record work that can still be rolled back."""
         is_open = any(check() for check in TRANSACTION_CHECKS)
         if is_open or self._database_work.has_uncommitted_changes(self.scopes):
-            raise StepError(
+            raise self.refusal(
                 "TASK-025",
                 f'the step "{full_name}" is inside a database transaction, whose rollback would undo finished work',
-                at=self.task_name,
                 fix="begin and commit the transaction inside the step's function, or inside the loop's body",
             )
 
@@ -458,7 +475,9 @@ class ResumableRun:
                 await self.finish(mode, scope, entry)
             except BaseException as error:
                 self.release_name(full_name)
-                if self._is_result(error) and not (scope.is_interrupted or self.is_unwinding):
+                if self._is_result(error) and not (
+                    scope.is_interrupted or self.is_unwinding or self.is_refused
+                ):
                     self.release_names(scope)
                     # The timeout that has cancelled it may also cover earlier steps, which a later run skips.
                     since = self._run.started_at if isinstance(error, asyncio.CancelledError) else started
@@ -524,10 +543,9 @@ class ResumableRun:
         return self._run.task.request is self._run.request
 
     def _limit_error(self, full_name: str, limit: str) -> StepError:
-        return StepError(
+        return self.refusal(
             "TASK-024",
             f'the step "{full_name}" exceeds the limit of {limit} for one task',
-            at=self.task_name,
             fix="loop with celeriac.for_each(), which keeps only the steps of the current item, or split the task",
         )
 
@@ -740,6 +758,8 @@ class ResumableRun:
         """Store how the run has ended, and turn an interruption into the exception that the run path expects."""
         self._has_left = True
         stop_watching_sqlalchemy()
+        if self.is_refused and isinstance(error, Ignore | Interruption | None):
+            error = self._stop
         with self._writing:
             if self.is_open and self.journal.is_writable:
                 self._store_end(error)

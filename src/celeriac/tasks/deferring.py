@@ -16,6 +16,8 @@ from celeriac.flow.exceptions import OUTAGE_WAIT, Suspension, TaskDeferred, Task
 from celeriac.flow.identity import short_sha256_digest
 from celeriac.message import TaskMessage, wire
 from celeriac.protocols import BoundTask
+from celeriac.runtime import flow_of
+from celeriac.steps.ending import wake_if_cancelled
 from celeriac.tasks.batched import keep_as_single_call
 from celeriac.tasks.forwarding import forward
 from celeriac.tasks.suspects import RUN_ID
@@ -45,6 +47,8 @@ def defer(task: BoundTask, message: TaskMessage, refusal: NotNow) -> NoReturn:
             forward(task, message, wait_s := OUTAGE_WAIT.total_seconds())
     except Exception as error:
         raise Reject(f"it cannot run yet, and deferring it failed: {error!r}", requeue=True) from error
+    if message.resume is not None and message.after and (flow := flow_of(task.app)) is not None:
+        wake_if_cancelled(flow, message)
     fields = {"task": task.name, "task_id": request.id, "why": refusal.message, "times": times}
     if isinstance(refusal, Suspension):
         emit("tasks", "task.suspended", wait_s=wait_s, cause=reason, **fields)

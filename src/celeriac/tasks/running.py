@@ -37,6 +37,7 @@ from celeriac.plan import Policy
 from celeriac.protocols import Args, BoundTask, Kwargs, TaskRequest
 from celeriac.publish.continuations import continuing
 from celeriac.runtime import Runtime, find_runtime
+from celeriac.steps.replacing import marking_replacement
 from celeriac.steps.run import CURRENT_RUN, Interruption, ResumableRun, TaskRun, steps_of
 from celeriac.system.pool_process import SLOT
 from celeriac.system.running_tasks import RUNNING
@@ -269,7 +270,7 @@ def wrap_task_run(task: BoundTask) -> None:
 
     setattr(run_with_policy, _WRAPPED_MARKER, True)
     task.run = run_with_policy
-    task.on_replace = continuing(task.on_replace)
+    task.on_replace = continuing(marking_replacement(task.on_replace))
 
 
 def _discard_outcome() -> None:

@@ -15,13 +15,13 @@ from collections.abc import Collection, Iterator, Sequence
 from contextlib import closing, contextmanager, suppress
 from typing import Any
 
-from celery import Celery, signals
+from celery import Celery, signals, states
 from celery.app.control import Control as CeleryControl
 from celery.app.task import Context
 from celery.utils.functional import maybe_list
 from kombu.serialization import prepare_accept_content
 
-from celeriac.errors import CeleriacError
+from celeriac.errors import CeleriacError, CoordinationError
 from celeriac.events import emit
 from celeriac.flow.pending import BlockedTaskStore
 from celeriac.flow.revocations import has_stored_revocation, store_revocations
@@ -33,7 +33,7 @@ from celeriac.pending import StoredMessage
 from celeriac.plan.brokers import connection_capabilities
 from celeriac.runtime import flow_of
 from celeriac.security import message_guard_of
-from celeriac.steps.ending import cancel_journals
+from celeriac.steps.ending import cancel_journals, request_compensation
 from celeriac.tasks.outcomes import Outcome, Revoked
 from celeriac.worker.finishing import finish
 
@@ -51,13 +51,21 @@ class Control(CeleryControl):
     ) -> Any:
         """Send a command to the workers. A revoke also deletes the pending tasks, where the broker supports it.
 
+        A task that has entered `on_cancel` is asked to compensate instead. A second revoke with `terminate` ends it.
+
         Raises:
             BrokerError, CoordinationError: If the pending tasks cannot be searched.
         """
-        # Notify the workers first, so that they drop any of these tasks that they fetch from now on.
-        replies = super().broadcast(command, arguments, destination, *args, **kwargs)  # type: ignore[no-untyped-call]
+        ids: list[str] = []
         if command in ("revoke", "terminate") and destination is None:
             ids = list(map(str, maybe_list((arguments or {}).get("task_id")) or ()))
+            terminates = command == "terminate" or bool((arguments or {}).get("terminate"))
+            if compensating := _ask_to_compensate(self.app, ids, is_patient=not terminates):
+                ids = [task_id for task_id in ids if task_id not in compensating]
+                arguments = {**arguments, "task_id": ids}
+        # Notify the workers first, so that they drop any of these tasks that they fetch from now on.
+        replies = super().broadcast(command, arguments, destination, *args, **kwargs)  # type: ignore[no-untyped-call]
+        if ids:
             removed = _revoke_blocked_tasks(self.app, ids)
             _revoke_reserved_tasks(self.app, ids)
             for batch in revoke_queued_tasks(self.app, MessageFilter(ids=frozenset(ids))):
@@ -104,6 +112,20 @@ def revoke_queued_tasks(
             if messages:
                 channel.delete_hidden_messages(record_messages_as_revoked(app, messages))
                 yield [message.headers["id"] for message in messages]
+
+
+def _ask_to_compensate(app: Celery, ids: Sequence[str], *, is_patient: bool) -> set[str]:
+    """Return the ids of the tasks that will run `on_cancel`. An outage must not keep a revocation from the workers."""
+    if (flow := flow_of(app)) is None:
+        return set()
+
+    def has_ended(task_id: str) -> bool:
+        return flow.context.read_result_state(task_id) in states.READY_STATES
+
+    with suppress(CoordinationError):
+        if flow.coordination_store_exists():
+            return set(request_compensation(flow, ids, has_ended, is_patient=is_patient))
+    return set()
 
 
 def _revoke_blocked_tasks(app: Celery, ids: Sequence[str]) -> set[str]:

@@ -3,13 +3,15 @@
 import json
 from contextlib import contextmanager
 
+import pytest
 from msgspec.structs import replace
 from starlette.testclient import TestClient
 
 from celeriac import create_app
 from celeriac.console import asgi
 from celeriac.plan import read_plan
-from servers.console import relax_timeouts
+from servers.browser import running_browser
+from servers.console import relax_timeouts, serving
 from servers.kills import lines
 from servers.waiting import eventually
 
@@ -162,6 +164,29 @@ def test_a_waiting_task_gets_values_from_the_command_and_the_console_and_compens
     assert "runs its on_cancel" in shop.celeriac("cancel", task_id).stdout
     eventually(lambda: json.loads(shop.celeriac("why", task_id, "--json").stdout)["verdict"] == "revoked")
     assert lines(shop, "ran") == ["{'ok': 1}", "[True]", "undone"]
+
+
+@pytest.mark.full
+def test_an_event_is_sent_from_a_browser(project, monkeypatch):
+    relax_timeouts(monkeypatch)
+    shop = project(plan=PLAN, tasks=TASKS)
+    shop.start_celeriac("worker", "web")
+    task_id = shop.celeriac("send", "shop.approve").stdout.split()[0]
+    with open_console(shop) as console:
+        eventually(lambda: "Send event" in console.get(f"/tasks/{task_id}").text)
+    plan = replace(read_plan(shop.folder / "celeriac.toml"), imports=())
+    with serving(asgi(plan, create_app(plan))) as url, running_browser() as browser:
+        browser.forgive("/tell")
+        for value in ("{ok: 1}", '{"ok": 1}'):
+            page = browser.open(f"{url}/tasks/{task_id}")
+            page.get_by_text("Send event").first.click()
+            page.fill("input[name=value]", value)
+            page.screenshot(path=f"/tmp/steps-a{len(value)}.png")
+            with page.expect_navigation():
+                page.press("input[name=value]", "Enter")
+            page.screenshot(path=f"/tmp/steps-b{len(value)}.png")
+            assert ("JSON" if value == "{ok: 1}" else "approval") in page.inner_text("main")
+    eventually(lambda: lines(shop, "ran") == ["{'ok': 1}"])
 
 
 def test_check_warns_if_only_one_host_has_the_checkpoints(project):
