@@ -50,7 +50,7 @@ from celeriac.plan import Security
 from celeriac.plan.brokers import SQS
 from celeriac.records import LetterFilter
 from celeriac.security.encryption import new_key
-from celeriac.steps import CHECKPOINT_LISTENERS, START, journal, read_progress, run, stored
+from celeriac.steps import CHECKPOINT_LISTENERS, START, journal, read_progress, run, session, stopping, stored
 from celeriac.steps.ending import copy_journals
 from celeriac.system.pool_process import SLOT
 from celeriac.tasks import deferring
@@ -1120,7 +1120,7 @@ def test_an_item_that_disappears_between_its_steps_is_reported_once(shop, interr
 
 @on_one_store
 def test_a_drain_lets_the_current_item_finish(shop, stop_worker, monkeypatch):
-    monkeypatch.setattr(run, "_ITEM_GRACE_S", 600)
+    monkeypatch.setattr(stopping, "_ITEM_GRACE_S", 600)
 
     def handle(row):
         shop.note(row)
@@ -1832,7 +1832,7 @@ def test_progress_resets_the_retries(shop, options):
 
 @on_one_store
 def test_a_long_sleep_is_split_on_a_broker_that_limits_delays(shop, monkeypatch):
-    monkeypatch.setattr(run.ResumableRun, "broker", SQS)
+    monkeypatch.setattr(session.Session, "broker", SQS)
     result = shop.task(lambda: celeriac.sleep("trial", "5d")).delay()
     for elapsed_days, stage_days in ((0, 3), (3, 2)):
         monkeypatch.setattr(

@@ -17,7 +17,6 @@ from celeriac.deadletters.letter import (
     read_task_name_and_ids,
     unauthenticated_letter_id,
 )
-from celeriac.errors import QueueFull
 from celeriac.message import TaskMessage, wire
 from celeriac.message.codec import republishable
 from celeriac.publish.rescue import rescue
@@ -25,7 +24,7 @@ from celeriac.publish.shared import SharedPublisher
 from celeriac.redaction import sanitize
 from celeriac.security import message_before_decryption
 from celeriac.system.clock import SYSTEM, Clock
-from celeriac.system.deadlines import DeadlineExceeded, call_with_timeout
+from celeriac.system.deadlines import call_with_timeout
 from celeriac.system.pool_process import SLOT
 
 if TYPE_CHECKING:
@@ -136,7 +135,7 @@ class LetterPublisher:
                 call_with_timeout(publish, _STOPPING_TIMEOUT_S)
             else:
                 publish()
-        except (DeadlineExceeded, QueueFull, *self._publisher.broker_error_types) as error:
+        except Exception as error:  # Each client library has its own exception classes.
             self._has_timed_out = is_stopping
             if not rescue(self._app, [letter], str(error)):
                 raise

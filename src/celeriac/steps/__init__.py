@@ -2,11 +2,11 @@
 
 from celeriac.errors import EventTimeout
 from celeriac.steps.api import astep, on_cancel, step, step_key
+from celeriac.steps.interruptions import CHECKPOINT_LISTENERS, Checkpoint
 from celeriac.steps.iterators import aeach, each
 from celeriac.steps.journal import START
 from celeriac.steps.loops import afor_each, afor_each_page, for_each, for_each_page
 from celeriac.steps.progress import Progress, StepProgress, read_progress
-from celeriac.steps.run import CHECKPOINT_LISTENERS, Checkpoint
 from celeriac.steps.waits import areceive, asleep, receive, retrying, sleep
 
 __all__ = [

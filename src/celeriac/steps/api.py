@@ -90,7 +90,7 @@ def step_key(name: str) -> str:
     if steps is None:
         return str(uuid4())
     drive(steps.open(BLOCKING))
-    return steps.key(name)
+    return steps.names.key(name)
 
 
 class Compensation:
@@ -119,17 +119,21 @@ class Compensation:
         if (steps := current_steps(self._name)) is None:
             return
         await steps.open(mode)
-        if steps.is_compensating:
-            await steps.unwind_if_cancelled(mode)
+        if steps.session.is_compensating:
+            await steps.stopper.unwind_if_cancelled(mode)
         if not steps.journal.head.compensates:
             await steps.write(mode, compensates=True)
 
     async def _exit(self, mode: Mode, error: BaseException | None) -> None:
         steps = current_steps(self._name)
         # If an inner compensation has failed, a retry or a replay continues with that one.
-        if steps and steps.is_compensating and not (steps.is_unwinding or isinstance(error, Exception)):
+        if (
+            steps
+            and steps.session.is_compensating
+            and not (steps.stopper.is_unwinding or isinstance(error, Exception))
+        ):
             await self._compensate(mode, is_compensation=True)
-            await steps.unwind_if_cancelled(mode)
+            await steps.stopper.unwind_if_cancelled(mode)
 
 
 def on_cancel(name: str, function: Callable[P, object], /, *args: P.args, **kwargs: P.kwargs) -> Compensation:

@@ -86,7 +86,7 @@ def refusal(code: str, message: str, *, fix: str) -> StepError:
     """Return an error that fails the running task, even if the task catches it."""
     run = CURRENT_RUN.get()
     if run is not None and (steps := steps_of(run)) is not None:
-        return steps.refusal(code, message, fix=fix)
+        return steps.session.refusal(code, message, fix=fix)
     return StepError(code, message, at=current_task_name(), fix=fix)
 
 

@@ -143,7 +143,7 @@ class _Iteration:
         if (steps := current_steps(self._name)) is None:
             await self._open(None)
             return True
-        self._steps, full_name = steps, steps.full_name(self._name)
+        self._steps, full_name = steps, steps.names.full_name(self._name)
         await steps.open(self._mode)
         entry = steps.begin(full_name, "each", steps.scopes())
         if entry.finished_at is not None:
@@ -167,8 +167,8 @@ class _Iteration:
         return True
 
     def _allow_another_attempt(self, steps: ResumableRun) -> None:
-        steps.release_name(self._scope.name)
-        steps.release_names(self._scope)
+        steps.names.release_name(self._scope.name)
+        steps.names.release_names(self._scope)
 
     async def _open(self, after: object) -> None:
         items = self._source(after) if self._cursor else self._source
@@ -204,13 +204,13 @@ class _Iteration:
             await position.advance(handled, 1, **fields)
         if item is _END:
             await steps.finish(self._mode, self._scope, entry := position.finished(has_no_cursor))
-            await steps.reach_checkpoint(self._mode, entry.name, entry.done)
+            await steps.stopper.reach_checkpoint(self._mode, entry.name, entry.done)
             return _END
-        await steps.stop_before_work(self._mode)
+        await steps.stopper.stop_before_work(self._mode)
         number = (
             position.entry.done if self._cursor is None else int(digest_of_arguments(self._latest)[:15], 16)
         )
-        self._item = Scope(steps, self._scope.parent, "iteration", self._scope.name, number)
+        self._item = Scope(steps.session, self._scope.parent, "iteration", self._scope.name, number)
         SCOPE.set(self._item)
         return item
 

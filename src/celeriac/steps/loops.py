@@ -181,14 +181,14 @@ class _StoredLoop(_Loop):
         if self._item is None:
             self.require_begun_item(number)
         else:
-            await steps.stop_before_work(self.mode)
+            await steps.stopper.stop_before_work(self.mode)
         if self._horizon is not None:
             await self._horizon.cover(identity, following)
         self._item = item = steps.new_scope(name, kind="item", item=number)
         with steps.running(item):
             result = await super().call(identity, argument)
             await steps.require_complete(self.mode, item)
-        steps.release_names(item)
+        steps.names.release_names(item)
         return result
 
     def require_begun_item(self, first: int | None) -> None:

@@ -53,12 +53,12 @@ class Position:
         duration_s, done = now - self._counted_from, self.entry.done + count
         self.entry = replace(self.entry, done=done, duration_s=duration_s, **fields)
         had_steps = steps.journal.note(self.entry, lambda entry: within in entry.within)
-        steps.note_progress()
+        steps.session.note_progress()
         # While its steps are stored, the item counts as unfinished, and the reader must return it again.
         if is_chunk or (had_steps and item.kind == "item") or now - self._stored_at >= _STORE_EVERY_S:
             await steps.write(self._mode)
             self._stored_at = time.monotonic()
-        await steps.reach_checkpoint(self._mode, self.entry.name, done)
+        await steps.stopper.reach_checkpoint(self._mode, self.entry.name, done)
 
     def finished(self, more: int = 0) -> Entry:
         """Return the entry of the loop once it has ended, with `more` items than it has advanced over."""

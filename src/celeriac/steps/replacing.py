@@ -19,7 +19,11 @@ def marking_replacement(send: Callable[..., Any]) -> Callable[..., Any]:
     @wraps(send)
     def send_replacement(sig: Any) -> Any:
         run = CURRENT_RUN.get()
-        if run is not None and run.steps is not None and (origin := run.steps.origin_of_replacement()):
+        if (
+            run is not None
+            and run.steps is not None
+            and (origin := run.steps.session.origin_of_replacement())
+        ):
             _mark(sig, run.request.id, origin)
         return send(sig)
 

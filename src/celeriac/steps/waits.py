@@ -21,8 +21,9 @@ from celeriac.flow.waiting import event_codec, validated_event
 from celeriac.steps.arguments import current_steps, is_eager, misuse, require_function, seconds_of
 from celeriac.steps.failures import is_final
 from celeriac.steps.journal import Entry
-from celeriac.steps.run import ResumableRun, Wait
+from celeriac.steps.run import ResumableRun
 from celeriac.steps.scopes import ASYNC, BLOCKING, Mode, drive
+from celeriac.steps.suspending import Wait
 from celeriac.system.backoff import doubled_delay_s
 
 P = ParamSpec("P")
@@ -73,9 +74,9 @@ async def _sleep(mode: Mode, name: str, duration: Duration) -> None:
 
 
 async def _sleep_until(steps: ResumableRun, mode: Mode, wait: Wait) -> None:
-    with steps.waiting(wait):
-        while not steps.has_slept(wait):
-            await steps.suspend_when_idle(mode, wait.until)
+    with steps.waits.waiting(wait):
+        while not steps.waits.has_slept(wait):
+            await steps.waits.suspend_when_idle(mode, wait.until)
 
 
 def _finished(steps: ResumableRun, entry: Entry) -> Entry:
@@ -129,12 +130,12 @@ async def _receive(mode: Mode, event: str, key: object, timeout: Duration | None
     async def work(entry: Entry) -> Entry:
         until = entry.wake_at or (None if timeout_s is None else entry.started_at + timeout_s)
         steps.journal.note(entry := replace(entry, wake_at=until, event=subject))
-        head, mailboxes = steps.journal.head, Mailboxes(steps.flow.context)
+        head, mailboxes = steps.journal.head, Mailboxes(steps.session.flow.context)
         receiver = Receiver(
             head.id, f"{head.epoch}:{entry.name}", min(head.started_at, head.sent or math.inf)
         )
         wait = Wait(entry.name, until or math.inf)
-        with steps.waiting(wait):
+        with steps.waits.waiting(wait):
             while isinstance(
                 found := await steps.request(mode, partial(mailboxes.take, subject, receiver)), str
             ):
@@ -147,14 +148,16 @@ async def _receive(mode: Mode, event: str, key: object, timeout: Duration | None
                         fix="catch celeriac.EventTimeout, or replay the task to let it wait again",
                     )
                 wait.event = found
-                await steps.suspend_when_idle(mode, steps.now() + _LOOK_EVERY_S)
-        value = found.value and event_codec(steps.flow.context.app, subject).decode(found.value, event)
+                await steps.waits.suspend_when_idle(mode, steps.now() + _LOOK_EVERY_S)
+        value = found.value and event_codec(steps.session.flow.context.app, subject).decode(
+            found.value, event
+        )
         return replace(_finished(steps, entry), value=steps.codec.encode(value, entry.name))
 
     _require_step_in_item(steps, event)
     first = f"receive {digest_if_too_long(subject if subject.isprintable() else ascii(subject))}"
     names = (first if number == 1 else f"{first} #{number}" for number in itertools.count(1))
-    name = next(name for name in names if not steps.is_used(steps.full_name(name)))
+    name = next(name for name in names if not steps.names.is_used(steps.names.full_name(name)))
     entry = await steps.perform(mode, name, "sleep", work)
     return entry.value and steps.codec.decode(entry.value, entry.name)
 
@@ -239,7 +242,7 @@ async def _retry(
     await steps.open(mode)
     outer = next(iter(steps.scopes()), None)
     place = "" if outer is None else f"{outer.name}/" if outer.kind == "step" else outer.prefix
-    number = steps.count_retried_call(name)
+    number = steps.names.count_retried_call(name)
     full_name = f"{place}retry of {name}" + (f" #{number}" if number > 1 else "")
     entry = steps.journal.find(full_name) or steps.new_entry(full_name, "sleep")
     while True:
@@ -265,8 +268,10 @@ async def _retry(
 
 async def _back_off(steps: ResumableRun, mode: Mode, wait: Wait) -> None:
     left_s = wait.until - steps.now()
-    if 0 < left_s <= _LONGEST_IN_PLACE_S and not (steps.has_slept(wait) or steps.broker.runs_inline):
+    if 0 < left_s <= _LONGEST_IN_PLACE_S and not (
+        steps.waits.has_slept(wait) or steps.session.broker.runs_inline
+    ):
         await mode.pause(left_s)
     else:
         await _sleep_until(steps, mode, wait)
-    await steps.stop_before_work(mode)
+    await steps.stopper.stop_before_work(mode)

@@ -37,8 +37,10 @@ from celeriac.plan import Policy
 from celeriac.protocols import Args, BoundTask, Kwargs, TaskRequest
 from celeriac.publish.continuations import continuing
 from celeriac.runtime import Runtime, find_runtime
+from celeriac.steps.interruptions import Interruption
 from celeriac.steps.replacing import marking_replacement
-from celeriac.steps.run import CURRENT_RUN, Interruption, ResumableRun, TaskRun, steps_of
+from celeriac.steps.run import CURRENT_RUN, ResumableRun, steps_of
+from celeriac.steps.task_run import TaskRun
 from celeriac.system.pool_process import SLOT
 from celeriac.system.running_tasks import RUNNING
 from celeriac.system.task_commands import COMMANDS

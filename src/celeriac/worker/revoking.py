@@ -21,7 +21,7 @@ from celery.app.task import Context
 from celery.utils.functional import maybe_list
 from kombu.serialization import prepare_accept_content
 
-from celeriac.errors import CeleriacError, CoordinationError
+from celeriac.errors import CeleriacError
 from celeriac.events import emit
 from celeriac.flow.pending import BlockedTaskStore
 from celeriac.flow.revocations import has_stored_revocation, store_revocations
@@ -122,7 +122,7 @@ def _ask_to_compensate(app: Celery, ids: Sequence[str], *, is_patient: bool) -> 
     def has_ended(task_id: str) -> bool:
         return flow.context.read_result_state(task_id) in states.READY_STATES
 
-    with suppress(CoordinationError):
+    with suppress(CeleriacError, OSError):
         if flow.coordination_store_exists():
             return set(request_compensation(flow, ids, has_ended, is_patient=is_patient))
     return set()

@@ -181,10 +181,8 @@ def test_an_event_is_sent_from_a_browser(project, monkeypatch):
             page = browser.open(f"{url}/tasks/{task_id}")
             page.get_by_text("Send event").first.click()
             page.fill("input[name=value]", value)
-            page.screenshot(path=f"/tmp/steps-a{len(value)}.png")
             with page.expect_navigation():
                 page.press("input[name=value]", "Enter")
-            page.screenshot(path=f"/tmp/steps-b{len(value)}.png")
             assert ("JSON" if value == "{ok: 1}" else "approval") in page.inner_text("main")
     eventually(lambda: lines(shop, "ran") == ["{'ok': 1}"])
 

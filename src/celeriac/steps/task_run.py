@@ -1,0 +1,66 @@
+"""What steps need to know about a task's run and its message."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import AbstractContextManager
+from copy import deepcopy
+from typing import TYPE_CHECKING, Any, Protocol
+
+from kombu.serialization import loads, prepare_accept_content
+
+from celeriac.compat.celery import EncodedBody
+from celeriac.flow import FlowControl
+from celeriac.flow.identity import digest_of_arguments
+from celeriac.message import TaskMessage
+from celeriac.plan import Policy
+from celeriac.protocols import Args, BoundTask, Kwargs, TaskRequest
+from celeriac.steps.claiming import Delivery
+
+if TYPE_CHECKING:
+    from celeriac.steps.run import ResumableRun
+
+#: On a request: the number of retries that the task had used when it last made progress.
+FORGIVEN_FIELD = "celeriac_forgiven_retries"
+
+
+class TaskRun(Protocol):
+    """The parts of `tasks.running.Run` that steps use."""
+
+    steps: ResumableRun | None
+    body: EncodedBody | None
+    started_at: float
+    main_task: asyncio.Task[Any] | None
+
+    @property
+    def task(self) -> BoundTask: ...
+    @property
+    def request(self) -> TaskRequest: ...
+    @property
+    def policy(self) -> Policy: ...
+    @property
+    def flow(self) -> FlowControl | None: ...
+    def hold(self, context: AbstractContextManager[object]) -> None: ...
+    def ends_without_dead_letter(self, error: Exception) -> bool: ...
+
+
+def delivered_arguments(run: TaskRun) -> tuple[Args, Kwargs]:
+    """Decode a run's arguments again, because the task may have changed them in place."""
+    if run.body is None:  # Celery's tracer was called without a message.
+        return deepcopy((run.request.args, run.request.kwargs))
+    payload = loads(*run.body, prepare_accept_content(run.task.app.conf.accept_content))
+    if isinstance(payload, dict):  # Protocol 1.
+        return payload.get("args", ()), payload.get("kwargs", {})
+    return payload[0], payload[1]
+
+
+def delivery_of(run: TaskRun, arguments: tuple[Args, Kwargs]) -> Delivery:
+    """Return the message of a run, with what identifies its call."""
+    request, info = run.request, run.request.delivery_info or {}
+    headers = {**(request.headers or {}), "task": run.task.name, "id": request.id, "retries": request.retries}
+    message = TaskMessage(headers=headers)
+    call = [request.replaced_task_nesting or 0, message.revision or 0, *arguments]
+    names = (run.task.name, *(run.policy.former_names or ()))
+    fingerprints = [digest_of_arguments([name, *call]) for name in names]
+    crashes = info.get("deliveries") or 0
+    return Delivery(message, fingerprints, crashes, bool(crashes or info.get("redelivered")))
