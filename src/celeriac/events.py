@@ -297,6 +297,10 @@ VOCABULARY: dict[str, tuple[int, str]] = {
         logging.WARNING,
         "the checkpoints of task {task}[{task_id}] are not in the coordination store, so it fails",
     ),
+    "steps.from_start": (
+        logging.WARNING,
+        "task {task}[{task_id}] was redelivered and has no checkpoints, so it begins at its first step",
+    ),
     "steps.local": (
         logging.WARNING,
         "task {task} keeps its checkpoints in a file, so no other host or container can continue it. "

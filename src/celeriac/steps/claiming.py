@@ -16,6 +16,7 @@ from uuid import uuid4
 
 from msgspec.structs import replace
 
+from celeriac.events import emit
 from celeriac.message import TaskMessage
 from celeriac.steps.journal import START, Attempt, Entry, Head, JournalStore, Slot
 
@@ -126,6 +127,9 @@ def _start(store: JournalStore, slots: list[Slot], delivery: Delivery, owner: st
     written = store.write(slot, head)
     if written is None:
         return None
+    if named is None and delivery.is_redelivered:
+        # Its first delivery may also have ended before the first step, or before the task started.
+        emit("tasks", "steps.from_start", task=message.name, task_id=message.id)
     if slot.head is not None:
         store.expire_segments(slot.head)
     return Claim("run", written, [])

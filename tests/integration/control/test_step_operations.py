@@ -183,7 +183,7 @@ def test_an_event_is_sent_from_a_browser(project, monkeypatch):
             page.fill("input[name=value]", value)
             with page.expect_navigation():
                 page.press("input[name=value]", "Enter")
-            assert ("JSON" if value == "{ok: 1}" else "approval") in page.inner_text("main")
+            assert ("APP-091" if value == "{ok: 1}" else "was reported") in page.text_content("body")
     eventually(lambda: lines(shop, "ran") == ["{'ok': 1}"])
 
 

@@ -28,6 +28,7 @@ from celeriac.pending import (
     UnavailableStore,
 )
 from celeriac.plan import Plan
+from celeriac.publish.amqp import open_spool
 from celeriac.runtime import runtime_of
 
 if TYPE_CHECKING:
@@ -63,7 +64,7 @@ class PendingTasks:
         stores: list[PendingStore] = []
         if plan.outbox_url is not None:
             stores.append(OutboxPendingStore(plan, self._load))
-        if plan.sending.spool is not None:
+        if open_spool(plan) is not None:
             stores.append(SpoolPendingStore(plan))
         if plan.broker in plan.brokers:
             stores += [
