@@ -202,21 +202,32 @@ def _wait_for_other_drain(spool: Spool) -> None:
 
 
 class SpoolForwarder:
-    """Publishes the spooled tasks in the background as soon as the broker accepts them."""
+    """Publishes the spooled tasks in the background as soon as the broker accepts them.
 
-    def __init__(self, app: Celery, spool: Spool, on_back: Callable[[], None]) -> None:
+    With `until_empty`, its thread ends when it has published them all.
+    """
+
+    def __init__(
+        self, app: Celery, spool: Spool, on_back: Callable[[], None], *, until_empty: bool = False
+    ) -> None:
         self._app = app
         self._spool = spool
         self._on_broker_recovered = on_back
         self._send: StoredMessageSender | None = None
-        BackgroundLoop(
+        self._until_empty = until_empty
+        self._loop = BackgroundLoop(
             "spool",
             self._forward_spooled_tasks,
             _POLL_INTERVAL_S,
             first_delay_s=_POLL_INTERVAL_S,
             on_error=lambda error: emit("tasks", "spool.trouble", error=str(error)),
-        ).start()
+        )
+        self.start()
         atexit.register(self._drain_own_tasks)
+
+    def start(self) -> None:
+        """Start the thread, unless it is running."""
+        self._loop.start()
 
     def _drain_own_tasks(self) -> None:
         # A forked child inherits this exit handler. A process that spooled nothing need not wait for the broker.
@@ -225,6 +236,10 @@ class SpoolForwarder:
 
     def _forward_spooled_tasks(self) -> None:
         if not self._spool.stats().tasks:
+            if self._until_empty:
+                self._loop.stop()
+                if self._spool.stats().tasks:  # Another thread has added one, and found the loop running.
+                    self.start()
             return
         if self._send is None:
             self._send = make_stored_message_sender(self._app)

@@ -46,10 +46,14 @@ def rescue(app: Celery, messages: Sequence[TaskMessage], why: str) -> bool:
 
 def forward_rescued(app: Celery) -> None:
     """Publish the rescued messages of this host in the background, if there are any."""
-    if app not in _forwarders.get() and (spool := _undeclared_spool(app)) is not None:
-        # No thread can be started while the interpreter is shutting down.
-        with suppress(RuntimeError):
-            _forwarders.get()[app] = SpoolForwarder(app, spool, lambda: None)
+    if (spool := _undeclared_spool(app)) is None:
+        return
+    forwarders = _forwarders.get()
+    # No thread can be started while the interpreter is shutting down.
+    with suppress(RuntimeError):
+        if app not in forwarders:
+            forwarders[app] = SpoolForwarder(app, spool, lambda: None, until_empty=True)
+        forwarders[app].start()
 
 
 def wait_for_rescued(app: Celery, since: float, may_wait: Callable[[], bool]) -> None:

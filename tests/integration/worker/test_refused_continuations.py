@@ -9,6 +9,7 @@ import pytest
 from redis import Redis
 
 from celeriac.errors import QueueFull
+from celeriac.publish.shared import SharedPublisher
 from celeriac.publish.spool import Spool
 from servers.crash_shop import CrashShop, kill_whole_worker
 from servers.redis_faults import FaultyRedis
@@ -128,6 +129,32 @@ def test_early_acked_task_that_is_stopped_during_an_outage_becomes_a_dead_letter
     server.start()
     shop.start_worker()
     assert eventually(shop.dead_letters) == {"long": "failed"}
+
+
+@pytest.mark.full
+def test_worker_exits_at_its_stop_timeout_and_leaves_its_spool(project, server):
+    limits = 'grace = "1s"\n[tasks."*"]\ntime_limit = "10s"'
+    shop, worker, results = refuse_early_acked_tasks(project, server, limits)
+    worker.wait(within=120)
+    assert "tasks left in the spool" in worker.log
+    server.start()
+    assert_everything_continues_once(shop, results)
+
+
+@pytest.mark.full
+def test_spooled_dead_letters_reach_rabbitmq(project, rabbitmq_server, monkeypatch):
+    def refuse(*_):
+        raise ConnectionError("the broker is gone")
+
+    shop = CrashShop(project, rabbitmq_server.new_vhost())
+    monkeypatch.setattr(SharedPublisher, "publish_all", refuse)
+    for key in ("first", "second"):
+        shop.send("broken", key)
+        with shop.app.connection_for_read() as connection:
+            message = eventually(shop.app.amqp.queues["default"](connection.default_channel).get)
+            message.ack()
+        shop.app.celeriac.sink.publish_dead_letter(message, reason="failed", queue="default")
+        eventually(lambda key=key: key in shop.dead_letters())
 
 
 def test_retry_into_a_full_queue_does_not_block_the_slot_that_would_empty_it(project, rabbitmq_server):
