@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import socket
 import threading
+import time
 from contextlib import suppress
 from urllib.parse import urlsplit
 
@@ -32,6 +33,8 @@ class NetworkLink:
         port = self._listener.getsockname()[1]
         #: The server's URL as seen through this link.
         self.url = server_url.replace(f":{parts.port}", f":{port}")
+        #: The bandwidth of each connection in each direction, if it is limited.
+        self.bytes_per_s: float | None = None
         self._changed = threading.Condition()
         self._flows: list[_Flow] = []
         self._drops_requests = self._drops_replies = self._is_closed = False
@@ -109,6 +112,8 @@ class NetworkLink:
                 if is_request:
                     flow.has_held_request = True
                 self._wait_for_passage(flow, is_request=is_request)
+                if bytes_per_s := self.bytes_per_s:
+                    time.sleep(len(chunk) / bytes_per_s)
                 with suppress(OSError):
                     target.sendall(chunk)
                 if is_request:

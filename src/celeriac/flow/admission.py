@@ -30,7 +30,9 @@ from celeriac.flow.unique import UniqueTaskCoordinator
 from celeriac.flow.worker_limits import is_any_worker_sweeping_store
 from celeriac.message import TaskMessage
 from celeriac.publish.admission import ATTEMPTS_PER_DEADLINE, CallMerged, Delivery
+from celeriac.publish.batching import body_bytes
 from celeriac.stores import REDIS_SCHEMES
+from celeriac.system.deadlines import allow_for_size
 
 T = TypeVar("T")
 _FULL_POLL_S = 0.1
@@ -225,7 +227,8 @@ class FlowAdmission:
         park = partial(self._dispatcher.store_blocked_messages, blocked, is_new=is_new)
         was_skipping = self._runner.is_skipping
         try:
-            handoffs = self._run_before_publishing(park, delivery.give_up_at, len(blocked))
+            with allow_for_size(body_bytes(messages)):
+                handoffs = self._run_before_publishing(park, delivery.give_up_at, len(blocked))
         except CoordinationError as error:
             _report_outage(messages, error)
             if was_skipping or "maxmemory" in error.message:
@@ -260,9 +263,10 @@ class FlowAdmission:
         """Store a duplicate call in its claim, or send it if the claim has ended in the meantime."""
         copy = message.copy()
         try:
-            is_held = self._run_before_publishing(
-                partial(self._unique.store_duplicate_call_in_claim, copy), delivery.give_up_at
-            )
+            with allow_for_size(len(copy.body)):
+                is_held = self._run_before_publishing(
+                    partial(self._unique.store_duplicate_call_in_claim, copy), delivery.give_up_at
+                )
         except CoordinationError as error:
             _report_outage([message], error)
             message.merge = "claimed"

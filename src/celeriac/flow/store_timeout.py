@@ -9,7 +9,7 @@ from typing import TypeVar
 
 from celeriac.errors import CoordinationUnavailable
 from celeriac.stores.sqlite import LOCK_WAIT_S
-from celeriac.system.deadlines import DeadlineExceeded, call_with_timeout, deadline
+from celeriac.system.deadlines import DeadlineExceeded, call_with_timeout, deadline, size_allowance_s
 
 T = TypeVar("T")
 
@@ -52,7 +52,7 @@ class StoreTimeoutRunner:
             raise _timeout_error(self._timeout_s)
         started_at = time.monotonic()
         timeout_s = min(self._timeout_s * (1 + messages // 100), give_up_at - started_at)
-        timeout_s = max(timeout_s, self._timeout_s * _MIN_SHARE)
+        timeout_s = max(timeout_s, self._timeout_s * _MIN_SHARE) + size_allowance_s()
         try:
             if self._is_file or started_at < self._connected_until:
                 with deadline(timeout_s):

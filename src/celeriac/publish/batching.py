@@ -8,6 +8,7 @@ from typing import Any
 from kombu.exceptions import OperationalError
 
 from celeriac.message import TaskMessage
+from celeriac.system.deadlines import LARGE_BYTES, allow_for_size
 from celeriac.transports.confirmed import (
     has_publisher_confirms,
     publish_and_await_confirms,
@@ -39,6 +40,11 @@ def split_into_batches(messages: Iterable[TaskMessage]) -> list[list[TaskMessage
     return batches
 
 
+def body_bytes(messages: Sequence[TaskMessage]) -> int:
+    """Return the total size of the bodies of encoded messages."""
+    return len(messages[0].body) if len(messages) == 1 else sum(len(message.body) for message in messages)
+
+
 def publish_batch(channel: Any, messages: Sequence[TaskMessage], declare: Callable[[Any, Any], None]) -> None:
     """Publish one batch. This is atomic on Celeriac's own transports.
 
@@ -47,6 +53,16 @@ def publish_batch(channel: Any, messages: Sequence[TaskMessage], declare: Callab
     Raises:
         PartlyRejected: If the broker accepted only some of the messages.
     """
+    if (size := body_bytes(messages)) > LARGE_BYTES:
+        with allow_for_size(size):
+            _publish_messages(channel, messages, declare)
+    else:
+        _publish_messages(channel, messages, declare)
+
+
+def _publish_messages(
+    channel: Any, messages: Sequence[TaskMessage], declare: Callable[[Any, Any], None]
+) -> None:
     if channel.connection is None:
         # RabbitMQ closes the connection after an invalid message. This error makes the publisher reconnect.
         raise OperationalError("the broker has closed the connection")

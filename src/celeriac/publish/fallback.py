@@ -14,9 +14,11 @@ from celeriac.compat.sending import follows_from_a_task
 from celeriac.errors import CeleriacError
 from celeriac.events import emit
 from celeriac.message import TaskMessage
+from celeriac.publish.batching import body_bytes
 from celeriac.publish.errors import CommandNotSent, NotSent, PartlySent
 from celeriac.publish.spool import Spool
 from celeriac.runtime import overflow_actions_by_queue
+from celeriac.system.deadlines import LARGE_BYTES
 from celeriac.units import format_names
 
 if TYPE_CHECKING:
@@ -231,6 +233,9 @@ class SpoolOrRaiseFallback:
         reason = reason.removesuffix(" Nothing was sent.")
         reason = reason.splitlines()[0].rstrip(".") if reason else type(error).__name__
         fix = (cause and cause.fix) or "check that the broker is running and reachable"
+        if in_doubt and (size := body_bytes(left[0])) > LARGE_BYTES:
+            reason += f", while sending {size / 2**20:.1f} MiB"
+            fix += "; if it is only slow, raise [sending].deadline or send smaller arguments"
         if not sent:
             ending = _IN_DOUBT if in_doubt else "Nothing was sent."
             not_sent = NotSent(

@@ -25,7 +25,7 @@ from celeriac.message import TaskMessage, wire
 from celeriac.message.codec import ForwardedBody
 from celeriac.plan.brokers import connection_capabilities
 from celeriac.publish.admission import ATTEMPTS_PER_DEADLINE, Admission, Delivery
-from celeriac.publish.batching import OnPublished, publish_batch, split_into_batches
+from celeriac.publish.batching import OnPublished, body_bytes, publish_batch, split_into_batches
 from celeriac.publish.continuations import Continuation, find_continued_request
 from celeriac.publish.fallback import (
     CURRENT_OUTBOX_BLOCK,
@@ -36,7 +36,7 @@ from celeriac.publish.fallback import (
 from celeriac.publish.validation import ValidatingProducer, is_task_message, max_message_size
 from celeriac.runtime import flow_of
 from celeriac.security import message_guard_of
-from celeriac.system.deadlines import deadline, time_left_s
+from celeriac.system.deadlines import deadline, time_left_s, transfer_time_s
 from celeriac.transports.confirmed import PartlyRejected
 from celeriac.transports.host_clock import clock_offset, stamp_sender_clock
 from celeriac.transports.registry import driver_of, measure_clock_offset
@@ -437,6 +437,10 @@ class Publisher(ValidatingProducer):
                 waiting[0] = _handle_full_queue(fallback, full, waiting, full.queue, sent)
             except self._retryable_errors as error:
                 tries += 1
+                if tries == 1 and is_sending:
+                    # A stale connection must not use up the deadline with the time that was allowed for the size.
+                    allowed_s = min(transfer_time_s(body_bytes(batch)), time.monotonic() - started_at)
+                    started_at, give_up_at = started_at + allowed_s, give_up_at + allowed_s
                 is_refusal = isinstance(error, BrokerUnavailable) and error.is_refusal
                 in_doubt = in_doubt or (is_sending and self._can_be_in_doubt and not is_refusal)
                 self._drop_failed_connection()

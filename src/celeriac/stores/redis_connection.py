@@ -14,6 +14,7 @@ from redis.connection import AbstractConnection
 from celeriac.compat.redis_connection import socket_of_connection
 from celeriac.stores.redis_sharing import sharing_pool_class
 from celeriac.system import silence
+from celeriac.system.deadlines import size_allowance_s, transfer_time_s
 
 T = TypeVar("T")
 Pool = TypeVar("Pool")
@@ -50,7 +51,7 @@ def _add_deadlines(base: type) -> type:
 
 
 class DeadlineMixin:
-    """Shortens a redis-py connection's timeouts to `silence.timeout_for_s`.
+    """Shortens a redis-py connection's timeouts to `silence.timeout_for_s`, and extends them for large requests.
 
     Attributes:
         is_hurried: Whether the current wait is too short to show that the server is unavailable.
@@ -60,6 +61,7 @@ class DeadlineMixin:
     socket_timeout: float | None
     socket_connect_timeout: float | None
     is_hurried = is_awaiting_reply = False
+    _transfer_s = 0.0
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
@@ -85,10 +87,14 @@ class DeadlineMixin:
         base: Any = super()
         if socket_of_connection(self) is None:
             self.connect()
+        if check_health:
+            # Its PING must not share or reset the time that is allowed for this command.
+            base.check_health()
         self.is_awaiting_reply = True
-        self.call_within_deadline(base.send_packed_command, command, check_health)
-        # A health check may have read a reply of its own.
-        self.is_awaiting_reply = True
+        self._transfer_s = (
+            transfer_time_s(sum(map(len, command))) if isinstance(command, list | tuple) else 0.0
+        )
+        self.call_within_deadline(base.send_packed_command, command, False)
 
     def read_response(self, *args: Any, **kwargs: Any) -> Any:
         base: Any = super()
@@ -97,6 +103,8 @@ class DeadlineMixin:
         except exceptions.ResponseError:
             self.is_awaiting_reply = False
             raise
+        finally:
+            self._transfer_s = 0.0
         self.is_awaiting_reply = False
         silence.record_reply(self._server_id)
         return reply
@@ -104,9 +112,9 @@ class DeadlineMixin:
     def call_within_deadline(self, call: Callable[..., T], *args: Any, **kwargs: Any) -> T:
         """Call a function that waits on this connection's socket."""
         usual_s, sock = self.socket_timeout, socket_of_connection(self)
-        timeout_s = self._timeout_s(usual_s)
-        is_shortened = sock is not None and timeout_s < (usual_s or math.inf)
-        if is_shortened:
+        timeout_s = self._timeout_s(usual_s and usual_s + (size_allowance_s() or self._transfer_s))
+        is_changed = sock is not None and timeout_s != (usual_s or math.inf)
+        if is_changed:
             sock.settimeout(timeout_s)
         try:
             return call(*args, **kwargs)
@@ -114,7 +122,7 @@ class DeadlineMixin:
             self._record_timeout()
             raise
         finally:
-            if is_shortened and sock.fileno() >= 0:
+            if is_changed and sock.fileno() >= 0:
                 sock.settimeout(usual_s)
 
     def _timeout_s(self, usual_s: float | None) -> float:

@@ -19,8 +19,12 @@ T = TypeVar("T")
 _Call = tuple[Callable[[], Any], Future[Any]]
 
 _IDLE_EXIT_S = 60.0
+#: Ordinary timeouts cover a request up to this size. A larger one also gets the time that a slow network needs.
+LARGE_BYTES = 512 * 1024
+_SLOWEST_BYTES_PER_S = 1024 * 1024
 
 _ends_at: ContextVar[float] = ContextVar("celeriac_deadline", default=math.inf)
+_size_allowance_s: ContextVar[float] = ContextVar("celeriac_size_allowance", default=0.0)
 
 
 class DeadlineExceeded(TimeoutError):
@@ -46,6 +50,28 @@ def time_left_s(at_most_s: float = math.inf) -> float:
     """Return the seconds until the current deadline, between 0 and `at_most_s`."""
     ends_at = _ends_at.get()
     return at_most_s if ends_at == math.inf else max(min(ends_at - time.monotonic(), at_most_s), 0.0)
+
+
+def transfer_time_s(size_bytes: int) -> float:
+    """Return the time that a request of this size may take in addition to any timeout."""
+    return size_bytes / _SLOWEST_BYTES_PER_S if size_bytes > LARGE_BYTES else 0.0
+
+
+@contextmanager
+def allow_for_size(size_bytes: int) -> Iterator[None]:
+    """Add `transfer_time_s` to the current deadline and to each wait for a reply. Connecting gets no more time."""
+    extra_s = transfer_time_s(size_bytes)
+    ending, allowance = _ends_at.set(_ends_at.get() + extra_s), _size_allowance_s.set(extra_s)
+    try:
+        yield
+    finally:
+        _size_allowance_s.reset(allowance)
+        _ends_at.reset(ending)
+
+
+def size_allowance_s() -> float:
+    """Return what a connection must add to its reply timeout inside `allow_for_size`."""
+    return _size_allowance_s.get()
 
 
 def call_with_timeout(function: Callable[[], T], timeout_s: float) -> T:

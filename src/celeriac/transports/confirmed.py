@@ -12,6 +12,7 @@ from amqp import Channel  # type: ignore[import-untyped]
 from amqp.exceptions import RecoverableConnectionError  # type: ignore[import-untyped]
 
 from celeriac.system import silence
+from celeriac.system.deadlines import size_allowance_s
 from celeriac.transports.driver import ChannelExtensions
 
 _BLOCKED = "RabbitMQ is blocking publishers because of a memory or disk alarm"
@@ -147,7 +148,9 @@ class PublisherConfirmChannel:
         self._channel.publish_messages_buffered(messages)
         connection = self._channel.connection
         arguments = messages[0][1] if messages else {}
-        timeout_s = arguments.get("confirm_timeout") or arguments.get("timeout") or connection.read_timeout
+        timeout_s = arguments.get("confirm_timeout") or arguments.get("timeout")
+        if not timeout_s:
+            timeout_s = connection.read_timeout and connection.read_timeout + size_allowance_s()
         if silence.is_given_up(connection.host):
             timeout_s = silence.STOPPING_TIMEOUT_S
         started_at, was_blocked = time.monotonic(), False
