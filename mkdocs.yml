@@ -50,6 +50,7 @@ nav:
   - Control when tasks run:
       - docs/how-to/limits.md
       - docs/how-to/rate-limits.md
+      - docs/how-to/cost-rates.md
       - docs/how-to/unique-tasks.md
       - docs/how-to/debounce.md
       - docs/how-to/batches.md

@@ -15,6 +15,7 @@ if TYPE_CHECKING:
     from celeriac.app import add_hooks, adopt, breaker, create_app
     from celeriac.app.decorator import TypedTask, task
     from celeriac.control.operator import Operator
+    from celeriac.flow.charges import correct_cost, pause_limit
     from celeriac.flow.waiting import tell, wait_for
     from celeriac.hooks import Run
     from celeriac.plan import (
@@ -89,6 +90,7 @@ __all__ = [
     "asleep",
     "astep",
     "breaker",
+    "correct_cost",
     "create_app",
     "each",
     "for_each",
@@ -96,6 +98,7 @@ __all__ = [
     "on_cancel",
     "outbox",
     "outbox_table",
+    "pause_limit",
     "read_plan",
     "receive",
     "result_of",
@@ -176,6 +179,7 @@ _EXPORT_MODULES = {
     **dict.fromkeys(("for_each", "afor_each", "for_each_page", "afor_each_page"), "celeriac.steps"),
     **dict.fromkeys(("each", "aeach", "sleep", "asleep", "receive", "areceive"), "celeriac.steps"),
     "EventTimeout": "celeriac.errors",
+    **dict.fromkeys(("correct_cost", "pause_limit"), "celeriac.flow.charges"),
     **dict.fromkeys(("tell", "wait_for"), "celeriac.flow.waiting"),
     **dict.fromkeys(("TypedTask", "task"), "celeriac.app.decorator"),
     **dict.fromkeys(("outbox", "outbox_table"), "celeriac.publish.outbox"),

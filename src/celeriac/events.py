@@ -329,6 +329,8 @@ VOCABULARY: dict[str, tuple[int, str]] = {
         "cannot read the pause settings, so this worker is using the last known ones: {error}",
     ),
     "rate.blind": (logging.ERROR, "the rate of {task} cannot be checked, so its runs wait: {error}"),
+    "rate.unstored": (logging.WARNING, "could not store the {change} of {task}: {error}"),
+    "limit.paused": (logging.WARNING, "{task} has paused the limit {limit} for {pause_s:g}s"),
     "limit.blind": (logging.ERROR, "cannot check the limits of {task}, so the task is deferred: {error}"),
     "unique.unended": (
         logging.WARNING,

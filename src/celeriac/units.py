@@ -17,14 +17,16 @@ _CPUS = re.compile(r"([0-9]{1,6}(?:\.[0-9]{1,3})?)(m)?\Z")
 _SIZE = re.compile(r"([0-9]{1,9}(?:\.[0-9]{1,6})?)(B|KiB|MiB|GiB|TiB)\Z")
 _CLOCK_TIME = re.compile(r"[0-9]{1,2}:[0-9]{2}")
 _RATE_UNITS_S = {"s": 1, "m": 60, "h": 3600}
-_RATE = re.compile(r"([0-9]{1,7})/(s|m|h)\Z")
+_RATE = re.compile(r"([0-9]{1,13})/(s|m|h)\Z")
 #: Epoch seconds in the year 5138. A larger number is probably in another unit.
 _TIMESTAMP_MAX = 1e11
 _HIGHEST_RATE = 1_000_000
+#: The bound of a named rate, which can count tokens or bytes.
+HIGHEST_COST = 10**12
 
 
 class Rate(NamedTuple):
-    """At most `limit` events (1 to 1,000,000) in any window of length `unit`."""
+    """At most `limit` events in any window of length `unit`."""
 
     limit: int
     unit: timedelta
@@ -110,17 +112,18 @@ def parse_size(text: str) -> int:
     return int(float(found[1]) * _SIZE_UNITS_BYTES[found[2]])
 
 
-def parse_rate(text: str) -> Rate:
+def parse_rate(text: str, highest: int = _HIGHEST_RATE) -> Rate:
     """Parse a rate such as "10/s", "100/m" or "1000/h".
 
     Raises:
-        ValueError: If the text is invalid or the count is not between 1 and 1,000,000.
+        ValueError: If the text is invalid or the count is not between 1 and `highest`.
     """
     found = _RATE.match(text)
     count = int(found[1]) if found else 0
-    if not found or not 1 <= count <= _HIGHEST_RATE:
+    if not found or not 1 <= count <= highest:
         raise ValueError(
-            f'"{text}" is not a rate: write a whole number from 1 to 1000000, a slash and one of s, m, h, like "100/m"'
+            f'"{text}" is not a rate: write a whole number from 1 to {highest}, '
+            'a slash and one of s, m, h, like "100/m"'
         )
     return Rate(count, timedelta(seconds=_RATE_UNITS_S[found[2]]))
 

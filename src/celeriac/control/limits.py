@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import time
 from collections import Counter
 from collections.abc import Callable
@@ -19,7 +20,10 @@ from celeriac.coordination import Coordination, open_coordination
 from celeriac.coordination.permits import LimitUsage
 from celeriac.errors import BrokerError, FlowError
 from celeriac.flow import FlowControl, get_flow_control
-from celeriac.flow.key_names import StoreKeyNames
+from celeriac.flow.charges import LimitPauses
+from celeriac.flow.context import FlowContext
+from celeriac.flow.key_names import Kind, StoreKeyNames
+from celeriac.flow.ledger import describe_rates
 from celeriac.flow.overrides import READ_EVERY_S, LimitOverride, PauseAndOverrideStore, apply_limit_override
 from celeriac.pending import PendingTask, TaskFilter
 from celeriac.plan import Plan, Policy, SharedLimit, matching_task_pattern, policy_for
@@ -46,6 +50,8 @@ class LimitReport(msgspec.Struct, frozen=True, kw_only=True):
         running: The number of running tasks.
         waiting: The number of tasks that are waiting for a permit or for the rate.
         is_partial: Not every task that is waiting for the rate could be counted, so `waiting` is a lower bound.
+        rates: The named rates.
+        paused_s: How much longer a task has paused the limit.
     """
 
     name: str
@@ -56,6 +62,14 @@ class LimitReport(msgspec.Struct, frozen=True, kw_only=True):
     running: int = 0
     waiting: int = 0
     is_partial: bool = False
+    rates: dict[str, str] = {}
+    paused_s: int = 0
+
+    @property
+    def rate_text(self) -> str | None:
+        """All rates, and any pause."""
+        parts = self.rate, describe_rates(self.rates), f"paused for {self.paused_s}s" if self.paused_s else ""
+        return ", ".join(filter(None, parts)) or None
 
 
 def read_limit_usage_reports(plan: Plan) -> list[LimitReport]:
@@ -72,6 +86,10 @@ def read_limit_usage_reports(plan: Plan) -> list[LimitReport]:
             if any(policy.concurrency for policy in declared.values())
             else []
         )
+        has_lines = any(policy.rates for policy in declared.values())
+        lines = _read_usage_of_active_limits(plan, store, ("task_rate", "limit_rate")) if has_lines else []
+        pauses = LimitPauses(FlowContext(plan, store))
+        paused_s = {name: math.ceil(pauses.remaining(name).total_seconds()) for name in plan.limits}
 
     def build_limit_report(entry: str | None, usage: LimitUsage | None) -> LimitReport:
         policy = declared.get(entry or "") or Policy()
@@ -83,6 +101,8 @@ def read_limit_usage_reports(plan: Plan) -> list[LimitReport]:
             key=key,
             concurrency=usage.capacity if usage else concurrency,
             rate=rate,
+            rates=policy.rates or {},
+            paused_s=paused_s.get(entry or "", 0),
             is_changed=(concurrency, rate) != declared_values,
             running=usage.running if usage else 0,
             waiting=usage.parked if usage else 0,
@@ -92,16 +112,19 @@ def read_limit_usage_reports(plan: Plan) -> list[LimitReport]:
     reports = [build_limit_report(entries[usage.limit], usage) for usage in used]
     deferred, is_partial = (
         _count_tasks_waiting_for_rates(plan)
-        if any(policy.rate for policy in declared.values())
+        if has_lines or any(paused_s.values()) or any(policy.rate for policy in declared.values())
         else (Counter(), False)
     )
+    for line in lines:
+        name, key = _parse_limit_name_and_key(plan, line.limit)
+        deferred[_plan_table_declaring_limit(plan, line.limit) or name, name, key] += line.parked
     listed = {*entries.values(), *(entry for entry, _, _ in deferred)}
     rows = {(report.name, report.key): report for report in reports}
     for (entry, name, key), count in deferred.items():
         row = rows.get((name, key)) or replace(build_limit_report(entry, None), name=name, key=key)
         rows[name, key] = replace(row, waiting=row.waiting + count)
     reports = [*rows.values(), *(build_limit_report(name, None) for name in declared if name not in listed)]
-    reports = [replace(report, is_partial=is_partial and report.rate is not None) for report in reports]
+    reports = [replace(report, is_partial=is_partial and report.rate_text is not None) for report in reports]
     return sorted(reports, key=lambda usage: (-usage.waiting, -usage.running, usage.name, usage.key or ""))
 
 
@@ -180,7 +203,7 @@ def _declared_limits(plan: Plan) -> dict[str, Policy | SharedLimit]:
     tasks = {
         glob: policy
         for glob, policy in plan.tasks.items()
-        if policy.concurrency is not None or policy.rate is not None
+        if policy.concurrency is not None or policy.rate is not None or policy.rates
     }
     return {**plan.limits, **tasks}
 
@@ -205,17 +228,18 @@ def _rate_limit_of_task(plan: Plan, task: PendingTask) -> tuple[str, str, str | 
     """Return the table, name and key of a task's own rate limit, or else of its shared one."""
     name = task.task or ""
     policy, entry = policy_for(plan, name), matching_task_pattern(plan, name)
-    if entry is not None and policy.rate is not None:
+    if entry is not None and (policy.rate or policy.rates):
         return (entry, name, None) if policy.key is None else (entry, entry, task.key)
     return None if policy.limit is None else (policy.limit, policy.limit, None)
 
 
-def _read_usage_of_active_limits(plan: Plan, store: Coordination) -> list[LimitUsage]:
-    kinds = (
-        StoreKeyNames(plan.name).permit_queue_name("task", ""),
-        StoreKeyNames(plan.name).permit_queue_name("limit", ""),
-    )
-    found = [name for kind in kinds for name in store.permits.active_limit_names(kind, _MAX_LIMITS_READ)]
+def _read_usage_of_active_limits(
+    plan: Plan, store: Coordination, kinds: tuple[Kind, ...] = ("task", "limit")
+) -> list[LimitUsage]:
+    prefixes = [StoreKeyNames(plan.name).permit_queue_name(kind, "") for kind in kinds]
+    found = [
+        name for prefix in prefixes for name in store.permits.active_limit_names(prefix, _MAX_LIMITS_READ)
+    ]
     return store.permits.read_limit_usage(found)
 
 
@@ -223,7 +247,7 @@ def _parse_limit_name_and_key(plan: Plan, permit_queue: str) -> tuple[str, str |
     """Return the name of an active limit and its key value, which is None if it has no key."""
     kind, qualified_name = StoreKeyNames(plan.name).parse_permit_queue_name(permit_queue)
     name, is_by_key, key = qualified_name.partition("=")
-    return (name, key) if is_by_key and kind == "task" else (qualified_name, None)
+    return (name, key) if is_by_key and kind in ("task", "task_rate") else (qualified_name, None)
 
 
 def _plan_table_declaring_limit(plan: Plan, permit_queue: str) -> str | None:
@@ -231,6 +255,7 @@ def _plan_table_declaring_limit(plan: Plan, permit_queue: str) -> str | None:
     name = _parse_limit_name_and_key(plan, permit_queue)[0]
     return (
         name
-        if StoreKeyNames(plan.name).parse_permit_queue_name(permit_queue)[0] == "limit" or name in plan.tasks
+        if StoreKeyNames(plan.name).parse_permit_queue_name(permit_queue)[0] in ("limit", "limit_rate")
+        or name in plan.tasks
         else matching_task_pattern(plan, name)
     )

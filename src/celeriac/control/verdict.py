@@ -61,6 +61,8 @@ def describe_blocked_task(task: PendingTask) -> VerdictText:
         case "rate":
             sentence = f'{name} is waiting for the rate limit "{subject}"{key}{until}.{position}'
             next_step = f"to raise the rate: celeriac limits {shell_quote(subject)} --rate RATE"
+            if task.capacity:  # Only named rates have a permit queue, and they cannot be overridden.
+                next_step = "to let more tasks start, raise its rates in the plan"
         case "breaker":
             sentence = f'{name} is waiting{until}, because the circuit breaker "{subject}" is open.'
             next_step = f"once the service works again: celeriac breakers --reset {shell_quote(subject)}"

@@ -158,6 +158,7 @@ class _PoolObserver:
         limits = (
             policy.concurrency,
             policy.rate,
+            policy.rates,
             policy.limit,
             policy.breaker,
             policy.batch,

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
 from datetime import timedelta
 from typing import Literal
@@ -21,6 +21,8 @@ from celeriac.flow.dependencies import TaskDependencyTracker
 from celeriac.flow.dispatcher import PermitDispatcher
 from celeriac.flow.execution import TaskRunLimitEnforcer
 from celeriac.flow.identity import is_unique_or_debounced, policy_has_flow_control
+from celeriac.flow.key_names import RATE_KINDS
+from celeriac.flow.ledger import SharedLedger
 from celeriac.flow.messages import decode_stored_message, permit_ticket_of_task_id
 from celeriac.flow.outcomes import TaskOutcomeRecorder
 from celeriac.flow.rates import SharedRateLimiter
@@ -87,9 +89,10 @@ class FlowControl:
         message: TaskMessage,
         expires_in: timedelta | None = None,
         held: Collection[str] = (),
+        costs: Mapping[str, int] = {},
     ) -> AbstractContextManager[None]:
         """Return a context manager that enforces a task's limits. See `TaskRunLimitEnforcer.run_within_limits`."""
-        return self._execution.run_within_limits(policy, message, expires_in, held)
+        return self._execution.run_within_limits(policy, message, expires_in, held, costs)
 
     def breaker(self, settings: Breaker) -> SharedBreaker:
         """Return a circuit breaker. The plan's settings for its name take precedence."""
@@ -123,7 +126,7 @@ class FlowControl:
             raise
         breaker.record_success(call)
 
-    def task_rate_limits(self, policy: Policy, task: str, key: str) -> list[SharedRateLimiter]:
+    def task_rate_limits(self, policy: Policy, task: str, key: str) -> list[SharedRateLimiter | SharedLedger]:
         """Return a task's own rate limit and its shared one, omitting any that it does not have."""
         return [
             rate
@@ -160,6 +163,10 @@ class FlowControl:
         limits = self.rules.permit_limits_for(self.context.policy_for_task(message.name), message)
         names = dict.fromkeys([*message.reserved, *(limit.name for limit in limits)])
         self._releaser.cancel_reservations(message, list(names))
+        for limit in limits:
+            if limit.kind in RATE_KINDS and message.deferrals:
+                with suppress(CeleriacError):  # The ledger drops a task that does not return.
+                    SharedLedger(self.store, limit.name, {}).withdraw(message.id)
         self.unique.release_claim(message, "revoked" if ending == "revoked" else "failed")
 
     def record_revoked(self, task_ids: Sequence[str]) -> None:

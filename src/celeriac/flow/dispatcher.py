@@ -25,7 +25,7 @@ from celeriac.events import emit
 from celeriac.flow.batches import BatchCollector
 from celeriac.flow.context import FlowContext
 from celeriac.flow.dependencies import TaskDependencyTracker
-from celeriac.flow.key_names import PERMIT_KINDS, ParkedTaskGroup, PermitQueueSpec
+from celeriac.flow.key_names import PERMIT_KINDS, RATE_KINDS, ParkedTaskGroup, PermitQueueSpec
 from celeriac.flow.messages import (
     decode_stored_message,
     encode_stored_message,
@@ -294,6 +294,9 @@ class PermitDispatcher:
         # A claim already keeps duplicate calls apart. Only a call that a worker has deferred must queue.
         limits = self._rules.uniqueness_limit_for(policy, message) if message.deferrals else []
         limits += self._rules.concurrency_limits_for(policy, task, key)
+        if not message.deferrals:
+            # While its rates have room, a backlog stays at the broker, where priorities and autoscaling apply.
+            limits = [limit for limit in limits if limit.kind not in RATE_KINDS]
         names = [limit.name for limit in limits]
         if source in names:
             limits = limits[names.index(source) + 1 :]

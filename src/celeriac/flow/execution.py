@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+import math
+from collections.abc import Callable, Collection, Iterator, Mapping
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from dataclasses import dataclass, field
 from datetime import timedelta
 
@@ -12,6 +13,7 @@ from celery.exceptions import Ignore
 from celeriac.coordination.permits import ConcurrencyPermitRequest, Permit
 from celeriac.errors import CoordinationError, NotNow, Unmet
 from celeriac.events import emit
+from celeriac.flow.charges import LIMITED_RUN, Charge, LimitedRun, LimitPauses, paused_error
 from celeriac.flow.context import FlowContext
 from celeriac.flow.dependencies import (
     TaskDependencyTracker,
@@ -20,11 +22,13 @@ from celeriac.flow.dependencies import (
 )
 from celeriac.flow.dispatcher import reservation_ttl
 from celeriac.flow.exceptions import OUTAGE_WAIT, Blocked, Superseded, Suspension
-from celeriac.flow.key_names import REASONS, PermitQueueSpec
+from celeriac.flow.key_names import REASONS, PermitQueueSpec, digest_if_too_long
 from celeriac.flow.leases import HeldPermitLeases, new_run_id
+from celeriac.flow.ledger import Applicant, SharedLedger
 from celeriac.flow.messages import (
     ticket_of,
 )
+from celeriac.flow.rates import SharedRateLimiter, deferral_error, outage_error
 from celeriac.flow.releases import PermitReleaser
 from celeriac.flow.rules import TaskLimitResolver
 from celeriac.flow.unique import UniqueTaskCoordinator, duplicate_rule_from_policy
@@ -39,6 +43,8 @@ class _RunAttempt:
     policy: Policy
     message: TaskMessage
     expires_in: timedelta | None
+    costs: Mapping[str, int]
+    charges: list[Charge] = field(default_factory=list)
     permits: list[tuple[PermitQueueSpec, Permit]] = field(default_factory=list)
     #: The reservations of the message that have not been turned into permits.
     unused: list[str] = field(default_factory=list)
@@ -67,23 +73,30 @@ class TaskRunLimitEnforcer:
         self._dependencies = dependencies
         self._unique = unique
         self._guard_with = guard_with
+        self._pauses = LimitPauses(context)
         self.leases = HeldPermitLeases(context)
 
     @contextmanager
     def run_within_limits(
-        self, policy: Policy, message: TaskMessage, expires_in: timedelta | None, held: Collection[str]
+        self,
+        policy: Policy,
+        message: TaskMessage,
+        expires_in: timedelta | None,
+        held: Collection[str],
+        costs: Mapping[str, int],
     ) -> Iterator[None]:
         """Acquire a task's limits, run the block, and release them.
 
         Args:
             held: The limits in which the task's inline caller holds a permit, which this run shares.
+            costs: What the run costs under its named rates.
 
         Raises:
             NotNow: Before the block, if the task must wait.
             Superseded: Before the block, if a newer call replaces this one.
             Unmet: Before the block, if a dependency has failed or an event has timed out.
         """
-        run = _RunAttempt(policy, message, expires_in, unused=message.reserved)
+        run = _RunAttempt(policy, message, expires_in, costs, unused=message.reserved)
         # A task that was suspended has started. If that ended its claim, a newer call does not replace it.
         is_unique = message.identity is not None and not (
             message.resume and message.resume.suspensions and duplicate_rule_from_policy(policy).ends_at_start
@@ -94,7 +107,7 @@ class TaskRunLimitEnforcer:
             if (
                 is_unique
                 and duplicate_rule_from_policy(policy).on_conflict == "replace"
-                and (policy.rate or policy.limit)
+                and (policy.rate or policy.rates or policy.limit)
             ):
                 self._unique.raise_if_superseded(
                     message, starts=False
@@ -105,7 +118,12 @@ class TaskRunLimitEnforcer:
                 self._apply_rate_limits(run)
                 if is_unique:
                     self._unique.raise_if_superseded(message, starts=True)
-                yield
+                outer = LIMITED_RUN.get()
+                LIMITED_RUN.set(LimitedRun(message.name, policy.limit, run.charges, self._pauses))
+                try:
+                    yield
+                finally:
+                    LIMITED_RUN.set(outer)
         except NotNow as error:
             refusal = error
             raise
@@ -167,18 +185,63 @@ class TaskRunLimitEnforcer:
                     limit,
                     f"an equal {run.message.name} is running"
                     if is_duplicate
-                    else f"{explanations[limit.kind]} is reached",
+                    else explanations.get(limit.kind, f"the rate of {subject}") + " is reached",
                 )
             run.permits.append((limit, permit))
 
     def _apply_rate_limits(self, run: _RunAttempt) -> None:
-        task_id = run.message.id
-        if rate := self._rules.task_rate_limit(run.policy, run.message.name, run.message.key or ""):
-            rate.admit_or_defer_task(task_id, run.expires_in)
-        if rate := self._rules.shared_rate_limit(run.policy):
-            run.is_waiting_for_shared_rate = True
-            rate.admit_or_defer_task(task_id, run.expires_in)
-            run.is_waiting_for_shared_rate = False
+        policy, message = run.policy, run.message
+        shared = self._rules.shared_rate_limit(policy)
+        if policy.limit is not None and not isinstance(shared, SharedLedger):
+            self._raise_if_limit_is_paused(run, policy.limit)
+        if own := self._rules.task_rate_limit(policy, message.name, message.key or ""):
+            self._pass_rate(run, own)
+        if shared:
+            try:
+                self._pass_rate(run, shared)
+            except NotNow as refusal:
+                run.is_waiting_for_shared_rate = True
+                for charge in run.charges:
+                    charge.cancel(refusal.wait)
+                raise
+        if run.charges:
+            self._leave_lines(run, [charge.ledger.name for charge in run.charges])
+
+    def _raise_if_limit_is_paused(self, run: _RunAttempt, limit: str) -> None:
+        # A pause is a courtesy to the service. The limit's permits and rate decide what happens in an outage.
+        with suppress(CoordinationError):
+            if wait := self._pauses.remaining(limit):
+                run.is_waiting_for_shared_rate = True
+                raise paused_error(limit, wait)
+
+    def _pass_rate(self, run: _RunAttempt, rate: SharedRateLimiter | SharedLedger) -> None:
+        message = run.message
+        if isinstance(rate, SharedRateLimiter):
+            rate.admit_or_defer_task(message.id, run.expires_in)
+            return
+        place = self._context.place_of(message)
+        charge = Charge(rate, Applicant(digest_if_too_long(message.id), place, dict(run.costs)))
+        # A task that is called inline has place 0. Any other without a reservation must join the line to wait.
+        may_wait = rate.name in message.reserved or not place
+        patience_s = math.inf if run.expires_in is None else run.expires_in.total_seconds()
+        try:
+            wait = charge.request(patience_s)
+        except CoordinationError as error:
+            raise outage_error(message.name, rate.rate_text, error) from error
+        if wait and may_wait:
+            raise deferral_error(rate.rate_text, wait, run.expires_in)
+        if wait:
+            self._leave_lines(run, [rate.name])
+            line = PermitQueueSpec(rate.name, "task_rate")
+            raise _must_queue_error(line, f"its rate limit of {rate.rate_text} is reached")
+        run.charges.append(charge)
+
+    def _leave_lines(self, run: _RunAttempt, names: Collection[str]) -> None:
+        if passed := [permit for limit, permit in run.permits if limit.name in names]:
+            run.permits = [item for item in run.permits if item[1] not in passed]
+            for permit in passed:
+                self.leases.stop_renewing(permit)
+            self._releaser.release(passed)
 
     def _release_permits(self, run: _RunAttempt, refusal: NotNow | None) -> None:
         """Release the permits. A deferred task keeps them as reservations, so that no later task overtakes it."""
@@ -191,7 +254,7 @@ class TaskRunLimitEnforcer:
         for limit, permit in permits:
             self.leases.stop_renewing(permit)
             # A shared limit is only held back if its other tasks could not run either.
-            stays_reserved = limit.kind != "limit" or run.is_waiting_for_shared_rate
+            stays_reserved = limit.kind not in ("limit", "limit_rate") or run.is_waiting_for_shared_rate
             if isinstance(refusal, Suspension):
                 # Only a limit of one promises order. Any other would be idle while the task sleeps.
                 stays_reserved = limit.capacity == 1 or (stays_reserved and not wait)

@@ -114,7 +114,7 @@ def pause_limited_tasks_during_export(
     limited = [
         f"task:{name}"
         for name, item in policies.items()
-        if item.concurrency or item.limit or item.rate or item.unique
+        if item.concurrency or item.limit or item.rate or item.rates or item.unique
     ]
 
     def has_workers() -> bool:

@@ -76,6 +76,7 @@ def policy_has_flow_control(policy: Policy | None) -> bool:
     return policy is not None and (
         policy.concurrency is not None
         or policy.rate is not None
+        or policy.rates is not None
         or policy.limit is not None
         or policy.key is not None
         or policy.batch is not None
@@ -116,7 +117,15 @@ def key_from_task_arguments(
     """Return the canonical value of the argument that the policy names as `key`, or "" if there is none."""
     if task.policy is None or task.policy.key is None:
         return ""
-    name, *path = task.policy.key.split(".")
+    value = argument_at(task, task.policy.key, args, kwargs)
+    return "" if value is _MISSING else canonical_limit_key(task, value)
+
+
+def argument_at(
+    task: BoundTask, dotted: str, args: Sequence[Any] | None, kwargs: Mapping[str, Any] | None
+) -> object:
+    """Return the argument at a path such as "order.customer", or a placeholder if the call has none."""
+    name, *path = dotted.split(".")
     position, value = _parameter_position_and_default(task.run, name)
     if kwargs and name in kwargs:
         value = kwargs[name]
@@ -124,7 +133,7 @@ def key_from_task_arguments(
         value = args[position]
     for part in path:
         value = value.get(part, _MISSING) if isinstance(value, Mapping) else getattr(value, part, _MISSING)
-    return "" if value is _MISSING else canonical_limit_key(task, value)
+    return value
 
 
 def deduplication_key(
@@ -153,18 +162,25 @@ def digest_of_arguments(arguments: object) -> str:
     return short_sha256_digest(_canonical_json(arguments))
 
 
+def accepts_argument(task: BoundTask, dotted: str) -> bool:
+    """Return whether a task accepts the argument that a path starts with."""
+    try:
+        _parameter_position_and_default(task.run, dotted.partition(".")[0])
+    except LookupError:
+        return False
+    return True
+
+
 def require_key_argument(task: BoundTask, key: str) -> None:
     """Raise `AppError` unless the task accepts the argument that `key` starts with."""
     name = key.partition(".")[0]
-    try:
-        _parameter_position_and_default(task.run, name)
-    except LookupError as error:
+    if not accepts_argument(task, name):
         raise AppError(
             "APP-061",
             f'{task.name} has no argument "{name}", which its policy uses as the key',
             known=list(signature(task.run).parameters),
             fix="set key to one of these arguments, or give the task its own entry under [tasks]",
-        ) from error
+        )
 
 
 class CustomHeaderFingerprinter:

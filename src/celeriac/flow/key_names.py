@@ -12,6 +12,8 @@ from celeriac.pending.states import BlockedReason
 Kind = Literal[
     "task",  # the concurrency of one task or key
     "limit",  # the concurrency of a table under [limits]
+    "task_rate",  # the line in front of the named rates of one task or key
+    "limit_rate",  # the same for a table under [limits]
     "equal",  # duplicate calls of a unique task, which run one at a time
     "held",  # marks a call that is stored in a unique task's claim
     "paused",
@@ -21,11 +23,15 @@ Kind = Literal[
     "until",  # the timer for a task that waits with a timeout or an expiry
     "sent",  # messages that left one of the other queues out of turn, until they are published
 ]
+#: The kinds whose permits are released as soon as the task starts.
+RATE_KINDS = frozenset({"task_rate", "limit_rate"})
 #: The kinds whose tasks acquire a permit before they run. The others only hold tasks back.
-PERMIT_KINDS = frozenset({"task", "limit", "equal"})
+PERMIT_KINDS = frozenset({"task", "limit", "equal"}) | RATE_KINDS
 REASONS: dict[str, BlockedReason] = {
     "task": "concurrency",
     "limit": "concurrency",
+    "task_rate": "rate",
+    "limit_rate": "rate",
     "equal": "duplicate",
     "held": "duplicate",
     "paused": "pause",

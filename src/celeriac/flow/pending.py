@@ -334,9 +334,9 @@ class BlockedTaskStore:
         message = task.message
         kind, subject = self._names.parse_permit_queue_name(task.stored.limit)
         blocked_by, key, due_at = None, message.key or "", None
-        if kind in ("limit", "paused"):
+        if kind in ("limit", "limit_rate", "paused"):
             blocked_by = subject
-        elif kind == "task":
+        elif kind in ("task", "task_rate"):
             blocked_by = matching_task_pattern(self._plan, message.name) or message.name
         elif kind in ("after", "event") and message.after:
             blocked_by, due_at = (

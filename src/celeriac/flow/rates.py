@@ -53,34 +53,40 @@ class SharedRateLimiter:
                 self._key, digest_if_too_long(task_id), self._spec, expires_in
             )
         except CoordinationError as error:
-            emit("flow", "rate.blind", task=self._task, error=error.message)
-            raise Blocked(
-                "FLOW-006",
-                f"{self._task} is deferred because its rate limit of {self.rate_text} cannot be checked: "
-                f"{error.message}",
-                wait=_OUTAGE_WAIT * (0.5 + random() / 2),  # noqa: S311 - jitter, so that tasks do not retry together
-                at=error.at,
-                fix=error.fix,
-            ).because("rate") from error
+            raise outage_error(self._task, self.rate_text, error) from error
         if wait:
-            raise self._deferral_error(wait, expires_in)
+            raise deferral_error(self.rate_text, wait, expires_in)
 
     def time_until_reservation(self, task_id: str) -> timedelta | None:
         """Return the time until a deferred task's reserved start, or None if it has no reservation."""
         return self._store.time_until_reservation(self._key, digest_if_too_long(task_id))
 
-    def _deferral_error(self, wait: timedelta, expires_in: timedelta | None) -> NotNow:
-        after = format_duration(timedelta(seconds=max(round(wait.total_seconds()), 1)))
-        if expires_in is not None and wait > expires_in:
-            return Blocked(
-                "FLOW-007",
-                f"the task would expire before the rate limit of {self.rate_text} lets it start, in {after}.",
-                wait=expires_in,
-                fix="raise the rate, increase expires, or send fewer tasks",
-            ).because("rate")
+
+def outage_error(task: str, rate_text: str, error: CoordinationError) -> NotNow:
+    """Log that a rate cannot be checked, and return the exception that defers the task."""
+    emit("flow", "rate.blind", task=task, error=error.message)
+    return Blocked(
+        "FLOW-006",
+        f"{task} is deferred because its rate limit of {rate_text} cannot be checked: {error.message}",
+        wait=_OUTAGE_WAIT * (0.5 + random() / 2),  # noqa: S311 - jitter, so that tasks do not retry together
+        at=error.at,
+        fix=error.fix,
+    ).because("rate")
+
+
+def deferral_error(rate_text: str, wait: timedelta, expires_in: timedelta | None) -> NotNow:
+    """Return the exception that defers a task until its turn, or until it expires."""
+    after = format_duration(timedelta(seconds=max(round(wait.total_seconds()), 1)))
+    if expires_in is not None and wait > expires_in:
         return Blocked(
-            "FLOW-005",
-            f"its rate limit of {self.rate_text} is reached; it can start in {after}.",
-            wait=wait,
-            fix="no action is needed; it runs at that time",
-        ).because("rate", ends_soon=True)
+            "FLOW-007",
+            f"the task would expire before the rate limit of {rate_text} lets it start, in {after}.",
+            wait=expires_in,
+            fix="raise the rate, increase expires, or send fewer tasks",
+        ).because("rate")
+    return Blocked(
+        "FLOW-005",
+        f"its rate limit of {rate_text} is reached; it can start in {after}.",
+        wait=wait,
+        fix="no action is needed; it runs at that time",
+    ).because("rate", ends_soon=True)

@@ -8,6 +8,7 @@ from functools import lru_cache
 from celeriac.errors import FlowError
 from celeriac.flow.context import FlowContext
 from celeriac.flow.key_names import PermitQueueSpec
+from celeriac.flow.ledger import LINE_LENGTH, SharedLedger
 from celeriac.flow.rates import SharedRateLimiter
 from celeriac.message import TaskMessage
 from celeriac.plan import Policy, matching_task_pattern
@@ -65,12 +66,17 @@ class TaskLimitResolver:
         ]
 
     def concurrency_limits_for(self, policy: Policy, task: str, key: str) -> list[PermitQueueSpec]:
-        """Return a task's own concurrency limit and then its shared one, omitting any that it does not have."""
+        """Return a task's own concurrency limit and the line of its named rates, and then the shared ones."""
         limits = []
         capacity = self._task_concurrency_and_rate(policy, task)[0]
         if capacity is not None:
             name = self._names.permit_queue_name("task", self._limit_scope_name(policy, task, key))
             limits.append(PermitQueueSpec(name, "task", capacity, self._limit_scope_name(policy, task, "")))
+        if self._has_own_ledger(policy):
+            name = self._names.permit_queue_name("task_rate", self._limit_scope_name(policy, task, key))
+            limits.append(
+                PermitQueueSpec(name, "task_rate", LINE_LENGTH, self._limit_scope_name(policy, task, ""))
+            )
         capacity = self._shared_concurrency_and_rate(policy)[0]
         if capacity is not None and policy.limit is not None:
             limits.append(
@@ -78,19 +84,38 @@ class TaskLimitResolver:
                     self._names.permit_queue_name("limit", policy.limit), "limit", capacity, policy.limit
                 )
             )
+        if policy.limit is not None and self._shared_named_rates(policy):
+            name = self._names.permit_queue_name("limit_rate", policy.limit)
+            limits.append(PermitQueueSpec(name, "limit_rate", LINE_LENGTH, policy.limit))
         return limits
 
-    def task_rate_limit(self, policy: Policy, task: str, key: str) -> SharedRateLimiter | None:
+    def task_rate_limit(self, policy: Policy, task: str, key: str) -> SharedRateLimiter | SharedLedger | None:
         """Return a task's own rate limit."""
-        rate = self._task_concurrency_and_rate(policy, task)[1]
-        return (
-            None if rate is None else self.build_rate_limiter(self._limit_scope_name(policy, task, key), rate)
+        rate, scope = (
+            self._task_concurrency_and_rate(policy, task)[1],
+            self._limit_scope_name(policy, task, key),
         )
+        if self._has_own_ledger(policy):
+            return self._build_ledger(self._names.permit_queue_name("task_rate", scope), rate, policy.rates)
+        return None if rate is None else self.build_rate_limiter(scope, rate)
 
-    def shared_rate_limit(self, policy: Policy) -> SharedRateLimiter | None:
+    def shared_rate_limit(self, policy: Policy) -> SharedRateLimiter | SharedLedger | None:
         """Return the rate of a task's shared limit."""
         rate = self._shared_concurrency_and_rate(policy)[1]
+        if policy.limit is not None and (named := self._shared_named_rates(policy)):
+            return self._build_ledger(self._names.permit_queue_name("limit_rate", policy.limit), rate, named)
         return None if rate is None else self.build_rate_limiter(f"limit {policy.limit}", rate)
+
+    def _has_own_ledger(self, policy: Policy) -> bool:
+        # Unlike a booked start, a charge can be refunded if the shared rates defer the task.
+        return bool(policy.rates or (policy.rate and self._shared_named_rates(policy)))
+
+    def _shared_named_rates(self, policy: Policy) -> dict[str, str] | None:
+        shared = self._plan.limits.get(policy.limit or "")
+        return None if shared is None else shared.rates
+
+    def _build_ledger(self, name: str, rate: str | None, named: dict[str, str] | None) -> SharedLedger:
+        return SharedLedger(self._context.store, name, ({"": rate} if rate else {}) | (named or {}))
 
     def build_rate_limiter(self, subject: str, rate: str) -> SharedRateLimiter:
         """Return a limiter for a rate such as "100/m", stored under `subject`.

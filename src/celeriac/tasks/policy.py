@@ -13,10 +13,11 @@ import msgspec
 
 from celeriac.compat.celery import clear_cached_send_options, tasks_bound_so_far
 from celeriac.errors import AppError, SecurityError
+from celeriac.flow.costs import validate_costs
 from celeriac.flow.identity import require_key_argument
 from celeriac.flow.waiting import TELL_TASK, register_emit_event_task
 from celeriac.plan import Plan, Policy, TaskResults, policy_for
-from celeriac.runtime import plan_with_app_policies
+from celeriac.runtime import find_runtime, plan_with_app_policies
 from celeriac.security import message_guard_of
 from celeriac.steps.run import POOL_TIME_LIMITS
 from celeriac.tasks.backoff import exception_classes
@@ -130,6 +131,12 @@ def apply_policies_to_all_tasks(app: Any) -> None:
             _validate_rate_limit(task.name, policy.rate)
         if policy.key is not None and not task.name.startswith("celery."):
             require_key_argument(task, policy.key)
+        if (
+            (policy.rates or policy.cost)
+            and not task.name.startswith("celery.")
+            and (runtime := find_runtime(app))
+        ):
+            validate_costs(task, policy, runtime.plan)
         if is_batched(policy) and not task.name.startswith("celery."):
             validate_batch_task(task)
         wrap_task_run(task)

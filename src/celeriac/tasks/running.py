@@ -28,6 +28,7 @@ from celeriac.compat.celery import BODY_FIELD, EncodedBody
 from celeriac.errors import AppError, NotNow, Unmet
 from celeriac.events import emit
 from celeriac.flow import FlowControl
+from celeriac.flow.costs import costs_of_call
 from celeriac.flow.exceptions import Blocked, Superseded
 from celeriac.flow.identity import deduplication_key, key_from_task_arguments, policy_has_flow_control
 from celeriac.hooks import run_from_request
@@ -112,6 +113,12 @@ class Run(msgspec.Struct):
             return False
         return not is_dead_letter(self.task, "failed", type(error))
 
+    def costs(self) -> dict[str, int]:
+        """Return what the run costs under its named rates."""
+        if not self.policy.cost or self.runtime is None or self.task.name.startswith("celery."):
+            return {}
+        return costs_of_call(self.task, self.policy, self.runtime.plan, self.args, self.kwargs)
+
     def message(self) -> TaskMessage:
         """Return the run's headers, adding those that are missing because the sender did not know the policy."""
         message = _message_of(self.task, self.request)
@@ -191,7 +198,7 @@ def _acquire_limits(run: Run) -> None:
         return
     expires_at = epoch_seconds(request.expires)
     expires_in = timedelta(seconds=max(expires_at - time.time(), 0)) if expires_at else None
-    run.hold(flow.apply_limits_to_task_run(run.policy, message, expires_in))
+    run.hold(flow.apply_limits_to_task_run(run.policy, message, expires_in, costs=run.costs()))
 
 
 def _offer_steps(run: Run) -> None:
@@ -347,7 +354,7 @@ def _wait_for_limits(run: Run, flow: FlowControl, message: TaskMessage, held: li
     message.place = 0
     while True:
         try:
-            run.hold(flow.apply_limits_to_task_run(run.policy, message, None, held))
+            run.hold(flow.apply_limits_to_task_run(run.policy, message, None, held, run.costs()))
         except Blocked as refusal:
             # The holder of a permit may need this event loop to finish.
             blocks_holder = refusal.reason != "rate" and is_event_loop_running() and not is_main_thread()

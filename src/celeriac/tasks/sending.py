@@ -18,6 +18,7 @@ from functools import wraps
 from celery import Task, states
 from celery.result import AsyncResult, EagerResult
 
+from celeriac.flow.costs import costs_of_call
 from celeriac.flow.identity import (
     canonical_limit_key,
     deduplication_key,
@@ -31,6 +32,8 @@ from celeriac.plan import Policy
 from celeriac.protocols import Args, BoundTask, Kwargs, Options, TaskRequest
 from celeriac.publish.admission import CallMerged
 from celeriac.publish.fallback import CURRENT_OUTBOX_BLOCK
+from celeriac.runtime import find_runtime
+from celeriac.steps.run import CURRENT_RUN
 from celeriac.tasks.batched import require_single_call_argument
 from celeriac.tasks.forwarding import carry_revocation, keep_encoding, own_queue_of
 from celeriac.tasks.pickled import pickle_arguments
@@ -105,6 +108,15 @@ def _set_key(call: Call) -> None:
         message.key = key_from_task_arguments(call.task, call.args, call.kwargs) if has_key else ""
 
 
+def _check_cost(call: Call) -> None:
+    """Refuse a call that could never start. A retry or a chain's next step becomes a dead letter instead."""
+    task, runtime = call.task, find_runtime(call.task.app)
+    is_next_step = task.app.current_worker_task is not None and CURRENT_RUN.get() is None
+    if runtime is None or is_next_step or "retries" in call.options or task.name.startswith("celery."):
+        return
+    costs_of_call(task, call.policy, runtime.plan, call.args, call.kwargs)
+
+
 def _join_batch(call: Call) -> None:
     """Check a call of a batch task. One that other tasks wait for is a batch by itself."""
     if call.message.calls is None:
@@ -143,6 +155,7 @@ SEND_PATH = Path[Call](
     (_inherit, always),
     (_depend, always),
     (_set_key, always),
+    (_check_cost, lambda policy: policy.cost),
     (_join_batch, lambda policy: policy.batch),
     (_identify, is_unique_or_debounced),
     (_pickle, lambda policy: policy.pickle),

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import re
+from collections.abc import Iterator, Mapping
 
 from celeriac.plan.model import Plan
 from celeriac.plan.report import PlanPath, ProblemReport, truncate_text
@@ -10,8 +11,9 @@ from celeriac.plan.rules.addresses import has_shared_broker_but_local_coordinati
 from celeriac.plan.rules.names import NAME
 from celeriac.plan.rules.tasks import DOTTED_PATH
 from celeriac.plan.tables.tasks import Breaker, Policy, SharedLimit, Unique
-from celeriac.units import format_duration, parse_duration, parse_rate
+from celeriac.units import HIGHEST_COST, format_duration, parse_duration, parse_rate
 
+_COST_SOURCE = re.compile(r"[^\W\d]\w*(\.\w+)*(:\w+(\.\w+)*)?")
 _USE_SHARED_STORE = "if you use several machines, set coordination to a Redis or PostgreSQL URL"
 
 
@@ -113,7 +115,12 @@ def _check_rate_limits(plan: Plan, report: ProblemReport) -> None:
                 known=["10/s", "100/m", "1000/h"],
                 fix='use a whole number from 1 to 1000000, a slash, and s, m or h, as in "100/m"',
             )
-    if limited and has_shared_broker_but_local_coordination(plan):
+    for section, table in sections.items():
+        for name, settings in table.items():
+            for keys, problem, fix in find_cost_problems(plan, settings):
+                report.add((section, name, *keys), "PLAN-162", problem, fix=fix)
+    has_named_rates = any(settings.rates for table in sections.values() for settings in table.values())
+    if (limited or has_named_rates) and has_shared_broker_but_local_coordination(plan):
         report.add(
             ("coordination",),
             "PLAN-161",
@@ -122,6 +129,41 @@ def _check_rate_limits(plan: Plan, report: ProblemReport) -> None:
             severity="warning",
             needs=[("broker",), ("state",)],
         )
+
+
+def named_rates_of(plan: Plan, policy: Policy) -> list[tuple[str, str]]:
+    """Return the named rates of a task and of its shared limit."""
+    shared = plan.limits.get(policy.limit or "", SharedLimit())
+    return [*(policy.rates or {}).items(), *(shared.rates or {}).items()]
+
+
+def find_cost_problems(plan: Plan, settings: Policy | SharedLimit) -> Iterator[tuple[PlanPath, str, str]]:
+    """Yield the key, the problem and the fix for each mistake in `rates` and `cost`."""
+    policy = settings if isinstance(settings, Policy) else Policy(rates=settings.rates)
+    if not all(isinstance(table, dict | None) for table in (policy.rates, policy.cost)):
+        yield (), "rates and cost must be dicts.", 'write rates={"tokens": "900/m"}, cost={"tokens": "size"}'
+        return
+    for name, text in (policy.rates or {}).items():
+        try:
+            parse_rate(str(text), HIGHEST_COST)
+        except ValueError:
+            yield (
+                ("rates", name),
+                f'"{truncate_text(str(text))}" is not a valid rate.',
+                'write it like "90000/m"',
+            )
+        if not name.isidentifier():
+            yield ("rates", name), f'"{truncate_text(name)}" cannot name a rate.', "use a Python identifier"
+    for name, source in (policy.cost or {}).items():
+        if name not in dict(named_rates_of(plan, policy)):
+            fix = "add it to the rates of the task or of its shared limit"
+            yield ("cost", name), f'no rate is named "{truncate_text(name)}".', fix
+        if not (callable(source) or (isinstance(source, str) and _COST_SOURCE.fullmatch(source))):
+            fix = 'write it like "max_tokens", "order.size" or "shop.models:count_tokens"'
+            yield ("cost", name), "a cost must name an argument or a function.", fix
+    if policy.cost and policy.batch:
+        fix = "remove cost, and call celeriac.correct_cost() in the task"
+        yield ("cost",), "a batch cannot have a cost, because its calls together could exceed the rate.", fix
 
 
 def _check_concurrency_and_shared_limits(plan: Plan, report: ProblemReport) -> None:
@@ -136,7 +178,7 @@ def _check_concurrency_and_shared_limits(plan: Plan, report: ProblemReport) -> N
                 known=list(plan.limits),
                 fix=f"add [limits.{truncate_text(policy.limit)}], or use a declared limit",
             )
-        uses = policy.concurrency, policy.rate, policy.unique, policy.debounce, policy.batch
+        uses = policy.concurrency, policy.rate, policy.rates, policy.unique, policy.debounce, policy.batch
         if policy.key is not None and not any(uses):
             report.add(
                 ("tasks", glob, "key"),
@@ -146,7 +188,7 @@ def _check_concurrency_and_shared_limits(plan: Plan, report: ProblemReport) -> N
                 severity="warning",
             )
     for name, limit in plan.limits.items():
-        if limit.concurrency is None and limit.rate is None:
+        if limit.concurrency is None and limit.rate is None and not limit.rates:
             report.add(("limits", name), "PLAN-208", "this limit is empty.", fix="set concurrency or rate")
         elif name not in used_limits:
             report.add(

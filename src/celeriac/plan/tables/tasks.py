@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from datetime import timedelta
-from typing import Annotated, Literal
+from typing import Annotated, Any, Literal
 
 import msgspec
 
@@ -100,10 +100,12 @@ class SharedLimit(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
 
     concurrency: The maximum number of these tasks running at a time, across all workers.
     rate: The maximum rate at which these tasks start, across all workers.
+    rates: Further rates by name, such as `{ tokens = "90000/m" }`. Each task's `cost` specifies what a run counts for.
     """
 
     concurrency: Annotated[int | None, RangeConstraint(1, 1_000_000)] = None
     rate: Annotated[str | None, StringFormat('a rate like "100/m"', r"^[0-9]{1,7}/(s|m|h)$")] = None
+    rates: dict[str, str] | None = None
 
 
 class TaskResults(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -133,6 +135,11 @@ class Policy(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     breaker: A circuit breaker. Tasks wait while it is open.
     rate: The maximum start rate of each task across all workers, such as "10/s", "100/m" or "1000/h". Excess calls
         wait.
+    rates: Further rates by name, such as `{ requests = "500/m", tokens = "90000/m" }`. A run starts when all of them
+        have room for its cost.
+    cost: What a run costs under each named rate of the task or of its shared limit, such as
+        `{ tokens = "max_tokens" }`. Each is an argument name, a path, or a "module:function" that receives the task's
+        arguments. The default cost is 1.
     concurrency: The maximum number of concurrent runs of each task across all workers. With 1, calls run in order.
     key: An argument name, or a path such as "order.customer". `rate`, `concurrency`, `unique` and `debounce` then
         apply per value instead of per task, across all tasks that match this entry. Batches are also grouped by this
@@ -177,6 +184,8 @@ class Policy(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     dead_letter: bool | None = None
     former_names: tuple[str, ...] | None = None
     on_lease_loss: Literal["stop", "continue"] | None = None
+    rates: dict[str, str] | None = None
+    cost: dict[str, Any] | None = None
 
 
 class Spool(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
