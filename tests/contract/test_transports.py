@@ -6,6 +6,7 @@ import socket
 import threading
 import time
 from collections.abc import Iterator
+from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
@@ -566,29 +567,24 @@ def test_auto_delete_queue_is_deleted_with_its_last_consumer(broker: Broker) -> 
 
 
 @leasing_only
-def test_messages_of_a_dead_consumer_can_be_inherited_and_settled(broker: Broker) -> None:
-    dead, heir = broker.connect(lease=30), broker.connect(lease=30)
-    for name in ("done", "running", "counted", "waiting"):
-        send(dead, name)
-    reader = Reader(dead, acks=False)
-    reader.drain(4)
-    running, dead_channel = reader.messages[1].delivery_tag, reader.consumer.channel
-    reader.messages[0].ack()
-    dead_channel.qos.write_acks()
-    channel = heir.default_channel
-    ran, others = channel.take_over_dead_consumer_messages(dead_channel.consumer_id, running)
-    assert ran.payload == "running"
-    assert [message.payload for message in others] == ["counted", "waiting"]
-    ran.ack()
-    channel.mark_started(others[0].delivery_tag)
-    for message in others:
-        message.reject(requeue=True)
-    channel.end_dead_consumer_lease(dead_channel.consumer_id)
-    heir.release()
+def test_messages_that_are_given_back_keep_their_place_and_are_not_flagged(broker: Broker) -> None:
+    for name in ("running", "first", "second"):
+        send(broker.connect(), name)
+    reader = Reader(broker.connect(), acks=False)
+    reader.drain(3)
+    send(broker.connect(), "later")
+    reader.consumer.channel.mark_started(reader.messages[1].delivery_tag)
+    reader.consumer.channel.give_back(reader.messages[1:])
     again = Reader(broker.connect())
-    assert sorted(again.drain(2)) == ["counted", "waiting"]
-    assert {m.payload: m.delivery_info["deliveries"] for m in again.messages} == {"counted": 1, "waiting": 0}
-    assert again.finds_nothing()
+    assert again.drain(3) == ["first", "second", "later"]
+    assert not any(it.delivery_info["redelivered"] or it.delivery_info["deliveries"] for it in again.messages)
+
+
+@contextmanager
+def without_renewals(lease):
+    lease._loop.stop(timeout_s=60)
+    yield
+    lease._loop.start()
 
 
 @leasing_only
@@ -601,15 +597,12 @@ def test_consumer_learns_which_messages_it_has_lost(broker: Broker, has_finished
     reader = Reader(stalled, acks=False, prefetch=1)
     reader.drain(1)
     channel, tag = reader.consumer.channel, reader.messages[0].delivery_tag
-    consumer = channel.consumer_id
-    assert channel.renew_other_consumer_lease(consumer, tag)
     assert channel.find_requeued([tag]) == {}
-    with channel.lease._renewal_lock:
+    with without_renewals(channel.lease):
         other = Reader(broker.connect(lease=0.5), acks=has_finished_elsewhere)
         assert other.drain(1) == ["lost"]
         other.consumer.channel.qos.write_acks()
         assert channel.lease_status(tag).left_s < 0
-        assert not channel.renew_other_consumer_lease(consumer, tag)
     eventually(lambda: channel.lease_status(tag).is_taken)
     other.connection.release()
     send(stalled, "next")
@@ -671,19 +664,10 @@ def test_message_that_the_server_has_lost_does_not_count_as_taken(
     reader.drain(1)
     channel, tag = reader.consumer.channel, reader.messages[0].delivery_tag
     consumer = channel.consumer_id
-    with channel.lease._renewal_lock:
+    with without_renewals(channel.lease):
         if broker.url.startswith("redis"):
             request.getfixturevalue("redis_server").flush()
         else:
             channel.database.execute_creating_tables("DROP SCHEMA {schema} CASCADE")
     eventually(lambda: channel.consumer_id != consumer)
     assert channel.find_requeued([tag]) == {tag: False}
-
-
-@leasing_only
-def test_inheriting_from_a_reaped_consumer_returns_nothing(broker: Broker) -> None:
-    connection = broker.connect()
-    assert connection.default_channel.take_over_dead_consumer_messages("9999999", "1-9999999-jobs") == (
-        None,
-        [],
-    )

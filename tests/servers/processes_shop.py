@@ -47,7 +47,9 @@ def quick():
     return os.getpid()
 
 @shared_task(name="shop.hold")
-def hold(name):
+def hold(name, freezes_parent=False):
+    if freezes_parent:
+        os.kill(os.getppid(), signal.SIGSTOP)
     with Path(name + ".runs").open("a") as runs:
         print(os.getpid(), file=runs, flush=True)
     until = time.monotonic() + 60

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Sequence
-from dataclasses import replace
 from typing import Any
 
 from celery.worker import state
@@ -17,7 +15,7 @@ from celeriac.compat.worker import (
     snapshot_request_set,
 )
 from celeriac.events import emit
-from celeriac.executors.autoscale import QueueSample, ScalingBounds, ScalingController
+from celeriac.executors.autoscale import ScalingBounds, ScalingController
 from celeriac.runtime import runtime_of
 
 
@@ -82,7 +80,7 @@ class Autoscaler(CeleryAutoscaler):
         min_slots = max(self.min_concurrency, 1)
         decision = self._controller.decide_size(
             ScalingBounds(min_slots, max(self.max_concurrency, min_slots)),
-            _consumers_to_worker_counts(snapshot.sights, getattr(self.pool, "consumers", 1)),
+            snapshot.sights,
             units=before,
             running=running,
             ended=sum(state.total_count.values()) - running,
@@ -123,16 +121,6 @@ class Autoscaler(CeleryAutoscaler):
             return
         adjust_prefetch_after_pool_resize(consumer, slots - self._prefetch_slots)
         self._prefetch_slots = slots
-
-
-def _consumers_to_worker_counts(samples: Sequence[QueueSample], consumers_each: int) -> list[QueueSample]:
-    """Convert consumer counts to worker counts. A worker with the `processes` executor has several consumers."""
-    return [
-        replace(sample, consumers=max(round(sample.consumers / consumers_each), 1))
-        if sample.consumers
-        else sample
-        for sample in samples
-    ]
 
 
 def _requests_waiting_for_free_slot() -> list[Any]:

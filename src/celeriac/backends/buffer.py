@@ -21,6 +21,7 @@ from celeriac.backends.order import TaskAttempt
 from celeriac.errors import ResultsUnavailable
 from celeriac.events import emit
 from celeriac.system.forks import delay_forks, reset_after_fork, reset_if_forked
+from celeriac.system.running_tasks import RUNNING
 
 #: Any other state is written at once. A task that is still running may be overtaken by another process's write, such as
 #: an abort, and the errbacks of a failure read its result.
@@ -28,7 +29,7 @@ _BUFFERED_STATES = frozenset((states.SUCCESS, states.RETRY, "IGNORED"))
 #: How long the background thread waits for another result before it flushes.
 _LINGER_S = 0.002
 #: How often it checks the buffer while results keep arriving, and for how long after the last one.
-_POLL_INTERVAL_S, _POLL_FOR_S = 0.010, 0.100
+_POLL_INTERVAL_S, _POLL_FOR_S = 0.010, 0.020
 #: The age of the oldest buffered result at which the next `put` flushes.
 _MAX_AGE_S = 0.020
 #: The buffer's capacity. During an outage, a caller that exceeds it blocks on the store.
@@ -69,11 +70,16 @@ class ResultStore(Protocol):
 
 
 class ResultBuffer:
-    """This process's unwritten results, in order. `clock` returns monotonic seconds."""
+    """This process's unwritten results, in order. `clock` returns monotonic seconds.
+
+    Attributes:
+        is_flushed_after_task: Whether the transport flushes soon after each task, which saves waking the thread.
+    """
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
         self._clock = clock
         self._buffering_depth = 0
+        self.is_flushed_after_task = False
         self._buffered: list[tuple[ResultStore, PendingResultWrite]] = []
         #: The disk syncs that must precede the next write and the next acknowledgement.
         self._syncs: set[Callable[[], None]] = set()
@@ -144,7 +150,8 @@ class ResultBuffer:
             self.try_flush(waits=True)
         elif waiting > 1 and now - self._oldest_added_at >= _MAX_AGE_S and not self._has_failed:
             self.try_flush()
-        if not self._not_empty.is_set():
+        is_left_to_transport = self.is_flushed_after_task and not (self._has_failed or RUNNING.has_own)
+        if not (is_left_to_transport or self._not_empty.is_set()):
             self._not_empty.set()
 
     def register_disk_sync_before_flush(self, sync: Callable[[], None]) -> None:

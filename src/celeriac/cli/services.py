@@ -75,7 +75,7 @@ def recorder_command(project: Project) -> None:
         monitor_thread.start()
         # With workers that scale to zero, the recorder is the only process that can keep delayed tasks from expiring.
         queues: Any = app.amqp.queues
-        receiver = driver.create_receiver(app, SharedPublisher(app).publish, management_url_of(plan))
+        receiver = driver.create_receiver(app, SharedPublisher(app).publish_all, management_url_of(plan))
         receiver.start(lambda: list(queues.values()))
         recorder.run(on_ready=notify_ready_once_recording)
         chord_monitor.stop()

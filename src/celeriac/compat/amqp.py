@@ -335,7 +335,7 @@ class NonBlockingPassiveDeclare(pyamqp.Channel):
         self.started_at = time.monotonic()
         self.is_done = False
         self.error: Exception | None = None
-        self.consumer_count = 0
+        self.message_count = self.consumer_count = 0
         self._queue, self._on_done = queue, on_done
         self._callbacks[spec.Queue.DeclareOk] = self._on_declared
         self.send_method(spec.Channel.Open, "s", ("",))
@@ -346,8 +346,8 @@ class NonBlockingPassiveDeclare(pyamqp.Channel):
             spec.Queue.Declare, "BsbbbbbF", (0, self._queue, True, False, False, False, False, None)
         )
 
-    def _on_declared(self, _queue: str, _message_count: int, consumer_count: int) -> None:
-        self.consumer_count = consumer_count
+    def _on_declared(self, _queue: str, message_count: int, consumer_count: int) -> None:
+        self.message_count, self.consumer_count = message_count, consumer_count
         self.send_method(spec.Channel.Close, "BsBB", (0, "", 0, 0))
         self.is_done = True
         self._on_done()

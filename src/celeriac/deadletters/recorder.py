@@ -82,7 +82,7 @@ class DeadLetterRecorder:
     @cached_property
     def _receiver(self) -> Receiver:
         driver = driver_of(self._app.connection_for_read())
-        return driver.create_receiver(self._app, self._publisher.publish, None)
+        return driver.create_receiver(self._app, self._publisher.publish_all, None)
 
     def run(self, on_ready: Callable[[], object] = lambda: None) -> None:
         """Record letters until `stop` is called, or in the main thread, until SIGTERM or SIGINT arrives.

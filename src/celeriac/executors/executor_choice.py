@@ -2,7 +2,7 @@
 
 If neither the plan nor the application names one, a pool uses `processes`, which is faster than `prefork`
 for short tasks. It uses `prefork` instead if the application could notice the difference. That mostly concerns code
-that expects every message to pass through the worker's main process.
+that expects every task to be decoded in the worker's main process.
 """
 
 from __future__ import annotations
@@ -21,21 +21,17 @@ from celeriac.compat.celery import import_path_of, signal_receivers
 from celeriac.events import emit
 from celeriac.plan import Plan, Pool
 from celeriac.plan.brokers import connection_capabilities
-from celeriac.plan.cpus import cpu_count
 from celeriac.plan.workers import (
     POOLS,
     explicitly_configured_executor,
     pool_with_defaults_and_env_overrides,
 )
 
-#: Each slot has its own broker connections, so a pool with more slots than this and than CPUs uses `prefork`.
-MAX_SLOTS = 32
-#: A replaced slot has to reconnect, so a pool that replaces its processes more often uses `prefork`.
+#: A slot starts more slowly than a `prefork` child, so a pool that replaces its processes more often uses that.
 MIN_TASKS_PER_CHILD = 100
 #: The signals that `prefork` sends in the main process, and `processes` in the slots.
 _MAIN_PROCESS_SIGNALS = ("task_received", "task_revoked", "task_rejected", "task_unknown")
 _COMPONENT_SETTINGS = ("worker_consumer", "worker_autoscaler", "worker_timer", "worker_agent")
-_DEFAULT_BROKER_POOL_LIMIT = 10
 _PREFORK = "celeriac.pools.prefork:TaskPool"
 _EXECUTORS_BY_MODULE = {
     "celery.concurrency.prefork": "prefork",
@@ -136,40 +132,16 @@ def _reasons_for_prefork(app: Any, pool: Pool) -> Iterator[str]:
         yield "processes is the default only on Linux"
     if app.conf.get("worker_pool_start_method", "fork") != "fork":
         yield "worker_pool_start_method is not fork"
-    yield from _broker_reasons_for_prefork(app, pool)
-    yield from _connection_reasons_for_prefork(app, pool)
+    broker = connection_capabilities(app.connection_for_read())
+    if not broker.settles_for_slots:
+        yield f"processes does not support this broker ({broker.name})"
+    tasks_per_child = pool.max_tasks_per_child or app.conf.worker_max_tasks_per_child
+    if tasks_per_child and tasks_per_child < MIN_TASKS_PER_CHILD:
+        yield f"with max_tasks_per_child = {tasks_per_child}, prefork replaces its processes faster"
     for description, implementation in _iter_main_process_extensions(app):
         if _belongs_to_application(implementation):
             path = import_path_of(implementation)
             yield f"the {description} {path} expects tasks to pass through the main process"
-
-
-def _broker_reasons_for_prefork(app: Any, pool: Pool) -> Iterator[str]:
-    broker = connection_capabilities(app.connection_for_read())
-    if not broker.settles_for_slots:
-        yield f"processes does not support this broker ({broker.name})"
-    for name in pool.queues:
-        queue = app.amqp.queues.get(name)
-        if queue is not None and (queue.exclusive or queue.auto_delete):
-            yield f'the queue "{name}" is temporary, and needs a single consumer'
-
-
-def _connection_reasons_for_prefork(app: Any, pool: Pool) -> Iterator[str]:
-    conf = app.conf
-    slots = pool.autoscale.max if pool.autoscale else pool.concurrency or conf.worker_concurrency
-    if str(slots).isdigit() and int(slots) > max(MAX_SLOTS, cpu_count()):
-        yield f"each of the {slots} slots would open its own broker connections"
-    tasks_per_child = pool.max_tasks_per_child or conf.worker_max_tasks_per_child
-    if tasks_per_child and tasks_per_child < MIN_TASKS_PER_CHILD:
-        yield f"with max_tasks_per_child = {tasks_per_child}, slots would keep reconnecting to the broker"
-    limits = {
-        "broker_pool_limit": 0 < (conf.broker_pool_limit or 0) < _DEFAULT_BROKER_POOL_LIMIT,
-        "redis_max_connections": conf.redis_max_connections,
-        "max_connections": conf.broker_transport_options.get("max_connections"),
-    }
-    for setting, is_set in limits.items():
-        if is_set:
-            yield f"the app limits its connections with {setting}, and each slot would open its own"
 
 
 def _iter_main_process_extensions(app: Any) -> Iterator[tuple[str, object]]:

@@ -39,7 +39,6 @@ class BrokerCapabilities(msgspec.Struct, frozen=True, kw_only=True):
         stamps_sends: Every message from Celeriac has a send time, which messages from stock Celery lack.
         stores_events: It keeps a consumer's events on disk until that consumer's lease ends.
         records_plans: It records the plan of each consumer, from the transport option `plan_name`.
-        copies_fanout: Every consumer of one fanout queue receives every message.
         transfers: `celeriac move` can move tasks from and to it.
         purges_slowly: Purging delayed or in-flight tasks takes a minute, and can delete tasks that are sent meanwhile.
         has_view: Its admin can search messages and list consumers.
@@ -56,7 +55,7 @@ class BrokerCapabilities(msgspec.Struct, frozen=True, kw_only=True):
         broadcasts: It supports fanout exchanges, and therefore remote control.
         withdraws: Its channel is an `EditableChannel`.
         hands_out: A queue can be drained by fetching its messages one at a time.
-        inherits: Another process can take over a dead worker's unacknowledged messages.
+        leases: A consumer holds its messages under one lease, which it renews.
         settles_for_slots: The parent of the `processes` executor can acknowledge for its slots.
         returns_at_once: A dead worker's messages are redelivered without waiting for a visibility timeout.
         max_in_hand: How long a message may stay unacknowledged by default.
@@ -86,7 +85,6 @@ class BrokerCapabilities(msgspec.Struct, frozen=True, kw_only=True):
     stamps_sends: bool = False
     stores_events: bool = False
     records_plans: bool = False
-    copies_fanout: bool = False
     transfers: bool = True
     purges_slowly: bool = False
     has_view: bool = False
@@ -103,7 +101,7 @@ class BrokerCapabilities(msgspec.Struct, frozen=True, kw_only=True):
     broadcasts: bool = True
     withdraws: bool = False
     hands_out: bool = False
-    inherits: bool = False
+    leases: bool = False
     settles_for_slots: bool = False
     returns_at_once: bool = True
     max_in_hand: timedelta | None = None
@@ -139,7 +137,7 @@ SQLITE = BrokerCapabilities(
     batches=True,
     bounded=True,
     withdraws=True,
-    inherits=True,
+    leases=True,
     settles_for_slots=True,
     max_size_bytes=64 * 1024 * 1024,
 )
@@ -149,14 +147,13 @@ REDIS = BrokerCapabilities(
     is_ours=True,
     shares_server=True,
     uses_stock_lists=True,
-    copies_fanout=True,
     stamps_sends=True,
     has_view=True,
     stores_once=True,
     batches=True,
     bounded=True,
     withdraws=True,
-    inherits=True,
+    leases=True,
     settles_for_slots=True,
     max_size_bytes=16 * 1024 * 1024,
     timeouts=("socket_connect_timeout", "socket_timeout"),
@@ -173,7 +170,6 @@ STOCK_REDIS = BrokerCapabilities(
     driver=REDIS.driver,
     shares_server=True,
     uses_stock_lists=True,
-    copies_fanout=True,
     has_view=True,
     shows_workers=False,
     batches=True,
@@ -196,7 +192,7 @@ POSTGRES = BrokerCapabilities(
     batches=True,
     bounded=True,
     withdraws=True,
-    inherits=True,
+    leases=True,
     settles_for_slots=True,
     max_size_bytes=16 * 1024 * 1024,
     timeouts=("connect_timeout", "socket_timeout"),
@@ -228,6 +224,7 @@ SQS = BrokerCapabilities(
     priorities=False,
     broadcasts=False,
     purges_slowly=True,
+    settles_for_slots=True,
     expires_queues=False,
     max_in_hand_ceiling=timedelta(hours=12),
     # A queue keeps messages for 14 days at most, and for 4 unless Celeriac has created it.
@@ -332,7 +329,7 @@ _SCHEMES = {name: scheme for scheme in REGISTRY for name in (scheme.name, scheme
 _CAPABILITIES_BY_DRIVER_TYPE = {
     "redis": STOCK_REDIS,
     "amqp": RABBITMQ,
-    "sqs": replace(SQS, is_ours=False),
+    "sqs": replace(SQS, is_ours=False, settles_for_slots=False),
     "memory": MEMORY,
     "filesystem": FILESYSTEM,
 }

@@ -4,23 +4,21 @@ from __future__ import annotations
 
 import threading
 from abc import abstractmethod
-from collections.abc import Callable, Collection, Iterable, Sequence
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable, Collection, Sequence
+from typing import Any
 
 from celeriac.compat.python import cached_property
 from celeriac.compat.transports import Channel
 from celeriac.errors import BrokerUnavailable
 from celeriac.events import emit
+from celeriac.transports.dispatching import DispatchingChannel
 from celeriac.transports.driver import HELD, TAKEN, LeaseStatus
 from celeriac.transports.order import QueueOrder
 from celeriac.transports.payload import MalformedEnvelope
 from celeriac.transports.unacked import AckingChannel, UnackedMessageTracker
 
-if TYPE_CHECKING:
-    from _typeshed import HasFileno
 
-
-class LeasingChannel(AckingChannel, Channel):
+class LeasingChannel(AckingChannel, DispatchingChannel, Channel):
     """A kombu channel mixin that holds fetched messages under a lease, so that they are requeued if the process dies.
 
     It must precede kombu's virtual channel in the list of base classes.
@@ -52,9 +50,10 @@ class LeasingChannel(AckingChannel, Channel):
     def dead_letter(self, item: Any, why: str) -> None:
         """Dead-letter a malformed message."""
 
+    @property
     @abstractmethod
-    def _take_dead_consumer_messages(self, consumer: str) -> Iterable[tuple[str, Any]]:
-        """Return a dead consumer's messages with their delivery tags, oldest first."""
+    def consumer_id(self) -> str:
+        """The id of the current lease, or "" before the channel consumes."""
 
     @abstractmethod
     def find_requeued(self, delivery_tags: Collection[str]) -> dict[str, bool]:
@@ -62,27 +61,6 @@ class LeasingChannel(AckingChannel, Channel):
 
         A message that the server has lost was not requeued. Its running task is the only copy, and must finish.
         """
-
-    # Implemented by drivers for the parent of the `processes` executor, which acts for its slots.
-
-    def takeover_guard(self) -> HasFileno | None:
-        """Return a lock that reserves this consumer's messages for its holder, or None if the lease does that."""
-        return None
-
-    @abstractmethod
-    def end_dead_consumer_lease(self, consumer: str) -> None:
-        """End a dead consumer's lease, after `take_over_dead_consumer_messages`."""
-
-    @abstractmethod
-    def renew_other_consumer_lease(self, consumer: str, running: str) -> bool:
-        """Extend the lease of another process on this host. Return False if it has expired.
-
-        `running` is the delivery tag of the task that the process is running, which it may be too busy to report.
-        """
-
-    @abstractmethod
-    def requeue_other_consumer_prefetched(self, undelivered: Sequence[tuple[str, str]]) -> None:
-        """Requeue another process's prefetched messages, by queue and delivery tag, if it still holds them."""
 
     # Consuming.
 
@@ -157,9 +135,14 @@ class LeasingChannel(AckingChannel, Channel):
         """Deliver pub/sub broadcasts and return their number."""
         return 0
 
+    @property
+    def is_fetching(self) -> bool:
+        """Whether the channel consumes a queue whose messages it has to fetch."""
+        return bool(self.consumed_queue_names)
+
     def deliver_available_messages(self) -> int:
         """Deliver the available messages and return their number."""
-        return self._delivery.deliver_available() if self.consumed_queue_names else 0
+        return self._delivery.deliver_available() if self.is_fetching else 0
 
     def request_fetch(self) -> None:
         """Make the next event loop iteration fetch messages from the broker."""
@@ -225,31 +208,40 @@ class LeasingChannel(AckingChannel, Channel):
         lease = self.lease
         return HELD if lease is None else LeaseStatus(lease.length_s - lease.age_s, lease.length_s)
 
-    # Called by a process that runs tasks in its event loop.
+    @property
+    def needs_frequent_maintenance(self) -> bool:
+        """Whether messages or acknowledgements could be waiting behind a slow task, or for the broker."""
+        qos = self.existing_qos
+        return self._delivery.may_stall or (qos is not None and qos.has_buffered_acks)
+
+    # `DispatchingChannel`.
+
+    def can_requeue(self, message: Any) -> bool:
+        # In every driver, the tag of a message without a lease starts with the number 0.
+        return not message.delivery_tag.startswith("0-")
+
+    def give_back(self, messages: Sequence[Any]) -> None:
+        self.qos.return_unstarted(*(message.delivery_tag for message in messages))
+        self.requeue_prefetched_messages()
+        self.request_fetch()
+
+    def set_read_ahead(self, count: int) -> None:
+        self.read_ahead_count = count
+
+    def flush_buffered_acks(self) -> None:
+        self.qos.write_acks()
+
+    def urgency(self, message: Any) -> int:
+        priority: int = message.delivery_info.get("priority") or 0
+        return -priority if self.queue_order.lowest_first else priority
+
+    # Prefetching.
 
     @property
     def prefetched_count(self) -> int:
-        """The number of messages that have been fetched but not yet passed to a consumer.
-
-        They are the last messages of the latest batch.
-        """
+        """The number of messages that have been fetched but not yet passed to a consumer."""
         count: int = self._delivery.prefetched_count
         return count
-
-    @property
-    def is_batch_stalled(self) -> bool:
-        """Whether prefetched messages have waited over 100 ms for a running task, and should be requeued."""
-        is_stalled: bool = self._delivery.is_batch_stalled
-        return is_stalled
-
-    def set_batch_callback(self, callback: Callable[[Sequence[tuple[str, str]]], None]) -> None:
-        """Register a callback that receives the queue and delivery tag of each message in a fetched batch.
-
-        It is not called for a batch of one message.
-
-        The caller becomes responsible for requeuing the messages that are prefetched behind a slow task.
-        """
-        self._delivery.on_batch = callback
 
     def requeue_prefetched_messages(self) -> None:
         """Requeue the prefetched messages without counting a crash against them, and reset the batch size to one."""
@@ -267,10 +259,6 @@ class LeasingChannel(AckingChannel, Channel):
             self.wake()
         return True
 
-    def stop_delivering(self) -> None:
-        """Deliver no more messages, because the process is about to exit. Any thread may call this."""
-        self._delivery.is_stopped = True
-
     # Acknowledging.
 
     def mark_started(self, delivery_tag: str) -> None:
@@ -281,30 +269,6 @@ class LeasingChannel(AckingChannel, Channel):
 
     def flush_results_before_acks(self) -> None:
         self.connection.before_acks.flush()
-
-    def take_over_dead_consumer_messages(self, consumer: str, running: str) -> tuple[Any, list[Any]]:
-        """Take over a dead consumer's messages, dead-lettering those that are malformed.
-
-        Args:
-            consumer: The dead consumer's id.
-            running: The delivery tag of the task that it was running, or "".
-
-        Returns:
-            The running message (None if there is none) and the others, oldest first. The caller must acknowledge or
-                reject them on this channel.
-        """
-        self.connection.take_lease(self)
-        ran, others = None, []
-        for tag, item in self._take_dead_consumer_messages(consumer):
-            message = self._to_kombu_message(item)
-            if message is None:
-                continue
-            self.qos.append(message, message.delivery_tag)
-            if tag == running:
-                ran = message
-            else:
-                others.append(message)
-        return ran, others
 
     def close(self) -> None:
         """Cancel the consumers, write the acknowledgements and requeue the remaining messages."""

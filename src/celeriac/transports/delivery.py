@@ -1,11 +1,11 @@
 """Fetching messages in batches and delivering them to consumers one by one.
 
-The batch size adapts, so that a process holds only a moment's work. It doubles if a batch was consumed within 25 ms,
-and halves if it took more than 50 ms. Messages that wait over 100 ms behind a slow task are requeued.
+A channel that has a `Demand` fetches exactly that. For any other, the batch size follows `read_ahead_size`, and
+messages that wait over 100 ms behind a slow task are requeued.
 
-Short tasks that arrive one at a time would each cost a fetch, a result write and a wake-up. A process that runs tasks
-itself therefore lingers until 4 ms after its last fetch, for as long as that yields larger batches. All processes
-on a host try lingering at the same moments, because one that does not linger takes every message.
+Short tasks that arrive one at a time would each cost a fetch, a result write and a wake-up. A consumer thus lingers
+until 4 ms after its last fetch, for as long as that yields larger batches. All processes on a host try lingering at
+the same moments, because one that does not linger takes every message.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ import threading
 import time
 from abc import ABC, abstractmethod
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any, Generic, TypeVar
 
@@ -23,12 +23,11 @@ from celeriac.errors import BrokerUnavailable
 from celeriac.events import emit
 from celeriac.system.clock import Clock
 from celeriac.transports.admin import REPLY_SUFFIX
+from celeriac.transports.pacing import BATCH_MAX, read_ahead_size
 from celeriac.transports.payload import MalformedEnvelope
 from celeriac.transports.unacked import ACK_BATCH_WINDOW_S, AcksBlockedByResults
 
-#: The maximum number of messages in one fetch.
-BATCH_MAX = 256
-_FAST_BATCH_S, _SLOW_BATCH_S, _STALLED_BATCH_S = 0.025, 0.050, 0.100
+_STALLED_BATCH_S = 0.100
 #: How long one iteration may deliver before it yields to the loop's other work.
 _DELIVERY_SLICE_S = 0.020
 #: How long after a fetch the next one is delayed while lingering.
@@ -65,11 +64,6 @@ class MessageDeliverer(ABC, Generic[Item]):
         self._requeue_lock = threading.RLock()
         self._is_requeueing_batch = False
         self.next_due_time: float | None = None
-        #: Set by a consumer that is about to exit, so that its prefetched messages stay undelivered.
-        self.is_stopped = False
-        #: Called with the queue and the delivery tag of each message, for every batch of more than one. The
-        #: caller that sets it takes over `requeue_stalled_prefetched` for as long as messages are being delivered.
-        self.on_batch: Callable[[Sequence[tuple[str, str]]], None] | None = None
 
     # Implemented by drivers.
 
@@ -93,10 +87,6 @@ class MessageDeliverer(ABC, Generic[Item]):
     def _queue_of_message(self, item: Item) -> str: ...
 
     @abstractmethod
-    def _delivery_tag_of_message(self, item: Item) -> str:
-        """Return the delivery tag that the message has in `payload_if_deliverable`."""
-
-    @abstractmethod
     def _is_message_leased(self, item: Item) -> bool:
         """Return whether a message is leased. Those that are consumed without acknowledgements cannot be requeued."""
 
@@ -117,12 +107,30 @@ class MessageDeliverer(ABC, Generic[Item]):
         return len(self._prefetched)
 
     @property
+    def has_room(self) -> bool:
+        """Whether the consumer takes another message."""
+        channel = self._channel
+        if channel.demand is not None:
+            return bool(channel.demand.room() > 0)
+        return bool(channel.qos.can_consume() or channel.has_only_no_ack_queues())
+
+    @property
+    def may_stall(self) -> bool:
+        """Whether a slow task could be holding up messages or acknowledgements."""
+        is_active = self._channel.demand is None and time.monotonic() - self._fetched_at < POLL_INTERVAL_S
+        return is_active or bool(self._prefetched or self._unreturned)
+
+    @property
     def poll_interval_s(self) -> float:
         return (
             ACK_BATCH_WINDOW_S
             if self._has_postponed_acks and self._channel.qos.has_buffered_acks
-            else POLL_INTERVAL_S
+            else self._idle_poll_s
         )
+
+    @property
+    def _idle_poll_s(self) -> float:
+        return POLL_INTERVAL_S
 
     def request_fetch(self) -> None:
         """Make the next event loop iteration fetch messages from the broker."""
@@ -143,7 +151,7 @@ class MessageDeliverer(ABC, Generic[Item]):
         channel, started, delivered = self._channel, time.monotonic(), 0
         self._delivering_thread_id = threading.get_ident()
         try:
-            while not self.is_stopped and (channel.qos.can_consume() or channel.has_only_no_ack_queues()):
+            while self.has_room:
                 if not self._prefetched and not self._fetch_next_batch_if_due():
                     break
                 try:
@@ -168,8 +176,11 @@ class MessageDeliverer(ABC, Generic[Item]):
 
     def _flush_acks_unless_pool_busy(self) -> None:
         """Write pending acknowledgements, unless the pool is busy and the next fetch will soon carry them."""
-        qos = self._channel.qos
-        is_busy = self._prefetched and not qos.can_consume() and self._channel.has_event_loop
+        qos, demand = self._channel.qos, self._channel.demand
+        if demand is not None:
+            is_busy = demand.prefers_batches
+        else:
+            is_busy = self._prefetched and not qos.can_consume() and self._channel.has_event_loop
         self._has_postponed_acks = bool(is_busy and qos.has_buffered_acks and not qos.should_flush_acks)
         if not self._has_postponed_acks:
             qos.write_acks()
@@ -197,7 +208,9 @@ class MessageDeliverer(ABC, Generic[Item]):
         is_due = self.next_due_time is not None and self.next_due_time <= wall
         if not (self._should_fetch or is_due or now - self._polled_at >= self.poll_interval_s):
             return False
-        linger_until = now if self._channel.qos.has_unacked_messages else self._linger_until(now)
+        demand = self._channel.demand
+        may_linger = not self._channel.qos.has_unacked_messages if demand is None else demand.prefers_batches
+        linger_until = self._linger_until(now) if may_linger else now
         if has_lingered := linger_until > now:
             self._linger(linger_until)
             now = time.monotonic()
@@ -222,14 +235,13 @@ class MessageDeliverer(ABC, Generic[Item]):
         self._is_failing = False
         if has_lingered:
             self._lingers_left = _LINGERING_FETCHES if len(messages) > 1 else max(self._lingers_left - 1, 0)
-        if self.on_batch is not None and len(messages) > 1:
-            self.on_batch(
-                [(self._queue_of_message(item), self._delivery_tag_of_message(item)) for item in messages]
-            )
         self._prefetched.extend(messages)
         if messages:
             self._should_fetch = True
-            self._fetched_at, self._is_batch_measured = time.monotonic(), False
+            self._fetched_at = time.monotonic()
+            if demand is None:
+                self._is_batch_measured = False
+                self._channel.lease.start_frequent_upkeep()
         return bool(messages)
 
     def _linger(self, until: float) -> None:
@@ -240,22 +252,22 @@ class MessageDeliverer(ABC, Generic[Item]):
         time.sleep(max(until - time.monotonic(), 0))
 
     def _linger_until(self, now: float) -> float:
-        """Return the monotonic time until which a consumer whose tasks have all finished delays its next fetch."""
+        """Return the monotonic time until which the consumer delays its next fetch."""
         is_lingering = self._lingers_left > 0 or now % _TRIAL_PERIOD_S < _TRIAL_S
         return self._fetched_at + _LINGER_S if is_lingering else now
 
     def _next_fetch_size(self) -> int:
         """Return the number of messages to fetch, which is 0 if the prefetch limit is reached."""
+        if self._channel.demand is not None:
+            return min(int(self._channel.demand.room()), 4 * BATCH_MAX)
         capacity: int | None = self._channel.qos.can_consume_max_estimate()
         return 0 if capacity == 0 else max(self._batch_size, capacity or BATCH_MAX)
 
     def _adapt_batch_size(self, now: float) -> None:
         self._is_batch_measured = True
-        lasted_s = now - self._fetched_at
-        if lasted_s < _FAST_BATCH_S:
-            self._batch_size = min(self._batch_size * 2, BATCH_MAX)
-        elif lasted_s > _SLOW_BATCH_S:
-            self._batch_size = max(self._batch_size // 2, 1)
+        size = self._batch_size
+        # A few quick tasks prove little, so the size at most doubles.
+        self._batch_size = max(min(read_ahead_size(size, (now - self._fetched_at) / size), 2 * size), 1)
 
     @property
     def is_batch_stalled(self) -> bool:
@@ -264,7 +276,7 @@ class MessageDeliverer(ABC, Generic[Item]):
 
     def requeue_stalled_prefetched(self) -> None:
         """Requeue messages that have waited too long behind a slow task. The lease thread calls this."""
-        if self.is_batch_stalled and (self.on_batch is None or self._delivering_thread_id is None):
+        if self.is_batch_stalled:
             self.requeue_and_reset_batch()
         elif self._unreturned:
             self._requeue_leased_messages([])

@@ -57,7 +57,7 @@ class Driver(ABC):
         raise NotImplementedError
 
     def create_receiver(self, app: Any, publish: Callable[..., None], management_url: str | None) -> Receiver:
-        """Return the hooks for a process that consumes, without connecting. `publish` is `SharedPublisher.publish`."""
+        """Return the hooks for a process that consumes, without connecting. See `SharedPublisher.publish_all`."""
         return Receiver()
 
     def run_id_store(self, connection: Any) -> RunIdStore | None:
@@ -145,6 +145,10 @@ class Receiver:
         info = message.delivery_info
         return bool(info["deliveries"] if "deliveries" in info else info.get("redelivered"))
 
+    def requeue_read_ahead(self, messages: Sequence[Any]) -> Sequence[Any]:
+        """Requeue the messages that would overtake more urgent ones if they were given back. Return the others."""
+        return messages
+
     def renew(self, message: Any, queue: str) -> bool:
         """Replace a dead letter with a copy if redeliveries would make the broker drop it. Return whether it did."""
         return False
@@ -205,11 +209,6 @@ class ChannelExtensions:
     life: object = None
 
     @property
-    def consumer_id(self) -> str:
-        """The id under which another process can take over this consumer's messages, or "" if it cannot."""
-        return ""
-
-    @property
     def has_event_loop(self) -> bool:
         """Whether this channel has an event loop, which sends its buffered acknowledgements when it is woken."""
         return False
@@ -236,10 +235,6 @@ class ChannelExtensions:
     def lease_status(self, delivery_tag: Any) -> LeaseStatus:
         """Return whether this consumer still holds an unacknowledged message, without asking the broker."""
         return HELD
-
-    def has_lost(self, delivery_tag: Any) -> bool:
-        """Return whether any consumer's message has disappeared with the broker's data, and can be stored again."""
-        return False
 
     def keep_for_requeue(self, delivery_tag: Any, received: Any) -> None:
         """Keep a message that is about to be requeued, to store it again if the broker has lost it.

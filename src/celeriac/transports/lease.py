@@ -14,8 +14,8 @@ from celeriac.errors import BrokerError
 from celeriac.events import emit
 from celeriac.system.loops import BackgroundLoop
 
-#: The interval of the lease thread.
-UPKEEP_INTERVAL_S = 0.25
+#: The interval of the lease thread while work could be waiting for it, and otherwise.
+UPKEEP_INTERVAL_S, _IDLE_UPKEEP_INTERVAL_S = 0.25, 1.0
 
 logger = logging.getLogger(__name__)
 
@@ -28,17 +28,15 @@ class Lease(ABC):
     Args:
         name: The consumer's display name. Defaults to the host and process id.
         lease_s: How long the consumer may be silent.
-        on_tick: Called by the lease thread every `UPKEEP_INTERVAL_S`.
+        on_tick: Called by the lease thread. It returns whether it must be called every `UPKEEP_INTERVAL_S`.
 
     Attributes:
         waker: Wakes this process's event loop.
-        renews_in_transactions: Whether a renewal holds locks in the broker across several calls.
     """
 
     waker: Any
-    renews_in_transactions = False
 
-    def __init__(self, *, name: str | None, lease_s: float, on_tick: Callable[[], None]) -> None:
+    def __init__(self, *, name: str | None, lease_s: float, on_tick: Callable[[], bool]) -> None:
         self._host = socket.gethostname()
         self._name = name or f"{self._host}:{os.getpid()}"
         self._lease_s = lease_s
@@ -46,8 +44,7 @@ class Lease(ABC):
         self._pid = os.getpid()
         self._state_lock = threading.RLock()
         self._is_closed = False
-        self._renewal_lock = threading.Lock()
-        self._is_suspended = False
+        self._is_idle = False
         interval_s = min(UPKEEP_INTERVAL_S, lease_s / 5)
         self._loop = BackgroundLoop(
             "lease",
@@ -103,30 +100,24 @@ class Lease(ABC):
             )
         self._disconnect()
 
-    def suspend_renewals(self) -> None:
-        """Stop renewing the lease in this process if renewals use transactions. The parent process renews it instead.
+    def start_frequent_upkeep(self) -> None:
+        """End the lease thread's long sleep, because messages have been fetched."""
+        if self._is_idle:
+            self._is_idle = False
+            self._loop.wake()
 
-        A task that holds the GIL could stop the lease thread inside a transaction, which would block other processes.
-        """
-        if self.renews_in_transactions:
-            with self._renewal_lock:
-                self._is_suspended = True
-
-    def resume_renewals(self) -> None:
-        """Undo `suspend_renewals`. A due renewal happens now, because the next task may suspend them again."""
-        if self._is_suspended:
-            with self._renewal_lock:
-                self._is_suspended = False
-                try:
-                    self._renew_and_reap_if_due()
-                except BrokerError as error:
-                    _report_lease_error(error)
-
-    def _run_lease_upkeep(self) -> None:
-        with self._renewal_lock:
-            if not self._is_suspended:
-                self._renew_and_reap_if_due()
-        self._on_tick()
+    def _run_lease_upkeep(self) -> float | None:
+        try:
+            self._renew_and_reap_if_due()
+        finally:
+            # The event loop needs no timer of its own to poll and to check its connections.
+            self.waker.wake(is_news=False)
+        # Set the flag first, so that a fetch during the tick is not missed.
+        self._is_idle = True
+        if self._on_tick():
+            self._is_idle = False
+            return None
+        return min(_IDLE_UPKEEP_INTERVAL_S, self._lease_s / 5)
 
 
 def _report_lease_error(error: Exception) -> None:

@@ -176,10 +176,15 @@ class LeasingTransport(EventLoopTransport):
             lease.close()
             self.before_acks.end()
 
-    def _run_channel_maintenance(self) -> None:
-        """Run the channels' periodic maintenance. The lease thread calls this."""
-        for channel in list(self.channels):
+    def prepare_worker(self, consumer: Any) -> None:
+        self._options.setdefault("consumer_name", consumer.hostname)
+
+    def _run_channel_maintenance(self) -> bool:
+        """Run the channels' maintenance in the lease thread, and return whether it must be repeated soon."""
+        channels = list(self.channels)
+        for channel in channels:
             channel.run_periodic_maintenance()
+        return any(channel.needs_frequent_maintenance for channel in channels)
 
     def _watched_descriptors(self) -> dict[int, Callable[[], Any]]:
         return {} if self.lease is None else {self.lease.waker.fileno(): self._request_fetch_after_wakeup}
@@ -213,28 +218,37 @@ class LeasingTransport(EventLoopTransport):
         if self._has_failover and not self.reaches_server:
             self._disconnect_if_failover_is_up()
         # Deliver broadcasts first, so that a task that was sent after its revocation cannot run before it.
-        channels = sorted(self.channels, key=lambda channel: not channel.has_only_no_ack_queues())
-        broadcasts = sum(channel.receive_broadcasts() for channel in channels)
-        return broadcasts + sum(channel.deliver_available_messages() for channel in channels)
+        count = sum([channel.receive_broadcasts() for channel in self.channels])
+        channels = self._fetching_channels()
+        if len(channels) > 1:
+            channels.sort(key=lambda channel: not channel.has_only_no_ack_queues())
+        for channel in channels:
+            delivered = channel.deliver_available_messages()
+            # Messages for slots leave no work for another iteration of the loop.
+            count += delivered if channel.demand is None else 0
+        return count
+
+    def _fetching_channels(self) -> list[Any]:
+        return [channel for channel in self.channels if channel.is_fetching]
 
     def _request_immediate_iteration(self) -> None:
         if self.lease is not None:
             self.lease.waker.wake(is_news=False)
 
-    def _earliest_delayed_due_time(self) -> float | None:
-        return min(
-            (channel.next_due_time for channel in self.channels if channel.next_due_time is not None),
-            default=None,
-        )
+    def _next_fetch(self) -> tuple[float | None, float]:
+        """Return when the next delayed message is due, and the seconds until that or the next poll."""
+        due, poll_s = None, MAX_LOOP_SLEEP_S
+        for channel in self._fetching_channels():
+            poll_s = min(poll_s, channel.poll_interval_s)
+            if (channel_due := channel.next_due_time) is not None:
+                due = min(channel_due, due or channel_due)
+        return due, poll_s if due is None else min(max(due - self.clock.wall(), 0.0), poll_s)
 
     def _seconds_until_poll(self) -> float:
-        poll_s = min((channel.poll_interval_s for channel in self.channels), default=MAX_LOOP_SLEEP_S)
-        due = self._earliest_delayed_due_time()
-        return poll_s if due is None else min(max(due - self.clock.wall(), 0.0), poll_s)
+        return self._next_fetch()[1]
 
     def _set_timer_for_next_fetch(self) -> bool:
-        due = self._earliest_delayed_due_time()
-        poll_s = self._seconds_until_poll()
+        due, poll_s = self._next_fetch()
         if poll_s < MAX_LOOP_SLEEP_S and (due is None or due > self.clock.wall() + poll_s):
             # This broker sends no notifications.
             due = self.clock.wall() + poll_s

@@ -91,6 +91,10 @@ class AckingChannel(ChannelExtensions):
         for item in held:
             self.requeue_rejected(item)
 
+    def requeue_unstarted(self, held: list[Any], /) -> None:
+        """Requeue messages that no task has seen. A broker that can leave them unflagged overrides this."""
+        self.return_to_queue(held)
+
     def set_started_mark(self, held: Any, /) -> None:
         """Record that a message's task has started, if the broker numbers deliveries."""
 
@@ -110,25 +114,6 @@ class AckingChannel(ChannelExtensions):
         """Wake the event loop."""
 
 
-class PushingChannel(AckingChannel):
-    """A channel whose broker pushes messages up to a prefetch count, which can be raised while tasks are short.
-
-    Attributes:
-        read_ahead_count: The raised prefetch count of all queues together, or 0 if the configured one applies.
-    """
-
-    qos: Any
-    read_ahead_count = 0
-
-    @abstractmethod
-    def raise_read_ahead(self, count: int) -> None:
-        """Raise `read_ahead_count`, if the broker can take every queue's messages back without counting a delivery."""
-
-    @abstractmethod
-    def stop_reading_ahead(self) -> None:
-        """Go back to the configured prefetch count. The caller then returns the messages that it has not started."""
-
-
 class UnackedMessageTracker(QoS):
     """kombu's QoS for leased messages. It maps delivery tags to the channel's own references to held messages."""
 
@@ -139,6 +124,7 @@ class UnackedMessageTracker(QoS):
         self._held: dict[str, Any] = {}
         self._acked: deque[Any] = deque()
         self._rejected: deque[Any] = deque()
+        self._unstarted: list[Any] = []
         self._acks_sent_at = time.monotonic()
         self._send_lock = threading.Lock()
         self._requeue_lock = threading.Lock()
@@ -165,13 +151,13 @@ class UnackedMessageTracker(QoS):
             return 0
         return max(self.prefetch_count - len(self._held), 0) if self.prefetch_count else None
 
-    def append(self, message: Any, delivery_tag: str) -> None:
+    def append(self, message: Any, delivery_tag: Any) -> None:
         self._held[delivery_tag] = self.channel.held_message_for_tag(delivery_tag)
 
-    def get(self, delivery_tag: str) -> Any:
+    def get(self, delivery_tag: Any) -> Any:
         return self._held[delivery_tag]
 
-    def ack(self, delivery_tag: str) -> None:
+    def ack(self, delivery_tag: Any) -> None:
         held = self._held.get(delivery_tag)
         if held is None:
             return
@@ -192,7 +178,7 @@ class UnackedMessageTracker(QoS):
         if not is_in_loop:
             self.channel.wake()
 
-    def reject(self, delivery_tag: str, requeue: bool = False) -> None:
+    def reject(self, delivery_tag: Any, requeue: bool = False) -> None:
         if not requeue:
             self.ack(delivery_tag)
             return
@@ -207,6 +193,15 @@ class UnackedMessageTracker(QoS):
     def _requeue_rejected(self) -> None:
         """Requeue the rejected messages. If the broker is unavailable, they stay buffered for the next attempt."""
         with self._requeue_lock:
+            if unstarted := self._unstarted[:]:
+                try:
+                    self.channel.requeue_unstarted(unstarted)
+                except BrokerUnavailable as error:
+                    unstarted = []
+                    emit("broker", "broker.trouble", error=error.message)
+                    return
+                finally:
+                    del self._unstarted[: len(unstarted)]
             while self._rejected:
                 try:
                     self.channel.requeue_rejected(self._rejected[0])
@@ -219,10 +214,14 @@ class UnackedMessageTracker(QoS):
                     raise
                 self._rejected.popleft()
 
-    def return_unstarted(self, delivery_tag: Any) -> None:
-        """Requeue a message whose task has not started, without counting a delivery."""
-        if (held := self._held.pop(delivery_tag, None)) is not None:
-            self.channel.return_to_queue([held])
+    def return_unstarted(self, *delivery_tags: Any) -> None:
+        """Requeue messages whose tasks have not started, without counting a delivery."""
+        for tag in delivery_tags:
+            if (held := self._held.get(tag)) is not None:
+                self.channel.clear_started_mark(held)
+                self._unstarted.append(held)
+                self._held.pop(tag, None)
+        self._requeue_rejected()
 
     def restore_unacked(self) -> list[Any]:
         """Requeue all held messages at their original positions, without counting a delivery."""
@@ -263,13 +262,13 @@ class UnackedMessageTracker(QoS):
     @property
     def has_buffered_acks(self) -> bool:
         """Whether any acks or rejections are buffered."""
-        return bool(self._acked or self._rejected)
+        return bool(self._acked or self._rejected or self._unstarted)
 
     @property
     def unsettled_messages(self) -> list[Any]:
         """The held messages, and those whose ack or rejection has not reached the broker yet."""
         # Read the collections in the order that messages move through them, so that none is missed.
-        held = [*self._held.values(), *self._rejected]
+        held = [*self._held.values(), *self._rejected, *self._unstarted]
         with self._ack_buffer_lock:
             return [
                 *held,
@@ -277,12 +276,12 @@ class UnackedMessageTracker(QoS):
                 *(item for batch in tuple(self._acks_in_flight.values()) for item in batch),
             ]
 
-    def mark_started(self, delivery_tag: str) -> None:
+    def mark_started(self, delivery_tag: Any) -> None:
         held = self._held.get(delivery_tag)
         if held is not None:
             self.channel.set_started_mark(held)
 
-    def unmark_started(self, delivery_tag: str) -> None:
+    def unmark_started(self, delivery_tag: Any) -> None:
         held = self._held.get(delivery_tag)
         if held is not None:
             self.channel.clear_started_mark(held)

@@ -110,7 +110,9 @@ class Consumer(CeleryConsumer):
         driver = driver_of(connection)
         if driver not in self._receivers:
             api = management_url_of(runtime_of(self.app).plan)
-            self._receivers[driver] = driver.create_receiver(self.app, SharedPublisher(self.app).publish, api)
+            self._receivers[driver] = driver.create_receiver(
+                self.app, SharedPublisher(self.app).publish_all, api
+            )
         return self._receivers[driver]
 
     def ensure_connected(self, conn: Any) -> Any:

@@ -32,6 +32,8 @@ _GIVE_UP_AFTER_S = 1800.0
 _MAX_UNSTORED_TASKS = 10_000
 #: A longer task id is replaced with its digest, because it becomes part of a queue name.
 _MAX_ID_BYTES = 200
+#: The entry of `delivery_info` with the ids that a slot's main process knows.
+_HANDED_OVER = "known_runs"
 
 
 class _Task(NamedTuple):
@@ -73,10 +75,29 @@ class RunLog:
     def read(self, message: Any) -> set[str]:
         """Return the run ids of a message's task, as far as they are known."""
         task, ids = _task_of(message), set[str]()
+        if _HANDED_OVER in message.delivery_info:
+            self._state.get().unstored.pop(task, None)
+            return set(message.delivery_info[_HANDED_OVER])
         if self._has_store:
             with suppress(Exception):
                 ids = self._call(lambda store: store.read(*task))
         return self._with_unstored_changes(task, ids)
+
+    def hand_over(self, message: Any) -> None:
+        """Attach the ids that only this process knows to a redelivery that one of its slots will run."""
+        if not self._has_store:
+            message.delivery_info.pop(_HANDED_OVER, None)
+            message.delivery_info[_HANDED_OVER] = sorted(self.read(message))
+
+    def take_back(self, message: Any, *, has_crashed: bool) -> None:
+        """Record the end of a slot's run, if the slot has no store in which to record it."""
+        if self._has_store:
+            return
+        message.delivery_info.pop(_HANDED_OVER, None)
+        if has_crashed:
+            self.record_crash(message)
+        else:
+            self._write(message, _Change("clear"))
 
     def record_start(self, message: Any) -> None:
         """Record that a task is starting, unless this is its first delivery."""

@@ -314,8 +314,7 @@ def test_cold_shutdown_ends_a_task_that_has_just_started(own_shop: Shop) -> None
     """Celery lists the running tasks once, possibly before the parent has learned of this one."""
     own_shop.start()
     slots = own_shop.slots()
-    os.kill(own_shop.worker.pid, signal.SIGSTOP)
-    own_shop.send("shop.hold", '"just"')
+    own_shop.send("shop.hold", '"just"', "true")
     eventually(lambda: own_shop.runs("just"))
     own_shop.worker.signal(signal.SIGQUIT)
     os.kill(own_shop.worker.pid, signal.SIGCONT)

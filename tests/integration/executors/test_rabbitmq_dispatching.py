@@ -43,10 +43,11 @@ mingle = false
 TASKS = """\
 import ctypes, os, signal, time
 from celery import shared_task, signals
-from celeriac.executors.processes import dispatcher, read_ahead, task_socket
+from celeriac.executors.processes import dispatcher, task_socket
+from celeriac.transports import pacing
 
 # Tasks count as short and frequent on a slow machine too.
-read_ahead._WORK_S, read_ahead._IDLE_S, read_ahead._MIN_RATE = 1e6, 1e6, 0
+pacing._WORK_S, pacing._IDLE_S, pacing._MIN_RATE = 1e6, 1e6, 0
 dispatcher.STALLED_S = float(os.environ["STALLED_S"])
 
 def offer_and_quit(self, number, content, offer=task_socket.TaskSocket.offer):
@@ -228,6 +229,37 @@ def test_tasks_behind_slow_ones_return_to_their_queue_in_order(shop):
     assert order == list(range(30)), f"{order}\n{shop.worker.log}"
     assert {run[1] for run in runs} == {"0"}
     shop.unblock(second)
+
+
+@pytest.mark.parametrize("stalled_s", [3])
+def test_urgent_task_overtakes_those_that_were_read_ahead_and_given_back(shop):
+    if not shop.adapts:
+        pytest.skip("workers do not read ahead before RabbitMQ 4.3")
+    shop.run_short_tasks()
+    blockers = [shop.occupy_a_slot(), shop.occupy_a_slot()]
+    sent = [shop.send("short") for _ in range(30)]
+    shop.worker.wait_for_log("because the tasks have become slow", within=WITHIN_S)
+    eventually(lambda: shop.declare().message_count == 30, within=WITHIN_S, every=0.1)
+    later, urgent = shop.send("short"), shop.send("short", priority=9)
+    shop.unblock(blockers[0])
+    assert [run[0] for run in shop.runs("short", at_least=32)] == [urgent, *sent, later]
+    shop.unblock(blockers[1])
+
+
+@pytest.mark.parametrize("stalled_s", [0.25])
+def test_tasks_of_a_second_queue_move_to_an_idle_consumer(shop):
+    blockers = [shop.occupy_a_slot(), shop.occupy_a_slot()]
+    sent, received = {shop.send("mail", queue="other") for _ in range(2)}, []
+    eventually(lambda: shop.reserved() == sent, within=WITHIN_S)
+    with shop.app.connection_for_read() as connection:
+        connection.default_channel.basic_consume("other", no_ack=True, callback=received.append)
+        while len(received) < 2:
+            connection.drain_events(timeout=WITHIN_S)
+    assert {message.headers["id"] for message in received} == sent
+    for key in blockers:
+        shop.unblock(key)
+    shop.send("afterwards", queue="other")
+    shop.runs("afterwards", at_least=1)
 
 
 def test_crash_counts_only_against_the_task_that_caused_it(shop):

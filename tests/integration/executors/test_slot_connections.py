@@ -79,7 +79,7 @@ def sockets_of(process: psutil.Process) -> set[str]:
 
 
 @pytest.mark.parametrize("server", ["redis", "postgres"])
-def test_slot_keeps_at_most_three_connections(server, project, request):
+def test_slot_keeps_at_most_one_connection(server, project, request):
     is_redis = server == "redis"
     broker = (
         request.getfixturevalue("redis_server").database(9)
@@ -100,7 +100,7 @@ def test_slot_keeps_at_most_three_connections(server, project, request):
         inherited = sockets_of(parent)
         counts = [len(sockets_of(slot) - inherited) for slot in slots]
         assert len(counts) == 2
-        assert all(2 <= count <= 3 for count in counts), counts
+        assert all(count <= 1 for count in counts), counts
         return True
 
     eventually(are_counts_documented)

@@ -8,7 +8,6 @@ import pytest
 from celery import Celery, bootsteps, signals
 from celery.worker.control import Panel
 from celery.worker.request import Request
-from kombu.common import Broadcast
 
 import celeriac
 from celeriac.executors import executor_choice
@@ -32,7 +31,6 @@ def own_function(**_):
 def choose(tmp_path, monkeypatch):
     """Return a function that builds an app and chooses its executor, unaffected by other tests' handlers."""
     monkeypatch.setattr(executor_choice, "sys", SimpleNamespace(platform="linux"))
-    monkeypatch.setattr(executor_choice, "cpu_count", lambda: 4)
     monkeypatch.setattr(Panel, "data", {})
     for name in ("task_received", "task_revoked", "task_rejected", "task_unknown"):
         monkeypatch.setattr(getattr(signals, name), "receivers", [])
@@ -65,6 +63,7 @@ def choose(tmp_path, monkeypatch):
         "postgresql://127.0.0.1:1/shop",
         "amqp://127.0.0.1:1",
         "amqps://127.0.0.1:1",
+        "sqs://key:secret@127.0.0.1:1",
     ],
 )
 def test_default_is_processes(choose, broker):
@@ -72,7 +71,7 @@ def test_default_is_processes(choose, broker):
         app.task(own_function, shared=False, rate_limit="1/s", time_limit=5)
 
     chosen = choose(
-        add_ordinary_task, broker=broker, autoscale=Autoscale(min=1, max=8), max_tasks_per_child=1000
+        add_ordinary_task, broker=broker, autoscale=Autoscale(min=1, max=80), max_tasks_per_child=1000
     )
     assert (chosen.executor, chosen.is_automatic) == ("processes", True)
 
@@ -100,18 +99,12 @@ def test_named_executor_is_used(choose, options, executor, reason):
     ("options", "reason"),
     [
         ({"broker": "redis://127.0.0.1:1", "settings": {"broker_transport": "redis"}}, "does not support"),
-        ({"concurrency": 33}, "33 slots"),
-        ({"autoscale": Autoscale(min=1, max=50)}, "50 slots"),
-        ({"settings": {"worker_concurrency": 40}}, "40 slots"),
         ({"max_tasks_per_child": 1}, "max_tasks_per_child = 1"),
-        ({"settings": {"broker_pool_limit": 1}}, "broker_pool_limit"),
-        ({"settings": {"redis_max_connections": 20}}, "redis_max_connections"),
         ({"settings": {"worker_pool_start_method": "spawn"}}, "worker_pool_start_method"),
         (
             {"settings": {"worker_consumer": "shop.consumer:Consumer"}},
             "worker_consumer shop.consumer:Consumer",
         ),
-        ({"settings": {"task_queues": [Broadcast("default", queue="default")]}}, '"default" is temporary'),
     ],
 )
 def test_settings_that_require_prefork(choose, options, reason):

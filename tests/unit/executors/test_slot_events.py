@@ -37,7 +37,10 @@ def worker(app, monkeypatch):
             return batches
 
         def start_slots():
-            return [SlotEventDispatcher(app, "web-1@h", queue, task_events=True) for queue in queues]
+            return [
+                SlotEventDispatcher(app, "web-1@h", queue, task_events=True, on_event=bool)
+                for queue in queues
+            ]
 
         yield SimpleNamespace(parent=parent, start_slots=start_slots, publish=publish)
     for queue in queues:

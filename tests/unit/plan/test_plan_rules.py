@@ -180,8 +180,8 @@ RULES = {
         "PLAN-182",
         'tasks["shop.*"].priority',
     ),
-    "no process settles for another on SQS": (
-        plan(broker="sqs://", pools={"web": Pool(queues=("default",), executor="processes")}),
+    "no process settles for another on kombu's transports": (
+        plan(broker="filesystem://", pools={"web": Pool(queues=("default",), executor="processes")}),
         "PLAN-183",
         'pools["web"].executor',
     ),

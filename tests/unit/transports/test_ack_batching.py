@@ -25,6 +25,7 @@ class Channel:
     """A channel of a worker, whose pool ends tasks in other threads than its loop's."""
 
     will_next_fetch_send_acks = False
+    demand = None
 
     def __init__(self, *, has_loop: bool) -> None:
         self.has_event_loop = has_loop
@@ -134,9 +135,6 @@ class OneSlot(MessageDeliverer[str]):
         self.qos.append("message", item)
 
     _fetch_batch = payload_if_deliverable = _is_message_leased = _requeue_messages = None
-
-    def _delivery_tag_of_message(self, item: str) -> str:
-        return str(item)
 
     def _queue_of_message(self, item: str) -> str:
         return "default"

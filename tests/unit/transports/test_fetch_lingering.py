@@ -37,7 +37,10 @@ class Arrivals(delivery.MessageDeliverer[int]):
             write_acks=lambda: None,
             has_unacked_messages=has_unacked_messages,
         )
-        super().__init__(SimpleNamespace(qos=qos, has_only_no_ack_queues=bool, wake=lambda: None), SYSTEM)
+        lease = SimpleNamespace(start_frequent_upkeep=bool)
+        super().__init__(
+            SimpleNamespace(qos=qos, has_only_no_ack_queues=bool, wake=bool, demand=None, lease=lease), SYSTEM
+        )
         self._time, self._every_s, self._next = time, every_s, time.now
         self.fetches = self.ran = 0
 
@@ -59,8 +62,6 @@ class Arrivals(delivery.MessageDeliverer[int]):
         self.request_fetch()
 
     def payload_if_deliverable(self, item: int) -> dict[str, Any] | None: ...
-    def _delivery_tag_of_message(self, item: int) -> str:
-        return str(item)
 
     def _queue_of_message(self, item: int) -> str:
         return "default"

@@ -22,7 +22,7 @@ def test_channel_implements_what_the_capabilities_promise(scheme):
     missing = inspect.getmembers(channel, lambda member: getattr(member, "__isabstractmethod__", False))
 
     assert missing == []
-    assert issubclass(channel, LeasingChannel) is scheme.capabilities.inherits
+    assert issubclass(channel, LeasingChannel) is scheme.capabilities.leases
     assert issubclass(channel, EditableChannel) is scheme.capabilities.withdraws
     assert isinstance(load_driver(scheme.capabilities), Driver)
 

@@ -14,7 +14,6 @@ from celery.utils.log import get_logger
 from celery.worker import state
 from celery.worker.control import Panel
 from celery.worker.request import Request
-from kombu.entity import Exchange
 
 from celeriac.compat.worker import snapshot_request_set
 from celeriac.executors.processes.message_copy import copy_message
@@ -209,11 +208,7 @@ class SlotCommandServer:
             # Celery copies a task's time limits when it builds the task's strategy.
             consumer.update_strategies()
         elif command == "add_consumer":
-            known = self._slot.app.amqp.queues.get(arguments["queue"])
-            if self._slot.may_consume_from_exchange(
-                known.exchange if known else Exchange(type=arguments["exchange_type"])
-            ):
-                consumer.add_task_queue(**arguments)
+            consumer.add_task_queue(**arguments)
         elif command == "cancel_consumer":
             consumer.cancel_task_queue(arguments["queue"])
         elif command in ("enable_events", "disable_events"):

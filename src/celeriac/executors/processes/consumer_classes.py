@@ -16,30 +16,15 @@ from celeriac.transports.driver import Receiver
 from celeriac.worker.consumer import Consumer
 
 
-class NonConsumingTaskConsumer:
-    """Wraps the parent's task consumer, so that it tracks its queues without consuming from them."""
-
-    def __init__(self, consumer: Any) -> None:
-        self._consumer = consumer
-        self.on_message: Callable[[Any], None] | None = None
-
-    def consume(self) -> None:
-        """Do nothing, because only the slots consume."""
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._consumer, name)
-
-
 @cache
 def build_parent_consumer_class(base: Any) -> Any:
-    """Return a subclass of `base` that handles remote control and events, but runs no tasks."""
+    """Return a subclass of `base` that receives messages and commands, but runs no tasks."""
 
     class ParentConsumer(FixedPrefetchMixin, base):
-        """The parent's consumer. Celery must not change its prefetch count, because each slot has its own."""
+        """The parent's consumer. Celery must not change its prefetch count, which the dispatcher sets."""
 
         #: The application's consumer class, from which the slots' class is derived.
         base_class = base
-        task_consumer: Any
 
         def __init__(self, *args: Any, **options: Any) -> None:
             super().__init__(*args, **options)
@@ -52,13 +37,9 @@ def build_parent_consumer_class(base: Any) -> Any:
                 self.pool.wait_for_soft_shutdown, self.controller.wait_for_soft_shutdown
             )
 
-        def loop_args(self) -> tuple[Any, ...]:
-            connection, consumer, *others = super().loop_args()[1:]
-            self.pool.require_supported_broker(connection)
-            return (self, connection, self._unless_slots_consume(consumer), *others)
-
-        def _unless_slots_consume(self, task_consumer: Any) -> Any:
-            return task_consumer if self.pool.dispatcher else NonConsumingTaskConsumer(task_consumer)
+        def loop_args(self) -> Any:
+            self.pool.require_supported_broker(self.connection)
+            return super().loop_args()
 
         def create_task_handler(self, *args: Any, **kwargs: Any) -> Any:
             if isinstance(self, Consumer):
@@ -66,7 +47,7 @@ def build_parent_consumer_class(base: Any) -> Any:
             return self.create_accepted_task_handler()
 
         def create_accepted_task_handler(self, *args: Any, **kwargs: Any) -> Any:
-            return self.pool.dispatcher and self.pool.dispatcher.add
+            return self.pool.dispatcher.add
 
         def register_with_event_loop(self, hub: Any) -> None:
             super().register_with_event_loop(hub)
@@ -95,17 +76,12 @@ def build_parent_consumer_class(base: Any) -> Any:
                 "routing_key": routing_key,
                 **options,
             }
-            self.pool.stop_reading_ahead()
-            tasks: Any = self.task_consumer
-            self.task_consumer = self._unless_slots_consume(tasks)
-            try:
-                super().add_task_queue(queue, **binding)
-            finally:
-                self.task_consumer = tasks
+            self.pool.dispatcher.stop_reading_ahead()
+            super().add_task_queue(queue, **binding)
             self.pool.send_command_to_all_slots("add_consumer", queue=queue, **binding)
 
         def cancel_task_queue(self, queue: str) -> None:
-            self.pool.stop_reading_ahead()
+            self.pool.dispatcher.stop_reading_ahead()
             super().cancel_task_queue(queue)
             self.pool.send_command_to_all_slots("cancel_consumer", queue=queue)
 
@@ -134,16 +110,15 @@ def build_slot_consumer_class(base: Any) -> Any:
         Blueprint = SlotBlueprint
 
         def connect(self) -> Any:
-            return self.controller.connect_to_parent() if self.controller.is_dispatched else super().connect()
+            return self.controller.connect_to_parent()
 
         @property
         def broker_connection(self) -> Any:
-            return self.conninfo if self.controller.is_dispatched else self.connection
+            return self.conninfo
 
         @property
         def receiver(self) -> Receiver:
-            receiver: Receiver = super().receiver
-            return DispatchedReceiver(receiver) if self.controller.is_dispatched else receiver
+            return DispatchedReceiver(super().receiver)
 
         def register_with_event_loop(self, hub: Any) -> None:
             super().register_with_event_loop(hub)
@@ -162,10 +137,6 @@ def build_slot_consumer_class(base: Any) -> Any:
         def start_held_message(self, handle: Callable[[Any], None], message: Any) -> None:
             super().start_held_message(handle, message)
             self.timer.run_due_tasks()
-
-        def on_close(self) -> None:
-            self.controller.report_disconnected()
-            super().on_close()
 
         def bucket_for_task(self, type: Any) -> Any:  # noqa: A002 - Celery's name
             bucket = super().bucket_for_task(type)

@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
+import threading
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 from kombu.transport import base
 
+from celeriac.backends.buffer import BUFFER
 from celeriac.errors import BrokerUnavailable
 from celeriac.executors.processes.message_copy import restore_message
-from celeriac.executors.processes.task_socket import REPORT_SIZE, Claims, Report, TaskSocket
+from celeriac.executors.processes.slot import SlotLink
+from celeriac.executors.processes.task_socket import REPORT_SIZE, Report, TaskSocket
+from celeriac.system.polling import wait_until_readable
 from celeriac.transports.driver import Receiver, TransportExtensions
 from celeriac.transports.lease import UPKEEP_INTERVAL_S
 from celeriac.transports.unacked import (
@@ -36,7 +40,7 @@ class _Tracker(UnackedMessageTracker):
 
     def request_ack_flush(self) -> None:
         self.write_acks()
-        self.channel.report(is_urgent=True)
+        self.channel.report_and_wait()
 
 
 class Channel(AckingChannel, base.StdChannel):
@@ -54,18 +58,23 @@ class Channel(AckingChannel, base.StdChannel):
         self.qos = _Tracker(self)
         self.qos.waits_for_end_of_delivery = True
         self._socket: TaskSocket = options["task_socket"]
-        self._claims: Claims = options["claims"]
-        self._slot: int = options["slot"]
+        self._link: SlotLink = options["link"]
+        self._call_soon: Callable[[Callable[[], None]], None] = options["call_soon"]
         self._before_acks = load_pre_ack_buffer(options)
         self._discarded: set[int] = set()
-        self._busy_s = 0.0
+        self._started: set[int] = set()
+        #: The messages whose start the broker must know of, so that their loss raises their delivery number.
+        self._redelivered: set[int] = set()
+        self._finished, self._busy_s = 0, 0.0
         self._is_delivering = self._is_stopped = self._is_closed = False
+        #: Whether the parent knows that the slot is free, and whether the next acknowledgements will tell it.
+        self._is_free = self._is_becoming_free = False
+        self._retry_timer: Any = None
         self._before_acks.begin()
 
     def register_with_event_loop(self, loop: Any) -> None:
-        loop.add_reader(self._socket.slot_end.fileno(), self._deliver_available)
-        # Acknowledgements stay buffered while their results cannot be stored.
-        loop.call_repeatedly(UPKEEP_INTERVAL_S, self.qos.write_acks)
+        self._loop = loop
+        loop.add_reader(self._link.bell.fileno(), self._deliver_available)
 
     def stop_delivering(self) -> None:
         """Take no more messages, because the process is about to exit. Any thread may call this."""
@@ -76,24 +85,67 @@ class Channel(AckingChannel, base.StdChannel):
         return True
 
     def _deliver_available(self) -> None:
-        now = time.monotonic()
-        until, self._is_delivering = now + ACK_BATCH_WINDOW_S, True
+        self._link.bell.clear()
+        now, claims = time.monotonic(), self._link.claims
+        until, self._is_free = now + ACK_BATCH_WINDOW_S, False
+        self._is_delivering = BUFFER.is_flushed_after_task = True
         try:
-            while now < until and not self._is_stopped and (offer := self._socket.take(self._claims)):
-                message = restore_message(offer[1], self, offer[0])
+            while now < until and self._has_room and (offer := self._socket.take(claims)):
+                number, content = offer
+                message = restore_message(content, self, number)
                 message.accept = self.consumer.accept
-                self.qos.append(message, message.delivery_tag)
+                if message.delivery_info.get("redelivered") and "deliveries" in message.delivery_info:
+                    self._redelivered.add(number)
+                self.qos.append(message, number)
                 self.consumer.on_message(message)
                 started_at, now = now, time.monotonic()
-                self._busy_s += now - started_at
+                self._finished, self._busy_s = self._finished + 1, self._busy_s + now - started_at
         finally:
-            self._is_delivering = False
+            self._is_delivering = BUFFER.is_flushed_after_task = False
+        self._ask_for_more()
+
+    @property
+    def _has_room(self) -> bool:
+        return not self._is_stopped and self.qos.can_consume()
+
+    def _ask_for_more(self) -> None:
+        """Send the acknowledgements. Then go on with the next message, or tell the parent that the slot is free."""
+        wants_more = self._has_room and not self._is_free
+        has_offer = wants_more and self._socket.oldest_offer() is not None
+        self._is_becoming_free = wants_more and not has_offer
+        if not self.qos.has_buffered_acks:
+            BUFFER.try_flush()
         self.qos.write_acks()
+        self._is_becoming_free = False
+        if self.qos.has_buffered_acks:
+            # Their results cannot be stored, and neither could those of further tasks.
+            if self._retry_timer is not None:
+                self._retry_timer.cancel()
+            self._retry_timer = self._loop.call_later(UPKEEP_INTERVAL_S, self._ask_for_more)
+        elif has_offer:
+            self._link.bell.wake(is_news=False)
+        elif wants_more and not self._is_free:
+            self._is_becoming_free = True
+            self._report_progress([])
+
+    def _report_progress(self, acked: Sequence[int]) -> None:
+        is_free, self._is_becoming_free = self._is_becoming_free, False
+        finished, busy_s, self._finished, self._busy_s = self._finished, self._busy_s, 0, 0.0
+        self._report_messages("acked", acked, finished=finished, busy_s=busy_s, is_free=is_free)
+        self._is_free |= is_free
+
+    def report_and_wait(self, **fields: Any) -> None:
+        """Send a report, and wait until the parent has tried to pass on all reports to the broker."""
+        receipt = self._link.receipt
+        receipt.clear()
+        self.report(needs_receipt=True, **fields)
+        while not wait_until_readable([receipt.fileno()], 60.0):
+            pass
 
     def report(self, **fields: Any) -> None:
         """Send the parent a `Report` with these fields."""
         try:
-            self._socket.report(Report(self._slot, **fields))
+            self._socket.report(Report(self._link.number, **fields))
         except OSError as error:
             raise BrokerUnavailable(
                 "BROKER-663",
@@ -102,10 +154,11 @@ class Channel(AckingChannel, base.StdChannel):
             ) from error
 
     def _report_messages(self, field: str, numbers: Sequence[int], **others: Any) -> None:
-        for start in range(0, len(numbers), REPORT_SIZE):
+        for start in range(0, len(numbers) or 1, REPORT_SIZE):
             part = numbers[start : start + REPORT_SIZE]
-            self.report(**{field: part}, **others)
-            self._claims.release(part)
+            self.report(**{field: part}, **({} if start else others))
+            self._link.claims.release(part)
+        self._redelivered.difference_update(numbers)
 
     # kombu's channel. The parent declares and consumes.
 
@@ -114,7 +167,9 @@ class Channel(AckingChannel, base.StdChannel):
     exchange_declare = queue_declare = queue_bind = basic_consume = basic_cancel = _do_nothing
 
     def basic_qos(self, prefetch_size: int, prefetch_count: int, apply_global: bool) -> None:
+        self.qos.prefetch_count = prefetch_count
         self.report(prefetch_count=prefetch_count)
+        self.wake()
 
     def basic_ack(self, delivery_tag: Any, multiple: bool = False) -> None:
         self.qos.ack(delivery_tag)
@@ -141,15 +196,31 @@ class Channel(AckingChannel, base.StdChannel):
             self._report_messages("discarded", sorted(discarded))
             self._discarded -= discarded
             acked = [number for number in acked if number not in discarded]
-        busy_s, self._busy_s = self._busy_s, 0.0
-        self._report_messages("acked", acked, busy_s=busy_s)
+        self._report_progress(acked)
         return total
 
     def requeue_rejected(self, number: int) -> None:
-        self._report_messages("requeued", [number])
+        self._report_messages("crashed" if number in self._started else "requeued", [number])
+        self._started.discard(number)
+
+    def mark_started(self, delivery_tag: int) -> None:
+        self.qos.mark_started(delivery_tag)
+
+    def set_started_mark(self, number: int) -> None:
+        self._started.add(number)
+        if number in self._redelivered and threading.current_thread() is threading.main_thread():
+            self._redelivered.discard(number)
+            self.report_and_wait(started=[number])
+
+    def clear_started_mark(self, number: int) -> None:
+        self._started.discard(number)
+
+    def unmark_started(self, delivery_tag: int) -> None:
+        self.qos.unmark_started(delivery_tag)
 
     def return_to_queue(self, held: list[int]) -> None:
         self._report_messages("returned", held)
+        self.wake()
 
     def flush_results_before_acks(self) -> None:
         self._before_acks.flush()
@@ -158,11 +229,12 @@ class Channel(AckingChannel, base.StdChannel):
         return self._is_delivering
 
     def wake(self) -> None:
-        """Do nothing, because an acknowledgement from outside the delivery loop is sent at once."""
+        if not self._is_delivering:
+            self._call_soon(self._ask_for_more)
 
 
 class Transport(TransportExtensions, base.Transport):
-    """A connection to the parent. Its options are `task_socket`, `claims`, `slot` and `before_acks`."""
+    """A connection to the parent. Its options are `task_socket`, `link`, `call_soon` and `before_acks`."""
 
     driver_type = driver_name = "celeriac-dispatched"
     implements = base.Transport.implements.extend(asynchronous=True)

@@ -1,110 +1,170 @@
-"""Consumes for all slots of a worker whose broker pushes messages, as RabbitMQ does.
+"""Consumes for all slots of a worker, so that its connections and requests do not grow with their number.
 
-If each slot had its own consumers, the broker would push messages to busy slots, and a slot's crash would count against
-all of them. The parent therefore consumes as it does with prefork, on the one connection that it can keep alive. It
-passes messages on without decoding them, and acknowledges them when the slots have reported their outcomes.
+The parent passes messages on without decoding them, and acknowledges them when the slots have reported their outcomes.
+It asks the broker for one message for each free slot, and for more only while they would not have to wait.
 """
 
 from __future__ import annotations
 
+import math
 import time
-from collections import deque
 from collections.abc import Callable, Iterable, Sequence
-from itertools import chain, count
-from typing import Any, NamedTuple
+from itertools import chain, count, groupby
+from operator import attrgetter
+from typing import Any
 
 from celeriac.events import emit
 from celeriac.executors.processes.message_copy import copy_message, restore_message
+from celeriac.executors.processes.offers import Delivery, OfferQueue, sort_by_urgency
 from celeriac.executors.processes.rate_limits import RateLimitQueues, SharedRateLimitFile
-from celeriac.executors.processes.read_ahead import ReadAheadSize
 from celeriac.executors.processes.slot import SlotProcessHandle
-from celeriac.executors.processes.task_socket import Report, TaskSocket
+from celeriac.executors.processes.task_socket import Report
 from celeriac.system.worker_locks import ISOLATION_LOCK
+from celeriac.transports.dispatching import DispatchingChannel
 from celeriac.transports.driver import HELD, LeaseStatus
+from celeriac.transports.pacing import BATCH_MAX, ReadAheadSize
 from celeriac.transports.payload import eta_if_in_future
-from celeriac.transports.unacked import PushingChannel
+from celeriac.worker.consumer import Consumer
+from celeriac.worker.run_log import run_log_of
 
-#: Messages that were read ahead go back to the broker once one has waited this long for a slot.
+#: Waiting messages go back to the broker once one has waited this long for a slot.
 STALLED_S = 0.25
-
-
-class _Delivery(NamedTuple):
-    """A message from the broker. One from a `no_ack` queue is not `is_held`, and cannot be settled or requeued."""
-
-    message: Any
-    content: bytes
-    received_at: float
-    is_held: bool
+#: A slot that has not taken its message after this long may be exiting or suspended.
+_UNANSWERED_S = 0.05
+#: Nothing is batched for this long after a slot has had to wait for the broker.
+_UNBATCHED_S = 0.1
 
 
 class Dispatcher:
     """Offers the parent's messages to the slots. Its methods run in the main thread, unless they say otherwise.
+
+    Args:
+        slots: Returns the pool's slots.
+        rate_limits: The state of Celery's rate limits.
+        start_watching: Wakes the event loop, and has `maintain` called often for a while.
 
     Attributes:
         is_stopping: Whether the slots take no further messages.
     """
 
     def __init__(
-        self, slots: Callable[[], Sequence[SlotProcessHandle]], rate_limits: SharedRateLimitFile
+        self,
+        slots: Callable[[], Sequence[SlotProcessHandle]],
+        rate_limits: SharedRateLimitFile,
+        start_watching: Callable[[], None],
     ) -> None:
-        self.socket = TaskSocket()
         self.is_stopping = False
-        self._slots = slots
-        #: The messages that did not fit into the socket, and those that are in the socket or in a slot.
-        self._waiting: deque[_Delivery] = deque()
-        self._offered: dict[int, _Delivery] = {}
+        self._offers = OfferQueue(lambda: not (self.is_stopping or ISOLATION_LOCK.flag[0]))
+        self.socket = self._offers.socket
+        self._slots, self._start_watching = slots, start_watching
+        #: The slots that have reported, and their prefetch counts.
+        self._consuming: dict[int, SlotProcessHandle] = {}
+        self._slot_prefetch_counts: dict[int, int] = {}
         #: The messages that are not due yet. In a slot, one could end up behind a slow task.
-        self._scheduled: dict[int, _Delivery] = {}
-        self._limited: RateLimitQueues[_Delivery] = RateLimitQueues(rate_limits)
+        self._scheduled: dict[int, Delivery] = {}
+        self._limited: RateLimitQueues[Delivery] = RateLimitQueues(rate_limits)
         self._limit_timer: Any = None
         self._numbers = count(1)
         self._size = ReadAheadSize()
         self._consumer: Any = None
-        self._channel: PushingChannel | None = None
-        self._channel_life: object = None
-        self._slot_prefetch_counts: dict[int, int] = {}
+        self._channel: DispatchingChannel | None = None
         self._prefetch_count: int | None = None
+        self._multiplier, self._may_read_ahead = 1, True
+        #: Whether messages have had to wait, and no task has been quick since.
+        self._is_slow = False
+        self._receipt_at = -math.inf
+        self._lowest_urgency, self._is_unsorted = math.inf, False
 
     def attach(self, consumer: Any, hub: Any) -> None:
         """Serve a consumer that has connected, and is about to consume."""
         # The broker has requeued the messages of an earlier connection.
         self.drain()
-        self._consumer, self._channel = consumer, consumer.task_consumer.channel
+        channel = consumer.task_consumer.channel
+        self._consumer, self._channel, channel.demand = consumer, channel, self
+        self._may_read_ahead = not consumer.app.conf.get("worker_disable_prefetch")
+        self._multiplier = (consumer.prefetch_multiplier or BATCH_MAX) if self._may_read_ahead else 1
         self._prefetch_count = None
         self.maintain()
         hub.add_reader(self.socket.parent_end.fileno(), self.read_reports)
 
+    # `Demand`.
+
+    def room(self) -> int:
+        """Return how many more messages the worker wants now. Any thread may call this."""
+        offers, channel = self._offers, self._channel
+        if channel is None or self.is_stopping or ISOLATION_LOCK.flag[0]:
+            return 0
+        prefetch = 0 if self._is_slow or self._multiplier == 1 else self._multiplier * offers.slot_count
+        ahead = max(channel.read_ahead_count, prefetch) - len(offers)
+        return max(max(offers.unserved_count, ahead) - len(self._limited), 0)
+
+    @property
+    def prefers_batches(self) -> bool:
+        """Whether tasks are short and frequent, and no slot is likely to be waiting for the broker."""
+        return bool(self._size.per_slot) and time.monotonic() - self._receipt_at > _UNBATCHED_S
+
+    # Messages from the broker.
+
     def add(self, message: Any) -> None:
         """Take a message from the consumer."""
-        is_held = message.delivery_info["consumer_tag"] not in message.channel.no_ack_consumers
+        channel, info = message.channel, message.delivery_info
         due_in_s = 0.0 if message.headers.get("eta") is None else _seconds_until_due(message)
-        if "due_in_s" in message.delivery_info:
-            message.delivery_info["due_in_s"] = 0.0
+        if "due_in_s" in info:
+            info["due_in_s"] = 0.0
+        if is_redelivered := bool(info.get("redelivered")):
+            run_log_of(self._consumer.app).hand_over(message)
         self._limited.mark_if_limited(message, self._consumer)
         # A message that cannot be copied must fail now, so that it becomes a dead letter and blocks no other.
-        delivery = _Delivery(message, copy_message(message), time.monotonic(), is_held)
+        content, is_held = copy_message(message), channel.can_requeue(message)
+        delivery = Delivery(message, content, time.monotonic(), is_held, is_redelivered)
+        if not is_held:
+            message.ack()
         if due_in_s > 0:
             self._scheduled[number := next(self._numbers)] = delivery
             self._consumer.hub.call_later(due_in_s, self._on_due, number)
+            self._start_watching()
         else:
             self._add_due(delivery)
 
     def _on_due(self, number: int) -> None:
         if (delivery := self._scheduled.pop(number, None)) is not None:
-            self._add_due(delivery._replace(received_at=time.monotonic()))
+            delivery.received_at = time.monotonic()
+            self._add_due(delivery)
 
-    def _add_due(self, delivery: _Delivery) -> None:
-        if self._limited.add_if_marked(delivery.message, delivery):
+    def _add_due(self, delivery: Delivery) -> None:
+        message = delivery.message
+        if self._limited.add_if_marked(message, delivery):
             self._release_limited()
+            self._start_watching()
             return
-        self._waiting.append(delivery)
-        if len(self._waiting) == 1:
-            self._offer_waiting()
+        if self._offers.free and not ISOLATION_LOCK.flag[0]:
+            self._lowest_urgency = math.inf
+        else:
+            self._start_watching()
+            if message.channel.read_ahead_count:
+                self._note_urgency(message.channel.urgency(message))
+        self._offers.append(delivery)
+
+    def _note_urgency(self, urgency: int) -> None:
+        """Let a message overtake the less urgent ones that were read ahead, once its whole batch has arrived."""
+        if urgency < self._lowest_urgency:
+            self._lowest_urgency = urgency
+        elif urgency > self._lowest_urgency and not self._is_unsorted:
+            self._is_unsorted = True
+            self._consumer.hub.call_later(0, self._sort)
+
+    def _sort(self) -> None:
+        self._is_unsorted = False
+        self._offers.rearrange(sort_by_urgency)
+        urgencies = (item.message.channel.urgency(item.message) for item in self._offers.unclaimed())
+        self._lowest_urgency = min(urgencies, default=math.inf)
 
     def _release_limited(self) -> None:
         released, wait_s = self._limited.release(self._consumer)
-        self._waiting.extend(released)
-        self._offer_waiting()
+        for delivery in released:
+            delivery.received_at = time.monotonic()
+            self._offers.append(delivery)
+            self._start_watching()
         if self._limit_timer is not None:
             self._limit_timer.cancel()
         self._limit_timer = None
@@ -119,109 +179,147 @@ class Dispatcher:
 
     def unclaimed_messages(self) -> list[Any]:
         """Return the due messages that no slot has taken yet, oldest first."""
-        return [delivery.message for delivery in chain(self._in_socket(), self._waiting, self._limited)]
+        return [delivery.message for delivery in chain(self._offers.unclaimed(), self._limited)]
 
     def count_waiting_for_slot(self) -> int:
         """Return the number of messages that a new slot could start at once."""
-        return len(self._in_socket()) + len(self._waiting)
+        return len(self._offers.unclaimed())
 
-    def _in_socket(self) -> list[_Delivery]:
-        oldest = self.socket.oldest_offer()
-        return [item for number, item in self._offered.items() if oldest and number >= oldest]
+    @property
+    def needs_maintenance(self) -> bool:
+        """Whether messages are waiting, so that `maintain` must be called soon."""
+        return bool(self._limited or ISOLATION_LOCK.flag[0] or self._offers.unclaimed())
 
     def lease_status(self, number: int) -> LeaseStatus:
         """Return whether the worker still holds the message of an offer. Any thread may call this."""
-        delivery = self._offered.get(number)
+        delivery = self._offers.offered.get(number)
         if delivery is None or not delivery.is_held:
             return HELD
         status: LeaseStatus = delivery.message.channel.lease_status(delivery.message.delivery_tag)
         return status
 
-    def _offer_waiting(self) -> None:
-        while self._waiting and not (self.is_stopping or ISOLATION_LOCK.flag[0]):
-            delivery, number = self._waiting[0], next(self._numbers)
-            if not self.socket.offer(number, delivery.content):
-                return
-            self._offered[number] = self._waiting.popleft()
-
     # The slots' reports.
 
     def read_reports(self) -> None:
         """Settle the messages that the slots have reported. Once the pool is stopping, any thread may call this."""
-        for report in self.socket.read_reports():
-            self._apply(report)
-        self._offer_waiting()
-        if self._channel is not None and not self.is_stopping:
-            self._channel.raise_read_ahead(self._size.per_slot * len(self._slots()))
+        offers, channel, waiting, has_reports = self._offers, self._channel, [], False
+        has_finished = False
+        try:
+            for report in self.socket.read_reports():
+                slot, has_reports = self._consuming.get(report.slot) or self._add_slot(report.slot), True
+                if report.needs_receipt:
+                    waiting.append(slot)
+                    self._receipt_at = time.monotonic()
+                if report.needs_watching or report.prefetch_count is not None:
+                    self._start_watching()
+                has_finished = has_finished or report.is_free or report.finished > 0
+                self._apply(report)
+                if report.is_free:
+                    offers.add_free_slot(slot.number, slot.bell)
+            if channel is not None and has_reports and (waiting or self.is_stopping):
+                channel.flush_buffered_acks()
+        finally:
+            for slot in waiting:
+                slot.receipt.wake(is_news=False)
+        offers.fill_socket()
+        if has_reports and channel is not None and not self.is_stopping:
+            if has_finished:
+                offers.mark_oldest_as_running()
+                channel.on_slot_freed()
+            if self._size.per_slot:
+                channel.set_read_ahead(self._size.per_slot * max(offers.slot_count, 1))
+
+    def _add_slot(self, number: int) -> SlotProcessHandle:
+        slot = self._consuming[number] = next(slot for slot in self._slots() if slot.number == number)
+        self._offers.slot_count = len(self._consuming)
+        return slot
 
     def _apply(self, report: Report) -> None:
-        for message in self._remove(report.acked):
+        for delivery in self._remove(report.acked):
+            message = delivery.message
+            if delivery.is_redelivered:
+                run_log_of(self._consumer.app).take_back(message, has_crashed=False)
             message.channel.basic_ack(message.delivery_tag)
-        if report.acked:
-            self._size.record_tasks(len(report.acked), report.busy_s, time.monotonic())
-        for numbers, requeue in ((report.discarded, False), (report.requeued, True)):
-            for message in self._remove(numbers):
-                message.channel.basic_reject(message.delivery_tag, requeue)
+        if report.finished:
+            self._is_slow = report.busy_s / report.finished * (self._multiplier - 1) > STALLED_S / 2
+            if self._may_read_ahead:
+                self._size.record_tasks(report.finished, report.busy_s, time.monotonic())
+        for delivery in self._remove(report.discarded):
+            delivery.message.channel.basic_reject(delivery.message.delivery_tag, False)
+        for delivery in self._remove(report.crashed):
+            run_log_of(self._consumer.app).take_back(delivery.message, has_crashed=True)
+            _requeue(delivery.message, has_crashed=True)
+        for delivery in self._remove(report.requeued):
+            _requeue(delivery.message, has_crashed=False)
+        for number in report.started:
+            message = self._offers.offered[number].message
+            message.channel.mark_started(message.delivery_tag)
         if report.returned:
-            # They are older than the messages in the socket.
-            self._put_back([*report.returned, *self.socket.withdraw_offers()])
+            self._offers.rearrange(list, report.returned)
         if report.prefetch_count is not None:
             self._slot_prefetch_counts[report.slot] = report.prefetch_count
-        if (report.is_urgent or self.is_stopping) and self._channel is not None:
-            self._channel.qos.write_acks()
 
-    def _remove(self, numbers: Iterable[int]) -> list[Any]:
-        deliveries = (self._offered.pop(number, None) for number in numbers)
-        return [delivery.message for delivery in deliveries if delivery and delivery.is_held]
-
-    def _put_back(self, numbers: Sequence[int]) -> None:
-        self._waiting.extendleft(self._offered.pop(number) for number in reversed(numbers))
+    def _remove(self, numbers: Sequence[int]) -> Iterable[Delivery]:
+        if not numbers:
+            return ()
+        deliveries = [self._offers.offered.pop(number, None) for number in numbers]
+        return [delivery for delivery in deliveries if delivery and delivery.is_held]
 
     def take_over(self, slot: SlotProcessHandle) -> dict[str, Any]:
         """Return the unsettled messages of a slot that has exited, by their delivery tags in the slot."""
         self.read_reports()
-        self._slot_prefetch_counts.pop(slot.number, None)
-        claimed = ((number, self._offered.pop(number, None)) for number in sorted(slot.claims.take_all()))
-        return {
-            str(number): delivery.message if delivery.is_held else restore_message(delivery.content)
-            for number, delivery in claimed
-            if delivery is not None
-        }
+        for by_slot in (self._slot_prefetch_counts, self._consuming, self._offers.free):
+            by_slot.pop(slot.number, None)
+        self._offers.slot_count = len(self._consuming)
+        self._offers.wake_other_slots()
+        messages = {}
+        for number in sorted(slot.claims.take_all()):
+            if (delivery := self._offers.offered.pop(number, None)) is not None:
+                message = delivery.message
+                # `finish` marks it again if its task has caused the exit.
+                message.channel.unmark_started(message.delivery_tag)
+                messages[str(number)] = message if delivery.is_held else restore_message(delivery.content)
+        return messages
 
-    # The prefetch count.
+    # Giving messages back.
 
     def maintain(self) -> None:
-        """Follow the number of slots, and give back the messages that should no longer wait here. Call this often."""
+        """Follow the number of slots, and give back the messages that should no longer wait here."""
         self.read_reports()
         channel, now = self._channel, time.monotonic()
         if channel is None or self.is_stopping:
             return
-        self._update_prefetch_count()
-        self._follow_isolation(channel)
+        is_isolating = ISOLATION_LOCK.is_held()
+        if channel.is_pushed:
+            self._update_prefetch_count()
+            if is_isolating != channel.qos.is_paused:
+                channel.pause_deliveries(is_paused=is_isolating)
+        if is_isolating and (not channel.is_pushed or channel.qos.is_paused):
+            # A slot has a task that must run alone.
+            self._give_back(self._withdraw(lambda _: True))
         if self._limited:
             # The limit may have changed.
             self._release_limited()
-        if channel.life is not self._channel_life:
-            # The broker has requeued the messages of a closed channel, and another worker may have them.
-            self._channel_life = channel.life
-            self._give_back(
-                lambda message: not channel.current_broker_tag(message.delivery_tag), with_scheduled=True
-            )
-        if channel.read_ahead_count:
-            self._size.reset_if_idle(now)
-            if self._longest_wait_s(now) > STALLED_S:
-                self._size.record_stall(now)
-                emit("broker", "broker.given_back", count=len(self.unclaimed_messages()))
-            if not self._size.per_slot:
-                self.stop_reading_ahead()
+        waiting = self._offers.unclaimed()
+        if waiting and now - waiting[0].received_at > _UNANSWERED_S:
+            self._offers.wake_other_slots()
+        waiting = [delivery for delivery in waiting if delivery.is_held]
+        # A broker takes back the oldest messages first, and another worker may have them by now.
+        if any(map(_is_requeued, chain(waiting[:1], self._limited, self._scheduled.values()))):
+            self._give_back(self._withdraw(_is_requeued, with_scheduled=True))
+        elif waiting and now - min(map(attrgetter("received_at"), waiting)) > STALLED_S:
+            self._end_stall(channel, waiting, now)
+        self._size.reset_if_idle(now)
+        if not self._size.per_slot:
+            self.stop_reading_ahead()
 
-    def _follow_isolation(self, channel: PushingChannel) -> None:
-        """Leave the messages to other workers while a slot has a task that must run alone."""
-        is_isolating = ISOLATION_LOCK.is_held()
-        if is_isolating != channel.qos.is_paused:
-            channel.pause_deliveries(is_paused=is_isolating)
-        if channel.qos.is_paused:
-            self._give_back(lambda _: True)
+    def _end_stall(self, channel: DispatchingChannel, waiting: list[Delivery], now: float) -> None:
+        self._is_slow = True
+        if channel.read_ahead_count:
+            self._size.record_stall(now)
+            emit("broker", "broker.given_back", count=len(waiting))
+        elif queues := channel.leave_to_others({delivery.queue for delivery in waiting}):
+            self._give_back(self._withdraw(lambda delivery: delivery.queue in queues))
 
     def _update_prefetch_count(self) -> None:
         multiplier = self._consumer.prefetch_multiplier
@@ -231,33 +329,52 @@ class Dispatcher:
             self._prefetch_count = total
             self._consumer.task_consumer.qos(prefetch_count=total)
 
-    def _longest_wait_s(self, now: float) -> float:
-        oldest = self._offered.get(self.socket.oldest_offer() or 0) or next(iter(self._waiting), None)
-        return 0.0 if oldest is None else now - oldest.received_at
-
     def stop_reading_ahead(self) -> None:
         """Go back to the configured prefetch count, and give the waiting messages back to the broker."""
-        if self._channel is not None and self._channel.read_ahead_count:
-            self._channel.stop_reading_ahead()
-            self._give_back(lambda _: True)
+        if self._channel is None or not self._channel.read_ahead_count:
+            return
+        self._channel.set_read_ahead(0)
+        messages, consumer = self._withdraw(lambda _: True), self._consumer
+        if messages and isinstance(consumer, Consumer):
+            messages = consumer.receiver.requeue_read_ahead(messages)
+        self._give_back(messages)
 
     def drain(self) -> None:
         """Settle the reported messages and give back all others, after the consumer has been cancelled."""
         self.read_reports()
-        self._give_back(lambda _: True, with_scheduled=True)
+        self._give_back(self._withdraw(lambda _: True, with_scheduled=True))
 
-    def _give_back(self, is_selected: Callable[[Any], bool], *, with_scheduled: bool = False) -> None:
-        def is_given_back(delivery: _Delivery) -> bool:
-            if is_returned := delivery.is_held and is_selected(delivery.message):
-                delivery.message.channel.qos.return_unstarted(delivery.message.delivery_tag)
-            return is_returned
+    def _withdraw(
+        self, is_selected: Callable[[Delivery], bool], *, with_scheduled: bool = False
+    ) -> Sequence[Any]:
+        """Remove and return the selected messages that no slot has taken, as far as they can be requeued."""
+        messages = []
 
-        self._put_back(self.socket.withdraw_offers())
-        self._waiting = deque(item for item in list(self._waiting) if not is_given_back(item))
-        self._limited.remove_if(is_given_back)
+        def take(delivery: Delivery) -> bool:
+            if is_taken := delivery.is_held and is_selected(delivery):
+                messages.append(delivery.message)
+            return is_taken
+
+        self._offers.rearrange(lambda waiting: [item for item in waiting if not take(item)])
+        self._limited.remove_if(take)
         if with_scheduled:
-            self._scheduled = {key: item for key, item in self._scheduled.items() if not is_given_back(item)}
-        self._offer_waiting()
+            self._scheduled = {key: item for key, item in self._scheduled.items() if not take(item)}
+        return messages
+
+    def _give_back(self, messages: Sequence[Any]) -> None:
+        for channel, group in groupby(messages, attrgetter("channel")):
+            channel.give_back(list(group))
+
+
+def _is_requeued(delivery: Delivery) -> bool:
+    return delivery.is_held and bool(delivery.message.channel.is_requeued(delivery.message))
+
+
+def _requeue(message: Any, *, has_crashed: bool) -> None:
+    channel, tag = message.channel, message.delivery_tag
+    (channel.mark_started if has_crashed else channel.unmark_started)(tag)
+    channel.keep_for_requeue(tag, message)
+    channel.basic_reject(tag, True)
 
 
 def _seconds_until_due(message: Any) -> float:

@@ -17,20 +17,15 @@ _CLOCK_DIFFERENCE_S = 1.0
 
 
 class SlotTimer(Timer):
-    """The timer of a slot's event loop. It sets due tasks aside for `run_due_tasks`.
-
-    Attributes:
-        is_broker_punctual: Whether the broker keeps delayed tasks until they are due.
-    """
+    """The timer of a slot's event loop. It sets due tasks aside for `run_due_tasks`."""
 
     def __init__(self) -> None:
-        super().__init__(max_interval=10.0)
-        self.is_broker_punctual = False
+        super().__init__(max_interval=60.0)
         self.due_tasks: list[tuple[float, Any]] = []
 
     def call_at(self, eta: Any, fun: Any, args: Any = (), kwargs: Any = None, priority: int = 0) -> Any:
         """Schedule a call for the monotonic time `eta`."""
-        latest = time.monotonic() + (_CLOCK_DIFFERENCE_S if self.is_broker_punctual else 0.0)
+        latest = time.monotonic() + _CLOCK_DIFFERENCE_S
         if not (args and isinstance(args[0], Request) and eta <= latest):
             return super().call_at(eta, fun, args, kwargs, priority)
         entry = self.Entry(fun, args, kwargs)

@@ -18,7 +18,7 @@ from celeriac.backends.buffer import BUFFER
 from celeriac.observe.task_events import TaskEventDispatcher
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Callable, Iterable
 
     from celery import Celery
 
@@ -42,11 +42,19 @@ logger = get_logger("celeriac.pools.processes.events")  # The name that logging 
 class SlotEventDispatcher(TaskEventDispatcher):
     """The event dispatcher of a slot, which passes events to the parent and has no connection."""
 
-    def __init__(self, app: Celery, hostname: str, queue: SharedQueue, *, task_events: bool) -> None:
+    def __init__(
+        self,
+        app: Celery,
+        hostname: str,
+        queue: SharedQueue,
+        *,
+        task_events: bool,
+        on_event: Callable[[], None],
+    ) -> None:
         groups = ["worker", "task"] if task_events else ["worker"]
         super().__init__(app.connection_for_write(), hostname, False, app=app, groups=groups)
         self.enabled, self.connection = True, None
-        self._queue = queue
+        self._queue, self._on_event = queue, on_event
         self._adds_details = self._is_batching and issubclass(app.events.Dispatcher, TaskEventDispatcher)
         # An application that overrides `send` must see each event.
         self._sends_json = self._adds_details and app.events.Dispatcher.send is TaskEventDispatcher.send
@@ -82,6 +90,7 @@ class SlotEventDispatcher(TaskEventDispatcher):
         encoded = self._encode(event)
         if len(encoded) > _EVENT_BYTES_MAX:
             encoded = self._encode({name: _shorten(value) for name, value in event.items()})
+        self._on_event()
         give_up_at = 0.0 if self._is_dropping else time.monotonic() + _FULL_TIMEOUT_S
         while not self._queue.put(encoded):
             if time.monotonic() >= give_up_at:

@@ -25,7 +25,9 @@ _SCALARS = (str, int, float, bool, type(None))
 
 
 class _RestoredMessage(FastJsonDecodeMixin, Message):
-    """kombu's message, with faster JSON decoding."""
+    """kombu's message, with faster JSON decoding, and the `copy` from which it was restored."""
+
+    copy = b""
 
 
 def copy_message(message: Any) -> bytes:
@@ -52,7 +54,7 @@ def restore_message(copy: bytes, channel: Any = None, delivery_tag: Any = None) 
     body, content_type, content_encoding, delivery_info, properties = fields
     message = _RestoredMessage(body, delivery_tag, content_type, content_encoding, delivery_info, properties)
     # The body is already decompressed, so the constructor must not see the header "compression".
-    message.headers, message.channel = headers, channel
+    message.headers, message.channel, message.copy = headers, channel, copy
     if channel is None:
         mark_acked_without_notifying_broker(message)
     return message

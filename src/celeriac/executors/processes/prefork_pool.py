@@ -6,6 +6,7 @@ closes Django's connection pools so that no two processes share a database sessi
 
 from __future__ import annotations
 
+import math
 import signal
 import threading
 import time
@@ -27,41 +28,35 @@ from celeriac.executors.forking import configure_fork_start_method
 from celeriac.executors.processes.cold_shutdown import defer_cold_shutdown_while_dispatching
 from celeriac.executors.processes.dispatcher import Dispatcher
 from celeriac.executors.processes.events import publish_slot_events
-from celeriac.executors.processes.lease_renewer import SlotLeaseRenewer
 from celeriac.executors.processes.mirror import WorkerStateMirror
 from celeriac.executors.processes.rate_limits import SharedRateLimitFile
 from celeriac.executors.processes.recovery import DeadSlot, recover_dead_slot_messages, requeue_messages
 from celeriac.executors.processes.slot import SlotProcessHandle, TerminationRequest
 from celeriac.executors.processes.slot_forker import SlotProcessForker
-from celeriac.executors.processes.slot_memory import Field, SlotHealth
+from celeriac.executors.processes.slot_memory import UNWATCHED_S, WATCHED_FOR_S, Field, SlotHealth
 from celeriac.executors.processes.slot_worker import share_redis_connections
 from celeriac.plan.brokers import connection_capabilities
 from celeriac.system.backoff import Backoff
 from celeriac.system.loops import BackgroundLoop
+from celeriac.system.waker import EventLoopWaker
 from celeriac.transports.driver import HELD, LeaseStatus
 
-#: How often time limits are checked, which determines their precision, and events are collected.
+#: The precision of time limits, and the interval between checks after a slot or the dispatcher has asked for them.
 _WATCH_EVERY_S = 0.05
-#: How often to poll for exited slots, in addition to watching their sentinels.
+#: How often the running tasks are read while something else needs the event loop's timer.
 _MAINTAIN_EVERY_S = 0.25
 #: If a slot crashes this soon after starting and before its first task, its replacement is delayed with backoff.
 _EARLY_CRASH_S, _FIRST_PAUSE_S, _MAX_PAUSE_S = 2.0, 0.1, 10.0
 #: How long idle slots have to exit cleanly during a cold shutdown.
 _IDLE_EXIT_TIMEOUT_S = 0.5
-#: How long a stopping worker keeps trying to recover a dead slot's tasks while the broker is unavailable.
-_RECOVERY_TIMEOUT_S = 5.0
-#: How long a recycled slot still counts as ready while its new process connects.
+#: How long a recycled slot still counts as ready while its new process starts.
 _RECYCLE_S = 10.0
 
 logger = get_logger("celeriac.pools.processes.pool")  # The name that logging settings use.
 
 
 class TaskPool(prefork.TaskPool):
-    """A pool with one process per slot. Slots take their own tasks, so `apply_async` is never called.
-
-    Attributes:
-        dispatcher: Consumes for the slots, if the broker does not let the parent take over a slot's messages.
-    """
+    """A pool with one process per slot. Its `dispatcher` feeds the slots, so `apply_async` is never called."""
 
     limit: int
     signal_safe = False
@@ -73,25 +68,23 @@ class TaskPool(prefork.TaskPool):
         super().__init__(*args, **options)
         self.slots: list[SlotProcessHandle] = []
         self.mirror = WorkerStateMirror(self.app)
-        broker = connection_capabilities(self.app.connection_for_read())
-        is_dispatching = broker.settles_for_slots and not broker.inherits
         rate_limits = SharedRateLimitFile()
-        self.dispatcher = Dispatcher(lambda: self.slots, rate_limits) if is_dispatching else None
-        task_socket = self.dispatcher.socket if self.dispatcher else None
+        self.dispatcher = Dispatcher(lambda: self.slots, rate_limits, self._start_watching)
         self._starter = SlotProcessForker(
-            self.app, str(options["initargs"][1]), self.options, rate_limits, task_socket
+            self.app, str(options["initargs"][1]), self.options, rate_limits, self.dispatcher.socket
         )
         self.is_stopping = False
         self._is_killing_slots = False
         self._is_cold_shutdown_waiting = False
         #: Held by the watchdog while it updates the mirror for a main thread that is waiting in a signal handler.
         self._mirror_lock = threading.RLock()
-        self._unrecovered_slots: list[DeadSlot] = []
         self._consumer: Any = None
         self._hub: Any = None
-        self._has_logged_error = False
+        self._timer: Any = None
+        self._waker = EventLoopWaker()
+        self._watch_until = self._maintained_at = 0.0
+        self._is_timer_slow = self._is_watchdog_slow = True
         self._watchdog = BackgroundLoop("time-limits", self._watch_slots, _WATCH_EVERY_S)
-        self._lease_keeper = SlotLeaseRenewer(self.app, lambda: self.slots)
         self._next_start_at = 0.0
         self._backoff = Backoff(_FIRST_PAUSE_S, _MAX_PAUSE_S)
         #: The longest that a slot has needed for its `worker_process_init` handlers.
@@ -114,13 +107,12 @@ class TaskPool(prefork.TaskPool):
         for slot in self.slots:
             slot.is_original = True
         self._watchdog.start()
-        self._lease_keeper.start()
+        signals.worker_shutting_down.connect(self._start_watching)
 
     def on_close(self) -> None:
         """Tell the slots to finish their current tasks and exit."""
         self.is_stopping = True
-        if self.dispatcher:
-            self.dispatcher.is_stopping = True
+        self.dispatcher.is_stopping = True
         for slot in self.slots:
             slot.stop()
 
@@ -153,9 +145,7 @@ class TaskPool(prefork.TaskPool):
         run = self.mirror.runs.get(request.worker_pid)
         if run is None or run.request is not request:
             return HELD
-        if self.dispatcher:
-            return self.dispatcher.lease_status(int(request.message.delivery_tag))
-        return self._lease_keeper.lease_status(run.slot, run.number)
+        return self.dispatcher.lease_status(int(request.message.delivery_tag))
 
     def did_start_ok(self) -> bool:
         return True
@@ -171,10 +161,12 @@ class TaskPool(prefork.TaskPool):
         """Replace each slot after its current task."""
         for slot in self.slots:
             slot.restart()
+        self._start_watching()
 
     def grow(self, n: int = 1) -> None:
         """Add slots."""
         self.limit += n
+        self._start_watching()
         self._start_missing_slots()
 
     def shrink(self, n: int = 1) -> None:
@@ -182,11 +174,11 @@ class TaskPool(prefork.TaskPool):
         staying = [slot for slot in self.slots if not slot.is_retiring]
         n = min(n, len(staying) - 1)
         self.limit -= max(n, 0)
-        # The first slot stays, because it consumes the broadcast queues.
-        staying.sort(key=lambda slot: (slot.number == 1, slot.current_run() is not None, -slot.number))
+        self._start_watching()
+        staying.sort(key=lambda slot: (slot.current_run() is not None, -slot.number))
         for slot in staying[: max(n, 0)]:
             slot.stop()
-            if slot.process is None and not slot.is_unsettled:
+            if slot.process is None:
                 self._clean_up_exited_slot(slot)
 
     @property
@@ -203,20 +195,14 @@ class TaskPool(prefork.TaskPool):
         }
 
     @property
-    def consumers(self) -> int:
-        """The number of broker consumers that this worker has. The autoscaler uses it."""
-        return 1 if self.dispatcher else max(len(self.slots), 1)
-
-    @property
     def waiting_count(self) -> int:
         """The number of messages that wait in the parent for a free slot. The autoscaler uses it."""
-        return self.dispatcher.count_waiting_for_slot() if self.dispatcher else 0
+        return self.dispatcher.count_waiting_for_slot()
 
     @property
     def not_ready_reason(self) -> str:
         """Why none of the slots can consume, or "" if one can. The worker's heartbeat reports it."""
-        reasons = [_slot_not_ready_reason(slot) for slot in list(self.slots)]
-        return next(iter(reasons), "it has no slots") if all(reasons) else ""
+        return "" if any(map(_is_consuming, list(self.slots))) else "its slots have not started to consume"
 
     @property
     def failures(self) -> list[str]:
@@ -235,7 +221,7 @@ class TaskPool(prefork.TaskPool):
         self._consumer = self.mirror.consumer = consumer
 
     def require_supported_broker(self, connection: Any) -> None:
-        """Check that the broker allows the parent to settle a dead slot's messages.
+        """Check that the broker has a transport that can feed slots.
 
         Raises:
             AppError: If it does not (APP-060).
@@ -244,19 +230,26 @@ class TaskPool(prefork.TaskPool):
             raise AppError(
                 "APP-060",
                 f"the processes executor does not support the broker {connection.as_uri()}",
-                known=["sqlite://", "redis://", "rediss://", "sentinel://", "amqp://"],
+                known=[
+                    "sqlite://",
+                    "redis://",
+                    "rediss://",
+                    "sentinel://",
+                    "postgresql://",
+                    "amqp://",
+                    "sqs://",
+                ],
                 fix='write executor = "prefork" for this pool',
             )
 
     def monitor_slots_from_event_loop(self, hub: Any) -> None:
         """Monitor the slots from the parent's event loop. This is called again after each reconnection."""
         self._hub = hub
-        hub.call_repeatedly(_MAINTAIN_EVERY_S, self.recover_and_replace_dead_slots)
-        hub.call_repeatedly(_WATCH_EVERY_S, self._publish_events)
-        if self.dispatcher:
-            defer_cold_shutdown_while_dispatching()
-            self.dispatcher.attach(self._consumer, hub)
-            hub.call_repeatedly(_WATCH_EVERY_S, self.dispatcher.maintain)
+        defer_cold_shutdown_while_dispatching()
+        self.dispatcher.attach(self._consumer, hub)
+        hub.add_reader(self._waker.fileno(), self._on_wakeup)
+        self._is_timer_slow = True
+        self._start_watching()
         for slot in self.slots:
             self._watch_for_slot_exit(slot)
         if state.revoked:
@@ -270,16 +263,12 @@ class TaskPool(prefork.TaskPool):
         self._restart_slots_for_new_signal_handlers()
         self.send_command_to_all_slots("ready")
 
-    def stop_reading_ahead(self) -> None:
-        """Give back the messages that the parent has read ahead, because its queues are about to change."""
-        if self.dispatcher:
-            self.dispatcher.stop_reading_ahead()
-
     def send_command_to_all_slots(self, command: str, **arguments: Any) -> None:
         """Send a command to all slots."""
         for slot in self.slots:
             slot.send_command(command, **arguments)
         self._watchdog.wake()
+        self._start_watching()
 
     def refresh_worker_state(self, *, with_waiting: bool = False) -> None:
         """Update Celery's worker state, and optionally ask the slots for the tasks that they have not started."""
@@ -308,7 +297,6 @@ class TaskPool(prefork.TaskPool):
         for slot in list(self.slots):
             if slot.process is None:
                 continue
-            slot.receive_consumer_lock()
             if slot.exit_code() is not None:
                 self._on_slot_exit(slot)
             else:
@@ -316,7 +304,6 @@ class TaskPool(prefork.TaskPool):
                 # This thread has already handled the worker's own copy of a signal that went to its process group.
                 if state.should_stop is None and state.should_terminate is None and not REMAP_SIGTERM:
                     slot.terminate_if_signalled_externally()
-        self._recover_dead_slots()
         if not self.is_stopping:
             self._restart_slots_for_new_signal_handlers()
             self._start_missing_slots()
@@ -329,13 +316,52 @@ class TaskPool(prefork.TaskPool):
             # The event loop notices a lost connection by itself.
             logger.warning("cannot publish the events of the slots: %r", error)
 
+    # Sleeping.
+
+    def _start_watching(self, **_: Any) -> None:
+        """Wake the event loop, and check the slots often for a while. Any thread or signal handler may call this."""
+        self._waker.wake()
+
+    def _on_wakeup(self) -> None:
+        self._waker.clear()
+        self._watch_until = time.monotonic() + WATCHED_FOR_S
+        if self._is_watchdog_slow:
+            self._is_watchdog_slow = False
+            self._watchdog.wake()
+        if self._is_timer_slow:
+            self._set_timer(_WATCH_EVERY_S)
+
+    def _set_timer(self, delay_s: float) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        self._timer, self._is_timer_slow = (
+            self._hub.call_later(delay_s, self._maintain),
+            delay_s > _WATCH_EVERY_S,
+        )
+
+    def _maintain(self) -> None:
+        now = time.monotonic()
+        try:
+            self.dispatcher.maintain()
+            if now - self._maintained_at >= _MAINTAIN_EVERY_S:
+                self._maintained_at = now
+                self.recover_and_replace_dead_slots()
+            else:
+                self._publish_events()
+        finally:
+            self._set_timer(self._pause_s(now))
+
+    def _pause_s(self, now: float) -> float:
+        if now < self._watch_until:
+            return _WATCH_EVERY_S
+        is_starting = self._starting_pids or any(slot.process is None for slot in self.slots)
+        return _MAINTAIN_EVERY_S if is_starting or self.dispatcher.needs_maintenance else UNWATCHED_S
+
     # Starting slots.
 
     def _start_missing_slots(self) -> None:
         while not self.is_stopping and state.should_stop is None and time.monotonic() >= self._next_start_at:
-            empty = next(
-                (item for item in self.slots if item.process is None and not item.is_unsettled), None
-            )
+            empty = next((item for item in self.slots if item.process is None), None)
             if empty is None:
                 if len([slot for slot in self.slots if not slot.is_retiring]) >= self.limit:
                     return
@@ -392,6 +418,7 @@ class TaskPool(prefork.TaskPool):
 
         def on_process_exit() -> None:
             hub.remove_reader(sentinel)
+            self._start_watching()
             self.recover_and_replace_dead_slots()
 
         hub.add_reader(sentinel, on_process_exit)
@@ -400,9 +427,8 @@ class TaskPool(prefork.TaskPool):
 
     def _on_slot_exit(self, slot: SlotProcessHandle) -> None:
         code, run = slot.exit_code() or 0, slot.current_run()
-        slot.receive_consumer_lock()
-        held = self.dispatcher.take_over(slot) if self.dispatcher else {}
-        consumer, termination = slot.memory.read_consumer_id(), slot.order
+        held = self.dispatcher.take_over(slot)
+        termination = slot.order
         if self._hub is not None:
             with suppress(Exception):
                 self._hub.remove_reader(slot.process.sentinel)
@@ -424,57 +450,44 @@ class TaskPool(prefork.TaskPool):
             self._backoff.reset()
         else:
             self._next_start_at = time.monotonic() + self._backoff.next_delay_s()
-        slot.is_unsettled = True
-        self._unrecovered_slots.append(
-            DeadSlot(slot, slot.pid, code, run, consumer, termination, self._is_killing_slots, held)
-        )
+        dead = DeadSlot(slot, slot.pid, code, run, termination, self._is_killing_slots, held)
+        try:
+            recover_dead_slot_messages(self.app, self._consumer, dead)
+        finally:
+            self._clean_up_exited_slot(slot)
 
     def _clean_up_exited_slot(self, slot: SlotProcessHandle) -> None:
-        slot.is_unsettled = False
-        slot.release_consumer_lock()
         if slot.is_retiring or self.is_stopping:
             self.slots.remove(slot)
             self.mirror.keep_task_counts_of_removed_slot(slot)
             slot.close()
 
-    def _recover_dead_slots(self) -> None:
-        while self._unrecovered_slots:
-            dead = self._unrecovered_slots[0]
-            try:
-                recover_dead_slot_messages(self.app, self._consumer, dead)
-            except Exception as error:  # retry until the broker is available again
-                if not self._has_logged_error:
-                    logger.warning(
-                        "cannot recover the tasks of process %d yet; retrying: %r", dead.pid, error
-                    )
-                self._has_logged_error = True
-                return
-            self._has_logged_error = False
-            self._unrecovered_slots.pop(0)
-            self._clean_up_exited_slot(dead.slot)
-
     # Time limits and shutdown.
 
-    def _watch_slots(self) -> None:
-        now = time.monotonic()
+    def _watch_slots(self) -> float:
+        # Set the flag first, so that activity during this call is not missed.
+        now, self._is_watchdog_slow, due_in_s = time.monotonic(), True, math.inf
         for slot in list(self.slots):
             if state.should_stop is not None and not self.is_stopping:
                 # The event loop may take a while to notice the shutdown.
                 slot.restart()
             slot.enforce_time_limits(now)
-            if slot.request_flush_if_task_is_slow(now):
-                self._lease_keeper.wake()
+            slot.request_flush_if_task_is_slow(now)
             slot.write_commands()
+            due_in_s = min(due_in_s, slot.seconds_until_check(now))
         with self._mirror_lock:
             if self._is_cold_shutdown_waiting:
                 # A second signal makes Celery cancel the running tasks before its wait has ended.
                 self.mirror.update(list(self.slots))
-                if self.dispatcher:
-                    self.dispatcher.read_reports()
+                self.dispatcher.read_reports()
+        pause_s = 0.0 if self.is_stopping or now < self._watch_until else min(due_in_s, UNWATCHED_S)
+        if pause_s <= _WATCH_EVERY_S:
+            self._is_watchdog_slow = False
+        return max(pause_s, _WATCH_EVERY_S)
 
     def _wait_for_any_slot_exit(self) -> None:
-        if self.dispatcher:
-            self.dispatcher.drain()
+        self._watchdog.wake()
+        self.dispatcher.drain()
         wait([slot.process.sentinel for slot in self.slots if slot.process is not None], _WATCH_EVERY_S)
 
     def _cancel_tasks_after_shutdown_grace_period(self) -> None:
@@ -495,19 +508,10 @@ class TaskPool(prefork.TaskPool):
         while any(slot.process is not None for slot in self.slots):
             self._wait_for_any_slot_exit()
             self.recover_and_replace_dead_slots()
-        give_up_at = time.monotonic() + _RECOVERY_TIMEOUT_S
-        while self._unrecovered_slots and time.monotonic() < give_up_at:
-            self._recover_dead_slots()
-            time.sleep(_WATCH_EVERY_S)
-        if self.dispatcher:
-            self.dispatcher.drain()
+        self.dispatcher.drain()
         self._watchdog.stop()
-        self._lease_keeper.stop()
 
 
-def _slot_not_ready_reason(slot: SlotProcessHandle) -> str:
-    health = slot.memory.read_health()
-    is_recycling = health.pid and time.monotonic() - slot.started_at < _RECYCLE_S
-    if health.pid == slot.pid or is_recycling:
-        return health.not_ready_reason
-    return "its slots have not started to consume"
+def _is_consuming(slot: SlotProcessHandle) -> bool:
+    pid = slot.memory.read_health().pid
+    return pid != 0 and (pid == slot.pid or time.monotonic() - slot.started_at < _RECYCLE_S)

@@ -97,8 +97,8 @@ class RateLimitQueues(Generic[T]):
         self._starts = starts
         self._queues: dict[str, deque[T]] = {}
 
-    def __bool__(self) -> bool:
-        return bool(self._queues)
+    def __len__(self) -> int:
+        return sum(map(len, tuple(self._queues.values()))) if self._queues else 0
 
     def __iter__(self) -> Iterator[T]:
         return chain.from_iterable(self._queues.values())

@@ -1,9 +1,9 @@
-"""Recovery after a slot dies: its running task gets an outcome, and its prefetched tasks are requeued."""
+"""Recovery after a slot dies: its running task gets an outcome, and its other messages are requeued."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from typing import TYPE_CHECKING, Any, NamedTuple, cast
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from billiard.common import human_status
 from celery.exceptions import TimeLimitExceeded, WorkerLostError
@@ -12,9 +12,8 @@ from celery.utils.log import get_logger
 from celeriac.executors.processes.message_copy import build_request, restore_message
 from celeriac.executors.processes.slot import SlotProcessHandle, TerminationRequest
 from celeriac.executors.processes.slot_memory import RunningTaskRecord
-from celeriac.plan.brokers import connection_capabilities
 from celeriac.tasks.outcomes import Continued, Crashed, Interrupted
-from celeriac.transports.channel import LeasingChannel
+from celeriac.transports.driver import channel_extensions_or_default
 from celeriac.worker.crashes import exception_info
 from celeriac.worker.finishing import BareMessage, finish
 from celeriac.worker.runs import RUNS
@@ -40,39 +39,23 @@ class DeadSlot(NamedTuple):
     pid: int
     exit_code: int
     run: RunningTaskRecord | None
-    consumer: str
     order: TerminationRequest | None
     is_dropped: bool
     dispatched: Mapping[str, Any]
 
 
 def recover_dead_slot_messages(app: Celery, consumer: Any, dead: DeadSlot) -> None:
-    """Settle all messages of a dead slot, and then release its lease.
-
-    This raises the broker's error if the broker is unavailable. Calling it again does not settle any message twice.
-    """
-    with app.connection_for_write() as connection:
-        tag = dead.run.tag if dead.run is not None else ""
-        message = dead.dispatched.get(tag)
-        others = [other for other in dead.dispatched.values() if other is not message]
-        channel: LeasingChannel | None = None
-        if dead.consumer and connection_capabilities(connection).inherits:
-            channel = cast(LeasingChannel, connection.default_channel)
-            message, others = channel.take_over_dead_consumer_messages(dead.consumer, tag)
-        if dead.run is not None:
-            message = _running_message(app, dead, dead.run, message, channel)
-        errors = (*connection.connection_errors, *connection.channel_errors)
-        if message is not None and dead.run is not None:
-            try:
-                _settle_running_message(app, consumer, dead, dead.run, message, errors)
-            except Exception as error:
-                # It comes from the application's Request or handler.
-                logger.exception("cannot record the outcome of %s[%s]", dead.run.name, dead.run.task_id)
-                finish(BareMessage(app, message, logger, errors), Crashed(error))
-        requeue_messages(app, others, errors)
-        if channel is not None:
-            channel.end_dead_consumer_lease(dead.consumer)
-    dead.slot.release_consumer_lock()
+    """Settle all messages of a dead slot. If the broker is unavailable, their channel repeats that later."""
+    errors = (*consumer.connection_errors, *consumer.channel_errors)
+    message = None if dead.run is None else _running_message(app, dead, dead.run)
+    if message is not None and dead.run is not None:
+        try:
+            _settle_running_message(app, consumer, dead, dead.run, message, errors)
+        except Exception as error:
+            # It comes from the application's Request or handler.
+            logger.exception("cannot record the outcome of %s[%s]", dead.run.name, dead.run.task_id)
+            finish(BareMessage(app, message, logger, errors), Crashed(error))
+    requeue_messages(app, [other for other in dead.dispatched.values() if other is not message], errors)
 
 
 def requeue_messages(app: Celery, messages: Iterable[Any], errors: tuple[Any, ...] = ()) -> None:
@@ -81,27 +64,19 @@ def requeue_messages(app: Celery, messages: Iterable[Any], errors: tuple[Any, ..
         finish(BareMessage(app, message, logger, errors), _INTERRUPTED)
 
 
-def _running_message(
-    app: Celery, dead: DeadSlot, run: RunningTaskRecord, unsettled: Any, channel: LeasingChannel | None
-) -> Any:
-    """Return the message whose task needs an outcome, if any. `unsettled` is the one that the broker still has."""
-    copy = restore_message(dead.slot.copy.read())
-    if unsettled is not None:
-        # Only the slot has read the run ids, and the delivery numbers of the task's earlier messages.
-        for name in ("deliveries", RUNS):
-            if name in copy.delivery_info:
-                unsettled.delivery_info[name] = copy.delivery_info[name]
-        return unsettled
-    task = app.tasks.get(copy.headers.get("task") or run.name)
-    if task is not None and not task.acks_late:
-        return copy
-    if channel is not None and channel.has_lost(run.tag):
-        # This is the only copy. Requeuing it on the channel stores it again.
-        message = restore_message(dead.slot.copy.read(), channel, run.tag)
-        channel.qos.append(message, run.tag)
-        return message
-    # The broker has either redelivered the message or received its acknowledgement.
-    return None
+def _running_message(app: Celery, dead: DeadSlot, run: RunningTaskRecord) -> Any:
+    """Return the message whose task needs an outcome, if any."""
+    copy, unsettled = restore_message(dead.slot.copy.read()), dead.dispatched.get(run.tag)
+    if unsettled is None:
+        task = app.tasks.get(copy.headers.get("task") or run.name)
+        return copy if task is not None and not task.acks_late else None
+    # Only the slot has read the run ids, and the delivery numbers of the task's earlier messages.
+    for name in ("deliveries", RUNS):
+        if name in copy.delivery_info:
+            unsettled.delivery_info[name] = copy.delivery_info[name]
+    # The outcome of a task whose lease has expired is up to its next delivery.
+    is_taken = channel_extensions_or_default(unsettled.channel).lease_status(unsettled.delivery_tag).is_taken
+    return None if is_taken else unsettled
 
 
 def _settle_running_message(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 import pickle
 import signal
@@ -9,8 +10,8 @@ import socket
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import Callable
+from contextlib import suppress
 from itertools import count
 from typing import Any, NamedTuple
 
@@ -21,10 +22,11 @@ from celeriac.executors.processes.events import QUEUE_BYTES
 from celeriac.executors.processes.shared_files import SharedQueue, SharedValue
 from celeriac.executors.processes.slot_memory import Field, RunningTaskRecord, SlotSharedMemory
 from celeriac.executors.processes.slot_worker import EXIT_SIGNALS
-from celeriac.executors.processes.slow_tasks import SLOW_S, PrefetchedMessagesFile
+from celeriac.executors.processes.slow_tasks import SLOW_S
 from celeriac.executors.processes.task_socket import Claims
 from celeriac.system.pool_process import SLOT
 from celeriac.system.task_commands import TaskCommands
+from celeriac.system.waker import EventLoopWaker
 
 #: Seconds for `finally` blocks between a hard time limit and SIGKILL, as in billiard.
 _AFTER_LIMIT_S = 0.1
@@ -40,7 +42,8 @@ class SlotLink(NamedTuple):
         copy: The message of the running task.
         answer: The answer to the parent's latest query.
         commands: Receives the parent's commands.
-        descriptors: Sends the descriptor of the consumer lock to the parent.
+        bell: Wakes the slot when there is a message for it.
+        receipt: Wakes a slot that is waiting for a report to reach the broker.
     """
 
     number: int
@@ -48,10 +51,10 @@ class SlotLink(NamedTuple):
     copy: SharedValue
     answer: SharedValue
     events: SharedQueue
-    prefetched: PrefetchedMessagesFile
     claims: Claims
     commands: socket.socket
-    descriptors: socket.socket
+    bell: EventLoopWaker
+    receipt: EventLoopWaker
 
 
 class TerminationRequest(NamedTuple):
@@ -74,32 +77,26 @@ class SlotProcessHandle:
     Attributes:
         order: The latest termination request. It may refer to a run that has already ended.
         is_retiring: Whether the slot is removed when its process exits.
-        is_unsettled: Whether the previous process's tasks must be recovered before a new process starts.
     """
 
     def __init__(self, number: int, names: list[str]) -> None:
         self.number = number
         self.memory, self.copy = SlotSharedMemory(names), SharedValue()
         self._answer, self.events = SharedValue(), SharedQueue(QUEUE_BYTES)
-        self.prefetched, self.claims = PrefetchedMessagesFile(), Claims()
+        self.claims, self.bell, self.receipt = Claims(), EventLoopWaker(), EventLoopWaker()
         self.order: TerminationRequest | None = None
         self.is_retiring = self._is_told_to_stop = False
-        self.is_unsettled = False
-        self._consumer_lock: int | None = None
         self.started_at = 0.0
         self.pid = 0
         self.process: Any = None
         #: Whether the process is one of those with which the worker started.
         self.is_original = False
         self._line: socket.socket | None = None
-        self.descriptors: socket.socket | None = None
         self._kill_at = self._signalled_at = 0.0
         self._soft_limited_run = self._slow_run = self._queries = 0
         self._unsent: deque[bytes] = deque()
         self._command_numbers = count(1)
         self._send_lock = threading.RLock()
-        # Keeps the shared memory and the files open while the lease keeper's thread reads them.
-        self._close_lock = threading.RLock()
         # Prevents the process from being reaped, and its id reused, while a signal is being sent.
         self._reap_lock = threading.RLock()
 
@@ -111,10 +108,9 @@ class SlotProcessHandle:
         self._unsent, self._command_numbers = deque(), count(1)
         self._line, commands = socket.socketpair()
         self._line.setblocking(False)
-        self.descriptors, descriptors = socket.socketpair(socket.AF_UNIX, socket.SOCK_DGRAM)
-        self.descriptors.setblocking(False)
-        shared = (self.memory, self.copy, self._answer, self.events, self.prefetched, self.claims)
-        process: Any = ForkProcess(target=build_target(SlotLink(self.number, *shared, commands, descriptors)))
+        shared = (self.memory, self.copy, self._answer, self.events, self.claims)
+        link = SlotLink(self.number, *shared, commands, self.bell, self.receipt)
+        process: Any = ForkProcess(target=build_target(link))
         # Log formats, Celery's `%i` in a file name and applications that give each process a GPU read these.
         process.name, process.index = process.name.replace("Process", "PoolWorker"), self.number - 1
         process.daemon = True
@@ -125,7 +121,6 @@ class SlotProcessHandle:
         finally:
             signal.pthread_sigmask(signal.SIG_SETMASK, mask)
         commands.close()
-        descriptors.close()
         self.pid, self.started_at, self.process = process.pid, time.monotonic(), process
 
     def exit_code(self) -> int | None:
@@ -161,32 +156,22 @@ class SlotProcessHandle:
                 self._soft_limited_run = run.number
                 self._signal_run(run.number, signal.SIGUSR1)
 
-    def request_flush_if_task_is_slow(self, now: float) -> bool:
-        """Tell the process to write its buffers if its task has just become slow, and return whether it has."""
+    def request_flush_if_task_is_slow(self, now: float) -> None:
+        """Tell the process to write its buffers if its task has just become slow."""
         run = self.current_run()
-        if run is None or run.number == self._slow_run or now - run.since <= SLOW_S:
-            return False
-        self._slow_run = run.number
-        self.send_command("flush")
-        return True
+        if run and run.has_buffered_acks and run.number != self._slow_run and now - run.since > SLOW_S:
+            self._slow_run = run.number
+            self.send_command("flush")
 
-    def leased_run(self) -> tuple[RunningTaskRecord, str, float] | None:
-        """Return the running task, the consumer id and the length of its lease, or None without a task or a lease."""
-        with self._close_lock:
-            run = self.current_run()
-            if run is None or not (consumer := self.memory.read_consumer_id()):
-                return None
-            return run, consumer, self.memory[Field.LEASE_MS] / 1000
-
-    @contextmanager
-    def lock_prefetched_messages(self, run: RunningTaskRecord) -> Iterator[Sequence[tuple[str, str]]]:
-        """Yield the messages that are prefetched behind a run, and keep the slot from starting them meanwhile."""
-        with self._close_lock:
-            if self.process is None:
-                yield ()
-                return
-            with self.prefetched.locked():
-                yield self.prefetched.read_last_messages(run.prefetched) if self.current_run() == run else ()
+    def seconds_until_check(self, now: float) -> float:
+        """Return how long nothing is due in this slot, unless it starts another task."""
+        run = self.current_run()
+        if self._unsent or self.order is not None:
+            return 0.0
+        if run is None:
+            return math.inf
+        soft_s = 0.0 if self._soft_limited_run == run.number else run.soft_s
+        return run.since + min(soft_s or math.inf, run.hard_s or math.inf) - now
 
     def terminate(self, termination: TerminationRequest, number: int) -> None:
         """Send the signal `number` to a run. Only the first reason for ending a run counts."""
@@ -222,7 +207,7 @@ class SlotProcessHandle:
                 self._signal_run(run.number, number)
 
     def stop(self) -> None:
-        """Tell the process to finish its task, requeue prefetched tasks and exit."""
+        """Tell the process to finish its task and exit."""
         self.is_retiring = True
         self.restart()
 
@@ -276,28 +261,15 @@ class SlotProcessHandle:
         copy = self.copy.read()
         return copy if self.memory.current_run() == run else None
 
-    def receive_consumer_lock(self) -> None:
-        """Receive the consumer lock, if the process has sent one."""
-        while self.descriptors is not None:
-            try:
-                _, received, _, _ = socket.recv_fds(self.descriptors, 1, 1)
-            except OSError:  # nothing to receive, or the process has exited
-                return
-            if not received:
-                return
-            self.release_consumer_lock()
-            self._consumer_lock = received[0]
-
     def current_run(self) -> RunningTaskRecord | None:
         """Return the running task, or None if the slot is idle or has no process."""
         return self.memory.current_run() if self.process is not None else None
 
     def close_pipes(self) -> None:
-        """Close the parent's ends of the command pipe and the descriptor socket."""
-        for end in (self._line, self.descriptors):
-            if end is not None:
-                end.close()
-        self._line = self.descriptors = None
+        """Close the parent's end of the command pipe."""
+        if self._line is not None:
+            self._line.close()
+        self._line = None
 
     def close_pipes_and_forget_process(self) -> None:
         """Close the pipes of a process that has exited, while no other thread is sending a command."""
@@ -310,19 +282,16 @@ class SlotProcessHandle:
             # This closes billiard's own pipe to the process.
             process.join()
 
-    def release_consumer_lock(self) -> None:
-        """Close the consumer lock, so that the broker can redeliver the remaining messages.
-
-        A newly forked slot must also call this for every other slot, because its inherited copies would keep them open.
-        """
-        lock, self._consumer_lock = self._consumer_lock, None
-        if lock is not None:
-            os.close(lock)
-
     def close(self) -> None:
         """Release all of the slot's resources."""
         self.close_pipes()
-        self.release_consumer_lock()
-        with self._close_lock:
-            for shared in (self.copy, self._answer, self.events, self.prefetched, self.claims, self.memory):
-                shared.close()
+        for shared in (
+            self.copy,
+            self._answer,
+            self.events,
+            self.claims,
+            self.memory,
+            self.bell,
+            self.receipt,
+        ):
+            shared.close()

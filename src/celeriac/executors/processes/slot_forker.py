@@ -20,10 +20,7 @@ if TYPE_CHECKING:
 
 
 class SlotProcessForker:
-    """Forks the slots of one worker. `options` are Celery's pool options.
-
-    With a `task_socket`, the slots take their messages from it instead of the broker.
-    """
+    """Forks the slots of one worker. `options` are Celery's pool options."""
 
     def __init__(
         self,
@@ -31,7 +28,7 @@ class SlotProcessForker:
         hostname: str,
         options: dict[str, Any],
         rate_limits: SharedRateLimitFile,
-        task_socket: TaskSocket | None,
+        task_socket: TaskSocket,
     ) -> None:
         self._task_socket = task_socket
         self._app, self._hostname, self._options = app, hostname, options
@@ -66,7 +63,6 @@ class SlotProcessForker:
             slot.close_pipes()
             for other in others:
                 other.close_pipes()
-                other.release_consumer_lock()
             if hub is not None:
                 hub.poller.close()
 

@@ -9,15 +9,16 @@ from collections.abc import Sequence
 from enum import IntEnum
 from typing import NamedTuple
 
+#: The parent reads the memory at this interval. If a slot asks for it, the parent watches closely for a while.
+UNWATCHED_S, WATCHED_FOR_S = 1.0, 0.5
+
 _NUMBER = struct.Struct("<Q")
 _TIME = struct.Struct("<d")
 #: The fields of `RunningTaskRecord`.
-_RUN = struct.Struct("<QddddQ256s256s512s")
-_CONSUMER = struct.Struct("<Q64s")
-_CONSUMER_AT = _RUN.size
-#: The reporting process's id, why it cannot consume, and which of its background loops have failed.
-_HEALTH = struct.Struct("<Q200s200s")
-_HEALTH_AT = _CONSUMER_AT + _CONSUMER.size
+_RUN = struct.Struct("<Qdddd?256s256s23s")
+#: The reporting process's id, and which of its background loops have failed.
+_HEALTH = struct.Struct("<Q200s")
+_HEALTH_AT = _RUN.size
 _FIELDS_AT = _HEALTH_AT + _HEALTH.size
 
 
@@ -39,18 +40,15 @@ class Field(IntEnum):
     EXTERNAL_SIGNAL = _FIELDS_AT + 48
     #: The number of queries that the process has answered.
     ANSWERS = _FIELDS_AT + 56
-    #: The length of the process's lease at the broker, in milliseconds.
-    LEASE_MS = _FIELDS_AT + 64
 
 
 _COUNTS_AT = max(Field) + _NUMBER.size
 
 
 class SlotHealth(NamedTuple):
-    """The latest health report of a slot. Both texts are empty for a healthy slot, and `pid` is 0 without a report."""
+    """The latest health report of a slot. `failure` is empty for a healthy slot, and `pid` is 0 without a report."""
 
     pid: int = 0
-    not_ready_reason: str = ""
     failure: str = ""
 
 
@@ -63,7 +61,7 @@ class RunningTaskRecord(NamedTuple):
         began: The start time in epoch seconds.
         soft_s: The soft time limit, or 0 for none.
         hard_s: The hard time limit, or 0 for none.
-        prefetched: The number of messages that the slot had fetched but not delivered when the task started.
+        has_buffered_acks: Whether the acknowledgements of earlier tasks were still buffered when it started.
         tag: The message's delivery tag.
     """
 
@@ -72,7 +70,7 @@ class RunningTaskRecord(NamedTuple):
     began: float
     soft_s: float
     hard_s: float
-    prefetched: int
+    has_buffered_acks: bool
     task_id: str
     name: str
     tag: str
@@ -109,7 +107,7 @@ class SlotSharedMemory:
         return self._number + 2
 
     def record_task_start(
-        self, task_id: str, name: str, tag: str, soft_s: float, hard_s: float, prefetched: int
+        self, task_id: str, name: str, tag: str, soft_s: float, hard_s: float, has_buffered_acks: bool
     ) -> None:
         """Record that a task has started."""
         number = self._number = self._number + 2
@@ -123,10 +121,10 @@ class SlotSharedMemory:
             time.time(),
             soft_s,
             hard_s,
-            prefetched,
+            has_buffered_acks,
             task_id.encode(errors="replace")[:256],
             name.encode(errors="replace")[:256],
-            tag.encode(errors="replace")[:512],
+            tag.encode(),
         )
         _NUMBER.pack_into(self._map, 0, number)
         counted = name if name in self._counter_offsets else ""
@@ -137,20 +135,13 @@ class SlotSharedMemory:
         """Record that the slot is idle."""
         _TIME.pack_into(self._map, _NUMBER.size, 0.0)
 
-    def set_consumer_id(self, consumer: str) -> None:
-        """Record the id of the slot's broker consumer."""
-        number = _CONSUMER.unpack_from(self._map, _CONSUMER_AT)[0]
-        _CONSUMER.pack_into(self._map, _CONSUMER_AT, number + 1, consumer.encode())
-
     def write_health(self, health: SlotHealth) -> None:
         """Replace the slot's health report."""
-        texts = (text.encode(errors="replace") for text in (health.not_ready_reason, health.failure))
-        _HEALTH.pack_into(self._map, _HEALTH_AT, health.pid, *texts)
+        _HEALTH.pack_into(self._map, _HEALTH_AT, health.pid, health.failure.encode(errors="replace"))
 
     def reset_for_new_process(self) -> None:
         """Prepare the memory for the slot's next process, keeping the counters."""
         self._number = (_NUMBER.unpack_from(self._map, 0)[0] // 2 + 1) * 2
-        _CONSUMER.pack_into(self._map, _CONSUMER_AT, 0, b"")
         for field in Field:
             self[field] = 0
         self._counts = self.task_start_counts()
@@ -161,7 +152,7 @@ class SlotSharedMemory:
     def current_run(self) -> RunningTaskRecord | None:
         """Return the running task, or None if the slot is idle or is writing the record right now."""
         for _ in range(3):
-            number, since, began, soft_s, hard_s, prefetched, task_id, name, tag = _RUN.unpack_from(
+            number, since, began, soft_s, hard_s, has_buffered_acks, task_id, name, tag = _RUN.unpack_from(
                 self._map, 0
             )
             if number % 2 == 0 and _NUMBER.unpack_from(self._map, 0)[0] == number:
@@ -173,7 +164,7 @@ class SlotSharedMemory:
                     began,
                     soft_s,
                     hard_s,
-                    prefetched,
+                    has_buffered_acks,
                     _decode_nul_padded_text(task_id),
                     _decode_nul_padded_text(name),
                     _decode_nul_padded_text(tag),
@@ -187,12 +178,8 @@ class SlotSharedMemory:
 
     def read_health(self) -> SlotHealth:
         """Return the slot's latest health report."""
-        pid, not_ready_reason, failure = _HEALTH.unpack_from(self._map, _HEALTH_AT)
-        return SlotHealth(pid, _decode_nul_padded_text(not_ready_reason), _decode_nul_padded_text(failure))
-
-    def read_consumer_id(self) -> str:
-        """Return the id of the slot's broker consumer, or "" if it has none yet."""
-        return _decode_nul_padded_text(_CONSUMER.unpack_from(self._map, _CONSUMER_AT)[1])
+        pid, failure = _HEALTH.unpack_from(self._map, _HEALTH_AT)
+        return SlotHealth(pid, _decode_nul_padded_text(failure))
 
     def task_start_counts(self) -> dict[str, int]:
         """Return how many times each task has started in this slot."""

@@ -1,4 +1,4 @@
-"""A slot's process, which is a billiard pool worker that gets its tasks from the broker instead of a pipe.
+"""A slot's process, which is a billiard pool worker that gets its tasks as undecoded messages.
 
 Start-up, signal handlers, exit codes and shutdown are billiard's and Celery's own. Libraries that hook into a prefork
 child, as Sentry does to flush its events when `Worker.workloop` ends, therefore work in a slot.
@@ -63,7 +63,7 @@ class SlotWorker(Worker):
         self._consume = consume
 
     def on_loop_start(self, pid: int) -> None:
-        """Make billiard's work loop consume from the broker while it waits for a job, and exit afterwards."""
+        """Make billiard's work loop take messages while it waits for a job, and exit afterwards."""
         self.wait_for_job = lambda: sys.exit(self._consume())
 
     def contribute_to_object(self, obj: Any) -> Any:

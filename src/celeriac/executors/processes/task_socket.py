@@ -4,6 +4,9 @@ All slots read one end of a datagram socket, so the kernel gives each message to
 one. A message is identified by the number of its offer. The kernel writes that number into the slot's `Claims`,
 so the parent knows who has the message even if the slot is killed immediately.
 
+A slot that finds the socket empty reports that it is free, and sleeps until the parent wakes it. If the slots waited on
+the socket itself, each message would wake all of them.
+
 Only this worker's own processes can reach the socket, so it may carry pickles.
 """
 
@@ -38,21 +41,30 @@ class Report(NamedTuple):
     Attributes:
         slot: The slot's number.
         acked: Messages whose outcomes are stored.
-        busy_s: The time that the slot has spent on messages since its last report of any.
+        finished, busy_s: How many messages the slot has handled since it last said so, and the time that they took.
         discarded: Messages that were rejected without requeuing.
-        requeued: Messages that must be delivered again, as after a crash.
+        crashed: Messages that must be delivered again, because their tasks have left no outcome.
+        requeued: Other messages that must be delivered again.
         returned: Messages whose tasks have not started, and which another slot may take.
-        is_urgent: Whether the parent must send its buffered acknowledgements now.
+        started: Redelivered messages whose tasks are about to start.
+        is_free: Whether the slot is going to sleep until the parent has a message for it.
+        needs_watching: Whether something in the slot's shared memory cannot wait for the parent's next check.
+        needs_receipt: Whether the slot is waiting until the broker knows all that it has reported.
         prefetch_count: The slot's prefetch count, if it has changed. Celery adds one for each task that has to wait.
     """
 
     slot: int
     acked: Sequence[int] = ()
+    finished: int = 0
     busy_s: float = 0.0
     discarded: Sequence[int] = ()
+    crashed: Sequence[int] = ()
     requeued: Sequence[int] = ()
     returned: Sequence[int] = ()
-    is_urgent: bool = False
+    started: Sequence[int] = ()
+    is_free: bool = False
+    needs_watching: bool = False
+    needs_receipt: bool = False
     prefetch_count: int | None = None
 
 
@@ -169,6 +181,11 @@ class TaskSocket:
             file.seek(0)
             return claims.keep(), file.read()
 
-    def report(self, report: Report) -> None:
-        """Send a report, waiting while the parent has many unread ones."""
-        self.slot_end.send(pickle.dumps(tuple(report), pickle.HIGHEST_PROTOCOL))
+    def report(self, report: Report, *, waits: bool = True) -> None:
+        """Send a report. While the parent has many unread ones, either wait or drop it."""
+        content = pickle.dumps(tuple(report), pickle.HIGHEST_PROTOCOL)
+        if waits:
+            self.slot_end.send(content)
+        else:
+            with suppress(OSError):
+                self.slot_end.send(content, socket.MSG_DONTWAIT)

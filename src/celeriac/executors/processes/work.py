@@ -18,8 +18,8 @@ from celery.utils.log import get_logger
 from celeriac.compat.billiard import has_received_termination_signal
 from celeriac.compat.worker import exit_like_prefork_child_on_signal
 from celeriac.executors.forking import raise_soft_time_limit
-from celeriac.executors.processes.slot_memory import Field, SlotSharedMemory
-from celeriac.executors.processes.slow_tasks import SlowTaskWorkReleaser
+from celeriac.executors.processes.slot_memory import UNWATCHED_S, Field, SlotSharedMemory
+from celeriac.executors.processes.slow_tasks import SlowTaskFlusher
 from celeriac.system.task_commands import COMMANDS
 
 if TYPE_CHECKING:
@@ -34,11 +34,12 @@ class InlineSlotPool(BasePool):
     Args:
         memory: The slot's shared memory.
         app: The Celery app.
-        slow_tasks: Releases the slot's batched work when a task is slow.
+        slow_tasks: Writes the slot's buffers when a task is slow.
         limits: The default soft and hard time limits in seconds, or 0 for none.
         max_tasks: The number of tasks after which to recycle the process, or None.
         max_memory_kib: The memory use above which to recycle the process, or None.
         on_recycle: Called when one of these two limits is reached.
+        wake_parent: Makes the parent read the shared memory.
     """
 
     #: The body does not pass through a pipe, so it need not be converted.
@@ -49,17 +50,18 @@ class InlineSlotPool(BasePool):
         memory: SlotSharedMemory,
         *,
         app: Celery,
-        slow_tasks: SlowTaskWorkReleaser,
+        slow_tasks: SlowTaskFlusher,
         limits: tuple[float, float],
         max_tasks: int | None,
         max_memory_kib: int | None,
         on_recycle: Callable[[], None],
+        wake_parent: Callable[[], None],
     ) -> None:
         super().__init__(1, app=app)
         self._memory, self._slow_tasks = memory, slow_tasks
         self._soft_s, self._hard_s = limits
         self._max_tasks, self._max_memory_kib = max_tasks, max_memory_kib
-        self._on_recycle = on_recycle
+        self._on_recycle, self._wake_parent = on_recycle, wake_parent
         self._runs = 0
         self._pid = os.getpid()
         self._number = 0
@@ -106,7 +108,10 @@ class InlineSlotPool(BasePool):
         self._timeout_callback = timeout_callback
         self._run_soft_s = soft_timeout or self._soft_s
         accept_callback(self._pid, time.monotonic())
-        prefetched = slow_tasks.release_work_if_slow(request.type)
+        has_buffered_acks = slow_tasks.flush_before_task(request.type)
+        hard_s = timeout or self._hard_s
+        if has_buffered_acks or 0 < hard_s <= UNWATCHED_S or 0 < self._run_soft_s <= UNWATCHED_S:
+            self._wake_parent()
         started_at = time.monotonic()
         number = self._memory.next_run_number
         slow_tasks.unlock_consumer_for_task_start()
@@ -118,8 +123,8 @@ class InlineSlotPool(BasePool):
                     request.type,
                     str(request.message.delivery_tag),
                     self._run_soft_s,
-                    timeout or self._hard_s,
-                    prefetched,
+                    hard_s,
+                    has_buffered_acks,
                 )
                 outcome = target(*args, **kwargs or {})
             finally:
@@ -181,6 +186,7 @@ class InlineSlotPool(BasePool):
         if not is_from_parent:
             # Only the parent knows whether the signal went to the whole worker, in which case the task may finish.
             self._memory[Field.EXTERNAL_SIGNAL] = signum
+            self._wake_parent()
 
     def _note_signal_of_parent(self, field: Field) -> bool:
         """Return whether a request of the parent explains a signal. The run that it was for may have ended."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from typing import Any
 
 from celeriac.errors import BrokerError, BrokerUnavailable
@@ -12,15 +12,12 @@ from celeriac.transports.channel import LeasingChannel
 from celeriac.transports.message_rows import to_dead_letter
 from celeriac.transports.postgres.delivery import FetchedMessage, PostgresDeliverer
 from celeriac.transports.postgres.editing import MessageEditingChannel
-from celeriac.transports.postgres.lease import random_bigint, renew_lease_and_reap_expired
 from celeriac.transports.postgres.rows import (
-    STORED_ROW_COLUMNS,
     UnackedMessageRef,
     encode_body,
     message_ids_by_claim,
     to_json,
     to_postgres_array_literal,
-    to_stored_row,
 )
 
 #: Replaces a message with its dead letter. A message that was consumed without acknowledgement has no row any more.
@@ -40,13 +37,6 @@ SELECT held.claim, held.id, m.id IS NOT NULL OR held.id <= coalesce((
 ), 0)
 FROM unnest(%s::bigint[], %s::bigint[]) AS held (claim, id) LEFT JOIN {schema}.celeriac_messages AS m USING (id)
 WHERE m.claim IS DISTINCT FROM held.claim
-"""
-_TAKE_OVER = f"""
-WITH held AS (SELECT id, claim FROM {{schema}}.celeriac_messages WHERE owner = %(dead)s FOR UPDATE), m AS (
-    UPDATE {{schema}}.celeriac_messages AS m SET owner = %(successor)s, claim = %(claim)s, started = false
-    FROM held WHERE m.id = held.id RETURNING m.*, held.claim AS old_claim
-)
-SELECT {STORED_ROW_COLUMNS}, m.old_claim FROM m LEFT JOIN {{schema}}.celeriac_payloads AS p USING (id) ORDER BY m.id
 """
 
 
@@ -79,7 +69,7 @@ class Channel(LeasingChannel, MessageEditingChannel):
     @property
     def next_due_time(self) -> float | None:
         """When the next fetch is due, or None while the channel cannot fetch."""
-        can_fetch = self.consumed_queue_names and (self.qos.can_consume() or self.has_only_no_ack_queues())
+        can_fetch = self.consumed_queue_names and self._delivery.has_room
         return self._delivery.next_due_time if can_fetch else None
 
     def note_possible_new_messages(self, queue: str | None) -> bool:
@@ -149,6 +139,9 @@ class Channel(LeasingChannel, MessageEditingChannel):
     def return_to_queue(self, messages: Sequence[UnackedMessageRef]) -> None:
         self.requeue(messages, was_delivered=True)
 
+    def requeue_unstarted(self, messages: Sequence[UnackedMessageRef]) -> None:
+        self.requeue(messages, was_delivered=False)
+
     def requeue_rejected(self, held: UnackedMessageRef) -> None:
         """Requeue a rejected message. If its task had started, this raises its delivery number."""
         self.requeue([held], was_delivered=True, crashes=int(held in self.started))
@@ -182,38 +175,6 @@ class Channel(LeasingChannel, MessageEditingChannel):
         emit("broker", "broker.set_aside", queue=stored.queue, reason=why)
         transport.notify_queue_consumers([transport.letters_queue])
 
-    # Acting for the consumers of other processes.
-
     @property
     def consumer_id(self) -> str:
-        """The id by which another process can take over this one's messages, or "" before it consumes."""
         return str(self.lease.consumer) if self.lease is not None else ""
-
-    def renew_other_consumer_lease(self, consumer: str, running: str) -> bool:
-        ids = to_postgres_array_literal([UnackedMessageRef.from_tag(running).id])
-        reply = renew_lease_and_reap_expired(self.connection, self.database, int(consumer), ids)
-        return reply["lease_s"] is not None
-
-    def requeue_other_consumer_prefetched(self, undelivered: Sequence[tuple[str, str]]) -> None:
-        """Requeue another consumer's prefetched messages, given by queue and delivery tag."""
-        self.requeue([UnackedMessageRef.from_tag(tag) for _, tag in undelivered], was_delivered=False)
-
-    def _take_dead_consumer_messages(self, consumer: str) -> Iterable[tuple[str, FetchedMessage]]:
-        claim = random_bigint()
-        rows = self.database.execute_creating_tables(
-            _TAKE_OVER, {"dead": int(consumer), "successor": self.lease.consumer, "claim": claim}
-        )
-        return [
-            (
-                UnackedMessageRef(row[-1], row[0]).tag,
-                FetchedMessage(UnackedMessageRef(claim, row[0]), to_stored_row(row)),
-            )
-            for row in rows
-        ]
-
-    def end_dead_consumer_lease(self, consumer: str) -> None:
-        """End a dead consumer's lease, and requeue its remaining messages without counting a crash against them."""
-        requeued = self.database.execute_creating_tables(
-            "SELECT * FROM {schema}.celeriac_release(%s, false)", (int(consumer),)
-        )
-        self.connection.notify_queue_consumers(queue for (queue,) in requeued)

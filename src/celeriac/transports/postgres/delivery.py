@@ -9,8 +9,8 @@ from typing import Any, NamedTuple
 
 from celeriac.errors import BrokerError
 from celeriac.transports import delivery
-from celeriac.transports.delivery import BATCH_MAX
 from celeriac.transports.message_rows import StoredMessageRow, row_to_kombu_payload
+from celeriac.transports.pacing import BATCH_MAX
 from celeriac.transports.postgres.database import SLOW_TIMEOUT_S
 from celeriac.transports.postgres.lease import random_bigint
 from celeriac.transports.postgres.pacing import FetchSchedule
@@ -93,9 +93,6 @@ class PostgresDeliverer(delivery.MessageDeliverer[FetchedMessage]):
     def _queue_of_message(self, item: FetchedMessage) -> str:
         return item.stored.queue
 
-    def _delivery_tag_of_message(self, item: FetchedMessage) -> str:
-        return item.held.tag
-
     def _is_message_leased(self, item: FetchedMessage) -> bool:
         return bool(item.held.claim)
 
@@ -136,13 +133,13 @@ class PostgresDeliverer(delivery.MessageDeliverer[FetchedMessage]):
     def _flush_acks_unless_pool_busy(self) -> None:
         """Write pending acknowledgements, unless the next fetch is near and will carry them."""
         channel = self._channel
-        is_between_batches = self._should_fetch and not (self._prefetched or self.is_stopped)
-        if is_between_batches and channel.will_next_fetch_send_acks and channel.qos.can_consume():
+        is_between_batches = self._should_fetch and not self._prefetched
+        if is_between_batches and channel.will_next_fetch_send_acks and self.has_room:
             # Commits here would also count as the batch's run time, which keeps batches small on a slow disk.
             channel.wake()
             return
         is_fetch_scheduled = self._channel.has_event_loop and self._channel.next_due_time is not None
-        if self.is_stopped or not (is_fetch_scheduled and self.schedule.is_pausing):
+        if not (is_fetch_scheduled and self.schedule.is_pausing):
             super()._flush_acks_unless_pool_busy()
             return
         # Callers must not wait for their results during the pause. The fetch repeats a failed write, and reports it.

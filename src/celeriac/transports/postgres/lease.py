@@ -15,7 +15,6 @@ from celeriac.system.waker import EventLoopWaker
 from celeriac.transports import lease
 from celeriac.transports.postgres.database import BrokerDatabase
 from celeriac.transports.postgres.renewal import LeaseRenewer
-from celeriac.transports.postgres.renewal import renew_lease_and_reap_expired as renew_lease_and_reap_expired  # noqa: PLC0414
 from celeriac.transports.postgres.schema import NOW, PLANS_EXCHANGE
 
 if TYPE_CHECKING:
@@ -55,7 +54,7 @@ class Lease(lease.Lease):
         is_failing: Whether the last renewal failed.
     """
 
-    def __init__(self, transport: Transport, *, name: str | None, on_tick: Callable[[], None]) -> None:
+    def __init__(self, transport: Transport, *, name: str | None, on_tick: Callable[[], bool]) -> None:
         super().__init__(name=name, lease_s=transport.database.options.lease, on_tick=on_tick)
         self._transport = transport
         options = transport.database.options
@@ -73,8 +72,6 @@ class Lease(lease.Lease):
         self._renewed_at = self._sweep_at = 0.0
         self.is_failing = False
         self._renewer = LeaseRenewer(transport, self._renewal_database)
-        with self._database.borrow_connection() as session:
-            self.renews_in_transactions = session.needs_begin
         self._register_consumer()
         # Reap now, because a short-lived process would exit before its first renewal.
         self._renewer.renew(self.consumer)

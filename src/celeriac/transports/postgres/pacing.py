@@ -11,6 +11,8 @@ from celeriac.transports.delivery import POLL_INTERVAL_S
 COALESCE_S = 0.005
 #: Without notifications, the polling interval grows from the first value to the second while the queues stay empty.
 _POLL_MIN_S, _POLL_MAX_S = 0.005, 0.1
+#: Commands and events are never sent in an application's transaction, so their notifications are rarely missing.
+_MAILBOX_POLL_S = 5.0
 #: Every idle consumer receives each notification. One whose last few fetches were empty waits between fetches, longer
 #: after each, so that many idle consumers do not all query the server for every task.
 _MISSES_ALLOWED, _BACKOFF_STEP_S, _BACKOFF_MAX_S = 4, 0.002, 0.05
@@ -126,7 +128,8 @@ class FetchSchedule:
             # An immediate fetch from emptied queues would be a commit for the acknowledgements alone.
             is_unchanged = self._has_emptied_queues and is_listening and self._notified_at < self._fetched_at
             return self._fetched_at + COALESCE_S if is_unchanged else -math.inf
-        poll_s = POLL_INTERVAL_S if is_listening else min(_POLL_MIN_S * self._empty_fetches, _POLL_MAX_S)
+        listening_s = POLL_INTERVAL_S if is_competing else _MAILBOX_POLL_S
+        poll_s = listening_s if is_listening else min(_POLL_MIN_S * self._empty_fetches, _POLL_MAX_S)
         next_at, notified_at = min(self._fetched_at + poll_s, self._due_at), self._notified_at
         if notified_at + COALESCE_S <= self._fetched_at:
             return next_at

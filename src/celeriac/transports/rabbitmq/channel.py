@@ -7,7 +7,7 @@ import sys
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from itertools import count
@@ -19,14 +19,16 @@ from amqp.exceptions import ChannelError, RecoverableConnectionError  # type: ig
 from celeriac.compat.amqp import ReopenableChannel
 from celeriac.compat.python import cached_property
 from celeriac.events import emit
+from celeriac.transports.dispatching import DispatchingChannel
 from celeriac.transports.driver import DISCONNECTED, HELD, LeaseStatus
 from celeriac.transports.rabbitmq.deliveries import (
     DeliveryTracker,
     RedeliveryKind,
     identify_message_across_redeliveries,
 )
+from celeriac.transports.rabbitmq.priorities import quorum_priority
 from celeriac.transports.rabbitmq.topology import ChannelDeclarations, QueueBinding, QueueOptions
-from celeriac.transports.unacked import PushingChannel, UnackedMessageTracker
+from celeriac.transports.unacked import AckingChannel, UnackedMessageTracker
 
 if TYPE_CHECKING:
     from celeriac.transports.rabbitmq.transport import Transport
@@ -75,7 +77,7 @@ class _Subscription:
     is_throttled: bool = False
 
 
-class Channel(PushingChannel, ReopenableChannel):
+class Channel(AckingChannel, DispatchingChannel, ReopenableChannel):
     """A kombu channel that restarts its consumers, recognizes redeliveries and buffers acknowledgements.
 
     Attributes:
@@ -84,7 +86,7 @@ class Channel(PushingChannel, ReopenableChannel):
         needs_maintenance: Whether the transport must call `restart_or_update_consumers`.
     """
 
-    has_thread_safe_acks = True
+    has_thread_safe_acks = is_pushed = True
     owner: Transport | None = None
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
@@ -96,6 +98,8 @@ class Channel(PushingChannel, ReopenableChannel):
         self._prefetch_count = self._server_prefetch_count = self._raised_prefetch_count = 0
         self._deliveries = DeliveryTracker()
         self._discarded: set[int] = set()
+        #: The queues that are left to other workers until a slot is free.
+        self._left_queues: set[str] = set()
         self._settle_times: deque[float] = deque(maxlen=_UNBUFFERED_ACKS + 1)
         # Guards `_deliveries`, and prevents a tag from being sent after the channel has been reopened.
         self._deliveries_lock = threading.RLock()
@@ -187,7 +191,10 @@ class Channel(PushingChannel, ReopenableChannel):
         self.qos.ack_flush_threshold = max(self._prefetch_limit // 2, 1)
         self.needs_maintenance = bool(self._subscriptions)
 
-    def raise_read_ahead(self, count: int) -> None:
+    def set_read_ahead(self, count: int) -> None:
+        # Each change replaces the consumers, so the count only grows until it ends.
+        if not count and self.read_ahead_count:
+            self._stop_reading_ahead()
         if count <= self.read_ahead_count or self.owner is None or not self._subscriptions:
             return
         subscriptions, topology = self._subscriptions.values(), self.owner.topology
@@ -200,11 +207,42 @@ class Channel(PushingChannel, ReopenableChannel):
             self._on_prefetch_count_changed()
             self.wake()
 
-    def stop_reading_ahead(self) -> None:
+    def _stop_reading_ahead(self) -> None:
         self.read_ahead_count = self._raised_prefetch_count = 0
         self._throttle_consumers(self._subscriptions.values())
         self._on_prefetch_count_changed()
         self.wake()
+
+    def leave_to_others(self, queues: Collection[str]) -> Collection[str]:
+        """Stop consuming from those of the queues for which another worker may be idle.
+
+        Giving a message back flags it as redelivered, so that is not worthwhile for the others.
+        """
+        if self.owner is None or not self.owner.reaches_server:
+            return ()
+        with self._suppress_recoverable_disconnect():
+            for subscription in list(self._subscriptions.values()):
+                is_stalled = subscription.queue in queues and subscription.server_tag is not None
+                if is_stalled and self.owner.topology.may_have_idle_consumer(subscription.queue):
+                    self._left_queues.add(subscription.queue)
+                    self._throttle_consumers([subscription])
+        return self._left_queues
+
+    def on_slot_freed(self) -> None:
+        if self._left_queues:
+            self._left_queues, self.needs_maintenance = set(), True
+
+    def can_requeue(self, message: Any) -> bool:
+        return message.delivery_info["consumer_tag"] not in (self.no_ack_consumers or ())
+
+    def give_back(self, messages: Sequence[Any]) -> None:
+        self.qos.return_unstarted(*(message.delivery_tag for message in messages))
+
+    def is_requeued(self, message: Any) -> bool:
+        return not self.current_broker_tag(message.delivery_tag)
+
+    def urgency(self, message: Any) -> int:
+        return quorum_priority(message)
 
     def pause_deliveries(self, *, is_paused: bool) -> bool:
         consumers = [sub for sub in self._subscriptions.values() if not sub.no_ack]
@@ -388,6 +426,7 @@ class Channel(PushingChannel, ReopenableChannel):
                 self._deliveries.record_connection_loss()
         self.life = object()
         self.callbacks.clear()
+        self._left_queues = set()
         self._server_prefetch_count = 0
         if self.read_ahead_count:
             self.read_ahead_count = self._raised_prefetch_count = 0
@@ -418,7 +457,8 @@ class Channel(PushingChannel, ReopenableChannel):
         try:
             for subscription in list(self._subscriptions.values()):
                 is_current = self._subscriptions.get(subscription.tag) is subscription
-                if is_current and not self._restart_or_update_consumer(subscription):
+                is_wanted = is_current and subscription.queue not in self._left_queues
+                if is_wanted and not self._restart_or_update_consumer(subscription):
                     self.needs_maintenance = True
         except BaseException:
             # A callback that ran during a request can raise anything. The remaining consumers must still start.

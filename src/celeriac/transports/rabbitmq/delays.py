@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import random
 import time
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import Any
 from uuid import uuid4
 
@@ -17,6 +17,8 @@ from kombu.connection import Connection
 from kombu.entity import Queue
 
 from celeriac.events import emit
+from celeriac.message import TaskMessage
+from celeriac.message.codec import republishable
 from celeriac.system.forks import ProcessLocal
 from celeriac.system.loops import BackgroundLoop
 from celeriac.transports.driver import Detour
@@ -47,31 +49,31 @@ def is_near_delivery_limit(message: Any) -> bool:
     return isinstance(count, int) and count >= _RENEW_AT_COUNT
 
 
-def republish_message_copy(
-    publish: Callable[..., None], message: Any, routing_key: str, exchange: str = ""
-) -> None:
-    """Publish a copy of a received message with a fresh delivery count. The caller must acknowledge the original.
+def copy_received_message(
+    message: Any, routing_key: str, exchange: str = "", *, properties: Mapping[str, Any] | None = None
+) -> TaskMessage:
+    """Return a copy of a message with a fresh delivery count. Acknowledge the original once it is published.
 
     Args:
-        publish: `SharedPublisher.publish`.
         message: The kombu message.
         routing_key: The queue, or the routing key if there is an exchange.
         exchange: The exchange, or "" to publish directly to the queue.
+        properties: The AMQP properties to change.
     """
     headers = remove_delivery_history_headers(message.headers)
     # A worker reports an expired task, whereas RabbitMQ would drop it silently.
-    properties = {name: value for name, value in message.properties.items() if name != "expiration"}
-    publish(
+    kept = {name: value for name, value in message.properties.items() if name != "expiration"}
+    return republishable(
         message.body,
-        queue=routing_key,
-        exchange=exchange,
-        headers=headers,
+        routing_key,
+        headers,
         # With the same id, the copy could be mistaken for a redelivery of the acknowledged original.
-        properties=properties | {"message_id": str(uuid4())},
-        content_type=message.content_type,
-        content_encoding=message.content_encoding,
+        {**kept, "message_id": str(uuid4()), **(properties or {})},
+        message.content_type,
+        message.content_encoding,
         # kombu has decompressed the body, unless that failed.
-        compression=None if message.errors else headers.get("compression"),
+        None if message.errors else headers.get("compression"),
+        exchange,
     )
 
 
@@ -94,7 +96,7 @@ class RabbitMQTaskDelayer:
 
     Args:
         connect: Returns a new connection to the broker, and accepts `transport_options`.
-        publish: `SharedPublisher.publish`.
+        publish: `SharedPublisher.publish_all`.
         queue_type: Returns the queue type of the delay levels.
         management_url: The management API, from which expiry policies are read.
     """
@@ -171,7 +173,7 @@ class RabbitMQTaskDelayer:
             if delay_s >= 1:
                 self._publish_to_delay_queue(message, queue, delay_s)
             else:
-                republish_message_copy(self._publish, message, queue)
+                self._publish([copy_received_message(message, queue)])
         except Exception as error:
             emit(
                 "broker",
@@ -189,7 +191,7 @@ class RabbitMQTaskDelayer:
         for is_last_attempt in (False, True):
             exchange, routing_key = delay_queues.prepare_route_for_delay(queue, delay_s)
             try:
-                republish_message_copy(self._publish, message, routing_key, exchange)
+                self._publish([copy_received_message(message, routing_key, exchange)])
                 break
             except (LookupError, NotFound) as error:
                 # A level, an exchange or a binding has been deleted since it was last checked.

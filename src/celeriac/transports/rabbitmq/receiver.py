@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 from celery.utils.log import get_logger
@@ -17,13 +17,16 @@ from celeriac.transports.rabbitmq.delays import (
     ACQUIRED_COUNT,
     DELIVERY_COUNT,
     RabbitMQTaskDelayer,
+    copy_received_message,
     is_near_delivery_limit,
-    republish_message_copy,
 )
+from celeriac.transports.rabbitmq.priorities import copy_ahead_of_equals, restore_priority
 
 _RENEW_BACKOFF_S, _ALARM_WAIT_S = 60.0, 5.0
 #: A consumer timeout looks like a message that was given back, and must not make a task run forever.
 _UNSUSPICIOUS_RETURNS = range(5)
+#: If publishing fails, at most this many copies may have been stored beside their originals.
+_COPIES_AT_ONCE = 64
 
 logger = get_logger(__name__)
 
@@ -53,6 +56,7 @@ class RabbitMQReceiver(Receiver):
             # It arrived while this worker was cancelling the queue's consumer. Leave it to the other workers.
             message.reject_log_error(logger, consumer.connection_errors, requeue=True)
             return False
+        restore_priority(message)
         if self.delays.republish_if_not_due(message, queue):
             return False
         if is_near_delivery_limit(message) and ALARMS.get().is_server_blocking():
@@ -68,6 +72,21 @@ class RabbitMQReceiver(Receiver):
         )
         return bool(message.delivery_info.get("redelivered")) and not is_given_back
 
+    def requeue_read_ahead(self, messages: Sequence[Any]) -> Sequence[Any]:
+        # A copy would hide that its task may have run, and would double a message that RabbitMQ has taken back.
+        fresh = [item for item in messages if not (self.may_have_run(item) or item.channel.is_requeued(item))]
+        while fresh and not ALARMS.get().is_server_blocking():
+            batch, fresh = fresh[:_COPIES_AT_ONCE], fresh[_COPIES_AT_ONCE:]
+            try:
+                self._publish(list(map(copy_ahead_of_equals, batch)))
+            except Exception as error:
+                emit("broker", "broker.trouble", error=error)
+                break
+            for message in batch:
+                message.ack()
+            batch[0].channel.flush_buffered_acks()
+        return [message for message in messages if not message.acknowledged]
+
     def renew(self, message: Any, queue: str) -> bool:
         # Each attempt to record a letter while the database is unavailable counts towards a quorum queue's delivery
         # limit, and the limit of an existing queue cannot be changed over AMQP.
@@ -75,7 +94,7 @@ class RabbitMQReceiver(Receiver):
         if not is_counted or time.monotonic() < self._renew_after:
             return False
         try:
-            republish_message_copy(self._publish, message, queue)
+            self._publish([copy_received_message(message, queue)])
         except Exception as error:  # Recording the letter is still possible, and makes the limit irrelevant.
             emit("deadletters", "rabbitmq.not_renewed", queue=queue, error=error)
             self._renew_after = time.monotonic() + _RENEW_BACKOFF_S

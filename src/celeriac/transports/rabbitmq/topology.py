@@ -45,6 +45,7 @@ _FREE_NACKS_SINCE = (4, 3)
 #: The suffix of the queues for remote control commands and their replies.
 _MAILBOX_SUFFIX = ".pidbox"
 _UNRESPONSIVE = "the queue does not respond"
+_LOAD_PROBE_EVERY_S = 1.0
 
 
 class QueueOptions(NamedTuple):
@@ -107,6 +108,7 @@ class TopologyManager:
         #: Whether each queue of unknown type accepts a consumer timeout, until it is declared again.
         self._accepts_timeout: dict[str, bool] = {}
         self._outages: dict[str, _QueueOutage] = {}
+        self._load_probes: dict[str, NonBlockingPassiveDeclare] = {}
         self._probes: dict[str, NonBlockingPassiveDeclare] = {}
         self._substitutes: dict[str, str] = {}
 
@@ -262,6 +264,7 @@ class TopologyManager:
 
     def forget_connection_state(self) -> None:
         """Forget the state of a lost connection."""
+        self._load_probes.clear()
         self._probes.clear()
         self._substitutes.clear()
         self._accepts_timeout.clear()
@@ -323,6 +326,22 @@ class TopologyManager:
         probe = self._probes.pop(queue)
         # Other errors, such as a missing permission, say nothing about the consumers.
         return not isinstance(probe.error, NotFound) if probe.error else probe.consumer_count > 0
+
+    def may_have_idle_consumer(self, queue: str) -> bool:
+        """Return whether a queue is known to have another consumer, and no message for it. The check does not block.
+
+        A caller that keeps asking causes one request a second.
+        """
+        options, probe = self.declared_queue_options(queue), self._load_probes.get(queue)
+        if options is None or options.auto_delete or options.arguments.get("x-single-active-consumer"):
+            return False
+        if probe is None or time.monotonic() - probe.started_at > (
+            _LOAD_PROBE_EVERY_S if probe.is_done else _PROBE_LIFETIME_S
+        ):
+            probe = self._load_probes[queue] = NonBlockingPassiveDeclare(
+                self._require_connection(), self.queue_name_at_server(queue), self._transport.wake
+            )
+        return probe.consumer_count > 1 and not probe.message_count
 
     def get_or_assign_queue_token(self, queue: str) -> str | None:
         """Return a token that changes if the queue is recreated, or None if RabbitMQ reports such deletions itself."""

@@ -22,6 +22,8 @@ from celeriac.transports.redis.errors import to_broker_error
 
 #: The delay before a lost subscription is retried.
 _RESUBSCRIBE_S = 1.0
+#: How often a connection without input is checked.
+_CHECK_EVERY_S = 0.5
 _FAILURES = (exceptions.RedisError, OSError)
 #: The routing keys of Celery's events. Without PSUBSCRIBE, a pattern is replaced by those that it matches.
 _EVENT_KEYS = (
@@ -39,6 +41,8 @@ class BroadcastReceiver:
         self._subscriber: Subscriber | None = None
         self._undelivered: deque[Publication] = deque()
         self._retry_at = 0.0
+        #: When to read the connection next. The event loop resets this when the descriptor is readable.
+        self.read_at = 0.0
         #: False once the server has refused PSUBSCRIBE.
         self._uses_patterns = True
 
@@ -58,7 +62,7 @@ class BroadcastReceiver:
             raise to_broker_error(error, self._channel.connection.at) from error
 
     def _subscribe_by_pattern_or_name(self) -> None:
-        channel = self._channel
+        channel, self.read_at = self._channel, 0.0
         if self._subscriber is None:
             self._subscriber = Subscriber(channel.make_pool())
         topics = [
@@ -86,7 +90,9 @@ class BroadcastReceiver:
 
     def deliver_received_broadcasts(self) -> int:
         """Deliver the broadcasts that have arrived, and return their number."""
-        is_retry_due = time.monotonic() >= self._retry_at and self._channel.connection.reaches_server
+        if (now := time.monotonic()) < self.read_at:
+            return 0
+        is_retry_due = now >= self._retry_at and self._channel.connection.reaches_server
         if self.fileno() is None and is_retry_due:
             self._try_to_subscribe()
         if self._subscriber is not None and self.fileno() is not None and not self._undelivered:
@@ -95,6 +101,8 @@ class BroadcastReceiver:
             except _FAILURES as error:
                 self._report_lost_connection(to_broker_error(error, self._channel.connection.at))
         delivered = 0
+        if not self._undelivered:
+            self.read_at = now + _CHECK_EVERY_S
         while self._undelivered:
             delivered += self._deliver_broadcast(self._undelivered.popleft())
         return delivered

@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from itertools import groupby
 from typing import Any
-
-import msgspec
 
 from celeriac.compat import redis_transport as stock
 from celeriac.errors import BrokerError, BrokerOutOfMemory, BrokerUnavailable
@@ -26,7 +24,7 @@ from celeriac.transports.redis.delivery import (
 )
 from celeriac.transports.redis.envelope import clamped_message_priority, delay_ms, encode_kombu_envelope
 from celeriac.transports.redis.queues import ClusterPublishingChannel, PublishingChannel
-from celeriac.transports.redis.scripts import ACK, INTRODUCE, MOVE, RENEW
+from celeriac.transports.redis.scripts import ACK, MOVE
 from celeriac.transports.redis.sending import EncodedMessage, MessageInserter
 from celeriac.transports.sending import OutgoingMessage
 
@@ -102,10 +100,9 @@ class LeasingChannel(Leasing, PublishingChannel):
     def receive_broadcasts(self) -> int:
         return self.broadcasts.deliver_received_broadcasts() if self.active_fanout_queues else 0
 
-    def deliver_available_messages(self) -> int:
-        if any(queue not in self.active_fanout_queues for queue in self.consumed_queue_names):
-            return self._delivery.deliver_available()
-        return 0
+    @property
+    def is_fetching(self) -> bool:
+        return not self.active_fanout_queues.issuperset(self.consumed_queue_names)
 
     def run_periodic_maintenance(self) -> None:
         super().run_periodic_maintenance()
@@ -206,16 +203,20 @@ class LeasingChannel(Leasing, PublishingChannel):
     def return_to_queue(self, helds: Sequence[UnackedMessageRef]) -> None:
         self._delivery.requeue_held_messages(helds, "0")
 
+    def requeue_unstarted(self, held: Sequence[UnackedMessageRef]) -> None:
+        self._delivery.requeue_held_messages(held, "-")
+
     def requeue_rejected(self, held: UnackedMessageRef) -> None:
         """Requeue a rejected message. If its task had started, this raises its delivery number."""
         was_held = self._delivery.requeue_held_messages([held], "1" if held in self.started else "0")
-        if not was_held and held.tag in self._requeuing and self.has_lost(held.tag):
+        if not was_held and held.tag in self._requeuing and self._has_lost(held.tag):
             self._store_again(held, self._requeuing[held.tag])
         self._requeuing.pop(held.tag, None)
         self.started.discard(held)
         self._delivery.request_fetch()
 
-    def has_lost(self, delivery_tag: str) -> bool:
+    def _has_lost(self, delivery_tag: str) -> bool:
+        """Return whether a message has disappeared with the server's data."""
         return self.find_requeued([delivery_tag]).get(delivery_tag) is False
 
     def keep_for_requeue(self, delivery_tag: str, received: Any) -> None:
@@ -298,51 +299,9 @@ class LeasingChannel(Leasing, PublishingChannel):
             MOVE, keys, (held.number, held.mark, delay, replacement, 0 if held.number else 1)
         )
 
-    # Acknowledging for the consumers of other processes.
-
     @property
     def consumer_id(self) -> str:
-        """The id by which another process can take over this one's messages, or "" before it consumes."""
         return self.lease.consumer if self.lease is not None else ""
-
-    def renew_other_consumer_lease(self, consumer: str, running: str) -> bool:
-        lease_ms, keys = round(self.connection.lease_s * 1000), self.keys
-        queues, held = self._read_queues_of_consumer(consumer), self.held_message_for_tag(running)
-        if queues:
-            report = msgspec.json.encode([(held.queue, held.number)])
-            with suppress(BrokerError):  # A full server refuses it, but still renews the lease.
-                self._server.run_command("HSET", keys.consumer_key(consumer), "running", report)
-            self._server.run_script(
-                INTRODUCE, [keys.consumer_key(consumer), keys.consumers], (consumer, lease_ms * 3)
-            )
-        replies = {
-            queue: self._server.run_script(
-                RENEW, [keys.leases_key(queue), keys.lease_renewal_time_key(queue)], (consumer, lease_ms, 0)
-            )
-            for queue in {held.queue, *queues}
-        }
-        return bool(replies[held.queue][0] == b"1")
-
-    def requeue_other_consumer_prefetched(self, undelivered: Sequence[tuple[str, str]]) -> None:
-        self._delivery.requeue_held_messages(
-            [self.held_message_for_tag(tag) for _, tag in undelivered], "-", self._server
-        )
-
-    def _take_dead_consumer_messages(self, consumer: str) -> Iterator[tuple[str, FetchedMessage]]:
-        # The messages stay under the dead consumer's lease until `end_dead_consumer_lease` ends it.
-        for queue in self._read_queues_of_consumer(consumer):
-            for fetched in self._delivery.read_other_consumer_messages(queue, consumer):
-                yield fetched.held.tag, fetched
-
-    def end_dead_consumer_lease(self, consumer: str) -> None:
-        """End a dead consumer's lease, and requeue its remaining messages without counting a crash against them."""
-        self.connection.take_lease(self).end_dead_consumer_lease(
-            consumer, self._read_queues_of_consumer(consumer)
-        )
-
-    def _read_queues_of_consumer(self, consumer: str) -> list[str]:
-        reply = self._server.run_command("HGET", self.keys.consumer_key(consumer), "queues")
-        return reply.decode().split("\n") if reply else []
 
 
 class Channel(LeasingChannel):

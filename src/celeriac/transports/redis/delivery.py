@@ -8,7 +8,7 @@ from base64 import b64decode
 from collections.abc import Iterable, Sequence
 from itertools import groupby
 from operator import attrgetter
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 import msgspec
 
@@ -17,7 +17,7 @@ from celeriac.stores.resp import Argument
 from celeriac.stores.scripts import EncodedScriptKeys
 from celeriac.transports import delivery
 from celeriac.transports.admin import REPLY_SUFFIX
-from celeriac.transports.delivery import BATCH_MAX
+from celeriac.transports.pacing import BATCH_MAX
 from celeriac.transports.payload import MalformedEnvelope, decode_envelope, eta_if_in_future
 from celeriac.transports.redis.client import KeyTrackingCommands
 from celeriac.transports.redis.envelope import message_expiry_time, was_timed_by_server
@@ -25,9 +25,8 @@ from celeriac.transports.redis.lease import MARKS_KEPT_S
 from celeriac.transports.redis.notifier import UNTRACKED_POLL_INTERVAL_S, build_key_tracking_commands
 from celeriac.transports.redis.scripts import FENCE, FETCH, GIVE_BACK
 
-if TYPE_CHECKING:
-    from celeriac.transports.redis.client import Client
-
+#: The interval between fetches while the server reports changes. Lease renewals find what a lost report would hide.
+_TRACKED_POLL_INTERVAL_S = 10.0
 #: The number of queue sequences whose packed keys are cached.
 _MAX_CACHED_KEY_SETS = 200
 #: The maximum number of acknowledgements in one fetch, which is limited by Lua's stack.
@@ -76,22 +75,24 @@ class RedisDeliverer(delivery.MessageDeliverer[FetchedMessage]):
         #: The queues from which a fetch without a reply may have leased messages.
         self._queues_with_unconfirmed_fetch: set[str] = set()
         self._last_fetch_had_messages = False
+        #: The number of consecutive fetches that have filled the consumer. They need no notifications.
+        self._full_fetches = 0
+        self._is_tracking = False
         #: The server's time at the last fetch, in seconds since the epoch.
         self._server_time = 0.0
 
     @property
-    def poll_interval_s(self) -> float:
+    def _idle_poll_s(self) -> float:
         lease = self._channel.lease
         has_tracking = lease is None or all(
             server.supports_client_tracking for server in lease.server.used_server_clients
         )
-        return super().poll_interval_s if has_tracking else UNTRACKED_POLL_INTERVAL_S
+        if not has_tracking:
+            return UNTRACKED_POLL_INTERVAL_S
+        return _TRACKED_POLL_INTERVAL_S if self._is_tracking else super()._idle_poll_s
 
     def _queue_of_message(self, item: FetchedMessage) -> str:
         return item.held.queue
-
-    def _delivery_tag_of_message(self, item: FetchedMessage) -> str:
-        return item.held.tag
 
     def _is_message_leased(self, item: FetchedMessage) -> bool:
         return item.held.number > 0
@@ -134,7 +135,7 @@ class RedisDeliverer(delivery.MessageDeliverer[FetchedMessage]):
         return payload
 
     def _fetch_batch(self, wall: float) -> Sequence[FetchedMessage]:
-        lease = self._channel.lease
+        lease, self._is_tracking = self._channel.lease, False
         # Skip unreachable servers, which would block the loop. The lease thread keeps trying to reach them.
         acking, no_ack_queues = (
             [*filter(lease.is_queue_reachable, queues)]
@@ -142,11 +143,21 @@ class RedisDeliverer(delivery.MessageDeliverer[FetchedMessage]):
         )
         if not (acking or no_ack_queues):
             return ()
-        if self._last_fetch_had_messages:
-            # The last fetch changed the lists, and its own notifications would wake the loop needlessly.
-            for server in lease.server.used_server_clients:
-                server.notifier.discard_notifications()
-        found = self.fetch_messages_and_send_acks(acking, no_ack_queues, self._next_fetch_size(), tracks=True)
+        if lease.has_lost_connection:
+            # This one is probably dead too, and finding out would take another timeout.
+            lease.has_lost_connection = False
+            lease.server.disconnect()
+        found, room = [], self._next_fetch_size()
+        if self._full_fetches > 1 and not no_ack_queues:
+            found = self.fetch_messages_and_send_acks(acking, [], room)
+        if not found:
+            if self._last_fetch_had_messages:
+                # The last fetch changed the lists, and its own notifications would wake the loop needlessly.
+                for server in lease.server.used_server_clients:
+                    server.notifier.discard_notifications()
+            found = self.fetch_messages_and_send_acks(acking, no_ack_queues, room, tracks=True)
+            self._is_tracking = not self._queues_with_unconfirmed_fetch
+        self._full_fetches = self._full_fetches + 1 if len(found) >= room else 0
         return self._channel.queue_order.sort_into_delivery_order(
             found, self._queue_of_message, attrgetter("priority")
         )
@@ -342,21 +353,6 @@ class RedisDeliverer(delivery.MessageDeliverer[FetchedMessage]):
     def _requeue_messages(self, items: Sequence[FetchedMessage]) -> None:
         self.requeue_held_messages([item.held for item in items], "-")
 
-    def read_other_consumer_messages(self, queue: str, consumer: str) -> list[FetchedMessage]:
-        """Read another consumer's messages from a queue, oldest first, without taking them over."""
-        found = [
-            self._read_held_message(UnackedMessageRef(queue, number, consumer))
-            for number in self._held_message_numbers(queue, consumer)
-        ]
-        return [item for item in found if item is not None]
-
-    def _held_message_numbers(self, queue: str, consumer: str) -> list[int]:
-        """Return the numbers of a consumer's messages from a queue, oldest first."""
-        keys = self._channel.keys
-        return sorted(
-            map(int, self._channel.lease.server.run_command("HKEYS", keys.held_messages_key(queue, consumer)))
-        )
-
     def _read_held_message(self, held: UnackedMessageRef) -> FetchedMessage | None:
         """Read a leased message, or return None if it has been acknowledged or requeued."""
         server, keys = self._channel.lease.server, self._channel.keys
@@ -370,16 +366,14 @@ class RedisDeliverer(delivery.MessageDeliverer[FetchedMessage]):
             return FetchedMessage(held, int(entry[:1]), None, raw)
         return FetchedMessage(held._replace(mark=mark), int(entry[:1]), int(count), raw)
 
-    def requeue_held_messages(
-        self, held_messages: Sequence[UnackedMessageRef], mark: str, server: Client | None = None
-    ) -> int:
+    def requeue_held_messages(self, held_messages: Sequence[UnackedMessageRef], mark: str) -> int:
         """Requeue messages at their original positions, and return how many the consumer still held.
 
         `mark` is "-" for undelivered messages, "0" to flag them as redelivered, and "1" to also raise their
-        delivery numbers. `server` defaults to the lease's client.
+        delivery numbers.
         """
         requeued = 0
-        server, keys = server or self._channel.lease.server, self._channel.keys
+        server, keys = self._channel.lease.server, self._channel.keys
         ordered = sorted(held_messages, key=lambda held: (held.queue, held.consumer, -held.number))
         for (queue, consumer), group in groupby(ordered, key=lambda held: (held.queue, held.consumer)):
             numbers = [held.number for held in group]

@@ -46,7 +46,7 @@ class RedisDriver(Driver):
 
     def run_id_store(self, connection: Any) -> RunIdStore | None:
         # kombu's own transport has the same driver.
-        return RedisRunIds(connection) if connection_capabilities(connection).inherits else None
+        return RedisRunIds(connection) if connection_capabilities(connection).leases else None
 
     def deduplicating_transport(self, transport: Any) -> type[Any]:
         return make_deduplicating_redis_transport(transport)

@@ -14,7 +14,8 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
+from functools import lru_cache
 from typing import Any
 from uuid import uuid4
 
@@ -22,6 +23,7 @@ import msgspec
 
 from celeriac.errors import BrokerUnavailable
 from celeriac.events import emit
+from celeriac.stores.scripts import EncodedScriptKeys
 from celeriac.system.waker import EventLoopWaker
 from celeriac.transports import lease
 from celeriac.transports.redis.client import Client
@@ -40,6 +42,7 @@ class Lease(lease.Lease):
         consumer: The current id. Messages that were fetched under an earlier id have been requeued.
         server: The client that fetches and acknowledges messages.
         fence: The number of fetches that have failed. Each fetch carries it, so that the server can refuse a late one.
+        has_lost_connection: Set when a renewal has failed, and cleared by the next fetch.
     """
 
     def __init__(
@@ -49,7 +52,7 @@ class Lease(lease.Lease):
         *,
         name: str | None,
         lease_s: float,
-        on_tick: Callable[[], None],
+        on_tick: Callable[[], bool],
         running: Callable[[], list[tuple[str, int]]],
     ) -> None:
         super().__init__(name=name, lease_s=lease_s, on_tick=on_tick)
@@ -58,7 +61,9 @@ class Lease(lease.Lease):
         self._reported_running: list[tuple[str, int]] = []
         self._queues: dict[str, None] = {}
         self._broadcast_queues: dict[str, None] = {}
-        self._renewed_at = 0.0
+        self._renewed_at = self._introduced_at = 0.0
+        self.has_lost_connection = False
+        self._renewal_keys = lru_cache(maxsize=256)(self._encode_renewal_keys)
         #: When each queue's lease was last renewed under the current id.
         self._renewed_at_by_queue: dict[str, float] = {}
         self.waker = EventLoopWaker()
@@ -91,7 +96,7 @@ class Lease(lease.Lease):
         with self._state_lock:
             self._queues[queue] = None
             # Reap now, because a short-lived process would exit before its first renewal.
-            self._renew_queue_lease_and_reap_expired(queue)
+            self._renew_and_reap((queue,))
             self._publish_consumer_info()
             self._renewed_at = time.monotonic()
 
@@ -133,18 +138,10 @@ class Lease(lease.Lease):
                     ),
                 ]
             )
-            for queue in self._queues:
-                self._renew_queue_lease(queue)
+            for queues in self._group_queues():
+                self._renew(queues)
             self._publish_consumer_info()
         self.waker.wake()
-
-    def end_dead_consumer_lease(self, consumer: str, queues: Sequence[str]) -> None:
-        """End the lease of another consumer that is known to be dead."""
-        for queue in queues:
-            self._renewal_client.run_script(
-                REAP, self._keys.script_keys_for_queue(queue, consumer), (consumer, "", MARKS_KEPT_S)
-            )
-        self._renewal_client.run_pipeline(self._consumer_removal_commands(consumer))
 
     def _requeue_messages_and_end_lease(self) -> None:
         for queue in list(self._queues):
@@ -188,17 +185,27 @@ class Lease(lease.Lease):
     def _consumer_removal_commands(self, consumer: str) -> list[tuple[str, ...]]:
         return [("DEL", self._keys.consumer_key(consumer)), ("ZREM", self._keys.consumers, consumer)]
 
-    def _renew_queue_lease(self, queue: str) -> list[bytes]:
-        """Renew the lease on a queue, or create it if this id has none."""
+    def _group_queues(self) -> list[tuple[str, ...]]:
+        """Return the queues in the groups that one script can renew."""
+        if self._keys.spans_multiple_servers or not self._queues:
+            return [(queue,) for queue in self._queues]
+        return [tuple(self._queues)]
+
+    def _encode_renewal_keys(self, queues: tuple[str, ...]) -> EncodedScriptKeys:
+        keys, names = self._keys, []
+        for queue in queues:
+            names += [keys.leases_key(queue), keys.lease_renewal_time_key(queue), keys.delayed_set_key(queue)]
+            names += keys.priority_list_keys(queue)
+        return EncodedScriptKeys(names)
+
+    def _renew(self, queues: tuple[str, ...]) -> list[Any]:
+        """Renew the leases on some queues, or create those that this id lacks. Return the reply of renew.lua."""
         requested_at = time.monotonic()
-        keys, is_new = (
-            [self._keys.leases_key(queue), self._keys.lease_renewal_time_key(queue)],
-            queue not in self._renewed_at_by_queue,
+        are_new = [int(queue not in self._renewed_at_by_queue) for queue in queues]
+        reply: list[Any] = self._renewal_client.run_script(
+            RENEW, self._renewal_keys(queues), (self.consumer, self._lease_ms, *are_new)
         )
-        reply: list[bytes] = self._renewal_client.run_script(
-            RENEW, keys, (self.consumer, self._lease_ms, int(is_new))
-        )
-        self._renewed_at_by_queue[queue] = requested_at
+        self._renewed_at_by_queue.update(dict.fromkeys(queues, requested_at))
         return reply
 
     def _renew_and_reap_if_due(self) -> None:
@@ -209,12 +216,13 @@ class Lease(lease.Lease):
         requested_at = time.monotonic()
         first_error: BrokerUnavailable | None = None
         with self._state_lock:
-            for queue in list(self._queues):
+            for queues in self._group_queues():
                 try:
-                    if not self._renew_queue_lease_and_reap_expired(queue):
+                    if not self._renew_and_reap(queues):
                         break
                 except BrokerUnavailable as error:
                     if not self._keys.spans_multiple_servers:
+                        self.has_lost_connection = True
                         raise
                     # The other queues may be on masters that are available.
                     first_error = first_error or error
@@ -223,24 +231,34 @@ class Lease(lease.Lease):
         if first_error is not None:
             raise first_error
 
-    def _renew_queue_lease_and_reap_expired(self, queue: str) -> bool:
-        """Renew the lease on a queue, and requeue the messages of its expired consumers.
+    def _renew_and_reap(self, queues: tuple[str, ...]) -> bool:
+        """Renew the leases on some queues, and requeue the messages of their expired consumers.
 
         Return False if this consumer's own lease had expired.
         """
-        reply = self._renew_queue_lease(queue)
-        if reply[0] != b"1":
+        is_valid, has_messages, *expired = self._renew(queues)
+        if not is_valid:
             self.reregister_after_expiry(self.consumer)
             return False
-        for other, expires_at in zip(reply[1::2], reply[2::2], strict=True):
-            self._requeue_expired_consumer_messages(queue, other.decode(), expires_at.decode())
+        for position, other, expires_at in expired:
+            self._requeue_expired_consumer_messages(queues[position], other.decode(), expires_at.decode())
+        if has_messages or self.has_lost_connection:
+            self.waker.wake()
         return True
 
     def _report_running_tasks(self) -> None:
-        running = self._running()
-        if running != self._reported_running or not self._write_consumer_info():
-            self._reported_running = running
-            self._publish_consumer_info()
+        running, now = self._running(), time.monotonic()
+        is_unchanged = running == self._reported_running
+        if is_unchanged and now - self._introduced_at < self._lease_s / 4:
+            return
+        if not (is_unchanged and self._write_consumer_info()):
+            previous, self._reported_running = self._reported_running, running
+            try:
+                self._publish_consumer_info()
+            except BaseException:
+                self._reported_running = previous
+                raise
+        self._introduced_at = now
 
     def _requeue_expired_consumer_messages(self, queue: str, other: str, expires_at: str) -> None:
         """Requeue another consumer's messages, unless it has renewed its lease since `expires_at` was read."""

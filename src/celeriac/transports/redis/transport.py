@@ -76,9 +76,12 @@ class Transport(LeasingTransport, stock.Transport):
                 sources[notifier] = partial(self._request_fetch_after_key_change, server)
         for channel in self.channels:
             if (broadcasts := channel.broadcasts.fileno()) is not None:
-                # Every iteration reads the broadcasts.
-                sources[broadcasts] = _noop_wake_callback
+                sources[broadcasts] = self._note_broadcast
         return sources
+
+    def _note_broadcast(self) -> None:
+        for channel in self.channels:
+            channel.broadcasts.read_at = 0.0
 
     def _request_fetch_after_key_change(self, server: KeyTrackingClient) -> None:
         if not server.notifier.discard_notifications():
@@ -86,9 +89,6 @@ class Transport(LeasingTransport, stock.Transport):
             server.notifier.retire_connection()
             server.disconnect()
         self._request_fetch_on_all_channels()
-
-
-def _noop_wake_callback() -> None: ...
 
 
 def _validate_wait_replicas_option(value: object) -> int:

@@ -11,12 +11,11 @@ from celeriac.message.codec import rewrite_envelope
 from celeriac.message.wire import MessageFilter, Queried, add_revoked_header
 from celeriac.transports import delivery
 from celeriac.transports.channel import LeasingChannel
-from celeriac.transports.delivery import BATCH_MAX
 from celeriac.transports.message_rows import StoredMessageRow, row_to_kombu_payload
+from celeriac.transports.pacing import BATCH_MAX
 from celeriac.transports.sql import Waiting
-from celeriac.transports.sqlite import consumers, messages, notifier
+from celeriac.transports.sqlite import messages, notifier
 from celeriac.transports.sqlite.bursts import BURST_LASTS_S, BURST_PAUSE_S
-from celeriac.transports.sqlite.consumers import ConsumerKeepAliveLock
 from celeriac.transports.sqlite.queues import read_queue_limits
 from celeriac.transports.sqlite.sending import PublishingChannel
 
@@ -43,9 +42,6 @@ class SQLiteDeliverer(delivery.MessageDeliverer[FetchedRow]):
 
     def _queue_of_message(self, item: FetchedRow) -> str:
         return item[1].queue
-
-    def _delivery_tag_of_message(self, item: FetchedRow) -> str:
-        return f"{item[0]}-{item[1].id}"
 
     def _is_message_leased(self, item: FetchedRow) -> bool:
         return bool(item[0])
@@ -104,11 +100,7 @@ class SQLiteDeliverer(delivery.MessageDeliverer[FetchedRow]):
         return [*((0, stored) for stored in no_ack_rows), *((number, stored) for stored in fetched)]
 
     def _requeue_messages(self, items: Sequence[FetchedRow]) -> None:
-        with self._channel.store.write_transaction() as db:
-            messages.requeue(db, ((owner, stored.id) for owner, stored in items), redelivered=False)
-        notifier.wake_queue_consumers(
-            self._channel.store.location.folder, {stored.queue for _, stored in items}
-        )
+        self._channel.requeue_unstarted([(owner, stored.id) for owner, stored in items])
 
 
 class Channel(LeasingChannel, PublishingChannel):
@@ -169,6 +161,12 @@ class Channel(LeasingChannel, PublishingChannel):
         with self.store.write_transaction() as db:
             messages.requeue(db, held, redelivered=True)
 
+    def requeue_unstarted(self, held: list[tuple[int, int]]) -> None:
+        with self.store.write_transaction() as db:
+            queues = {messages.queue_of_message(db, number) for _, number in held}
+            messages.requeue(db, held, redelivered=False)
+        notifier.wake_queue_consumers(self.store.location.folder, filter(None, queues))
+
     def requeue_rejected(self, held: tuple[int, int]) -> None:
         """Requeue a rejected message. If its task had started, this raises its delivery number."""
         (owner, number), lease = held, self.lease
@@ -190,43 +188,9 @@ class Channel(LeasingChannel, PublishingChannel):
         emit("broker", "broker.set_aside", queue=stored.queue, reason=why)
         notifier.wake_queue_consumers(self.store.location.folder, (rule.queue,))
 
-    # Acknowledging for the consumers of other processes on this host.
-
     @property
     def consumer_id(self) -> str:
-        """The id by which another process can take over this one's messages, or "" before it consumes."""
         return str(self.lease.number) if self.lease is not None else ""
-
-    def takeover_guard(self) -> ConsumerKeepAliveLock | None:
-        """Return a lock that lets only its holder take over this consumer's messages if this process dies."""
-        return (
-            ConsumerKeepAliveLock(self.store.location.folder, self.lease.number)
-            if self.lease is not None
-            else None
-        )
-
-    def renew_other_consumer_lease(self, consumer: str, running: str) -> bool:
-        with self.store.write_transaction() as db:
-            return consumers.renew_lease(db, int(consumer), self.connection.clock)
-
-    def requeue_other_consumer_prefetched(self, undelivered: Sequence[tuple[str, str]]) -> None:
-        with self.store.write_transaction() as db:
-            messages.requeue(
-                db, (self.held_message_for_tag(tag) for _, tag in undelivered), redelivered=False
-            )
-        notifier.wake_queue_consumers(self.store.location.folder, {queue for queue, _ in undelivered})
-
-    def _take_dead_consumer_messages(self, consumer: str) -> list[tuple[str, FetchedRow]]:
-        successor = self.lease.number
-        with self.store.write_transaction() as db:
-            held = consumers.take_over_dead_consumer_messages(
-                db, successor, int(consumer), self.connection.clock.wall()
-            )
-        (self.store.location.folder / f"{consumer}.page").unlink(missing_ok=True)
-        return [(f"{consumer}-{stored.id}", (successor, stored)) for stored in held]
-
-    def end_dead_consumer_lease(self, consumer: str) -> None:
-        """Do nothing, because `take_over_dead_consumer_messages` has already removed the consumer."""
 
     # Cancelling and editing.
 

@@ -14,24 +14,16 @@ import mmap
 import os
 import sqlite3
 import struct
-import sys
-from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 from weakref import WeakValueDictionary
 
 from celeriac.system.clock import Clock, boot_id
 from celeriac.system.private_files import open_private_file
-from celeriac.transports.message_rows import StoredMessageRow
 from celeriac.transports.sqlite import messages, queues
 
 _SLOTS = 8192
 _SLOT = struct.Struct("<q")
-#: The offset of a guard's lock, which is outside the range that the page's owner locks.
-_GUARDED_AT = 1 << 40
-#: Linux's `struct flock`: type, whence, start, length and pid.
-_FLOCK = struct.Struct("hhqqi0q")
-
 
 #: This process's own pages. Closing a second descriptor of one would release its lock.
 _open: WeakValueDictionary[Path, RunningMessageIdsFile] = WeakValueDictionary()
@@ -78,28 +70,6 @@ class RunningMessageIdsFile:
         self._path.unlink(missing_ok=True)
         self._map.close()
         os.close(self._descriptor)
-
-
-class ConsumerKeepAliveLock:
-    """Prevents a consumer from being considered dead while any process has this descriptor open.
-
-    The lock belongs to the open file, so it can be passed to another process and outlives the consumer. Only Linux has
-    such locks. Elsewhere, the first process to notice the death takes the messages.
-
-    Raises:
-        OSError: If the consumer has no page.
-    """
-
-    def __init__(self, folder: Path, consumer: int) -> None:
-        self._descriptor = os.open(running_ids_file_path(folder, consumer), os.O_RDWR | os.O_CLOEXEC)
-        command = getattr(fcntl, "F_OFD_SETLK", None) if sys.platform == "linux" else None
-        if command is not None:
-            lock = _FLOCK.pack(fcntl.F_WRLCK, os.SEEK_SET, _GUARDED_AT, 1, 0)
-            with suppress(OSError):
-                fcntl.fcntl(self._descriptor, command, lock)
-
-    def fileno(self) -> int:
-        return self._descriptor
 
 
 def running_ids_file_path(folder: Path, consumer: int) -> Path:
@@ -211,15 +181,6 @@ def remove_dead_consumer_and_requeue(
     )
     _unregister_consumer_from_all_queues(db, consumer, now)
     return DeadConsumerCleanupResult(consumer, str(row[0]), len(held), frozenset(queue for _, queue in held))
-
-
-def take_over_dead_consumer_messages(
-    db: sqlite3.Connection, successor: int, dead: int, now: float
-) -> list[StoredMessageRow]:
-    """Transfer a dead consumer's messages to `successor` without counting a crash, and return them oldest first."""
-    db.execute("DELETE FROM consumers WHERE id = ?", (dead,))
-    _unregister_consumer_from_all_queues(db, dead, now)
-    return messages.transfer_messages_to_consumer(db, dead, successor)
 
 
 def unregister_consumer(db: sqlite3.Connection, consumer: int, now: float) -> set[str]:

@@ -26,8 +26,6 @@ class Lease(lease.Lease):
     Messages that were fetched under an earlier id have been requeued.
     """
 
-    renews_in_transactions = True
-
     def __init__(
         self,
         location: ParsedBrokerUrl,
@@ -35,7 +33,7 @@ class Lease(lease.Lease):
         name: str | None,
         lease_s: float,
         clock: Clock,
-        on_tick: Callable[[], None],
+        on_tick: Callable[[], bool],
     ) -> None:
         super().__init__(name=name, lease_s=lease_s, on_tick=on_tick)
         self._store = BrokerFileConnection(location)

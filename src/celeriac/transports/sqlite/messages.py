@@ -166,16 +166,6 @@ def requeue(db: sqlite3.Connection, held: Iterable[tuple[int, int]], *, redelive
     )
 
 
-def transfer_messages_to_consumer(
-    db: sqlite3.Connection, owner: int, successor: int
-) -> list[StoredMessageRow]:
-    """Transfer all of a consumer's messages to another, and return them oldest first."""
-    rows = db.execute(
-        f"UPDATE messages SET owner = ? WHERE owner = ? RETURNING {STORED_ROW_COLUMNS}", (successor, owner)
-    )
-    return sorted((StoredMessageRow(*row) for row in rows.fetchall()), key=lambda stored: stored.id)
-
-
 def requeue_started(db: sqlite3.Connection, owner: int, message: int) -> None:
     """Requeue a message whose task had started, and raise its delivery number."""
     db.execute(

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import binascii
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Any
@@ -14,6 +14,7 @@ from kombu.transport import virtual
 from celeriac.errors import BrokerError
 from celeriac.events import emit
 from celeriac.message import wire
+from celeriac.transports.dispatching import DispatchingChannel
 from celeriac.transports.host_clock import clock_offset, corrected_delay_s
 from celeriac.transports.payload import MalformedEnvelope, decode_envelope, to_dead_letter
 from celeriac.transports.sqs.envelope import (
@@ -34,7 +35,7 @@ _LONG_POLL_MAX_S = 20
 _CLOSE_WAIT_S = 20.0
 
 
-class Channel(PublishingChannel):
+class Channel(DispatchingChannel, PublishingChannel):
     """A channel that receives in background threads. Its transport delivers the messages in the consumer's thread."""
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
@@ -48,7 +49,7 @@ class Channel(PublishingChannel):
         self._wait_s = self._seconds_option("wait_time_seconds", LONG_POLL_S, 0, _LONG_POLL_MAX_S)
         self._leases = VisibilityTimeoutRenewer(
             self._clients.quick,
-            lambda: self.qos.prefetch_count,
+            self._prefetch_limit,
             self._seconds_option("lease", LEASE_S, 1, MAX_VISIBILITY_TIMEOUT_S),
         )
         self._settler = MessageSettler(self._clients, self._attributes, self._leases)
@@ -64,6 +65,30 @@ class Channel(PublishingChannel):
             at=f"broker_transport_options.{name}",
             fix=f"set it to a number of seconds from {least} to {most}",
         )
+
+    def _prefetch_limit(self) -> int:
+        if self.demand is None or self.connection is None:
+            return int(self.qos.prefetch_count)
+        delivered: int = len(self._unsettled) - self.connection.undelivered_count
+        # 0 would mean that there is no limit.
+        return delivered + self.demand.room() or -1
+
+    # `DispatchingChannel`.
+
+    def can_requeue(self, message: Any) -> bool:
+        return message.delivery_tag in self._unsettled
+
+    def give_back(self, messages: Sequence[Any]) -> None:
+        for message in messages:
+            if self._settle(message.delivery_tag, self._settler.give_back):
+                self.qos.ack(message.delivery_tag)
+
+    def leave_to_others(self, queues: Collection[str]) -> Collection[str]:
+        # A message of a FIFO queue could lose one of its receives.
+        return [queue for queue in queues if not is_fifo(queue)]
+
+    def on_slot_freed(self) -> None:
+        self._leases.notify_prefetch_limit_changed()
 
     # Health.
 

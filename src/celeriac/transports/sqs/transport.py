@@ -71,6 +71,11 @@ class Transport(EventLoopTransport, KombuTransport):
             for queue, problem in channel.queue_problems().items()
         }
 
+    @property
+    def undelivered_count(self) -> int:
+        """The number of received messages that the consumer has yet to see."""
+        return len(self._arrived)
+
     def enqueue_delivery(self, channel: Any, queue: str, payload: dict[str, Any]) -> None:
         """Queue a message for delivery to the consumer. Any thread may call this."""
         self._arrived.append((channel, queue, payload))

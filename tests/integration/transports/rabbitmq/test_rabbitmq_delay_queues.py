@@ -30,7 +30,7 @@ class Broker:
 
     def __init__(self, app: Any, connection: Any, virtual_host: str) -> None:
         self.delays: Any = RabbitMQReceiver(
-            app, SharedPublisher(app).publish, management_url_of(app.celeriac.plan)
+            app, SharedPublisher(app).publish_all, management_url_of(app.celeriac.plan)
         ).delays
         self.connection, self.virtual_host = connection, virtual_host
 

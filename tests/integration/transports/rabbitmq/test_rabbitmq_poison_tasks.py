@@ -91,7 +91,9 @@ def test_often_requeued_task_is_republished_before_the_delivery_limit(
 ) -> None:
     app = celeriac.create_app(celeriac.Plan(broker=rabbitmq_server.new_vhost()))
     queue = Queue("jobs", queue_arguments={"x-queue-type": "quorum", "x-delivery-limit": 12})
-    delays = RabbitMQReceiver(app, SharedPublisher(app).publish, management_url_of(app.celeriac.plan)).delays
+    delays = RabbitMQReceiver(
+        app, SharedPublisher(app).publish_all, management_url_of(app.celeriac.plan)
+    ).delays
     with app.connection_for_write() as connection:
         jobs = queue(connection.default_channel)
         jobs.declare()

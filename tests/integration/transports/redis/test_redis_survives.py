@@ -19,8 +19,8 @@ from redis import Redis
 
 from celeriac.errors import BrokerUnavailable
 from celeriac.transports.admin import QueueState
-from celeriac.transports.delivery import BATCH_MAX
 from celeriac.transports.location import to_kombu_url_and_transport
+from celeriac.transports.pacing import BATCH_MAX
 from celeriac.transports.redis.admin import RedisAdmin
 from celeriac.transports.redis.delivery import RedisDeliverer
 from celeriac.transports.redis.scripts import FETCH

@@ -4,11 +4,16 @@
 --   payload starts with its state in plain text; the run's generation, retries and deliveries; the length of the state;
 --   the state followed by the run's line ("" outside a run).
 -- Returns the zero-based positions of the results that were rejected because of a later run.
+
 -- When its memory is full, Redis checks only a script's first write, and rejects it if it may allocate memory. Changing
 -- a TTL allocates none. Results must be stored even then, because the acks that follow them free memory.
-do
-  local ttl = redis.call('PTTL', KEYS[1])
-  if ttl < 0 then redis.call('PERSIST', KEYS[1]) else redis.call('PEXPIRE', KEYS[1], ttl) end
+local is_limit_lifted = false
+local function lift_memory_limit()
+  if not is_limit_lifted then
+    is_limit_lifted = true
+    local ttl = redis.call('PTTL', KEYS[1])
+    if ttl < 0 then redis.call('PERSIST', KEYS[1]) else redis.call('PEXPIRE', KEYS[1], ttl) end
+  end
 end
 
 local known = {}
@@ -44,9 +49,17 @@ local function is_later(theirs, mine)
 end
 
 local late = {}
-for i = 1, #KEYS, 2 do
+local function store(i)
   local key, run_key, payload = KEYS[i], KEYS[i + 1], ARGV[i]
   local keep, is_evident, state, line, mine = read(ARGV[i + 1])
+  -- A success is final, so the first state of a first run needs neither a comparison nor a run.
+  if state == 'SUCCESS' and is_evident and keep and mine[1] + mine[2] + mine[3] == 0 then
+    local reply = redis.pcall('SET', key, payload, 'PX', keep, 'NX')
+    if reply and reply.ok then
+      return redis.call('PUBLISH', key, payload)
+    end
+  end
+  lift_memory_limit()
   local on_record, run = unpack(redis.call('MGET', key, run_key))
   local stands = true
   if on_record then
@@ -73,5 +86,8 @@ for i = 1, #KEYS, 2 do
     end
     redis.call('PUBLISH', key, payload)
   end
+end
+for i = 1, #KEYS, 2 do
+  store(i)
 end
 return late

@@ -9,15 +9,14 @@
 --   message is due or -1, the layout as "queue priority first-number length length …;…", the concatenated messages in
 --   chunks, "position:number …" for redelivered messages, the server's time in epoch ms}.
 -- When its memory is full, Redis checks only a script's first write, and rejects it if it may allocate memory. The
--- first write here is a no-op that allocates none, so that workers can still drain the queues.
-redis.call('SREM', KEYS[14], '')
+-- first write here only removes data, or is a no-op, so that workers can still drain the queues.
 local time = redis.call('TIME')
 local now = time[1] * 1000 + math.floor(time[2] / 1000)
 local consumer, room, room_without = ARGV[1], tonumber(ARGV[2]), tonumber(ARGV[3])
 local share, lowest_first = tonumber(ARGV[4]), ARGV[5] == '1'
 local queues = #KEYS / 17
 local removed, ours, arg = 0, 1, 8
-local acking = {}
+local acking, is_plain = {}, {}
 for q = 0, queues - 1 do
   local k = q * 17
   acking[q] = ARGV[arg] == '1'
@@ -27,7 +26,10 @@ for q = 0, queues - 1 do
   if acks > 0 then
     gone = redis.call('HDEL', KEYS[k + 13], unpack(ARGV, arg, arg + acks - 1))
     removed = removed + gone
-    redis.call('SREM', KEYS[k + 14], unpack(ARGV, arg, arg + acks - 1))
+    -- Only redelivered messages are marked as started.
+    if ARGV[arg + acks] ~= '0' then
+      redis.call('SREM', KEYS[k + 14], unpack(ARGV, arg, arg + acks - 1))
+    end
     arg = arg + acks
   end
   local marks = tonumber(ARGV[arg])
@@ -42,7 +44,9 @@ for q = 0, queues - 1 do
   if acking[q] and not redis.call('ZSCORE', KEYS[k + 12], consumer) then
     ours = 0
   end
-  if acking[q] and tonumber(redis.call('GET', KEYS[k + 17]) or 0) > tonumber(ARGV[6]) then
+  -- Most queues have no other priority than 0, no redelivery and no fence, so check for all with one command.
+  is_plain[q] = redis.call('EXISTS', KEYS[k + 15], KEYS[k + 17], unpack(KEYS, k + 2, k + 10)) == 0
+  if acking[q] and not is_plain[q] and tonumber(redis.call('GET', KEYS[k + 17]) or 0) > tonumber(ARGV[6]) then
     room, room_without = 0, 0
   end
 end
@@ -80,6 +84,8 @@ for q = 0, queues - 1 do
   local k = q * 17
   local first = redis.call('ZRANGE', KEYS[k + 11], 0, 0, 'WITHSCORES')
   if first[1] and tonumber(first[2]) <= now then
+    redis.call('SREM', KEYS[14], '')
+    is_plain[q] = false
     local ripened, ripe_bytes = 0, 0
     while first[1] and tonumber(first[2]) <= now and ripened < 500 and ripe_bytes < 1048576 do
       local parked = first[1]
@@ -93,8 +99,7 @@ for q = 0, queues - 1 do
     local left = math.min(math.max(tonumber(first[2]) - now, 0), 86400000)
     wait = wait < 0 and left or math.min(wait, left)
   end
-  -- Most queues use only priority 0, so check the other nine lists with one command.
-  local wanted = (acking[q] and room or room_without) > 0
+  local wanted = not is_plain[q] and (acking[q] and room or room_without) > 0
   highest[q] = wanted and redis.call('EXISTS', unpack(KEYS, k + 2, k + 10)) > 0 and 9 or 0
 end
 
@@ -125,7 +130,7 @@ local function take(q, p, limit)
       end
     end
     local run = { q, p, number + 1 }
-    local went_back = redis.call('EXISTS', KEYS[k + 15]) == 1
+    local went_back = not is_plain[q] and redis.call('EXISTS', KEYS[k + 15]) == 1
     for i = 1, #got do
       run[#run + 1] = #got[i]
       if #got[i] < large then

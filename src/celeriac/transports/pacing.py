@@ -1,24 +1,27 @@
-"""Decides how many messages a worker reads ahead from a broker that pushes them.
+"""Decides how many messages a worker reads ahead, on every broker.
 
-A quorum queue writes each acknowledgement to its log before it delivers the next message, so one message per slot costs
-a disk sync per task. While tasks are short and frequent, a worker therefore holds about 50 ms of work.
-
-A change replaces the consumer, and lowering the count marks the waiting messages as redelivered. The count therefore
-only grows, until tasks become slow or rare. After each stall, it takes more short tasks to raise it again.
+A request for each message limits the rate of short tasks. While tasks are short and frequent, a worker therefore holds
+about 50 ms of work. Giving messages back has a cost too, so after each stall it takes more short tasks to start again.
 """
 
 from __future__ import annotations
 
-from celeriac.transports.delivery import BATCH_MAX
-
+#: The most messages that are read ahead for one slot.
+BATCH_MAX = 256
 _WORK_S = 0.050
-#: A lower count per slot is not worth a new consumer.
+#: A lower count per slot saves too little.
 _MIN_COUNT = 4
 #: Tasks per second, below which the acknowledgements cause no noticeable delay.
 _MIN_RATE = 16
 #: The number of tasks from which a count is computed.
 _MIN_SAMPLE, _MAX_SAMPLE = 16, 4096
 _IDLE_S = 1.0
+
+
+def read_ahead_size(current: int, task_s: float) -> int:
+    """Return how many messages to hold for tasks that take `task_s` each. A small rise keeps the `current` number."""
+    fitting = BATCH_MAX if task_s <= 0 else min(int(_WORK_S / task_s), BATCH_MAX)
+    return current if current <= fitting < min(2 * current, BATCH_MAX) else fitting
 
 
 class ReadAheadSize:
@@ -40,15 +43,12 @@ class ReadAheadSize:
         self._count, self._busy_s, self._finished_at = self._count + count, self._busy_s + busy_s, now
         if self._count < max(self._sample_size, self.per_slot):
             return
-        fitting = (
-            BATCH_MAX if self._busy_s <= 0 else min(int(_WORK_S * self._count / self._busy_s), BATCH_MAX)
-        )
-        if self._count < (now - self._started_at) * _MIN_RATE:
-            self.per_slot = 0
-        elif fitting >= max(2 * self.per_slot, _MIN_COUNT):
-            self.per_slot = fitting
+        size = read_ahead_size(self.per_slot, self._busy_s / self._count)
+        if self._count < (now - self._started_at) * _MIN_RATE or size < _MIN_COUNT:
+            size = 0
         elif self.per_slot:
             self._sample_size = max(self._sample_size // 2, _MIN_SAMPLE)
+        self.per_slot = size
         self._start_sample(now)
 
     def record_stall(self, now: float) -> None:

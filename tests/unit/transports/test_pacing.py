@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from celeriac.executors.processes.read_ahead import ReadAheadSize
+from celeriac.transports.pacing import ReadAheadSize
 
 
 class Pool:

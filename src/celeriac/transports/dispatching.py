@@ -1,0 +1,64 @@
+"""What a channel offers to a worker that hands its messages to slots, as the `processes` executor does."""
+
+from __future__ import annotations
+
+from abc import abstractmethod
+from collections.abc import Collection, Sequence
+from typing import Any, Protocol
+
+from celeriac.transports.driver import ChannelExtensions
+
+
+class Demand(Protocol):
+    """The state of the slots for which a channel receives."""
+
+    def room(self) -> int:
+        """Return how many more messages the worker wants now. Any thread may call this."""
+
+    @property
+    def prefers_batches(self) -> bool:
+        """Whether a fetch or an acknowledgement may wait a few milliseconds for others."""
+
+
+class DispatchingChannel(ChannelExtensions):
+    """A channel that receives for free slots, and takes back the messages that no slot has started.
+
+    Attributes:
+        is_pushed: Whether the broker pushes messages up to a prefetch count. Otherwise, the channel follows `demand`.
+        demand: Replaces the prefetch count, once the worker has set it.
+        read_ahead_count: How many messages the worker may hold because its tasks are short, or 0.
+    """
+
+    qos: Any
+    is_pushed = False
+    demand: Demand | None = None
+    read_ahead_count = 0
+
+    @abstractmethod
+    def can_requeue(self, message: Any) -> bool:
+        """Return whether the broker keeps a delivered message. One from a `no_ack` queue exists only here."""
+
+    @abstractmethod
+    def give_back(self, messages: Sequence[Any]) -> None:
+        """Requeue messages whose tasks have not started, without counting a delivery."""
+
+    def set_read_ahead(self, count: int) -> None:
+        """Change `read_ahead_count`, as far as the broker can take messages back without counting a delivery."""
+
+    def leave_to_others(self, queues: Collection[str]) -> Collection[str]:
+        """Return those of the queues whose messages should go back to the broker, because all slots stay busy."""
+        return queues
+
+    def on_slot_freed(self) -> None:
+        """Receive again, because a slot has finished a task."""
+
+    def flush_buffered_acks(self) -> None:
+        """Send the buffered acknowledgements now."""
+
+    def is_requeued(self, message: Any) -> bool:
+        """Return whether the broker is known to have taken a message back, so that another worker may have it."""
+        return self.lease_status(message.delivery_tag).is_taken
+
+    def urgency(self, message: Any) -> int:
+        """Return a number that is higher for the messages of a queue that the broker delivers first."""
+        return 0
