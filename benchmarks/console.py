@@ -80,8 +80,8 @@ queues = ["default", "low"]
 """
 
 
-def fill_records(state: str) -> None:
-    """Put a million runs and a hundred thousand dead letters on record."""
+def fill_records(state: str, runs: int = RUNS, letters: int = LETTERS) -> None:
+    """Put this many runs and dead letters on record."""
     now = time.time()
     with closing(DeadLetterStore(state)) as records:
         records.count(LetterFilter())
@@ -91,12 +91,12 @@ def fill_records(state: str) -> None:
                 for number in range(_ORIGINALS)
             ]
         )
-    with closing(RunStore(state)) as runs:
-        runs.store_runs(_sample_run(number, now) for number in range(_ORIGINALS))
+    with closing(RunStore(state)) as history:
+        history.store_runs(_sample_run(number, now) for number in range(_ORIGINALS))
     engine = open_engine(state, Path())
     with engine.begin() as connection:
-        _duplicate_rows(connection, runs_table, RUNS, ("task_id",), ("began_at", "seen_at"))
-        _duplicate_rows(connection, letters_table, LETTERS, ("id", "task_id", "digest"), ("died_at",))
+        _duplicate_rows(connection, runs_table, runs, ("task_id",), ("began_at", "seen_at"))
+        _duplicate_rows(connection, letters_table, letters, ("id", "task_id", "digest"), ("died_at",))
     with engine.connect().execution_options(isolation_level="AUTOCOMMIT") as connection:
         # As PostgreSQL does by itself after a while.
         connection.execute(text("VACUUM ANALYZE" if engine.dialect.name == "postgresql" else "ANALYZE"))
@@ -197,7 +197,7 @@ def time_page_loads(address: str) -> tuple[float, float]:
 
 def first_view(root: str, address: str, console: psutil.Process) -> tuple[float, float]:
     """Return the median wall time and the mean CPU time of a page, in ms, when the console has nothing cached."""
-    elapsed, cpu_before = [], _settled_cpu_s(console)
+    elapsed, cpu_before = [], settled_cpu_s(console)
     for _ in range(_REQUESTS_PER_PAGE):
         # Every action clears the cache, even one that is rejected because it selects no tasks.
         action = urllib.request.Request(f"{root}/tasks/cancel", b"{}", {"Content-Type": "application/json"})
@@ -206,11 +206,11 @@ def first_view(root: str, address: str, console: psutil.Process) -> tuple[float,
         started = time.perf_counter()
         fetch_page(address)
         elapsed.append(time.perf_counter() - started)
-        cpu_after = _settled_cpu_s(console)
+        cpu_after = settled_cpu_s(console)
     return statistics.median(elapsed) * 1000, (cpu_after - cpu_before) / _REQUESTS_PER_PAGE * 1000
 
 
-def _settled_cpu_s(process: psutil.Process) -> float:
+def settled_cpu_s(process: psutil.Process) -> float:
     """Wait until the reads that continue after a response have ended, and return the process's CPU time."""
     previous = None
     while (current := float(sum(process.cpu_times()[:2]))) != previous:

@@ -51,6 +51,7 @@ def status_command(project: Project, as_json: bool) -> None:
     consumers, broker_error = None, None if overview.broker_error is None else str(overview.broker_error)
     if broker_error is None:
         consumers, broker_error = _call_or_return_error(lambda: broker.list_live_consumers(plan, project.app))
+    full_server = broker.read_full_server(plan) if overview.broker_error is None else None
     spool_report, spool_error = _call_or_return_error(lambda: spool.read_spool_report(plan))
     outbox_report, outbox_error = _call_or_return_error(lambda: outbox.read_outbox_report(plan, project.app))
     if as_json:
@@ -66,12 +67,15 @@ def status_command(project: Project, as_json: bool) -> None:
                 "consumers": consumers,
                 "queues": overview.queues if overview.broker_error is None else None,
                 "broker_error": broker_error,
+                "full_server": full_server,
                 "stores": overview.census.counts,
                 "unseen": [str(gap) for gap in overview.census.gaps],
             }
         )
         return
     echo(f"broker: {describe_broker(plan)}")
+    if full_server is not None:
+        echo(f"{full_server.describe_memory()}.", fg="red")
     if spool_report is not None:
         echo(describe_spool(spool_report))
     if outbox_report is not None:
@@ -275,6 +279,8 @@ def _print_queue_warnings(report: QueueReport) -> None:
     elif report.is_late:
         waited, limit = format_elapsed_seconds(report.oldest_age_s), format_elapsed_seconds(report.max_wait_s)
         echo(f"{name} is late: its oldest task has waited {waited}, and max_wait is {limit}", fg="yellow")
+    if report.is_estimated:
+        echo(f"{name} is long, so its counts are estimated from a sample")
     if report.blocked_by:
         reasons = ", ".join(f"{reason} {count}" for reason, count in report.blocked_by.items())
         age = (

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from celeriac.control.broker import QueueReader
+from celeriac.pending.search_limits import limit_searches
 import threading
 import time
 from collections.abc import Callable, Hashable, Iterator
@@ -35,6 +37,10 @@ READ_TIMEOUT_S = 5.0
 PAGE_TIMEOUT_S = 6.0
 #: A read that starts after the page's time is used up still gets this long, which is enough for a healthy store.
 _MIN_WAIT_S = 0.25
+#: The most messages that a page's search reads. Actions and commands are not limited.
+MAX_SEARCHED_MESSAGES = 100_000
+#: A read is reused for at least one second for each such number of messages that it has searched.
+_SEARCHED_PER_S = 5000
 _NO_RESPONSE = "No response yet. The console is still waiting for it."
 
 _page_deadline: ContextVar[float] = ContextVar("celeriac_page_deadline", default=float("inf"))
@@ -61,11 +67,15 @@ class _CacheEntry:
         self.future: Future[Any] = Future()
         self.retain_s = retain_s
         self.previous = previous
+        self.min_ttl_s = 0
         self.finished_at: float | None = None
 
     def read_and_store_result(self, read: Callable[[], Any]) -> None:
         try:
-            value = read()
+            with limit_searches(MAX_SEARCHED_MESSAGES) as searches:
+                value = read()
+            self.min_ttl_s = min(searches.read // _SEARCHED_PER_S, 60)
+            self.retain_s += self.min_ttl_s
         except BaseException as error:
             self.finished_at = time.monotonic()
             self.future.set_exception(error)
@@ -130,6 +140,11 @@ class ConsoleContext:
     def letters(self) -> DeadLetterService:
         """The service that lists, edits and replays dead letters."""
         return DeadLetterService(self.plan, self.app)
+
+    @cached_property
+    def queues(self) -> QueueReader:
+        """The reader of the queues' counts."""
+        return QueueReader(self.plan, self.app)
 
     @cached_property
     def history(self) -> History:
@@ -208,7 +223,7 @@ class ConsoleContext:
                 name: entry for name, entry in self._cache.items() if entry.age_s <= entry.retain_s
             }
             current = self._cache.get(key)
-            if current is not None and current.age_s <= ttl_s:
+            if current is not None and current.age_s <= max(ttl_s, current.min_ttl_s):
                 current.retain_s = max(current.retain_s, stale_s)
                 return current
             is_usable = current is not None and current.future.exception() is None
@@ -235,7 +250,7 @@ class ConsoleContext:
 
     def close(self) -> None:
         """Stop bulk operations and close all connections."""
-        for name in ("operations", "letters", "history", "stats"):
+        for name in ("operations", "letters", "history", "stats", "queues"):
             if name in self.__dict__:
                 getattr(self, name).close()
 

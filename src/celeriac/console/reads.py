@@ -6,11 +6,14 @@ from contextlib import closing
 
 import msgspec
 
-from celeriac.app.pending import PendingTasks
 from celeriac.console.context import ConsoleContext, ReadResult
 from celeriac.control.breakers import BreakerReport
 from celeriac.control.breakers import list_breaker_reports as read_breakers
-from celeriac.control.broker import QueueReport, queue_reports_without_dead_letter_counts
+from celeriac.control.broker import (
+    QueueOverview,
+    QueueReport,
+    read_full_server,
+)
 from celeriac.control.failures import FailureGroup, group_failed_runs_by_error
 from celeriac.control.letters import OPEN
 from celeriac.control.schedules import ScheduleReport, open_schedule_service
@@ -25,6 +28,9 @@ from celeriac.transports.admin import ConsumerState
 
 _MAX_FAULTS = 50
 _SPARKLINE_HOURS = 12
+#: Pages refresh every two seconds, so one page repeats a read about as often as any number of pages do. An action
+#: discards the cached results at once.
+_TTL_S = 3.5
 
 
 class Faults(msgspec.Struct, frozen=True, kw_only=True):
@@ -52,7 +58,7 @@ def count_unresolved_letters(
     """Return the number of unresolved dead letters, which is much faster than grouping them."""
     unresolved = LetterFilter(states=OPEN)
     return context.cached_read(
-        "dead", lambda: context.letters.count(unresolved), timeout_s=timeout_s, stale_s=stale_s
+        "dead", lambda: context.letters.count(unresolved), ttl_s=_TTL_S, timeout_s=timeout_s, stale_s=stale_s
     )
 
 
@@ -69,7 +75,7 @@ def read_dead_letters_grouped_by_error(context: ConsoleContext) -> ReadResult[Fa
             more_letters=max(total - sum(fault.letters for fault in listed), 0),
         )
 
-    return context.cached_read("faults", read_failure_groups, ttl_s=3.0)
+    return context.cached_read("faults", read_failure_groups, ttl_s=_TTL_S)
 
 
 def read_replay_problem(context: ConsoleContext, letter_id: str) -> ReadResult[str | None]:
@@ -84,7 +90,7 @@ def read_replay_problem(context: ConsoleContext, letter_id: str) -> ReadResult[s
 def read_failures_without_dead_letter(context: ConsoleContext) -> ReadResult[list[FailureGroup]]:
     """Return the recent failures that have no dead letter, grouped by error."""
     return context.cached_read(
-        "failures", lambda: group_failed_runs_by_error(context.history), ttl_s=2.0, stale_s=10.0
+        "failures", lambda: group_failed_runs_by_error(context.history), ttl_s=_TTL_S, stale_s=10.0
     )
 
 
@@ -92,25 +98,47 @@ def read_queue_reports(
     context: ConsoleContext, timeout_s: float | None = None, stale_s: float = 0.0
 ) -> ReadResult[list[QueueReport]]:
     """Return the queues, with those that need attention first."""
+    overview, error = _read_queue_overview(context, timeout_s, stale_s)
+    if overview is None:
+        return ReadResult(None, error)
+    if (outage := overview.broker_error) is not None:
+        return ReadResult(None, outage.message + (f" Fix: {outage.fix}." if outage.fix else ""))
+    return ReadResult(
+        sorted(overview.queues, key=lambda queue: not (queue.is_late or queue.is_unread or queue.paused_at))
+    )
 
-    def read_queues() -> list[QueueReport]:
-        reports = queue_reports_without_dead_letter_counts(context.plan, context.app)
-        context.trends.record_queue_lengths(reports)
-        return sorted(reports, key=lambda queue: not (queue.is_late or queue.is_unread or queue.paused_at))
 
-    return context.cached_read("queues", read_queues, timeout_s=timeout_s, stale_s=stale_s)
+def _read_queue_overview(
+    context: ConsoleContext, timeout_s: float | None = None, stale_s: float = 0.0
+) -> ReadResult[QueueOverview]:
+    def read_queues() -> QueueOverview:
+        overview = context.queues.read()
+        context.trends.record_queue_lengths(overview.queues)
+        return overview
+
+    return context.cached_read("queues", read_queues, timeout_s=timeout_s, ttl_s=_TTL_S, stale_s=stale_s)
+
+
+def describe_full_broker(context: ConsoleContext) -> str | None:
+    """Return a sentence about what fills the broker, if its memory is nearly full."""
+    state = context.cached_read(
+        "memory", lambda: read_full_server(context.plan), ttl_s=15.0, stale_s=30.0
+    ).value
+    return None if state is None else f"{state.describe_memory()}."
 
 
 def read_worker_consumers(context: ConsoleContext) -> ReadResult[list[ConsumerState]]:
     """Return the workers' consumers. A worker can have several."""
-    return context.cached_read("workers", lambda: live_workers(context.plan, context.app()), stale_s=5.0)
+    return context.cached_read(
+        "workers", lambda: live_workers(context.plan, context.app()), ttl_s=_TTL_S, stale_s=5.0
+    )
 
 
 def find_workers_not_sending_events(context: ConsoleContext) -> list[str]:
     """In observe mode, return the workers from which no task events have been received."""
     if not context.plan.observing:
         return []
-    reporting_workers = context.cached_read("heard", context.history.recent_workers).value
+    reporting_workers = context.cached_read("heard", context.history.recent_workers, ttl_s=_TTL_S).value
     return (
         []
         if reporting_workers is None
@@ -122,12 +150,8 @@ def find_workers_not_sending_events(context: ConsoleContext) -> list[str]:
 
 def read_pending_counts(context: ConsoleContext) -> ReadResult[PendingCounts]:
     """Return the number of pending tasks by queue and state."""
-
-    def count_pending_tasks() -> PendingCounts:
-        with PendingTasks(context.plan, context.app) as pending:
-            return pending.count()
-
-    return context.cached_read("census", count_pending_tasks)
+    overview, error = _read_queue_overview(context)
+    return ReadResult(overview.census if overview else None, error)
 
 
 def read_schedule_reports(context: ConsoleContext) -> ReadResult[list[ScheduleReport]]:
@@ -137,12 +161,12 @@ def read_schedule_reports(context: ConsoleContext) -> ReadResult[list[ScheduleRe
         with open_schedule_service(context.app()) as service:
             return service.schedule_reports()
 
-    return context.cached_read("schedules", read_schedules)
+    return context.cached_read("schedules", read_schedules, ttl_s=_TTL_S)
 
 
 def read_breaker_reports(context: ConsoleContext) -> ReadResult[list[BreakerReport]]:
     """Return the circuit breakers."""
-    return context.cached_read("breakers", lambda: read_breakers(context.plan))
+    return context.cached_read("breakers", lambda: read_breakers(context.plan), ttl_s=_TTL_S)
 
 
 def read_active_pauses(context: ConsoleContext) -> ReadResult[dict[str, Pause]]:
@@ -152,7 +176,7 @@ def read_active_pauses(context: ConsoleContext) -> ReadResult[dict[str, Pause]]:
         with closing(open_document_reader(context.plan.coordination, context.plan.folder)) as reader:
             return read_pauses_in_force(reader, context.plan.name)
 
-    return context.cached_read("pauses", read_pauses)
+    return context.cached_read("pauses", read_pauses, ttl_s=_TTL_S)
 
 
 def read_doctor_report(context: ConsoleContext, timeout_s: float) -> ReadResult[DoctorReport]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import closing, contextmanager
@@ -35,7 +36,8 @@ from celeriac.transports.admin import (
     name_consumer_after_its_worker,
 )
 from celeriac.transports.generic import QueueUnavailable, inspection_unsupported_error
-from celeriac.transports.registry import open_admin
+from celeriac.transports.readings import ServerState
+from celeriac.transports.registry import open_admin, read_server
 from celeriac.transports.settings import BrokerSettings, management_url_of
 
 if TYPE_CHECKING:
@@ -92,6 +94,7 @@ class QueueReport(msgspec.Struct, frozen=True, kw_only=True):
         paused_at: When the queue was paused. None if it is not, or if the coordination store is unavailable.
         paused_until: When the pause ends by itself.
         unseen: One sentence for each store that could not be counted.
+        is_estimated: Some counts come from a sample, because the queue is long.
     """
 
     name: str
@@ -114,6 +117,7 @@ class QueueReport(msgspec.Struct, frozen=True, kw_only=True):
     staged: int | None = 0
     staged_in: dict[str, int] = {}
     unseen: tuple[str, ...] = ()
+    is_estimated: bool = False
 
     @property
     def waiting(self) -> int:
@@ -158,19 +162,63 @@ def read_queue_overview(
         load: Returns the app.
         letters: The number of waiting dead letters by queue, or None to leave it unknown.
     """
-    if load is not None and relies_on_workers_for_queue_names(plan):
-        plan = _add_queues_named_by_workers(plan, load)
-    with PendingTasks(plan, load or (lambda: create_app_without_tasks(plan))) as pending:
-        pending_counts = pending.count()
+    with closing(QueueReader(plan, load)) as reader:
+        return reader.read(letters)
+
+
+class QueueReader:
+    """Reads the queues repeatedly on the same connections. Thread-safe."""
+
+    def __init__(self, plan: Plan, load: LoadApp | None) -> None:
+        self._plan, self._load = plan, load
+        self._lock = threading.Lock()
+        self._idle: PendingTasks | None = None
+        self._is_closed = False
+
+    def read(self, letters: Mapping[str, int] | None = None) -> QueueOverview:
+        """Return the same as `read_queue_overview`."""
+        plan, load = self._plan, self._load
+        if load is not None and relies_on_workers_for_queue_names(plan):
+            plan = _add_queues_named_by_workers(plan, load)
+        # A concurrent caller opens its own connections instead of waiting for a store that hangs.
+        with self._lock:
+            pending, self._idle = self._idle, None
+        pending = pending or PendingTasks(plan, load or (lambda: create_app_without_tasks(plan)))
+        is_kept = False
         try:
-            for gap in pending_counts.gaps:
-                if gap.store == pending.broker.name:
-                    raise gap.error
-            states = {
-                state.name: state for state in queue_states_with_consumer_counts(plan, pending.broker, load)
-            }
-        except BrokerError as error:
-            return QueueOverview(pending_counts, [], error)
+            overview = _read_overview(plan, pending, load, letters)
+            is_reusable = not (
+                overview.broker_error or overview.census.gaps or relies_on_workers_for_queue_names(plan)
+            )
+            with self._lock:
+                if is_reusable and self._idle is None and not self._is_closed:
+                    self._idle, is_kept = pending, True
+            return overview
+        finally:
+            if not is_kept:
+                pending.close()
+
+    def close(self) -> None:
+        """Close the connections."""
+        with self._lock:
+            pending, self._idle, self._is_closed = self._idle, None, True
+        if pending is not None:
+            pending.close()
+
+
+def _read_overview(
+    plan: Plan, pending: PendingTasks, load: LoadApp | None, letters: Mapping[str, int] | None
+) -> QueueOverview:
+    pending_counts = pending.count()
+    try:
+        for gap in pending_counts.gaps:
+            if gap.store == pending.broker.name:
+                raise gap.error
+        states = {
+            state.name: state for state in queue_states_with_consumer_counts(plan, pending.broker, load)
+        }
+    except BrokerError as error:
+        return QueueOverview(pending_counts, [], error)
     pauses = read_paused_queues(plan) or {}
     names = dict.fromkeys([*plan.queues, plan.letters.queue, *sorted({*states, *pending_counts.queues})])
     if plan.observing:
@@ -366,11 +414,17 @@ def is_consumer_alive(consumer: ConsumerState) -> bool:
 
 def count_dead_letters(plan: Plan) -> Counter[str]:
     """Count the dead letters that are waiting for a decision, by queue."""
-    counts: Counter[str] = Counter()
     with closing(records.DeadLetterStore(plan.state, plan.folder)) as store:
-        for count in store.grouped_counts(records.LetterFilter(states=("waiting",))):
-            counts[count.queue] += count.letters
-    return counts
+        return Counter(store.count_by_queue(records.LetterFilter(states=("waiting",))))
+
+
+def read_full_server(plan: Plan) -> ServerState | None:
+    """Return the state and the contents of the broker's server, if it reports that its memory is nearly full."""
+    try:
+        state: ServerState | None = read_server(plan, "redis", None)
+    except BrokerError:
+        return None  # A provider may have disabled INFO. An outage is reported with the queues.
+    return state if state is not None and state.is_nearly_full else None
 
 
 def unknown_queue_error(queue: str, known: list[str]) -> BrokerError:
@@ -445,4 +499,5 @@ def _build_queue_report(
         paused_at=pause.since if pause else None,
         paused_until=pause.until if pause else None,
         unseen=tuple(map(str, pending_counts.gaps)),
+        is_estimated=state.is_estimated,
     )

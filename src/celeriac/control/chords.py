@@ -15,6 +15,7 @@ from celeriac.control.verdict import VerdictText
 from celeriac.deadletters.lost_parts import (
     TaskLocator,
     describe_lost_header_tasks,
+    has_ended,
     missing_header_tasks,
     read_unfinished_chord,
 )
@@ -61,7 +62,7 @@ def find_chords_with_lost_tasks(plan: Plan, app: Celery, at_most: int = 10) -> l
     if not old:
         return found
     with open_searchable_admin(plan) as admin:
-        locator = TaskLocator(app, admin)
+        locator = TaskLocator(app, admin, old)
         for chord in old:
             lost = _lost_chord_if_header_tasks_missing(app, locator, chord)
             if lost is not None:
@@ -83,7 +84,7 @@ def find_lost_chord(plan: Plan, app: Celery, name: str) -> LostChord | None:
         return None
     try:
         with open_searchable_admin(plan) as admin:
-            return _lost_chord_if_header_tasks_missing(app, TaskLocator(app, admin), chord)
+            return _lost_chord_if_header_tasks_missing(app, TaskLocator(app, admin, [chord]), chord)
     except BrokerError:
         return None
 
@@ -127,8 +128,10 @@ def _chord_contains_id(chord: ChordManifest, name: str) -> bool:
 def _lost_chord_if_header_tasks_missing(
     app: Celery, locator: TaskLocator, chord: ChordManifest
 ) -> LostChord | None:
+    if locator.is_queued(chord):
+        return None
     missing = missing_header_tasks(app.backend, chord)
-    if locator.any_awaited_task_exists(chord, missing):
+    if locator.any_awaited_task_exists(chord, missing) or has_ended(app.backend, chord):
         return None
     return LostChord(
         group_id=chord.group_id,

@@ -12,14 +12,14 @@ import msgspec
 
 from celeriac.deadletters import UnreadableTaskCall, decode_call
 from celeriac.plan import Plan
-from celeriac.records import DeadLetterStore, Letter, LetterFilter
+from celeriac.records import DeadLetterStore, Letter
 from celeriac.records.database import has_current_schema
 from celeriac.security import message_guard_of
 
 if TYPE_CHECKING:
     from celery import Celery
 
-_MAX_LETTERS = 200
+_MAX_LETTERS, _MAX_BYTES = 400, 8 * 2**20
 
 
 class ChordWithDeadParts(msgspec.Struct, frozen=True, kw_only=True):
@@ -44,15 +44,13 @@ def find_chords_with_dead_parts(plan: Plan, load: Callable[[], Celery]) -> list[
     if not has_current_schema(plan.state, plan.folder):
         return []
     with closing(DeadLetterStore(plan.state, plan.folder)) as records:
-        members = records.find(LetterFilter(states=("waiting",), is_in_group=True), _MAX_LETTERS)
-        # If a part is a chain, only its last step belongs to the group.
-        steps = records.find(LetterFilter(states=("waiting",), mentions='"group_id"'), _MAX_LETTERS)
-    if not members and not steps:
+        parts = records.find_chord_parts(_MAX_LETTERS, _MAX_BYTES)
+    if not parts:
         return []
     app = load()
     keep_s = getattr(app.backend, "keep_chords_s", None)
     chords: dict[str, ChordWithDeadParts] = {}
-    for letter in {letter.id: letter for letter in (*members, *steps)}.values():
+    for letter in parts:
         if (keep_s is None or time.time() - letter.died_at < keep_s) and (found := _chord_of(letter, app)):
             group_id, task = found
             chord = chords.setdefault(group_id, ChordWithDeadParts(group_id=group_id, task=task, letters=[]))

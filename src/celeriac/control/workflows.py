@@ -14,6 +14,7 @@ from celeriac.app.pending import PendingTasks
 from celeriac.control.chords import find_lost_chord
 from celeriac.control.runs import History
 from celeriac.errors import RecordsError
+from celeriac.pending import TaskFilter
 from celeriac.plan import Plan
 from celeriac.records import FINAL, PlannedStep, RunFilter, RunRecord
 
@@ -166,8 +167,8 @@ def _add_queued_group_members(pending: PendingTasks, group_id: str, nodes: list[
     """Add the members of a group that no worker has received, and that therefore have no history."""
     siblings = [node for node in nodes if node.group_id == group_id]
     messages = pending.broker.admin.search_messages(group_id, _MAX_LOOKUPS)
-    found = (pending.find(message.task_id).task for message in messages if message.group == group_id)
-    queued = [task for task in found if task is not None and task.state == "ready"]
+    ids = frozenset(message.task_id for message in messages if message.group == group_id)
+    queued = pending.scan(TaskFilter(ids=ids), states=["ready"]).tasks if ids else ()
     for name in dict.fromkeys(task.task or "?" for task in queued):
         tasks = [task for task in queued if (task.task or "?") == name]
         ids = {task.id for task in tasks}

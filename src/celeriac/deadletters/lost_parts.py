@@ -7,6 +7,7 @@ results if it can. Otherwise it fails the chord and turns the body into a dead l
 
 from __future__ import annotations
 
+import re
 import socket
 import threading
 import time
@@ -48,6 +49,8 @@ _CHECKS_PER_PERIOD = 5
 #: How long to wait for the workers to list their tasks.
 _REPLY_TIMEOUT_S = 1.5
 _MAX_CHORDS_PER_CHECK, _MAX_LISTED_IDS = 100, 10
+#: The end of a UUID. A pattern that starts with a fixed character is found much faster.
+_UUID_END = re.compile(rb"-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{12}")
 
 
 class MissingHeaderTask(NamedTuple):
@@ -114,18 +117,21 @@ class LostChordMonitor:
             group_id for group_id, progress in self._progress.items() if now - progress.since >= self._after_s
         ]
         if stalled:
+            stalled.sort(key=lambda group_id: self._progress[group_id].since)
+            found = (
+                read_unfinished_chord(self._app, group_id) for group_id in stalled[:_MAX_CHORDS_PER_CHECK]
+            )
+            chords = [chord for chord in found if chord is not None]
             with closing(open_broker_admin(self._plan)) as admin:
-                locator = TaskLocator(self._app, admin)
-                for group_id in sorted(stalled, key=lambda progress: self._progress[progress].since)[
-                    :_MAX_CHORDS_PER_CHECK
-                ]:
-                    self._complete_or_fail_stalled_chord(backend, locator, group_id)
+                locator = TaskLocator(self._app, admin, chords)
+                for chord in chords:
+                    self._complete_or_fail_stalled_chord(backend, locator, chord)
 
     def _complete_or_fail_stalled_chord(
-        self, backend: ChordBackend, locator: TaskLocator, group_id: str
+        self, backend: ChordBackend, locator: TaskLocator, chord: ChordManifest
     ) -> None:
-        chord = read_unfinished_chord(self._app, group_id)
-        if chord is None:
+        group_id = chord.group_id
+        if has_ended(backend, chord):
             return
         missing = missing_header_tasks(backend, chord)
         if _complete_chord_from_stored_results(backend, chord, missing):
@@ -136,7 +142,7 @@ class LostChordMonitor:
         elif not progress.is_suspect:
             # A task can be missed while it moves between places, so require a second check.
             self._progress[group_id] = progress._replace(is_suspect=True)
-        else:
+        elif not has_ended(backend, chord):
             self._fail_lost_chord(backend, chord, missing)
 
     def _fail_lost_chord(
@@ -203,6 +209,11 @@ def read_unfinished_chord(app: Any, group_id: str) -> ChordManifest | None:
     return None if encoded_manifest is None else decode_manifest(app, group_id, encoded_manifest)
 
 
+def has_ended(backend: ChordBackend, chord: ChordManifest) -> bool:
+    """Return whether a chord has ended since it was read. It can do so during the search of a long backlog."""
+    return backend.chords.read_stored_body_and_header_ids(chord.group_id) is None
+
+
 def missing_header_tasks(backend: ChordBackend, chord: ChordManifest) -> list[MissingHeaderTask]:
     """Return the header entries whose results have not arrived."""
     arrived = {part.task_id for part in backend.chords.read_finished_header_tasks(chord.group_id)}
@@ -210,10 +221,41 @@ def missing_header_tasks(backend: ChordBackend, chord: ChordManifest) -> list[Mi
 
 
 class TaskLocator:
-    """Searches for tasks in the broker, in flow control and on the workers. The workers are asked only once."""
+    """Searches for the tasks of some chords in the broker, in flow control and on the workers.
 
-    def __init__(self, app: Celery, admin: BrokerAdmin) -> None:
-        self._app, self._admin = app, admin
+    The broker is read once for all of the chords, and the workers are asked once.
+    """
+
+    def __init__(self, app: Celery, admin: BrokerAdmin, chords: Sequence[ChordManifest]) -> None:
+        self._app, self._admin, self._chords = app, admin, chords
+
+    @cached_property
+    def _ids_in_broker(self) -> set[str]:
+        """The group ids that some message mentions, and the ids of the header's earlier tasks that have a message."""
+        # An encrypted or compressed message hides its chain, so the earlier tasks are recognized by their ids.
+        earlier = {task_id for chord in self._chords for ids in chord.parts for task_id in ids[1:]}
+        unseen = {chord.group_id for chord in self._chords}
+        by_uuid_end: dict[bytes | None, list[str]] = {None: []}
+        for group_id in unseen:
+            end = _UUID_END.search(group_id.encode())
+            by_uuid_end.setdefault(end[0] if end else None, []).append(group_id)
+        found: set[str] = set()
+        # The server can search for a single id by itself.
+        for message in self._admin.iter_messages(min(unseen) if len(unseen) == 1 and not earlier else ""):
+            text = message.envelope + message.body
+            candidates = (
+                name for end in (None, *_UUID_END.findall(text)) for name in by_uuid_end.get(end, ())
+            )
+            mentioned = {name for name in candidates if name == message.group or name.encode() in text}
+            found |= mentioned | ({message.task_id} & earlier)
+            unseen -= mentioned
+            if not unseen:
+                break
+        return found
+
+    def is_queued(self, chord: ChordManifest) -> bool:
+        """Return whether a message in the broker refers to the chord."""
+        return chord.group_id in self._ids_in_broker
 
     @cached_property
     def _task_ids_held_by_workers(self) -> set[str]:
@@ -226,10 +268,7 @@ class TaskLocator:
         if chord.may_be_unsent and len(missing) == len(chord.parts):
             # The tasks are in the outbox or were rolled back. Either way, nothing was lost.
             return True
-        if self._admin.search_messages(chord.group_id, at_most=1):
-            return True
-        # An encrypted or compressed message hides its chain, so search for the earlier tasks by id.
-        if any(self._admin.find(task_id) for part in missing for task_id in part.ids[1:]):
+        if self.is_queued(chord) or any(self._ids_in_broker.intersection(part.ids) for part in missing):
             return True
         gate = runtime_of(self._app).gate
         if gate is not None and any(
@@ -251,9 +290,11 @@ def _complete_chord_from_stored_results(
     backend: ChordBackend, chord: ChordManifest, missing: list[MissingHeaderTask]
 ) -> bool:
     """Complete a chord from stored results. Return False if any are missing."""
-    ended = {part: backend.get_task_meta(part.ids[0], cache=False) for part in missing}
-    if any(meta["status"] not in states.READY_STATES for meta in ended.values()):
-        return False
+    ended = {}
+    for task in missing:
+        ended[task] = backend.get_task_meta(task.ids[0], cache=False)
+        if ended[task]["status"] not in states.READY_STATES:
+            return False
     for (place, ids), meta in ended.items():
         state, value = meta["status"], meta["result"]
         part = HeaderTaskOutcome(

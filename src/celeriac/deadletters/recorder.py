@@ -33,6 +33,8 @@ if TYPE_CHECKING:
     from celeriac.records import DeadLetterStore
 
 BATCH_MAX = 200
+#: A batch ends with the letter that makes it this large.
+BATCH_MAX_BYTES = 8 * 2**20
 #: How soon an idle recorder notices `stop`.
 _IDLE_S = 0.5
 #: A batch is written once no letter has arrived for this long.
@@ -199,6 +201,8 @@ class DeadLetterRecorder:
             try:
                 connection.drain_events(timeout=timeout_s)
             except TimeoutError:
+                return
+            if sum(len(message.body or "") for message in batch) >= BATCH_MAX_BYTES:
                 return
             if batch:
                 timeout_s = _BATCH_IDLE_S

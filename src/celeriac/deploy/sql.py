@@ -16,6 +16,7 @@ from celeriac.plan.postgres import PostgresUrl, parse_broker_url, parse_url
 from celeriac.publish.outbox.table import TABLE, define_auto_created_outbox_table
 from celeriac.records import schema as records
 from celeriac.records import stats
+from celeriac.records.letter_totals import installation_statements, letter_totals
 from celeriac.transports.registry import load_database_driver
 
 _DIALECT = make_url("postgresql+psycopg://").get_dialect()()
@@ -96,9 +97,10 @@ def _create_tables_sql_for_store(plan: Plan, store: str, url: PostgresUrl) -> st
         return postgres_database.schema_sql(url)
     if store == "state":
         versions = url.qualified_table_name("alembic_version")
-        tables = [*records.metadata.sorted_tables, *stats.task_stats.metadata.sorted_tables]
+        tables = [*records.metadata.sorted_tables, *stats.task_stats.metadata.sorted_tables, letter_totals]
         return (
             f"{_create_tables_and_indexes_sql(tables, url)}"
+            f"{_letter_totals_sql(url)}"
             f"CREATE TABLE {versions} (version_num VARCHAR(32) CONSTRAINT alembic_version_pkc PRIMARY KEY);\n"
             f"INSERT INTO {versions} VALUES ('{records.HEAD}');"
         )
@@ -109,6 +111,13 @@ def _create_tables_sql_for_store(plan: Plan, store: str, url: PostgresUrl) -> st
     # The application's own migration may already have created the outbox.
     outbox = TABLE if url.schema is None else define_auto_created_outbox_table(url.schema)
     return _compile_ddl_statement(CreateTable(outbox, if_not_exists=True))
+
+
+def _letter_totals_sql(url: PostgresUrl) -> str:
+    statements = list(installation_statements("postgresql"))
+    if url.schema:
+        statements = [f'SET search_path = "{url.schema}"', *statements, "RESET search_path"]
+    return "".join(f"{statement};\n" for statement in statements)
 
 
 def _create_tables_and_indexes_sql(tables: Iterable[Table], url: PostgresUrl) -> str:

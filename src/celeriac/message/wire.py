@@ -125,7 +125,7 @@ UNAUTHENTICATED = frozenset({ONCE, DEATH, SIGNED, "compression"})
 class Queried:
     """The names that a query or a partial decoder needs, because it reads stored messages in place."""
 
-    blocked, place, revoked, tags = BLOCKED, PLACE, REVOKED, TAGS
+    blocked, place, revoked, sent, tags = BLOCKED, PLACE, REVOKED, SENT, TAGS
 
 
 # Every plain task passes through these, so they take bare headers and run no Python code.

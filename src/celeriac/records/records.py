@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from contextlib import suppress
 from datetime import timedelta
 from typing import Any
 
@@ -11,10 +12,14 @@ from sqlalchemy import (
     ColumnElement,
     Connection,
     Integer,
+    Select,
     Subquery,
     and_,
+    asc,
     bindparam,
+    case,
     cast,
+    desc,
     func,
     or_,
     select,
@@ -23,29 +28,51 @@ from sqlalchemy import (
     update,
 )
 
+from celeriac.errors import RecordsError
 from celeriac.records.database import RecordsDatabase, sql_glob_condition, sql_prefix_condition
 from celeriac.records.letter import FailureSummary, Letter, LetterCount, LetterFilter, State
 from celeriac.records.letter_rows import insert_letters_if_new, letter_from_row, letter_to_row, settled_at
+from celeriac.records.letter_totals import (
+    ALL_TIMES,
+    PERIOD_S,
+    has_totals,
+    install_totals,
+    letter_totals,
+    may_be_in_chord,
+)
 from celeriac.records.runs import mark_runs_dead
 from celeriac.records.schema import letters
 
 #: The schema of 4b6b721, whose letters lack only the fault id. The next migration computes it for all rows.
 _BEFORE_FAULTS = "0002"
-#: Selects the newest dead letter of the fault `of` in the states `among`. It is built once because it runs for each
-#: fault.
+#: Selects the dead letter of the fault `of` in the states `among` that failed `at` a time. It is built once because it
+#: runs for each fault.
 _NEWEST_LETTER_OF_FAULT = (
     select(
         letters.c.id.label("letter"),
         *(letters.c[name] for name in ("reason", "task", "exception", "message", "queue")),
     )
     .where(letters.c.fault == bindparam("of"), letters.c.state.in_(bindparam("among", expanding=True)))
-    .order_by(letters.c.died_at.desc())
+    .where(letters.c.died_at == bindparam("at"))
     .limit(1)
 )
+#: The letters whose bodies one statement searches.
+_SEARCHED_AT_ONCE = 2000
+#: The recent letters of a fault are counted individually, unless it has more than this.
+_COUNTED_BY_TIME_MAX = 500
+#: How soon the installation of the totals is attempted again after a failure.
+_INSTALL_RETRY_S = 3600.0
+#: A list does not read larger bodies.
+_LISTED_BODY_MAX_BYTES = 64 * 1024
+_totals = letter_totals.c
+_TOTAL = cast(func.coalesce(func.sum(_totals.letters), 0), Integer)
 
 
 class DeadLetterStore(RecordsDatabase):
     """The dead letters in a records database."""
+
+    _has_totals = False
+    _install_totals_at = 0.0
 
     def insert_letters(self, batch: Sequence[Letter]) -> int:
         """Store dead letters, ignoring duplicates, and return the number of new ones.
@@ -61,7 +88,38 @@ class DeadLetterStore(RecordsDatabase):
             has_faults = self._lock_and_read_schema_revision(connection) != _BEFORE_FAULTS
             new = insert_letters_if_new(connection, batch, self._clock.wall(), has_faults=has_faults)
             mark_runs_dead(connection, batch)
-            return new
+        if has_faults:
+            self.maintain_totals()
+        return new
+
+    def maintain_totals(self) -> None:
+        """Make the database maintain the counts of the letters from now on, if this user may change its tables."""
+        if self._has_totals or self._clock.steady() < self._install_totals_at:
+            return
+        self._install_totals_at = self._clock.steady() + _INSTALL_RETRY_S
+        # Without the totals, counts are slower but still correct.
+        with suppress(RecordsError), self._transaction_with_merge_lock() as connection:
+            if not self._may_read_totals(connection):
+                install_totals(connection)
+
+    def _may_read_totals(self, connection: Connection) -> bool:
+        self._has_totals = self._has_totals or has_totals(connection)
+        return self._has_totals
+
+    def _select_totals(
+        self, connection: Connection, wanted: LetterFilter, *key: ColumnElement[Any]
+    ) -> Select[Any] | None:
+        """Select `key` and the number of matching letters from the totals, or return None if they cannot answer."""
+        others = replace(wanted, states=None, queue=None, reason=None, fault=None)
+        if others != LetterFilter() or not self._may_read_totals(connection):
+            return None
+        query = select(*key, _TOTAL.label("letters")).where(_totals.period == ALL_TIMES)
+        for name in ("queue", "reason", "fault"):
+            if (value := getattr(wanted, name)) is not None:
+                query = query.where(_totals[name] == value)
+        if wanted.states is not None:
+            query = query.where(_totals.state.in_(wanted.states))
+        return query.group_by(*key).having(_TOTAL > 0) if key else query
 
     def get(self, letter_id: str) -> Letter | None:
         """Return a dead letter, or None if it does not exist."""
@@ -86,8 +144,60 @@ class DeadLetterStore(RecordsDatabase):
         self, wanted: LetterFilter, limit: int = 50, after: Letter | None = None, skip: int = 0
     ) -> list[Letter]:
         """Return a page of dead letters, newest first, starting after the letter `after` or at the offset `skip`."""
+        if wanted.mentions is not None:
+            return self._search_bodies(wanted, skip + limit, after)[skip:]
+        return self._read_page(wanted, limit, after, skip)
+
+    def find_for_list(self, wanted: LetterFilter, limit: int, after: Letter | None = None) -> list[Letter]:
+        """Like `find`, but a large letter has an empty body and no original, so that a page is bounded in bytes."""
+        is_small = func.length(letters.c.body) <= _LISTED_BODY_MAX_BYTES
+        bounded = {
+            "body": case((is_small, letters.c.body), else_=b"").label("body"),
+            "original": case((is_small, letters.c.original)).label("original"),
+        }
+        return self._read_page(
+            wanted, limit, after, columns=[bounded.get(column.name, column) for column in letters.c]
+        )
+
+    def _search_bodies(self, wanted: LetterFilter, limit: int, after: Letter | None) -> list[Letter]:
+        """Search one range of failure times at a time, so that no statement reads all bodies."""
+        found: list[Letter] = []
+        while len(found) < limit:
+            times = LetterFilter(died_after=wanted.died_after, died_before=wanted.died_before)
+            newest = select(letters.c.died_at).where(letter_filter_to_sql(times, self._dialect))
+            with self._read_connection() as connection:
+                start = connection.scalar(
+                    newest.order_by(letters.c.died_at.desc()).offset(_SEARCHED_AT_ONCE).limit(1)
+                )
+            if start is None:
+                return found + self._read_page(wanted, limit - len(found), after)
+            found += self._read_page(replace(wanted, died_after=start), limit - len(found), after)
+            wanted = replace(wanted, died_before=start)
+        return found
+
+    def find_chord_parts(self, limit: int, max_bytes: int) -> list[Letter]:
+        """Return the newest waiting letters that may belong to a chord's header, until they reach `max_bytes`."""
+        query = select(letters.c.id, func.length(letters.c.body)).where(may_be_in_chord(self._dialect))
+        ids = []
+        with self._read_connection() as connection:
+            newest = query.order_by(letters.c.died_at.desc(), letters.c.id.desc()).limit(limit)
+            for letter_id, size in connection.execute(newest):
+                if max_bytes > 0:
+                    ids.append(letter_id)
+                max_bytes -= size
+        found = self.get_all(ids) if ids else {}
+        return [found[letter_id] for letter_id in ids if letter_id in found]
+
+    def _read_page(
+        self,
+        wanted: LetterFilter,
+        limit: int,
+        after: Letter | None,
+        skip: int = 0,
+        columns: Sequence[Any] = (letters,),
+    ) -> list[Letter]:
         page = select_newest_ids(wanted, limit, skip, after, self._dialect)
-        query = select(letters).join(page, page.c.id == letters.c.id)
+        query = select(*columns).join_from(letters, page, page.c.id == letters.c.id)
         query = query.order_by(letters.c.died_at.desc(), letters.c.id.desc())
         with self._read_connection() as connection:
             return [letter_from_row(dict(row)) for row in connection.execute(query).mappings()]
@@ -111,7 +221,16 @@ class DeadLetterStore(RecordsDatabase):
         """Count the matching dead letters."""
         query = select(func.count()).select_from(letters).where(letter_filter_to_sql(wanted, self._dialect))
         with self._read_connection() as connection:
-            return int(connection.execute(query).scalar_one())
+            totals = self._select_totals(connection, wanted)
+            return int(connection.execute(query if totals is None else totals).scalar_one())
+
+    def count_by_queue(self, wanted: LetterFilter) -> dict[str, int]:
+        """Count the matching dead letters of each queue that has some."""
+        query = select(letters.c.queue, func.count()).where(letter_filter_to_sql(wanted, self._dialect))
+        with self._read_connection() as connection:
+            totals = self._select_totals(connection, wanted, _totals.queue)
+            rows = connection.execute(query.group_by(letters.c.queue) if totals is None else totals)
+            return {row[0]: row[1] for row in rows}
 
     def failure_time_range(self, wanted: LetterFilter) -> tuple[float | None, float | None]:
         """Return the earliest and latest failure times of the matching dead letters. Both are None if none match."""
@@ -128,6 +247,24 @@ class DeadLetterStore(RecordsDatabase):
         number, last = func.count().label("letters"), func.max(letters.c.died_at).label("last_died_at")
         query = select(*key, number, last).where(letter_filter_to_sql(wanted, self._dialect)).group_by(*key)
         with self._read_connection() as connection:
+            totals = self._select_totals(
+                connection, wanted, _totals.fault, *(_totals[column.name] for column in key)
+            )
+            if totals is not None:
+                groups = totals.subquery()
+                newest = _failure_time(groups, desc, letters.c.queue == groups.c.queue)
+                timed = select(groups, newest.label("died_at")).subquery().c
+                number = cast(func.sum(timed.letters), Integer).label("letters")
+                last = func.max(func.coalesce(timed.died_at, 0.0)).label("last_died_at")
+                query = select(
+                    timed.state,
+                    timed.reason,
+                    func.nullif(timed.task, "").label("task"),
+                    timed.queue,
+                    number,
+                    last,
+                )
+                query = query.group_by(*(timed[column.name] for column in key))
             found = connection.execute(query.order_by(number.desc(), last.desc())).mappings()
             return [LetterCount(**row) for row in found]
 
@@ -141,14 +278,28 @@ class DeadLetterStore(RecordsDatabase):
         # Grouping by state as well follows the index order, which is three times as fast for 100,000 dead letters.
         key = letters.c.state, letters.c.fault
         numbers = func.count(), func.min(letters.c.died_at), func.max(letters.c.died_at)
-        query = select(*key, *numbers).where(letters.c.state.in_(states), letters.c.fault.is_not(None))
+        query = (
+            select(*key, *numbers)
+            .where(letters.c.state.in_(states), letters.c.fault.is_not(None))
+            .group_by(*key)
+        )
         found: dict[str, tuple[int, float, float]] = {}
         with self._read_connection() as connection:
-            for _, fault, count, first, last in connection.execute(query.group_by(*key)):
+            totals = self._select_totals(
+                connection, LetterFilter(states=tuple(states)), _totals.state, _totals.fault
+            )
+            if totals is not None:
+                groups = totals.where(_totals.fault != "").subquery()
+                query = select(groups, _failure_time(groups, asc), _failure_time(groups, desc))
+            for _, fault, count, first, last in connection.execute(query):
                 others = found.get(fault, (0, first, last))
                 found[fault] = (others[0] + count, min(others[1], first), max(others[2], last))
             newest = sorted(found, key=lambda item: found[item][2], reverse=True)[:limit]
-            counted = self._count_faults_by_interval(connection, states, newest, steps, step_s)
+            has_periods = totals is not None and step_s >= PERIOD_S and {*states} <= {"waiting", "replaying"}
+            large = [fault for fault in newest if has_periods and found[fault][0] > _COUNTED_BY_TIME_MAX]
+            small = [fault for fault in newest if fault not in large]
+            counted = self._count_faults_by_interval(connection, states, small, steps, step_s)
+            counted |= self._sum_periods_by_interval(connection, states, large, steps, step_s)
             return [
                 FailureSummary(
                     id=fault,
@@ -156,11 +307,12 @@ class DeadLetterStore(RecordsDatabase):
                     first_died_at=found[fault][1],
                     last_died_at=found[fault][2],
                     steps=counted.get(fault, ()),
-                    **connection.execute(_NEWEST_LETTER_OF_FAULT, {"of": fault, "among": states})
-                    .mappings()
-                    .one(),
+                    **letter,
                 )
                 for fault in newest
+                for letter in connection.execute(
+                    _NEWEST_LETTER_OF_FAULT, {"of": fault, "among": states, "at": found[fault][2]}
+                ).mappings()
             ], len(found)
 
     def _count_faults_by_interval(
@@ -185,6 +337,26 @@ class DeadLetterStore(RecordsDatabase):
         for fault, number, count in connection.execute(recent.group_by(letters.c.fault, step)):
             # A host whose clock is ahead can report a failure time in the future.
             counted[fault][min(number, steps - 1)] += count
+        return {fault: tuple(counts) for fault, counts in counted.items()}
+
+    def _sum_periods_by_interval(
+        self,
+        connection: Connection,
+        states: Sequence[State],
+        faults: Sequence[str],
+        steps: int,
+        step_s: float,
+    ) -> dict[str, tuple[int, ...]]:
+        """Like `_count_faults_by_interval`, but from the totals, whose times are rounded to `PERIOD_S`."""
+        if not steps or not faults:
+            return {}
+        began = self._clock.wall() - steps * step_s
+        recent = select(_totals.fault, _totals.period, _totals.letters).where(
+            _totals.period > int(began // PERIOD_S), _totals.state.in_(states), _totals.fault.in_(faults)
+        )
+        counted = {fault: [0] * steps for fault in faults}
+        for fault, period, count in connection.execute(recent):
+            counted[fault][min(int((period * PERIOD_S - began) / step_s), steps - 1)] += count
         return {fault: tuple(counts) for fault, counts in counted.items()}
 
     def claim(self, letter_id: str, token: str, queue: str) -> bool:
@@ -271,6 +443,16 @@ class DeadLetterStore(RecordsDatabase):
         change = update(letters).where(letters.c.id.in_(ids), letters.c.state == was, *conditions)
         with self._transaction() as connection:
             return set(connection.execute(change.values(**values).returning(letters.c.id)).scalars())
+
+
+def _failure_time(
+    groups: Subquery, direction: Callable[[Any], Any], *conditions: ColumnElement[bool]
+) -> ColumnElement[Any]:
+    """Select the first failure time, in this direction, of the letters with the state and the fault of each group."""
+    # With an equal fault, PostgreSQL may walk through all letters by time. This order exists in only one index.
+    same = letters.c.state == groups.c.state, letters.c.fault.between(groups.c.fault, groups.c.fault)
+    order = direction(letters.c.fault), direction(letters.c.died_at)
+    return select(letters.c.died_at).where(*same, *conditions).order_by(*order).limit(1).scalar_subquery()
 
 
 def letter_filter_to_sql(wanted: LetterFilter, dialect: str) -> ColumnElement[bool]:

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import Any, Literal, Protocol
 
 import msgspec
 
 from celeriac.message.wire import Preview
+from celeriac.pending.search_limits import search_stopped_error
 
 DeferralReason = Literal["rate", "breaker"]
 #: The values of the `wire.BLOCKED` header with which a delayed task is blocked rather than scheduled.
@@ -18,6 +19,7 @@ DELAYED = "celery_delayed"
 MAILBOX_SUFFIX = ".celery.pidbox"
 #: The suffix of the queue in which a client collects the replies to a remote control command.
 REPLY_SUFFIX = f".reply{MAILBOX_SUFFIX}"
+_MAX_COLLECTED_BYTES = 64 * 2**20
 
 
 class DeferredMessageCount(msgspec.Struct, frozen=True):
@@ -46,6 +48,8 @@ class QueueState(msgspec.Struct, frozen=True, kw_only=True):
         oldest_age_s: The age of the oldest ready message, if there is one.
         consumers: The number of consumers.
         max_length: The length limit, if the broker stores one.
+        is_estimated: Some counts come from a sample, because the queue is long. Zero ready or delayed messages is
+            never an estimate.
     """
 
     name: str
@@ -58,6 +62,7 @@ class QueueState(msgspec.Struct, frozen=True, kw_only=True):
     oldest_age_s: float | None = None
     consumers: int | None = None
     max_length: int | None = None
+    is_estimated: bool = False
 
 
 class ConsumerState(msgspec.Struct, frozen=True, kw_only=True):
@@ -87,7 +92,8 @@ class MessageLocation(msgspec.Struct, frozen=True, kw_only=True):
 
     Attributes:
         state: "fetched" means that a worker has reserved the message and has not started it.
-        ahead: For a ready message, the number of messages that will be delivered first.
+        ahead: For a ready message, the number of messages that will be delivered first, unless it is too costly
+            to count.
         due_at: For a delayed message, its ETA in epoch seconds.
         sent_at: The publication time in epoch seconds, if the publisher recorded it.
         deliveries: The number of earlier deliveries that ended in a worker crash.
@@ -110,18 +116,19 @@ class MessageLocation(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class MessageMatch(msgspec.Struct, frozen=True, kw_only=True):
-    """A task message that matches a text search, with its group id and its serialized body."""
+    """A task message that matches a text search, with its group id, its serialized body and its envelope."""
 
     task_id: str
     group: str | None
     body: bytes
+    envelope: bytes = b""
 
 
 class BrokerAdmin(Protocol):
     """Read-only access to a broker, for one thread at a time.
 
     An admin connects on first use. If the broker is unavailable, a call raises `BrokerError` and the next call
-    reconnects.
+    reconnects. Searches read bounded pages, and raise `SearchStopped` at the limit that `limit_searches` sets.
     """
 
     @property
@@ -146,8 +153,11 @@ class BrokerAdmin(Protocol):
     def find(self, task_id: str, queue: str | None = None) -> MessageLocation | None:
         """Return the location of a task's message in `queue` or in any queue, or None if there is none."""
 
+    def iter_messages(self, text: str = "") -> Iterator[MessageMatch]:
+        """Yield the tasks whose messages contain `text`, including held ones. A task can be yielded twice."""
+
     def search_messages(self, text: str, at_most: int = 100) -> list[MessageMatch]:
-        """Return the tasks whose messages contain `text`."""
+        """Return the first tasks that `iter_messages` yields."""
 
     def close(self) -> None:
         """Close the connection."""
@@ -172,10 +182,28 @@ def name_consumer_after_its_worker(consumer: ConsumerState) -> ConsumerState:
     )
 
 
-def to_message_match(headers: Mapping[str, Any], body: str | bytes | None) -> MessageMatch | None:
+def to_message_match(
+    headers: Mapping[str, Any], body: str | bytes | None, envelope: bytes = b""
+) -> MessageMatch | None:
     """Build the search result for a message, or return None if the message is not a task."""
     task_id, group = headers.get("id"), headers.get("group")
     if not isinstance(task_id, str):
         return None
     encoded = body.encode("utf-8", "surrogatepass") if isinstance(body, str) else body or b""
-    return MessageMatch(task_id=task_id, group=group if isinstance(group, str) else None, body=encoded)
+    return MessageMatch(
+        task_id=task_id, group=group if isinstance(group, str) else None, body=encoded, envelope=envelope
+    )
+
+
+def collect_matches(matches: Iterable[MessageMatch], at_most: int) -> list[MessageMatch]:
+    """Return the first distinct matches, or raise `SearchStopped` if they would take too much memory."""
+    found: dict[MessageMatch, None] = {}
+    size_bytes = 0
+    for match in matches:
+        if size_bytes > _MAX_COLLECTED_BYTES:
+            raise search_stopped_error(len(found))
+        found[match] = None
+        size_bytes += len(match.body) + len(match.envelope)
+        if len(found) >= at_most:
+            break
+    return list(found)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Iterator
 from contextlib import suppress
 from typing import Any
 
@@ -79,6 +79,9 @@ class CountOnlyBrokerAdmin:
         raise inspection_unsupported_error(self.settings.url)
 
     def find(self, task_id: str, queue: str | None = None) -> MessageLocation | None:
+        raise inspection_unsupported_error(self.settings.url)
+
+    def iter_messages(self, text: str = "") -> Iterator[MessageMatch]:
         raise inspection_unsupported_error(self.settings.url)
 
     def search_messages(self, text: str, at_most: int = 100) -> list[MessageMatch]:

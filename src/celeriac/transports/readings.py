@@ -6,6 +6,20 @@ from typing import NamedTuple
 
 import msgspec
 
+from celeriac.units import format_size
+
+_NEARLY_FULL = 0.9
+#: Smaller shares of a server's memory are not worth mentioning.
+_NOTABLE_SHARE = 0.02
+_MAX_LISTED_SHARES = 5
+
+
+class MemoryShare(msgspec.Struct, frozen=True):
+    """The estimated memory that one kind of data uses, such as "task results"."""
+
+    kind: str
+    size_bytes: int
+
 
 class ServerState(msgspec.Struct, frozen=True, kw_only=True):
     """A snapshot of a Redis server's state.
@@ -20,6 +34,7 @@ class ServerState(msgspec.Struct, frozen=True, kw_only=True):
         append_failed: Whether the last write to the append-only file failed.
         ahead_s: How far its clock is ahead of this host's.
         unsure_s: The uncertainty of `ahead_s`.
+        contents: What uses its memory, largest first. It is measured only if the server is nearly full.
     """
 
     version: str
@@ -33,6 +48,26 @@ class ServerState(msgspec.Struct, frozen=True, kw_only=True):
     append_failed: bool
     ahead_s: float
     unsure_s: float
+    contents: tuple[MemoryShare, ...] = ()
+
+    @property
+    def is_nearly_full(self) -> bool:
+        """Whether the server is using at least 90% of its memory limit."""
+        return bool(self.max_bytes) and self.used_bytes >= _NEARLY_FULL * self.max_bytes
+
+    def describe_contents(self) -> str:
+        """List what fills the server, or return an empty string if that is unknown."""
+        return ", ".join(
+            f"about {format_size(share.size_bytes)} of {share.kind}"
+            for share in self.contents[:_MAX_LISTED_SHARES]
+            if share.size_bytes >= _NOTABLE_SHARE * self.used_bytes
+        )
+
+    def describe_memory(self) -> str:
+        """Describe the memory use of a server that has a limit, without a final period."""
+        percent, contents = 100 * self.used_bytes // self.max_bytes, self.describe_contents()
+        usage = f"Redis is using {format_size(self.used_bytes)}, {percent}% of its memory limit"
+        return f"{usage}: {contents}" if contents else usage
 
 
 class ClusterNode(NamedTuple):

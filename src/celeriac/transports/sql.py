@@ -12,7 +12,14 @@ from kombu.transport.base import to_rabbitmq_queue_arguments
 
 from celeriac.errors import BrokerUnavailable
 from celeriac.message import TaskMessage, wire
-from celeriac.transports.admin import ConsumerState, MessageLocation, MessageMatch, to_message_match
+from celeriac.pending.search_limits import PAGE_BYTES, SearchMeter
+from celeriac.transports.admin import (
+    ConsumerState,
+    MessageLocation,
+    MessageMatch,
+    collect_matches,
+    to_message_match,
+)
 from celeriac.transports.message_rows import StoredMessageRow, row_to_kombu_payload
 from celeriac.transports.payload import Body, MalformedEnvelope, decode_envelope
 from celeriac.transports.sending import BatchSender, OutgoingMessage, PublishBatch
@@ -20,6 +27,13 @@ from celeriac.transports.transport import LeasingTransport
 
 #: The number of rows in one search, and the number of messages that are read or revoked at once.
 _ROWS_PER_SEARCH, _ROWS_PER_PAGE = 5000, 200
+#: The size of the first page, before the size of the messages is known.
+_FIRST_PAGE_ROWS = 10
+#: The task ids that one statement compares, and the most messages whose content it searches.
+IDS_PER_STATEMENT, MESSAGES_PER_STATEMENT = 20_000, 2000
+#: A message that is further back in its queue has no known position.
+MAX_POSITION = 100_000
+_MAX_ROW_ID = 2**63 - 1
 
 #: Which of the messages that no consumer holds a search includes.
 Waiting = Literal["delayed", "ready", "all"]
@@ -106,14 +120,22 @@ class SqlChannel(virtual.Channel):
         """
         # A listing begins with the delayed messages, as on Redis, so that a caller can stop after them.
         passes: tuple[Waiting, ...] = ("delayed", "ready") if until is None else ("all",)
+        meter, page_rows = SearchMeter(), _FIRST_PAGE_ROWS
         for waiting in passes:
             # The first search is short, because most listings need only one page.
             after_id, limit = 0, _ROWS_PER_PAGE
             while True:
+                meter.check()
                 rows = self._search_waiting_tasks(queues, choice, waiting, after_id, limit)
                 ids = [row[0] for row in rows if choice.matches(*row[1:])]
-                for start in range(0, len(ids), _ROWS_PER_PAGE):
-                    yield self._mark_revoked_and_hide(ids[start : start + _ROWS_PER_PAGE], until)
+                meter.add_page(len(rows) - len(ids))
+                while ids:
+                    meter.check()
+                    page, ids = self._mark_revoked_and_hide(ids[:page_rows], until), ids[page_rows:]
+                    sizes = [len(message.celeriac_stored.body or "") + 1 for message in page]
+                    meter.add_page(len(page), sum(sizes))
+                    page_rows = min(PAGE_BYTES // max(sizes, default=1) + 1, 4 * page_rows, _ROWS_PER_PAGE)
+                    yield page
                 if len(rows) < limit:
                     break
                 after_id, limit = rows[-1][0], min(limit * 2, _ROWS_PER_SEARCH)
@@ -143,6 +165,70 @@ class SqlAdmin:
         """Return no names, because every consumer of this broker holds a lease."""
         return []
 
+    def find(self, task_id: str, queue: str | None = None) -> MessageLocation | None:
+        """Locate a task's newest message. In a long table, a message that a worker holds may be preferred."""
+        if queue is not None and not self._has_messages(queue):
+            return None
+        candidates = (
+            self._locate(row_id, task_id) for row_id in self._find_rows(task_id, queue) if row_id is not None
+        )
+        return next(filter(None, candidates), None)
+
+    def _find_rows(self, task_id: str, queue: str | None) -> Iterator[int | None]:
+        meter, before_id, count = SearchMeter(), _MAX_ROW_ID, IDS_PER_STATEMENT
+        while count == IDS_PER_STATEMENT:
+            meter.check()
+            found, count, lowest_id = self._compare_ids(task_id, queue, f"id < {before_id} ORDER BY id DESC")
+            meter.add_page(count)
+            yield found
+            if before_id == _MAX_ROW_ID:
+                if count < IDS_PER_STATEMENT and found is None:
+                    return
+                yield self._compare_ids(task_id, queue, "owner IS NOT NULL ORDER BY owner")[0]
+            before_id = lowest_id
+        # A retry may have replaced the message with a newer one during the search.
+        yield self._compare_ids(task_id, queue, "true ORDER BY id DESC")[0]
+
+    def iter_messages(self, text: str = "") -> Iterator[MessageMatch]:
+        """Yield the tasks whose messages contain `text`, oldest first."""
+        meter, after_id = SearchMeter(), 0
+        while True:
+            count, size_bytes, last_id = self._measure_page(after_id)
+            if not count:
+                return
+            meter.check()
+            meter.add_page(count, size_bytes)
+            for envelope, body in self._search_page(text, after_id, last_id):
+                with suppress(MalformedEnvelope):
+                    raw = envelope if isinstance(envelope, bytes) else str(envelope).encode()
+                    if match := to_message_match(decode_envelope(raw)["headers"], body, raw):
+                        yield match
+            after_id = last_id
+
+    def search_messages(self, text: str, at_most: int = 100) -> list[MessageMatch]:
+        """Return the first tasks that `iter_messages` yields."""
+        return collect_matches(self.iter_messages(text), at_most)
+
+    @abstractmethod
+    def _has_messages(self, queue: str) -> bool:
+        """Return whether a queue has any message."""
+
+    @abstractmethod
+    def _compare_ids(self, task_id: str, queue: str | None, selection: str) -> Sequence[Any]:
+        """Search `IDS_PER_STATEMENT` rows. Return the id of the task's newest one, their number and their lowest id."""
+
+    @abstractmethod
+    def _locate(self, row_id: int, task_id: str) -> MessageLocation | None:
+        """Describe a message, or return None if it has been deleted."""
+
+    @abstractmethod
+    def _measure_page(self, after_id: int) -> Sequence[int]:
+        """Return the number, the bytes and the last id of the next messages that fit into one page."""
+
+    @abstractmethod
+    def _search_page(self, text: str, after_id: int, last_id: int) -> Sequence[tuple[bytes | str, Body]]:
+        """Return the envelope and the body of each task in a page whose message contains `text`."""
+
     @staticmethod
     def _to_location(
         row: Sequence[Any], *, is_running: bool, ahead: int | None, consumer: ConsumerState | None
@@ -160,7 +246,7 @@ class SqlAdmin:
             queue=queue,
             task=task,
             state=state,
-            ahead=ahead,
+            ahead=None if ahead == MAX_POSITION else ahead,
             due_at=due,
             sent_at=sent,
             consumer=consumer,
@@ -169,15 +255,6 @@ class SqlAdmin:
             deferred_by=message.blocked,
             preview=wire.task_preview_from_headers(headers),
         )
-
-    @staticmethod
-    def _to_matches(rows: Iterable[tuple[bytes, Body]]) -> list[MessageMatch]:
-        """Convert envelopes and bodies into search results, skipping those that are malformed or not tasks."""
-        matches = []
-        for envelope, body in rows:
-            with suppress(MalformedEnvelope):
-                matches.append(to_message_match(decode_envelope(envelope)["headers"], body))
-        return [match for match in matches if match is not None]
 
 
 def _ms_to_seconds(milliseconds: object) -> float | None:

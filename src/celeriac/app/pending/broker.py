@@ -51,6 +51,8 @@ _TIMEOUT_S = 10.0
 #: How long a message that is marked as revoked stays hidden from workers while its result is stored.
 _HIDE_REVOKED_FOR_S = 30.0
 _FETCH_SIZE = 100
+#: Allows for the delayed tasks that become due during a listing, and for those that an estimate has missed.
+_DUE_MARGIN = 10_000
 _STATES: dict[str, PendingState] = {
     "ready": "ready",
     "delayed": "scheduled",
@@ -163,7 +165,9 @@ class BrokerPendingStore:
                     for message in messages
                 )
                 # Stop at the last task that is wanted, instead of reading those that follow.
-                if only_blocked:
+                if only_delayed and state.is_estimated:
+                    tasks = _until_ready_tasks(tasks, 2 * state.due + _DUE_MARGIN)
+                elif only_blocked:
                     blocked = (task for task in tasks if task.state == "blocked")
                     tasks = islice(blocked, sum(deferrals.count for deferrals in state.deferred))
                 elif only_delayed:
@@ -323,6 +327,15 @@ class BrokerPendingStore:
             f"{self._capabilities.name} provides no way to {action}.",
             fix="cancel tasks by id, or empty a queue with `celeriac purge`",
         )
+
+
+def _until_ready_tasks(tasks: Iterator[PendingTask], max_due: int) -> Iterator[PendingTask]:
+    """Yield the delayed tasks with which a listing begins. Up to `max_due` of them are listed as ready."""
+    for task in tasks:
+        if task.state != "ready":
+            yield task
+        elif (max_due := max_due - 1) < 0:
+            return
 
 
 def _deferral_reason_from_header(header: object) -> DeferralReason | None:

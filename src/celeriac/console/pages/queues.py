@@ -39,12 +39,14 @@ class Queues(msgspec.Struct, frozen=True, kw_only=True):
         readers: The workers that consume each queue.
         empty_in_s: For each shrinking queue, the time until it is empty at the rate of the last minute.
         trouble: Why the queues could not be loaded.
+        full_server: What fills the broker, if its memory is nearly full.
     """
 
     queues: tuple[QueueReport, ...]
     readers: dict[str, tuple[str, ...]]
     empty_in_s: dict[str, float]
     trouble: str | None
+    full_server: str | None = None
 
 
 class QueuePage(msgspec.Struct, frozen=True, kw_only=True):
@@ -69,6 +71,7 @@ def list_queues(context: ConsoleContext, _: PageRequest) -> PageContent:
             },
             empty_in_s={name: seconds for name, seconds in estimates.items() if seconds is not None},
             trouble=reading.error,
+            full_server=None if reading.error else reads.describe_full_broker(context),
         ),
         {"census": reads.read_pending_counts(context).value},
         status=503 if reading.error else 200,

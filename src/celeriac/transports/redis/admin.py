@@ -9,32 +9,32 @@ from base64 import b64encode
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import closing, suppress
-from typing import Any, Literal
+from itertools import islice
+from typing import Any, Literal, NamedTuple
 
 import msgspec
 from kombu.exceptions import OperationalError
+from msgspec.structs import replace
 
-from celeriac.errors import BrokerUnavailable
+from celeriac.errors import BrokerError, BrokerUnavailable
 from celeriac.message import TaskMessage, wire
 from celeriac.plan import Plan
 from celeriac.plan.brokers import cluster_node_urls
 from celeriac.stores.redis_errors import CONNECTION_ERRORS
-from celeriac.stores.resp import Argument
-from celeriac.stores.scripts import LuaScript
 from celeriac.transports.admin import (
-    DEFERRAL_REASONS,
     MAILBOX_SUFFIX,
     ConsumerState,
-    DeferredMessageCount,
     MessageLocation,
     MessageMatch,
     QueueState,
+    collect_matches,
     is_control_or_event_queue,
     to_message_match,
 )
 from celeriac.transports.payload import MalformedEnvelope, decode_envelope
 from celeriac.transports.readings import ClusterNode, ServerState
 from celeriac.transports.redis.client import Client
+from celeriac.transports.redis.counting import QueueCounter, add_deferred_counts
 from celeriac.transports.redis.delivery import (
     FetchedMessage,
     UnackedMessageRef,
@@ -44,40 +44,27 @@ from celeriac.transports.redis.delivery import (
 from celeriac.transports.redis.envelope import sent_time_from_tag
 from celeriac.transports.redis.errors import to_broker_error
 from celeriac.transports.redis.keys import PRIORITIES, KeyNames
+from celeriac.transports.redis.memory import measure_contents
+from celeriac.transports.redis.reading import PAGE_MESSAGES, MessagePager, read_many
 from celeriac.transports.redis.server import read_server_state
 from celeriac.transports.settings import BrokerSettings
 
-#: The number of messages that a search reads per request.
-_PAGE_SIZE = 500
 _TIMEOUT_S = 3.0
-#: How often a count is repeated because a new consumer appeared during it.
-_MAX_COUNT_ATTEMPTS = 5
 _REDISCOVER_S = 30.0
-_DEFERRAL_GAP = 5000
-#: For a range of a queue's delayed messages, returns each reason for deferral, its count and its earliest place.
-_COUNT_DEFERRED = LuaScript(
-    f"local REASON, PLACE = '\"{wire.Queried.blocked}\":', '\"{wire.Queried.place}\":'"
-    """
-local function value_of(raw, header, pattern)
-  local _, last = string.find(raw, header, 1, true)
-  return last and string.match(raw, pattern, last + 1)
-end
-local rows, by_reason = {}, {}
-for _, raw in ipairs(redis.call('ZRANGE', KEYS[1], ARGV[1], ARGV[2])) do
-  local reason = value_of(raw, REASON, '^ ?"(%l+)"')
-  if reason then
-    local row, place = by_reason[reason], tonumber(value_of(raw, PLACE, '^ ?(%d+)') or 0)
-    if not row then
-      row = {reason, 0, 0}
-      by_reason[reason], rows[#rows + 1] = row, row
-    end
-    row[2] = row[2] + 1
-    if place > 0 and place < 2 ^ 53 and (row[3] == 0 or place < row[3]) then row[3] = place end
-  end
-end
-return rows
-"""
-)
+#: The pages of the messages that stock workers hold from which their queues are estimated.
+_STOCK_SAMPLE_PAGES = 3
+_CONSUMER_FIELDS = ("name", "host", "pid", "queues", "running", "grace_ms")
+
+
+class _StoredMessage(NamedTuple):
+    """A message that a search has read. `number` is its place in its list, its due time in ms, or its held number."""
+
+    queue: str
+    raw: bytes
+    state: Literal["ready", "delayed", "fetched"]
+    number: float = 0
+    priority: int = 0
+    consumer: str | None = None
 
 
 class RedisAdmin:
@@ -90,6 +77,7 @@ class RedisAdmin:
         self._configured_queues = settings.queues
         # The settings of a plan that declares no queues contain only the dead-letter queue.
         self._discovers_queues = len(settings.queues) <= 1
+        self._counter = QueueCounter()
         self._discovered: tuple[float, set[str]] | None = None
         self._client_and_key_names: tuple[Client, KeyNames] | None = None
 
@@ -122,67 +110,15 @@ class RedisAdmin:
         Messages that stock Celery workers have reserved are counted only if `only` is None.
         """
         server, keys = self._get_client_and_key_names()
-        names = self._known_queue_names() if only is None else sorted(only)
-        now = time.time()
-        seconds, microseconds = server.run_command("TIME")
-        server_now = int(seconds) + int(microseconds) / 1e6
-        readers: list[list[str]] = [[] for _ in names]
-        for _ in range(_MAX_COUNT_ATTEMPTS):
-            # Count ready and held messages atomically, so that a message that is being fetched is not missed.
-            replies = server.run_pipelined_transactions(
-                (
-                    *_queue_state_commands(keys, name, server_now),
-                    *(("HLEN", keys.held_messages_key(name, reader)) for reader in known),
-                )
-                for name, known in zip(names, readers, strict=True)
-            )
-            held = [
-                {reader: reply.pop() for reader in reversed(known)}
-                for reply, known in zip(replies, readers, strict=True)
-            ]
-            seen = [[reader.decode() for reader in reply[-1]] for reply in replies]
-            if all(
-                set(current_readers) <= set(known)
-                for current_readers, known in zip(seen, readers, strict=True)
-            ):
-                break
-            readers = seen
-        stock_held = (
-            Counter(queue for queue, _ in self._kombu_key_reader.iter_unacked_messages())
-            if only is None
-            else Counter()
-        )
+        if only is not None:
+            return self._counter.count(server, keys, sorted(set(only)))
+        states = self._counter.count(server, keys, self._known_queue_names())
+        stock_held, is_sampled = self._kombu_key_reader.count_unacked_messages()
         states = [
-            _parse_queue_state(name, replies, counts, stock_held[name], now)
-            for name, replies, counts in zip(names, replies, held, strict=True)
+            replace(state, unacked=(state.unacked or 0) + stock_held[state.name], is_estimated=is_sampled)
+            for state in states
         ]
-        return states if only is not None else list(map(self._add_deferred_task_counts, states))
-
-    def _add_deferred_task_counts(self, state: QueueState) -> QueueState:
-        """Return a queue's state with the number of tasks that are postponed by a rate limit or a circuit breaker.
-
-        The scan stops after `_DEFERRAL_GAP` consecutive delayed messages without such a task.
-        """
-        server, keys = self._get_client_and_key_names()
-        counts: Counter[str] = Counter()
-        places: dict[str, int] = {}
-        start, give_up_at = state.due, state.due + _DEFERRAL_GAP
-        while start < min(state.delayed or 0, give_up_at):
-            end = min(start + _PAGE_SIZE, state.delayed or 0)
-            for encoded, count, place in server.run_script(
-                _COUNT_DEFERRED, [keys.delayed_set_key(state.name)], (start, end - 1)
-            ):
-                reason, give_up_at = encoded.decode(), end + _DEFERRAL_GAP
-                counts[reason] += count
-                if place:
-                    places[reason] = min(places.get(reason, place), place)
-            start = end
-        deferred = (
-            DeferredMessageCount(reason, counts[reason], places[reason] / 1e6 if reason in places else None)
-            for reason in DEFERRAL_REASONS
-            if counts[reason]
-        )
-        return msgspec.structs.replace(state, deferred=tuple(deferred))
+        return [add_deferred_counts(server, keys, state) for state in states]
 
     @property
     def _kombu_key_reader(self) -> _KombuKeyReader:
@@ -190,7 +126,7 @@ class RedisAdmin:
         return _KombuKeyReader(server, keys, self._connection.default_channel)
 
     def workers_without_lease(self) -> list[str]:
-        leased = {queue for consumer in self.consumers() for queue in consumer.queues}
+        leased = {queue for consumer in self._read_registry()[1] for queue in consumer.queues}
         return sorted(
             queue.removesuffix(MAILBOX_SUFFIX)
             for queue in self._kombu_key_reader.control_queue_names() - leased
@@ -205,185 +141,133 @@ class RedisAdmin:
 
     def _known_queue_names(self) -> list[str]:
         """Return the queues that are declared, consumed, listed in the settings or discovered."""
-        server, keys = self._get_client_and_key_names()
-        declared = {name.decode() for name in server.run_command("SMEMBERS", keys.queues)}
-        consumed = (name for consumer in self.consumers() for name in consumer.queues)
-        return sorted({*declared, *self._configured_queues, *consumed, *self._discover_queues()})
+        declared, consumers = self._read_registry()
+        consumed = (name for consumer in consumers for name in consumer.queues)
+        return sorted({*declared, *consumed, *self._discover_queues()})
 
-    def _count_held_messages(self, readers: Sequence[tuple[str, str]]) -> dict[tuple[str, str], int]:
-        """Count the held messages for each pair of a queue and a consumer id."""
+    def _read_registry(self) -> tuple[set[str], list[ConsumerState]]:
+        """Return the declared and configured queues, and the consumers without their held messages."""
         server, keys = self._get_client_and_key_names()
-        counts = (
-            server.run_pipeline([("HLEN", keys.held_messages_key(*reader)) for reader in readers])
-            if readers
-            else []
-        )
-        return dict(zip(readers, counts, strict=True))
+
+        def members(key: str) -> tuple[str, ...]:
+            return "ZRANGE", key, "0", "-1"
+
+        # Workers of releases before the set of consumers are known by their leases.
+        sets = [keys.consumers, *map(keys.leases_key, self._configured_queues)]
+        declared, *readers = read_many(server, keys, [("SMEMBERS", keys.queues), *map(members, sets)])
+        others = {name.decode() for name in declared}.difference(self._configured_queues)
+        readers += read_many(server, keys, [members(keys.leases_key(name)) for name in others])
+        ids = sorted({reader.decode() for found in readers for reader in found})
+        commands = [
+            command
+            for key in map(keys.consumer_key, ids)
+            for command in (("HMGET", key, *_CONSUMER_FIELDS), ("PTTL", key))
+        ]
+        details = read_many(server, keys, commands)
+        return {*self._configured_queues, *others}, [
+            _parse_consumer(consumer_id, fields, ttl_ms)
+            for consumer_id, fields, ttl_ms in zip(ids, details[::2], details[1::2], strict=True)
+            if fields[0] is not None
+        ]
 
     def consumers(self) -> list[ConsumerState]:
         """Return the consumers that hold a lease, including dead ones that have not been removed yet."""
         server, keys = self._get_client_and_key_names()
-        replies = server.run_pipeline((("ZRANGE", keys.consumers, 0, -1), ("SMEMBERS", keys.queues)))
-        queues = {*(name.decode() for name in replies[1]), *self._configured_queues}
-        # Workers of releases before this set are known by their leases.
-        leases = (
-            server.run_pipeline([("ZRANGE", keys.leases_key(queue), 0, -1) for queue in queues])
-            if queues
-            else []
-        )
-        ids = sorted({reader.decode() for readers in (replies[0], *leases) for reader in readers})
-        fields = ("name", "host", "pid", "queues", "running", "grace_ms")
+        states = sorted(self._read_registry()[1], key=lambda state: (state.name, state.id))
         commands = [
-            command
-            for key in map(keys.consumer_key, ids)
-            for command in (("HMGET", key, *fields), ("PTTL", key))
+            ("HLEN", keys.held_messages_key(queue, state.id)) for state in states for queue in state.queues
         ]
-        details = server.run_pipeline(commands) if ids else []
-        known = {
-            consumer_id: (*detail, ttl_ms)
-            for consumer_id, detail, ttl_ms in zip(ids, details[::2], details[1::2], strict=True)
-            if detail[0] is not None
-        }
-        queues_by_consumer = {
-            consumer_id: tuple(detail[3].decode().split("\n")) if detail[3] else ()
-            for consumer_id, detail in known.items()
-        }
-        held = self._count_held_messages(
-            [(queue, consumer_id) for consumer_id, names in queues_by_consumer.items() for queue in names]
-        )
-        states = [
-            ConsumerState(
-                id=consumer_id,
-                name=name.decode(),
-                host=host.decode(),
-                pid=int(pid),
-                queues=queues_by_consumer[consumer_id],
-                unacked=sum(held[queue, consumer_id] for queue in queues_by_consumer[consumer_id]),
-                running=len(_parse_running_messages(running)),
-                # Workers of earlier releases do not say by how much their entry outlives their lease.
-                is_expired=grace_ms is not None and ttl_ms < int(grace_ms),
-            )
-            for consumer_id, (name, host, pid, _, running, grace_ms, ttl_ms) in known.items()
-        ]
-        return sorted(states, key=lambda state: (state.name, state.id))
+        held = iter(read_many(server, keys, commands))
+        return [replace(state, unacked=sum(islice(held, len(state.queues)))) for state in states]
 
     def find(self, task_id: str, queue: str | None = None) -> MessageLocation | None:
-        """Locate a task's message. This reads all messages in the worst case."""
-        server, keys = self._get_client_and_key_names()
-        for name in self._known_queue_names() if queue is None else [queue]:
-            for found in self._find_task_in_queue(server, keys, name, task_id):
+        """Locate a task's message. In the worst case, the server reads all messages, one page at a time."""
+        for stored in self._iter_stored_messages([task_id.encode()], queue):
+            if found := self._locate(stored, task_id):
                 return found
         for name, raw in self._kombu_key_reader.iter_unacked_messages(task_id) if queue is None else ():
-            if held := self._build_location_if_task_matches(name, raw, task_id, "fetched"):
-                return held
+            if found := self._locate(_StoredMessage(name, raw, "fetched"), task_id):
+                return found
         return None
 
+    def iter_messages(self, text: str = "") -> Iterator[MessageMatch]:
+        for queue, raw, *_ in self._iter_stored_messages(_encoded_search_patterns(text) if text else ()):
+            with suppress(MalformedEnvelope):
+                payload = to_kombu_payload(FetchedMessage(UnackedMessageRef(queue, 0, ""), 0, None, raw))
+                if match := to_message_match(payload["headers"], payload["body"], raw):
+                    yield match
+
     def search_messages(self, text: str, at_most: int = 100) -> list[MessageMatch]:
-        """Return the tasks whose messages contain `text`. This reads all messages."""
+        return collect_matches(self.iter_messages(text), at_most)
+
+    def _iter_stored_messages(
+        self, containing: Sequence[bytes], queue: str | None = None
+    ) -> Iterator[_StoredMessage]:
+        """Yield the matching messages of the shortest queue first, following the way that messages move."""
         server, keys = self._get_client_and_key_names()
-        needles = _encoded_search_patterns(text)
-        found: list[MessageMatch] = []
-        for queue in self._known_queue_names():
-            for raw in self._iter_raw_messages(server, keys, queue):
-                if any(needle in raw for needle in needles):
-                    with suppress(MalformedEnvelope):
-                        payload = to_kombu_payload(
-                            FetchedMessage(UnackedMessageRef(queue, 0, ""), 0, None, raw)
-                        )
-                        match = to_message_match(payload["headers"], payload["body"])
-                        found += [match] if match is not None else []
-                if len(found) >= at_most:
-                    return found
-        return found
+        pager = MessagePager(server, containing)
+        states = self.queues(self._known_queue_names() if queue is None else [queue])
+        sizes = {state.name: state.ready + (state.delayed or 0) + (state.unacked or 0) for state in states}
+        names = sorted(filter(sizes.__getitem__, sizes), key=sizes.__getitem__)
 
-    def _iter_raw_messages(self, server: Client, keys: KeyNames, queue: str) -> Iterator[bytes]:
-        for key in keys.priority_list_keys(queue):
-            start = 0
-            while page := server.run_command("LRANGE", key, start, start + _PAGE_SIZE - 1):
-                yield from page
-                start += _PAGE_SIZE
-        yield from (member[1:] for member in server.run_command("ZRANGE", keys.delayed_set_key(queue), 0, -1))
-        for reader in server.run_command("ZRANGE", keys.leases_key(queue), 0, -1):
-            yield from (
-                entry[1:]
-                for entry in server.run_command("HVALS", keys.held_messages_key(queue, reader.decode()))
-            )
+        def held(name: str) -> Iterator[_StoredMessage]:
+            for reader in map(bytes.decode, server.run_command("ZRANGE", keys.leases_key(name), 0, -1)):
+                for entry, number in pager.entries("HSCAN", keys.held_messages_key(name, reader)):
+                    yield _StoredMessage(name, entry[1:], "fetched", int(number), consumer=reader)
 
-    def _find_task_in_queue(
-        self, server: Client, keys: KeyNames, queue: str, task_id: str
-    ) -> Iterator[MessageLocation]:
-        wanted = task_id.encode()
-        ahead = 0
+        # A running task is found without reading a long backlog.
+        for name in names:
+            if sizes[name] > PAGE_MESSAGES:
+                yield from held(name)
+        for name in names:
+            for member, due_ms in pager.entries("ZSCAN", keys.delayed_set_key(name)):
+                yield _StoredMessage(name, member[1:], "delayed", float(due_ms))
+            for priority, length in self._ready_lengths(name).items():
+                for raw, ahead in (
+                    pager.entries("LRANGE", keys.ready_list_key(name, priority)) if length else ()
+                ):
+                    yield _StoredMessage(name, raw, "ready", ahead, priority)
+            yield from held(name)
+
+    def _ready_lengths(self, queue: str) -> dict[int, int]:
+        """Return the number of ready messages of each priority, in the order of delivery."""
+        server, keys = self._get_client_and_key_names()
         is_lowest_first = (self._connection.transport_options or {}).get("priority_order") == "lowest_first"
-        for priority in PRIORITIES if is_lowest_first else reversed(PRIORITIES):
-            key, start = keys.ready_list_key(queue, priority), -1
-            while page := server.run_command("LRANGE", key, start - _PAGE_SIZE + 1, start):
-                for raw in reversed(page):
-                    if wanted in raw and (
-                        found := self._build_location_if_task_matches(
-                            queue, raw, task_id, "ready", ahead=ahead
-                        )
-                    ):
-                        yield found
-                    ahead += 1
-                start -= _PAGE_SIZE
-        for member, due in _field_value_pairs(
-            server.run_command("ZRANGE", keys.delayed_set_key(queue), 0, -1, "WITHSCORES")
-        ):
-            if wanted in member and (
-                found := self._build_location_if_task_matches(
-                    queue, member[1:], task_id, "delayed", due_at=float(due) / 1000
-                )
-            ):
-                yield found
-        for reader in server.run_command("ZRANGE", keys.leases_key(queue), 0, -1):
-            consumer = reader.decode()
-            for number, entry in _field_value_pairs(
-                server.run_command("HGETALL", keys.held_messages_key(queue, consumer))
-            ):
-                if wanted in entry:
-                    # The list of running messages is up to a second old.
-                    is_running = (queue, int(number)) in _parse_running_messages(
-                        server.run_command("HGET", keys.consumer_key(consumer), "running")
-                    )
-                    holder = next(
-                        (candidate for candidate in self.consumers() if candidate.id == consumer), None
-                    )
-                    found = self._build_location_if_task_matches(
-                        queue, entry[1:], task_id, "running" if is_running else "fetched", consumer=holder
-                    )
-                    if found:
-                        yield found
+        order = PRIORITIES if is_lowest_first else PRIORITIES[::-1]
+        lengths = read_many(
+            server, keys, [("LLEN", keys.ready_list_key(queue, priority)) for priority in order]
+        )
+        return dict(zip(order, lengths, strict=True))
 
-    def _build_location_if_task_matches(
-        self,
-        queue: str,
-        raw: bytes,
-        task_id: str,
-        state: Literal["ready", "delayed", "fetched", "running"],
-        *,
-        ahead: int | None = None,
-        due_at: float | None = None,
-        consumer: ConsumerState | None = None,
-    ) -> MessageLocation | None:
+    def _locate(self, stored: _StoredMessage, task_id: str) -> MessageLocation | None:
+        """Describe a message, or return None if it only mentions the task."""
         try:
-            payload = decode_envelope(raw)
+            payload = decode_envelope(stored.raw)
         except MalformedEnvelope:
             return None
         headers = payload["headers"]
         if headers.get("id") != task_id:
             return None
         server, keys = self._get_client_and_key_names()
-        crashes = server.run_command("HGET", keys.crash_counts_key(queue), message_sha1(raw))
+        ahead, holder, is_running = None, None, False
+        if stored.state == "ready":
+            lengths = self._ready_lengths(stored.queue)
+            ahead = int(stored.number) + sum(islice(lengths.values(), list(lengths).index(stored.priority)))
+        elif stored.consumer is not None:
+            # The list of running messages is up to a second old.
+            running = server.run_command("HGET", keys.consumer_key(stored.consumer), "running")
+            is_running = (stored.queue, stored.number) in _parse_running_messages(running)
+            holder = next((found for found in self.consumers() if found.id == stored.consumer), None)
+        crashes = server.run_command("HGET", keys.crash_counts_key(stored.queue), message_sha1(stored.raw))
         message = TaskMessage(headers=headers)
         return MessageLocation(
-            queue=queue,
+            queue=stored.queue,
             task=message.name or None,
-            state=state,
+            state="running" if is_running else stored.state,
             ahead=ahead,
-            due_at=due_at,
-            sent_at=_message_sent_time(raw),
-            consumer=consumer,
+            due_at=stored.number / 1000 if stored.state == "delayed" else None,
+            sent_at=message.sent or sent_time_from_tag(payload["properties"].get("delivery_tag")),
+            consumer=holder,
             deliveries=int(crashes or 0),
             key=message.key or "",
             deferred_by=message.blocked,
@@ -393,10 +277,24 @@ class RedisAdmin:
     def read_server_state(self) -> ServerState:
         """Return the server's state. On a cluster, return that of the master closest to its memory limit."""
         server, _ = self._get_client_and_key_names()
-        return max(
-            map(read_server_state, server.all_server_clients),
-            key=lambda item: item.used_bytes / (item.max_bytes or math.inf),
+        states = {master: read_server_state(master) for master in server.all_server_clients}
+        master, state = max(
+            states.items(), key=lambda item: item[1].used_bytes / (item[1].max_bytes or math.inf)
         )
+        if state.is_nearly_full:
+            # A provider may have disabled the commands that measure keys.
+            with suppress(BrokerError):
+                return replace(state, contents=measure_contents(master, self._label_keys(), state.used_bytes))
+        return state
+
+    def _label_keys(self) -> dict[str, str]:
+        """Describe the keys that hold many messages each, which a sample of all keys would miss."""
+        _, keys = self._get_client_and_key_names()
+        labels = {self._kombu_key_reader.unacked_key: "tasks that workers are holding"}
+        for name in self._known_queue_names():
+            labels |= dict.fromkeys(keys.priority_list_keys(name), f'ready tasks in queue "{name}"')
+            labels[keys.delayed_set_key(name)] = f'delayed tasks in queue "{name}"'
+        return labels
 
     def cluster_nodes(self) -> list[ClusterNode]:
         """Return the nodes of a Redis Cluster, as reported by the first master that responds."""
@@ -425,7 +323,7 @@ class _KombuKeyReader:
         self._prefix: str = channel.global_keyprefix or ""
         self._separator: str = channel.sep
         self._bindings: str = self._prefix + channel.keyprefix_queue
-        self._unacked: str = self._prefix + channel.unacked_key
+        self.unacked_key: str = self._prefix + channel.unacked_key
 
     def control_queue_names(self) -> set[str]:
         """Return the remote control queues of all workers."""
@@ -447,18 +345,23 @@ class _KombuKeyReader:
                     names.add(queue if queue and priority.isdigit() else name)
         return {name for name in names if name and not is_control_or_event_queue(name)}
 
-    def iter_unacked_messages(self, containing: str = "") -> Iterator[tuple[str, bytes]]:
-        """Yield the routing key and the envelope of each message that a stock worker is holding."""
-        cursor, needle = 0, containing.encode()
-        while self._is_supported:
-            cursor, pairs = self._server.run_command("HSCAN", self._unacked, cursor, "COUNT", _PAGE_SIZE)
-            for entry in pairs[1::2]:
-                if needle in entry:
-                    with suppress(msgspec.DecodeError):
-                        envelope, _, routing_key = _decode_unacked(entry)
-                        yield routing_key or "", bytes(envelope)
-            if not int(cursor):
-                return
+    def iter_unacked_messages(self, containing: str) -> Iterator[tuple[str, bytes]]:
+        """Yield the routing key and the envelope of each matching message that a stock worker is holding."""
+        if self._is_supported:
+            pager = MessagePager(self._server, [containing.encode()])
+            yield from _parse_unacked_entries(pager.entries("HSCAN", self.unacked_key))
+
+    def count_unacked_messages(self) -> tuple[Counter[str], bool]:
+        """Return the number of messages that stock workers hold by routing key, and whether it is an estimate."""
+        counts: Counter[str] = Counter()
+        if not self._is_supported:
+            return counts, False
+        for page in islice(MessagePager(self._server).pages("HSCAN", self.unacked_key), _STOCK_SAMPLE_PAGES):
+            counts.update(queue for queue, _ in _parse_unacked_entries(page.entries))
+            if not page.cursor:
+                return counts, False
+        total = self._server.run_command("HLEN", self.unacked_key)
+        return Counter({queue: count * total // counts.total() for queue, count in counts.items()}), True
 
     def _read_queues_in_binding_set(self, key: str) -> set[str]:
         # A member consists of the routing key, the pattern and the queue.
@@ -490,34 +393,25 @@ def _parse_cluster_nodes(reply: bytes) -> list[ClusterNode]:
     return nodes
 
 
-def _queue_state_commands(keys: KeyNames, queue: str, now: float) -> Sequence[Sequence[Argument]]:
-    lists = keys.priority_list_keys(queue)
-    return (
-        *(("LLEN", key) for key in lists),
-        *(("LINDEX", key, -1) for key in lists),
-        ("ZCARD", keys.delayed_set_key(queue)),
-        ("ZCOUNT", keys.delayed_set_key(queue), "-inf", int(now * 1000)),
-        ("ZRANGEBYSCORE", keys.leases_key(queue), "-inf", int(now * 1000)),
-        ("ZRANGE", keys.leases_key(queue), 0, -1),
-    )
+def _parse_unacked_entries(entries: Iterable[tuple[bytes, object]]) -> Iterator[tuple[str, bytes]]:
+    for entry, _ in entries:
+        with suppress(msgspec.DecodeError):
+            envelope, _, routing_key = _decode_unacked(entry)
+            yield routing_key or "", bytes(envelope)
 
 
-def _parse_queue_state(
-    queue: str, replies: Sequence[Any], held: dict[str, int], stock_held: int, now: float
-) -> QueueState:
-    """Build a queue's state from the replies to `_queue_state_commands`."""
-    sizes, oldest = replies[: len(PRIORITIES)], replies[len(PRIORITIES) : -4]
-    delayed, due, expired, readers = replies[-4:]
-    sent = [at for raw in oldest if raw and (at := _message_sent_time(raw)) is not None]
-    return QueueState(
-        name=queue,
-        ready=sum(sizes),
-        delayed=delayed,
-        unacked=sum(held.values()) + stock_held,
-        abandoned=sum(held.get(reader.decode(), 0) for reader in expired),
-        oldest_age_s=max(now - min(sent), 0.0) if sent else None,
-        consumers=len(readers),
-        due=due,
+def _parse_consumer(consumer_id: str, fields: Sequence[Any], ttl_ms: int) -> ConsumerState:
+    name, host, pid, queues, running, grace_ms = fields
+    return ConsumerState(
+        id=consumer_id,
+        name=name.decode(),
+        host=host.decode(),
+        pid=int(pid),
+        queues=tuple(queues.decode().split("\n")) if queues else (),
+        unacked=None,
+        running=len(_parse_running_messages(running)),
+        # Workers of earlier releases do not say by how much their entry outlives their lease.
+        is_expired=grace_ms is not None and ttl_ms < int(grace_ms),
     )
 
 
@@ -532,20 +426,6 @@ def _encoded_search_patterns(text: str) -> list[bytes]:
     # The first and last base64 characters also depend on the neighbouring bytes.
     base64_forms = (b64encode(b"\0" * shift + text_bytes).rstrip(b"=") for shift in range(3))
     return [text_bytes, *(encoded[(0, 2, 3)[shift] : -1] for shift, encoded in enumerate(base64_forms))]
-
-
-def _field_value_pairs(flat: list[bytes]) -> Iterable[tuple[bytes, bytes]]:
-    return zip(flat[::2], flat[1::2], strict=True)
-
-
-def _message_sent_time(raw: bytes) -> float | None:
-    """Return a message's send time in epoch seconds, or None if a stock sender did not record it."""
-    try:
-        payload = decode_envelope(raw)
-    except MalformedEnvelope:
-        return None
-    sent = TaskMessage(headers=payload["headers"]).sent
-    return sent_time_from_tag(payload["properties"].get("delivery_tag")) if sent is None else float(sent)
 
 
 def read_state(plan: Plan) -> ServerState:

@@ -177,24 +177,6 @@ class Client:
                 self._close_connection()
                 raise
 
-    def run_pipelined_transactions(self, groups: Iterable[Sequence[Sequence[Argument]]]) -> list[list[Any]]:
-        """Run each group of commands as a transaction, all in one round trip, and return their replies."""
-        replies: list[list[Any]] = []
-        sizes = []
-        commands: list[Sequence[Argument]] = []
-        for group in groups:
-            commands += [("MULTI",), *group, ("EXEC",)]
-            sizes.append(len(group) + 2)
-        flat_replies = self.run_pipeline(commands) if commands else []
-        end = 0
-        for size in sizes:
-            end += size
-            replies.append(flat_replies[end - 1])
-        for reply in (command for group in replies for command in group):
-            if isinstance(reply, exceptions.RedisError):
-                raise to_broker_error(reply, self.at) from reply
-        return replies
-
     def push_messages_without_script(
         self, by: EncodedPushTransaction, number: int, raws: Sequence[bytes]
     ) -> bool:

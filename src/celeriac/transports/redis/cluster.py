@@ -90,13 +90,6 @@ class ClusterClient(Client, Generic[MasterClient]):
             list(commands), _first_key_of_command, lambda client, share: client.run_pipeline(share)
         )
 
-    def run_pipelined_transactions(self, groups: Iterable[Sequence[Command]]) -> list[list[Any]]:
-        return self._split_requests_across_masters(
-            list(groups),
-            lambda group: _first_key_of_command(group[0]),
-            lambda client, share: client.run_pipelined_transactions(share),
-        )
-
     def push_messages_without_script(
         self, by: EncodedPushTransaction, number: int, raws: Sequence[bytes]
     ) -> bool:

@@ -15,6 +15,7 @@ from celeriac.transports.redis.client import Client
 from celeriac.transports.redis.delivery import FetchedMessage, UnackedMessageRef, to_kombu_payload
 from celeriac.transports.redis.envelope import delay_ms, sent_time_from_tag
 from celeriac.transports.redis.keys import KeyNames
+from celeriac.transports.redis.reading import PAGE_MESSAGES, MessagePager, read_many
 from celeriac.transports.redis.scripts import REVOKE_HELD, RIPEN, WITHDRAW
 
 #: The number of messages that are read or revoked in one call.
@@ -49,10 +50,16 @@ class MessageEditingMixin:
         A worker revokes the tasks that have not been deleted with `delete_hidden_messages` by then. If `until` is None,
         nothing is changed.
         """
+        pager = self._create_pager(choice)
         for queue in queues:
-            yield from self._revoke_delayed_pages(queue, choice, until)
-            for priority, key in enumerate(self.keys.priority_list_keys(queue)):
-                yield from self._revoke_ready_pages(queue, priority, key, choice, until)
+            for page in self._scan_matching_delayed_messages(pager, queue, choice):
+                yield self._mark_revoked_and_hide(queue, page, until)
+            lists = self.keys.priority_list_keys(queue)
+            for priority, length in enumerate(
+                read_many(self._server, self.keys, [("LLEN", key) for key in lists])
+            ):
+                if length:
+                    yield from self._revoke_ready_pages(pager, queue, priority, choice, until)
 
     def mark_reserved_tasks_revoked(self, queues: Sequence[str], ids: Collection[str]) -> None:
         """Mark leased tasks as revoked, so that they do not run again if their worker dies."""
@@ -60,8 +67,7 @@ class MessageEditingMixin:
         for queue in queues:
             for reader in self._server.run_command("ZRANGE", self.keys.leases_key(queue), 0, -1):
                 held = self.keys.held_messages_key(queue, reader.decode())
-                flat = self._server.run_command("HGETALL", held)
-                numbers = dict(zip(flat[1::2], flat[::2], strict=True))
+                numbers = dict(self._create_pager(id_filter).entries("HSCAN", held))
                 for entry, _ in self._decode_messages_matching_filter(queue, list(numbers), id_filter):
                     marked = entry[:1] + add_revoked_header(entry[1:])
                     self._server.run_script(REVOKE_HELD, [held], (numbers[entry], entry, marked))
@@ -75,7 +81,7 @@ class MessageEditingMixin:
         """Return the delayed message of a task, or None if these queues have none."""
         id_filter = MessageFilter(ids=frozenset([task_id]))
         for queue in queues:
-            for page in self._scan_matching_delayed_messages(queue, id_filter):
+            for page in self._scan_matching_delayed_messages(self._create_pager(id_filter), queue, id_filter):
                 for member, message in page:
                     message.celeriac_kept = (self.keys.delayed_set_key(queue), member)
                     return message
@@ -96,36 +102,32 @@ class MessageEditingMixin:
     def _delay_ms_until(self, due_at: float) -> int:
         return delay_ms(due_at - self.connection.clock.wall())
 
-    def _revoke_ready_pages(
-        self, queue: str, priority: int, key: str, choice: MessageFilter, until: float | None
-    ) -> Iterator[list[Any]]:
-        # Start with the newest, so that concurrent sends and fetches cannot move a message out of the unread range.
-        start = 0
-        while page := self._server.run_command("LRANGE", key, start, start + _PAGE_SIZE - 1):
-            found = self._decode_messages_matching_filter(
-                queue, [b"%d" % priority + raw for raw in page], choice
-            )
-            taken = self._mark_revoked_and_hide(queue, found, until, key, (start, start + 2 * _PAGE_SIZE))
-            yield taken
-            start += len(page) - (len(taken) if until is not None else 0)
+    def _create_pager(self, choice: MessageFilter) -> MessagePager:
+        ids = [task_id.encode() for task_id in choice.ids or ()]
+        return MessagePager(self._server, ids, PAGE_MESSAGES if 0 < len(ids) < _PAGE_SIZE else _PAGE_SIZE)
 
-    def _revoke_delayed_pages(
-        self, queue: str, choice: MessageFilter, until: float | None
+    def _revoke_ready_pages(
+        self, pager: MessagePager, queue: str, priority: int, choice: MessageFilter, until: float | None
     ) -> Iterator[list[Any]]:
-        for page in self._scan_matching_delayed_messages(queue, choice):
-            yield self._mark_revoked_and_hide(queue, page, until)
+        key, start = self.keys.ready_list_key(queue, priority), 0
+        while True:
+            page = pager.read("LRANGE", key, start)
+            members = [b"%d" % priority + raw for raw, _ in page.entries]
+            found = self._decode_messages_matching_filter(queue, members, choice)
+            # Concurrent sends move the page towards the end of the list.
+            end = (page.cursor or start + PAGE_MESSAGES) + _PAGE_SIZE
+            taken = self._mark_revoked_and_hide(queue, found, until, key, (start, end))
+            yield taken
+            if not page.cursor and len(taken) == len(found):
+                return
+            if page.cursor:
+                start = page.cursor - (len(taken) if until is not None else 0)
 
     def _scan_matching_delayed_messages(
-        self, queue: str, choice: MessageFilter
+        self, pager: MessagePager, queue: str, choice: MessageFilter
     ) -> Iterator[list[tuple[bytes, Any]]]:
-        cursor: Any = 0
-        while True:
-            cursor, pairs = self._server.run_command(
-                "ZSCAN", self.keys.delayed_set_key(queue), cursor, "COUNT", _PAGE_SIZE
-            )
-            yield self._decode_messages_matching_filter(queue, pairs[::2], choice)
-            if int(cursor) == 0:
-                return
+        for page in pager.pages("ZSCAN", self.keys.delayed_set_key(queue)):
+            yield self._decode_messages_matching_filter(queue, list(dict(page.entries)), choice)
 
     def _decode_messages_matching_filter(
         self, queue: str, entry: Sequence[bytes], choice: MessageFilter

@@ -3,50 +3,33 @@
 from __future__ import annotations
 
 import sqlite3
-from collections.abc import Collection, Iterator
-from contextlib import contextmanager
+from collections.abc import Collection, Iterator, Sequence
+from contextlib import closing, contextmanager
+from typing import Any
 
-from celeriac.message import wire
+from celeriac.pending.search_limits import PAGE_BYTES
 from celeriac.system.clock import SYSTEM, Clock, boot_id
 from celeriac.transports.admin import (
-    DEFERRAL_REASONS,
     ConsumerState,
-    DeferredMessageCount,
     MessageLocation,
-    MessageMatch,
     QueueState,
 )
-from celeriac.transports.sql import SqlAdmin
+from celeriac.transports.sql import IDS_PER_STATEMENT, MAX_POSITION, MESSAGES_PER_STATEMENT, SqlAdmin
 from celeriac.transports.sqlite import consumers, file
+from celeriac.transports.sqlite.counting import count_queues
 from celeriac.transports.sqlite.file import translating_errors
 from celeriac.transports.sqlite.location import ParsedBrokerUrl
 
 _HAS_MESSAGES = "SELECT 1 FROM queues WHERE name = ? AND length > 0"
-_IS_READY = "queue = q.name AND owner IS NULL AND due IS NULL"
-#: Steps through the priorities in the index and reads the first message of each, instead of all ready messages.
-_OLDEST_SENT = f"""
-WITH RECURSIVE priorities(level) AS (
-    SELECT (SELECT max(priority) FROM messages WHERE {_IS_READY})
-    UNION ALL SELECT (SELECT max(priority) FROM messages WHERE {_IS_READY} AND priority < level)
-    FROM priorities WHERE level IS NOT NULL
+_READY = "SELECT 1 FROM messages WHERE queue = :queue AND owner IS NULL AND due IS NULL"
+_AHEAD = f"""
+SELECT count(*) FROM (
+    {_READY} AND priority > :priority UNION ALL {_READY} AND priority = :priority AND id < :id LIMIT {MAX_POSITION}
 )
-SELECT min((SELECT sent FROM messages WHERE {_IS_READY} AND priority = level ORDER BY id LIMIT 1)) FROM priorities
 """
-_QUEUES = f"""
-SELECT q.name, q.max_length, q.length,
-    (SELECT count(*) FROM messages WHERE queue = q.name AND due IS NOT NULL),
-    (SELECT count(*) FROM messages WHERE queue = q.name AND owner IS NOT NULL),
-    ({_OLDEST_SENT}),
-    (SELECT count(*) FROM readers WHERE queue = q.name),
-    (SELECT count(*) FROM messages WHERE queue = q.name AND due <= ?)
-FROM queues AS q ORDER BY q.name
-"""
-_DEFERRED = f"""
-SELECT queue, json_extract(text, '$.headers."{wire.Queried.blocked}"') AS reason, count(*),
-    min(json_extract(text, '$.headers."{wire.Queried.place}"')) / 1e6
-FROM (SELECT queue, CAST(envelope AS TEXT) AS text FROM messages WHERE due > ?)
-WHERE instr(text, '"{wire.Queried.blocked}"') AND json_valid(text) GROUP BY queue, reason
-"""
+_SIZES = (
+    "SELECT id, length(envelope) + coalesce(length(body), 0) FROM messages WHERE id > ? ORDER BY id LIMIT ?"
+)
 
 
 class SQLiteAdmin(SqlAdmin):
@@ -67,29 +50,7 @@ class SQLiteAdmin(SqlAdmin):
     def queues(self, only: Collection[str] | None = None) -> list[QueueState]:
         """Return the state of all queues, including Celery's internal ones, or of those in `only`."""
         with self._read_connection() as db:
-            now = self._clock.wall()
-            rows = db.execute(_QUEUES, (now,)).fetchall() if db else []
-            deferred = db.execute(_DEFERRED, (now,)).fetchall() if db and only is None else []
-        return [
-            QueueState(
-                name=name,
-                # Counting the ready messages would read all of them.
-                ready=length - delayed - unacked,
-                delayed=delayed,
-                unacked=unacked,
-                oldest_age_s=None if oldest is None else max(now - oldest, 0.0),
-                consumers=readers,
-                max_length=max_length,
-                due=due,
-                deferred=tuple(
-                    DeferredMessageCount(*item)
-                    for queue, *item in deferred
-                    if queue == name and item[0] in DEFERRAL_REASONS
-                ),
-            )
-            for name, max_length, length, delayed, unacked, oldest, readers, due in rows
-            if only is None or name in only
-        ]
+            return count_queues(db, only, self._clock.wall()) if db else []
 
     def consumers(self) -> list[ConsumerState]:
         """Return the consumers that hold a lease, including dead ones that have not been cleaned up."""
@@ -123,16 +84,30 @@ class SQLiteAdmin(SqlAdmin):
             running=len(running),
         )
 
-    def find(self, task_id: str, queue: str | None = None) -> MessageLocation | None:
-        """Locate a task's newest message."""
+    def _read(self, query: str, *values: object) -> list[Any]:
         with self._read_connection() as db:
-            # The search below reads every message of the file, whichever queue is wanted.
-            if db is None or (queue is not None and not db.execute(_HAS_MESSAGES, (queue,)).fetchone()):
-                return None
+            return db.execute(query, values).fetchall() if db else []
+
+    def _has_messages(self, queue: str) -> bool:
+        return bool(self._read(_HAS_MESSAGES, queue))
+
+    def _compare_ids(self, task_id: str, queue: str | None, selection: str) -> Sequence[Any]:
+        rows = self._read(
+            "SELECT max(id) FILTER (WHERE task_id = ? AND queue = coalesce(?, queue)), count(*), min(id)"
+            f" FROM (SELECT id, task_id, queue FROM messages WHERE {selection} LIMIT {IDS_PER_STATEMENT})",
+            task_id,
+            queue,
+        )
+        return rows[0] if rows else (None, 0, 0)
+
+    def _locate(self, row_id: int, task_id: str) -> MessageLocation | None:
+        with self._read_connection() as db:
+            assert db is not None
+            # SQLite reuses the id of a deleted row.
             row = db.execute(
                 "SELECT queue, task, owner, due, sent, deliveries, envelope, id, priority FROM messages"
-                " WHERE task_id = ? AND queue = coalesce(?, queue) ORDER BY id DESC LIMIT 1",
-                (task_id, queue),
+                " WHERE id = ? AND task_id = ?",
+                (row_id, task_id),
             ).fetchone()
             if row is None:
                 return None
@@ -142,24 +117,26 @@ class SQLiteAdmin(SqlAdmin):
                 is_running = number in consumers.read_running_message_ids(self._location.folder, owner)
                 consumer = self._read_consumer_state(db, owner)
             elif due is None:
-                ahead = db.execute(
-                    "SELECT count(*) FROM messages WHERE queue = ? AND owner IS NULL AND due IS NULL"
-                    " AND (priority > ? OR (priority = ? AND id < ?))",
-                    (name, priority, priority, number),
-                ).fetchone()[0]
+                ahead = db.execute(_AHEAD, {"queue": name, "priority": priority, "id": number}).fetchone()[0]
             return self._to_location(row, is_running=is_running, ahead=ahead, consumer=consumer)
 
-    def search_messages(self, text: str, at_most: int = 100) -> list[MessageMatch]:
-        """Return the tasks whose messages contain `text`. This reads all messages."""
+    def _measure_page(self, after_id: int) -> Sequence[int]:
+        count = size_bytes = last_id = 0
         with self._read_connection() as db:
-            if db is None:
-                return []
-            rows = db.execute(
-                "SELECT envelope, body FROM messages WHERE task_id IS NOT NULL"
-                " AND (instr(body, ?) OR instr(envelope, ?)) ORDER BY id LIMIT ?",
-                (text, text, at_most),
-            ).fetchall()
-        return self._to_matches(rows)
+            if db is not None:
+                with closing(db.execute(_SIZES, (after_id, MESSAGES_PER_STATEMENT))) as rows:
+                    for row_id, size in rows:
+                        count, size_bytes, last_id = count + 1, size_bytes + size, row_id
+                        if size_bytes >= PAGE_BYTES:
+                            break
+        return count, size_bytes, last_id
+
+    def _search_page(self, text: str, after_id: int, last_id: int) -> list[Any]:
+        query = (
+            "SELECT envelope, body FROM messages WHERE id > ? AND id <= ? AND task_id IS NOT NULL"
+            " AND (instr(body, ?) OR instr(envelope, ?)) ORDER BY id"
+        )
+        return self._read(query, after_id, last_id, text, text)
 
     def close(self) -> None:
         if self._connection is not None:

@@ -1,0 +1,210 @@
+"""What each operator command and console page costs at N and 10 N pending tasks: `python -m benchmarks.growth`."""
+
+from __future__ import annotations
+
+import json
+import multiprocessing
+import os
+import resource
+import signal
+import socket
+import sqlite3
+import threading
+import time
+import urllib.error
+from collections import Counter
+from collections.abc import Callable, Iterator
+from concurrent.futures import ProcessPoolExecutor
+from contextlib import ExitStack, closing, contextmanager, suppress
+from pathlib import Path
+from typing import Any
+
+import click
+import psutil
+import psycopg
+from redis import Redis
+from tests.servers.backlogs import add_backlog
+from tests.servers.postgres_server import DISPOSABLE, running_postgres
+from tests.servers.redis_server import free_port, running_redis
+from tests.servers.waiting import eventually
+
+from benchmarks.console import fetch_page, fill_records, settled_cpu_s
+from benchmarks.processes import scratch_directory
+from celeriac.app import create_app
+from celeriac.cli.main import run
+from celeriac.console.menu import ENTRIES
+from celeriac.plan import read_plan
+from celeriac.records import DeadLetterStore
+
+BROKERS = ("redis", "postgres", "sqlite")
+#: `{middle}` is a task in the middle of the ready tasks.
+OPERATIONS = (
+    *("scrape", "status", "queues", "queues default", "doctor", "runs list", "stats", "audit", "dead list", "dead count"),
+    *("schedule list", "limits", "breakers", "why {middle}"),
+    *ENTRIES,
+    *("/failures/{fault}", "/queues/default", "/tasks/{middle}"),
+    *("pause queue:q1", "resume queue:q1", "cancel {middle}"),
+)
+_QUEUES = ["default", "low", *(f"q{number}" for number in range(18))]
+_PLAN = f"""\
+[celeriac]
+name = "shop"
+broker = "{{broker}}"
+state = "{{state}}"
+[pools.web]
+queues = {json.dumps(_QUEUES)}
+[records]
+""" + "".join(f"[queues.{name}]\n" for name in _QUEUES)
+_STEPS_PER_CALLBACK = 1000
+_CLIENTS = "SELECT count(*) FROM pg_stat_activity WHERE datname = %s AND backend_type = 'client backend'"
+_POSTGRES_WORK = """
+SELECT (SELECT coalesce(sum(calls), 0)::bigint FROM pg_stat_statements WHERE query NOT LIKE '%pg_stat_%'),
+    (SELECT sum(seq_tup_read)::bigint FROM pg_stat_user_tables)
+    + (SELECT sum(idx_tup_read)::bigint FROM pg_stat_user_indexes)
+"""
+
+
+def in_child(function: Callable[..., Any], *arguments: object) -> Any:
+    """Call a function in a new process, which starts without connections or caches."""
+    with ProcessPoolExecutor(1, multiprocessing.get_context("fork")) as pool:
+        return pool.submit(function, *arguments).result()
+
+
+def fill(folder: Path, tasks: int) -> dict[str, str]:
+    """Store pending tasks, of which 30% are delayed, and a tenth as many dead letters and runs."""
+    plan = read_plan(folder)
+    app, ready = create_app(plan), tasks * 7 // 10
+    prefix = add_backlog(app, ready)
+    add_backlog(app, tasks - ready, countdown=86400)
+    fill_records(plan.state, runs=tasks // 10, letters=tasks // 10)
+    with closing(DeadLetterStore(plan.state)) as records:
+        return {"middle": f"{prefix}{ready // 2}", "fault": records.failure_groups(("waiting",))[0][0].id}
+
+
+def perform(operation: str, folder: Path) -> Counter[str]:
+    """Run a command, or start a server and request one page. Return the work of SQLite and the memory added."""
+    os.chdir(folder)
+    with (folder / "log").open("w") as log:
+        for stream in (1, 2):
+            os.dup2(log.fileno(), stream)
+    work, before_kb = _meter_sqlite(), resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
+    arguments = operation.split()
+    if operation == "scrape" or operation.startswith("/"):
+        command, path = ("metrics", "/metrics") if operation == "scrape" else ("console", operation)
+        port = free_port()
+        arguments = [command, f"--address=127.0.0.1:{port}"]
+        signal.signal(signal.SIGTERM, lambda *_: None)
+        threading.Thread(target=_visit, args=(port, path, work)).start()
+    # The doctor reports that no worker is running.
+    code = run(arguments)
+    work["failed"] += code not in ((0, 1) if operation == "doctor" else (0,))
+    work["MB"] = (resource.getrusage(resource.RUSAGE_SELF).ru_maxrss - before_kb) // 1024
+    return work
+
+
+def _visit(port: int, path: str, work: Counter[str]) -> None:
+    def is_listening() -> bool:
+        with socket.socket() as probe:
+            return probe.connect_ex(("127.0.0.1", port)) == 0
+
+    try:
+        eventually(is_listening)
+        fetch_page(f"http://127.0.0.1:{port}{path}")
+    except OSError:
+        work["failed"] += 1
+    finally:
+        settled_cpu_s(psutil.Process())
+        os.kill(os.getpid(), signal.SIGTERM)
+
+
+def _meter_sqlite() -> Counter[str]:
+    """Count the statements and the steps of all connections that this process opens. SQLite does not count rows."""
+    work: Counter[str] = Counter()
+    connect = sqlite3.connect
+
+    def connect_metered(*arguments: Any, **options: Any) -> sqlite3.Connection:
+        db: sqlite3.Connection = connect(*arguments, **options)
+        db.set_trace_callback(lambda _: work.update(requests=1))
+        db.set_progress_handler(lambda: work.update(rows=_STEPS_PER_CALLBACK), _STEPS_PER_CALLBACK)
+        return db
+
+    sqlite3.connect = sqlite3.dbapi2.connect = connect_metered  # type: ignore[assignment]
+    return work
+
+
+@contextmanager
+def _meter_redis(url: str) -> Iterator[Counter[str]]:
+    """Count the requests, and the elements that the commands ask for, including those of scripts."""
+    work: Counter[str] = Counter()
+    with Redis.from_url(url, socket_timeout=60) as client, client.monitor() as monitor:
+        client.ping()
+        while monitor.next_command()["command"] != "PING":
+            pass
+        yield work
+        client.echo("end")
+        while (entry := monitor.next_command())["command"] != "ECHO end":
+            name, *words = entry["command"].split()
+            work["requests"] += entry["client_type"] != "lua"
+            if name == "LRANGE":
+                work["rows"] += int(words[-1]) - int(words[-2]) + 1
+            else:
+                work["rows"] += int(words[-1]) if name in ("ZSCAN", "HSCAN") else 1
+
+
+@contextmanager
+def _meter_postgres(url: str) -> Iterator[Counter[str]]:
+    """Count the statements, and the table rows and index entries that they read."""
+    work: Counter[str] = Counter()
+    with psycopg.connect(url, autocommit=True) as connection:
+
+        def read() -> Any:
+            # A session reports its statistics when it ends.
+            eventually(lambda: connection.execute(_CLIENTS, [connection.info.dbname]).fetchone() == (1,))
+            time.sleep(0.05)
+            return connection.execute(_POSTGRES_WORK).fetchone()
+
+        connection.execute("CREATE EXTENSION IF NOT EXISTS pg_stat_statements")
+        before = read()
+        yield work
+        work["requests"], work["rows"] = (end - start for start, end in zip(before, read(), strict=True))
+
+
+def measure(broker: str, tasks: int) -> Iterator[tuple[str, dict[str, int]]]:
+    """Yield the cost of each operation on a new installation with this many pending tasks."""
+    with scratch_directory() as folder, ExitStack() as servers:
+        url, state = "sqlite:///broker.db", f"sqlite:///{folder}/records.db"
+        if broker == "redis":
+            url = servers.enter_context(running_redis(folder)).url
+        elif broker == "postgres":
+            settings = {**DISPOSABLE, "shared_buffers": "512MB", "shared_preload_libraries": "pg_stat_statements"}
+            url = state = servers.enter_context(running_postgres(settings)).url
+        (folder / "celeriac.toml").write_text(_PLAN.format(broker=url, state=state))
+        names = in_child(fill, folder, tasks)
+        meter = {"redis": _meter_redis, "postgres": _meter_postgres}.get(broker)
+        for operation in OPERATIONS:
+            with ExitStack() as stack:
+                on_server = stack.enter_context(meter(url)) if meter else Counter()
+                in_process = in_child(perform, operation.format(**names), folder)
+            if in_process["failed"]:
+                click.echo((folder / "log").read_text()[-500:], err=True)
+            yield operation, {"requests": 0, "rows": 0, **in_process, **({name: on_server[name] for name in ("requests", "rows")} if meter else {})}
+
+
+@click.command()
+@click.argument("brokers", nargs=-1, type=click.Choice(BROKERS))
+@click.option("--tasks", default=100_000, type=click.IntRange(20_000), help="N, the smaller number of pending tasks.")
+def main(brokers: tuple[str, ...], tasks: int) -> None:
+    """Print the requests, the rows read and the peak memory of each operation, as a table for each broker."""
+    for broker in brokers or BROKERS:
+        small, rows = dict(measure(broker, tasks)), "Steps" if broker == "sqlite" else "Rows"
+        click.echo(f"\n{broker}\n\n| Operation | Requests, N | 10 N | {rows}, N | 10 N | MB, N | 10 N |")
+        click.echo("|---" + "|---:" * 6 + "|")
+        for operation, large in measure(broker, 10 * tasks):
+            costs = small[operation], large
+            cells = [f"{cost[name]:,}" for name in ("requests", "rows", "MB") for cost in costs]
+            note = " (failed)" if any(cost["failed"] for cost in costs) else ""
+            click.echo(f"| `{operation}`{note} | {' | '.join(cells)} |")
+
+
+if __name__ == "__main__":
+    main()

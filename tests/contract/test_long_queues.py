@@ -1,0 +1,155 @@
+"""Counts and searches of long queues are bounded, and say when they are estimated or incomplete."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import closing
+from datetime import timedelta
+from pathlib import Path
+from typing import Any
+
+import pytest
+from celery import chord
+from redis import Redis
+
+from celeriac.app.pending import PendingTasks
+from celeriac.console.context import ConsoleContext
+from celeriac.control.broker import QueueReader, open_searchable_admin, queues, read_full_server
+from celeriac.control.chords import find_chords_with_lost_tasks
+from celeriac.message import wire
+from celeriac.pending import TaskFilter
+from celeriac.pending.search_limits import PAGE_BYTES, SearchStopped, limit_searches
+from celeriac.plan import Letters, Pool, Queue
+from servers.backlogs import add_backlog
+from servers.console import app_of, plan_in
+from servers.redis_server import running_redis
+
+on_redis = pytest.mark.parametrize("app", ["redis"], indirect=True)
+
+
+@pytest.fixture
+def own_redis(tmp_path: Path) -> Iterator[str]:
+    with running_redis(tmp_path) as server:
+        yield server.url
+
+
+@pytest.fixture(params=["sqlite", "redis", "postgres"])
+def app(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Any]:
+    fixture = {"redis": "own_redis", "postgres": "postgres_broker_url"}.get(request.param)
+    broker = request.getfixturevalue(fixture) if fixture else "sqlite:///broker.db"
+    names = ["default", "low", *(f"idle{number}" for number in range(18))]
+    letters = Letters(lost_after=timedelta(milliseconds=1))
+    with app_of(
+        plan_in(
+            tmp_path,
+            broker=broker,
+            letters=letters,
+            pools={"web": Pool(queues=tuple(names))},
+            queues=dict.fromkeys(names, Queue()),
+        )
+    ) as made:
+        yield made
+
+
+def test_long_queue_is_estimated_and_short_one_beside_it_is_exact(app: Any) -> None:
+    add_backlog(app, 14_000)
+    add_backlog(app, 3, "low")
+    add_backlog(app, 2, "low", priority=5)
+    add_backlog(app, 2, "low", countdown=3600)
+    add_backlog(app, 6000, countdown=3600, headers={wire.BLOCKED: "rate"})
+    add_backlog(app, 7000, countdown=7200)
+
+    long, short, *_ = queues(app.celeriac.plan, letters={})
+
+    assert long.is_estimated
+    assert (long.ready, long.blocked, long.delayed) == pytest.approx((14_000, 6000, 7000), rel=0.05)
+    assert (short.ready, short.blocked, short.delayed, short.is_estimated) == (5, 0, 2, False)
+    assert long.oldest_age_s > short.oldest_age_s
+
+
+def test_search_stops_only_at_a_limit_and_says_so(app: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    for module in ("sql", "sqlite.admin", "postgres.admin"):
+        monkeypatch.setattr(f"celeriac.transports.{module}.IDS_PER_STATEMENT", 1000)
+    prefix = add_backlog(app, 5000)
+    with PendingTasks.of(app) as pending:
+        with limit_searches(1500) as limit:
+            stopped = pending.find(f"{prefix}7")
+        assert stopped.task is None
+        assert "the search stopped after" in str(stopped.gaps[0])
+        assert limit.read <= 2500
+        with limit_searches(1500), pytest.raises(SearchStopped):
+            pending.broker.admin.search_messages("in no message")
+
+        assert [pending.find(f"{prefix}{number}").task.position for number in (7, 4000)] == [7, 4000]
+        assert len({match.task_id for match in pending.broker.admin.iter_messages()}) == 5000
+        ids = frozenset(f"{prefix}{number}" for number in (0, 1999, 2000, 4999))
+        assert set(pending.remove(TaskFilter(ids=ids)).ids) == ids
+
+
+@pytest.mark.parametrize("options", [{}, {"countdown": 3600}], ids=["ready", "delayed"])
+def test_page_of_large_messages_is_bounded_in_bytes(app: Any, options: Any) -> None:
+    add_backlog(app, 60, args=["x" * (PAGE_BYTES // 5)], **options)
+    with open_searchable_admin(app.celeriac.plan) as admin:
+        with limit_searches(10**6) as whole:
+            assert len(admin.search_messages("xxxx")) == 60
+        with limit_searches(10**6) as first:
+            admin.search_messages("xxxx", at_most=1)
+    assert 0 < first.read < whole.read / 3
+
+
+def test_backlog_is_read_once_for_all_waiting_chords(app: Any) -> None:
+    task = app.tasks["shop.import_row"]
+    add_backlog(app, 1500)
+    for _ in range(10):
+        chord([task.s(1) | task.s(), task.s(2) | task.s()], task.s()).delay()
+    add_backlog(app, 1500)
+    with limit_searches(10**6) as limit:
+        assert find_chords_with_lost_tasks(app.celeriac.plan, app) == []
+    assert 1500 < limit.read <= 3020
+
+
+@on_redis
+def test_console_does_not_repeat_a_long_search_on_each_refresh(app: Any) -> None:
+    add_backlog(app, 50_000)
+    with closing(ConsoleContext(app.celeriac.plan, lambda: app)) as context, PendingTasks.of(app) as pending:
+        first, second = (
+            context.cached_read(
+                "task", lambda: pending.find("unknown"), ttl_s=0, timeout_s=60
+            ).value_or_raise()
+            for _ in range(2)
+        )
+    assert second is first
+
+
+@on_redis
+def test_twenty_queues_are_counted_in_a_few_requests(app: Any, own_redis: str) -> None:
+    add_backlog(app, 10)
+    with closing(QueueReader(app.celeriac.plan, None)) as reader, Redis.from_url(own_redis) as client:
+        reader.read()
+        with client.monitor() as monitor:
+            assert reader.read().queues[0].ready == 10
+            client.echo("end")
+            requests = 0
+            while (command := monitor.next_command())["command"] != "ECHO end":
+                requests += command["client_type"] != "lua"
+    assert requests < 20
+
+
+@on_redis
+def test_full_redis_shows_its_queues_and_what_fills_it(app: Any, own_redis: str) -> None:
+    plan, prefix = app.celeriac.plan, add_backlog(app, 3000, countdown=3600)
+    add_backlog(app, 37)
+    assert read_full_server(plan) is None
+    with Redis.from_url(own_redis) as client:
+        client.select(1)
+        client.mset({f"celery-task-meta-{number}": "x" * 2000 for number in range(5000)})
+        client.config_set("maxmemory", "8mb")
+
+    report = queues(plan, letters={})[0]
+    results, delayed, *_ = read_full_server(plan).contents
+
+    assert (report.ready, report.delayed, report.unseen) == (37, 3000, ())
+    assert (results.kind, results.size_bytes) == ("task results", pytest.approx(10e6, rel=0.2))
+    assert delayed.kind == 'delayed tasks in queue "default"'
+    with PendingTasks.of(app) as pending:
+        assert pending.find(f"{prefix}5").task.state == "scheduled"
