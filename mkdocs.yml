@@ -148,6 +148,7 @@ nav:
       - docs/reference/web-frameworks.md
       - docs/reference/console.md
       - docs/reference/history.md
+      - docs/reference/large-systems.md
       - docs/reference/metrics.md
       - docs/reference/events.md
       - docs/reference/errors.md

@@ -16,9 +16,10 @@ from celeriac.coordination import open_coordination
 from celeriac.deploy.targets import render
 from celeriac.errors import DeployError
 from celeriac.publish.outbox.store import Outbox
-from celeriac.records import stats
+from celeriac.records import DeadLetterStore, stats
 from celeriac.records.database import upgrade_schema
 from celeriac.stores.sql import open_engine
+from servers.console import letter
 
 _LAYOUT = """
 SELECT table_name, column_name, data_type, character_maximum_length, is_nullable, column_default
@@ -43,6 +44,8 @@ def use_every_store(plan: Plan) -> None:
     with engine.begin() as connection:
         stats.create_stats_tables(connection)
     engine.dispose()
+    with closing(DeadLetterStore(plan.state)) as records:
+        assert records.insert_letters([letter()]) == 1
 
 
 def test_rendered_tables_equal_those_of_first_use(postgres_server, tmp_path):

@@ -17,7 +17,6 @@ from celeriac.doctor.snapshot import SystemSnapshot
 from celeriac.redaction import shell_quote
 from celeriac.units import format_duration
 
-_NEARLY_FULL = 0.9
 #: A busy SQLite broker grows by tens of megabytes a minute.
 _MIN_FREE_BYTES = 256 * 2**20
 #: Workers can take ten minutes to mark the delay queues as used.
@@ -101,11 +100,10 @@ def check_redis_memory(snapshot: SystemSnapshot) -> Iterator[Finding]:
     At least 90% of `maxmemory` is used. At the limit, Redis rejects every send or evicts keys (redis-evicts).
     """
     server = snapshot.server.result()
-    if server is not None and server.max_bytes and server.used_bytes >= _NEARLY_FULL * server.max_bytes:
-        percent = 100 * server.used_bytes // server.max_bytes
+    if server is not None and server.is_nearly_full:
         yield Finding(
             at=format_url_without_secrets(snapshot.plan.broker),
-            message=f"Redis is using {format_size(server.used_bytes)}, {percent}% of its memory limit",
+            message=server.describe_memory(),
             fix="raise its maxmemory, let workers drain the queues, or let results expire sooner",
             facts={"used_memory": server.used_bytes, "maxmemory": server.max_bytes},
         )
