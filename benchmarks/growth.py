@@ -11,11 +11,10 @@ import socket
 import sqlite3
 import threading
 import time
-import urllib.error
 from collections import Counter
 from collections.abc import Callable, Iterator
 from concurrent.futures import ProcessPoolExecutor
-from contextlib import ExitStack, closing, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -39,7 +38,18 @@ from celeriac.records import DeadLetterStore
 BROKERS = ("redis", "postgres", "sqlite")
 #: `{middle}` is a task in the middle of the ready tasks.
 OPERATIONS = (
-    *("scrape", "status", "queues", "queues default", "doctor", "runs list", "stats", "audit", "dead list", "dead count"),
+    *(
+        "scrape",
+        "status",
+        "queues",
+        "queues default",
+        "doctor",
+        "runs list",
+        "stats",
+        "audit",
+        "dead list",
+        "dead count",
+    ),
     *("schedule list", "limits", "breakers", "why {middle}"),
     *ENTRIES,
     *("/failures/{fault}", "/queues/default", "/tasks/{middle}"),
@@ -176,7 +186,11 @@ def measure(broker: str, tasks: int) -> Iterator[tuple[str, dict[str, int]]]:
         if broker == "redis":
             url = servers.enter_context(running_redis(folder)).url
         elif broker == "postgres":
-            settings = {**DISPOSABLE, "shared_buffers": "512MB", "shared_preload_libraries": "pg_stat_statements"}
+            settings = {
+                **DISPOSABLE,
+                "shared_buffers": "512MB",
+                "shared_preload_libraries": "pg_stat_statements",
+            }
             url = state = servers.enter_context(running_postgres(settings)).url
         (folder / "celeriac.toml").write_text(_PLAN.format(broker=url, state=state))
         names = in_child(fill, folder, tasks)
@@ -187,12 +201,22 @@ def measure(broker: str, tasks: int) -> Iterator[tuple[str, dict[str, int]]]:
                 in_process = in_child(perform, operation.format(**names), folder)
             if in_process["failed"]:
                 click.echo((folder / "log").read_text()[-500:], err=True)
-            yield operation, {"requests": 0, "rows": 0, **in_process, **({name: on_server[name] for name in ("requests", "rows")} if meter else {})}
+            yield (
+                operation,
+                {
+                    "requests": 0,
+                    "rows": 0,
+                    **in_process,
+                    **({name: on_server[name] for name in ("requests", "rows")} if meter else {}),
+                },
+            )
 
 
 @click.command()
 @click.argument("brokers", nargs=-1, type=click.Choice(BROKERS))
-@click.option("--tasks", default=100_000, type=click.IntRange(20_000), help="N, the smaller number of pending tasks.")
+@click.option(
+    "--tasks", default=100_000, type=click.IntRange(20_000), help="N, the smaller number of pending tasks."
+)
 def main(brokers: tuple[str, ...], tasks: int) -> None:
     """Print the requests, the rows read and the peak memory of each operation, as a table for each broker."""
     for broker in brokers or BROKERS:

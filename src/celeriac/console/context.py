@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from celeriac.control.broker import QueueReader
-from celeriac.pending.search_limits import limit_searches
 import threading
 import time
 from collections.abc import Callable, Hashable, Iterator
@@ -18,12 +16,14 @@ from celery import Celery
 from celeriac.compat.python import cached_property
 from celeriac.console.trends import QueueDrainEstimator
 from celeriac.control.acting import Actor
+from celeriac.control.broker import QueueReader
 from celeriac.control.letters import DeadLetterService
 from celeriac.control.operations import BulkOperationService
 from celeriac.control.privacy import PrivacyRules
 from celeriac.control.runs import History
 from celeriac.control.search import TaskSearch
 from celeriac.errors import AppError, CeleriacError, ConsoleUnavailable
+from celeriac.pending.search_limits import limit_searches
 from celeriac.plan import Plan
 from celeriac.plan.app_urls import AppUrls, apply_app_urls, lacks_address
 from celeriac.records.stats import StatsStore
