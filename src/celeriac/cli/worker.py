@@ -30,6 +30,7 @@ _LOG_FORMAT = "%(asctime)s %(levelname)-7s %(message)s"
 _TASK_LOG_FORMAT = "%(asctime)s %(levelname)-7s %(task_name)s[%(task_id)s] %(message)s"
 #: During a shutdown, when to first log the running tasks, and how often to repeat that.
 _FIRST_REPORT_S, _REPORT_INTERVAL_S = 2.0, 10.0
+_REPLICA_FILE_KEPT_S = 3600.0
 
 
 @click.command()
@@ -338,6 +339,7 @@ def claim_replica_number(folder: Path, pool: str, wanted: int | None = None) -> 
         private_files.make_private_folder(folder)
         numbers = count(1) if wanted is None else (wanted,)
         host = socket.gethostname()
+        _delete_unused_replica_files(folder, host)
         free = (
             number for number in numbers if _try_lock_replica_file(folder / f"{pool}-{number}@{host}.number")
         )
@@ -345,6 +347,16 @@ def claim_replica_number(folder: Path, pool: str, wanted: int | None = None) -> 
     except OSError:
         # A read-only directory suggests a container, which has a unique host name and one worker.
         return wanted or 1
+
+
+def _delete_unused_replica_files(folder: Path, own_host: str) -> None:
+    """Delete the files of other hosts' former workers. Containers that share the folder keep getting new names."""
+    for path in folder.glob("*.number"):
+        if not path.stem.endswith(f"@{own_host}"):
+            with suppress(OSError), path.open("rb") as file:
+                is_old = time.time() - path.stat().st_mtime > _REPLICA_FILE_KEPT_S
+                if is_old and lock_file_for_this_process(file.fileno(), shared=True):
+                    path.unlink()
 
 
 def _try_lock_replica_file(lock_file: Path) -> bool:

@@ -12,6 +12,7 @@ from typing import Any
 
 from celeriac.errors import BrokerError
 from celeriac.events import emit
+from celeriac.system.janitor import Chore, get_janitor
 from celeriac.system.loops import BackgroundLoop
 
 #: The interval of the lease thread while work could be waiting for it, and otherwise.
@@ -44,6 +45,7 @@ class Lease(ABC):
         self._pid = os.getpid()
         self._state_lock = threading.RLock()
         self._is_closed = False
+        self._chores: tuple[Chore, ...] = ()
         self._is_idle = False
         interval_s = min(UPKEEP_INTERVAL_S, lease_s / 5)
         self._loop = BackgroundLoop(
@@ -84,11 +86,18 @@ class Lease(ABC):
     def _disconnect(self) -> None:
         """Close the lease's connections."""
 
+    def _start(self, *chores: Chore) -> None:
+        """Start renewing, and have the janitor run the broker's chores for as long as the lease lasts."""
+        self._chores = chores
+        get_janitor().add(*chores)
+        self._loop.start()
+
     def close(self) -> None:
         """Requeue the unacknowledged messages and disconnect. This does nothing in a forked child."""
         if os.getpid() != self._pid or self._is_closed:
             return
         self._is_closed = True
+        get_janitor().remove(*self._chores)
         self._loop.stop(timeout_s=5.0)
         try:
             self._requeue_messages_and_end_lease()

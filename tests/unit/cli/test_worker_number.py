@@ -1,6 +1,7 @@
 """Workers of one pool on one host have numbers of their own."""
 
 import multiprocessing
+import os
 import signal
 
 import pytest
@@ -59,3 +60,12 @@ def test_number_defaults_to_one_without_a_writable_directory(tmp_path):
     (tmp_path / "file").touch()
     assert claim_replica_number(tmp_path / "file" / "workers", "web") == 1
     assert claim_replica_number(tmp_path / "file" / "workers", "web", 3) == 3
+
+
+def test_numbers_of_vanished_hosts_are_deleted(tmp_path):
+    old, new = tmp_path / "web-1@old.number", tmp_path / "web-1@new.number"
+    old.touch()
+    new.touch()
+    os.utime(old, (0, 0))
+    claim_replica_number(tmp_path, "web")
+    assert (old.exists(), new.exists()) == (False, True)

@@ -103,7 +103,7 @@ class BrokerAgainstModel(RuleBasedStateMachine):
     def fetch(self, data: st.DataObject, limit: int) -> None:
         owner = data.draw(st.sampled_from(sorted(self.pages)))
         with self.store.write_transaction() as db:
-            messages.promote_due_messages(db, self.now)
+            messages.promote_due_messages(db, QUEUES, self.now)
             got = messages.lease_ready_messages(db, owner, QUEUES, limit, self.now)
         for each in self.expected.values():
             if each.due is not None and each.due <= self.now:

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 
 from celeriac.errors import BrokerError
 from celeriac.events import emit
+from celeriac.system.janitor import Chore
 from celeriac.system.waker import EventLoopWaker
 from celeriac.transports import lease
 from celeriac.transports.postgres.database import BrokerDatabase
@@ -22,7 +23,7 @@ if TYPE_CHECKING:
 
 _MIN_TIMEOUT_S = 3.0
 #: Sweeps become slower while an old snapshot prevents vacuum. They then take at most this share of the time.
-_SWEEP_EVERY_S, _SWEEP_SHARE = 5.0, 0.01
+_SWEEP_EVERY_S, _SWEEP_SHARE = 20.0, 0.01
 #: The number of renewals that look for the messages of a failed fetch. The server may commit it long after the failure.
 _LOST_CLAIM_CHECKS = 600
 _REGISTER = f"""
@@ -77,7 +78,7 @@ class Lease(lease.Lease):
         self._renewer.renew(self.consumer)
         self._renewed_at = time.monotonic()
         self.waker = EventLoopWaker()
-        self._loop.start()
+        self._start(Chore("messages", self._delete_expired, _SWEEP_EVERY_S))
 
     @property
     def reaches_server(self) -> bool:
@@ -174,15 +175,20 @@ class Lease(lease.Lease):
     def _renew_and_reap_if_due(self) -> None:
         if time.monotonic() - self._renewed_at >= min(1.0, self._lease_s / 5):
             self.renew()
+
+    def _delete_expired(self) -> bool:
+        """Delete some expired messages, receipts and queues. Only one consumer does that."""
         started_at, has_more = time.monotonic(), False
-        if self._renewer.is_first and started_at >= self._sweep_at:
+        if self._renewer.is_first and not self.is_failing and started_at >= self._sweep_at:
             try:
                 ((has_more,),) = self._renewal_database.execute_creating_tables(
                     "SELECT * FROM {schema}.celeriac_sweep()"
                 )
             finally:
-                pause_s = max(_SWEEP_EVERY_S, (time.monotonic() - started_at) / _SWEEP_SHARE)
-                self._sweep_at = started_at if has_more else started_at + pause_s
+                self._sweep_at = started_at + (
+                    0 if has_more else (time.monotonic() - started_at) / _SWEEP_SHARE
+                )
+        return has_more
 
     def _requeue_messages_and_end_lease(self) -> None:
         self._transport.notifier.unsubscribe(self._wake_channels_for_queue)

@@ -75,7 +75,7 @@ class SQLiteDeliverer(delivery.MessageDeliverer[FetchedRow]):
         try:
             with channel.store.write_transaction() as db:
                 removed = messages.delete_acked_messages(db, acked)
-                messages.promote_due_messages(db, wall)
+                messages.promote_due_messages(db, acking + no_ack_queues, wall)
                 no_ack_rows = (
                     messages.pop_ready_messages(db, no_ack_queues, BATCH_MAX, wall) if no_ack_queues else []
                 )
@@ -122,7 +122,7 @@ class Channel(LeasingChannel, PublishingChannel):
     def _fetch_one(self, queue: str, *, no_ack: bool) -> FetchedRow | None:
         owner, now = 0 if no_ack else self.lease.number, self.connection.clock.wall()
         with self.store.write_transaction() as db:
-            messages.promote_due_messages(db, now)
+            messages.promote_due_messages(db, [queue], now)
             found = (
                 messages.lease_ready_messages(db, owner, [queue], 1, now)
                 if owner

@@ -8,8 +8,8 @@ from uuid import uuid4
 
 from celeriac.events import emit
 from celeriac.system.clock import Clock
+from celeriac.system.janitor import SLICE_S, Chore
 from celeriac.transports import lease
-from celeriac.transports.lease import UPKEEP_INTERVAL_S
 from celeriac.transports.sqlite import consumers, messages, notifier, queues
 from celeriac.transports.sqlite.consumers import RunningMessageIdsFile
 from celeriac.transports.sqlite.location import ParsedBrokerUrl
@@ -41,12 +41,14 @@ class Lease(lease.Lease):
         self._clock = clock
         self._queues: set[str] = set()
         self._renewed = self._reaped = clock.steady()
-        self._swept, self._has_more = 0.0, False
         self._store.broker_file_id()  # Opening the file creates the folder of the pipe.
         self.waker = ConsumerWakeupPipe(self._folder, f"{os.getpid()}-{uuid4().hex[:12]}")
         self.number, self.page = self._register_consumer()
         self._reap_dead_consumers()
-        self._loop.start()
+        self._start(
+            Chore("messages", self._delete_expired_or_reclaim_space, _SWEEP_EVERY_S),
+            Chore("pipes", self._delete_unused_pipes),
+        )
 
     @property
     def age_s(self) -> float:
@@ -108,9 +110,6 @@ class Lease(lease.Lease):
         if now - self._reaped >= min(_REAP_EVERY_S, self._lease_s / 3):
             self._reap_dead_consumers()
             self._reaped = now
-        if self._has_more or now - self._swept >= _SWEEP_EVERY_S:
-            self._has_more = self._delete_expired_or_reclaim_space()
-            self._swept = now
 
     def _renew_or_reregister(self) -> None:
         with self._store.write_transaction() as db:
@@ -151,4 +150,9 @@ class Lease(lease.Lease):
             with self._store.write_transaction() as db:
                 messages.delete_expired_messages(db, now)
                 queues.delete_unused_queues(db, now)
-        return needed or (is_oldest_consumer and self._store.reclaim_space(UPKEEP_INTERVAL_S / 2))
+        return needed or (is_oldest_consumer and self._store.reclaim_space(SLICE_S))
+
+    def _delete_unused_pipes(self) -> None:
+        with self._store.read_connection() as db:
+            names = [name for (name,) in db.execute("SELECT name FROM queues")]
+        notifier.delete_unused_pipes(self._folder, names)

@@ -64,9 +64,12 @@ def _insert_dedup_key_if_new(db: sqlite3.Connection, key: str, now: float) -> bo
     return db.execute("INSERT OR IGNORE INTO receipts VALUES (?, ?)", (key, now)).rowcount == 1
 
 
-def promote_due_messages(db: sqlite3.Connection, now: float) -> None:
-    """Make the delayed messages that are due ready."""
-    db.execute("UPDATE messages SET due = NULL WHERE due <= ?", (now,))
+def promote_due_messages(db: sqlite3.Connection, names: Iterable[str], now: float) -> None:
+    """Make the earliest due messages of these queues ready. A fetch must not hold the write lock for a backlog."""
+    earliest = "SELECT id FROM messages WHERE queue = ? AND due <= ? ORDER BY due LIMIT 1000"
+    for name in names:
+        if due := db.execute(earliest, (name, now)).fetchall():
+            db.executemany("UPDATE messages SET due = NULL WHERE id = ?", due)
 
 
 def promote_delayed_early(db: sqlite3.Connection, queue: str, at_most: int) -> int:
@@ -86,12 +89,14 @@ def next_fetch_time(db: sqlite3.Connection, names: Sequence[str], now: float) ->
 
     That is `now` if a message is ready or due, otherwise the time at which the next one is due, or None.
     """
-    in_queues = f"queue IN ({','.join('?' * len(names))})"
+    if not names:
+        return None
+    of_queue = "FROM messages WHERE queue = column1"
     fetch_at: float | None = db.execute(
-        f"SELECT CASE WHEN EXISTS (SELECT 1 FROM messages WHERE {in_queues} AND owner IS NULL AND due IS NULL)"
-        " OR EXISTS (SELECT 1 FROM messages WHERE due <= ?) THEN ?"
-        f" ELSE (SELECT min(due) FROM messages WHERE due IS NOT NULL AND {in_queues}) END",
-        (*names, now, now, *names),
+        f"SELECT min(CASE WHEN EXISTS (SELECT 1 {of_queue} AND owner IS NULL AND due IS NULL) THEN ?"
+        f" ELSE max(?, (SELECT min(due) {of_queue} AND due IS NOT NULL)) END)"
+        f" FROM (VALUES {','.join(['(?)'] * len(names))})",
+        (now, now, *names),
     ).fetchone()[0]
     return fetch_at
 

@@ -13,6 +13,7 @@ import math
 import os
 import time
 from collections.abc import Iterable
+from contextlib import suppress
 from functools import lru_cache
 from pathlib import Path
 from urllib.parse import quote
@@ -21,6 +22,8 @@ from celeriac.system.private_files import make_private_folder
 from celeriac.system.waker import EventLoopWaker
 
 _WAKEUP, _BURST = b"!", b"~"
+#: A younger pipe or directory may belong to a consumer that is still starting.
+_UNUSED_KEPT_S = 60.0
 
 
 class ConsumerWakeupPipe(EventLoopWaker):
@@ -41,8 +44,11 @@ class ConsumerWakeupPipe(EventLoopWaker):
     def subscribe(self, queue: str) -> None:
         """Receive notifications for a queue."""
         pipes = _queue_pipe_directory(self._folder, queue)
-        make_private_folder(pipes)
         pipe = pipes / self._name
+        make_private_folder(pipes)
+        # This keeps `delete_unused_pipes` from removing an old, empty directory.
+        with suppress(OSError):
+            os.utime(pipes)
         if not pipe.exists():
             pipe.hardlink_to(self._path)
 
@@ -83,6 +89,20 @@ def wake_consumers(pipes: Iterable[str], *, is_burst: bool = False) -> None:
     """Wake the consumers that own these pipes."""
     for pipe in pipes:
         _write_wakeup_to_pipe(pipe, _WAKEUP + _BURST if is_burst else _WAKEUP)
+
+
+def delete_unused_pipes(folder: Path, queues: Iterable[str]) -> None:
+    """Delete the pipes of dead consumers, and the empty directories of other queues than these."""
+    in_use = {_queue_pipe_directory(folder, queue) for queue in queues}
+    before = time.time() - _UNUSED_KEPT_S
+    for path in (*folder.glob("*.bell"), *folder.glob("q-*/*"), *folder.glob("q-*")):
+        with suppress(OSError):
+            if path.stat().st_mtime > before or path in in_use:
+                continue
+            if path.is_dir():
+                path.rmdir()
+            else:
+                _write_wakeup_to_pipe(str(path), b"")
 
 
 def _write_wakeup_to_pipe(pipe: str, signal: bytes) -> None:
