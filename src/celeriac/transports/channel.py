@@ -221,6 +221,8 @@ class LeasingChannel(AckingChannel, DispatchingChannel, Channel):
         return not message.delivery_tag.startswith("0-")
 
     def give_back(self, messages: Sequence[Any]) -> None:
+        if self.closed:
+            return
         self.qos.return_unstarted(*(message.delivery_tag for message in messages))
         self.requeue_prefetched_messages()
         self.request_fetch()
@@ -282,4 +284,6 @@ class LeasingChannel(AckingChannel, DispatchingChannel, Channel):
             except BrokerUnavailable as error:
                 # The lease will expire, and another consumer will then requeue the messages.
                 emit("broker", "broker.trouble", error=error.message)
+            if self.existing_qos is not None:
+                self.existing_qos.abandon()
             super().close()

@@ -236,6 +236,11 @@ class UnackedMessageTracker(QoS):
 
     # Called by the channel.
 
+    def abandon(self) -> None:
+        """Leave all messages to the expiry of their lease, so that settling one on the closed channel does nothing."""
+        for messages in (self._held, self._acked, self._rejected, self._unstarted):
+            messages.clear()
+
     @property
     def should_flush_acks(self) -> bool:
         """Whether the buffered acks should be sent now, because there are enough or they have waited long enough."""
