@@ -30,7 +30,7 @@ JSON = """
 
 | Key | Value |
 |---|---|
-| `ok` | True if no finding has the level `trouble`. The exit code is then 0, and otherwise 1 |
+| `ok` | True if all trouble that was found is muted. The exit code is then 0, and otherwise 1 |
 | `findings` | Trouble first, then advice, each in the order of the rules |
 | `findings[].code`, `.rule` | As listed above. For the rule `plan`, the code is that of the [error](errors.md) |
 | `findings[].level` | `trouble` or `advice` |
@@ -39,6 +39,11 @@ JSON = """
 | `findings[].facts` | The evidence, by name. The names depend on the rule. Times are in seconds and sizes in bytes |
 | `findings[].subject` | The `kind` and `name` of the task, queue or other object that has the details, or null |
 | `findings[].remedies` | The `action` and `target` of each operator action that the fix recommends |
+| `findings[].title`, `.task`, `.queues`, `.affected` | A summary, what it concerns, and the number of calls |
+| `findings[].signal`, `.since` | For the rule `task-changed`: what has changed, and when, in epoch seconds |
+| `incidents` | The findings by cause: `id`, `title`, `level`, `cause`, `related`, `affected` and `mute` |
+| `complete` | False if a rule is in `unjudged` or `disabled`. Check it together with `ok` |
+| `disabled` | The rules whose data the system does not collect, in the form of `unjudged` |
 | `unjudged` | The skipped rules: `code`, `rule`, the reading that was needed (`look`) and `why` it failed |
 | `judged` | The number of rules that were checked |
 | `took_s` | The duration of the checks in seconds, excluding the import of the app |

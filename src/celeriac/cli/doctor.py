@@ -13,15 +13,16 @@ from click.shell_completion import CompletionItem
 
 from celeriac.cli.context import Project, pass_observing_project
 from celeriac.cli.output import describe_broker, echo, json_option, print_json, print_table
+from celeriac.cli.schedule import FutureTimeParam
 from celeriac.errors import AppError, CeleriacError
-from celeriac.units import format_count
+from celeriac.units import format_count, format_local_time
 
 if TYPE_CHECKING:
     from types import FrameType
 
     from celery import Celery
 
-    from celeriac.doctor import DoctorReport
+    from celeriac.doctor import DoctorReport, Incident
 
 
 IMPORT_TIMEOUT_S = 30.0
@@ -45,22 +46,44 @@ def _complete_rule_names(
     metavar="SECONDS",
     help=f"How long importing the app may take. Default: {IMPORT_TIMEOUT_S:g}.",
 )
+@click.option(
+    "--mute", metavar="INCIDENT", help="Mute the incident with this id. Needs --reason and --until."
+)
+@click.option("--reason", help="Why the incident is muted.")
+@click.option("--until", type=FutureTimeParam(), help="When the mute ends, such as 2h or 18:00.")
+@click.option("--unmute", metavar="INCIDENT", help="End the mute of an incident.")
 @json_option
 @pass_observing_project
 def doctor_command(
-    project: Project, rules: Sequence[str], as_checklist: bool, import_timeout_s: float | None, as_json: bool
+    project: Project,
+    rules: Sequence[str],
+    as_checklist: bool,
+    import_timeout_s: float | None,
+    mute: str | None,
+    reason: str | None,
+    until: float | None,
+    unmute: str | None,
+    as_json: bool,
 ) -> int:
     """Diagnose the system, and show how to fix each problem.
 
-    This checks the plan, the app, the broker, the stores and this host, whether or not anything is running. It changes
-    nothing, and gives each server eight seconds to respond. To run only some rules, pass their codes or names, such as
+    This checks the plan, the app, the broker, the stores and this host, whether or not anything is running. It
+    gives each server eight seconds to respond. To run only some rules, pass their codes or names, such as
     queue-unread. docs/reference/doctor.md lists them.
 
-    The exit code is 1 if there is a finding of level "trouble", and 0 if there is only advice.
+    The exit code is 1 if there is an incident of level "trouble" that is not muted, and otherwise 0.
     """
     from celeriac.doctor import run_rules, select_rules
     from celeriac.doctor.fast_paths import inactive_reason_by_fast_path
+    from celeriac.doctor.muting import mute_incident, unmute_incident
 
+    if len({not mute, not reason, until is None}) > 1:
+        raise click.UsageError("--mute, --reason and --until must be used together")
+    if sum(map(bool, (mute, unmute, as_checklist))) > 1:
+        raise click.UsageError("use only one of --mute, --unmute and --checklist")
+    if unmute:
+        unmute_incident(project.plan, unmute)
+        return _print_mute(unmute, None, as_json)
     if as_checklist:
         return _print_production_checklist(project, rules, as_json)
     selected_rules = select_rules(rules)
@@ -78,6 +101,9 @@ def doctor_command(
 
     plan = project.plan_with_reachable_broker()
     report = run_rules(plan, load_app_or_raise_import_error, problems, selected_rules)
+    if mute:
+        mute_incident(plan, report.incidents, mute, reason or "", until)
+        return _print_mute(mute, until, as_json)
     # The fast paths of this process are irrelevant for an application that is only observed.
     fast_paths = {} if rules or plan.observing else inactive_reason_by_fast_path()
     active = [name for name, reason in fast_paths.items() if reason is None]
@@ -96,6 +122,17 @@ def doctor_command(
             echo(f"active fast paths: {', '.join(active) or 'none'}")
         print_findings(report)
     return 0 if report.is_healthy else 1
+
+
+def _print_mute(incident: str, until: float | None, as_json: bool) -> int:
+    if as_json:
+        print_json({"incident": incident, "muted_until": until})
+    else:
+        echo(
+            f"incident {incident} is "
+            + (f"muted until {format_local_time(until)}" if until else "no longer muted")
+        )
+    return 0
 
 
 def _print_production_checklist(project: Project, rules: Sequence[str], as_json: bool) -> int:
@@ -137,36 +174,60 @@ def _find_plan_problems(project: Project, timeout_s: float) -> list[CeleriacErro
 
 
 def print_findings(report: DoctorReport) -> None:
-    """Print the findings as a table, followed by the evidence and the fix for each."""
-    if report.findings:
+    """Print the incidents as a table, followed by the evidence, the fix and the symptoms of each."""
+    if report.incidents:
         print_table(
-            ["", "rule", "where", "what is wrong"],
+            ["", "incident", "rule", "what is wrong", "tasks"],
             [
-                (finding.level, f"{finding.code} {finding.rule}", finding.at, finding.message)
-                for finding in report.findings
+                (
+                    "muted" if each.mute else each.level,
+                    each.id,
+                    f"{each.cause.code} {each.cause.rule}",
+                    each.title,
+                    each.affected or None,
+                )
+                for each in report.incidents
             ],
         )
-        for finding in report.findings:
-            echo(f"\n{finding.code} {finding.at}")
-            if finding.facts:
-                counts_text = ", ".join(
-                    f"{name} {'-' if value is None else value}" for name, value in finding.facts.items()
-                )
-                echo(f"  seen: {counts_text}")
-            echo(f"  fix: {finding.fix}")
+        for incident in report.incidents:
+            _print_incident(incident)
         echo()
     for why, rules in _group_skipped_rules_by_reason(report).items():
         echo(f"not checked: {', '.join(rules)}: {why}", fg="yellow")
-    problems = sum(finding.level == "trouble" for finding in report.findings)
-    advice = len(report.findings) - problems
+    for rule in report.disabled:
+        echo(f"off: {rule.rule} cannot run, because {rule.why}", fg="yellow")
+    problems = sum(incident.needs_attention for incident in report.incidents)
+    muted = sum(incident.mute is not None for incident in report.incidents)
+    advice = len(report.incidents) - problems - muted
     summary = [
         format_count(problems, "problem") if problems else "incomplete" if report.unjudged else "no problems"
     ]
     if report.unjudged:
         summary.append(f"{format_count(len(report.unjudged), 'rule')} could not be checked")
+    if muted:
+        summary.append(f"{muted} muted")
     if advice:
         summary.append(f"{advice} to improve")
     echo(f"{', '.join(summary)} ({report.judged} rules checked in {report.took_s:.1f}s)")
+
+
+def _print_incident(incident: Incident) -> None:
+    cause = incident.cause
+    echo(f"\n{cause.code} {cause.at}")
+    echo(f"  {cause.message}")
+    if mute := incident.mute:
+        echo(f"  muted by {mute.who} until {format_local_time(mute.until)}: {mute.reason}")
+        return
+    if cause.facts:
+        echo(
+            "  seen: "
+            + ", ".join(f"{name} {'-' if value is None else value}" for name, value in cause.facts.items())
+        )
+    echo(f"  fix: {cause.fix}")
+    for finding in incident.related:
+        echo(f"  also: {finding.code} {finding.at}: {finding.message}")
+        if finding.commands:
+            echo(f"    fix: {finding.fix}")
 
 
 def _group_skipped_rules_by_reason(report: DoctorReport) -> dict[str, list[str]]:
@@ -179,6 +240,9 @@ def _group_skipped_rules_by_reason(report: DoctorReport) -> dict[str, list[str]]
 def _report_to_json_document(report: DoctorReport) -> dict[str, object]:
     return {
         "findings": report.findings,
+        "incidents": report.incidents,
+        "complete": not (report.unjudged or report.disabled),
+        "disabled": report.disabled,
         "unjudged": report.unjudged,
         "judged": report.judged,
         "took_s": report.took_s,

@@ -14,6 +14,7 @@ from typing import Any, Generic, NamedTuple, TypeVar, cast
 from celery import Celery
 
 from celeriac.compat.python import cached_property
+from celeriac.console.health import HealthMonitor
 from celeriac.console.trends import QueueDrainEstimator
 from celeriac.control.acting import Actor
 from celeriac.control.broker import QueueReader
@@ -26,6 +27,7 @@ from celeriac.errors import AppError, CeleriacError, ConsoleUnavailable
 from celeriac.pending.search_limits import limit_searches
 from celeriac.plan import Plan
 from celeriac.plan.app_urls import AppUrls, apply_app_urls, lacks_address
+from celeriac.records.activity import ActivityStore
 from celeriac.records.stats import StatsStore
 from celeriac.redaction import sanitize
 from celeriac.system.deadlines import start_call
@@ -95,6 +97,7 @@ class ConsoleContext:
     def __init__(self, plan: Plan, load: Callable[[], Celery], *, has_own_app: bool = False) -> None:
         self._declared_plan = plan
         self._has_own_app = has_own_app
+        self.health = HealthMonitor()
         self.trends = QueueDrainEstimator()
         self._load = cache(load)
         self._app_lock = threading.Lock()
@@ -155,6 +158,11 @@ class ConsoleContext:
     def stats(self) -> StatsStore:
         """The aggregated statistics."""
         return StatsStore(self.plan.state, self.plan.folder)
+
+    @cached_property
+    def activity(self) -> ActivityStore:
+        """The recent activity in short intervals."""
+        return ActivityStore(self.plan.state, self.plan.folder)
 
     @cached_property
     def search(self) -> TaskSearch:
@@ -250,7 +258,7 @@ class ConsoleContext:
 
     def close(self) -> None:
         """Stop bulk operations and close all connections."""
-        for name in ("operations", "letters", "history", "stats", "queues"):
+        for name in ("health", "operations", "activity", "letters", "history", "stats", "queues"):
             if name in self.__dict__:
                 getattr(self, name).close()
 

@@ -6,14 +6,19 @@ from collections.abc import Iterable
 from urllib.parse import urlencode
 
 import msgspec
+from msgspec.structs import replace
 
 from celeriac.console import reads
+from celeriac.console.charts import Chart, chart_of_finding
 from celeriac.console.context import ConsoleContext
 from celeriac.console.rendering import html_row_id, quote_path_segment
-from celeriac.doctor import Finding, Remedy, Subject
+from celeriac.doctor import Finding, Incident, Remedy, Subject
 from celeriac.records import FailureSummary
+from celeriac.records.mutes import Mute
+from celeriac.redaction import sanitize
 from celeriac.units import format_count
 
+_MAX_CHARTS = 4
 #: For each remedy: the permission, the route, the button's label and the question that confirms it.
 _ACTIONS = {
     "terminate": (
@@ -58,6 +63,10 @@ class Problem(msgspec.Struct, frozen=True, kw_only=True):
         code: The code of the health check that found it, if one did.
         link: The page that has the details, without the console's path prefix.
         edit_form: The page on which its dead letters can be edited together, if they need that before a replay.
+        at: Its location, unless the title has it.
+        incident: The id by which it can be muted.
+        affected: An estimate of the number of calls that it affects.
+        related: Its symptoms, and the problems that have the same cause.
     """
 
     title: str
@@ -69,16 +78,48 @@ class Problem(msgspec.Struct, frozen=True, kw_only=True):
     link: str | None = None
     edit_form: str | None = None
     buttons: tuple[Button, ...] = ()
+    at: str = ""
+    incident: str = ""
+    affected: int = 0
+    since: float | None = None
+    related: tuple[Problem, ...] = ()
+    chart: Chart | None = None
+    mute: Mute | None = None
+
+
+def problems_from_incidents(context: ConsoleContext, incidents: Iterable[Incident]) -> list[Problem]:
+    """Return one problem for each incident. The first few that need attention get a chart."""
+    problems = []
+    for rank, incident in enumerate(incidents):
+        cause, *related = problems_from_findings(context, [incident.cause, *incident.related])
+        has_chart = rank < _MAX_CHARTS and incident.needs_attention
+        problems.append(
+            replace(
+                cause,
+                incident=incident.id,
+                is_advice=incident.level != "trouble",
+                affected=incident.affected,
+                related=tuple(
+                    replace(each, buttons=tuple(it for it in each.buttons if it not in cause.buttons))
+                    for each in related
+                ),
+                chart=chart_of_finding(context, incident.cause) if has_chart else None,
+                mute=incident.mute,
+            )
+        )
+    return problems
 
 
 def problems_from_findings(context: ConsoleContext, findings: Iterable[Finding]) -> list[Problem]:
     """Give each finding the link to its subject, and the buttons of its remedies."""
     return [
         Problem(
-            title=finding.at,
+            title=finding.title or finding.at,
+            at="" if finding.subject else finding.at,
+            since=finding.since,
             message=finding.message,
             fix=finding.fix,
-            short_fix=_fix_without_commands(finding),
+            short_fix=fix_without_commands(finding),
             is_advice=finding.level != "trouble",
             code=finding.code,
             edit_form=edit_form_path(context, finding.subject),
@@ -89,7 +130,8 @@ def problems_from_findings(context: ConsoleContext, findings: Iterable[Finding])
     ]
 
 
-def _fix_without_commands(finding: Finding) -> str:
+def fix_without_commands(finding: Finding) -> str:
+    """Return the fix of a finding without its shell commands."""
     fix = finding.fix
     for command in finding.commands:
         fix = fix.replace(f": {command}", "", 1)
@@ -104,7 +146,7 @@ def link_to(context: ConsoleContext, subject: Subject) -> str:
         return "/failures" if group is None else f"/failures/{group.id}"
     return {
         "task": f"/tasks/{segment}",
-        "task-name": f"/tasks?{urlencode({'task': name})}",
+        "task-name": f"/metrics?{urlencode({'task': sanitize(name), 'period': 'live'})}",
         "queue": f"/queues/{segment}",
         "worker": f"/workers/{segment}",
         "schedule": f"/schedules#{html_row_id(name)}",

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from contextlib import closing
+from functools import partial
 
 import msgspec
 
 from celeriac.console.context import ConsoleContext, ReadResult
+from celeriac.console.health import WATCHED_INTERVAL_S
 from celeriac.control.breakers import BreakerReport
 from celeriac.control.breakers import list_breaker_reports as read_breakers
 from celeriac.control.broker import (
@@ -180,9 +182,21 @@ def read_active_pauses(context: ConsoleContext) -> ReadResult[dict[str, Pause]]:
 
 
 def read_doctor_report(context: ConsoleContext, timeout_s: float) -> ReadResult[DoctorReport]:
-    """Return the findings of `celeriac doctor`. It queries every server, so the result is reused for a while."""
+    """Return the findings of `celeriac doctor`. If they are not ready in time, an error accompanies the last ones."""
 
     def run_doctor_rules() -> DoctorReport:
-        return run_rules(context.plan, context.app, check(context.plan, installed=True), within_s=5.0)
+        report = context.health.latest = run_rules(
+            context.plan, context.app, check(context.plan, installed=True)
+        )
+        return report
 
-    return context.cached_read("doctor", run_doctor_rules, timeout_s=timeout_s, ttl_s=10.0, stale_s=25.0)
+    read = partial(
+        context.cached_read,
+        "doctor",
+        run_doctor_rules,
+        ttl_s=WATCHED_INTERVAL_S,
+        stale_s=2 * WATCHED_INTERVAL_S,
+    )
+    context.health.watch(partial(read, timeout_s=0.0))
+    report, error = read(timeout_s=timeout_s)
+    return ReadResult(report or context.health.latest, error)

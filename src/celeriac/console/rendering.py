@@ -15,6 +15,7 @@ from urllib.parse import quote, urlencode
 from jinja2 import Environment, PackageLoader, StrictUndefined
 from markupsafe import Markup, escape
 
+from celeriac.console.values import format_value
 from celeriac.records import FailureSummary, Letter
 from celeriac.redaction import escape_json_control_characters, sanitize, sanitize_line
 from celeriac.units import format_count, format_elapsed_seconds, format_latency, format_local_time, truncate
@@ -58,6 +59,7 @@ def jinja_environment() -> Environment:
         plural=format_count,
         size=format_size,
         error_title=format_failure_title,
+        value=format_value,
         row_id=html_row_id,
     )
     templates.globals.update(

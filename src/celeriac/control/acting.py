@@ -47,6 +47,7 @@ VERBS: dict[str, str] = {
     "scale": "resize workers",
     "drain": "drain workers",
     "events": "enable task events",
+    "mute": "mute incidents",
 }
 #: The actions that each built-in role ("viewer", "operator" and "admin") permits.
 ROLES: dict[str, frozenset[str]] = {

@@ -91,6 +91,7 @@ class TaskQuery(msgspec.Struct, frozen=True, kw_only=True):
         tag: A tag, in lower case.
         key: The key of a task's limits. Only waiting tasks have one.
         was_interrupted: Only tasks with an attempt that a crash or a shutdown ended.
+        has_error: Only tasks with a failed attempt. `since` and `until` then select those that were failing.
         ids: Only these tasks.
         searches_errors: Whether `text` is matched against error messages.
     """
@@ -106,6 +107,7 @@ class TaskQuery(msgspec.Struct, frozen=True, kw_only=True):
     tag: str | None = None
     key: str | None = None
     was_interrupted: bool = False
+    has_error: bool = False
     ids: tuple[str, ...] | None = None
     searches_errors: bool = True
 
@@ -332,7 +334,12 @@ class TaskSearch:
         found = _MatchesOutsideHistory()
         wanted = set(query.states or LIFECYCLE)
         # Only a task that has run can match these conditions.
-        has_run = query.worker is not None or query.min_run_s is not None or query.was_interrupted
+        has_run = (
+            query.worker is not None
+            or query.min_run_s is not None
+            or query.was_interrupted
+            or query.has_error
+        )
         if not has_run and wanted & set(WAITING):
             self._add_pending_matches(found, query, [state for state in WAITING if state in wanted], limit)
         is_recording = self._history.is_recording_enabled
@@ -451,6 +458,7 @@ def _task_query_to_run_filter(query: TaskQuery, covered: Collection[str]) -> Run
         text=query.text,
         task=query.task,
         states=recorded if query.key is None else (),
+        has_error=query.has_error or None,
         was_interrupted=query.was_interrupted or None,
         has_future_eta=False if states == ("reserved",) else None,
         queue=query.queue,
@@ -479,6 +487,7 @@ def _has_wanted_properties(match: TaskMatch, query: TaskQuery) -> bool:
             query.worker is None or fnmatchcase((source and source.worker) or "", query.worker),
             query.key is None or (match.pending is not None and match.pending.key == query.key),
             not query.was_interrupted or (match.recorded is not None and match.recorded.was_interrupted),
+            not query.has_error or bool(match.letter or (match.recorded and match.recorded.run.mishap)),
             query.since is None or (match.at is not None and match.at >= query.since),
             query.until is None or (match.at is not None and match.at < query.until),
             query.min_run_s is None or (match.elapsed_s or 0.0) >= query.min_run_s,

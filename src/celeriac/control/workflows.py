@@ -17,6 +17,7 @@ from celeriac.errors import RecordsError
 from celeriac.pending import TaskFilter
 from celeriac.plan import Plan
 from celeriac.records import FINAL, PlannedStep, RunFilter, RunRecord
+from celeriac.records.run import without_blocked_starts
 
 if TYPE_CHECKING:
     from celery import Celery
@@ -28,6 +29,20 @@ NOT_RECEIVED = "not received"
 _MAX_RUNS = 5000
 _MAX_GROUPS = 20
 _MAX_LOOKUPS = 50
+
+
+class StepTiming(msgspec.Struct, frozen=True):
+    """When the first task of a step was sent and started, and when its last one ended, in epoch seconds.
+
+    Attributes:
+        slowest_id, slowest_s: The task whose last attempt took longest.
+    """
+
+    sent_at: float
+    started_at: float | None
+    ended_at: float | None
+    slowest_id: str
+    slowest_s: float | None
 
 
 class Node(msgspec.Struct, frozen=True, kw_only=True):
@@ -52,6 +67,7 @@ class Node(msgspec.Struct, frozen=True, kw_only=True):
     depth: int
     is_over: bool
     has_failed: bool
+    timing: StepTiming | None = None
 
 
 class Workflow(msgspec.Struct, frozen=True, kw_only=True):
@@ -82,6 +98,7 @@ class _WorkflowStep:
     states: dict[str, str] = field(default_factory=dict)
     after: set[int] = field(default_factory=set)
     planned: int = 0
+    runs: list[RunRecord] = field(default_factory=list)
 
 
 def build_workflow(history: History, member_id: str) -> Workflow:
@@ -178,7 +195,9 @@ def _add_queued_group_members(pending: PendingTasks, group_id: str, nodes: list[
         )
         node = next(same, None)
         if node is None:
-            node = replace(siblings[0], number=len(nodes), task=name, states={}, has_failed=False)
+            node = replace(
+                siblings[0], number=len(nodes), task=name, states={}, has_failed=False, timing=None
+            )
             nodes[:] = [
                 replace(later, after=(*later.after, node.number))
                 if siblings[0].number in later.after
@@ -214,6 +233,7 @@ def _group_runs_into_steps(runs: list[RunRecord]) -> list[_WorkflowStep]:
             steps.append(_WorkflowStep(key[0], description.group_id))
         by_id[task_id] = by_key[key]
         steps[by_key[key]].states[task_id] = run.outcome.state
+        steps[by_key[key]].runs.append(run)
     for run in runs:
         number = by_id[run.run.task_id]
         if run.run.description.parent_id in by_id:
@@ -266,8 +286,22 @@ def _build_graph_node(number: int, step: _WorkflowStep, depth: int) -> Node:
         states=dict(states),
         after=tuple(sorted(step.after - {number})),
         depth=depth,
+        timing=_time_step(step.runs) if step.runs else None,
         is_over=all(state in FINAL for state in states),
         has_failed=any(state in FINAL and state != "succeeded" for state in states),
+    )
+
+
+def _time_step(runs: list[RunRecord]) -> StepTiming:
+    events = [event for run in runs for event in without_blocked_starts(run.run.history)]
+    ends = [run.outcome.ended_at for run in runs if run.outcome.ended_at is not None]
+    slowest = max(runs, key=lambda run: run.elapsed_s or 0.0)
+    return StepTiming(
+        sent_at=min(min(event.sent_at or event.at, event.at) for event in events),
+        started_at=min((event.at for event in events if event.state == "running"), default=None),
+        ended_at=max(ends) if len(ends) == len(runs) else None,
+        slowest_id=slowest.run.task_id,
+        slowest_s=slowest.elapsed_s,
     )
 
 

@@ -16,7 +16,9 @@ from celeriac.plan.postgres import PostgresUrl, parse_broker_url, parse_url
 from celeriac.publish.outbox.table import TABLE, define_auto_created_outbox_table
 from celeriac.records import schema as records
 from celeriac.records import stats
+from celeriac.records.activity import task_activity
 from celeriac.records.letter_totals import installation_statements, letter_totals
+from celeriac.records.mutes import incident_mutes
 from celeriac.transports.registry import load_database_driver
 
 _DIALECT = make_url("postgresql+psycopg://").get_dialect()()
@@ -97,7 +99,13 @@ def _create_tables_sql_for_store(plan: Plan, store: str, url: PostgresUrl) -> st
         return postgres_database.schema_sql(url)
     if store == "state":
         versions = url.qualified_table_name("alembic_version")
-        tables = [*records.metadata.sorted_tables, *stats.task_stats.metadata.sorted_tables, letter_totals]
+        tables = [
+            *records.metadata.sorted_tables,
+            *stats.task_stats.metadata.sorted_tables,
+            letter_totals,
+            task_activity,
+            incident_mutes,
+        ]
         return (
             f"{_create_tables_and_indexes_sql(tables, url)}"
             f"{_letter_totals_sql(url)}"

@@ -1,7 +1,7 @@
 """Diagnosis of a plan's system, whether or not it is running.
 
 `run_rules` takes the plan, a function that loads its app, and the problems found by checking the plan. It returns
-a `DoctorReport` whose findings each give a problem, its evidence and its fix.
+a `DoctorReport` whose findings each give a problem, its evidence and its fix. Its incidents join them by cause.
 
 The rules in `rules/` share the readings of one `SystemSnapshot`. Each reading is read-only and runs in its own thread,
 and they share one deadline. If a reading fails, only the rules that need it are skipped.
@@ -9,5 +9,6 @@ and they share one deadline. If a reading fails, only the rules that need it are
 
 from celeriac.doctor.examination import DoctorReport, run_rules, select_rules
 from celeriac.doctor.finding import Finding, Remedy, Subject
+from celeriac.doctor.incidents import Incident
 
-__all__ = ["DoctorReport", "Finding", "Remedy", "Subject", "run_rules", "select_rules"]
+__all__ = ["DoctorReport", "Finding", "Incident", "Remedy", "Subject", "run_rules", "select_rules"]

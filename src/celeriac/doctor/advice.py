@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from celeriac.app.pending import PendingTasks
 from celeriac.control.broker import QueueReport
 from celeriac.control.worker_queries import pool_of_worker
-from celeriac.doctor.finding import pools_consuming_queue
+from celeriac.doctor.finding import RuleDisabled, pools_consuming_queue
 from celeriac.doctor.snapshot import ReadingUnavailable, SystemSnapshot
 from celeriac.history.sizing import (
     PoolAdvice,
@@ -58,7 +58,7 @@ def read_pool_advice(
     with suppress(Exception):
         tasks = dict(load().tasks)
     snapshot = SystemSnapshot(plan, load)
-    snapshot.start_readings(("queues", "holders", "workers", "stuck"))
+    snapshot.start_readings(("queues", "holders", "workers", "stuck", "changes"))
     timings = stats.newest_attempt_timings(period, _MAX_TIMINGS)
     return [
         recommend_pool_settings(
@@ -99,6 +99,7 @@ class _PoolObserver:
 
     def observe(self) -> PoolLoad:
         totals, snapshot = self._totals, self._snapshot
+        self._note_slowdowns()
         queues = [queue for queue in self._read(snapshot.queues.result) if queue.name in self._max_wait_s]
         queues = [queue for queue in queues if queue.paused_at is None]
         names = {timing.task for timing in self._timings if timing.task in self._tasks}
@@ -126,6 +127,13 @@ class _PoolObserver:
             has_coroutines=has_coroutines,
             caveats=tuple(self._caveats),
         )
+
+    def _note_slowdowns(self) -> None:
+        with suppress(ReadingUnavailable, RuleDisabled):
+            for change, *_ in self._snapshot.changes.result():
+                if change.signal == "slower" and set(change.queues) & set(self._pool.queues):
+                    note = f"{change.task} has become slower, and more slots may make that worse; see celeriac doctor."
+                    self._caveats[note] = None
 
     def _read(self, reading: Callable[[], Iterable[T]]) -> list[T]:
         try:

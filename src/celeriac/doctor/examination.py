@@ -8,7 +8,8 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from celeriac.doctor.finding import DoctorRule, Finding
+from celeriac.doctor.finding import DoctorRule, Finding, RuleDisabled
+from celeriac.doctor.incidents import Incident, join_findings
 from celeriac.doctor.rules import RULES
 from celeriac.doctor.snapshot import (
     READING_TIMEOUT_S,
@@ -39,17 +40,23 @@ class DoctorReport(msgspec.Struct, frozen=True, kw_only=True):
     Attributes:
         findings: Trouble first, then advice, each in the order of the rules.
         judged: The number of rules that were evaluated.
+        incidents: The same findings, joined by cause and ranked.
+        disabled: The rules whose data the system does not collect.
+        at: When the checks began, in epoch seconds.
     """
 
     findings: tuple[Finding, ...]
     unjudged: tuple[SkippedRule, ...]
     judged: int
     took_s: float
+    incidents: tuple[Incident, ...] = ()
+    disabled: tuple[SkippedRule, ...] = ()
+    at: float | None = None
 
     @property
     def is_healthy(self) -> bool:
-        """Whether no finding has the level "trouble"."""
-        return all(finding.level != "trouble" for finding in self.findings)
+        """Whether every finding of the level "trouble" belongs to a muted incident."""
+        return not any(incident.needs_attention for incident in self.incidents)
 
 
 def run_rules(
@@ -72,16 +79,15 @@ def run_rules(
     snapshot = SystemSnapshot(plan, load, problems, within_s)
     applicable_rules = tuple(rule for rule in rules if not (plan.observing and rule.needs_plan))
     snapshot.start_readings(reading for rule in applicable_rules for reading in rule.reads)
+    snapshot.mutes.start_in_background()
     findings: list[Finding] = []
+    disabled: list[SkippedRule] = []
     unjudged: list[SkippedRule] = []
     for rule in applicable_rules:
         try:
-            findings += [
-                msgspec.structs.replace(
-                    finding, code=finding.code or rule.code, rule=rule.name, level=finding.level or rule.level
-                )
-                for finding in rule.judge(snapshot)
-            ]
+            findings += [_with_defaults(finding, rule) for finding in rule.judge(snapshot)]
+        except RuleDisabled as reason:
+            disabled.append(_skipped_rule(rule, rule.reads[0], str(reason)))
         except ReadingUnavailable as unavailable:
             unjudged.append(_skipped_rule(rule, unavailable.look, unavailable.why))
         except Exception as error:  # A broken rule must not hide the findings of the others.
@@ -90,11 +96,33 @@ def run_rules(
                     rule, "the rule itself", f"{type(error).__name__}: {first_line_of_error(error)}"
                 )
             )
+    try:
+        mutes = snapshot.mutes.result()
+    except ReadingUnavailable:  # Another rule reports the outage, and nothing is hidden.
+        mutes = {}
+    incidents = join_findings(plan, findings, mutes)
+    joined = {(each.code, each.at, each.message): each for incident in incidents for each in incident.related}
+    findings = [joined.get((each.code, each.at, each.message), each) for each in findings]
     return DoctorReport(
         findings=tuple(sorted(findings, key=lambda finding: finding.level != "trouble")),
+        incidents=incidents,
+        disabled=tuple(disabled),
+        at=snapshot.now,
         unjudged=tuple(unjudged),
-        judged=len(applicable_rules) - len(unjudged),
+        judged=len(applicable_rules) - len(unjudged) - len(disabled),
         took_s=round(time.monotonic() - began, 3),
+    )
+
+
+def _with_defaults(finding: Finding, rule: DoctorRule) -> Finding:
+    subject, summary = finding.subject, " ".join(rule.about.partition("\n\n")[0].split())
+    return msgspec.structs.replace(
+        finding,
+        code=finding.code or rule.code,
+        rule=rule.name,
+        level=finding.level or rule.level,
+        title=finding.title or summary.replace("`", "").rstrip("."),
+        queues=finding.queues or ((subject.name,) if subject and subject.kind == "queue" else ()),
     )
 
 

@@ -65,6 +65,12 @@ class Finding(msgspec.Struct, frozen=True, kw_only=True):
         subject: Where the details are, if that is one task, queue, worker or the like.
         remedies: The actions that `fix` recommends, if an operator can perform them directly.
         commands: The commands, each after a colon in `fix`, that the console replaces with its link and buttons.
+        title: The problem in a few words, without any id. By default it is the summary of the rule.
+        task, queues: The name of the task and the queues that it concerns, by which findings are joined.
+        affected: The number of calls that it affects, if that is known.
+        busy_slots: How many slots these calls occupy on average, if that is known.
+        since, signal: When a change began, in epoch seconds, and what has changed.
+        quoted_error, quoted_key: Task data in the texts, which not every user of the console may see.
     """
 
     code: str = ""
@@ -77,6 +83,19 @@ class Finding(msgspec.Struct, frozen=True, kw_only=True):
     subject: Subject | None = None
     remedies: tuple[Remedy, ...] = ()
     commands: tuple[str, ...] = ()
+    title: str = ""
+    task: str | None = None
+    queues: tuple[str, ...] = ()
+    affected: int = 0
+    busy_slots: float | None = None
+    since: float | None = None
+    signal: str | None = None
+    quoted_error: str = ""
+    quoted_key: str = ""
+
+
+class RuleDisabled(Exception):
+    """A rule cannot run, because the system does not collect its data. The message gives the reason."""
 
 
 class DoctorRule(msgspec.Struct, frozen=True, kw_only=True):
@@ -153,3 +172,8 @@ def pools_consuming_queue(plan: Plan, queue: str) -> list[str]:
     """Return the pools that consume from a queue. Those that always have workers come first."""
     pools = [name for name, pool in plan.pools.items() if queue in pool.queues]
     return sorted(pools, key=lambda name: not plan.pools[name].replica_range.min)
+
+
+def queues_of_pool(plan: Plan, pool: str | None) -> tuple[str, ...]:
+    """Return the queues of a pool, or none if the plan has no such pool."""
+    return tuple(plan.pools[pool].queues) if pool in plan.pools else ()

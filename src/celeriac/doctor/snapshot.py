@@ -16,11 +16,13 @@ from celeriac.control.repeats import Repeat, find_unplanned_repeats
 from celeriac.control.runs import History
 from celeriac.control.schedules import ScheduleReport, open_schedule_service
 from celeriac.coordination import LeaseTerm, tables_exist
-from celeriac.doctor import floods, host, servers, stalls, stuck, workers
+from celeriac.doctor import changes, floods, host, servers, stalls, stuck, workers
+from celeriac.doctor.finding import RuleDisabled
+from celeriac.doctor.muting import read_mutes
 from celeriac.errors import CeleriacError
 from celeriac.flow.waiting import TELL_TASK
 from celeriac.observe.heartbeat import heartbeats_folder
-from celeriac.pending import PendingCounts, PendingState, TaskFilter
+from celeriac.pending import PendingCounts, PendingState, PendingTask, TaskFilter
 from celeriac.plan import Plan
 from celeriac.plan.brokers import capabilities_of
 from celeriac.publish.spool import Spool
@@ -104,7 +106,7 @@ class LazyBackgroundReading(Generic[T]):
     def _read(self) -> T:
         try:
             return self._read_value()
-        except ReadingUnavailable:  # A reading that this one depends on has failed.
+        except (ReadingUnavailable, RuleDisabled):  # These already give their reason.
             raise
         except (Exception, SystemExit) as error:  # Each client library has its own exception classes.
             raise ReadingUnavailable(self.name, redacted(first_line_of_error(error))) from error
@@ -254,6 +256,9 @@ class SystemSnapshot:
         self.overlaps: LazyBackgroundReading[list[stuck.HeldUpSchedule]] = self._make_lazy_reading(
             "overlaps", lambda: stuck.find_held_up_schedules(plan, load, self.schedules.result())
         )
+        self.changes = self._make_lazy_reading("changes", lambda: changes.read_changes(plan, self.now))
+        self.mutes = self._make_lazy_reading("mutes", lambda: read_mutes(plan))
+        self.blocked_tasks = LazyBackgroundReading("blocked_tasks", self._sample_blocked_tasks, 2 * within_s)
 
     def start_readings(self, names: Iterable[str]) -> None:
         """Start the named readings concurrently."""
@@ -381,6 +386,16 @@ class SystemSnapshot:
         if counts.gaps:
             raise counts.gaps[0].error
         return counts
+
+    def _sample_blocked_tasks(self) -> list[PendingTask]:
+        counts = self.blocked.result()
+        with PendingTasks(self.plan, self.load) as pending:
+            return [
+                task
+                for queue in counts.queues
+                if counts.known_task_count(queue, "blocked")
+                for task in pending.scan(TaskFilter(), queue, limit=_SAMPLE_SIZE, states=["blocked"]).tasks
+            ]
 
     def _tasks_sent_without_plan(self) -> dict[str, list[str]]:
         """Return the names of the queued tasks that lack Celeriac's send time, by queue."""

@@ -11,6 +11,8 @@ from functools import cache, partial
 from math import inf
 from typing import TYPE_CHECKING, NamedTuple
 
+from celery.states import ALL_STATES
+
 from celeriac.app.brokers import supports_remote_control
 from celeriac.app.pending import PendingTasks
 from celeriac.control.progress import inspect_running_task
@@ -27,6 +29,7 @@ from celeriac.records.database import has_current_schema
 from celeriac.records.stats import PERIODS, StatsStore
 from celeriac.records.tally import AttemptTotals
 from celeriac.runtime import effective_task_policy
+from celeriac.system.progress_marks import ProgressReport
 
 if TYPE_CHECKING:
     from celery import Celery
@@ -58,6 +61,7 @@ class StuckTask(NamedTuple):
         stall_after: The limit in its policy, which replaces `usual`.
         position: The step of a resumable task, in words.
         checkpoint_age_s: The time since a resumable task's last checkpoint.
+        report: Its last call of `update_state`, if its worker knows of one.
     """
 
     run: LongRun
@@ -67,11 +71,17 @@ class StuckTask(NamedTuple):
     stall_after: timedelta | None = None
     position: str = ""
     checkpoint_age_s: float | None = None
+    report: ProgressReport | None = None
+    time_limit: timedelta | None = None
 
     @property
     def quiet_s(self) -> float:
         """How long it has been running without a sign of progress."""
-        return min(self.run.running_s, inf if self.checkpoint_age_s is None else self.checkpoint_age_s)
+        return min(
+            self.run.running_s,
+            inf if self.checkpoint_age_s is None else self.checkpoint_age_s,
+            self.report.age_s if self.report else inf,
+        )
 
     @property
     def is_overdue(self) -> bool:
@@ -79,6 +89,8 @@ class StuckTask(NamedTuple):
         if self.stall_after is not None:
             return self.quiet_s > self.stall_after.total_seconds()
         limit_s = self.usual.stuck_after_s if self.usual else _UNKNOWN_TASK_S
+        if self.report is not None:
+            limit_s = max(limit_s, 3 * self.report.longest_gap_s)
         # The usual time of a resumable task is that of its last run, which may be shorter than one of its steps.
         return self.quiet_s > (max(limit_s, _UNKNOWN_TASK_S) if self.position else limit_s)
 
@@ -160,10 +172,16 @@ def find_stuck_tasks(
     def overdue(runs: Iterable[tuple[str, LongRun]]) -> list[StuckTask]:
         suspects = []
         for worker, run in runs:
-            if (stall_after := effective_task_policy(plan, load(), run.task).stall_after) is not None:
-                suspects.append(StuckTask(run, worker, None, stall_after=stall_after))
+            policy = effective_task_policy(plan, load(), run.task)
+            task = StuckTask(run, worker, None, stall_after=policy.stall_after, time_limit=policy.time_limit)
+            if policy.stall_after is not None:
+                suspects.append(task)
             elif run.running_s > MIN_STUCK_S:
-                suspects.append(StuckTask(run, worker, usual_run_time_of(run.task)))
+                report = vitals[worker].reports.get(run.task_id) if worker in vitals else None
+                task = task._replace(usual=usual_run_time_of(run.task), report=report)
+                # Without the time of its last report, the task is treated like one whose run time is unknown.
+                is_undated = report is None and task.is_overdue and _has_reported(load(), run.task_id)
+                suspects.append(task._replace(usual=None) if is_undated else task)
         clocks = {worker: report.at for worker, report in vitals.items()}
         return _drop_progressing_tasks(plan, [task for task in suspects if task.is_overdue], clocks)
 
@@ -180,6 +198,13 @@ def find_stuck_tasks(
     ]
     recorded = overdue(_recorded_runs(plan, set(busy_workers) - set(vitals)))[:_MAX_LOOKUPS]
     return [*stuck, *(task for task in recorded if _is_running(plan, load, task.run.task_id))]
+
+
+def _has_reported(app: Celery, task_id: str) -> bool:
+    try:
+        return app.backend.get_task_meta(task_id)["status"] not in ALL_STATES
+    except Exception:  # The backend may be disabled, and another rule reports an outage.
+        return False
 
 
 def _calls_of(run: LongRun) -> Iterator[LongRun]:

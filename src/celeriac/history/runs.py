@@ -34,7 +34,9 @@ TRACEBACK_CHARS_MAX = 16 * 1024
 LOG_LINES_MAX, LOG_CHARS_MAX = 20, 500
 STEPS_MAX = 30
 _NO_DETAIL = EventDetail()
-_DETAIL_FIELDS = frozenset(EventDetail.__struct_fields__)
+#: Every event has a release, but it is stored only for those that end an attempt.
+_DETAIL_FIELDS = frozenset(EventDetail.__struct_fields__) - {"release"}
+_ATTEMPT_ENDS = frozenset({"task-succeeded", "task-failed", "task-retried"})
 _COUNT_MAX = 2**31 - 2
 _TIMESTAMP_MAX = 1e11
 _DRAINING_BACKDATE_S = 0.001
@@ -122,7 +124,9 @@ def run_from_event(event: object, allowed: Arguments) -> Run | None:
         _count_or_zero(event["generation"]) if "generation" in event else 0,
         sent_at,
         _non_negative_float_or_none(event["runtime"]) if "runtime" in event else None,
-        None if event.keys().isdisjoint(_DETAIL_FIELDS) else _read_optional_event_fields(event, allowed),
+        None
+        if kind not in _ATTEMPT_ENDS and event.keys().isdisjoint(_DETAIL_FIELDS)
+        else _read_optional_event_fields(event, allowed),
     )
     return Run(
         task_id=escape_for_storage(task_id)[:ID_CHARS_MAX],
@@ -202,6 +206,7 @@ def _read_optional_event_fields(event: Mapping[str, Any], allowed: Arguments) ->
         crashes=_count_or_zero(event.get("crashes")),
         draining=event.get("draining") is True,
         retried_on=_storable_name_or_none(event.get("retried_on")),
+        release=_storable_name_or_none(event.get("release")) if event["type"] in _ATTEMPT_ENDS else None,
     )
     return None if detail == _NO_DETAIL else detail
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Iterable, Sequence
-from typing import Any
+from typing import Any, cast
 
 import msgspec
 from celery import Celery, bootsteps, signals
@@ -27,6 +27,7 @@ from celeriac.history.calls import encode_call
 from celeriac.history.canvas import upcoming_canvas_tasks
 from celeriac.message import TaskMessage, wire
 from celeriac.observe import task_lines, usage
+from celeriac.observe.release_name import release_name
 from celeriac.plan.tables.tasks import Arguments
 from celeriac.security.guard import HIDDEN as _ENCRYPTED_ARGUMENTS
 
@@ -210,7 +211,14 @@ class TaskEventDispatcher(EventDispatcher):
             self._details_by_task_id |= other._details_by_task_id
 
     def _send_batch(self, batch: list[dict[str, Any] | bytes]) -> None:
-        common = _encode_event({"hostname": self.hostname, "pid": self.pid, "utcoffset": celery_utcoffset()})
+        common = _encode_event(
+            {
+                "hostname": self.hostname,
+                "pid": self.pid,
+                "utcoffset": celery_utcoffset(),
+                "release": release_name(cast("Celery", self.app)),
+            }
+        )
         clock = self.clock.value
         self.clock.adjust(clock + len(batch))
         encoded = [event if isinstance(event, bytes) else _encode_event(event) for event in batch]

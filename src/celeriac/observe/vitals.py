@@ -16,6 +16,7 @@ from typing import Any
 import msgspec
 
 from celeriac.observe.usage import private_memory_bytes
+from celeriac.system.progress_marks import ProgressReport, last_report
 
 #: Growth below this is not worth an operator's attention.
 MIN_GROWTH_BYTES = 100 * 2**20
@@ -70,6 +71,7 @@ class Vitals(msgspec.Struct, frozen=True, kw_only=True):
         growth: The process that has grown most since it started, for whatever reason.
         is_memory_limited: Whether `max_memory_per_child` replaces the processes that grow.
         busiest_tasks: The names of the tasks that it has started most often.
+        reports: The last progress report of the tasks in `running`, by task id.
     """
 
     at: float
@@ -79,6 +81,7 @@ class Vitals(msgspec.Struct, frozen=True, kw_only=True):
     growth: MemoryGrowth | None = None
     is_memory_limited: bool = False
     busiest_tasks: tuple[str, ...] = ()
+    reports: dict[str, ProgressReport] = {}
 
 
 def decode_vitals(encoded: bytes) -> Vitals | None:
@@ -162,9 +165,12 @@ class VitalsMonitor:
         leak = max((trend.leak for trend in trends if trend.leak), key=_grown_bytes, default=None)
         growth = max((trend.growth for trend in trends), key=_grown_bytes, default=None)
         largest = leak or growth
+        running = _long_runs(oldest_first, now)
+        ids = [task_id for run in running for task_id in (run.task_id, *dict(run.younger))]
         return Vitals(
             at=now,
-            running=_long_runs(oldest_first, now),
+            running=running,
+            reports={task_id: report for task_id in ids if (report := last_report(task_id))},
             memory_bytes=sum(trend.growth.to_bytes for trend in trends),
             leak=leak,
             growth=growth,

@@ -7,6 +7,7 @@ matter.
 
 from __future__ import annotations
 
+import re
 import time
 from collections.abc import Sequence
 from operator import attrgetter
@@ -27,6 +28,7 @@ SIGHTINGS_MAX = 40
 #: Celery emits the "sent" event after publishing, so it can come this long after a fast worker has finished the
 #: task.
 _SENT_EVENT_DELAY_S = 1.0
+_EXCEPTION_NAME = re.compile(r"(?:\w+\.)*(\w+)[(:]", re.ASCII)
 _RANK: dict[str, int] = {state: rank for rank, state in enumerate(RUN_STATES)}
 _event_time, _event_generation_and_time = attrgetter("at"), attrgetter("generation", "at")
 
@@ -72,6 +74,7 @@ class EventDetail(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True,
         crashes: How many earlier deliveries of a received message ended without an outcome.
         draining: The event is no receipt. It marks the next start as an attempt during which its worker shut down.
         retried_on: The class of the exception that caused a retry.
+        release: The release of the worker on which an attempt ended.
     """
 
     result: str | None = None
@@ -89,6 +92,7 @@ class EventDetail(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True,
     crashes: int = 0
     draining: bool = False
     retried_on: str | None = None
+    release: str | None = None
 
 
 class RunEvent(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -162,6 +166,12 @@ class RunError(msgspec.Struct, frozen=True, array_like=True):
     at: float
     error: str | None = None
     traceback: str | None = None
+
+    @property
+    def exception_name(self) -> str | None:
+        """The name of the exception's class, if `error` starts with one."""
+        found = _EXCEPTION_NAME.match(self.error or "")
+        return found[1] if found else None
 
 
 class Run(msgspec.Struct, frozen=True, kw_only=True, gc=False):
@@ -248,6 +258,8 @@ class RunFilter(msgspec.Struct, frozen=True, kw_only=True):
         planned_id: Only runs whose workflow announces a later step with this id.
         tag: Only runs that have this tag, in lower case.
         was_interrupted: If true, only runs with an attempt that ended without an outcome.
+        has_error: If true, only runs with a failed attempt. The time bounds then select the runs that began before
+            the end, and last failed after the start.
         has_future_eta: Whether the task is due later.
     """
 
@@ -267,6 +279,7 @@ class RunFilter(msgspec.Struct, frozen=True, kw_only=True):
     planned_id: str | None = None
     tag: str | None = None
     was_interrupted: bool | None = None
+    has_error: bool | None = None
     has_future_eta: bool | None = None
 
 

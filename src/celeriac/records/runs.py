@@ -30,6 +30,7 @@ from sqlalchemy import (
 )
 from sqlalchemy.sql.base import ReadOnlyColumnCollection
 
+from celeriac.records.activity import add_activity, maintain_activity_table
 from celeriac.records.database import (
     RecordsDatabase,
     sql_glob_condition,
@@ -70,6 +71,8 @@ _SEARCHED_COLUMNS = (
     runs.c.worker,
     runs.c.run_s,
     runs.c.started_at,
+    runs.c.began_at,
+    runs.c.failed_at,
     runs.c.eta,
     runs.c.attempts,
     runs.c.root_id,
@@ -102,6 +105,8 @@ class RunStore(RecordsDatabase):
     """The task runs in a records database."""
 
     _has_stats_tables = False
+    _has_activity_table = False
+    _maintained_minute = -1.0
 
     def store_runs(self, batch: Iterable[Run]) -> int:
         """Merge runs into the history and the statistics in one transaction. Return the number of tasks."""
@@ -110,7 +115,13 @@ class RunStore(RecordsDatabase):
                 create_stats_tables(connection)
             merged, stored = _merge_with_stored_runs_and_letters(connection, batch)
             _upsert_runs(connection, merged)
-            add_attempts_to_stats(connection, merged, stored, self._clock.wall())
+            now = self._clock.wall()
+            add_attempts_to_stats(connection, merged, stored, now)
+            if now // 60 != self._maintained_minute:
+                self._has_activity_table = maintain_activity_table(connection, now)
+            if self._has_activity_table:
+                add_activity(connection, merged, stored, now)
+        self._maintained_minute = now // 60
         self._has_stats_tables = True
         return len(merged)
 
@@ -285,7 +296,9 @@ def _run_filter_to_sql(wanted: RunFilter, dialect: str, columns: Columns = runs.
     if wanted.seen_after is not None:
         found.append(columns.seen_at >= wanted.seen_after)
     if wanted.seen_before is not None:
-        found.append(columns.seen_at < wanted.seen_before)
+        found.append((columns.began_at if wanted.has_error else columns.seen_at) < wanted.seen_before)
+    if wanted.has_error:
+        found.append(columns.failed_at >= (wanted.seen_after or 0.0))
     if wanted.ran_s is not None:
         is_still_running = and_(columns.state == "running", columns.started_at <= time.time() - wanted.ran_s)
         found.append(or_(columns.run_s >= wanted.ran_s, is_still_running))

@@ -32,7 +32,7 @@ from sqlalchemy import (
 from sqlalchemy.dialects import postgresql, sqlite
 
 from celeriac.records.database import RecordsDatabase
-from celeriac.records.run import EventDetail, Run, RunEvent, RunRecord, compute_run_outcome
+from celeriac.records.run import EventDetail, Run, RunEvent, RunOutcome, RunRecord, compute_run_outcome
 from celeriac.records.schema import runs
 from celeriac.records.tally import AttemptMeasurements, AttemptTotals
 
@@ -265,15 +265,9 @@ def add_attempts_to_stats(
 def _newly_finished_attempts(
     record: RunRecord, stored: Run | None
 ) -> Iterator[tuple[float, AttemptMeasurements]]:
-    run = record.run
-    known = {_run_event_identity(event) for event in stored.history} if stored else ()
-    for count, event in enumerate(run.history, 1):
-        if event.state in _ATTEMPT_END_STATES and _run_event_identity(event) not in known:
-            outcome = (
-                record.outcome
-                if count == len(run.history)
-                else compute_run_outcome(replace(run, history=run.history[:count]))
-            )
+    for position, event in new_events(record.run, stored):
+        if event.state in _ATTEMPT_END_STATES:
+            outcome = outcome_at(record, position)
             detail = event.detail or EventDetail()
             yield (
                 event.at,
@@ -289,8 +283,22 @@ def _newly_finished_attempts(
             )
 
 
-def _run_event_identity(event: RunEvent) -> tuple[float, str]:
-    return event.at, event.state
+def new_events(run: Run, stored: Run | None) -> Iterable[tuple[int, RunEvent]]:
+    """Return the events of a run that its stored version lacks, each with its position, counted from 1."""
+    if stored is None:
+        return enumerate(run.history, 1)
+    known = {(event.at, event.state) for event in stored.history}
+    return [each for each in enumerate(run.history, 1) if (each[1].at, each[1].state) not in known]
+
+
+def outcome_at(record: RunRecord, position: int) -> RunOutcome:
+    """Return the state of a run after its first `position` events."""
+    run = record.run
+    return (
+        record.outcome
+        if position == len(run.history)
+        else compute_run_outcome(replace(run, history=run.history[:position]))
+    )
 
 
 def _dialect_specific_insert(connection: Connection, table: Table) -> Any:

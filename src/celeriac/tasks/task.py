@@ -10,6 +10,7 @@ from celeriac.plan import Policy
 from celeriac.protocols import BoundTask
 from celeriac.steps.failures import is_final
 from celeriac.steps.run import forgiven_retries
+from celeriac.system.progress_marks import mark_progress
 from celeriac.tasks.backoff import with_forgiven_retries
 from celeriac.tasks.policy import REQUEST, STRATEGY, copy_policy_to_task_attributes, effective_policy
 from celeriac.tasks.running import wrap_task_run
@@ -65,6 +66,13 @@ class Task(celery.Task):
             max_retries += forgiven_retries(task)
         stock: Any = super(Task, cast("Task", with_forgiven_retries(task)))
         return stock.retry(args, kwargs, exc, throw, eta, countdown, max_retries, **options)
+
+    def update_state(
+        self, task_id: str | None = None, state: Any = None, meta: Any = None, **options: Any
+    ) -> None:
+        """Store the task's state, as in Celery. A task that keeps doing so is not reported as stuck."""
+        mark_progress(str(self.request.id or task_id))
+        super().update_state(task_id, state, meta, **options)  # type: ignore[no-untyped-call]
 
     def apply_async(
         self,

@@ -323,7 +323,7 @@ def test_clicking_a_chart_lists_the_tasks_of_that_interval(site: Site, browser: 
     record(site.plan, *(Run(task_id=f"run-{index}", history=history) for index, history in enumerate(ended)))
     page = open_page(browser, f"{site.url}/metrics")
     refresh(page)
-    follow(page, "#chart-1 .u-over")
+    follow(page, "[aria-label^=Throughput] .u-over")
     assert summary(page).startswith("1 task matches. History is off")
 
 

@@ -95,7 +95,7 @@ CASES = {
     "running": ("running", "web-1"),
     "concurrency": ("blocked", "concurrency"),
     "breaker": ("blocked|scheduled", "smtp"),
-    "retrying": ("scheduled", "retr"),
+    "retrying": ("retrying", "retr"),
     "dead": ("dead", "ValueError"),
     "expired": ("expired", "expired"),
     "paused": ("blocked", "paused"),
@@ -124,7 +124,7 @@ def test_every_case_is_found_and_explained(project, browser):
         page.goto(f"http://127.0.0.1:{port}/tasks")
         page.get_by_role("searchbox").fill(text)
         page.keyboard.press("Enter")
-        page.wait_for_url(re.compile("q="))
+        page.wait_for_url(re.compile("search="))
 
     def explains(case):
         state, word = CASES[case]

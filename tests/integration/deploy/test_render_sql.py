@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import time
 from contextlib import closing
 from datetime import timedelta
 from uuid import uuid4
@@ -16,10 +17,11 @@ from celeriac.coordination import open_coordination
 from celeriac.deploy.targets import render
 from celeriac.errors import DeployError
 from celeriac.publish.outbox.store import Outbox
-from celeriac.records import DeadLetterStore, stats
+from celeriac.records import DeadLetterStore, Description, Run, RunEvent, RunStore, stats
 from celeriac.records.database import upgrade_schema
+from celeriac.records.mutes import MuteStore
 from celeriac.stores.sql import open_engine
-from servers.console import letter
+from servers.console import letter, record
 
 _LAYOUT = """
 SELECT table_name, column_name, data_type, character_maximum_length, is_nullable, column_default
@@ -44,6 +46,9 @@ def use_every_store(plan: Plan) -> None:
     with engine.begin() as connection:
         stats.create_stats_tables(connection)
     engine.dispose()
+    record(plan)
+    with closing(MuteStore(plan.state)) as mutes:
+        mutes.replace("incident", None)
     with closing(DeadLetterStore(plan.state)) as records:
         assert records.insert_letters([letter()]) == 1
 
@@ -64,6 +69,15 @@ def test_rendered_tables_equal_those_of_first_use(postgres_server, tmp_path):
 
     with psycopg.connect(automatic) as first, psycopg.connect(migrated) as second:
         assert second.execute(_LAYOUT).fetchall() == first.execute(_LAYOUT).fetchall()
+        second.execute("DROP TABLE jobs.task_activity")
+
+    # The SQL of an earlier release lacks this table, and the role cannot create it.
+    record(
+        plan,
+        Run(task_id="a", history=(RunEvent(time.time(), "succeeded"),), description=Description(task="add")),
+    )
+    with closing(RunStore(plan.state)) as runs:
+        assert runs.get("a") is not None
 
 
 def test_each_database_has_its_own_file():

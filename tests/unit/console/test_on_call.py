@@ -9,7 +9,8 @@ import pytest
 from celeriac.control.cancelling import find_cancellable_task_ids, narrow_filter_to_key, task_filter
 from celeriac.control.worker_queries import TaskOnWorker
 from celeriac.doctor import DoctorReport, Finding, Remedy, Subject
-from celeriac.plan import Console, Debounce, Policy, Records
+from celeriac.doctor.incidents import join_findings
+from celeriac.plan import Console, Debounce, Plan, Policy, Records
 from celeriac.records import Description, Run, RunEvent
 from servers.console import app_of, keep, letter, record
 from servers.waiting import eventually
@@ -36,6 +37,11 @@ def run(task_id, state, ago_s=0.0, **description):
     return Run(
         task_id=task_id, history=history, description=Description(True, 1.0, "shop.import_row", **description)
     )
+
+
+def report_of(*findings):
+    incidents = join_findings(Plan(), findings, {})
+    return DoctorReport(findings=findings, incidents=incidents, unjudged=(), judged=1, took_s=0.0)
 
 
 def only_group(client):
@@ -215,7 +221,7 @@ def test_overview_links_each_problem_and_its_buttons_fix_it(console, monkeypatch
         subject=Subject("task", "a/b"),
         remedies=(Remedy("cancel", "a/b"),),
     )
-    report = DoctorReport(findings=(stuck,), unjudged=(), judged=1, took_s=0.0)
+    report = report_of(stuck)
     monkeypatch.setattr("celeriac.console.reads.run_rules", lambda *_, **__: report)
     problems = eventually(lambda: not (page := get(client, "/"))["troubles"] and page["problems"])
     assert [problem["link"] for problem in problems] == [
@@ -225,7 +231,7 @@ def test_overview_links_each_problem_and_its_buttons_fix_it(console, monkeypatch
         only_group(client),
     ]
     html = client.get("/").text
-    assert html.index('class="problems"') < html.index('class="tiles"')
+    assert html.index('class="problems"') > html.index('class="tiles"')
     for problem in problems:
         assert client.get(problem["link"]).status_code == 200
         for button in problem["buttons"]:
@@ -246,7 +252,7 @@ def test_fix_has_its_shell_command_only_if_there_is_no_button(console, monkeypat
         remedies=remedies,
         commands=("celeriac cancel a",),
     )
-    report = DoctorReport(findings=(stuck,), unjudged=(), judged=1, took_s=0.0)
+    report = report_of(stuck)
     monkeypatch.setattr("celeriac.console.reads.run_rules", lambda *_, **__: report)
     assert f"Fix: {fix} then add a timeout" in console().get("/doctor").text
 

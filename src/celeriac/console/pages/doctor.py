@@ -7,23 +7,18 @@ from msgspec.structs import replace
 
 from celeriac.console import reads
 from celeriac.console.context import PAGE_TIMEOUT_S, ConsoleContext
-from celeriac.console.page import ConsoleSection, PageContent, PageRequest, PageRoute
-from celeriac.console.problems import problems_from_findings
-from celeriac.control.privacy import PrivacyRules
-from celeriac.doctor import DoctorReport, Finding
-
-#: Rules about the plan, servers, workers and schedules. Others may quote a task's key or error message.
-_CODES_WITHOUT_TASK_DATA = (
-    "PLAN-",
-    "APP-",
-    "DOC-0",
-    "DOC-1",
-    "DOC-2",
-    "DOC-3",
-    "DOC-4",
-    "DOC-502",
-    "DOC-503",
+from celeriac.console.page import (
+    ActionResult,
+    ActionRoute,
+    ConsoleSection,
+    PageContent,
+    PageRequest,
+    PageRoute,
 )
+from celeriac.console.problems import fix_without_commands, problems_from_incidents
+from celeriac.control.privacy import HIDDEN, PrivacyRules
+from celeriac.doctor import DoctorReport, Finding, Incident
+from celeriac.doctor.muting import mute_incident, unmute_incident
 
 
 class Findings(msgspec.Struct, frozen=True, kw_only=True):
@@ -36,35 +31,67 @@ class Findings(msgspec.Struct, frozen=True, kw_only=True):
 def show_doctor_findings(context: ConsoleContext, request: PageRequest) -> PageContent:
     """Run the health checks."""
     reading = reads.read_doctor_report(context, PAGE_TIMEOUT_S)
-    findings = redact_findings(context.privacy_rules_for(request.actor), reading.value)
+    privacy = context.privacy_rules_for(request.actor)
+    findings, incidents = redact_findings(privacy, reading.value), redact_incidents(privacy, reading.value)
     return PageContent(
         Findings(
-            examination=reading.value and replace(reading.value, findings=findings), trouble=reading.error
+            examination=reading.value and replace(reading.value, findings=findings, incidents=incidents),
+            trouble=reading.error,
         ),
-        {"problems": problems_from_findings(context, findings)},
+        {"problems": problems_from_incidents(context, incidents)},
     )
 
 
 def redact_findings(privacy: PrivacyRules, examination: DoctorReport | None) -> tuple[Finding, ...]:
     """Return the findings without the details that the user may not see."""
-    findings = examination.findings if examination else ()
-    if not privacy.forbids_revealing_arguments():
-        return findings
+    return tuple(_redact(privacy, finding) for finding in (examination.findings if examination else ()))
+
+
+def redact_incidents(privacy: PrivacyRules, examination: DoctorReport | None) -> tuple[Incident, ...]:
+    """Return the incidents without the details that the user may not see."""
     return tuple(
-        finding
-        if finding.code.startswith(_CODES_WITHOUT_TASK_DATA)
-        else replace(
-            finding,
-            at="tasks",
-            message=f'Check "{finding.rule}" has a finding, which is hidden because it may contain arguments.',
-            facts={},
-            commands=(),
-            fix="ask an administrator to look at this page",
-            subject=None if finding.subject and finding.subject.kind == "limit" else finding.subject,
-            remedies=tuple(remedy for remedy in finding.remedies if not remedy.target.startswith("key:")),
+        replace(
+            each,
+            cause=_redact(privacy, each.cause),
+            related=tuple(_redact(privacy, it) for it in each.related),
         )
-        for finding in findings
+        for each in (examination.incidents if examination else ())
     )
+
+
+def _redact(privacy: PrivacyRules, finding: Finding) -> Finding:
+    # A message is also encrypted for a later task of its workflow, so the strictest rule applies.
+    if error := finding.quoted_error:
+        shown = privacy.redact_error(None, error) or HIDDEN
+        finding = replace(finding, message=finding.message.replace(error, shown), quoted_error=shown)
+    if not (finding.quoted_key and privacy.forbids_revealing_arguments()):
+        return finding
+    return replace(
+        finding,
+        message=finding.message.replace(f'"{finding.quoted_key}"', HIDDEN),
+        fix=fix_without_commands(finding),
+        facts={name: value for name, value in finding.facts.items() if value != finding.quoted_key},
+        commands=(),
+        remedies=(),
+        quoted_key="",
+    )
+
+
+def mute(context: ConsoleContext, request: PageRequest) -> ActionResult:
+    """Mute an incident."""
+    until = request.future_time_parameter("until")
+    reading = reads.read_doctor_report(context, PAGE_TIMEOUT_S)
+    report = reading.value or reading.value_or_raise()
+    incident = mute_incident(
+        context.plan, report.incidents, request.path["incident"], request.form.get("reason", ""), until
+    )
+    return ActionResult(f'Muted "{incident.title}".', "/", {"until": until})
+
+
+def unmute(context: ConsoleContext, request: PageRequest) -> ActionResult:
+    """End the mute of an incident."""
+    unmute_incident(context.plan, request.path["incident"])
+    return ActionResult("The incident is no longer muted.", "/")
 
 
 SECTION = ConsoleSection(
@@ -77,5 +104,15 @@ SECTION = ConsoleSection(
             Findings,
             "/doctor",
         )
-    ]
+    ],
+    [
+        ActionRoute(
+            "/incidents/{incident}/mute",
+            "mute",
+            mute,
+            "Mute an incident",
+            {"reason": "Why it is muted.", "until": 'When the mute ends, such as "2h" or "18:00".'},
+        ),
+        ActionRoute("/incidents/{incident}/unmute", "mute", unmute, "End the mute of an incident"),
+    ],
 )

@@ -9,6 +9,7 @@ from typing import Any
 import msgspec
 from msgspec.structs import asdict, replace
 
+from celeriac.console.charts import activity_charts
 from celeriac.console.context import ConsoleContext, ReadResult
 from celeriac.console.page import ConsoleSection, PageContent, PageRequest, PageRoute
 from celeriac.doctor.advice import read_pool_advice
@@ -18,6 +19,8 @@ from celeriac.observe.task_stats import TaskStats, compute_task_statistics
 from celeriac.records.stats import PERIODS
 from celeriac.records.tally import AttemptTotals
 
+#: The statistics of the last hour, with charts of the last 15 minutes.
+_LIVE = "live"
 _TTL_S, _STALE_S = 3.0, 20.0
 
 
@@ -37,6 +40,8 @@ class Series(msgspec.Struct, frozen=True, kw_only=True):
     depth: tuple[int | None, ...]
     wait_p50_s: tuple[float | None, ...]
     wait_p95_s: tuple[float | None, ...]
+    run_p50_s: tuple[float | None, ...]
+    run_p95_s: tuple[float | None, ...]
 
 
 class Metrics(msgspec.Struct, frozen=True, kw_only=True):
@@ -51,10 +56,11 @@ class Metrics(msgspec.Struct, frozen=True, kw_only=True):
 
 def show_metrics(context: ConsoleContext, request: PageRequest) -> PageContent:
     """Show the charts and statistics."""
-    name = request.query.get("period") or "hour"
+    selected = request.query.get("period") or "hour"
+    name = "hour" if selected == _LIVE else selected
     if name not in PERIODS:
         raise ConsoleError(
-            "CONSOLE-050", f'Unknown period "{name}".', known=list(PERIODS), fix="use one of these"
+            "CONSOLE-050", f'Unknown period "{name}".', known=[_LIVE, *PERIODS], fix="use one of these"
         )
     period, task, queue = PERIODS[name], request.query.get("task") or None, request.query.get("queue") or None
 
@@ -73,7 +79,14 @@ def show_metrics(context: ConsoleContext, request: PageRequest) -> PageContent:
     filters = {key: value for key, value in (("task", task), ("queue", queue)) if value}
     return PageContent(
         Metrics(period=name, series=values, queues=tuple(queues), tasks=tuple(tasks), pools=tuple(pools)),
-        {"filters": filters, "periods": PERIODS, "charts": chart_definitions(values, filters)},
+        {
+            "filters": filters,
+            "periods": [_LIVE, *PERIODS],
+            "selected": selected,
+            "charts": list(activity_charts(context, filters).values())
+            if selected == _LIVE
+            else chart_definitions(values, filters),
+        },
     )
 
 
@@ -107,6 +120,8 @@ def read_chart_series(
             depth=tuple(map(depths.get, starts)),
             wait_p50_s=tuple(tally.wait.percentile(50) for tally in tallies),
             wait_p95_s=tuple(tally.wait.percentile(95) for tally in tallies),
+            run_p50_s=tuple(tally.run.percentile(50) for tally in tallies),
+            run_p95_s=tuple(tally.run.percentile(95) for tally in tallies),
         )
 
     return context.cached_read(
@@ -128,14 +143,20 @@ def chart_definitions(values: Series, filters: dict[str, str]) -> list[dict[str,
         {
             **common,
             "title": f"Throughput per {unit}",
-            "lines": [("succeeded", "link", values.succeeded)],
+            "lines": [("succeeded", "good", values.succeeded)],
             "filters": {**filters, "state": "succeeded"},
         },
         {
             **common,
             "title": f"Failures per {unit}",
-            "lines": [("failed", "bad", values.failed), ("retried", "link", values.retried)],
-            "filters": {**filters, "state": "failed,retrying"},
+            "lines": [("failed", "bad", values.failed), ("retried", "late", values.retried)],
+            "filters": {**filters, "errors": "true"},
+        },
+        {
+            **common,
+            "title": "Run time in seconds",
+            "lines": [("p50", "link", values.run_p50_s), ("p95", "soft", values.run_p95_s)],
+            "filters": filters,
         },
         {**common, "title": "Queue depth", "lines": [("ready", "link", values.depth)], "filters": filters},
         {
@@ -157,7 +178,7 @@ SECTION = ConsoleSection(
             Metrics,
             "/metrics",
             query={
-                "period": '"hour" (the default), "day" or "week".',
+                "period": '"hour" (the default), "day", "week", or "live" for charts of the last 15 minutes.',
                 "task": "A task name.",
                 "queue": "A queue name.",
             },

@@ -2,37 +2,40 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import Any
 
 import msgspec
+from msgspec.structs import replace
 
 from celeriac.console import reads
 from celeriac.console.context import ConsoleContext, ReadResult
 from celeriac.console.page import ConsoleSection, PageContent, PageRequest, PageRoute
 from celeriac.console.pages import metrics
-from celeriac.console.pages.doctor import redact_findings
+from celeriac.console.pages.doctor import redact_incidents
 from celeriac.console.pages.failures import redact_failure_groups
 from celeriac.console.problems import (
     Problem,
     buttons_for,
     edit_form_path,
     link_to,
-    problems_from_findings,
+    problems_from_incidents,
     replay_buttons,
 )
 from celeriac.console.reads import Faults
 from celeriac.console.rendering import format_failure_title
 from celeriac.control.broker import QueueReport
 from celeriac.control.schedules import ScheduleReport
-from celeriac.doctor import Finding, Remedy, Subject
+from celeriac.doctor import Finding, Incident, Remedy, Subject
 from celeriac.transports.admin import DELAYED
 from celeriac.units import format_count
 
 _DOCTOR_TIMEOUT_S = 2.0
 _MAX_FAULT_PROBLEMS = 3
+#: The findings that account for the failed and dead calls of their task.
+_FAILURE_KINDS = ("failures", "crashes", "signature-changed", "task-unknown", "chord-part-dead")
 #: Advice about these describes something that is happening, and not a setting.
-_ACTIVE_SUBJECTS = ("task", "worker", "workflow", "schedule")
+_ACTIVE_SUBJECTS = ("task", "task-name", "worker", "workflow", "schedule")
 
 
 class Overview(msgspec.Struct, frozen=True, kw_only=True):
@@ -40,10 +43,13 @@ class Overview(msgspec.Struct, frozen=True, kw_only=True):
 
     Attributes:
         sentence: A summary of everything that needs attention.
-        problems: The findings and everything else that needs attention, each with its link and buttons.
+        problems: The incidents and everything else that needs attention, each with its link and buttons.
         findings: The problems that `celeriac doctor` reports.
         blocked: The number of blocked tasks by reason.
         troubles: The parts of the page that could not be loaded, with the reasons.
+        muted: The muted incidents.
+        unchecked: The health checks that could not run or are off, with the reasons.
+        checked_at: When the health checks ran, in epoch seconds.
     """
 
     sentence: str
@@ -56,6 +62,9 @@ class Overview(msgspec.Struct, frozen=True, kw_only=True):
     blocked: dict[str, int]
     schedules: tuple[ScheduleReport, ...]
     troubles: dict[str, str]
+    muted: tuple[Problem, ...] = ()
+    unchecked: dict[str, str] = {}
+    checked_at: float | None = None
 
 
 def show_overview(context: ConsoleContext, request: PageRequest) -> PageContent:
@@ -74,11 +83,7 @@ def show_overview(context: ConsoleContext, request: PageRequest) -> PageContent:
         reads.read_worker_consumers(context),
     )
     schedules, pending = reads.read_schedule_reports(context), reads.read_pending_counts(context)
-    pauses, breakers, recorded = (
-        reads.read_active_pauses(context),
-        reads.read_breaker_reports(context),
-        reads.read_failures_without_dead_letter(context),
-    )
+    pauses, breakers = reads.read_active_pauses(context), reads.read_breaker_reports(context)
     readings: dict[str, ReadResult[Any]] = {
         "queues": queues,
         "failures": faults,
@@ -91,7 +96,9 @@ def show_overview(context: ConsoleContext, request: PageRequest) -> PageContent:
     for gap in pending.value.gaps if pending.value else ():
         if not gap.is_unsupported:
             errors[gap.store] = str(gap)
-    findings = redact_findings(privacy, doctor_report.value)
+    report = doctor_report.value
+    incidents = redact_incidents(privacy, report)
+    findings = (finding for each in incidents if each.mute is None for finding in (each.cause, *each.related))
     overview = Overview(
         sentence="",
         findings=tuple(finding for finding in findings if finding.level == "trouble"),
@@ -111,34 +118,10 @@ def show_overview(context: ConsoleContext, request: PageRequest) -> PageContent:
             )
         ),
         troubles=errors,
+        unchecked={each.rule: each.why for each in (*report.unjudged, *report.disabled)} if report else {},
+        checked_at=report.at if report else None,
     )
-    conditions = [*_queue_conditions(context, overview), *_flow_conditions(context)]
-    if failures := sum(sum(group.summary.steps[-1:]) for group in recorded.value or ()):
-        title = f"{format_count(failures, 'task')} failed in the last hour without a dead letter."
-        conditions.append(Problem(title=title, link="/failures"))
-    sentences = [*_summarize(overview), *(condition.title for condition in conditions)]
-    if skipped := len(doctor_report.value.unjudged if doctor_report.value else ()):
-        sentences.append(f"{format_count(skipped, 'health check')} could not run.")
-    advice = (
-        finding
-        for finding in findings
-        if finding.level != "trouble" and finding.subject and finding.subject.kind in _ACTIVE_SUBJECTS
-    )
-    found = problems_from_findings(context, [*overview.findings, *advice])
-    # A finding says more about its subject than a condition does, unless the condition can be undone.
-    explained = {problem.link for problem in found} | {
-        button.path for problem in found for button in problem.buttons
-    }
-    unexplained = [
-        problem
-        for problem in (*conditions, *_dead_task_problems(context, overview.faults))
-        if (problem.buttons[0].path if problem.buttons else problem.link) not in explained
-    ]
-    overview = msgspec.structs.replace(
-        overview,
-        sentence=" ".join(sentences) or "All queues are on time, and the health checks found no problems.",
-        problems=tuple(sorted([*found, *unexplained], key=lambda problem: problem.is_advice)),
-    )
+    overview = _add_problems(context, overview, incidents, len(report.unjudged) if report else 0)
     last_hour = (
         metrics.read_chart_series(context, "hour").value if context.history.is_recording_enabled else None
     )
@@ -146,8 +129,61 @@ def show_overview(context: ConsoleContext, request: PageRequest) -> PageContent:
         overview,
         {
             "charts": metrics.chart_definitions(last_hour, {})[:2] if last_hour else [],
+            "report": report,
             "silent": reads.find_workers_not_sending_events(context),
         },
+    )
+
+
+def _add_problems(
+    context: ConsoleContext, overview: Overview, incidents: Sequence[Incident], skipped: int
+) -> Overview:
+    """Add the incidents, whatever else needs attention and is not part of one, and the summary."""
+    shown = [
+        each
+        for each in incidents
+        if each.level == "trouble" or (each.cause.subject and each.cause.subject.kind in _ACTIVE_SUBJECTS)
+    ]
+    failing = [
+        {it.task for it in (each.cause, *each.related) if (it.signal or it.rule) in _FAILURE_KINDS}
+        for each in shown
+    ]
+    found = problems_from_incidents(context, shown)
+    parts = [part for problem in found for part in (problem, *problem.related)]
+    # A finding says more about its subject than a condition does, unless the condition can be undone.
+    explained = {part.link for part in parts} | {button.path for part in parts for button in part.buttons}
+
+    def is_new(problem: Problem) -> bool:
+        return (problem.buttons[0].path if problem.buttons else problem.link) not in explained
+
+    conditions = [*_queue_conditions(context, overview), *_flow_conditions(context)]
+    recorded = reads.read_failures_without_dead_letter(context).value or ()
+    unexplained = (
+        group.summary for group in recorded if not any(group.summary.task in tasks for tasks in failing)
+    )
+    if failures := sum(sum(summary.steps[-1:]) for summary in unexplained):
+        title = f"{format_count(failures, 'task')} failed in the last hour without a dead letter."
+        conditions.append(Problem(title=title, link="/failures"))
+    others = list(filter(is_new, conditions))
+    for task, problem in _dead_task_problems(context, overview.faults):
+        owner = next((index for index, tasks in enumerate(failing) if task in tasks), None)
+        if is_new(problem) and owner is not None:
+            found[owner] = replace(found[owner], related=(*found[owner].related, problem))
+        elif is_new(problem):
+            others.append(problem)
+    muted = tuple(problem for problem in found if problem.mute)
+    sentences = [*_summarize(overview, incidents), *(condition.title for condition in conditions)]
+    if muted:
+        sentences.append(f"{format_count(len(muted), 'incident', 'is', 'are')} muted.")
+    if skipped:
+        sentences.append(f"{format_count(skipped, 'health check')} could not run.")
+    return replace(
+        overview,
+        sentence=" ".join(sentences) or "All queues are on time, and the health checks found no problems.",
+        problems=tuple(
+            sorted((each for each in (*found, *others) if not each.mute), key=lambda each: each.is_advice)
+        ),
+        muted=muted,
     )
 
 
@@ -177,26 +213,31 @@ def _flow_conditions(context: ConsoleContext) -> Iterator[Problem]:
         yield Problem(title=title, link="/limits")
 
 
-def _dead_task_problems(context: ConsoleContext, faults: Faults | None) -> Iterator[Problem]:
+def _dead_task_problems(
+    context: ConsoleContext, faults: Faults | None
+) -> Iterator[tuple[str | None, Problem]]:
     for fault in faults.faults[:_MAX_FAULT_PROBLEMS] if faults else ():
-        yield Problem(
-            title=f"{format_count(fault.letters, 'dead task')} of {fault.task or 'unnamed messages'}",
-            message=format_failure_title(fault),
-            fix="fix the cause and replay, edit the call, or discard",
-            link=f"/failures/{fault.id}",
-            edit_form=edit_form_path(context, Subject("failure", fault.id)),
-            buttons=replay_buttons(context, Subject("failure", fault.id)),
+        yield (
+            fault.task,
+            Problem(
+                title=f"{format_count(fault.letters, 'dead task')} of {fault.task or 'unnamed messages'}",
+                message=format_failure_title(fault),
+                fix="fix the cause and replay, edit the call, or discard",
+                link=f"/failures/{fault.id}",
+                edit_form=edit_form_path(context, Subject("failure", fault.id)),
+                buttons=replay_buttons(context, Subject("failure", fault.id)),
+            ),
         )
 
 
-def _summarize(overview: Overview) -> Iterator[str]:
+def _summarize(overview: Overview, incidents: Sequence[Incident]) -> Iterator[str]:
     if overview.troubles:
         yield f"Could not check: {', '.join(overview.troubles)}."
     if overview.faults is not None and overview.faults.total:
         total = overview.faults.total
         yield f"{format_count(total, 'dead task', 'needs', 'need')} attention."
-    if overview.findings:
-        yield f"The health checks found {format_count(len(overview.findings), 'problem')}."
+    if count := sum(incident.needs_attention for incident in incidents):
+        yield f"The health checks found {format_count(count, 'problem')}."
 
 
 SECTION = ConsoleSection(

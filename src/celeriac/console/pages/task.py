@@ -10,6 +10,7 @@ from celery.backends.base import DisabledBackend
 from celery.utils.saferepr import saferepr
 from msgspec.structs import replace
 
+from celeriac.app.manifest import declared_signature
 from celeriac.console import reads
 from celeriac.console.context import ConsoleContext, ReadResult
 from celeriac.console.page import (
@@ -23,6 +24,7 @@ from celeriac.console.page import (
 from celeriac.console.problems import Button, buttons_for, link_to
 from celeriac.console.rendering import quote_path_segment
 from celeriac.console.timeline import TimelineEvent, build_timeline
+from celeriac.console.values import name_arguments
 from celeriac.control import cancelling, rerunning, rescheduling
 from celeriac.control.acting import audited_action
 from celeriac.control.arguments import format_argument_values
@@ -291,6 +293,11 @@ def show_task(context: ConsoleContext, request: PageRequest) -> PageContent:
             "can_rerun": state not in (None, *UNFINISHED)
             and not is_open
             and rerunning.find_original_call(context.app(), run) is not None,
+            "argument_rows": name_arguments(
+                arguments,
+                _parameter_names(context, task_data.task),
+                is_repr=task_data.call is None or is_replaced,
+            ),
             "has_no_arguments": task_data.call is not None or bool(formatted),
             "has_hidden_logs": are_hidden and bool(logs or (current and current.lines)),
             "step_rows": step_rows(checkpoints) if checkpoints else [],
@@ -511,6 +518,17 @@ def _describe_task_policy(plan: Plan, task: str | None) -> dict[str, str]:
     if policy.breaker is not None:
         rules["breaker"] = policy.breaker.name
     return rules
+
+
+def _parameter_names(context: ConsoleContext, name: str | None) -> list[str]:
+    """Return the positional parameters of a task, or none if the app does not have it or cannot be loaded."""
+
+    def read_names() -> list[str]:
+        signature = declared_signature(context.app().tasks[name])
+        parameters = signature.parameters.values() if signature else ()
+        return [each.name for each in parameters if each.kind < each.VAR_POSITIONAL]
+
+    return context.cached_read(("parameters", name), read_names, ttl_s=60.0).value or []
 
 
 SECTION = ConsoleSection(

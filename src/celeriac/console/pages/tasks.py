@@ -1,9 +1,10 @@
-"""The task list: a tab for each state, a search, and bulk actions on the matches."""
+"""The task list: a search, and bulk actions on the matches."""
 
 from __future__ import annotations
 
 import time
 from collections.abc import Collection, Mapping
+from datetime import datetime
 from urllib.parse import urlencode
 
 import msgspec
@@ -18,6 +19,7 @@ from celeriac.console.page import (
     PageRequest,
     PageRoute,
 )
+from celeriac.console.search_box import format_search, format_term, parse_search
 from celeriac.control.acting import require_permission
 from celeriac.control.arguments import join_formatted_arguments
 from celeriac.control.bulk import (
@@ -53,6 +55,7 @@ _FILTERS = {
     "tag": "A tag from the task's celeriac-tags header.",
     "key": "The key of a waiting task's limits.",
     "interrupted": "If true, only tasks with an attempt that a crash or a shutdown ended.",
+    "errors": "If true, only tasks with a failed attempt. The times then select those that were failing.",
     "since": 'Last active since this duration or time, such as "2h" or "11:00".',
     "until": "Last active before this duration or time.",
     "slow": 'The minimum run time, such as "5s". It also matches tasks that are still running.',
@@ -125,6 +128,9 @@ class RunList(msgspec.Struct, frozen=True, kw_only=True):
 def list_tasks(context: ConsoleContext, request: PageRequest) -> PageContent:
     """List the tasks that match the query."""
     privacy = context.privacy_rules_for(request.actor)
+    request = request._replace(
+        query={**request.query, **parse_search(request.query.get("search", ""), _FILTERS)}
+    )
     filters = {name: request.query.get(name, "").strip() for name in _FILTERS}
     query = _build_task_query(context, request, filters)
     after, skip = request.query.get("after") or None, request.int_parameter("skip", maximum=100_000) or 0
@@ -153,6 +159,9 @@ def list_tasks(context: ConsoleContext, request: PageRequest) -> PageContent:
         {
             "filters": filters,
             "used": used,
+            "search": format_search(_with_readable_times(request, used), _FILTERS),
+            "suggestions": _suggest_search_terms(context),
+            "filter_help": {name: text for name, text in _FILTERS.items() if name != "q"},
             "as_of": as_of,
             "silent": reads.find_workers_not_sending_events(context),
             "unfinished": UNFINISHED,
@@ -162,6 +171,32 @@ def list_tasks(context: ConsoleContext, request: PageRequest) -> PageContent:
             "hides_strings": privacy.argument_visibility(None) != "full",
         },
     )
+
+
+def _with_readable_times(request: PageRequest, filters: dict[str, str]) -> dict[str, str]:
+    """Replace the epoch seconds of a link from a chart by times in the user's zone."""
+    return filters | {
+        name: datetime.fromtimestamp(at, request.zone).strftime("%Y-%m-%dT%H:%M:%S")
+        for name in ("since", "until")
+        if filters.get(name, "").isdecimal() and (at := request.past_time_parameter(name))
+    }
+
+
+def _suggest_search_terms(context: ConsoleContext) -> list[str]:
+    values: dict[str, Collection[str]] = {
+        "state": (*LIFECYCLE, "retrying"),
+        "task": context.cached_read("task names", lambda: app_task_names(context.app()), ttl_s=60.0).value
+        or (),
+        "queue": context.plan.queues,
+        "worker": sorted({worker.name for worker in reads.read_worker_consumers(context).value or ()}),
+        "since": ("15m", "1h", "1d"),
+        "slow": ("5s", "1m"),
+        "errors": ("true",),
+        "interrupted": ("true",),
+    }
+    return [
+        format_term(name, value) for name in _FILTERS if name != "q" for value in ("", *values.get(name, ()))
+    ]
 
 
 def replay_matching_tasks(context: ConsoleContext, request: PageRequest) -> ActionResult:
@@ -267,6 +302,7 @@ def _build_task_query(context: ConsoleContext, request: PageRequest, filters: Ma
         min_run_s=min_run_s,
         tag=filters["tag"].lower() or None,
         key=filters["key"] or None,
+        has_error=request.bool_parameter("errors"),
         was_interrupted=request.bool_parameter("interrupted"),
         searches_errors=not context.privacy_rules_for(request.actor).hides_error_messages(),
     )
@@ -379,6 +415,7 @@ SECTION = ConsoleSection(
             "/tasks",
             query={
                 **_FILTERS,
+                "search": 'Text and filters in one string, such as "state:failed since:2h timeout".',
                 "after": "The `after` of the previous page.",
                 "skip": "The `skip` of the previous page.",
             },

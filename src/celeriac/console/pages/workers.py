@@ -10,6 +10,7 @@ import msgspec
 from msgspec.structs import replace
 
 from celeriac.console import reads
+from celeriac.console.charts import activity_charts
 from celeriac.console.context import ConsoleContext
 from celeriac.console.errors import not_found_error
 from celeriac.console.page import (
@@ -172,6 +173,7 @@ def show_worker(context: ConsoleContext, request: PageRequest) -> PageContent:
             "problems": [
                 replace(problem, link=None) for problem in problems_from_findings(context, about_worker)
             ],
+            "charts": list(activity_charts(context, {"worker": name}).values()),
             "now": time.time(),
         },
     )

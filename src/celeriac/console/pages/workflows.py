@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections import Counter, defaultdict
 from itertools import islice
 from typing import NamedTuple
@@ -51,6 +52,15 @@ class NodePosition(NamedTuple):
     x: int
     y: int
     node: Node
+
+
+class StepBar(NamedTuple):
+    """A step on the time axis. `offset_s` counts from the start of the workflow."""
+
+    node: Node
+    offset_s: float
+    wait_s: float
+    run_s: float
 
 
 def list_workflows(context: ConsoleContext, request: PageRequest) -> PageContent:
@@ -111,6 +121,7 @@ def show_workflow(context: ConsoleContext, request: PageRequest) -> PageContent:
     )
     graph = current.value or recorded
     boxes = _lay_out_graph_nodes(graph.nodes)
+    bars = _lay_out_time_bars(graph.nodes, time.time())
     edges = [
         (boxes[before].x + _WIDTH, boxes[before].y + _HEIGHT // 2, box.x, box.y + _HEIGHT // 2)
         for box in boxes.values()
@@ -121,12 +132,31 @@ def show_workflow(context: ConsoleContext, request: PageRequest) -> PageContent:
         {
             "boxes": list(boxes.values()),
             "edges": edges,
+            "bars": bars,
+            "total_s": max((bar.offset_s + bar.wait_s + bar.run_s for bar in bars), default=0.0),
             "width": max(box.x for box in boxes.values()) + _WIDTH + 2,
             "height": max(box.y for box in boxes.values()) + _HEIGHT + 2,
             "box_size": (_WIDTH, _HEIGHT),
             "live_error": current.error,
         },
     )
+
+
+def _lay_out_time_bars(nodes: tuple[Node, ...], now: float) -> list[StepBar]:
+    timed = sorted(((node.timing, node) for node in nodes if node.timing), key=lambda each: each[0].sent_at)
+    bars = []
+    for timing, node in timed:
+        ended_at = timing.ended_at if timing.ended_at and node.is_over else now
+        started_at = timing.started_at or ended_at
+        bars.append(
+            StepBar(
+                node,
+                timing.sent_at - timed[0][0].sent_at,
+                max(started_at - timing.sent_at, 0.0),
+                max(ended_at - started_at, 0.0),
+            )
+        )
+    return bars
 
 
 def _lay_out_graph_nodes(nodes: tuple[Node, ...]) -> dict[int, NodePosition]:

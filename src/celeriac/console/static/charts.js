@@ -23,16 +23,29 @@
     const axis = { stroke: colour(host, "soft"), grid: line, ticks: { show: false }, font: "11px system-ui" };
     const timeOfDay = uPlot.fmtDate("{HH}:{mm}");
     const date = uPlot.fmtDate("{MMM} {D}");
-    const moment = uPlot.fmtDate("{MMM} {D} {HH}:{mm}");
+    const second = uPlot.fmtDate("{HH}:{mm}:{ss}");
+    const moment = chart.interval < 60 ? second : uPlot.fmtDate("{MMM} {D} {HH}:{mm}");
+    const shadeIncident = (self) => {
+      const { onset } = describe(host);
+      if (!onset) return;
+      const { ctx, bbox } = self;
+      const left = Math.max(self.valToPos(onset, "x", true), bbox.left);
+      ctx.save();
+      ctx.globalAlpha = 0.08;
+      ctx.fillStyle = colour(host, "bad")();
+      ctx.fillRect(left, bbox.top, bbox.left + bbox.width - left, bbox.height);
+      ctx.restore();
+    };
     // The legend shows the latest interval unless the pointer is on another.
     const shown = (self, index, hovered) => self.data?.[index]?.at(hovered ?? -1);
     const plot = new uPlot({
       width: host.clientWidth,
       height: HEIGHT,
+      hooks: { draw: [shadeIncident] },
       cursor: { y: false, drag: { x: false, setScale: false } },
       scales: { y: { range: (_, low, high) => [0, high || 1] } },
       axes: [
-        { ...axis, size: 28, values: (_, ticks, index, space, step) => ticks.map((at) => (step >= 86400 ? date : timeOfDay)(new Date(at * 1000))) },
+        { ...axis, size: 28, space: 64, values: (_, ticks, index, space, step) => ticks.map((at) => (step >= 86400 ? date : step < 60 ? second : timeOfDay)(new Date(at * 1000))) },
         { ...axis, size: 44, values: (_, ticks) => ticks.map(compact.format) },
       ],
       series: [

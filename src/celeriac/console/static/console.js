@@ -99,6 +99,19 @@
     countSelected();
   });
 
+  // The browser matches suggestions against the whole field, so each one repeats the words before the last.
+  const suggestions = document.body.appendChild(Object.assign(document.createElement("datalist"), { id: "suggestions" }));
+  const suggest = ({ target }) => {
+    if (!target.dataset?.suggestions) return;
+    const [, before, word] = target.value.match(/^(.*?)(\S*)$/);
+    const [, name = "", typed] = word.toLowerCase().match(/^(\w+:)?(.*)$/);
+    const fits = (term) => (word ? term.startsWith(name) && term.slice(name.length).toLowerCase().includes(typed) : term.endsWith(":"));
+    const terms = JSON.parse(target.dataset.suggestions).filter((term) => term !== word && fits(term));
+    suggestions.replaceChildren(...terms.slice(0, 20).map((term) => new Option(before + term)));
+  };
+  document.addEventListener("input", suggest);
+  document.addEventListener("focusin", suggest);
+
   const focusRow = (offset) => {
     const links = all("main tbody tr").map((row) => row.querySelector("a")).filter(Boolean);
     const current = links.findIndex((link) => link.closest("tr").contains(document.activeElement));

@@ -3,14 +3,24 @@
 from __future__ import annotations
 
 from celeriac.doctor.finding import DoctorRule
-from celeriac.doctor.rules import broker, plan, postgres, running, schedules, stores, waiting, workers
+from celeriac.doctor.rules import (
+    broker,
+    changes,
+    plan,
+    postgres,
+    running,
+    schedules,
+    stores,
+    waiting,
+    workers,
+)
 
 #: All rules, sorted by code.
 RULES: tuple[DoctorRule, ...] = tuple(
     sorted(
         (
             found
-            for module in (plan, broker, postgres, workers, running, schedules, stores, waiting)
+            for module in (plan, broker, postgres, workers, running, schedules, stores, waiting, changes)
             for found in vars(module).values()
             if isinstance(found, DoctorRule)
         ),

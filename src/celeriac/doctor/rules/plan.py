@@ -68,6 +68,9 @@ def check_unregistered_tasks(snapshot: SystemSnapshot) -> Iterator[Finding]:
             replay = f"celeriac dead replay --task {shell_quote(count.task or '*')}"
             yield Finding(
                 at=f"queue {count.queue}",
+                title=f"Workers do not know the task {count.task}",
+                task=count.task,
+                affected=count.letters,
                 subject=Subject("dead-letters", count.task or ""),
                 message=f"no worker knew {name}, which was sent {format_once_or_n_times(count.letters)}",
                 fix=f"{_suggest_fix_for_unknown_task(snapshot, count.task or '')}, then replay the calls: {replay}",
@@ -126,6 +129,9 @@ def check_calls_match_signatures(snapshot: SystemSnapshot) -> Iterator[Finding]:
             f"then replay the calls: {replay}; or edit them as you replay them: {edit}. "
             "celeriac check --pending lists the waiting calls that will fail too",
             facts={"letters": group.letters, "last": format_local_time(group.last_died_at)},
+            title=f"{task.name} no longer takes the arguments of its calls",
+            task=task.name,
+            affected=group.letters,
             subject=Subject("failure", group.id),
             commands=(replay,) if is_fixed else (replay, edit),
         )

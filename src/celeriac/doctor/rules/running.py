@@ -14,6 +14,7 @@ from celeriac.doctor.finding import (
     Subject,
     format_short_name_list,
     format_size,
+    queues_of_pool,
     round_to_ms,
     rule,
 )
@@ -29,6 +30,7 @@ from celeriac.units import format_count, format_duration, format_elapsed_seconds
 #: These executors cannot interrupt a task, and have no processes to replace.
 _SINGLE_PROCESS = ("threads", "solo")
 _MIN_GROWING_RUNS = 10
+_MAX_STOPPED = 3
 
 
 def _executor_of(plan: Plan, worker: str) -> str | None:
@@ -47,7 +49,8 @@ def check_stuck_tasks(snapshot: SystemSnapshot) -> Iterator[Finding]:
     It has run for at least 30 s, and for twice as long as its slowest successful run of the last week, not counting
     rare outliers. That needs `[records]` and three successful runs. Otherwise, the finding is advice after 15 minutes.
     A resumable task is reported only after at least 15 minutes without a checkpoint. If a task has `stall_after`, the
-    rule task-stalled applies instead.
+    rule task-stalled applies instead. For a task that calls `update_state`, the time counts from its last report.
+    A single call that is within its declared `time_limit` is advice.
     """
     for calls in _group_by_task(stuck for stuck in snapshot.stuck.result() if stuck.stall_after is None):
         stuck, usual = calls[0], calls[0].usual
@@ -60,11 +63,17 @@ def check_stuck_tasks(snapshot: SystemSnapshot) -> Iterator[Finding]:
             normally = (
                 f"and has reached no checkpoint for {format_elapsed_seconds(stuck.quiet_s)} {stuck.position}"
             )
+        elif stuck.report is not None:
+            normally += f"; it has reported no progress for {format_elapsed_seconds(stuck.quiet_s)}"
+        is_within_limit = (
+            stuck.time_limit is not None and stuck.run.running_s < stuck.time_limit.total_seconds()
+        )
+        is_tolerated = is_within_limit and len(calls) == 1 and stuck.report is None
         yield _stuck_task_finding(
             snapshot.plan,
             calls,
             f"has been running for {format_elapsed_seconds(stuck.run.running_s)} on {stuck.worker}, {normally}",
-            "trouble" if usual else "advice",
+            "trouble" if usual and not is_tolerated else "advice",
             {"usual_s": round_to_ms(usual.median_s if usual else None)},
         )
 
@@ -111,20 +120,30 @@ def _stuck_task_finding(
     )
     if can_interrupt and calls[0].position:
         stop = f"restart worker {worker}, so that the task continues from its last checkpoint, or {stop}"
+    count = sum(call.run.calls for call in calls)
     return Finding(
+        title=f"{run.task} is stuck" if level == "trouble" else f"{run.task} is running for unusually long",
+        task=run.task,
+        affected=count,
+        busy_slots=count,
+        queues=tuple(
+            sorted({queue for call in calls for queue in queues_of_pool(plan, pool_of_worker(call.worker))})
+        ),
         at=f"task {run.task_id}",
         level=level,
         message=f"{run.task} {problem}" + (f"; it is at {where}" if where else ""),
         fix=f"{stop}; then give the call that it is waiting in a timeout"
-        + (", and the task a time_limit" if can_interrupt else ""),
+        + (", and the task a time_limit" if can_interrupt and calls[0].time_limit is None else ""),
         facts={
             "task": run.task,
             "running_s": round_to_ms(run.running_s),
             **facts,
-            "calls running": sum(call.run.calls for call in calls),
+            "calls running": count,
         },
         subject=Subject("task", run.task_id),
-        remedies=(Remedy("terminate", run.task_id),) if can_interrupt else (),
+        remedies=tuple(Remedy("terminate", call.run.task_id) for call in calls[:_MAX_STOPPED])
+        if can_interrupt
+        else (),
         commands=(cancel,) if can_interrupt else (),
     )
 
@@ -161,6 +180,8 @@ def check_memory_growth(snapshot: SystemSnapshot) -> Iterator[Finding]:
                 "over_s": round_to_ms(growth.over_s),
                 "task": culprit[0] if culprit else None,
             },
+            title=f"{culprit[0]} is leaking memory" if culprit else f"The memory of {worker} keeps growing",
+            task=culprit[0] if culprit else None,
             subject=Subject("worker", worker),
             remedies=(Remedy("recycle-worker", worker),)
             if can_drain and not vitals.is_memory_limited
@@ -218,6 +239,9 @@ def check_unplanned_repeats(snapshot: SystemSnapshot) -> Iterator[Finding]:
             at=f"task {record.run.task_id}",
             message=f"{format_count(len(repeats), 'call')} of {task} ran more than once in the last hour, "
             f"most recently because {repeat.cause}",
+            title=f"{task} ran more than once",
+            task=task,
+            affected=len(repeats),
             fix=repeat.advice,
             facts={"task": task, "calls": len(repeats), "cause": kind, "last": format_local_time(repeat.at)},
             subject=Subject("task", record.run.task_id),

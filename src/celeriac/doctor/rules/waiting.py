@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterator
 
 from celeriac.app.pending.fallback import inactive_broker_store_name
@@ -20,6 +21,7 @@ from celeriac.doctor.finding import (
 from celeriac.doctor.floods import Flood
 from celeriac.doctor.snapshot import ReadingUnavailable, SystemSnapshot
 from celeriac.pending import BlockedReason
+from celeriac.plan import matching_task_pattern
 from celeriac.records import LetterCount
 from celeriac.redaction import redacted, shell_quote
 from celeriac.units import format_count, format_elapsed_seconds, format_local_time
@@ -51,6 +53,9 @@ def check_unresolved_dead_letters(snapshot: SystemSnapshot) -> Iterator[Finding]
         command = f"celeriac dead list --queue {shell_quote(queue)}"
         yield Finding(
             at=f"queue {queue}",
+            title=f'Queue "{queue}" has dead letters',
+            task=largest.task,
+            affected=total,
             subject=Subject("dead-letters"),
             message=f"{format_waiting_count(total, 'dead letter')} for a decision, "
             f"most of {largest.task or 'no task'} ({largest.reason})",
@@ -90,6 +95,9 @@ def check_chords_with_lost_tasks(snapshot: SystemSnapshot) -> Iterator[Finding]:
     for chord in snapshot.lost_chords.result():
         yield Finding(
             at=f"chord {chord.group_id}",
+            title=f"The chord of {chord.task} has lost tasks",
+            task=chord.task,
+            affected=len(chord.lost),
             subject=Subject("workflow", chord.group_id),
             message=f"{chord.sentence}; its body, {chord.task}, is waiting for them",
             fix="run a recorder, which turns the body into a dead letter: celeriac recorder",
@@ -109,6 +117,8 @@ def check_open_breakers(snapshot: SystemSnapshot) -> Iterator[Finding]:
             reset = f"celeriac breakers --reset {shell_quote(breaker.name)}"
             yield Finding(
                 at=f"breaker {breaker.name}",
+                title=f'Circuit breaker "{breaker.name}" is open',
+                task=next(iter(breaker.tasks), None),
                 subject=Subject("breaker", breaker.name),
                 remedies=(Remedy("reset-breaker", breaker.name),),
                 commands=(reset,),
@@ -143,6 +153,7 @@ def check_spool_backlog(snapshot: SystemSnapshot) -> Iterator[Finding]:
     if spool.tasks and (spool.oldest_age_s or 0.0) > _PUBLISH_WITHIN_S:
         yield Finding(
             at=spool.path,
+            affected=spool.tasks,
             message=f"{format_waiting_count(spool.tasks)} for the broker, "
             f"the oldest for {format_elapsed_seconds(spool.oldest_age_s)}",
             fix="once the broker is back, start any process of the plan on this host, or run: celeriac spool --send",
@@ -153,6 +164,8 @@ def check_spool_backlog(snapshot: SystemSnapshot) -> Iterator[Finding]:
         yield Finding(
             at=spool.path,
             message=f"{format_count(spool.aside, 'task')} cannot be sent: {error}",
+            affected=spool.aside,
+            quoted_error=spool.troubles[0] if spool.troubles else "",
             fix="fix the cause, then run: celeriac spool --send --aside",
             facts=facts,
         )
@@ -186,6 +199,7 @@ def check_outbox_backlog(snapshot: SystemSnapshot) -> Iterator[Finding]:
     if outbox.tasks and (age_s or 0.0) > _PUBLISH_WITHIN_S:
         yield Finding(
             at=outbox.database,
+            affected=outbox.tasks,
             message=f"{format_waiting_count(outbox.tasks)} in the outbox, "
             f"the oldest for {format_elapsed_seconds(age_s)}",
             fix="check that a worker is running and that the broker responds, or run: celeriac outbox --send",
@@ -196,6 +210,8 @@ def check_outbox_backlog(snapshot: SystemSnapshot) -> Iterator[Finding]:
             at=outbox.database,
             message=f"{format_count(outbox.aside, 'task')} of the outbox cannot be sent: "
             f"{outbox.troubles[0] if outbox.troubles else 'see celeriac outbox'}",
+            affected=outbox.aside,
+            quoted_error=outbox.troubles[0] if outbox.troubles else "",
             fix="fix the cause, then run: celeriac outbox --send --aside",
             facts=facts,
         )
@@ -205,8 +221,8 @@ def check_outbox_backlog(snapshot: SystemSnapshot) -> Iterator[Finding]:
 def check_limit_backlog(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """A concurrency or rate limit has a backlog, which more workers would not reduce.
 
-    It is trouble if the oldest blocked task is older than its queue's `max_wait`. In a queue without `max_wait`, it
-    is advice after one minute.
+    It is reported when the oldest blocked task is older than its queue's `max_wait`, or else than one minute. It is
+    trouble only for a concurrency limit in a queue with `max_wait`, because a rate delays tasks by design.
     """
     blocked = snapshot.blocked.result()
     for name in blocked.queues:
@@ -219,15 +235,31 @@ def check_limit_backlog(snapshot: SystemSnapshot) -> Iterator[Finding]:
             )
             if age_s > (max_wait_s or _LONG_BLOCKED_S):
                 objective = f", and max_wait is {format_elapsed_seconds(max_wait_s)}" if max_wait_s else ""
+                task = _most_blocked_task(snapshot, name, reason)
+                entry = task and matching_task_pattern(snapshot.plan, task)
                 yield Finding(
+                    title=f"{task or f'Queue {name}'} has a backlog behind a {reason} limit",
+                    task=task,
+                    affected=count,
                     at=f"queue {name}",
                     subject=Subject("queue", name),
-                    level="trouble" if max_wait_s else "advice",
+                    level="trouble" if max_wait_s and reason == "concurrency" else "advice",
                     message=f"{format_waiting_count(count)} for a {reason} limit, "
-                    f"the oldest for {format_elapsed_seconds(age_s)}{objective}",
-                    fix="find the limit with `celeriac limits`, then raise it or send fewer tasks",
+                    f"the oldest for {format_elapsed_seconds(age_s)}{objective}"
+                    + (f"; most are calls of {task}" if task else ""),
+                    fix=(f'see the limits of [tasks."{entry}"]' if entry else "find the limit")
+                    + " with `celeriac limits`, then raise it or send fewer tasks; more workers would not help",
                     facts={"blocked": count, "oldest_age_s": round_to_ms(age_s), "max_wait_s": max_wait_s},
                 )
+
+
+def _most_blocked_task(snapshot: SystemSnapshot, queue: str, reason: BlockedReason) -> str | None:
+    try:
+        sample = snapshot.blocked_tasks.result()
+    except ReadingUnavailable:  # The backlog is worth reporting without a name.
+        return None
+    names = Counter(task.task for task in sample if (task.queue, task.reason) == (queue, reason))
+    return max(names, key=names.__getitem__, default=None)
 
 
 @rule(code="DOC-508", name="fallback-waiting", level="trouble", reads=("staged",))
@@ -285,6 +317,10 @@ def check_chords_with_dead_parts(snapshot: SystemSnapshot) -> Iterator[Finding]:
                 "dead parts": len(chord.letters),
                 "last": format_local_time(letter.died_at),
             },
+            title=f"{body} is waiting for a dead part of its chord",
+            task=letter.task,
+            affected=len(chords),
+            quoted_error=error if letter.message else "",
             subject=Subject("task", letter.task_id or letter.id),
             remedies=tuple(Remedy("replay", part.id) for part in chord.letters[:1]),
             commands=(replay,),
@@ -308,6 +344,10 @@ def check_flooded_queues(snapshot: SystemSnapshot) -> Iterator[Finding]:
             message=f"{min(flood.tasks, flood.total)} of {flood.total} waiting tasks {common}, "
             f"and the oldest task has waited {format_elapsed_seconds(queue.oldest_age_s)}",
             fix=f"pause them to let the others pass: {command}; then {fix}" if pause else fix,
+            title=f'{flood.task if flood.kind == "task" else "One tenant"} fills queue "{queue.name}"',
+            task=flood.task,
+            affected=queue.ready,
+            quoted_key=flood.name if flood.kind == "key" else "",
             facts={flood.kind: flood.name, "tasks": flood.tasks, "ready": queue.ready},
             subject=Subject("queue", queue.name),
             remedies=(Remedy("pause", pause),) if pause else (),

@@ -14,6 +14,7 @@ from celeriac.doctor.finding import (
     format_size,
     format_waiting_count,
     pools_consuming_queue,
+    queues_of_pool,
     round_to_ms,
     rule,
 )
@@ -24,6 +25,7 @@ from celeriac.system.alive import process_may_be_alive
 from celeriac.units import format_count, format_elapsed_seconds, format_names
 from celeriac_probe import heartbeats
 
+_RESTART_S = 30.0
 _NEARLY_FULL = 0.9
 _MAX_NAMED_TASKS = 5
 
@@ -48,10 +50,18 @@ def check_backlog_without_workers(snapshot: SystemSnapshot) -> Iterator[Finding]
     """A queue has pending tasks and no worker.
 
     Ready, scheduled and blocked tasks count. Stock Celery workers on Redis are seen only if they answer remote control.
+    It is advice for 30 s if a worker for the queue is starting on this host.
     """
     for queue in snapshot.queues.result():
         if queue.is_unread:
             pools = pools_consuming_queue(snapshot.plan, queue.name)
+            is_starting = (
+                any(
+                    beat.alive and beat.phase == heartbeats.STARTING and pool_of_worker(beat.name) in pools
+                    for beat in snapshot.pulses.result()
+                )
+                and (queue.oldest_age_s or 0.0) < _RESTART_S
+            )
             draining = "".join(
                 f"; {beat.name} is draining, and exits only when its running tasks have ended"
                 for beat in snapshot.pulses.result()
@@ -60,6 +70,9 @@ def check_backlog_without_workers(snapshot: SystemSnapshot) -> Iterator[Finding]
             yield Finding(
                 at=f"queue {queue.name}",
                 subject=Subject("queue", queue.name),
+                title=f'Queue "{queue.name}" has no worker',
+                affected=queue.waiting,
+                level="advice" if is_starting else "trouble",
                 message=f"{format_waiting_count(queue.waiting)}, and no worker consumes from this queue{draining}",
                 fix=_suggest_fix_for_unconsumed_queue(snapshot.plan, queue.name),
                 facts={
@@ -99,6 +112,8 @@ def check_queue_max_wait(snapshot: SystemSnapshot) -> Iterator[Finding]:
             yield Finding(
                 at=f"queue {queue.name}",
                 subject=Subject("queue", queue.name),
+                title=f'Queue "{queue.name}" is late',
+                affected=queue.ready,
                 message=f"its oldest task has waited {waited}, and max_wait is {limit}",
                 fix=f"give the pool {format_short_name_list(pools)} more slots or workers; "
                 "celeriac stats says how many. See CeleriacQueueLate in docs/runbooks.md",
@@ -150,6 +165,9 @@ def check_hung_workers(snapshot: SystemSnapshot) -> Iterator[Finding]:
             yield Finding(
                 at=f"worker {worker.name}",
                 subject=Subject("worker", worker.name),
+                title=f"Worker {worker.name} is unresponsive",
+                queues=queues_of_pool(snapshot.plan, pool_of_worker(worker.name)),
+                affected=worker.busy,
                 message=problem,
                 fix=f"inspect it with py-spy dump --pid {worker.pid}, then kill process {worker.pid}; "
                 "its tasks are requeued",
@@ -166,16 +184,21 @@ def check_hung_workers(snapshot: SystemSnapshot) -> Iterator[Finding]:
 def check_tasks_held_by_dead_workers(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """A worker that has died or lost its lease is still holding tasks.
 
-    Any live worker requeues them within seconds. Without one, they stay reserved.
+    Any live worker requeues them within seconds. Without one, they stay reserved. It is advice if another worker
+    consumes the same queues, as in a rolling restart.
     """
     holders = snapshot.holders.result()
     alive = [consumer for consumer in holders if is_consumer_alive(consumer)]
     for consumer in holders:
         if consumer in alive or not consumer.unacked:
             continue
+        is_covered = any(set(other.queues) & set(consumer.queues) for other in alive)
         fate = "has let its lease expire" if process_may_be_alive(consumer.host, consumer.pid) else "has died"
         yield Finding(
             at=f"worker {consumer.name}",
+            level="advice" if is_covered else "trouble",
+            affected=consumer.unacked,
+            queues=consumer.queues,
             message=f"its process {consumer.pid} {fate} while holding {format_count(consumer.unacked, 'task')}",
             fix="check again in a few seconds; a live worker will requeue them"
             if alive
@@ -209,6 +232,8 @@ def check_crashing_processes(snapshot: SystemSnapshot) -> Iterator[Finding]:
         command = f"worker {shell_quote(process.pool)}" if process.pool else process.kind
         yield Finding(
             at=f"process {process.name}",
+            title=f"Process {process.name} keeps exiting",
+            queues=queues_of_pool(snapshot.plan, process.pool),
             message=message,
             fix=f"run it by itself to see its error: celeriac {command}",
             facts={"state": process.state, "restarts": process.restarts, "kind": process.kind},
@@ -296,6 +321,8 @@ def check_stalled_queues(snapshot: SystemSnapshot) -> Iterator[Finding]:
         yield Finding(
             at=f"queue {stall.queue}",
             subject=Subject("queue", stall.queue),
+            title=f'Queue "{stall.queue}" has stalled',
+            affected=stall.ready,
             message=f"{format_waiting_count(stall.ready)} and none is being started, "
             f"although {format_short_name_list(stall.idle_workers)} "
             f"{'is' if len(stall.idle_workers) == 1 else 'are'} idle",

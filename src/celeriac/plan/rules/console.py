@@ -16,7 +16,7 @@ ROLES = ("viewer", "operator", "admin")
 #: A copy of the names in `celeriac.control.acting`, which this layer cannot import.
 VERBS = (
     "replay", "edit", "discard", "cancel", "reschedule", "tell", "purge", "rebuild", "run", "pause", "resume", "skip",
-    "reset", "send", "reveal", "stop", "limit", "move", "enqueue", "rerun", "scale", "drain", "events",
+    "reset", "send", "reveal", "stop", "limit", "move", "enqueue", "rerun", "scale", "drain", "events", "mute",
 )  # fmt: skip
 
 

@@ -1,0 +1,38 @@
+"""The console's health checks, which run in the background so that no page has to wait for them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from celeriac.doctor import DoctorReport
+from celeriac.system.loops import BackgroundLoop
+
+#: How often the checks run while a page is showing them, and otherwise.
+WATCHED_INTERVAL_S, UNWATCHED_INTERVAL_S = 30.0, 600.0
+
+
+class HealthMonitor:
+    """Keeps the latest report, and renews it now and then while no page asks for one.
+
+    Attributes:
+        latest: The report to show, with its age, until a newer one is ready.
+    """
+
+    def __init__(self) -> None:
+        self.latest: DoctorReport | None = None
+        self._refresh: Callable[[], object] = lambda: None
+        self._loop = BackgroundLoop(
+            "health", self._renew, UNWATCHED_INTERVAL_S, first_delay_s=UNWATCHED_INTERVAL_S
+        )
+
+    def watch(self, refresh: Callable[[], object]) -> None:
+        """Keep calling `refresh`, which starts the checks and does not wait for them."""
+        self._refresh = refresh
+        self._loop.start()
+
+    def close(self) -> None:
+        """Stop renewing the report."""
+        self._loop.stop()
+
+    def _renew(self) -> None:
+        self._refresh()

@@ -1,0 +1,338 @@
+"""The change detector, a pure function of the recorded activity.
+
+For each task and signal, it finds the moment that best divides the series into a baseline and a present. It reports
+the difference if that is large, significant, lasting and not over. The same division, applied to workers or queues
+sorted by their values, shows where the change is concentrated.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from operator import attrgetter
+from typing import NamedTuple, TypeVar
+
+import msgspec
+from msgspec.structs import replace
+
+from celeriac.doctor.signals import (
+    DROP,
+    FAILURES,
+    MIN_SCORE,
+    SIGNALS,
+    SLOWER,
+    SURGE,
+    Sample,
+    Signal,
+    SignalName,
+)
+from celeriac.records.activity import COARSE, FINE, Activity, ActivityRow
+
+#: A shorter disturbance is a blip, such as a restart.
+MIN_DURATION_S = 30
+#: Without newer observations, a change counts as current for this long.
+_CURRENT_S = 300
+#: After this long, a new volume of calls is the normal one.
+_VOLUME_SETTLES_S = 1800
+#: Events reach the records with a delay, so the newest counts are incomplete.
+_DELAY_S = 5
+#: An earlier incident makes a baseline look irregular. It must not hide the next one.
+_MAX_DISPERSION = 8.0
+_MIN_FAILURES_WITHOUT_BASELINE = 20
+Key = TypeVar("Key")
+
+
+class Change(msgspec.Struct, frozen=True, kw_only=True):
+    """A lasting change in one signal of one task.
+
+    Attributes:
+        since: When it began, in epoch seconds.
+        before, after: A share of the attempts, a typical time in seconds, or calls per second. `before` is None if
+            the task has been like this for as long as it was recorded.
+        recent: The activity since it began.
+        affected: An estimate of the number of calls that it has affected.
+        queues: The queues on which it occurs.
+        workers: The workers on which it is concentrated, if there are others without it. `before` is then the value
+            on those others.
+        release: The release with which it began, if any.
+    """
+
+    signal: SignalName
+    task: str
+    since: int
+    before: float | None
+    after: float
+    recent: Activity
+    affected: int
+    queues: tuple[str, ...]
+    workers: tuple[str, ...] = ()
+    release: str | None = None
+
+
+class _Point(NamedTuple):
+    at: int
+    sample: Sample
+
+
+class _Split(NamedTuple):
+    position: int
+    before: Sample
+    after: Sample
+
+
+class _Shift(NamedTuple):
+    since: int
+    before: Sample
+    after: Sample
+
+
+def detect_changes(rows: Sequence[ActivityRow], now: float) -> list[Change]:
+    """Return the current changes in the rows of `ActivityStore.everything`, those that affect the most calls first."""
+    tasks = _group((row for row in rows if not row.worker), attrgetter("task"))
+    workers = _group((row for row in rows if not row.task), attrgetter("worker"))
+    pairs = _group((row for row in rows if row.task and row.worker), attrgetter("task"))
+    timeline = _timeline([row for row in rows if not row.worker], now)
+    changes = []
+    for task, own in tasks.items():
+        totals = _totals_by_time(own)
+        for signal in SIGNALS:
+            shift = _find_shift(signal, _series(signal, totals, timeline), now)
+            change = _describe(signal, shift, own) if shift else None
+            if signal in (FAILURES, SLOWER):
+                change = _concentrate(signal, change, pairs.get(task, []), workers, now) or change
+            # A task that polls retries itself without an exception.
+            if change and not (
+                signal is FAILURES
+                and change.before is None
+                and not (change.recent.error or change.recent.failed)
+            ):
+                changes.append(change)
+    return sorted(changes, key=lambda change: (-change.affected, change.task))
+
+
+def _group(rows: Iterable[ActivityRow], key: Callable[[ActivityRow], Key]) -> dict[Key, list[ActivityRow]]:
+    groups = defaultdict(list)
+    for row in rows:
+        groups[key(row)].append(row)
+    return groups
+
+
+def _total(rows: Iterable[ActivityRow]) -> Activity:
+    return Activity.total(row.activity for row in rows)
+
+
+def _totals_by_time(rows: Iterable[ActivityRow]) -> dict[int, Activity]:
+    return {at: _total(group) for at, group in sorted(_group(rows, attrgetter("at")).items())}
+
+
+def _timeline(rows: Sequence[ActivityRow], now: float) -> dict[int, int]:
+    """Return the start and the length of each finished interval since the first activity."""
+    last_coarse = max((row.at for row in rows if row.interval_s == COARSE.interval_s), default=-1)
+    at, timeline = min((row.at for row in rows), default=int(now)), {}
+    while at + (length_s := (COARSE if at <= last_coarse else FINE).interval_s) <= now - _DELAY_S:
+        timeline[at] = length_s
+        at += length_s
+    return timeline
+
+
+def _series(signal: Signal, totals: Mapping[int, Activity], timeline: Mapping[int, int]) -> list[_Point]:
+    if signal.kind == "rate":
+        nothing, start = Activity(), min(totals) if signal is DROP else 0
+        return [
+            _Point(at, signal.measure(totals.get(at, nothing), length_s))
+            for at, length_s in timeline.items()
+            if at >= start
+        ]
+    return [_Point(at, sample) for at, each in totals.items() if (sample := signal.measure(each, 0)).size]
+
+
+def _splits(signal: Signal, samples: Sequence[Sample]) -> list[_Split]:
+    """Return the divisions of the samples whose second part is significantly worse, the clearest first."""
+    whole = after = Sample.pooled(samples)
+    found = []
+    for position, sample in enumerate(samples[:-1] if whole.total else (), 1):
+        after = after.without(sample)
+        if signal.score(before := whole.without(after), after) >= MIN_SCORE:
+            found.append(_Split(position, before, after))
+    return sorted(found, key=lambda split: -signal.contrast(split.before, split.after))
+
+
+def _find_shift(signal: Signal, points: Sequence[_Point], now: float) -> _Shift | None:
+    samples, recovered_at = [point.sample for point in points], 0
+    for position, before, after in _splits(signal, samples):
+        shift, present = _Shift(points[position].at, before, after), points[position:]
+        if shift.since <= recovered_at:
+            continue
+        if recovered_at := _last_recovery(signal, shift, present):
+            continue
+        if signal.kind == "rate" and now - shift.since > _VOLUME_SETTLES_S:
+            return None
+        if signal is DROP and not _is_steady(samples[:position]):
+            return None
+        # A task that is faster than during a short slow spell has only warmed up or recovered.
+        if signal.name == "faster" and position < max(len(present) / 2, 6):
+            return None
+        is_clear = signal.score(before, after) >= MIN_SCORE * _dispersion(signal, samples[:position])
+        if is_clear and _is_lasting(signal, shift, present, now):
+            # Either interval next to the onset may contain it, so the reported values leave them out.
+            settled = before.without(samples[position - 1]), after.without(samples[position])
+            return _Shift(shift.since, *settled) if signal.score(*settled) else shift
+        break
+    return _find_bad_start(signal, points, now)
+
+
+def _find_bad_start(signal: Signal, points: Sequence[_Point], now: float) -> _Shift | None:
+    """Judge a series that has no baseline, because it has been failing or busy from its first interval."""
+    rest = Sample.pooled(point.sample for point in points[1:])
+    if signal is FAILURES:
+        is_bad = rest.total >= _MIN_FAILURES_WITHOUT_BASELINE and rest.mean >= 0.95
+    else:
+        is_bad = signal is SURGE and rest.size < _VOLUME_SETTLES_S and signal.is_large(Sample(), rest)
+    shift = _Shift(points[0].at, Sample(), rest) if is_bad else None
+    return shift if shift and _is_lasting(signal, shift, points, now) else None
+
+
+def _dispersion(signal: Signal, baseline: Sequence[Sample]) -> float:
+    """Return how much more the counts of the baseline vary than independent events would."""
+    # The last interval may contain the beginning of the change.
+    settled = baseline[:-1]
+    mean = Sample.pooled(settled).mean
+    variance = mean * (1 - mean) if signal.kind == "share" else mean
+    if signal.kind == "time" or not variance:
+        return 1.0
+    spread = sum(each.size * (each.mean - mean) ** 2 for each in settled) / variance / len(settled)
+    return min(max(spread, 1.0), _MAX_DISPERSION)
+
+
+def _is_steady(baseline: Sequence[Sample]) -> bool:
+    """Return whether calls arrived throughout a baseline, and not in batches."""
+    return sum(each.size for each in baseline if not each.total) <= 0.1 * Sample.pooled(baseline).size
+
+
+def _resembles_present(shift: _Shift, sample: Sample) -> bool:
+    return (sample.mean - shift.before.mean) / (shift.after.mean - shift.before.mean) >= 1 / 3
+
+
+def _stretches(signal: Signal, shift: _Shift, points: Sequence[_Point], span_s: int) -> Iterator[_Point]:
+    """Pool the points, newest first, into stretches that have enough observations to be judged by themselves."""
+    enough = 8 / shift.after.mean if signal.kind == "share" else 5
+    pooled, newest_at = Sample(), 0
+    for point in reversed(points):
+        pooled, newest_at = Sample.pooled((pooled, point.sample)), newest_at or point.at
+        if pooled.size >= enough and newest_at - point.at >= span_s:
+            yield _Point(point.at, pooled)
+            pooled, newest_at = Sample(), 0
+
+
+def _last_recovery(signal: Signal, shift: _Shift, points: Sequence[_Point]) -> int:
+    """Return the start of the last two minutes in which the signal was back to normal, or 0."""
+    return next(
+        (
+            at
+            for at, sample in _stretches(signal, shift, points, 120)
+            if not _resembles_present(shift, sample)
+        ),
+        0,
+    )
+
+
+def _is_lasting(signal: Signal, shift: _Shift, points: Sequence[_Point], now: float) -> bool:
+    """Return whether a shift has lasted for several intervals, and still shows in the latest ones."""
+    bad = [point.at for point in points if _resembles_present(shift, point.sample)]
+    if len(bad) < 3 or bad[-1] - bad[0] < MIN_DURATION_S:
+        return False
+    if signal.kind == "rate" and len(bad) < 0.6 * len(points):
+        return False
+    usual_gap_s = (points[-1].at - points[0].at) / len(points)
+    latest = next(_stretches(signal, shift, points, 20), points[-1])
+    return now - points[-1].at <= max(_CURRENT_S, 2 * usual_gap_s) and _resembles_present(
+        shift, latest.sample
+    )
+
+
+def _describe(signal: Signal, shift: _Shift, rows: Sequence[ActivityRow]) -> Change:
+    present = [row for row in rows if row.at >= shift.since]
+    if signal is FAILURES:
+        affected: float = _total(row for row in rows if row.at + row.interval_s >= shift.since).first_failures
+    else:
+        affected = shift.after.size * (
+            1 if signal.kind == "time" else abs(shift.after.mean - shift.before.mean)
+        )
+    queues = _group(rows if signal is DROP else present, attrgetter("queue"))
+    worst = _worst_groups(signal, queues) if signal.kind != "rate" else None
+    return Change(
+        signal=signal.name,
+        task=rows[0].task,
+        since=shift.since,
+        before=signal.value(shift.before) if shift.before.size else None,
+        after=signal.value(shift.after),
+        recent=_total(present),
+        affected=round(affected),
+        queues=tuple(sorted(filter(None, worst[0] if worst else queues))),
+        release=_new_release(signal, shift, rows),
+    )
+
+
+def _worst_groups(signal: Signal, groups: Mapping[str, list[ActivityRow]]) -> tuple[list[str], _Split] | None:
+    """Return the groups that are significantly worse than all the others."""
+    samples = {name: signal.measure(_total(rows), 0) for name, rows in groups.items()}
+    names = sorted((name for name in samples if samples[name].size), key=lambda name: samples[name].mean)
+    splits = _splits(signal, [samples[name] for name in names])
+    return (names[splits[0].position :], splits[0]) if splits else None
+
+
+def _new_release(signal: Signal, shift: _Shift, rows: Sequence[ActivityRow]) -> str | None:
+    """Return the release that first ran the task when the shift began, if the others have not shifted."""
+    releases = _group((row for row in rows if row.release), attrgetter("release"))
+    first_seen = {name: min(row.at for row in own) for name, own in releases.items()}
+    for name in sorted(first_seen, key=first_seen.__getitem__)[1:]:
+        if abs(shift.since - first_seen[name]) > COARSE.interval_s:
+            continue
+        earlier = (
+            row
+            for row in rows
+            if row.at >= shift.since and first_seen.get(row.release, first_seen[name]) < first_seen[name]
+        )
+        others = signal.measure(_total(earlier), 0)
+        if others.size < 5 or not _resembles_present(shift, others):
+            return name
+    return None
+
+
+def _concentrate(
+    signal: Signal,
+    change: Change | None,
+    pairs: Sequence[ActivityRow],
+    workers: Mapping[str, list[ActivityRow]],
+    now: float,
+) -> Change | None:
+    """Compare the workers of a task with each other. One bad worker among many hardly shows in the task's totals."""
+    start = change.since if change else now - 120
+    for rows in _group(pairs, attrgetter("queue")).values():
+        by_worker = _group((row for row in rows if row.at >= start), attrgetter("worker"))
+        # A worker that has been replaced says nothing about the present.
+        active = {name: own for name, own in by_worker.items() if max(row.at for row in own) >= now - 90}
+        if (worst := _worst_groups(signal, active)) is None:
+            continue
+        names, split = worst
+        own = [row for row in rows if row.worker in names]
+        points = _series(signal, _totals_by_time(own), {})
+        shift = _Shift(0, split.before, split.after)
+        if change is not None:
+            return replace(
+                change,
+                workers=tuple(sorted(names)),
+                before=signal.value(split.before),
+                after=signal.value(split.after),
+            )
+        history = _totals_by_time(row for name in names for row in workers.get(name, ()))
+        onset = _find_shift(signal, _series(signal, history, {}), now)
+        # Some workers have always been slower than others.
+        if (onset or signal is FAILURES) and _is_lasting(signal, shift, points, now):
+            since = (
+                onset.since
+                if onset
+                else next(at for at, sample in points if _resembles_present(shift, sample))
+            )
+            return replace(_describe(signal, shift._replace(since=since), own), workers=tuple(sorted(names)))
+    return None

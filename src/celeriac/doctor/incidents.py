@@ -1,0 +1,207 @@
+"""Joins findings into incidents: one cause with its symptoms, ranked by the work that they affect."""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Mapping, Sequence
+
+import msgspec
+from msgspec.structs import replace
+
+from celeriac.doctor.finding import Finding, Level
+from celeriac.plan import Plan, Pool
+from celeriac.records.mutes import Mute
+
+#: These stop or endanger all tasks.
+_OUTAGES = (
+    "broker-away",
+    "redis-full",
+    "rabbitmq-alarm",
+    "postgres-read-only",
+    "results-away",
+    "coordination-away",
+)
+_HANGS = ("task-stuck", "task-stalled")
+_BAD_CALLS = ("signature-changed", "task-unknown")
+_NO_WORKERS = ("app-import", "process-fails")
+_LOST_CAPACITY = (
+    *_OUTAGES,
+    *_HANGS,
+    "worker-hung",
+    "process-fails",
+    "queue-stalled",
+    "slower",
+    "crashes",
+    "failures",
+    "surge",
+    "queue-flooded",
+)
+_DELAYS = (*_LOST_CAPACITY, "queue-unread", "breaker-open", "tasks-blocked", "queue-late")
+#: The possible causes of each kind of finding, the most likely first. A kind is a signal or the name of a rule.
+_CAUSES: dict[str, tuple[str, ...]] = {
+    "queue-late": _LOST_CAPACITY,
+    "wait": _DELAYS,
+    "expiries": (*_DELAYS, "wait"),
+    "drop": (*_DELAYS, "expiries", "schedule-skipped", "task-unknown"),
+    "queue-flooded": (*_HANGS, "slower", "failures", "surge"),
+    "tasks-blocked": (*_HANGS, "slower", "failures", "surge"),
+    "queue-unread": (*_NO_WORKERS, "worker-hung"),
+    "queue-unwatched": _NO_WORKERS,
+    "process-fails": ("app-import", "broker-away"),
+    "tasks-held": ("worker-hung", "process-fails"),
+    "spool-waiting": _OUTAGES,
+    "outbox-waiting": _OUTAGES,
+    "schedule-skipped": (*_HANGS, "slower", "failures", "queue-unread"),
+    "task-stuck": ("slower",),
+    "failures": _BAD_CALLS,
+    "slower": ("failures",),
+    "faster": ("failures",),
+    "crashes": ("memory-growing",),
+    "breaker-open": ("failures",),
+    "task-repeated": ("crashes", "memory-growing"),
+    "worker-memory": ("memory-growing",),
+    "chord-part-dead": (*_BAD_CALLS, "failures"),
+    "letters-waiting": (*_BAD_CALLS, "failures", "crashes", "chord-part-dead"),
+}
+#: These can be caused by any task that uses the same workers. The others need a cause in the same task.
+_SHARED_SYMPTOMS = ("queue-late", "wait", "expiries", "drop")
+#: Changes of one kind that begin this close together probably have one cause.
+_SAME_ONSET_S = 60.0
+#: A task that occupies a smaller share of one worker's slots does not explain the delays of other tasks.
+_MIN_SLOT_SHARE = 0.25
+
+
+class Incident(msgspec.Struct, frozen=True, kw_only=True):
+    """A problem with everything that follows from it.
+
+    Attributes:
+        id: Stays the same while the cause and the level do.
+        related: The symptoms, and the findings that have the same cause.
+        affected: An estimate of the number of calls that it affects, or 0 if there is none.
+    """
+
+    id: str
+    title: str
+    level: Level
+    cause: Finding
+    related: tuple[Finding, ...] = ()
+    affected: int = 0
+    mute: Mute | None = None
+
+    @property
+    def needs_attention(self) -> bool:
+        """Whether it is trouble, and not muted."""
+        return self.level == "trouble" and self.mute is None
+
+
+def join_findings(plan: Plan, findings: Sequence[Finding], mutes: Mapping[str, Mute]) -> tuple[Incident, ...]:
+    """Return the incidents: outages first, then other trouble, advice and muted ones, each by the calls affected."""
+    leaders = [_find_leader(plan, findings, position) for position in range(len(findings))]
+    members: dict[int, list[Finding]] = {}
+    for position, finding in enumerate(findings):
+        root = position
+        while leaders[root] != root:
+            root = leaders[root]
+        members.setdefault(root, []).extend([] if root == position else [finding])
+    incidents = [_build_incident(findings[root], related, mutes) for root, related in members.items()]
+    return tuple(
+        sorted(
+            incidents,
+            key=lambda each: (
+                each.mute is not None,
+                each.level != "trouble",
+                each.cause.rule not in _OUTAGES,
+                -each.affected,
+            ),
+        )
+    )
+
+
+def _kind(finding: Finding) -> str:
+    return finding.signal or finding.rule
+
+
+def _find_leader(plan: Plan, findings: Sequence[Finding], position: int) -> int:
+    """Return the position of a finding's cause, or else of the first finding like it, which may be itself."""
+    finding = findings[position]
+    kinds = _CAUSES.get(_kind(finding), ())
+    causes = [
+        (other.level != "trouble", kinds.index(_kind(other)), -other.affected, index)
+        for index, other in enumerate(findings)
+        if _kind(other) in kinds and _can_explain(plan, other, finding)
+    ]
+    if causes:
+        return min(causes)[-1]
+    return min(
+        (other.level != "trouble", other.at, index)
+        for index, other in enumerate(findings)
+        if index == position or _have_one_cause(finding, other)
+    )[-1]
+
+
+def _can_explain(plan: Plan, cause: Finding, symptom: Finding) -> bool:
+    if cause.rule in (*_OUTAGES, "app-import"):
+        return True
+    if symptom.signal == "slower" and cause.level != "trouble":
+        return False
+    if cause.task and symptom.task:
+        # A tenant's flood has a more precise remedy than the surge that it causes.
+        if cause.task == symptom.task:
+            return not (symptom.rule == "queue-flooded" and cause.level != "trouble")
+        if _kind(symptom) not in _SHARED_SYMPTOMS:
+            return False
+    return cause.at == symptom.at or _takes_its_workers(plan, cause, symptom)
+
+
+def _takes_its_workers(plan: Plan, cause: Finding, symptom: Finding) -> bool:
+    pools = [pool for pool in plan.pools.values() if not set(pool.queues).isdisjoint(cause.queues)]
+    if cause.busy_slots is not None and cause.busy_slots < _MIN_SLOT_SHARE * min(
+        map(_slots_of, pools), default=1
+    ):
+        return False
+    return not {*cause.queues, *(queue for pool in pools for queue in pool.queues)}.isdisjoint(symptom.queues)
+
+
+def _slots_of(pool: Pool) -> int:
+    return pool.concurrency if isinstance(pool.concurrency, int) else 1
+
+
+def _have_one_cause(one: Finding, other: Finding) -> bool:
+    if _kind(one) != _kind(other):
+        return False
+    if one.since is None or other.since is None:
+        return one.rule in ("queue-unread", "process-fails") and one.fix == other.fix
+    for fact in ("release", "workers"):
+        if one.facts.get(fact) or other.facts.get(fact):
+            return one.facts.get(fact) == other.facts.get(fact)
+    return abs(one.since - other.since) <= _SAME_ONSET_S and one.facts.get("error") == other.facts.get(
+        "error"
+    )
+
+
+def _build_incident(cause: Finding, related: list[Finding], mutes: Mapping[str, Mute]) -> Incident:
+    findings = [cause, *related]
+    level: Level = "trouble" if any(each.level == "trouble" for each in findings) else "advice"
+    identity = (cause.code, _kind(cause), cause.task or cause.at, cause.facts.get("workers"), level)
+    incident_id = hashlib.sha256(ascii(identity).encode()).hexdigest()[:8]
+    title = cause.title or cause.at
+    # Findings of different kinds count the same calls.
+    affected = max(
+        sum(each.affected for each in findings if _kind(each) == kind) for kind in map(_kind, findings)
+    )
+    # The usual fix of a backlog, more capacity, does not help and can make the cause worse.
+    redirected = f"resolve the cause first ({title})"
+    return Incident(
+        id=incident_id,
+        title=title,
+        level=level,
+        cause=cause,
+        related=tuple(
+            replace(each, fix=redirected)
+            if _kind(each) != _kind(cause) and _kind(each) in (*_SHARED_SYMPTOMS, "tasks-blocked")
+            else each
+            for each in sorted(related, key=lambda each: (each.level != "trouble", -each.affected))
+        ),
+        affected=affected,
+        mute=mutes.get(incident_id),
+    )

@@ -1,0 +1,77 @@
+"""Muting an incident, so that it no longer counts as trouble."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Sequence
+from contextlib import closing
+
+from celeriac.control.acting import audited_action, current_actor
+from celeriac.doctor.incidents import Incident
+from celeriac.errors import CommandError
+from celeriac.plan import Plan
+from celeriac.records.database import has_current_schema
+from celeriac.records.mutes import Mute, MuteStore
+from celeriac.redaction import sanitize_line
+from celeriac.units import format_local_time, truncate
+
+_MAX_MUTE_S = 90 * 86_400
+
+
+def read_mutes(plan: Plan) -> dict[str, Mute]:
+    """Return the active mutes by the id of the incident, without creating the records."""
+    if not has_current_schema(plan.state, plan.folder):
+        return {}
+    with closing(MuteStore(plan.state, plan.folder)) as store:
+        return store.active()
+
+
+def mute_incident(
+    plan: Plan, current: Sequence[Incident], incident_id: str, reason: str, until: float | None
+) -> Incident:
+    """Mute one of the current incidents until a time, and return it.
+
+    Raises:
+        CommandError: If the reason or the end is missing, or there is no such incident.
+    """
+    if not reason.strip() or until is None or until > time.time() + _MAX_MUTE_S:
+        raise CommandError(
+            "UP-106",
+            "a mute needs a reason, and an end within 90 days.",
+            fix='give both, such as "vendor outage" and "2h"',
+        )
+    incident = next((each for each in current if each.id == incident_id), None)
+    if incident is None:
+        raise CommandError(
+            "UP-107",
+            f'there is no incident "{incident_id}".',
+            known=[each.id for each in current],
+            fix="it may have ended; celeriac doctor lists the current ones",
+            is_not_found=True,
+        )
+    reason = truncate(sanitize_line(reason.strip()), 300)
+    with (
+        audited_action(plan, "mute", f"incident {incident.id}: {incident.title}") as entry,
+        closing(MuteStore(plan.state, plan.folder)) as store,
+    ):
+        store.replace(incident.id, Mute(incident.id, until, reason, current_actor().name))
+        entry.outcome = f"until {format_local_time(until)}: {reason}"
+    return incident
+
+
+def unmute_incident(plan: Plan, incident_id: str) -> None:
+    """End a mute, or raise `CommandError` if the incident has none."""
+    if incident_id not in (mutes := read_mutes(plan)):
+        raise CommandError(
+            "UP-108",
+            f'incident "{incident_id}" is not muted.',
+            known=list(mutes),
+            fix="use the id that celeriac doctor prints",
+            is_not_found=True,
+        )
+    with (
+        audited_action(plan, "mute", f"incident {incident_id}") as entry,
+        closing(MuteStore(plan.state, plan.folder)) as store,
+    ):
+        store.replace(incident_id, None)
+        entry.outcome = "unmuted"

@@ -1,0 +1,142 @@
+"""Incidents from recorded runs, their charts and mutes, the search box and formatted arguments."""
+
+import time
+from contextlib import closing
+
+import pytest
+
+from celeriac.console.pages.doctor import redact_findings
+from celeriac.console.search_box import format_search, parse_search
+from celeriac.console.values import format_value, name_arguments
+from celeriac.control.acting import ROLES, Actor
+from celeriac.control.privacy import PrivacyRules
+from celeriac.doctor import DoctorReport, Finding, Remedy, run_rules, select_rules
+from celeriac.plan import Plan, Records
+from celeriac.records import Description, EventDetail, Run, RunError, RunEvent
+from celeriac.records.activity import COARSE, Activity, ActivityStore
+from servers.console import record
+from servers.waiting import eventually
+
+TASK = "shop.import_row"
+
+
+def get(client, path, **query):
+    return client.get(path, params=query, headers={"accept": "application/json"}).json()
+
+
+def attempt(task_id, at, state="succeeded", run_s=0.1, **description):
+    is_retry = state == "retrying"
+    detail = EventDetail(retried_on="OSError" if is_retry else None, release="v2" if is_retry else "v1")
+    return Run(
+        task_id=task_id,
+        history=(
+            RunEvent(at, "running", "web-1@host", 1, sent_at=at - 1),
+            RunEvent(at + run_s, state, "web-1@host", 1, detail=detail),
+        ),
+        description=Description(True, 1.0, TASK, "default", **description),
+        mishap=RunError(at, "OSError('no route to acme')") if is_retry else None,
+    )
+
+
+def outage():
+    now = time.time()
+    return [
+        attempt(f"run-{ago}", now - ago, "retrying" if ago <= 60 else "succeeded") for ago in range(1, 201)
+    ]
+
+
+def changes(client, key="problems"):
+    return [each for each in get(client, "/")[key] if each["code"] == "DOC-601" and not each["is_advice"]]
+
+
+@pytest.mark.parametrize("store", ["sqlite", "postgres"])
+def test_event_that_is_recorded_twice_counts_once(tmp_path, store, request):
+    plan = Plan(folder=tmp_path, state=request.getfixturevalue("postgres_url") if store == "postgres" else "")
+    runs = outage()
+    record(plan, *runs[::2])
+    record(plan, *runs)
+    with closing(ActivityStore(plan.state, plan.folder)) as activity:
+        for scope in ({"task": TASK}, {"worker": "web-1@host"}):
+            total = Activity.total(row.activity for row in activity.series(COARSE, **scope))
+            assert (total.started, total.succeeded, total.retried, total.error) == (200, 140, 60, "OSError")
+
+
+def test_incident_has_a_chart_that_leads_to_its_runs_and_can_be_muted(console):
+    client = console(records=Records())
+    record(client.plan, *outage())
+    (problem,) = eventually(lambda: changes(client))
+    assert problem["title"] == f"{TASK} is failing and retrying since release v2"
+    chart, since = problem["chart"], problem["since"] + 20
+    assert (
+        get(client, "/tasks", **chart["filters"], since=since, until=since + chart["interval"])["count"] == 10
+    )
+
+    path = f"/incidents/{problem['incident']}"
+    for fields in ({"until": "1h"}, {"reason": "vendor"}):
+        assert client.post(f"{path}/mute", json=fields).json()["error"]["code"] == "UP-106"
+    assert client.post("/incidents/none/mute", json={"reason": "vendor", "until": "1h"}).status_code == 404
+    assert client.post(f"{path}/mute", json={"reason": "vendor", "until": "1h"}).is_success
+    assert eventually(lambda: changes(client, "muted"))[0]["mute"]["reason"] == "vendor"
+    assert "Unmute" in client.get("/").text
+    assert run_rules(client.plan, None, rules=select_rules(["task-changed"]), within_s=60).is_healthy
+
+    assert client.post(f"{path}/unmute", json={}).is_success
+    eventually(lambda: changes(client))
+
+
+@pytest.mark.parametrize(
+    ("role", "visible"), [("viewer", []), ("operator", ["no route"]), ("admin", ["no route", "acme"])]
+)
+def test_finding_hides_only_what_the_role_may_not_see(role, visible):
+    finding = Finding(
+        at="queue",
+        message='total has the key "acme": OSError: no route',
+        fix="pause them: pause key:acme",
+        facts={"key": "acme"},
+        commands=("pause key:acme",),
+        remedies=(Remedy("pause", "key:acme"),),
+        quoted_error="OSError: no route",
+        quoted_key="acme",
+    )
+    privacy = PrivacyRules(Plan(records=Records()), None, Actor("bo", may=ROLES[role]))
+    shown = repr(redact_findings(privacy, DoctorReport(findings=(finding,), unjudged=(), judged=1, took_s=0)))
+    assert [text for text in ("total", "no route", "acme") if text in shown] == ["total", *visible]
+
+
+@pytest.mark.parametrize(
+    "text", ["a", "tenant:7", "a  b", 'say "hi"', '"', "state:failed", "http://host/", "it's"]
+)
+def test_search_text_round_trips(text):
+    filters, names = {"tag": text, "q": text}, ("tag", "state", "q")
+    assert parse_search(format_search(filters, names), names) == filters
+
+
+def test_search_box_combines_filters_and_text(console):
+    client = console(records=Records())
+    record(client.plan, *outage())
+    assert get(client, "/tasks", search="task:import_row no route state:retrying since:1h")["count"] == 60
+    assert get(client, "/tasks", search="state:faild")["error"]["code"] == "CONSOLE-018"
+
+
+def test_arguments_are_named_indented_and_escaped():
+    reprs = {"args": "(1500, 'a, (b', [1, 2])", "kwargs": "{'to': {'id': …}}"}
+    assert name_arguments(reprs, ["amount"], is_repr=True) == [
+        ("amount", "1500"),
+        ("1", "'a, (b'"),
+        ("2", "[1, 2]"),
+        ("to", "{'id': …}"),
+    ]
+    assert name_arguments({"args": "(1, 'cut"}, ["amount"], is_repr=True) == [("args", "(1, 'cut")]
+    assert "hunter2" not in str(name_arguments({"kwargs": "{'password': 'hunter2'}"}, [], is_repr=True))
+    html = format_value('{"name": "<b>", "rows": [1, 2], "other": <i>}')
+    assert (html.count("\n"), "<b>" in html, "<i>" in html) == (4, False, False)
+
+
+def test_workflow_names_its_longest_part(console):
+    client, began = console(records=Records()), int(time.time()) - 100
+    record(
+        client.plan,
+        attempt("a", began, root_id="a"),
+        attempt("b", began + 2, run_s=40, root_id="a", parent_id="a"),
+    )
+    assert f"Of 43s, the longest part was {TASK}: 40s." in client.get("/workflows/a").text

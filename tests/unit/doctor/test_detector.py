@@ -1,0 +1,161 @@
+"""The detector on seeded synthetic activity."""
+
+from __future__ import annotations
+
+import math
+import random
+from collections import defaultdict
+
+import pytest
+
+from celeriac.doctor.changes import ExplainedChange
+from celeriac.doctor.detector import detect_changes
+from celeriac.doctor.rules.changes import describe_change
+from celeriac.records.activity import Activity, ActivityRow
+
+START = 1_800_000_000
+ONSET = 1205
+USUAL = {
+    "rate": 2.0,
+    "run_s": 0.2,
+    "spread": 0.5,
+    "wait_s": 0.05,
+    "fails": 0.01,
+    "expires": 0.0,
+    "release": "v1",
+    "error": "OSError",
+}
+SEEDS = [*range(3), *(pytest.param(seed, marks=pytest.mark.full) for seed in range(3, 12))]
+
+
+class Traffic:
+    """Calls of one task. `shape(second, worker)` returns how they differ from `USUAL`."""
+
+    def __init__(self, seed, seconds, shape, workers=3):
+        chance = random.Random(seed)
+        self._cells = defaultdict(Activity)
+        for second in range(seconds):
+            for worker in range(workers):
+                now, elapsed = USUAL | shape(second, worker), 0.0
+                while now["rate"] and (elapsed := elapsed + chance.expovariate(now["rate"] / workers)) < 1:
+                    self._call(self._cells[second - second % 10, f"w{worker}", now["release"]], now, chance)
+
+    @staticmethod
+    def _call(cell, now, chance):
+        cell.sent += 1
+        if chance.random() < now["expires"]:
+            cell.expired += 1
+            return
+        cell.started += 1
+        cell.add_times(*(now[name] * chance.lognormvariate(0, now["spread"]) for name in ("run_s", "wait_s")))
+        if chance.random() < now["fails"]:
+            cell.retried += 1
+            cell.first_failures += 1
+            cell.error = now["error"]
+        else:
+            cell.succeeded += 1
+
+    def changes(self, second):
+        rows = []
+        for (at, worker, release), cell in self._cells.items():
+            step = 60 if at < (second - 840) // 60 * 60 else 10
+            keys = [(step, "bill", "default", "", release), (step, "", "", worker, "")]
+            keys += [(20, "bill", "default", worker, "")] * (at >= second - 300)
+            rows += [
+                ActivityRow(size, START + at - at % size, *key, cell)
+                for size, *key in keys
+                if at + 10 <= second
+            ]
+        found = detect_changes(rows, START + second)
+        return [change for change in found if change.before is not None or change.signal != "surge"]
+
+
+HEALTHY = {
+    "steady": lambda *_: {},
+    "rare": lambda *_: {"rate": 0.03, "spread": 1.5, "fails": 0.2},
+    "flaky": lambda *_: {"fails": 0.35},
+    "heavy tail": lambda *_: {"spread": 2.0},
+    "waves": lambda second, _: {"rate": 2 + math.sin(second / 300), "run_s": 0.2 + second / 30_000},
+    "bursts": lambda second, _: {"rate": 30 * (second % 300 < 15)},
+    "blips": lambda second, _: {"fails": 1, "run_s": 5} if second % 700 > 688 else {},
+    "polling": lambda *_: {"fails": 0.98, "error": ""},
+    "unequal hosts": lambda _, worker: {"run_s": 1.0} if worker == 0 else {},
+    "deploys": lambda second, _: {
+        "release": f"v{second // 1200}",
+        "rate": 2 * (second % 1200 < 1185),
+        "run_s": 2 if second % 1200 < 10 else 0.2,
+    },
+}
+
+
+@pytest.mark.parametrize("seed", [0, *SEEDS[3:]])
+@pytest.mark.parametrize("name", HEALTHY)
+def test_healthy_hour_has_no_change(name, seed):
+    traffic = Traffic(seed, 3600, HEALTHY[name])
+    assert [change for second in range(30 + 10 * seed, 3600, 110) for change in traffic.changes(second)] == []
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.parametrize(
+    ("incident", "signal", "value"),
+    [
+        ({"fails": 1.0}, "failures", 1.0),
+        ({"fails": 0.3}, "failures", 0.3),
+        ({"run_s": 6.0}, "slower", 6.0),
+        ({"run_s": 0.8}, "slower", 0.8),
+        ({"run_s": 0.002}, "faster", 0.002),
+        ({"wait_s": 90}, "wait", 90),
+        ({"expires": 0.5}, "expiries", 0.5),
+        ({"rate": 20}, "surge", 20),
+        ({"rate": 0}, "drop", 0),
+    ],
+)
+def test_change_is_found_with_its_onset_and_size_until_it_ends(incident, signal, value, seed):
+    traffic = Traffic(seed, ONSET + 200, lambda second, _: incident if ONSET <= second < ONSET + 100 else {})
+
+    (change,) = traffic.changes(ONSET + 85)
+    assert (change.signal, change.workers, change.release) == (signal, (), None)
+    assert change.since == pytest.approx(START + ONSET, abs=25)
+    assert change.after == pytest.approx(value, rel=0.4, abs=0.15 * (not value))
+    assert describe_change(ExplainedChange(change), START + ONSET + 85).title.startswith("bill ")
+    assert traffic.changes(ONSET + 200) == []
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.parametrize("workers", [2, 30])
+@pytest.mark.parametrize("incident", [{"fails": 1.0}, {"run_s": 5.0}])
+def test_one_bad_worker_is_named(incident, workers, seed):
+    def shape(second, worker):
+        return {"rate": workers / 2, **(incident if worker == 1 and second > 300 else {})}
+
+    (change,) = Traffic(seed, 400, shape, workers).changes(400)
+    assert change.workers == ("w1",)
+    assert "restart w1" in describe_change(ExplainedChange(change), START + 400).fix
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.parametrize(("upgraded", "failing", "blamed"), [(3, 3, "v2"), (1, 1, "v2"), (1, 3, None)])
+def test_release_is_blamed_only_if_the_previous_one_is_healthy(upgraded, failing, blamed, seed):
+    def shape(second, worker):
+        return (
+            {"release": f"v{1 + (worker < upgraded)}", "fails": 0.9 * (worker < failing)}
+            if second > 300
+            else {}
+        )
+
+    (change,) = Traffic(seed, 400, shape).changes(400)
+    assert change.release == blamed
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.parametrize("incident", [{"fails": 1.0}, {"run_s": 6.0}])
+def test_earlier_incident_neither_hides_nor_backdates_the_next(incident, seed):
+    traffic = Traffic(seed, 1300, lambda second, _: incident if 600 < second < 900 or second > ONSET else {})
+
+    (change,) = traffic.changes(1300)
+    assert change.since == pytest.approx(START + ONSET, abs=25)
+
+
+def test_task_that_has_never_succeeded_needs_no_baseline():
+    (change,) = Traffic(0, 60, lambda *_: {"fails": 1.0}).changes(60)
+    assert (change.signal, change.before, change.after) == ("failures", None, 1.0)

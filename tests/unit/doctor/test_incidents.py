@@ -1,0 +1,92 @@
+"""Findings are joined by cause, and a task that reports progress is not stuck."""
+
+from __future__ import annotations
+
+from graphlib import TopologicalSorter
+from typing import get_args
+
+import pytest
+
+from celeriac.doctor import Finding
+from celeriac.doctor.incidents import _CAUSES, join_findings
+from celeriac.doctor.rules import RULES
+from celeriac.doctor.signals import SignalName
+from celeriac.doctor.stuck import StuckTask, UsualRunTime
+from celeriac.observe.vitals import LongRun
+from celeriac.plan import Plan, Pool
+from celeriac.system.progress_marks import ProgressReport, last_report
+
+PLAN = Plan(pools={"web": Pool(queues=("a", "b"), concurrency=4), "bulk": Pool(queues=("c",))})
+
+
+def finding(rule, at, **fields):
+    return Finding(
+        **{"rule": rule, "at": at, "level": "trouble", "message": "", "fix": "add slots", **fields}
+    )
+
+
+def late(queue, affected=10):
+    return finding("queue-late", queue, queues=(queue,), affected=affected)
+
+
+def slower(task, since=0, **fields):
+    return finding("task-changed", task, signal="slower", task=task, queues=("a",), since=since, **fields)
+
+
+def joined(*findings):
+    return [[it.at for it in (each.cause, *each.related)] for each in join_findings(PLAN, findings, {})]
+
+
+def test_causes_exist_and_have_no_cycle():
+    assert {*TopologicalSorter(_CAUSES).static_order()} <= {
+        *(rule.name for rule in RULES),
+        *get_args(SignalName),
+    }
+
+
+def test_slow_task_explains_the_queues_of_its_pool_and_the_larger_incident_is_first():
+    assert joined(late("a"), late("b"), late("c", 500), slower("ingest")) == [["c"], ["ingest", "a", "b"]]
+
+
+def test_advice_that_explains_trouble_is_trouble_and_replaces_its_fix():
+    (incident,) = join_findings(PLAN, [late("a"), slower("ingest", level="advice")], {})
+    assert (incident.level, incident.related[0].fix) == ("trouble", "resolve the cause first (ingest)")
+
+
+def test_task_that_uses_few_slots_does_not_explain_a_backlog():
+    assert joined(late("a"), slower("ping", busy_slots=0.1)) == [["a"], ["ping"]]
+
+
+def test_changes_that_begin_together_are_one_incident():
+    assert joined(slower("x", 100), slower("y", 120), slower("z", 900)) == [["x", "y"], ["z"]]
+
+
+def test_detector_without_records_is_listed_as_disabled(system):
+    report = system().examine("task-changed")
+    assert (report.judged, [each.why for each in report.disabled]) == (0, ["the plan has no [records] table"])
+
+
+@pytest.mark.parametrize(
+    ("report", "is_stuck"),
+    [
+        (None, True),
+        (ProgressReport(1, 1), False),
+        (ProgressReport(70, 60), False),
+        (ProgressReport(70, 1), True),
+    ],
+)
+def test_time_counts_from_the_last_progress_report(report, is_stuck):
+    assert (
+        StuckTask(LongRun("export", "id", 600), "web", UsualRunTime(1, 30), report=report).is_overdue
+        == is_stuck
+    )
+
+
+def test_update_state_is_a_progress_report(system):
+    @system().app.task(bind=True, shared=False)
+    def export(self):
+        before = last_report(self.request.id)
+        self.update_state(state="PROGRESS")
+        return before, last_report(self.request.id) is not None
+
+    assert export.apply().get() == (None, True)
