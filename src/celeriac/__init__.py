@@ -14,6 +14,7 @@ from celeriac.compat import renamed as _renamed
 if TYPE_CHECKING:
     from celeriac.app import add_hooks, adopt, breaker, create_app
     from celeriac.app.decorator import TypedTask, task
+    from celeriac.app.streams import aread_stream, read_stream
     from celeriac.control.operator import Operator
     from celeriac.flow.charges import correct_cost, pause_limit
     from celeriac.flow.waiting import tell, wait_for
@@ -52,6 +53,8 @@ if TYPE_CHECKING:
         step,
         step_key,
     )
+    from celeriac.streams.reading import StreamEvent, StreamReader
+    from celeriac.streams.writing import awrite_stream, write_stream
     from celeriac.tasks import HeavyTask, Hooks, LightTask, ReportingTask, Task, result_of
     from celeriac.tasks.typed.results import TaskResult
 
@@ -77,6 +80,8 @@ __all__ = [
     "Retry",
     "Run",
     "Schedule",
+    "StreamEvent",
+    "StreamReader",
     "Task",
     "TaskResult",
     "TypedTask",
@@ -86,9 +91,11 @@ __all__ = [
     "aeach",
     "afor_each",
     "afor_each_page",
+    "aread_stream",
     "areceive",
     "asleep",
     "astep",
+    "awrite_stream",
     "breaker",
     "correct_cost",
     "create_app",
@@ -100,6 +107,7 @@ __all__ = [
     "outbox_table",
     "pause_limit",
     "read_plan",
+    "read_stream",
     "receive",
     "result_of",
     "retrying",
@@ -110,6 +118,7 @@ __all__ = [
     "task",
     "tell",
     "wait_for",
+    "write_stream",
 ]
 
 #: The supported versions as half-open ranges. Keep them in sync with pyproject.toml.
@@ -180,6 +189,9 @@ _EXPORT_MODULES = {
     **dict.fromkeys(("each", "aeach", "sleep", "asleep", "receive", "areceive"), "celeriac.steps"),
     "EventTimeout": "celeriac.errors",
     **dict.fromkeys(("correct_cost", "pause_limit"), "celeriac.flow.charges"),
+    **dict.fromkeys(("read_stream", "aread_stream"), "celeriac.app.streams"),
+    **dict.fromkeys(("StreamEvent", "StreamReader"), "celeriac.streams.reading"),
+    **dict.fromkeys(("write_stream", "awrite_stream"), "celeriac.streams.writing"),
     **dict.fromkeys(("tell", "wait_for"), "celeriac.flow.waiting"),
     **dict.fromkeys(("TypedTask", "task"), "celeriac.app.decorator"),
     **dict.fromkeys(("outbox", "outbox_table"), "celeriac.publish.outbox"),

@@ -153,6 +153,26 @@ class EventTimeout(StepError, TimeoutError):
     """The event of a `receive` did not arrive before its timeout."""
 
 
+class StreamError(TaskError):
+    """A task's stream cannot be written or read."""
+
+
+class StreamFailed(StreamError):
+    """The task whose stream is being read has failed or was revoked."""
+
+
+class StreamRestarted(StreamError):
+    """The task has started again, so the values that were read so far are outdated."""
+
+
+class StreamTruncated(StreamError):
+    """Some values were dropped from the stream before they were read."""
+
+
+class StreamTimeout(StreamError, TimeoutError):
+    """No value has arrived within the reader's timeout."""
+
+
 class DeployError(CeleriacError):
     """Deployment files cannot be rendered or written."""
 

@@ -292,6 +292,7 @@ VOCABULARY: dict[str, tuple[int, str]] = {
         "task {task}[{task_id}] has stopped at a checkpoint, because it was cancelled",
     ),
     "steps.waiting": (logging.WARNING, "task {task}[{task_id}] is waiting to store a checkpoint: {error}"),
+    "stream.unstored": (logging.WARNING, "could not write to the stream of task {task_id}: {error}"),
     "steps.unstored": (logging.WARNING, "could not update the checkpoints of task {task_id}: {error}"),
     "steps.missing": (
         logging.WARNING,

@@ -19,6 +19,7 @@ from simulation.scenario import (
     FIRST_SEED_WITH_ENCODINGS,
     FIRST_SEED_WITH_SENDERS,
     FIRST_SEED_WITH_STEPS,
+    FIRST_SEED_WITH_STREAMS,
     HAND_OFF_FAULTS,
     PAIRS,
     Act,
@@ -148,6 +149,11 @@ def test_resumable_calls_keep_the_guarantees(simulate):
 
 def test_a_crash_in_replace_repeats_no_step_of_the_replacement(simulate):
     assert_no_violations("sqlite", simulate("sqlite", 417))
+
+
+def test_streams_and_rates_by_cost_keep_the_guarantees(simulate):
+    seeds = range(FIRST_SEED_WITH_STREAMS, FIRST_SEED_WITH_STREAMS + 2)
+    assert_no_violations("redis", simulate("redis", *seeds))
 
 
 def test_calls_with_their_own_serializer_arrive_unchanged(simulate):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import json
 import threading
 from collections.abc import Callable, Iterator, Mapping
@@ -36,7 +37,7 @@ class Refused(Exception):
         self.status = status
 
 
-# A request handler. It returns a status and a JSON-serializable body.
+# A request handler. It returns a status and a JSON-serializable body, or an iterator of events.
 Answer = Callable[[Request], tuple[HTTPStatus, Any]]
 
 
@@ -68,12 +69,24 @@ def serving(url: str, routes: Mapping[tuple[str, str], Answer]) -> Iterator[None
                 status, content = refused.status, {"error": {"message": str(refused)}}
             except (ValueError, KeyError, TypeError) as wrong:
                 status, content = HTTPStatus.BAD_REQUEST, {"error": {"message": f"not understood: {wrong!r}"}}
-            body = json.dumps(content).encode()
             self.send_response(status)
+            if isinstance(content, Iterator):
+                self.send_events(content)
+                return
+            body = json.dumps(content).encode()
             self.send_header("Content-Type", "application/json")
             self.send_header("Content-Length", str(len(body)))
             self.end_headers()
             self.wfile.write(body)
+
+        def send_events(self, events: Iterator[Any]) -> None:
+            self.send_header("Content-Type", "text/event-stream")
+            self.send_header("Transfer-Encoding", "chunked")
+            self.end_headers()
+            for data in itertools.chain(map(json.dumps, events), ["[DONE]"]):
+                event = f"data: {data}\n\n".encode()
+                self.wfile.write(b"%x\r\n%b\r\n" % (len(event), event))
+            self.wfile.write(b"0\r\n\r\n")
 
         do_GET = do_POST = answer  # noqa: N815 - the standard library's names
 

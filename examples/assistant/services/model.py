@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import itertools
 import os
 import time
 import uuid
+from collections.abc import Iterator
 from http import HTTPStatus
 from typing import Any
 
@@ -30,6 +32,14 @@ def reply_to(question: str) -> str:
     return " ".join(sentences[number] for number in sorted(chosen))
 
 
+def generate(words: list[str]) -> Iterator[str]:
+    """Yield each word as a token, at the pace that MODEL_TOKENS_PER_S sets."""
+    pace = float(os.environ.get("MODEL_TOKENS_PER_S") or 0)
+    for number, word in enumerate(words):
+        time.sleep(1 / pace if pace else 0)
+        yield f" {word}" if number else word
+
+
 def complete(request: Request) -> tuple[HTTPStatus, Any]:
     """Handle POST /chat/completions."""
     if request.body["model"] != MODEL:
@@ -37,21 +47,22 @@ def complete(request: Request) -> tuple[HTTPStatus, Any]:
     questions = [each["content"] for each in request.body["messages"] if each["role"] == "user"]
     if not questions:
         raise Refused(HTTPStatus.BAD_REQUEST, "the request has no user message")
-    text = reply_to(questions[-1])
-    prompt, completion = len(questions[-1].split()), len(text.split())
-    if pace := float(os.environ.get("MODEL_TOKENS_PER_S") or 0):
-        time.sleep(completion / pace)  # simulate token-by-token generation
+    words, prompt = (
+        reply_to(questions[-1]).split()[: request.body.get("max_tokens")],
+        len(questions[-1].split()),
+    )
+    usage = {"prompt_tokens": prompt, "completion_tokens": len(words), "total_tokens": prompt + len(words)}
+    if request.body.get("stream"):
+        chunks = ({"choices": [{"index": 0, "delta": {"content": token}}]} for token in generate(words))
+        return HTTPStatus.OK, itertools.chain(chunks, [{"choices": [], "usage": usage}])
+    text = "".join(generate(words))
     return HTTPStatus.OK, {
         "id": f"chatcmpl-{uuid.uuid4().hex}",
         "object": "chat.completion",
         "created": int(time.time()),
         "model": MODEL,
         "choices": [{"index": 0, "finish_reason": "stop", "message": {"role": "assistant", "content": text}}],
-        "usage": {
-            "prompt_tokens": prompt,
-            "completion_tokens": completion,
-            "total_tokens": prompt + completion,
-        },
+        "usage": usage,
     }
 
 

@@ -11,12 +11,15 @@ from PIL import Image
 from services.tones import RATE_HZ, write_keys
 from sqlalchemy import text
 
+import celeriac
+
 
 def test_an_answer_comes_from_the_model_is_kept_and_traced(services, celeriac_sent):
     asked = chat.answer.delay("ann", "Why do onions make me weep?")
     assert "a gas that makes the eyes weep" in asked.get(timeout=1)
     with rows() as db:
         assert db.execute(text("SELECT id, person FROM answers")).fetchall() == [(asked.id, "ann")]
+    assert "".join(celeriac.read_stream(asked.id, timeout=30)) == asked.get(timeout=1)
     celeriac_sent.one(chat.answer, queue="high_priority")
     celeriac_sent.one("app.tasks.langfuse.export_trace", queue="low_priority")
     keys = services.langfuse_keys

@@ -11,6 +11,7 @@ from celery import Celery, bootsteps
 from celeriac.backends.sql import SqlBackend
 from celeriac.runtime import flow_of
 from celeriac.stores import SQL_SCHEMES
+from celeriac.streams.entries import are_streams_used
 from celeriac.system.janitor import Chore, get_janitor
 
 _SHORTEST_INTERVAL_S, _LONGEST_INTERVAL_S = 5.0, 60.0
@@ -34,6 +35,7 @@ def _coordination_chores(app: Celery) -> Iterator[Chore]:
         return context.steering.reader.get().may_have_expired_rows() and context.store.delete_expired()
 
     yield Chore("coordination rows", delete_expired)
+    yield Chore("streams", lambda: are_streams_used(context) and context.store.streams.delete_expired())
 
 
 #: Each function returns the chores that an app needs, without connecting.

@@ -338,7 +338,7 @@ def limits_command(
                 report.concurrency,
                 report.running,
                 f"{report.waiting} or more" if report.is_partial else report.waiting,
-                report.rate,
+                report.rate_text,
                 "changed" if report.is_changed else None,
             )
             for report in reports

@@ -10,6 +10,7 @@ from typing import NamedTuple, Protocol, runtime_checkable
 from celeriac.coordination.clock import StoreClock
 from celeriac.coordination.permits import PermitStore
 from celeriac.coordination.rate_limit import RateSpec
+from celeriac.coordination.streams import StreamStore
 
 
 class LeaseTerm(NamedTuple):
@@ -71,6 +72,10 @@ class Coordination(Protocol):
     @property
     def permits(self) -> PermitStore:
         """The running and waiting tasks of each concurrency limit."""
+
+    @property
+    def streams(self) -> StreamStore:
+        """The output that tasks have streamed."""
 
     def acquire(self, name: str, holder: str, ttl: timedelta) -> LeaseTerm | None:
         """Acquire the lease `name` for `ttl`. Return None if another holder has it.

@@ -28,6 +28,7 @@ from celeriac.coordination.protocol import (
     random_document_version,
 )
 from celeriac.coordination.rate_limit import SPARE_SLOT_EVERY, STATE_TTL, RateSpec, to_microseconds
+from celeriac.coordination.streams_redis import RedisStreamStore
 from celeriac.errors import CoordinationError, CoordinationUnavailable, redacted
 from celeriac.plan.brokers import redis_key_prefix_from_url
 from celeriac.stores.redis import open_redis
@@ -232,6 +233,9 @@ class RedisCoordination:
         scripts = reads | {name: ALSO_WHEN_FULL + text for name, text in writes.items()}
         self._scripts = {name: LuaScript(text) for name, text in scripts.items()}
         self.clock = StoreClock(self._read_server_time)
+        self.streams = RedisStreamStore(
+            self._client.connection_pool, self._runner, self._redis_key, self._translate_errors
+        )
         self.permits: PermitStore = RedisPermitStore(self._run_script, self._redis_key, self.clock)
 
     @property

@@ -48,8 +48,10 @@ from celeriac.coordination.rate_limit_sql import (
     request_rate_slot,
     time_until_reservation,
 )
+from celeriac.coordination.streams_sql import SqlStreamStore
 from celeriac.coordination.tables import (
     add_permit_tables,
+    add_stream_table,
     begin_write_transaction,
     boots,
     claims,
@@ -105,6 +107,8 @@ class SqlCoordination:
             _SQLITE_BATCH_S if self._is_sqlite else _POSTGRES_BATCH_S, _MAX_DELETE_ROWS
         )
         self._has_permits = False
+        self._server_url = None if self._is_sqlite else url
+        self._streams: SqlStreamStore | None = None
         self.clock = StoreClock(None if self._is_sqlite else self._read_server_time, clock)
 
     @property
@@ -114,14 +118,26 @@ class SqlCoordination:
                 self._ensure_tables()
                 add_permit_tables(self._engine)
             self._has_permits = True
-        return SqlPermitStore(
-            DatabaseAccessors(
-                self._read_connection,
-                self._write_transaction,
-                self._current_time_sql_expression,
-                self._read_database_time,
-                self._insert,
-            )
+        return SqlPermitStore(self._accessors())
+
+    @property
+    def streams(self) -> SqlStreamStore:
+        if self._streams is None:
+            self._streams = SqlStreamStore(self._accessors(), self._add_stream_table, self._server_url)
+        return self._streams
+
+    def _add_stream_table(self) -> None:
+        with self._translate_errors():
+            self._ensure_tables()
+            add_stream_table(self._engine)
+
+    def _accessors(self) -> DatabaseAccessors:
+        return DatabaseAccessors(
+            self._read_connection,
+            self._write_transaction,
+            self._current_time_sql_expression,
+            self._read_database_time,
+            self._insert,
         )
 
     @property

@@ -143,6 +143,19 @@ _ADDED_INDEXES = (
     ),
 )
 
+#: The entries of streams. `position` is the offset, and `total` is the size of all entries up to this one.
+stream_entries = Table(
+    "celeriac_stream_entries",
+    metadata,
+    Column("key", String(200), primary_key=True),
+    Column("position", BigInteger, primary_key=True, autoincrement=False),
+    *(Column(name, String(200), nullable=False) for name in ("run", "line", "rank")),
+    *(Column(name, BigInteger, nullable=False) for name in ("number", "total")),
+    Column("data", LargeBinary, nullable=False),
+    Column("lapses_at", Float(53), nullable=False),
+    Index("celeriac_stream_entries_lapsed", "lapses_at"),
+)
+
 
 def create_tables(engine: Engine) -> None:
     """Create any missing tables. This is fast if all of them already exist.
@@ -188,16 +201,31 @@ def add_permit_tables(engine: Engine) -> None:
         if _has_task_group_column(connection):
             return
     with open_connection(engine) as connection:
-        begin_write_transaction(connection)
-        if connection.dialect.name != "sqlite":
-            allow_slow_migration(connection)
-            connection.execute(text("SELECT pg_advisory_xact_lock(:key)"), {"key": _POSTGRES_LOCK})
+        _begin_addition(connection)
         metadata.create_all(connection, [limits, permits])
         if not _has_task_group_column(connection):
             connection.exec_driver_sql(f"ALTER TABLE {permits.name} ADD COLUMN task_group TEXT")
             for index in _ADDED_INDEXES:
                 index.create(connection)
         connection.commit()
+
+
+def add_stream_table(engine: Engine) -> None:
+    """Add the table of streams to a store that an earlier release has created. The layout version stays the same."""
+    with open_connection(engine) as connection:
+        if inspect(connection).has_table(stream_entries.name):
+            return
+    with open_connection(engine) as connection:
+        _begin_addition(connection)
+        metadata.create_all(connection, [stream_entries])
+        connection.commit()
+
+
+def _begin_addition(connection: Connection) -> None:
+    begin_write_transaction(connection)
+    if connection.dialect.name != "sqlite":
+        allow_slow_migration(connection)
+        connection.execute(text("SELECT pg_advisory_xact_lock(:key)"), {"key": _POSTGRES_LOCK})
 
 
 def _has_task_group_column(connection: Connection) -> bool:

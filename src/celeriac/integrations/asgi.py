@@ -23,7 +23,7 @@ from collections.abc import (
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager
 from types import TracebackType
-from typing import Any, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Self, TypeVar
 
 from celery import Celery
 from celery.result import AsyncResult
@@ -33,8 +33,12 @@ from celeriac.app.brokers import prove_sending, supports_remote_control
 from celeriac.control.worker_queries import live_local_worker_heartbeats
 from celeriac.errors import CeleriacError, IntegrationError
 from celeriac.events import emit
+from celeriac.integrations.sse import HEADERS, EventStream
 from celeriac.publish.fallback import is_in_outbox_block
 from celeriac.tasks.typed.waiting import wait_until_ready
+
+if TYPE_CHECKING:
+    from starlette.responses import Response
 
 __all__ = [
     "Answer",
@@ -44,6 +48,7 @@ __all__ = [
     "health_check_app",
     "lifespan",
     "sender_from_scope",
+    "stream_response",
 ]
 
 
@@ -228,6 +233,25 @@ def sender_from_scope(scope: Mapping[str, Any]) -> Sender:
             fix="give it lifespan=celeriac.integrations.asgi.lifespan(celery_app)",
         )
     return sender
+
+
+def stream_response(request: Mapping[str, Any], task_id: str, *, app: Celery | None = None) -> Response:
+    """Return a task's stream as Server-Sent Events. The route must first check that the user may see this task.
+
+    Starlette and FastAPI routes return the response. Other applications call it with `scope, receive, send`.
+
+    Args:
+        request: A request or an ASGI scope. Its `Last-Event-ID` header specifies where to continue.
+        task_id: The id of the task.
+        app: Defaults to the app of the `lifespan`, or else to the current app.
+    """
+    from starlette.responses import StreamingResponse  # noqa: PLC0415 - other frameworks need it only here
+
+    if app is None and _STATE in (request.get("state") or {}):
+        app = sender_from_scope(request).app
+    last_event_id = dict(request["headers"]).get(b"last-event-id", b"").decode("latin-1")
+    stream = EventStream(task_id, last_event_id, app)
+    return StreamingResponse(stream.achunks(), stream.status, HEADERS)
 
 
 class HealthChecks:

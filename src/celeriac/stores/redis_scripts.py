@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any
 
 from redis import exceptions
 
 from celeriac.compat.redis_connection import create_unpooled_connection
 from celeriac.stores.redis_sharing import borrow, give_back, is_idle_connection_usable, is_shared
-from celeriac.stores.resp import Argument
+from celeriac.stores.resp import Argument, encode_command
 from celeriac.stores.scripts import EncodedScriptKeys, LuaScript, encode_script_call
 from celeriac.system.forks import reset_after_fork, reset_if_forked
 
@@ -30,13 +31,22 @@ class ScriptRunner:
         Raises:
             RedisError: If the call fails. After a lost connection, the script may have run.
         """
+        encode = partial(encode_script_call, script, keys, arguments)
+        return self._request(encode(), encode)
+
+    def call(self, *command: Argument) -> Any:
+        """Run a command that a script cannot, such as a blocking one, and return its unparsed reply."""
+        return self._request(encode_command(command))
+
+    def _request(self, packed: bytes, encode_script: Callable[..., bytes] | None = None) -> Any:
         connection = self._acquire_connection()
         try:
             try:
-                connection.send_packed_command([encode_script_call(script, keys, arguments)])
+                connection.send_packed_command([packed])
                 reply = connection.read_response()
             except exceptions.NoScriptError:
-                connection.send_packed_command([encode_script_call(script, keys, arguments, is_new=True)])
+                assert encode_script is not None
+                connection.send_packed_command([encode_script(is_new=True)])
                 reply = connection.read_response()
         except BaseException:
             # A late reply must not be read as the next call's, and the server may no longer be the master.

@@ -8,11 +8,12 @@ from logging import Logger
 from typing import TYPE_CHECKING, Protocol
 
 from celeriac.events import emit
-from celeriac.message import TaskMessage
+from celeriac.message import TaskMessage, wire
 from celeriac.message.validation import PoisonTask
 from celeriac.runtime import flow_of, runtime_of
 from celeriac.security import message_before_decryption
 from celeriac.steps.ending import delete_checkpoints
+from celeriac.streams.writing import end_stream
 from celeriac.tasks.outcomes import (
     Crashed,
     Deferred,
@@ -95,7 +96,7 @@ def finish(holder: Holder, outcome: Outcome) -> None:
     1. Store and announce the outcome. A retry or a deferral has already been sent from the slot.
     2. Publish the dead letter of a failed task.
     3. If the task will never succeed, release its dependents, its reservations and its claim, unless the message
-       is untrusted. Delete its checkpoints, unless a dead letter needs them.
+       is untrusted. Delete its checkpoints, unless a dead letter needs them, and end its stream.
     4. Update the task's run ids.
     5. Acknowledge the message, or requeue it after a crash or an interruption. If Redis has lost the message in the
        meantime, requeuing stores it again.
@@ -111,7 +112,10 @@ def finish(holder: Holder, outcome: Outcome) -> None:
             run_log_of(holder.app).record_end(holder.message)
         holder.settle_message(requeue=False)
         if flow is not None:
-            flow.release_dependents_of_succeeded_task(TaskMessage(headers=holder.message.headers))
+            headers = holder.message.headers
+            flow.release_dependents_of_succeeded_task(message := TaskMessage(headers=headers))
+            if headers.get("retries") or RUNS in holder.message.delivery_info or wire.is_resumed(headers):
+                end_stream(flow.context, message, holder.context, "succeeded")
         return
     holder.store_outcome(outcome)
     if isinstance(outcome, Failed):
@@ -158,6 +162,10 @@ def _settle(holder: Holder, outcome: Outcome) -> None:
     message, requeue = TaskMessage(headers=delivered.headers), isinstance(outcome, Crashed | Interrupted)
     if flow is not None and _may_leave_checkpoints(holder, message, outcome):
         delete_checkpoints(flow, message, is_cancelled=isinstance(outcome, Revoked))
+    if flow is not None and holder.context is not None and isinstance(outcome, Failed | Revoked):
+        end_stream(
+            flow.context, message, holder.context, "failed" if isinstance(outcome, Failed) else "revoked"
+        )
     _update_run_ids(holder, outcome)
     if requeue and not delivered.acknowledged:
         # kombu's own transports store `delivery_info` with a message that they requeue.

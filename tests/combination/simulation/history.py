@@ -42,6 +42,11 @@ class Call:
     items: list[int] = field(default_factory=list)
 
     @property
+    def tokens(self) -> int:
+        """Its actual cost. The estimate is 2 more."""
+        return (1, 8, 3)[self.number % 3]
+
+    @property
     def has_succeeded(self) -> bool:
         return any(run.outcome == "succeeded" for run in self.runs)
 

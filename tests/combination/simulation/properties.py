@@ -4,11 +4,19 @@ from __future__ import annotations
 
 import itertools
 from collections import defaultdict
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from math import inf
 
 from simulation.history import Call, History, Observation, Run
-from simulation.scenario import MERGING, NEWEST_WINS, OUTCOME_REMEMBERED_S, PLAN_CHANGES, SENDERS, UNIQUE
+from simulation.scenario import (
+    MERGING,
+    NEWEST_WINS,
+    OUTCOME_REMEMBERED_S,
+    PLAN_CHANGES,
+    SENDERS,
+    TOKENS_PER_S,
+    UNIQUE,
+)
 from simulation.scheduler import SCHEDULER
 from simulation.system import BATCH_SIZE, SHARED_CAPACITY
 
@@ -198,6 +206,7 @@ def check_runs(history: History) -> Iterator[str]:
         _check_batches,
         _check_pauses,
         _check_limits,
+        _check_costs,
         _check_order,
         _check_newest_wins,
         _check_items,
@@ -291,6 +300,34 @@ def _check_limits(history: History) -> Iterator[str]:
             for first, last in zip(runs, runs[scenario.starts_per_s :], strict=False):
                 if last.started_at - first.started_at < 1 - _LATENCY_S:
                     yield f"rate: more than {scenario.starts_per_s} runs started in a second, from {first} to {last}."
+
+
+def _check_costs(history: History) -> Iterator[str]:
+    scenario = history.scenario
+    if not scenario.has_streams or scenario.has("batch") or "late reply" in history.faults:
+        return
+    shared = [run for run in history.runs if _is_under_first_plan(history, run)]
+    for runs in [shared] if scenario.has("limit") else _by_limit(history):
+        for first in runs:
+            window = [run for run in runs if 0 <= run.started_at - first.started_at < 1 - _LATENCY_S]
+            if sum(run.calls[0].tokens for run in window) > TOKENS_PER_S:
+                yield f"cost: {_names(window)} started within a second, which exceeds the rate."
+
+
+def check_streams(history: History, read: Callable[[str], list[object]]) -> Iterator[str]:
+    """A reader gets the whole output of the run that ended a task, and its outcome."""
+    for number, run in {run.task_id: (number, run) for number, run in enumerate(history.runs)}.values():
+        if run.outcome in ("succeeded", "failed") and not any(
+            call.is_targeted or call.is_replayed for call in run.calls
+        ):
+            told = read(run.task_id)
+            # The task writes outside its steps, so a run that resumes repeats the output.
+            while "resumed" in told and any(
+                other.calls[0].send.resumes for other in history.runs if other.task_id == run.task_id
+            ):
+                told = told[told.index("resumed") + 1 :]
+            if told != [f"first {number}", f"last {number}", run.outcome]:
+                yield f"stream: {run} has {run.outcome} in run {number}, but its reader got {told}."
 
 
 def _check_overlap(name: str, runs: list[Run], capacity: int) -> Iterator[str]:

@@ -27,6 +27,10 @@ FIRST_SEED_WITH_SENDERS = 200
 FIRST_SEED_WITH_STEPS = 300
 #: From this seed on, some calls are sent with their own serializer and compression.
 FIRST_SEED_WITH_ENCODINGS = 400
+#: From this seed on, calls in two of three scenarios stream their output, and are charged under named rates.
+FIRST_SEED_WITH_STREAMS = 700
+#: The named rate of each task, and of the shared limit.
+TOKENS_PER_S = 10
 #: What a call does when it runs.
 BEHAVIOURS = ("retries", "fails", "replaces itself")
 FEATURES = (*SETTINGS, *FORMS, *BEHAVIOURS)
@@ -112,6 +116,10 @@ class Scenario:
     @property
     def has_steps(self) -> bool:
         return any(isinstance(step, Send) and step.resumes for step in self.steps)
+
+    @property
+    def has_streams(self) -> bool:
+        return self.seed >= FIRST_SEED_WITH_STREAMS and self.seed % 3 != 0
 
     @property
     def has_pickles(self) -> bool:

@@ -7,7 +7,7 @@ import mmap
 import pkgutil
 import zlib
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from threading import Thread
@@ -31,7 +31,7 @@ from celeriac.control import broker, cancelling, letters, moving, pausing, resch
 from celeriac.coordination import tables
 from celeriac.errors import CeleriacError
 from celeriac.executors import stopping
-from celeriac.flow import get_flow_control
+from celeriac.flow import get_flow_control, rules
 from celeriac.pending import TaskFilter
 from celeriac.plan import read_plan
 from celeriac.publish.outbox.table import outbox_table
@@ -50,7 +50,7 @@ from celeriac.transports import host_clock
 from celeriac.transports.sqlite import group_commit
 from celeriac.worker.unfinished import UNFINISHED_FAILURES
 from simulation.history import Observation
-from simulation.scenario import UNIQUE, Scenario
+from simulation.scenario import TOKENS_PER_S, UNIQUE, Scenario
 from simulation.scheduler import SCHEDULER, ProcessVariable
 
 QUEUE = "default"
@@ -80,6 +80,7 @@ def install() -> None:
     # These timeouts run in real time, so a stall of the machine would be a fault that no scenario has planned.
     redis_store.CONNECT_TIMEOUT_S = redis_store.ANSWER_TIMEOUT_S = sql_store.CONNECT_TIMEOUT_S = 120
     postgres_connection.TRANSACTION_SETTINGS["idle_in_transaction_session_timeout"] = "0"
+    rules.LINE_LENGTH = 2  # Scenarios are small, and must still park tasks at named rates.
     tables._SET_TIMEOUTS = "SET LOCAL lock_timeout = '20s'"
 
     def attribute(owner: Any, name: str, create: Callable[[], Any] = lambda: None) -> ProcessVariable:
@@ -183,6 +184,10 @@ class Deployment:
             name = "renamed" if "rename limit" in self.changes else "shared"
             lines.append(f"[limits.{name}]\nconcurrency = {SHARED_CAPACITY}")
             common.append(f'limit = "{name}"')
+        if scenario.has_streams and policies:
+            (lines if "limit" in policies else common).append(f'rates = {{ tokens = "{TOKENS_PER_S}/s" }}')
+            if "batch" not in policies:
+                common.append('cost = { tokens = "call.tokens" }')
         lines += ['[tasks."shop.other"]', *common]
         if "remove task" not in self.changes:
             lines += [
@@ -327,6 +332,14 @@ class Node:
     def replay(self, letter_id: str) -> bool:
         with closing(letters.DeadLetterService(self.plan, lambda: self.app)) as service:
             return bool(service.replay([letter_id]).done)
+
+    def read_stream(self, task_id: str) -> list[Any]:
+        """Return the values since the last restart, followed by the outcome if there is one."""
+        told: list[Any] = []
+        with suppress(TimeoutError):
+            for event in celeriac.read_stream(task_id, app=self.app, timeout=10).events():
+                told = [] if event.kind == "restarted" else [*told, event.value or event.kind]
+        return told
 
     def count_pending(self) -> dict[str, int]:
         """Return the counts that `celeriac queues` shows."""

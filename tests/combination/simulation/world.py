@@ -16,6 +16,7 @@ from typing import Any, TypeVar
 from celery import chain, chord, group
 
 import celeriac
+from celeriac.errors import NotNow
 from celeriac.steps.run import Interruption
 from simulation import properties
 from simulation.faults import INJECTOR, ArmedFault, Outage
@@ -174,10 +175,14 @@ class World:
         for call, received in zip(calls, arguments, strict=True):
             if call.send.is_pickled and received["probe"] != _PROBE:
                 self.history.violations.append(f"altered: {call} received {received['probe']}.")
+        self._stream(run, "first")
         if calls[0].send.resumes:
             self._run_steps(run, arguments[0])
         else:
             time.sleep(max(call.send.duration_s for call in calls))
+        self._stream(run, "last")
+        if self.history.scenario.has_streams:
+            celeriac.correct_cost(tokens=calls[0].tokens)
 
         behaviours = {call.send.behaviour for call in calls}
         if "fails" in behaviours and not self._is_repaired:
@@ -201,6 +206,14 @@ class World:
                     successor.set(**_AS_PICKLE)
                 return task.replace(successor.set(headers={"tenant": tenant}) if tenant else successor)
         return [call.number for call in calls]
+
+    def _stream(self, run: Run, word: str) -> None:
+        if self.history.scenario.has_streams:
+            try:
+                celeriac.write_stream(f"{word} {self.history.runs.index(run)}")
+            except NotNow:
+                run.outcome, run.ended_at = "suspended", SCHEDULER.now
+                raise
 
     def _run_steps(self, run: Run, argument: dict[str, Any]) -> None:
         page = argument.get("page", 0)
@@ -295,6 +308,9 @@ class World:
     def _publish(self, node: Node, calls: list[Call]) -> list[Any]:
         send, task = calls[0].send, node.tasks[calls[0].send.task]
         arguments = [{"number": call.number, "key": send.key} for call in calls]
+        if self.history.scenario.has_streams:
+            for argument, call in zip(arguments, calls, strict=True):
+                argument["tokens"] = call.tokens + 2
         if send.is_pickled:
             arguments = [{**argument, "probe": dict(_PROBE)} for argument in arguments]
 
@@ -512,6 +528,8 @@ class World:
                 break
             interval_s = min(interval_s * 1.5, 8.0)
         self.history.violations += [*unfinished, *properties.check_runs(self.history)]
+        if self.history.scenario.has_streams and not unfinished:
+            self.history.violations += properties.check_streams(self.history, self._observer.read_stream)
 
 
 class LogRecorder(logging.Handler):

@@ -68,7 +68,7 @@ def test_failing_chore_is_reported_and_does_not_stop_the_others(bench, caplog):
 
 def test_chores_do_not_create_unused_stores(tmp_path):
     with create_app(Plan(folder=tmp_path)) as app:
-        assert [chore.run() for chore in chores_of(app)] == [False, False]
+        assert [chore.run() for chore in chores_of(app)] == [False, False, False]
     assert not list(tmp_path.rglob("*.db"))
 
 

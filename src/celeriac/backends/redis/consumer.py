@@ -17,11 +17,12 @@ from celery.result import ResultSet
 from redis import exceptions
 
 from celeriac.backends.buffer import BUFFER
-from celeriac.backends.redis.listener import ResultListener, listener_for, logger, repeat_in_thread
+from celeriac.backends.redis.listener import listener_for
 from celeriac.backends.waiting import predecessor_ids
 from celeriac.compat import redis_results
 from celeriac.compat.python import cached_property
 from celeriac.errors import ResultsUnavailable
+from celeriac.stores.redis_listener import ResultListener, logger, repeat_in_thread
 from celeriac.system.forks import reset_after_fork, reset_if_forked
 
 #: How often a waiting caller reads its result again, in case a notification was lost. Each task adds a millisecond.

@@ -30,6 +30,7 @@ from celeriac.control.acting import audited_action
 from celeriac.control.arguments import format_argument_values
 from celeriac.control.delay_reasons import find_open_breaker_of_task
 from celeriac.control.letters import OPEN
+from celeriac.control.output import TaskOutput, read_output
 from celeriac.control.privacy import PrivacyRules
 from celeriac.control.progress import LiveTaskInfo, Progress, inspect_running_task
 from celeriac.control.repeats import UNPLANNED, explain_repeats
@@ -40,6 +41,7 @@ from celeriac.control.why import Explanation, explain
 from celeriac.deadletters import CallEdit, DecodedCall
 from celeriac.doctor import Remedy, Subject
 from celeriac.errors import ConsoleError
+from celeriac.flow.ledger import describe_rates
 from celeriac.message.wire import task_preview_from_headers
 from celeriac.observe.task_lines import LogLine
 from celeriac.pending import PendingTask
@@ -81,6 +83,7 @@ class TaskView(msgspec.Struct, frozen=True, kw_only=True):
         steps: The timeline.
         arguments: The arguments by position or name.
         result: The return value, as Python would print it.
+        output: The end of its stream. It is omitted if the arguments are hidden.
         logs: The last log lines of the most recent failed attempt.
         are_hidden: Whether arguments, result and logs are masked.
         rules: The task's settings in the plan.
@@ -104,6 +107,7 @@ class TaskView(msgspec.Struct, frozen=True, kw_only=True):
     steps: tuple[TimelineEvent, ...]
     arguments: dict[str, str]
     result: str | None
+    output: TaskOutput | None
     logs: tuple[LogLine, ...]
     are_hidden: bool
     traceback: str | None
@@ -156,9 +160,18 @@ class _StoredTaskData:
         self.call: DecodedCall | None = letter and self._cached_read_or_record_error(
             "arguments", letter.id, lambda: context.letters.decoded_call(letter)
         )
+        self.output: TaskOutput | None = (
+            None
+            if context.plan.observing
+            else self._cached_read_or_record_error(
+                "output", task_id, lambda: read_output(context.app(), task_id)
+            )
+        )
         self.described = self.letter or (self.run.run.description if self.run else None)
         named = self.described or self.pending
         self.task: str | None = (named.task if named else None) or self.meta.get("name")
+        if self.task is None and self.output is not None:
+            self.task = self.output.task
 
     def read_running_task_info(self) -> LiveTaskInfo | None:
         explanation = self.answer
@@ -248,6 +261,13 @@ def show_task(context: ConsoleContext, request: PageRequest) -> PageContent:
     if are_hidden and checkpoints is not None:
         masked = (replace(step, cursor=step.cursor and "…") for step in checkpoints.steps)
         checkpoints = replace(checkpoints, steps=tuple(masked))
+    # After `replace()`, the stream can belong to another task than the page does.
+    output = task_data.output
+    is_output_hidden = (
+        output is not None
+        and not is_revealed
+        and (are_hidden or privacy.argument_visibility(output.task) != "full")
+    )
     state = task_data.state
     is_open = letter is not None and letter.state in OPEN
     view = TaskView(
@@ -268,6 +288,7 @@ def show_task(context: ConsoleContext, request: PageRequest) -> PageContent:
         logs=()
         if are_hidden
         else tuple(LogLine(at=at, level=level, said=message) for at, level, message in logs),
+        output=None if is_output_hidden else output,
         are_hidden=are_hidden,
         traceback=traceback,
         frames=parse_traceback_frames(traceback),
@@ -299,6 +320,7 @@ def show_task(context: ConsoleContext, request: PageRequest) -> PageContent:
                 is_repr=task_data.call is None or is_replaced,
             ),
             "has_no_arguments": task_data.call is not None or bool(formatted),
+            "is_output_hidden": is_output_hidden,
             "has_hidden_logs": are_hidden and bool(logs or (current and current.lines)),
             "step_rows": step_rows(checkpoints) if checkpoints else [],
             "stack_frames": parse_traceback_frames(current.stack if current else None),
@@ -515,6 +537,8 @@ def _describe_task_policy(plan: Plan, task: str | None) -> dict[str, str]:
         rules["concurrency"] = str(policy.concurrency)
     if policy.rate is not None:
         rules["rate"] = policy.rate
+    if policy.rates:
+        rules["rates"] = describe_rates(policy.rates)
     if policy.breaker is not None:
         rules["breaker"] = policy.breaker.name
     return rules

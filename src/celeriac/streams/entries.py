@@ -1,0 +1,137 @@
+"""The stored form of a stream's entries, and the marker by which a plan's processes know that it has streams."""
+
+from __future__ import annotations
+
+import math
+import time
+from dataclasses import dataclass
+from typing import Any, Literal
+from weakref import WeakKeyDictionary
+
+import msgspec
+from celery import Celery
+
+from celeriac.coordination import ABSENT
+from celeriac.errors import CoordinationError, StepError, StreamError
+from celeriac.flow.context import FlowContext
+from celeriac.flow.identity import short_sha256_digest
+from celeriac.flow.values import StoredValue, ValueCodec
+from celeriac.security import message_guard_of
+from celeriac.units import format_size
+
+Ending = Literal["succeeded", "failed", "revoked"]
+MAX_VALUE_BYTES = 256 * 1024
+#: The marker is written again, in case the store has lost its data.
+_MARK_EVERY_S = 60.0
+_OUTAGE_FACTOR = 15
+
+
+class Entry(msgspec.Struct, array_like=True):
+    """A value, or the end of a run.
+
+    Attributes:
+        number: Counts the entries of one run, from 1.
+        is_resumable: Whether the run adds to the output of earlier runs, instead of replacing it.
+        value: Unprotected text is stored as UTF-8.
+        trusted_at: For an ending, the store's time from which it counts without a result that confirms it.
+    """
+
+    task: str
+    number: int
+    is_resumable: bool
+    value: bytes | StoredValue | None = None
+    ending: Ending | None = None
+    trusted_at: float = 0.0
+
+
+decode_entry = msgspec.msgpack.Decoder(Entry).decode
+
+
+class EntryCodec:
+    """Converts the values of one task's stream. They are protected like its arguments."""
+
+    def __init__(self, app: Celery, task_id: str) -> None:
+        self._app, self._owner = app, f"stream {task_id}"
+        self._is_plain = message_guard_of(app) is None
+
+    def encode(self, task: str, number: int, value: object) -> bytes | StoredValue:
+        """Serialize a value, or raise `StreamError`."""
+        stored: bytes | StoredValue
+        try:
+            if self._is_plain and type(value) is str:
+                stored = value.encode(errors="surrogatepass")
+            else:
+                stored = self._codec(task).encode(value, f"stream value {number}")
+        except StepError as error:
+            raise StreamError(
+                "TASK-080", f"cannot write to the stream: {error.message}", at=task, fix=error.fix
+            ) from error
+        if (size := len(stored) if isinstance(stored, bytes) else stored.size) > MAX_VALUE_BYTES:
+            raise StreamError(
+                "TASK-081",
+                f"a stream value has {format_size(size)}, and the limit is {format_size(MAX_VALUE_BYTES)}",
+                at=task,
+                fix="write it in several parts",
+            )
+        return stored
+
+    def decode(self, entry: Entry) -> Any:
+        """Return an entry's value, or raise `StreamError`."""
+        stored = entry.value
+        assert stored is not None
+        if isinstance(stored, bytes):
+            if self._is_plain:
+                return stored.decode(errors="surrogatepass")
+            # The guard decides whether an unprotected value is acceptable.
+            stored = StoredValue(
+                msgspec.json.encode(stored.decode(errors="replace")), "application/json", "utf-8", {}
+            )
+        try:
+            return self._codec(entry.task).decode(stored, f"stream value {entry.number}")
+        except StepError as error:
+            fix = "give the reader the same keys and classes as the worker"
+            raise StreamError(
+                "TASK-082", f"cannot read the stream: {error.message}", at=entry.task, fix=fix
+            ) from error
+
+    def _codec(self, task: str) -> ValueCodec:
+        return ValueCodec(self._app, task, self._owner, self._app.conf.task_serializer)
+
+
+def stream_key(context: FlowContext, task_id: str) -> str:
+    """Return the name of a task's stream in the store."""
+    return short_sha256_digest(context.names.prefix + task_id)
+
+
+@dataclass
+class _Marker:
+    exists: bool = False
+    written_at: float = -math.inf
+    read_at: float = -math.inf
+
+
+_markers: WeakKeyDictionary[FlowContext, _Marker] = WeakKeyDictionary()
+
+
+def mark_streams_as_used(context: FlowContext) -> None:
+    """Record that the plan has streams. Raises `CoordinationError`."""
+    marker = _markers.setdefault(context, _Marker())
+    if time.monotonic() - marker.written_at > _MARK_EVERY_S:
+        context.store.compare_and_swap(context.names.document_key("streams"), ABSENT, b"1")
+        marker.exists, marker.written_at = True, time.monotonic()
+
+
+def are_streams_used(context: FlowContext, max_age_s: float = 0.0) -> bool:
+    """Return whether any task of the plan has streamed, without creating the store. Raises `CoordinationError`."""
+    marker = _markers.setdefault(context, _Marker())
+    if not marker.exists and time.monotonic() - marker.read_at >= max_age_s:
+        try:
+            marker.exists = (
+                context.steering.reader.get().read(context.names.document_key("streams")) is not None
+            )
+        except CoordinationError:
+            # A worker's event loop asks this, so it must not wait for the store's timeout with every task.
+            marker.read_at = time.monotonic() + _OUTAGE_FACTOR * max_age_s
+            raise
+        marker.read_at = time.monotonic()
+    return marker.exists

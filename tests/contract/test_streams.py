@@ -1,0 +1,236 @@
+"""Streamed output on each coordination store."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from datetime import timedelta
+from decimal import Decimal
+
+import pytest
+from celery.exceptions import Reject
+from starlette.applications import Starlette
+from starlette.routing import Route
+from starlette.testclient import TestClient
+
+import celeriac
+from celeriac import Policy, Retry, errors, write_stream
+from celeriac.app.retention import chores_of
+from celeriac.console import asgi
+from celeriac.control.acting import Actor
+from celeriac.control.letters import DeadLetterService
+from celeriac.coordination.streams import Author
+from celeriac.coordination.tables import stream_entries
+from celeriac.integrations.asgi import stream_response
+from celeriac.plan import Security, TaskResults
+from celeriac.records import LetterFilter
+from celeriac.security.encryption import new_key
+from celeriac.streams.entries import stream_key
+from servers.console import relax_timeouts
+from servers.inline_shop import Shop
+from servers.waiting import eventually
+
+on_one_store = pytest.mark.parametrize("coordination_url", ["redis"], indirect=True)
+RETRIED = Policy(retry=Retry(limit=1, backoff=timedelta()))
+
+
+@pytest.fixture
+def settings():
+    return {}
+
+
+@pytest.fixture
+def shop(tmp_path, coordination_url, settings):
+    shop = Shop(tmp_path, coordination=coordination_url, **settings)
+    with closing(shop.app), closing(shop.flow.context):
+        yield shop
+
+
+def send(shop, *runs, **options):
+    """Send a task that follows one list in each run: it raises exceptions, calls functions and writes the rest."""
+    scripts = iter(runs)
+
+    def speak():
+        for item in next(scripts):
+            if isinstance(item, Exception):
+                raise item
+            item() if callable(item) else write_stream(item)
+
+    return shop.task(speak, **options).delay().id
+
+
+def run(shop, *runs, **options):
+    task_id = send(shop, *runs, **options)
+    shop.work()
+    return task_id
+
+
+def read(shop, task_id, **options):
+    return celeriac.read_stream(task_id, app=shop.app, **{"timeout": 40, **options})
+
+
+def told(reader):
+    return [event.value if event.kind == "value" else event.kind.upper() for event in reader.events()]
+
+
+def test_append_is_idempotent_and_fences_earlier_runs(coordination):
+    streams, first, second = coordination.streams, Author("a", "", "1"), Author("b", "", "2")
+    appends = [(first, 1), (first, 2), (first, 1), (second, 1), (first, 3), (first, 1), (second, 2)]
+    accepted = [streams.append("k", who, n, f"{who.run}{n}".encode(), 600, False) for who, n in appends]
+    assert accepted == [True, True, True, True, False, False, True]
+    assert streams.read("k", 0) == [(1, b"a1"), (2, b"a2"), (3, b"b1"), (4, b"b2")]
+
+
+def test_late_reader_gets_every_value_and_another_resumes(shop):
+    values = ["", "é\n\0", None, {"at": (1, Decimal("2.5"))}, b"\xff"]
+    task_id = run(shop, values)
+    first = read(shop, task_id)
+    assert next(iter(first)) == ""
+    assert list(read(shop, task_id, after=first.offset)) == list(first) == values[1:]
+    assert told(read(shop, task_id, after=first.offset)) == ["SUCCEEDED"]
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+def test_each_value_arrives_while_the_task_is_running(shop, is_async):
+    arrived = threading.Semaphore(0)
+
+    def wait():
+        assert arrived.acquire(timeout=40)
+
+    reader = read(shop, send(shop, ["a", wait, "b", wait, *range(50)]))
+
+    async def collect():
+        return [arrived.release() or value async for value in reader]
+
+    with ThreadPoolExecutor() as pool:
+        values = pool.submit(
+            lambda: asyncio.run(collect()) if is_async else [arrived.release() or value for value in reader]
+        )
+        shop.work()
+        assert values.result() == ["a", "b", *range(50)]
+
+
+@on_one_store
+@pytest.mark.parametrize("ignore_result", [False, True])
+@pytest.mark.parametrize(
+    ("second_run", "expected"),
+    [
+        (["c"], ["RESTARTED", "c", "SUCCEEDED"]),
+        (["c", OSError()], ["RESTARTED", "c", "FAILED"]),
+        ([], ["RESTARTED", "SUCCEEDED"]),
+        ([Reject()], ["FAILED"]),
+    ],
+)
+def test_reader_learns_of_a_retry_and_its_outcome(shop, second_run, expected, ignore_result):
+    task_id = run(shop, ["a", "b", OSError()], second_run, policy=RETRIED, ignore_result=ignore_result)
+    assert told(read(shop, task_id, after=1)) == ["b", *expected]
+
+
+@on_one_store
+def test_values_of_two_runs_are_never_mixed_silently(shop):
+    task_id = run(shop, ["a", OSError()], ["b"], policy=RETRIED)
+    early = read(shop, task_id, after=1)
+    with pytest.raises(errors.StreamRestarted):
+        list(early)
+    assert list(early) == list(read(shop, task_id)) == ["b"]
+
+
+@on_one_store
+def test_resumable_task_continues_its_stream(shop):
+    def step(name):
+        return lambda: celeriac.step(name, write_stream, name)
+
+    task_id = run(shop, [step("a"), OSError()], [step("a"), step("b")], policy=RETRIED)
+    assert told(read(shop, task_id)) == ["a", "RESUMED", "b", "SUCCEEDED"]
+
+
+@on_one_store
+@pytest.mark.parametrize(
+    ("value", "code"), [(object(), "TASK-080"), ("x" * 300_000, "TASK-081")], ids=["type", "size"]
+)
+def test_unusable_value_fails_the_task_and_its_reader(shop, value, code):
+    task_id = run(shop, [value])
+    with pytest.raises(errors.StreamFailed):
+        list(read(shop, task_id))
+    assert code in shop.app.AsyncResult(task_id).traceback
+
+
+@on_one_store
+def test_running_replay_is_not_reported_as_failed(shop):
+    def look():
+        with pytest.raises(errors.StreamTimeout):
+            list(read(shop, task_id, after=3, timeout=0))
+
+    task_id = run(shop, ["a", OSError()], ["b", look])
+    with closing(DeadLetterService(shop.plan, lambda: shop.app)) as letters:
+        letters.record_queued_letters()
+        letters.replay(letters.matching(LetterFilter()))
+    shop.work()
+    assert told(read(shop, task_id)) == ["RESTARTED", "b", "SUCCEEDED"]
+
+
+def test_oldest_values_are_dropped_and_the_reader_is_told(shop, monkeypatch):
+    monkeypatch.setattr("celeriac.coordination.streams.MAX_STREAM_BYTES", 4000)
+    values = [f"{number:200}" for number in range(40)]
+    first, *kept, last = told(read(shop, run(shop, values)))
+    assert (first, kept, last) == ("TRUNCATED", values[-len(kept) :], "SUCCEEDED")
+    assert 15 <= len(kept) < 20
+
+
+def test_stream_expires_with_the_result(shop):
+    task_id = run(shop, ["a"], policy=Policy(results=TaskResults(expires=timedelta(milliseconds=200))))
+    store, key = shop.flow.store, stream_key(shop.flow.context, task_id)
+    store.streams.append("other", Author("a", "", ""), 1, b"kept", 600, True)
+    eventually(lambda: not store.streams.read(key, 0))
+    if "redis" not in shop.plan.coordination:
+        for chore in chores_of(shop.app):
+            chore.run()
+        with store._read_connection() as connection:
+            assert [row.data for row in connection.execute(stream_entries.select())] == [b"kept"]
+
+
+@on_one_store
+def test_long_outage_starts_the_task_again_without_spending_a_retry(shop, monkeypatch):
+    def unavailable(*_):
+        monkeypatch.undo()
+        raise errors.CoordinationUnavailable("COORD-003", "down")
+
+    monkeypatch.setattr("celeriac.streams.writing.PATIENCE_S", 0)
+    task_id = run(
+        shop, ["a", lambda: monkeypatch.setattr(shop.flow.store.streams, "append", unavailable), "b"], ["c"]
+    )
+    with shop.app.connection_for_write() as connection:
+        connection.default_channel.make_delayed_messages_ready(shop.app.conf.task_default_queue, 1)
+    shop.work()
+    assert told(read(shop, task_id, after=1)) == ["RESTARTED", "c", "SUCCEEDED"]
+
+
+@on_one_store
+@pytest.mark.parametrize("settings", [{"security": Security(keys=new_key(), encrypt=True)}])
+def test_encrypted_output_is_shown_only_to_those_who_may_reveal_it(shop, monkeypatch):
+    relax_timeouts(monkeypatch)
+    task_id = run(shop, ["<b>diagnosis"])
+    assert list(read(shop, task_id)) == ["<b>diagnosis"]
+    assert "diagnosis" not in repr(shop.flow.store.streams.read(stream_key(shop.flow.context, task_id), 0))
+    for may in (frozenset(), frozenset({"reveal"})):
+        with TestClient(asgi(shop.plan, shop.app, lambda _, may=may: Actor("user", may=may))) as client:
+            for accept in ("application/json", "text/html"):
+                client.headers["accept"] = accept
+                assert "diagnosis" not in client.get(f"/tasks/{task_id}").raise_for_status().text
+            assert ("&lt;b&gt;diagnosis" in client.get(f"/tasks/{task_id}?reveal=true").text) == bool(may)
+
+
+@on_one_store
+def test_server_sent_events_continue_after_the_last_event_id(shop):
+    task_id = run(shop, ["a", "b\n\nc"])
+    client = TestClient(
+        Starlette(routes=[Route("/", lambda request: stream_response(request, task_id, app=shop.app))])
+    )
+    resumed, ended, wrong = (client.get("/", headers={"Last-Event-ID": last}) for last in ("1", "end", "-1"))
+    assert (
+        resumed.text
+        == 'retry: 1000\n\nid: 2\nevent: message\ndata: "b\\n\\nc"\n\nid: end\nevent: succeeded\ndata: null\n\n'
+    )
+    assert (ended.status_code, wrong.status_code) == (204, 400)
