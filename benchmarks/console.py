@@ -33,7 +33,7 @@ from celeriac.records.schema import letters as letters_table
 from celeriac.records.schema import runs as runs_table
 from celeriac.records.stats import STORED_PERIODS, task_stats
 from celeriac.records.tally import AttemptMeasurements, AttemptTotals
-from celeriac.stores.sql import open_engine
+from celeriac.stores.sql import open_connection, open_engine
 
 RUNS, LETTERS, PENDING = 1_000_000, 100_000, 100_000
 #: The number of rows that are created normally. The rest are slightly older copies of them.
@@ -42,7 +42,7 @@ _TASKS = 40
 _REQUESTS_PER_PAGE = 3
 #: pages share what they read for a second
 _PAUSE_S = 1.1
-_TIMEOUT_S = 60.0
+_TIMEOUT_S, _FILL_TIMEOUT_S = 60.0, 1800.0
 PAGES = (
     "/",
     "/failures",
@@ -94,10 +94,11 @@ def fill_records(state: str, runs: int = RUNS, letters: int = LETTERS) -> None:
     with closing(RunStore(state)) as history:
         history.store_runs(_sample_run(number, now) for number in range(_ORIGINALS))
     engine = open_engine(state, Path())
-    with engine.begin() as connection:
+    with open_connection(engine, _FILL_TIMEOUT_S) as connection, connection.begin():
         _duplicate_rows(connection, runs_table, runs, ("task_id",), ("began_at", "seen_at"))
         _duplicate_rows(connection, letters_table, letters, ("id", "task_id", "digest"), ("died_at",))
-    with engine.connect().execution_options(isolation_level="AUTOCOMMIT") as connection:
+    with open_connection(engine, _FILL_TIMEOUT_S) as connection:
+        connection.execution_options(isolation_level="AUTOCOMMIT")
         # As PostgreSQL does by itself after a while.
         connection.execute(text("VACUUM ANALYZE" if engine.dialect.name == "postgresql" else "ANALYZE"))
     engine.dispose()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import importlib
 import json
 import multiprocessing
 import os
@@ -21,8 +22,11 @@ from typing import Any
 import click
 import psutil
 import psycopg
+import pytest
 from redis import Redis
 from tests.servers.backlogs import add_backlog
+from tests.servers.command_line import preload
+from tests.servers.console import relax_timeouts
 from tests.servers.postgres_server import DISPOSABLE, running_postgres
 from tests.servers.redis_server import free_port, running_redis
 from tests.servers.waiting import eventually
@@ -44,7 +48,7 @@ OPERATIONS = (
         "queues",
         "queues default",
         "doctor",
-        "runs list",
+        "runs",
         "stats",
         "audit",
         "dead list",
@@ -120,7 +124,8 @@ def _visit(port: int, path: str, work: Counter[str]) -> None:
     try:
         eventually(is_listening)
         fetch_page(f"http://127.0.0.1:{port}{path}")
-    except OSError:
+    except OSError as error:
+        click.echo(f"{path}: {error}", err=True)
         work["failed"] += 1
     finally:
         settled_cpu_s(psutil.Process())
@@ -219,6 +224,16 @@ def measure(broker: str, tasks: int) -> Iterator[tuple[str, dict[str, int]]]:
 )
 def main(brokers: tuple[str, ...], tasks: int) -> None:
     """Print the requests, the rows read and the peak memory of each operation, as a table for each broker."""
+    # The figures exclude imports, which do not depend on the data.
+    for module in (
+        "celeriac.console.application",
+        "celeriac.console.serving",
+        "celeriac.observe.metrics.server",
+    ):
+        importlib.import_module(module)
+    preload()
+    # A slow machine must not cut a page's reads short.
+    relax_timeouts(pytest.MonkeyPatch())
     for broker in brokers or BROKERS:
         small, rows = dict(measure(broker, tasks)), "Steps" if broker == "sqlite" else "Rows"
         click.echo(f"\n{broker}\n\n| Operation | Requests, N | 10 N | {rows}, N | 10 N | MB, N | 10 N |")

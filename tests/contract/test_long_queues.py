@@ -7,6 +7,8 @@ from contextlib import closing
 from datetime import timedelta
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
+from urllib.request import urlopen
 
 import pytest
 from celery import chord
@@ -16,12 +18,14 @@ from celeriac.app.pending import PendingTasks
 from celeriac.console.context import ConsoleContext
 from celeriac.control.broker import QueueReader, open_searchable_admin, queues, read_full_server
 from celeriac.control.chords import find_chords_with_lost_tasks
+from celeriac.coordination import Coordination
+from celeriac.coordination.permits import ConcurrencyPermitRequest, ParkTaskRequest
 from celeriac.message import wire
 from celeriac.pending import TaskFilter
 from celeriac.pending.search_limits import PAGE_BYTES, SearchStopped, limit_searches
 from celeriac.plan import Letters, Pool, Queue
 from servers.backlogs import add_backlog
-from servers.console import app_of, plan_in
+from servers.console import app_of, keep, letter, plan_in, relax_timeouts, served
 from servers.redis_server import running_redis
 
 on_redis = pytest.mark.parametrize("app", ["redis"], indirect=True)
@@ -153,3 +157,44 @@ def test_full_redis_shows_its_queues_and_what_fills_it(app: Any, own_redis: str)
     assert delayed.kind == 'delayed tasks in queue "default"'
     with PendingTasks.of(app) as pending:
         assert pending.find(f"{prefix}5").task.state == "scheduled"
+
+
+@pytest.mark.parametrize("coordination_url", ["sqlite", "redis", "postgres"], indirect=True)
+def test_many_blocked_tasks_are_counted_and_listed_in_pages(
+    coordination: Coordination, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("celeriac.coordination.parked_sql.COUNTED_MAX", 100)
+    sizes = {"shop:a": 3, "shop:b": 1200, "shop:c": 5}
+    parked = [
+        ParkTaskRequest(ConcurrencyPermitRequest(name, 0, f"{name}{n:04}", n // 7), name, b"x" * 3000)
+        for name, size in sizes.items()
+        for n in range(size)
+    ]
+    coordination.permits.park_tasks(parked)
+
+    summaries = coordination.permits.summarize_parked_groups("shop:", 0, Mock())
+    listed = coordination.permits.iter_parked_messages("shop:")
+
+    assert {summary.group: summary.parked for summary in summaries} == pytest.approx(sizes, rel=0.1)
+    assert [message.ticket for message in listed] == [entry.applicant.ticket for entry in parked]
+
+
+@pytest.mark.full
+def test_pages_show_a_long_queue(app: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    relax_timeouts(monkeypatch)
+    prefix = add_backlog(app, 21_000)
+    add_backlog(app, 6000, countdown=3600)
+    keep(app.celeriac.plan, letter())
+    expected = {
+        **dict.fromkeys(
+            ("/", "/failures", "/tasks", "/queues/default", f"/tasks/{prefix}9"), "shop.import_row"
+        ),
+        **{
+            f"/{name}": "</html>"
+            for name in ("queues", "metrics", "workers", "schedules", "workflows", "limits")
+        },
+    }
+    with served(app.celeriac.plan, app) as url:
+        for path, text in expected.items():
+            with urlopen(url + path, timeout=90) as page:
+                assert text in page.read().decode(), path

@@ -342,7 +342,7 @@ def test_parked_tasks_can_be_found_counted_and_withdrawn(queue: Queue, permits: 
         == [queue.stored(it) for it in "bc"]
     )
     place = queue.applicant("b").place
-    assert permits.summarize_parked_groups(queue.name, place, classify) == [(queue.group, 2, place, 1)]
+    assert permits.summarize_parked_groups(queue.name, place, classify) == [(queue.group, 2, place, 1, False)]
     assert queue.group in permits.groups_with_parked_tasks()
     assert permits.limits_of_parked_group(queue.group, 10) == [queue.name]
     assert [permits.remove_parked_task(queue.name, queue.ticket("b")) for _ in range(2)] == [True, False]

@@ -76,3 +76,10 @@ def test_bodies_are_searched_across_pages(records: DeadLetterStore, monkeypatch:
     records.insert_letters([letter(n, args=["needle" * (n % 2)], died_at=n // 3) for n in range(20)])
     found = records.find(LetterFilter(mentions="needle"))
     assert [item.id for item in found] == [f"letter-{n:04}" for n in range(19, 0, -2)]
+
+
+def test_list_omits_only_large_bodies(records: DeadLetterStore) -> None:
+    records.insert_letters([letter(0, args=["x" * 100_000]), letter(1)])
+    large, small = records.find_for_list(LetterFilter(), 10)
+    assert (large.id, large.body) == ("letter-0000", b"")
+    assert small == records.get("letter-0001")

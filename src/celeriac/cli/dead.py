@@ -54,7 +54,7 @@ def list_dead_letters(project: Project, limit: int, as_json: bool, **options: An
     """List dead letters, newest first."""
     criteria = letter_filter_from_options(**options)
     with open_dead_letter_service(project) as letters:
-        page = letters.page(criteria, limit)
+        page = (letters.page if as_json else letters.page_for_list)(criteria, limit)
         if as_json:
             print_json([letters.to_json_document(letter) for letter in page])
             return

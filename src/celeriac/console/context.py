@@ -22,6 +22,7 @@ from celeriac.control.letters import DeadLetterService
 from celeriac.control.operations import BulkOperationService
 from celeriac.control.privacy import PrivacyRules
 from celeriac.control.runs import History
+from celeriac.control.schedules import ScheduleService
 from celeriac.control.search import TaskSearch
 from celeriac.errors import AppError, CeleriacError, ConsoleUnavailable
 from celeriac.pending.search_limits import limit_searches
@@ -150,6 +151,11 @@ class ConsoleContext:
         return QueueReader(self.plan, self.app)
 
     @cached_property
+    def schedules(self) -> ScheduleService:
+        """The service that lists the schedules."""
+        return ScheduleService(self.app())
+
+    @cached_property
     def history(self) -> History:
         """The task history."""
         return History(self.plan)
@@ -258,7 +264,16 @@ class ConsoleContext:
 
     def close(self) -> None:
         """Stop bulk operations and close all connections."""
-        for name in ("health", "operations", "activity", "letters", "history", "stats", "queues"):
+        for name in (
+            "health",
+            "operations",
+            "activity",
+            "letters",
+            "history",
+            "stats",
+            "queues",
+            "schedules",
+        ):
             if name in self.__dict__:
                 getattr(self, name).close()
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from contextlib import closing
 from functools import partial
 
 import msgspec
@@ -18,9 +17,8 @@ from celeriac.control.broker import (
 )
 from celeriac.control.failures import FailureGroup, group_failed_runs_by_error
 from celeriac.control.letters import OPEN
-from celeriac.control.schedules import ScheduleReport, open_schedule_service
+from celeriac.control.schedules import ScheduleReport
 from celeriac.control.workers import live_workers
-from celeriac.coordination import open_document_reader
 from celeriac.doctor import DoctorReport, run_rules
 from celeriac.flow.overrides import Pause, read_pauses_in_force
 from celeriac.pending import PendingCounts
@@ -160,8 +158,8 @@ def read_schedule_reports(context: ConsoleContext) -> ReadResult[list[ScheduleRe
     """Return the schedules."""
 
     def read_schedules() -> list[ScheduleReport]:
-        with open_schedule_service(context.app()) as service:
-            return service.schedule_reports()
+        context.schedules.reload()
+        return context.schedules.schedule_reports()
 
     return context.cached_read("schedules", read_schedules, ttl_s=_TTL_S)
 
@@ -175,8 +173,7 @@ def read_active_pauses(context: ConsoleContext) -> ReadResult[dict[str, Pause]]:
     """Return the active pauses by target, such as "task:shop.*"."""
 
     def read_pauses() -> dict[str, Pause]:
-        with closing(open_document_reader(context.plan.coordination, context.plan.folder)) as reader:
-            return read_pauses_in_force(reader, context.plan.name)
+        return read_pauses_in_force(context.queues.documents, context.plan.name)
 
     return context.cached_read("pauses", read_pauses, ttl_s=_TTL_S)
 

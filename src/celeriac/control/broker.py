@@ -16,13 +16,15 @@ from celeriac.app.pending import PendingTasks
 from celeriac.app.pending.broker import BrokerPendingStore
 from celeriac.app.pending.demand import read_paused_queues
 from celeriac.app.pending.siblings import create_app_without_tasks
+from celeriac.compat.python import cached_property
 from celeriac.control.worker_queries import (
     UnreadableReplies,
     find_workers_without_celeriac,
     query_consumed_queues,
     query_worker_states,
 )
-from celeriac.errors import AppError, BrokerError, BrokerUnavailable
+from celeriac.coordination import DocumentReader, open_document_reader
+from celeriac.errors import AppError, BrokerError, BrokerUnavailable, CeleriacError
 from celeriac.pending import BlockedReason, PendingCounts, UnavailableStore
 from celeriac.plan import Plan, Queue
 from celeriac.plan.brokers import capabilities_of
@@ -175,6 +177,18 @@ class QueueReader:
         self._idle: PendingTasks | None = None
         self._is_closed = False
 
+    @cached_property
+    def documents(self) -> DocumentReader:
+        """The reader of the coordination store's documents, such as the pauses."""
+        return open_document_reader(self._plan.coordination, self._plan.folder)
+
+    def read_pauses(self) -> dict[str, Pause]:
+        """Return the paused queues, or none if the coordination store is unusable."""
+        try:
+            return read_paused_queues(self._plan, self.documents) or {}
+        except CeleriacError:
+            return {}
+
     def read(self, letters: Mapping[str, int] | None = None) -> QueueOverview:
         """Return the same as `read_queue_overview`."""
         plan, load = self._plan, self._load
@@ -186,7 +200,7 @@ class QueueReader:
         pending = pending or PendingTasks(plan, load or (lambda: create_app_without_tasks(plan)))
         is_kept = False
         try:
-            overview = _read_overview(plan, pending, load, letters)
+            overview = _read_overview(plan, pending, load, letters, self.read_pauses)
             is_reusable = not (
                 overview.broker_error or overview.census.gaps or relies_on_workers_for_queue_names(plan)
             )
@@ -204,10 +218,16 @@ class QueueReader:
             pending, self._idle, self._is_closed = self._idle, None, True
         if pending is not None:
             pending.close()
+        if "documents" in self.__dict__:
+            self.documents.close()
 
 
 def _read_overview(
-    plan: Plan, pending: PendingTasks, load: LoadApp | None, letters: Mapping[str, int] | None
+    plan: Plan,
+    pending: PendingTasks,
+    load: LoadApp | None,
+    letters: Mapping[str, int] | None,
+    read_pauses: Callable[[], Mapping[str, Pause]],
 ) -> QueueOverview:
     pending_counts = pending.count()
     try:
@@ -219,7 +239,7 @@ def _read_overview(
         }
     except BrokerError as error:
         return QueueOverview(pending_counts, [], error)
-    pauses = read_paused_queues(plan) or {}
+    pauses = read_pauses()
     names = dict.fromkeys([*plan.queues, plan.letters.queue, *sorted({*states, *pending_counts.queues})])
     if plan.observing:
         del names[plan.letters.queue]
@@ -499,5 +519,5 @@ def _build_queue_report(
         paused_at=pause.since if pause else None,
         paused_until=pause.until if pause else None,
         unseen=tuple(map(str, pending_counts.gaps)),
-        is_estimated=state.is_estimated,
+        is_estimated=state.is_estimated or pending_counts.is_estimated(name),
     )

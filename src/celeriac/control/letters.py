@@ -145,6 +145,10 @@ class DeadLetterService:
         """Return a page of letters, newest first, starting after the letter `after` or at the offset `skip`."""
         return self._records.find(wanted, limit, after, skip)
 
+    def page_for_list(self, wanted: LetterFilter, limit: int, after: Letter | None = None) -> list[Letter]:
+        """Like `page`, but without the bodies of large letters."""
+        return self._records.find_for_list(wanted, limit, after)
+
     def task_names(self) -> list[str]:
         """Return the first hundred names of tasks that have dead letters, sorted."""
         return self._records.task_names()
@@ -371,11 +375,12 @@ class DeadLetterService:
 
     def export(self, wanted: LetterFilter) -> Iterator[dict[str, Any]]:
         """Yield each matching letter, newest first, in the format of `to_json_document`."""
-        page = self._records.find(wanted, _PAGE_SIZE)
+        page = self.page_for_list(wanted, _PAGE_SIZE)
         while page:
-            for letter in page:
-                yield self.to_json_document(letter)
-            page = self._records.find(wanted, _PAGE_SIZE, page[-1])
+            for listed in page:
+                if letter := listed if listed.body else self._records.get(listed.id):
+                    yield self.to_json_document(letter)
+            page = self.page_for_list(wanted, _PAGE_SIZE, page[-1])
 
     def to_json_document(self, letter: Letter) -> dict[str, Any]:
         """Return a letter as JSON values, with the body in base64 and a `call` of None if it is malformed."""

@@ -108,7 +108,11 @@ class ScheduleService:
         self._store = open_coordination(plan.coordination, plan.folder)
         self._ledger = ScheduleLedger(self._store, plan.name)
         self._lease = beat_lease_name(plan.name)
-        self._declared = {declared.name: declared for declared in read_enabled_schedules(app)}
+        self.reload()
+
+    def reload(self) -> None:
+        """Read the declared schedules again. Those in a database can change while the service is open."""
+        self._declared = {declared.name: declared for declared in read_enabled_schedules(self._app)}
 
     def close(self) -> None:
         """Close the coordination store."""

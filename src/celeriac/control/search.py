@@ -393,18 +393,22 @@ class TaskSearch:
             states=OPEN, task=query.task, queue=query.queue, died_after=query.since, died_before=query.until
         )
         needs_history = query.text is not None or query.min_run_s is not None or query.was_interrupted
-        page = self._letters.page(wanted, _BATCH)
+        page = self._letters.page_for_list(wanted, _BATCH)
         while page:
             matches = [_task_match_from_dead_letter(letter) for letter in page]
             matches = self._attach_run_records(matches) if needs_history else matches
             yield from (match for match in matches if self._satisfies(match, query))
-            page = self._letters.page(wanted, _BATCH, page[-1])
+            page = self._letters.page_for_list(wanted, _BATCH, page[-1])
 
     def _matches_from_runs(self, runs: list[RunRecord]) -> list[TaskMatch]:
         """Convert runs to matches. A task whose dead letter has been discarded or replayed is only "failed"."""
         matches = [_task_match_from_run(run) for run in runs]
         dead = tuple(match.id for match in matches if match.state == "dead")
-        letters = self._letters.page(LetterFilter(task_ids=dead, states=OPEN), 2 * len(dead)) if dead else []
+        letters = (
+            self._letters.page_for_list(LetterFilter(task_ids=dead, states=OPEN), 2 * len(dead))
+            if dead
+            else []
+        )
         resolved = set(dead) - {letter.task_id for letter in letters}
         return [replace(match, state="failed") if match.id in resolved else match for match in matches]
 

@@ -144,6 +144,8 @@ class ParkedGroupSummary(NamedTuple):
     parked: int
     first_place: int
     reached: int
+    #: Whether `parked` comes from a sample, because the group is large.
+    is_estimated: bool = False
 
 
 #: Returns the group and place of a task that an earlier release parked without them.

@@ -35,6 +35,8 @@ from celeriac.system.deadlines import time_left_s
 T = TypeVar("T")
 #: Limits per script call. A script blocks the server while it runs.
 _CHUNK = 500
+#: A limit with more parked tasks than this is listed by itself, in pages.
+_SHORT_QUEUE = 20
 #: The encoded keys of a call are cached if it concerns one limit, and at most this many of its tasks.
 _CACHED_REPEATS = 16
 
@@ -223,8 +225,25 @@ class RedisPermitStore:
     def iter_parked_messages(self, prefix: str) -> Iterator[ParkedMessage]:
         for names in _split_into_chunks(self._limit_names(prefix)):
             yield from self._load_parked_messages(
-                _pair_limits_with_tickets(names, self._run_permit_script("tickets", names, -1))
+                (name, ticket.decode())
+                for name, first in zip(
+                    names, self._run_permit_script("tickets", names, _SHORT_QUEUE), strict=True
+                )
+                for ticket in (first if len(first) <= _SHORT_QUEUE else self._iter_tickets(name))
             )
+
+    def _iter_tickets(self, limit: str) -> Iterator[bytes]:
+        """Page by place, because ranks change when tasks are released."""
+        place, seen = b"-inf", set[bytes]()
+        while True:
+            count = len(seen) + _CHUNK
+            flat = self._run_permit_script("tickets_from", [limit], place, count)
+            places = dict(zip(flat[::2], flat[1::2], strict=True))
+            yield from [ticket for ticket in places if ticket not in seen]
+            if len(places) < count:
+                return
+            place = flat[-1]
+            seen = {ticket for ticket in places if places[ticket] == place}
 
     def released_unconfirmed_tasks(self, prefix: str) -> list[ParkedMessage]:
         candidates = set(self._read_unconfirmed_releases())
@@ -316,11 +335,13 @@ class RedisPermitStore:
         return [(limit, ticket) for limit, _, ticket in members]
 
     def _limit_names(self, prefix: str) -> list[str]:
-        return sorted(
-            name
-            for name in map(bytes.decode, self._run_permit_script("names", []))
-            if name.startswith(prefix)
-        )
+        names: set[str] = set()
+        cursor = b"0"
+        while True:
+            cursor, items = self._run_permit_script("names", [], cursor)
+            names.update(name for name in map(bytes.decode, items[::2]) if name.startswith(prefix))
+            if cursor == b"0":
+                return sorted(names)
 
     def _due_limit_names(self, prefixes: Sequence[str], count: int) -> list[str]:
         names: list[str] = []
@@ -338,12 +359,14 @@ class RedisPermitStore:
     ) -> Iterator[tuple[ParkedMessage, int]]:
         """Yield the stored message and rank for each limit and ticket. The rank of a hand-off is negative."""
         for chunk in _split_into_chunks(pairs):
-            replies = self._run_permit_script(
-                "messages", [limit for limit, _ in chunk], *(ticket for _, ticket in chunk)
-            )
-            for (limit, ticket), (message, rank) in zip(chunk, replies, strict=True):
-                if message:
-                    yield ParkedMessage(limit, ticket, message), rank
+            while chunk:
+                replies = self._run_permit_script(
+                    "messages", [limit for limit, _ in chunk], *(ticket for _, ticket in chunk)
+                )
+                for (limit, ticket), (message, rank) in zip(chunk, replies, strict=False):
+                    if message:
+                        yield ParkedMessage(limit, ticket, message), rank
+                del chunk[: len(replies)]
 
     def _load_parked_messages(self, pairs: Iterable[tuple[str, str]]) -> Iterator[ParkedMessage]:
         return (stored for stored, rank in self._load_messages_with_rank(pairs) if rank >= 0)

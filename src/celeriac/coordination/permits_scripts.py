@@ -473,11 +473,14 @@ return redis.call('ZRANGEBYLEX', index, '[' .. ARGV[1] .. '\0', '(' .. ARGV[1] .
 """
 
 #: ARGV: a ticket for each limit. Returns for each its message or '', and its rank or -1 if it is not parked.
+#: It stops after 1 MiB.
 _MESSAGES = """
-local found = {}
+local found, bytes = {}, 0
 for number = 1, limit_count do
   local _, _, _, waiting, messages = keys_of(number)
   found[number] = {redis.call('HGET', messages, ARGV[number]) or '', redis.call('ZRANK', waiting, ARGV[number]) or -1}
+  bytes = bytes + #found[number][1]
+  if bytes >= 2 ^ 20 then break end
 end
 return found
 """
@@ -539,7 +542,7 @@ _DRAINING = {
 }
 _READING = {
     "due": "return redis.call('ZRANGEBYSCORE', limits, '-inf', now, 'LIMIT', ARGV[1], ARGV[2])",
-    "names": "return redis.call('ZRANGE', limits, 0, -1)",
+    "names": "return redis.call('ZSCAN', limits, ARGV[1], 'COUNT', 2000)",
     "count_limits": "return redis.call('ZCARD', limits)",
     "holders": "local running, _, called = keys_of(1)\n"
     "return {redis.call('ZRANGE', running, 0, -1), redis.call('ZRANGE', called, 0, -1)}",
@@ -551,6 +554,8 @@ _READING = {
     "inspect": _INSPECT,
     "occupancy": _OCCUPANCY,
     "tickets": _TICKETS,
+    "tickets_from": "local _, _, _, waiting = keys_of(1)\n"
+    "return redis.call('ZRANGEBYSCORE', waiting, ARGV[1], '+inf', 'WITHSCORES', 'LIMIT', 0, ARGV[2])",
     "messages": _MESSAGES,
     "locate": _LOCATE,
     "summarize": _SUMMARIZE,

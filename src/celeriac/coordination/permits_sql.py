@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 from sqlalchemy import ColumnElement, Connection, bindparam, exists, func, or_, select
 
+from celeriac.coordination.parked_sql import read_next_parked, summarize_groups
 from celeriac.coordination.permits import (
     ALIAS_SEPARATOR,
     IDLE_SWEEP_AFTER,
@@ -560,20 +561,22 @@ class SqlPermitStore:
     def summarize_parked_groups(
         self, prefix: str, place: int, classify: Classify
     ) -> list[ParkedGroupSummary]:
-        totals = select(
-            _row.task_group, func.count(), func.min(_row.place), func.count().filter(_row.place <= place)
-        )
-        rows = self._fetch_rows(totals.where(IS_PARKED).group_by(_row.task_group))
+        with self._database.reading() as connection:
+            rows = summarize_groups(connection, place)
         places: dict[str, list[int]] = defaultdict(list)
         if any(row[0] is None for row in rows):
             for group, position in map(classify, self._parked_rows_without_group(prefix)):
                 places[group].append(position)
         summaries = {item.group: item for item in summarize_parked_positions(places, place)}
-        for group, parked, first_place, reached in rows:
+        for group, parked, first_place, reached, is_estimated in rows:
             if group is not None and group.startswith(prefix):
                 other = summaries.get(group, ParkedGroupSummary(group, 0, first_place, 0))
                 summaries[group] = ParkedGroupSummary(
-                    group, parked + other.parked, min(first_place, other.first_place), reached + other.reached
+                    group,
+                    parked + other.parked,
+                    min(first_place, other.first_place),
+                    reached + other.reached,
+                    is_estimated,
                 )
         return list(summaries.values())
 
@@ -599,8 +602,12 @@ class SqlPermitStore:
         )
 
     def _iter_parked_messages_matching(self, condition: ColumnElement[bool]) -> Iterator[ParkedMessage]:
-        rows = self._fetch_rows(select(_row.limit_name, _row.place, _row.who).where(IS_PARKED, condition))
-        for chunk in _split_into_chunks(sorted(map(tuple, rows))):
+        chunk: list[tuple[str, int, str]] = []
+        while True:
+            with self._database.reading() as connection:
+                chunk = read_next_parked(connection, condition, chunk[-1] if chunk else None)
+            if not chunk:
+                return
             query = _STORED.add_columns(_row.lapses_at).where(
                 _row.who.in_([ticket for _, _, ticket in chunk])
             )

@@ -85,6 +85,7 @@ class BlockedTaskStore:
         counts: Counter[tuple[str, BlockedReason]] = Counter()
         due: Counter[tuple[str, BlockedReason]] = Counter()
         positions: dict[tuple[str, BlockedReason], list[int]] = defaultdict(list)
+        estimated: set[tuple[str, BlockedReason]] = set()
         for summary in permits.summarize_parked_groups(
             names.prefix, int(now * 1e6), partial(group_and_position_of_legacy_message, names)
         ):
@@ -94,6 +95,8 @@ class BlockedTaskStore:
             elif group.kind in REASONS:
                 row = group.queue, REASONS[group.kind]
                 counts[row] += summary.parked
+                if summary.is_estimated:
+                    estimated.add(row)
                 positions[row].append(summary.first_place)
                 due[row] += self._count_releasable_in_group(
                     group, summary.parked, now - summary.first_place / 1e6
@@ -114,6 +117,7 @@ class BlockedTaskStore:
                 count=counts[row],
                 oldest_age_s=max(now - min(positions[row]) / 1e6, 0.0) if positions[row] else None,
                 due=due[row],
+                is_estimated=row in estimated,
             )
             for row in sorted(counts + due)
         ]

@@ -78,6 +78,7 @@ class PendingCount(msgspec.Struct, frozen=True, kw_only=True):
         oldest_age_s: How long the oldest task has waited, if known.
         due: How many runs would become ready if a worker were running: a countdown or a timeout has passed,
             a permit is free, a batch is due, or a lease has expired. Autoscaling adds this to the ready tasks.
+        is_estimated: The count comes from a sample, because there are many tasks.
     """
 
     queue: str
@@ -86,6 +87,7 @@ class PendingCount(msgspec.Struct, frozen=True, kw_only=True):
     reason: BlockedReason | None = None
     oldest_age_s: float | None = None
     due: int = 0
+    is_estimated: bool = False
 
 
 #: A message as a store holds it: serialized, and possibly compressed, encrypted and signed.

@@ -428,7 +428,12 @@ class DeadLetterStore(RecordsDatabase):
         """Delete one batch of the dead letters that were resolved more than `keep` ago, and return its size."""
         before = self._clock.wall() - keep.total_seconds()
         is_settled = letters.c.state.in_(("replayed", "discarded"))
-        return self._delete_batch(letters.c.id, select(letters.c.id).where(is_settled, settled_at < before))
+        deleted = self._delete_batch(
+            letters.c.id, select(letters.c.id).where(is_settled, settled_at < before)
+        )
+        # After an upgrade, no new letter may arrive for a long time.
+        self.maintain_totals()
+        return deleted
 
     def _replay_claim_column_values(self, token: str) -> dict[str, Any]:
         return {"claim": token, "claimed_at": self._clock.wall()}

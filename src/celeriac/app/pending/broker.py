@@ -113,7 +113,7 @@ class BrokerPendingStore:
                     PendingCount(queue=name, state="reserved", count=queue.unacked, due=queue.abandoned),
                     *(_deferrals_to_pending_count(name, deferrals) for deferrals in queue.deferred),
                 ]
-        return counts
+        return [replace(count, is_estimated=self.queue_states[count.queue].is_estimated) for count in counts]
 
     def find(self, task_id: str) -> PendingTask | None:
         if not self.admin.is_searchable:

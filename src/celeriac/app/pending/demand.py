@@ -5,18 +5,20 @@ from __future__ import annotations
 from collections.abc import Mapping
 from contextlib import closing
 
-from celeriac.coordination import open_document_reader
+from celeriac.coordination import DocumentReader, open_document_reader
 from celeriac.errors import CeleriacError
 from celeriac.flow.overrides import Pause, pauses_by_queue, read_pauses_in_force
 from celeriac.pending import PendingCounts
 from celeriac.plan import Plan
 
 
-def read_paused_queues(plan: Plan) -> dict[str, Pause] | None:
+def read_paused_queues(plan: Plan, reader: DocumentReader | None = None) -> dict[str, Pause] | None:
     """Return the queues that are currently paused, or None if the coordination store is unavailable."""
     try:
-        with closing(open_document_reader(plan.coordination, plan.folder)) as reader:
+        if reader is not None:
             return pauses_by_queue(read_pauses_in_force(reader, plan.name))
+        with closing(open_document_reader(plan.coordination, plan.folder)) as opened:
+            return read_paused_queues(plan, opened)
     except CeleriacError:
         return None
 

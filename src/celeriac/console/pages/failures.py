@@ -133,7 +133,7 @@ def show_failure_group(context: ConsoleContext, request: PageRequest) -> PageCon
         raise not_found_error("This group of failures", "Failures page")
     newest = examples[0]
     after = context.letters.find(request.query["after"]) if request.query.get("after") else None
-    page = context.letters.page(wanted, _PAGE_SIZE + 1, after)
+    page = context.letters.page_for_list(wanted, _PAGE_SIZE + 1, after)
     first, last = context.letters.failure_time_range(wanted)
     traceback = privacy.redact_traceback(newest, newest.traceback)
     return PageContent(
@@ -199,7 +199,9 @@ def _failed_task_row(context: ConsoleContext, privacy: PrivacyRules, letter: Let
         died_at=letter.died_at,
         arguments=join_formatted_arguments(privacy.format_arguments(letter, call))
         if call
-        else "(unreadable)",
+        else "(unreadable)"
+        if letter.body
+        else "(not shown)",
         attempts=letter.runs,
         worker=letter.worker,
         state=letter.state,

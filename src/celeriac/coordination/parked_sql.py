@@ -1,0 +1,91 @@
+"""Counts and pages of the parked tasks in SQL, at a cost that does not depend on their number."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Sequence
+from typing import Any
+
+from sqlalchemy import ColumnElement, Connection, Select, func, literal_column, select, tuple_
+
+from celeriac.coordination.tables import IS_PARKED, permits
+from celeriac.stores.sampling import SAMPLED_PAGES, page_count_sql, page_sample_sql, spread
+
+#: The tasks of a group are counted up to this number, and estimated beyond it.
+COUNTED_MAX = 10_000
+_SAMPLED_ROWS = 2000
+_PAGE_ROWS, _PAGE_BYTES = 500, 2**20
+_row = permits.c
+
+
+def summarize_groups(connection: Connection, place: int) -> list[tuple[Any, ...]]:
+    """Return each group, its size, its first place, its tasks up to `place`, and whether the size is an estimate.
+
+    Tasks that an earlier release has parked are in the group None, of which only the existence is reported.
+    """
+    ungrouped = connection.execute(select(_row.place).where(IS_PARKED, _row.task_group.is_(None)).limit(1))
+    summaries: list[tuple[Any, ...]] = [(None, 0, 0, 0, False) for _ in ungrouped]
+    estimates: Counter[str] | None = None
+    remaining = _row.task_group.is_not(None)
+    while True:
+        rows = connection.execute(_summarize_page(remaining, place)).all()
+        if sum(row[1] for row in rows) <= COUNTED_MAX:
+            return summaries + [(*row, False) for row in rows]
+        *complete, (group, counted, first_place, reached) = rows
+        if complete:
+            summaries += [(*row, False) for row in complete]
+            remaining = _row.task_group >= group
+        else:
+            estimates = _estimate_sizes(connection) if estimates is None else estimates
+            size = max(counted, estimates[group])
+            summaries.append((group, size, first_place, reached, True))
+            remaining = _row.task_group > group
+
+
+def _summarize_page(remaining: ColumnElement[bool], place: int) -> Select[Any]:
+    key = _row.task_group, _row.place
+    page = select(*key).where(IS_PARKED, remaining).order_by(*key).limit(COUNTED_MAX + 1).subquery().c
+    totals: Select[Any] = select(
+        page.task_group, func.count(), func.min(page.place), func.count().filter(page.place <= place)
+    )
+    return totals.group_by(page.task_group).order_by(page.task_group)
+
+
+def _estimate_sizes(connection: Connection) -> Counter[str]:
+    if connection.dialect.name == "sqlite":
+        rowid: ColumnElement[int] = literal_column("rowid")
+        first, last = (
+            connection.scalar(select(end(rowid)).select_from(permits)) or 0 for end in (func.min, func.max)
+        )
+        ids = spread(first, last, _SAMPLED_ROWS)
+        rows = connection.execute(select(_row.task_group, _row.lapses_at).where(rowid.in_(ids)))
+        scale = (last - first + 1) / len(ids)
+    else:
+        pages = connection.exec_driver_sql(page_count_sql(permits.name)).scalar_one()
+        rows = connection.exec_driver_sql(page_sample_sql(permits.name, "task_group, lapses_at", pages))
+        scale = max(pages / SAMPLED_PAGES, 1)
+    sample = Counter(row.task_group for row in rows if row.lapses_at is None)
+    return Counter({group: round(count * scale) for group, count in sample.items()})
+
+
+def read_next_parked(
+    connection: Connection, condition: ColumnElement[bool], after: tuple[str, int, str] | None
+) -> list[tuple[str, int, str]]:
+    """Return the limit, the place and the ticket of the next matching tasks whose messages fit into one page."""
+    query = select(_row.limit_name, _row.place, _row.who, func.length(_row.message))
+    # The constant columns make this the order of an index.
+    query = query.order_by(_row.limit_name, _row.is_running, _row.lapses_at, _row.place, _row.who)
+    query = query.where(IS_PARKED, _row.is_running.is_(False), condition).limit(_PAGE_ROWS)
+    rows: Sequence[Any] = ()
+    if after is not None:
+        limit, place, _ = after
+        is_later = (_row.place >= place) & (tuple_(_row.place, _row.who) > after[1:])
+        rows = connection.execute(query.where(_row.limit_name == limit, is_later)).all()
+        query = query.where(_row.limit_name > limit)
+    page, size_bytes = [], 0
+    for limit, place, ticket, size in rows or connection.execute(query).all():
+        if size_bytes >= _PAGE_BYTES:
+            break
+        page.append((limit, place, ticket))
+        size_bytes += size or 0
+    return page
