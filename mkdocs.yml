@@ -55,6 +55,7 @@ nav:
       - docs/how-to/unique-tasks.md
       - docs/how-to/debounce.md
       - docs/how-to/batches.md
+      - docs/how-to/large-values.md
       - docs/how-to/circuit-breakers.md
   - Web frameworks:
       - docs/how-to/django.md

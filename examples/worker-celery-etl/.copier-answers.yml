@@ -13,11 +13,11 @@ _digests:
   ".github/workflows/ci.yml": 23a01212975dc4136fecd9ceb6ef1724ca924b35
   ".gitignore": 1f190d28878bcabed6ce423df6d685d8246d8185
   ".pre-commit-config.yaml": 39ec3df11024346ef19cc4378eda8bc48ae8502e
-  "AGENTS.md": 1f270d2f8a888978535c21f7ebf8055b9b6dd912
+  "AGENTS.md": 02a8b909561d81118af4021bd73b395efd49d063
   "Dockerfile": 7e2542e87b92e3f471d0a1ef29cddd28d9f580b4
   "Makefile": 723216a78660ac46a9a588d0f3d7fe66cbd80520
-  "README.md": 0b5d6544437731b01f5197dbdf327e1bc4b64533
-  "celeriac.toml": 49d40aa4837da9e655d0099af09808a99792738c
+  "README.md": bffb16ef3ae311951d0338296a0fa03b0aff9bdd
+  "celeriac.toml": b0844923e5ada6a189a263ee622566659230ab35
   "demo/__init__.py": 0763266599257e49e631aeced675a26c7ee8bc0e
   "demo/__main__.py": 82bd01cd7144488be1c172cb0f6b1701690c0ad4
   "demo/screen.py": 1a68acd2e16551b24eb36fc27d976e7d27b40437
@@ -33,22 +33,21 @@ _digests:
   "src/config.py": 8d2349a382ad68d6c0e5cd92265cc67e239294e1
   "src/files.py": 901a20bcb04abc973d4782c897dc4cba01e42e4b
   "src/progress.py": 5585c799bafb0e31af02dee7be9f45a60dff3a60
-  "src/references.py": b1fc24d4a43d34643c30ab41c459cc91ac7922d3
-  "src/tables.py": dff4168552ac417360791d59bb34e15e8374f21e
+  "src/tables.py": 90b499b282102547dc357015b4f04f37faeed1a9
   "src/tasks/__init__.py": 11cdd2fcdf13e22c9be8b7533af90eb8b4c2bdc9
-  "src/tasks/cleanup_tasks.py": 56f3d3cc9e34885626dbb1a8f5d807bc1a84247d
-  "src/tasks/etl_tasks.py": dfc8ddc55cee2fca389d0c0606c0aea149462566
+  "src/tasks/cleanup_tasks.py": 935f49d91558f41fd7938d8587085c510d6afde5
+  "src/tasks/etl_tasks.py": b6d9b59f8e37b527b7164bdf03ceb338086b4810
   "src/tasks/ml_tasks.py": 4554fcb27df635f0f631e5140039f2566afae507
   "src/tasks/report_tasks.py": e6c9f8eb6df8c835997c7973f044340847670328
   "src/tasks/sync_tasks.py": 7b6bde16c2070c8e031cb7044baef8a20b630c92
   "src/utils/__init__.py": e4dab78de4f605076a4a5ef12af93a42b8d80281
   "src/utils/logger.py": a529fdf94b94f3115d1cba611192f6c6aee1a851
   "src/utils/metrics.py": 921aa1b2c8cf3f66546907ed4023f156678a6b40
-  "src/warehouse.py": ca87e4b2e2d0cc37a634c71565ee4c22360c6b5b
+  "src/warehouse.py": 30944a50ece3bc2d6ad38d8aac38b9c5b8f1c9a2
   "src/workflows/__init__.py": 979c58fac7f4370aafd77fbb58b9fef456b8ece9
-  "src/workflows/data_pipeline.py": 175176f54dce42f9cfe143f86d8c2145ff9c3cb8
+  "src/workflows/data_pipeline.py": 3eb5f8961804f618123d7efdb720713252935423
   "src/workflows/ml_pipeline.py": c7e18e81907a8ae74e4622098f775b95f120927a
   "tests/conftest.py": 9c6accd7972c8268f6fcb245fd597b460aa26dcd
   "tests/test_tables.py": 4c03f1d14dd08bf5a253fdc207ec985a55beb593
-  "tests/test_tasks.py": 15bad550275575152bc9426c6c66179d09a0e61d
+  "tests/test_tasks.py": 19b0ced224f317fdb05d66963aea063190343f84
   "tests/test_workflows.py": 60b7d0ad6046212fbfbb08f6aea008fcbf0cd6a4

@@ -7,6 +7,7 @@
     ├── SendingError       SEND-…     Publishing tasks
     ├── BrokerError        BROKER-…   Brokers
     ├── ResultsError       RESULT-…   Result backends
+    ├── PayloadError       PAYLOAD-…  Large values that are stored by reference
     ├── RecordsError       RECORD-…   The records database
     ├── LetterError        LETTER-…   Dead letters
     ├── CoordinationError  COORD-…    The coordination store
@@ -335,6 +336,14 @@ class ResultsUnavailable(ResultsError):
 
 class ResultsCorrupt(ResultsError):
     """The results file is corrupt or is not a SQLite database. It was not modified."""
+
+
+class PayloadError(CeleriacError):
+    """A value that is stored by reference cannot be written or read."""
+
+
+class PayloadsUnavailable(PayloadError):
+    """The payload store is unreachable or full, or denies access. A retry may succeed."""
 
 
 class PlanError(CeleriacError):

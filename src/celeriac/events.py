@@ -63,6 +63,11 @@ VOCABULARY: dict[str, tuple[int, str]] = {
         logging.WARNING,
         "could not write the audit entry ({who}, {verb}, {about}): {error}",
     ),
+    "payloads.waiting": (logging.WARNING, "a task is waiting for the payload store: {error}"),
+    "payloads.not_released": (
+        logging.WARNING,
+        "could not record the end of task {task_id} in the payload store, so its arguments stay longer: {error}",
+    ),
     "queue.purged": (logging.INFO, "purged {count} tasks from queue {queue} at startup"),
     "console.not_signed_in": (logging.WARNING, "a console sign-in failed: {error}"),
     "rabbitmq.not_delayed": (

@@ -22,6 +22,7 @@ from simulation.scenario import (
     FIRST_SEED_WITH_STREAMS,
     HAND_OFF_FAULTS,
     PAIRS,
+    SEEDS_WITH_PAYLOADS,
     Act,
     Fault,
     generate,
@@ -165,6 +166,10 @@ def test_calls_with_their_own_serializer_arrive_unchanged(simulate):
 @pytest.mark.parametrize("store", STORES)
 def test_a_fault_at_a_checkpoint_keeps_the_guarantees(simulate, store):
     assert_no_violations(store, faults_at_hand_offs(simulate, store, "steps", is_exhaustive=False))
+
+
+def test_calls_that_are_stored_by_reference_keep_the_guarantees(simulate):
+    assert_no_violations("redis", simulate("redis", *SEEDS_WITH_PAYLOADS[:2]))
 
 
 def test_a_seed_always_gives_the_same_history(simulate):

@@ -8,9 +8,10 @@ import io
 import re
 import unicodedata
 from collections.abc import Iterator, Sequence
-from typing import Literal, NamedTuple
+from typing import Any, Literal, NamedTuple
 
 Cell = str | float | None
+Row = dict[str, Any]
 #: The decimal separator.
 Decimal = Literal[".", ","]
 

@@ -29,7 +29,7 @@ from sqlalchemy.pool import NullPool
 from sqlalchemy.schema import CreateTable
 
 from src.config import load_config
-from src.references import Row
+from src.tables import Row
 
 _NAME = re.compile(r"[a-z][a-z0-9_]{0,40}")
 _NAMED = ("category", "value", "count")

@@ -13,7 +13,6 @@ import pytest
 
 from demo.users_api import UsersServer
 from src import warehouse
-from src.references import LARGEST_BYTES, give, take
 from src.tables import UnreadableTable
 from src.tasks.cleanup_tasks import cleanup_old_data
 from src.tasks.etl_tasks import (
@@ -36,35 +35,24 @@ ROWS = [
 
 
 def test_rows_are_summed_up_by_category() -> None:
-    assert take(transform_data(ROWS)) == [
+    assert transform_data(ROWS) == [
         {"category": "A", "value": 30.0, "count": 2},
         {"category": "B", "value": 15.0, "count": 1},
     ]
 
 
 def test_incomplete_rows_are_dropped_and_counted(caplog: pytest.LogCaptureFixture) -> None:
-    assert take(transform_data([*ROWS, {"category": None, "value": 1.0, "count": 1}])) == take(
-        transform_data(ROWS)
-    )
+    assert transform_data([*ROWS, {"category": None, "value": 1.0, "count": 1}]) == transform_data(ROWS)
     assert f"dropped 1 of {len(ROWS) + 1} rows" in caplog.text
 
 
-def test_large_data_travel_by_reference_and_come_back_whole() -> None:
-    rows = [{"category": "A", "value": 1.0, "count": number} for number in range(5000)]
-    given = give(rows)
-    assert isinstance(given, dict)
-    assert len(str(given)) < 100 < LARGEST_BYTES
-    assert take(given) == rows
-    assert give(rows) == given
-
-
-def test_a_reference_to_another_file_is_refused() -> None:
-    with pytest.raises(ValueError, match="is no reference"):
-        take({"stored": "../../etc/passwd"})
+def test_rows_that_are_too_large_for_a_message_pass_through_a_chain() -> None:
+    rows = [{"category": f"C{number:05}", "value": 1.0, "count": number} for number in range(10_000)]
+    assert (transform_data.s(rows) | transform_data.s()).delay().get() == rows
 
 
 def test_a_source_is_read_and_what_is_missing_is_null(sales: Path) -> None:
-    rows = take(extract_data(str(sales)))
+    rows = extract_data(str(sales))
     assert len(rows) == 140
     assert any(row["value"] is None for row in rows)
 
@@ -92,7 +80,7 @@ def test_rows_that_are_loaded_twice_are_there_once() -> None:
 def test_an_interrupted_load_continues(celeriac_resumable: Any) -> None:
     rows = [{"category": f"C{number}", "value": number, "count": 1} for number in range(2500)]
     loaded = celeriac_resumable(
-        load_data.s(give(rows), "sales", "a batch"),
+        load_data.s(rows, "sales", "a batch"),
         reset=lambda: load_data([], "sales", "a batch"),
         state=lambda: warehouse.totals("sales"),
     )
@@ -154,11 +142,12 @@ def test_the_report_of_a_day_has_what_was_loaded_that_day() -> None:
 
 
 def test_only_what_is_old_is_cleaned_up(data_folder: Path) -> None:
-    give([{"category": "A", "value": 1.0, "count": number} for number in range(5000)])
-    [kept] = (data_folder / "aside").iterdir()
-    assert cleanup_old_data() == {"aside": 0, "landed": 0, "reports": 0}
+    kept = data_folder / "landed" / "sales.csv"
+    kept.parent.mkdir(parents=True)
+    kept.touch()
+    assert cleanup_old_data() == {"landed": 0, "reports": 0}
     os.utime(kept, (time.time() - 8 * 24 * 60 * 60,) * 2)
-    assert cleanup_old_data() == {"aside": 1, "landed": 0, "reports": 0}
+    assert cleanup_old_data() == {"landed": 1, "reports": 0}
 
 
 def test_runs_are_read_from_the_metrics_page() -> None:

@@ -40,6 +40,7 @@ from celeriac.flow.sweep_step import install_sweeper
 from celeriac.message.validation import install_size_limited_decompressors
 from celeriac.observe import observe
 from celeriac.observe.task_events import enable_task_events
+from celeriac.payloads import install_payload_store
 from celeriac.plan import (
     PLAN_VARIABLE,
     Plan,
@@ -56,6 +57,7 @@ from celeriac.plan.env_file import warn_if_unloaded_dotenv_sets_other_broker
 from celeriac.publish.amqp import AMQP, drain_spool_when_worker_is_ready
 from celeriac.runtime import POLICIES_SETTING, Runtime, attach_runtime, plan_with_only_policies
 from celeriac.security import install_message_guard
+from celeriac.tasks.large_calls import load_calls_before_run
 from celeriac.tasks.policy import (
     apply_policies_to_all_tasks,
     apply_policy_to_bound_tasks,
@@ -229,6 +231,7 @@ def install_celeriac_on_app(app: Celery, plan: Plan) -> Celery:
             symbol_by_name("celeriac.app.pending.forwarding:FallbackTaskForwardingBootstep")
         )
     enable_message_encryption_and_signing(app, plan)
+    _enable_payloads(app, plan)
     app.conf[POLICIES_SETTING] = plan_with_only_policies(plan)
     # This applies to every process, because the recorder reads the messages that workers could not decompress.
     install_size_limited_decompressors()
@@ -275,6 +278,12 @@ def install_celeriac_on_app(app: Celery, plan: Plan) -> Celery:
         apply_task_policies_on_finalize()
         _warn_of_tasks_bound_before_adoption(app)
     return app
+
+
+def _enable_payloads(app: Celery, plan: Plan) -> None:
+    if plan.payloads is not None:
+        install_payload_store(app, plan)
+        load_calls_before_run()
 
 
 def _set_default_app_if_unset(app: Celery) -> None:

@@ -9,6 +9,7 @@ from typing import Any
 from celery import Celery, bootsteps
 
 from celeriac.backends.sql import SqlBackend
+from celeriac.payloads import payload_store_of
 from celeriac.runtime import flow_of
 from celeriac.stores import SQL_SCHEMES
 from celeriac.streams.entries import are_streams_used
@@ -38,10 +39,18 @@ def _coordination_chores(app: Celery) -> Iterator[Chore]:
     yield Chore("streams", lambda: are_streams_used(context) and context.store.streams.delete_expired())
 
 
+def _payload_chores(app: Celery) -> Iterator[Chore]:
+    if (store := payload_store_of(app)) is not None:
+        from celeriac.app.payload_sweeper import PayloadSweeper  # noqa: PLC0415 - it imports SQLAlchemy
+
+        yield Chore("payloads", PayloadSweeper(app, store).advance, store.settings.grace.total_seconds())
+
+
 #: Each function returns the chores that an app needs, without connecting.
 CHORE_SOURCES: tuple[Callable[[Celery], Iterable[Chore]], ...] = (
     _result_chores,
     _coordination_chores,
+    _payload_chores,
 )
 
 

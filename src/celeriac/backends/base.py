@@ -23,6 +23,8 @@ from celeriac.compat.python import cached_property
 from celeriac.errors import ResultsUnavailable
 from celeriac.events import emit
 from celeriac.message import wire
+from celeriac.payloads import Note, payload_store_of
+from celeriac.payloads.results import reading_summaries, resolve_result, store_result
 from celeriac.system.deadlines import DeadlineExceeded, deadline, time_left_s
 from celeriac.system.pool_process import SLOT
 
@@ -153,6 +155,21 @@ class ResultBackend(Backend):
         is_bounded = time_left_s() < math.inf or self._has_retry_limit
         with deadline(None if is_bounded else _READ_TIMEOUT_S):
             return super().get_task_meta(task_id, cache)
+
+    def get_state(self, task_id: str) -> Any:
+        """Return a task's state, without loading a result that is stored by reference."""
+        with reading_summaries():
+            return self.get_task_meta(task_id, cache=self.inline_limit_bytes == math.inf)["status"]
+
+    def decode(self, payload: Any) -> Any:
+        """Deserialize a stored value, after loading it from the payload store if it is a reference."""
+        return super().decode(resolve_result(self.app, payload))
+
+    @cached_property
+    def inline_limit_bytes(self) -> float:
+        """The size above which an encoded result goes to the payload store."""
+        store = payload_store_of(self.app)
+        return math.inf if store is None else store.settings.over
 
     def store_result(
         self,
@@ -407,6 +424,10 @@ class ResultBackend(Backend):
         payload = self.serialize_result_record(task_id, result, state, traceback, request)
         if compression and compression != NO_COMPRESSION:
             payload = compress_result(payload, compression)
+        if len(payload) > self.inline_limit_bytes:
+            summary = self.serialize_result({"status": state, "result": None, "task_id": task_id})
+            task_name = name if isinstance(name, str) else getattr(task, "name", "")
+            payload = store_result(self.app, payload, summary, Note("result", task_id), task_name)
         # psycopg rejects a list that mixes integers and floats.
         return EncodedResult(str_to_bytes(payload), float(keep_s) if keep_s else None)
 

@@ -31,6 +31,8 @@ from celeriac.backends.successors import DownstreamTask, last_tasks_of_canvas, r
 from celeriac.compat.celery import CHAIN, CHORD
 from celeriac.events import emit
 from celeriac.message import TaskMessage
+from celeriac.payloads import Note
+from celeriac.payloads.results import store_result
 
 _LAST_POSITION = 2**31
 #: How long a chord is kept without any progress. A header task may be delayed, or asleep, for a year.
@@ -241,12 +243,16 @@ class ChordBackend(ResultBackend):
     ) -> HeaderTaskOutcome:
         # The store compares the part with the task's stored result, so write any buffered one first.
         BUFFER.flush_if_task_is_buffered(request.id)
+        payload = self.encode_part_outcome(request.id, state, self.encode_result(result, state))
+        if len(payload) > self.inline_limit_bytes and state == states.SUCCESS:
+            summary, note = self.encode_part_outcome(request.id, state, None), Note("part", request.group)
+            payload = store_result(self.app, payload, summary, note, getattr(request, "task", None) or "")
         return HeaderTaskOutcome(
             group_id=request.group,
             task_id=request.id,
             position=_LAST_POSITION if request.group_index is None else request.group_index,
             failed=state in states.PROPAGATE_STATES,
-            payload=self.encode_part_outcome(request.id, state, self.encode_result(result, state)),
+            payload=payload,
             run=attempt_of_request(request.id, request),
             result=outcome,
         )

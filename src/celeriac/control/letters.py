@@ -279,6 +279,8 @@ class DeadLetterService:
         if self._app.tasks.get(name) is None:
             return f'task "{name}" is not registered in this app'
         task = self._app.tasks[name]
+        if letter.to_message().payload_reference is not None:
+            return None
         # Tasks with pickled arguments turn Celery's check off.
         reason = call and (
             pickle_mismatch(task, call.args, call.kwargs)

@@ -84,6 +84,13 @@ def edit_letter_call(
     call = decode_call_or_empty(letter, app)
     args = change.args if change.args is not None else call.args
     kwargs = change.kwargs if change.kwargs is not None else call.kwargs
+    is_stored = letter.to_message().payload_reference is not None
+    if is_stored and (change.moves or change.values or (args, kwargs) != (call.args, call.kwargs)):
+        raise LetterError(
+            "LETTER-050",
+            f"the arguments of task {letter.task_id} are in the payload store, where they cannot be edited.",
+            fix="replay it unchanged or under another task name, or send a new task",
+        )
     document = json.loads(json.dumps({"args": args, "kwargs": kwargs}))
     guard, values = message_guard_of(app), TypedValues()
     typed = decode_typed_body(letter, app.conf.accept_content, guard)

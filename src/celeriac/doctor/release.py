@@ -437,6 +437,12 @@ class _ReleaseCheck:
                 self._add("refused", name, reason, source, example)
             self._inspect_call(source, example, Call(name, queue=message.queue))
             return
+        if message.to_message().payload_reference is not None:
+            self._skipped[
+                f"the arguments and later steps of {{}} named {name}: they are stored by reference"
+            ] += 1
+            self._inspect_call(source, example, Call(name, queue=message.queue))
+            return
         self._inspect_call(source, example, Call(decoded.task, decoded.args, decoded.kwargs, message.queue))
         for call in later_calls(decoded):
             self._inspect_call("later workflow step", f"after {example}", call)

@@ -6,11 +6,13 @@ import pickle
 from typing import TYPE_CHECKING, Any
 
 import msgspec
+from celery.exceptions import Reject
 from kombu.serialization import dumps, loads, prepare_accept_content
 
 from celeriac.errors import StepError
 from celeriac.flow.value_types import Flattener, restore
 from celeriac.message import TaskMessage
+from celeriac.payloads.store import Note, Reference, payload_store_of, require_payload_store
 from celeriac.redaction import sanitize_line
 from celeriac.security import message_guard_of
 from celeriac.security.guard import HIDDEN
@@ -22,6 +24,8 @@ if TYPE_CHECKING:
 MAX_VALUE_BYTES = 1024 * 1024
 #: The content type for a task whose policy sets `pickle`. Its workers need not accept the pickle serializer.
 _PICKLE = "application/x-celeriac-pickle"
+#: Precedes the content type of a value whose body is a reference to the payload store.
+_STORED = "stored+"
 _SHOWN_CHARS = 100
 
 
@@ -49,12 +53,21 @@ class ValueCodec:
     """Converts the values of one journal or one event.
 
     A seal or a signature covers `task`, `owner` and the value's name, so that a value cannot pass for another.
+    With the `task_id` of a journal, large values go to the payload store, if the plan has one.
     """
 
     def __init__(
-        self, app: Celery, task: str, owner: str, serializer: str, *, is_pickled: bool = False
+        self,
+        app: Celery,
+        task: str,
+        owner: str,
+        serializer: str,
+        *,
+        is_pickled: bool = False,
+        task_id: str = "",
     ) -> None:
         self._task, self._owner, self._serializer, self._is_pickled = task, owner, serializer, is_pickled
+        self._app, self._task_id = app, task_id
         self._guard = message_guard_of(app)
         self._accept = prepare_accept_content(app.conf.accept_content)
 
@@ -77,13 +90,17 @@ class ValueCodec:
                 at=self._task,
                 fix="use plain data, such as an id, or a dataclass or a pydantic model that a module defines",
             ) from error
+        stored, stored_shape = (
+            self._store_if_large(stored),
+            stored_shape and self._store_if_large(stored_shape),
+        )
         if len(stored.body) > MAX_VALUE_BYTES:
             raise StepError(
                 "TASK-022",
                 f'the value of "{name}" has {format_size(len(stored.body))}, and the limit is '
                 f"{format_size(MAX_VALUE_BYTES)}",
                 at=self._task,
-                fix="store the data elsewhere, and return its id or path",
+                fix="store the data elsewhere and pass its id; for a step, you can add [payloads] to the plan instead",
             )
         return msgspec.structs.replace(
             self._protect(stored, name), shape=stored_shape and self._protect(stored_shape, f"{name}\tshape")
@@ -98,6 +115,8 @@ class ValueCodec:
         try:
             shape = self._deserialize(stored.shape, f"{name}\tshape") if stored.shape else None
             return restore(self._deserialize(stored, name), shape)
+        except Reject:  # The worker is stopping while the payload store is unavailable.
+            raise
         except Exception as error:
             raise StepError(
                 "TASK-023",
@@ -127,6 +146,16 @@ class ValueCodec:
         plain = body.encode(encoding, errors="surrogatepass") if isinstance(body, str) else bytes(body)
         return StoredValue(plain, content_type, encoding, {})
 
+    def _store_if_large(self, plain: StoredValue) -> StoredValue:
+        store = payload_store_of(self._app) if self._task_id else None
+        if store is None or len(plain.body) <= min(store.settings.over, MAX_VALUE_BYTES):
+            return plain
+        encrypts = self._guard is not None and self._guard.requires_encryption(self._task)
+        reference = store.save(
+            plain.body, Note("step", self._task_id, self._owner), encrypts=encrypts, waits=True
+        )
+        return StoredValue(str(reference).encode(), _STORED + plain.content_type, plain.content_encoding, {})
+
     def _protect(self, plain: StoredValue, name: str) -> StoredValue:
         if self._guard is None:
             return plain
@@ -142,6 +171,9 @@ class ValueCodec:
         message = TaskMessage(stored.body, stored.content_type, stored.content_encoding, headers)
         if self._guard is not None:
             message = self._guard.verify_and_decrypt(message)
+        if (content_type := message.content_type or "").startswith(_STORED):
+            body = require_payload_store(self._app).load(Reference.parse(message.body.decode()), waits=True)
+            message = message.copy(body=body, content_type=content_type.removeprefix(_STORED))
         if self._is_pickled and message.content_type == _PICKLE:
             return pickle.loads(message.body)  # noqa: S301 - the plan names the task
         return loads(message.body, message.content_type, message.content_encoding, self._accept)

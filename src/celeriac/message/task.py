@@ -9,7 +9,7 @@ from typing import Any, Generic, Literal, TypeVar
 
 import msgspec
 
-from celeriac.message import wire
+from celeriac.message import stubs, wire
 
 T = TypeVar("T")
 #: How far a call that may be merged has come. It stays "new" if its sender cannot use the coordination store.
@@ -112,6 +112,7 @@ class TaskMessage(msgspec.Struct):
     revoked = _Header[bool](wire.REVOKED, int)
     replaces = _Header[str](wire.REPLACES, str)
     rewind = _Header[str](wire.REWIND, str)
+    payload_reference = _Header[str](stubs.PAYLOAD, str)
     # Protection. These may hold anything, because an invalid value must not pass for a missing one.
     seal = _Header[object](wire.SEALED, object)
     signature = _Header[object](wire.SIGNED, object)

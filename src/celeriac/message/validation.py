@@ -23,6 +23,7 @@ from kombu import compression
 from kombu.asynchronous.timer import to_timestamp
 from kombu.exceptions import DecodeError
 
+from celeriac.message.stubs import STUB_CALLBACKS
 from celeriac.message.wire import PREFIXES
 
 #: The maximum length of a task id or name, which are used in keys and log lines.
@@ -219,7 +220,7 @@ def _check_argument_types(args: Any, kwargs: Any) -> None:
 def _check_canvas(canvas: Mapping[str, Any]) -> None:
     for name in ("callbacks", "errbacks", "chain"):
         links = canvas.get(name)
-        if not links:
+        if not links or (name == "callbacks" and links == STUB_CALLBACKS):
             continue
         if not isinstance(links, _LIST):
             raise MalformedTask(f'"{name}" is {_type_name(links)}, not a list of tasks')

@@ -23,6 +23,7 @@ from celeriac.plan.tables.observing import (
     Sentry,
     Tracing,
 )
+from celeriac.plan.tables.payloads import Payloads
 from celeriac.plan.tables.queues import Autoscale, Pool, Queue, Replicas, Resources
 from celeriac.plan.tables.schedules import Beat, Schedule
 from celeriac.plan.tables.security import Security, Sender
@@ -61,6 +62,7 @@ __all__ = [
     "Metrics",
     "Oidc",
     "Outbox",
+    "Payloads",
     "Plan",
     "Policy",
     "Pool",

@@ -21,6 +21,7 @@ from celeriac.plan.rules import (
     limits,
     names,
     observing,
+    payloads,
     queues,
     schedules,
     security,
@@ -112,6 +113,7 @@ def run_validation_rules(
     observing.validate_observability_settings(plan, report)
     console.validate_console_settings(plan, report)
     schedules.validate_schedules(plan, report, None if task_names is None else {*task_names, *former_names})
+    payloads.validate_payload_store(plan, report)
     security.validate_keys_and_senders(plan, report)
 
 

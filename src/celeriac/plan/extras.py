@@ -23,6 +23,7 @@ MODULES = {
     "otel": "opentelemetry.sdk",
     "postgres": "psycopg",
     "redis": "redis",
+    "s3": "boto3",
     "security": "cryptography",
     "sentry": "sentry_sdk",
     "sqs": "boto3",
@@ -56,7 +57,7 @@ def required_extras(plan: Plan) -> tuple[RequiredExtra, ...]:
     return tuple(found.values())
 
 
-def _find_required_extras(plan: Plan) -> Iterator[RequiredExtra]:
+def _find_required_extras(plan: Plan) -> Iterator[RequiredExtra]:  # noqa: PLR0912 - one for each feature
     addresses = [("broker", url) for url in plan.broker_urls]
     addresses += [(key, getattr(plan, key)) for key in ("results", "state", "coordination")]
     for key, url in addresses:
@@ -78,6 +79,8 @@ def _find_required_extras(plan: Plan) -> Iterator[RequiredExtra]:
         yield RequiredExtra("oidc", ("console", "oidc"), is_idle=not plan.console.oidc.issuer)
     if uses_message_security(plan):
         yield RequiredExtra("security", ("security",))
+    if plan.payloads is not None and plan.payloads.store.startswith("s3://"):
+        yield RequiredExtra("s3", ("payloads", "store"))
     if plan.tracing is not None:
         yield RequiredExtra("otel", ("tracing",))
     if plan.sentry is not None:

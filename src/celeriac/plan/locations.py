@@ -36,6 +36,7 @@ SECTIONS = (
     "celery",
     "sending",
     "security",
+    "payloads",
     "letters",
     "records",
     "beat",

@@ -23,6 +23,7 @@ from celeriac.plan.postgres import is_same_schema, store_url_in_broker_database
 from celeriac.plan.tables import AcceptsListMarker, Duration, NoneKeyword, RangeConstraint, SecretMarker
 from celeriac.plan.tables.deploying import Deploy
 from celeriac.plan.tables.observing import Alerts, Console, Flower, Logs, Metrics, Sentry, Tracing
+from celeriac.plan.tables.payloads import Payloads
 from celeriac.plan.tables.queues import Pool, Queue
 from celeriac.plan.tables.schedules import Beat, Schedule
 from celeriac.plan.tables.security import Security
@@ -85,6 +86,7 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     celery: Celery settings. They override Celeriac's defaults, and the app's own configuration overrides them.
     sending: Timeouts, size limits and fallbacks for publishing.
     security: Payload encryption and sender permissions.
+    payloads: Storage for large arguments, results and step values, which is disabled by default.
     letters: Dead letter settings.
     beat: Scheduler settings.
     records: Task history, which is disabled by default.
@@ -132,6 +134,7 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     celery: dict[str, Any] = {}
     sending: Sending = Sending()
     security: Security = Security()
+    payloads: Payloads | None = None
     letters: Letters = Letters()
     beat: Beat = Beat()
     records: Records | None = None

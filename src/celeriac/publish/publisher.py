@@ -23,6 +23,7 @@ from kombu.exceptions import OperationalError
 from celeriac.errors import BrokerUnavailable, QueueFull, SendingError
 from celeriac.message import TaskMessage, wire
 from celeriac.message.codec import ForwardedBody
+from celeriac.payloads import payload_store_of
 from celeriac.plan.brokers import connection_capabilities
 from celeriac.publish.admission import ATTEMPTS_PER_DEADLINE, Admission, Delivery
 from celeriac.publish.batching import OnPublished, body_bytes, publish_batch, split_into_batches
@@ -33,6 +34,7 @@ from celeriac.publish.fallback import (
     UnsentMessageHandler,
     is_in_outbox_block,
 )
+from celeriac.publish.large_calls import serialize_or_store
 from celeriac.publish.validation import ValidatingProducer, is_task_message, max_message_size
 from celeriac.runtime import flow_of
 from celeriac.security import message_guard_of
@@ -82,6 +84,12 @@ class Publisher(ValidatingProducer):
         self.deadline_s = deadline_s
         self.fallback = fallback
         self.max_size_bytes = max_message_size(app)
+        self._serialize_or_store = None
+        if (payloads := payload_store_of(app)) is not None:
+            # Half of the limit leaves room for headers and encryption.
+            over = payloads.settings.over
+            over = min(over, self.max_size_bytes // 2) if self.max_size_bytes else over
+            self._serialize_or_store = partial(serialize_or_store, app, over_bytes=over)
         self._blocking = blocking
         self._guard = message_guard_of(app)
         flow = flow_of(app)
@@ -226,6 +234,10 @@ class Publisher(ValidatingProducer):
 
     def encode_message(self, message: TaskMessage, serializer: str | None, compression: str | None) -> None:
         """Validate, serialize, encrypt, sign and compress a message. Only "x-" headers may change afterwards."""
+        if self._serialize_or_store is not None and message.is_task and not message.content_type:
+            message.body = self._serialize_or_store(
+                message, serializer or self.serializer or "json", compression
+            )
         body, content_type, content_encoding = message.body, message.content_type, message.content_encoding
         if type(body) is ForwardedBody:
             content_type, content_encoding, compression = (

@@ -124,7 +124,7 @@ def _check_message_size(size: int, max_size: int, headers: dict[str, Any], allow
             f"the message of {headers.get('task') or 'a task'} has {_format_mib(size)}, "
             f"{allowed} {_format_mib(max_size)}. "
             "Nothing was sent.",
-            fix="store the data in a file, a table or an object store, and send a reference to it; "
+            fix="add [payloads] to the plan, which stores large arguments and sends a reference; "
             "or raise [sending].max_size within the broker's limit",
         )
 
@@ -133,14 +133,21 @@ def _format_mib(size_bytes: int) -> str:
     return f"{size_bytes / 2**20:.1f} MiB ({size_bytes} bytes)"
 
 
-def require_valid_task_before_protection(headers: dict[str, Any], body: Any, serializer: str) -> None:
-    """Raise `Unsendable` if workers would reject a task. Producers cannot check it once it is encrypted or signed."""
+def require_valid_task_before_protection(
+    headers: dict[str, Any], body: Any, serializer: str
+) -> tuple[Any, str, str]:
+    """Raise `Unsendable` if workers would reject a task. Producers cannot check it once it is encrypted or stored.
+
+    Returns:
+        The serialized body, its content type and its encoding.
+    """
     try:
         content_type, content_encoding, serialized = dumps(body, serializer)
     except EncodeError as error:
         _refuse_if_too_deep(error, headers)
         raise
     _require_valid_task(headers, body, (serialized, content_type, content_encoding))
+    return serialized, content_type, content_encoding
 
 
 def _require_valid_task(headers: dict[str, Any], body: Any, encoded: tuple[Any, str, str]) -> None:

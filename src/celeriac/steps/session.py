@@ -114,7 +114,9 @@ class Session:
                 return
             self.journal = ClaimedJournal(self.store, claimed)
             is_pickled = bool(self.run.policy.pickle)
-            self.codec = ValueCodec(task.app, head.task, head.id, task.serializer, is_pickled=is_pickled)
+            self.codec = ValueCodec(
+                task.app, head.task, head.id, task.serializer, is_pickled=is_pickled, task_id=request.id
+            )
             self.failures = FailureLedger(self.journal, self.codec)
             vars(request)[FORGIVEN_FIELD] = head.forgiven
             # Retries and deferrals copy these from the request.

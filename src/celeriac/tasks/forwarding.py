@@ -29,7 +29,9 @@ _CELERY_HEADERS = (
     *("lang", "shadow", "expires", "group", "group_index", "timelimit", "root_id", "parent_id", "argsrepr"),
     *("kwargsrepr", "origin", "ignore_result", "replaced_task_nesting", "stamped_headers", "stamps"),
 )
-_CANVAS = ("callbacks", "errbacks", "chain", "chord")
+#: The request field with the `EncodedBody` that was received, once the real one has been loaded from the payload store.
+STUB_FIELD = "celeriac_stub"
+CANVAS_FIELDS = ("callbacks", "errbacks", "chain", "chord")
 #: The fields of a `task-sent` event, and the headers that they come from.
 _EVENT_FIELDS = {"uuid": "id", "name": "task", "args": "argsrepr", "kwargs": "kwargsrepr"} | {
     name: name for name in ("root_id", "parent_id", "retries", "eta", "expires")
@@ -118,10 +120,10 @@ def _route(task: BoundTask, body: ForwardedBody) -> Options:
 def _received_body(task: BoundTask) -> ForwardedBody:
     request, run = task.request, CURRENT_RUN.get()
     fields = vars(request)
-    encoded: EncodedBody | None = fields.get(BODY_FIELD)
+    encoded: EncodedBody | None = fields.get(STUB_FIELD) or fields.get(BODY_FIELD)
     if encoded is None and run is not None and run.request is request:
         encoded = run.body
-    canvas, compression = {name: fields.get(name) for name in _CANVAS}, fields.get("compression")
+    canvas, compression = {name: fields.get(name) for name in CANVAS_FIELDS}, fields.get("compression")
     if encoded is None:  # Celery's tracer was called without a message.
         payload, serializer = (request.args, request.kwargs, canvas), task.serializer
     else:

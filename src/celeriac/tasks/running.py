@@ -25,7 +25,7 @@ from celery.exceptions import Reject, TaskPredicate
 
 from celeriac.compat.billiard import has_received_termination_signal
 from celeriac.compat.celery import BODY_FIELD, EncodedBody
-from celeriac.errors import AppError, NotNow, Unmet
+from celeriac.errors import AppError, NotNow, PayloadsUnavailable, Unmet
 from celeriac.events import emit
 from celeriac.flow import FlowControl
 from celeriac.flow.costs import costs_of_call
@@ -51,6 +51,7 @@ from celeriac.tasks.coroutines import complete_task_coroutine, is_event_loop_run
 from celeriac.tasks.deferring import defer
 from celeriac.tasks.event_loops import is_main_thread
 from celeriac.tasks.forwarding import remember_serializer
+from celeriac.tasks.large_calls import is_unloaded, load_error
 from celeriac.tasks.outcomes import ProcessDied, is_dead_letter
 from celeriac.tasks.pickled import has_pickled_arguments, pickle_not_allowed_error, unpickle_arguments
 from celeriac.tasks.sending import RUNNING_UNIQUE
@@ -131,6 +132,16 @@ class Run(msgspec.Struct):
                 self.flow.unique.name_claim(message)
             self.request.headers = message.own_headers()
         return message
+
+
+def _require_arguments(run: Run) -> None:
+    """Defer or fail a task whose arguments could not be loaded from the payload store."""
+    if run.request.callbacks and is_unloaded(run.request):
+        error = load_error(run.task)
+        if isinstance(error, PayloadsUnavailable):
+            # `Run.message` would take the task's key from the stub.
+            defer(run.task, _message_of(run.task, run.request), NotNow(error.code, error.message))
+        raise error
 
 
 def _mark_unique(run: Run) -> None:
@@ -214,6 +225,7 @@ def _offer_steps(run: Run) -> None:
 
 
 RUN_PATH = Path[Run](
+    (_require_arguments, always),
     (_mark_unique, lambda policy: policy.unique),
     (_take_turn, always),
     (_ask_hooks, always),
@@ -303,7 +315,8 @@ def _conclude(run: Run, error: Exception | SystemExit) -> None:
         if run.request.is_eager:
             setattr(error, _INLINE, True)
     elif not isinstance(error, TaskPredicate | Unmet):
-        retry_if_policy_allows(run.task, error)
+        if not is_unloaded(run.request):
+            retry_if_policy_allows(run.task, error)
         if isinstance(error, MemoryError) and run.is_in_worker:
             raise ProcessDied(repr(error), requeue=True) from error  # type: ignore[no-untyped-call]
 

@@ -6,12 +6,14 @@ from typing import Any, ClassVar, cast
 
 import celery
 
+from celeriac.errors import PayloadError
 from celeriac.plan import Policy
 from celeriac.protocols import BoundTask
 from celeriac.steps.failures import is_final
 from celeriac.steps.run import forgiven_retries
 from celeriac.system.progress_marks import mark_progress
 from celeriac.tasks.backoff import with_forgiven_retries
+from celeriac.tasks.large_calls import is_unloaded
 from celeriac.tasks.policy import REQUEST, STRATEGY, copy_policy_to_task_attributes, effective_policy
 from celeriac.tasks.running import wrap_task_run
 from celeriac.tasks.sending import is_plain_call, send_with_policy
@@ -59,7 +61,7 @@ class Task(celery.Task):
         Raises:
             StepError: If it is `exc`, because it would happen again. The same goes for a step's stored failure.
         """
-        if is_final(exc):
+        if is_final(exc) or (isinstance(exc, PayloadError) and is_unloaded(self.request)):
             raise exc
         task = cast("BoundTask", self)
         if max_retries is not None:

@@ -15,6 +15,7 @@ from celeriac.app.settings import broker_transport_options_from_plan
 from celeriac.compat.celery import default_and_current_apps, disconnect_app, set_default_and_current_apps
 from celeriac.deadletters import LetterPublisher
 from celeriac.flow import FlowControl
+from celeriac.payloads import install_payload_store
 from celeriac.plan import Outbox, Plan
 from celeriac.runtime import attach_runtime, runtime_of
 
@@ -42,6 +43,7 @@ def plan_with_stores_in_folder(plan: Plan, folder: Path, broker: str | None = No
         state=f"sqlite:///{folder / _RECORDS}",
         coordination=f"sqlite:///{folder / _RECORDS}",
         sending=replace(plan.sending, outbox=outbox),
+        payloads=plan.payloads and replace(plan.payloads, store=(folder / "payloads").absolute().as_uri()),
         metrics=None,
         folder=folder,
     )
@@ -69,6 +71,7 @@ def redirect_app_to_temporary_stores(app: Celery, folder: Path, broker: str | No
     os.environ.update(environ)
     app.conf.update(settings)
     attach_runtime(app, replaced(before, plan=plan, sink=sink, gate=FlowControl(plan, app=app)))
+    install_payload_store(app, plan)
     app.set_current()
     app.set_default()
     disconnect_app(app)
@@ -83,5 +86,6 @@ def redirect_app_to_temporary_stores(app: Celery, folder: Path, broker: str | No
                 os.environ[name] = value
         app.conf.update(saved_settings)
         attach_runtime(app, before)
+        install_payload_store(app, before.plan)
         set_default_and_current_apps(*saved_apps)
         disconnect_app(app)

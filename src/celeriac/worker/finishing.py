@@ -8,7 +8,7 @@ from logging import Logger
 from typing import TYPE_CHECKING, Protocol
 
 from celeriac.events import emit
-from celeriac.message import TaskMessage, wire
+from celeriac.message import TaskMessage, stubs, wire
 from celeriac.message.validation import PoisonTask
 from celeriac.runtime import flow_of, runtime_of
 from celeriac.security import message_before_decryption
@@ -27,6 +27,7 @@ from celeriac.tasks.outcomes import (
 )
 from celeriac.transports.driver import channel_extensions_or_default
 from celeriac.worker.crashes import source_queue_name
+from celeriac.worker.large_calls import note_outcome
 from celeriac.worker.run_log import run_log_of
 from celeriac.worker.runs import RUNS
 from celeriac.worker.unfinished import UNFINISHED_FAILURES
@@ -93,7 +94,8 @@ class BareMessage:
 def finish(holder: Holder, outcome: Outcome) -> None:
     """End a delivery, in this order:
 
-    1. Store and announce the outcome. A retry or a deferral has already been sent from the slot.
+    1. Store and announce the outcome. A retry or a deferral has already been sent from the slot. If the arguments
+       are in the payload store, record the outcome there first.
     2. Publish the dead letter of a failed task.
     3. If the task will never succeed, release its dependents, its reservations and its claim, unless the message
        is untrusted. Delete its checkpoints, unless a dead letter needs them, and end its stream.
@@ -107,6 +109,9 @@ def finish(holder: Holder, outcome: Outcome) -> None:
     repeated.
     """
     flow = flow_of(holder.app)
+    if stubs.has_stored_body(holder.message.headers):
+        stored = TaskMessage(headers=holder.message.headers)
+        note_outcome(holder.app, stored, outcome, is_trusted=holder.context is not None)
     if type(outcome) is Succeeded:
         if RUNS in holder.message.delivery_info:
             run_log_of(holder.app).record_end(holder.message)

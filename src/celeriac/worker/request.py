@@ -19,7 +19,7 @@ from celeriac.compat import worker as compat
 from celeriac.compat.celery import BODY_FIELD
 from celeriac.events import emit
 from celeriac.flow import get_flow_control
-from celeriac.message import TaskMessage
+from celeriac.message import TaskMessage, stubs
 from celeriac.redaction import redacted, sanitize
 from celeriac.runtime import runtime_of
 from celeriac.steps.ending import has_started
@@ -217,6 +217,10 @@ class Request(compat.Request):
         """The keyword arguments for logs and events, with credentials redacted."""
         text: str | None = super().kwargsrepr
         return text and redacted(text)
+
+    def info(self, safe: bool = False) -> dict[str, Any]:
+        """Describe the request for `inspect`, whose reply must not carry arguments that are stored by reference."""
+        return super().info(safe or stubs.has_stored_body(self.message.headers))
 
     def send_event(self, type: str, **fields: object) -> None:  # noqa: A002 - Celery's name
         """Send a task event. Credentials are redacted from its text fields, because events are widely visible."""

@@ -31,6 +31,8 @@ FIRST_SEED_WITH_ENCODINGS = 400
 FIRST_SEED_WITH_STREAMS = 700
 #: The named rate of each task, and of the shared limit.
 TOKENS_PER_S = 10
+#: These seeds of every thousand have arguments and step values that are stored by reference.
+SEEDS_WITH_PAYLOADS = range(600, 700)
 #: What a call does when it runs.
 BEHAVIOURS = ("retries", "fails", "replaces itself")
 FEATURES = (*SETTINGS, *FORMS, *BEHAVIOURS)
@@ -124,6 +126,10 @@ class Scenario:
     @property
     def has_pickles(self) -> bool:
         return any(isinstance(step, Send) and step.is_pickled for step in self.steps)
+
+    @property
+    def has_payloads(self) -> bool:
+        return self.seed % 1000 in SEEDS_WITH_PAYLOADS
 
     def __str__(self) -> str:
         keyed = "by key" if self.is_keyed else "by task"

@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import importlib
+import json
 import mmap
+import os
 import pkgutil
+import time
 import zlib
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, contextmanager, suppress
@@ -32,6 +35,7 @@ from celeriac.coordination import tables
 from celeriac.errors import CeleriacError
 from celeriac.executors import stopping
 from celeriac.flow import get_flow_control, rules
+from celeriac.payloads.objects import FOLDER, Directory
 from celeriac.pending import TaskFilter
 from celeriac.plan import read_plan
 from celeriac.publish.outbox.table import outbox_table
@@ -82,6 +86,14 @@ def install() -> None:
     postgres_connection.TRANSACTION_SETTINGS["idle_in_transaction_session_timeout"] = "0"
     rules.LINE_LENGTH = 2  # Scenarios are small, and must still park tasks at named rates.
     tables._SET_TIMEOUTS = "SET LOCAL lock_timeout = '20s'"
+
+    put = Directory.put
+
+    def put_at_simulated_time(directory: Directory, name: str, data: bytes) -> None:
+        put(directory, name, data)
+        os.utime(directory._folder / name, (time.time(), time.time()))
+
+    Directory.put = put_at_simulated_time
 
     def attribute(owner: Any, name: str, create: Callable[[], Any] = lambda: None) -> ProcessVariable:
         return ProcessVariable(
@@ -174,6 +186,8 @@ class Deployment:
             lines.append(f'outbox = {{ database = "{self.outbox}" }}')
         if scenario.has("encryption"):
             lines.append('[security]\nkeys = "${SIMULATION_KEYS:-}"\nencrypt = true')
+        if scenario.has_payloads:
+            lines.append('[payloads]\nstore = "."\nover = "4KiB"\ngrace = "20s"\nlost_after = "40s"')
         if scenario.has("compression"):
             lines.append('[celery]\ntask_compression = "gzip"')
         common = ['retry = { limit = 2, backoff = "1s", jitter = false, on = ["builtins.OSError"] }']
@@ -340,6 +354,12 @@ class Node:
             for event in celeriac.read_stream(task_id, app=self.app, timeout=10).events():
                 told = [] if event.kind == "restarted" else [*told, event.value or event.kind]
         return told
+
+    def owners_of_stored_calls(self) -> set[str]:
+        notes = [
+            json.loads(path.read_bytes()) for path in (self.deployment.directory / FOLDER).glob("*.note")
+        ]
+        return {note["owner"] for note in notes if note["kind"] == "call"}
 
     def count_pending(self) -> dict[str, int]:
         """Return the counts that `celeriac queues` shows."""

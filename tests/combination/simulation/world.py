@@ -35,6 +35,7 @@ _SLEEP_S = 3.0
 _EVENT = "approved"
 #: A part of every pickled argument. JSON would change its key and its value.
 _PROBE = {7: (1, 2)}
+_PADDING = "large" * 1000
 _AS_PICKLE = {"serializer": "pickle", "compression": "bzip2"}
 
 
@@ -220,11 +221,13 @@ class World:
         call, duration_s = run.calls[0], max(call.send.duration_s for call in run.calls)
 
         def step(name: str) -> None:
-            def work() -> None:
+            def work() -> str | None:
                 if (name, run.task_id, page) in call.stored:
                     self.history.violations.append(f"step: {run} ran its stored step {name} again.")
+                return argument.get("padding")
 
-            celeriac.step(name, work)
+            if celeriac.step(name, work) != argument.get("padding"):
+                self.history.violations.append(f"altered: {run} received another value from step {name}.")
             call.stored.add((name, run.task_id, page))
 
         def handle(item: int) -> None:
@@ -313,6 +316,9 @@ class World:
                 argument["tokens"] = call.tokens + 2
         if send.is_pickled:
             arguments = [{**argument, "probe": dict(_PROBE)} for argument in arguments]
+
+        if self._scenario.has_payloads:
+            arguments = [{**argument, "padding": _PADDING} for argument in arguments]
 
         def options() -> dict[str, Any]:
             headers = {"headers": {"tenant": send.tenant}} if send.tenant else {}
@@ -530,6 +536,20 @@ class World:
         self.history.violations += [*unfinished, *properties.check_runs(self.history)]
         if self.history.scenario.has_streams and not unfinished:
             self.history.violations += properties.check_streams(self.history, self._observer.read_stream)
+        if self._scenario.has_payloads:
+            self._check_stored_calls()
+
+    def _check_stored_calls(self) -> None:
+        """Exactly the calls of dead letters remain in the payload store."""
+        for _ in range(15):
+            self._wait(10.0)
+            letters = self._observer.dead_letters()
+            needed = {letter.task_id for letter in letters if letter.to_message().payload_reference}
+            if (stored := self._observer.owners_of_stored_calls()) == needed:
+                return
+        self.history.violations.append(
+            f"payloads: {stored - needed} remain, and {needed - stored} are missing."
+        )
 
 
 class LogRecorder(logging.Handler):

@@ -9,7 +9,6 @@ import celeriac
 
 from src.celery_app import app
 from src.config import load_config
-from src.references import aside
 
 DAY_S = 24 * 60 * 60
 
@@ -19,13 +18,12 @@ def cleanup_old_data(data_days: int = 7, report_days: int = 365) -> dict[str, in
     """Delete old files, and return the number deleted of each kind.
 
     Args:
-        data_days: How long to keep referenced data and ingested files. Make this longer than dead letters may
+        data_days: How long to keep ingested files. Make this longer than dead letters may
             wait, because a replayed task needs its data.
         report_days: How long to keep reports.
     """
     config = load_config()
     return {
-        "aside": _delete(aside(), data_days),
         "landed": _delete(config.data_folder / "landed", data_days),
         "reports": _delete(config.reports_folder, report_days),
     }

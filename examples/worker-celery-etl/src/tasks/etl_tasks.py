@@ -18,8 +18,7 @@ from src import warehouse
 from src.celery_app import app
 from src.config import load_config
 from src.progress import report
-from src.references import Data, Row, give, take
-from src.tables import Decimal, UnreadableTable, read_table
+from src.tables import Decimal, Row, UnreadableTable, read_table
 from src.utils.logger import get_logger
 
 logger = get_logger(__name__)
@@ -37,7 +36,7 @@ class UnknownUser(LookupError):
 @celeriac.task(app=app, bind=True)
 def extract_data(
     self: Any, source_url: str, encoding: str | None = None, decimal: Decimal | None = None
-) -> Data:
+) -> list[Row]:
     """Read a CSV file from a path or URL, and report the bytes and rows read as progress.
 
     Args:
@@ -55,22 +54,21 @@ def extract_data(
         raise UnreadableTable(f"{source_url}: {error}") from error
     report(self, rows=len(rows))
     logger.info("extracted %d rows from %s", len(rows), source_url)
-    return give(rows)
+    return rows
 
 
 @celeriac.task(app=app)
-def transform_data(data: Data) -> Data:
+def transform_data(rows: list[Row]) -> list[Row]:
     """Drop incomplete rows, log their number, and sum the rest by category. Categories must match exactly."""
-    rows = take(data)
     frame = pd.DataFrame(rows, columns=list(COLUMNS)).dropna()
     if dropped := len(rows) - len(frame):
         logger.warning("dropped %d of %d rows, because they have an empty cell", dropped, len(rows))
     summed = frame.infer_objects().groupby("category").sum().reset_index()
-    return give([{str(name): value for name, value in row.items()} for row in summed.to_dict("records")])
+    return [{str(name): value for name, value in row.items()} for row in summed.to_dict("records")]
 
 
 @celeriac.task(app=app, bind=True)
-def load_data(self: Any, data: Data, destination: str, batch: str | None = None) -> dict[str, int]:
+def load_data(self: Any, rows: list[Row], destination: str, batch: str | None = None) -> dict[str, int]:
     """Load the rows into a warehouse table.
 
     The rows are staged in chunks, and then published together. After a deploy, a crash or a retry, the task continues
@@ -80,7 +78,6 @@ def load_data(self: Any, data: Data, destination: str, batch: str | None = None)
         batch: The key that prevents the rows from being loaded twice. Defaults to the workflow's ID, which stays
             the same across retries, redeliveries and replays.
     """
-    rows = take(data)
     batch = batch or self.request.root_id or hashlib.sha256(repr(rows).encode()).hexdigest()
     load_id = celeriac.step("start", lambda: uuid4().hex)
 
@@ -94,10 +91,9 @@ def load_data(self: Any, data: Data, destination: str, batch: str | None = None)
 
 
 @celeriac.task(app=app)
-def process_chunk(chunk_id: int, data: Data) -> dict[str, Any]:
+def process_chunk(chunk_id: int, rows: list[Row]) -> dict[str, Any]:
     """Clean and sum one chunk of a larger data set."""
-    rows = take(data)
-    summed = take(transform_data(data))
+    summed = transform_data(rows)
     return {"chunk_id": chunk_id, "processed": len(rows), "value": sum(row["value"] for row in summed)}
 
 
@@ -158,4 +154,4 @@ def _content(source_url: str) -> bytes:
 
 def rows_of(source: Path) -> list[Row]:
     """Read a CSV file in the current process, without a worker."""
-    return take(extract_data(str(source)))
+    return extract_data(str(source))

@@ -11,7 +11,7 @@ from celery import chain, chord, group
 
 from src.config import load_config
 from src.files import put
-from src.references import Row, give
+from src.tables import Row
 from src.tasks.etl_tasks import (
     aggregate_results,
     extract_data,
@@ -51,16 +51,14 @@ def process_in_parallel(data_chunks: Sequence[list[Row]], timeout_s: float = 300
 
     Do not call this from a task, which would occupy one worker while it waits for others.
     """
-    job = group(process_chunk.s(number, give(chunk)) for number, chunk in enumerate(data_chunks))
+    job = group(process_chunk.s(number, chunk) for number, chunk in enumerate(data_chunks))
     results: list[dict[str, Any]] = job.apply_async().get(timeout=timeout_s)
     return results
 
 
 def process_one_by_one(data_chunks: Sequence[list[Row]]) -> Any:
     """Process the chunks sequentially in one task (starmap). Return its AsyncResult."""
-    return process_chunk.starmap(
-        [(number, give(chunk)) for number, chunk in enumerate(data_chunks)]
-    ).apply_async()
+    return process_chunk.starmap(list(enumerate(data_chunks))).apply_async()
 
 
 def process_all_users(user_ids: Sequence[int]) -> str:

@@ -1,0 +1,165 @@
+"""The janitor's chore that deletes stored values once nothing needs them.
+
+Deleting too early loses a task, so age alone deletes nothing. Either a worker has reported the end of the value's task,
+or two searches have not found its owner. A store that does not answer keeps every value that it may need.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import closing
+from enum import Enum
+from itertools import chain
+from typing import TYPE_CHECKING, Any
+from uuid import uuid4
+
+import msgspec
+from celery import states
+from msgspec.structs import replace
+
+from celeriac.app.pending.registry import PendingTasks
+from celeriac.flow import get_flow_control
+from celeriac.payloads.objects import DRAFT
+from celeriac.payloads.results import reading_summaries
+from celeriac.payloads.store import NOTE, Note, PayloadStore, is_sole_owner
+from celeriac.records import DeadLetterStore, LetterFilter
+from celeriac.runtime import configured_plan
+from celeriac.steps.journal import JournalStore
+from celeriac.transports.admin import DELAYED
+
+if TYPE_CHECKING:
+    from celery import Celery
+
+
+class _Owner(Enum):
+    FOUND = "it may need the value"
+    UNKNOWN = "no search was made, or none can be complete"
+    ENDED = "it is known to have ended"
+    GONE = "the only store that could hold it does not"
+    LOST = "no store has it, but another host's spool or an open transaction may"
+
+
+class PayloadSweeper:
+    """Sweeps the payload store of an app. Use it from one thread at a time."""
+
+    def __init__(self, app: Celery, store: PayloadStore) -> None:
+        self._app: Any = app
+        self._store, self._id = store, uuid4().hex
+        self._plan, self._context = configured_plan(app), get_flow_control(app).context
+        self._grace_s = store.settings.grace.total_seconds()
+        self._between_searches_s = store.settings.lost_after.total_seconds() / 2
+        self._sweep: Iterator[str] | None = None
+
+    def advance(self) -> bool:
+        """Examine one object, and return whether more remain. One process starts a sweep in each grace period."""
+        if self._sweep is None:
+            # A process that has not mounted the directory sees nothing, and must not take the turn of one that has.
+            key = f"{self._context.names.prefix}payload-sweep"
+            is_empty = next(self._store.objects.list(), None) is None
+            if is_empty or not self._context.store.claim(key, self._id, self._store.settings.grace):
+                return False
+        sweep, self._sweep = self._sweep or self.sweep(), None
+        if next(sweep, None) is not None:
+            self._sweep = sweep
+        return self._sweep is not None
+
+    def sweep(self) -> Iterator[str]:
+        """Examine every object, and yield its name. The first error is raised after the others have had their turn."""
+        listing, failure = self._store.objects.list(), None
+        if (first := next(listing, None)) is None:
+            return
+        now = self._read_store_clock()
+        with (
+            PendingTasks.of(self._app) as self._pending,
+            closing(DeadLetterStore(self._plan.state, self._plan.folder)) as self._letters,
+        ):
+            for name, written_at in chain([first], listing):
+                try:
+                    if name.endswith(NOTE) and now - written_at >= self._grace_s:
+                        self._examine(name.removesuffix(NOTE), now)
+                    elif name.endswith(DRAFT) and now - written_at >= self._between_searches_s:
+                        self._store.objects.delete(name)
+                except Exception as error:
+                    failure = failure or error
+                yield name
+        if failure is not None:
+            raise failure
+
+    def _read_store_clock(self) -> float:
+        objects, name = self._store.objects, self._id + DRAFT
+        objects.put(name, b"")
+        probe = objects.get(name)
+        objects.delete(name)
+        return 0.0 if probe is None else probe.written_at
+
+    def _examine(self, name: str, now: float) -> None:
+        objects = self._store.objects
+        stored = objects.get(name + NOTE)
+        if stored is None or (age_s := now - stored.written_at) < self._grace_s:
+            return
+        note = msgspec.json.decode(stored.data, type=Note)
+        owner = self._find_owner(name, note, age_s)
+        is_search_due = age_s >= self._between_searches_s
+        if (
+            owner is _Owner.UNKNOWN
+            or (owner is _Owner.LOST and not is_search_due)
+            or (owner is _Owner.FOUND and not (note.is_missed or is_search_due))
+            or objects.get(name + NOTE) != stored  # A worker has used the value during the search.
+        ):
+            return
+        if owner is _Owner.ENDED or (owner is not _Owner.FOUND and note.is_missed):
+            objects.delete(name)
+            objects.delete(name + NOTE)
+        else:
+            self._store.write_note(name, replace(note, is_missed=owner is not _Owner.FOUND))
+
+    def _find_owner(self, name: str, note: Note, age_s: float) -> _Owner:
+        if note.deployment != self._store.deployment:
+            return _Owner.UNKNOWN
+        if note.kind == "call":
+            return self._find_call(name, note, age_s)
+        if note.kind == "step":
+            heads = (slot.head for slot in JournalStore(self._context).slots(note.owner))
+            if any(head is not None and head.id == note.place for head in heads):
+                return _Owner.FOUND
+            # Otherwise, `celeriac move` may have taken the journal to another store.
+            has_ended = self._context.read_result_state(note.owner) in (states.SUCCESS, states.REVOKED)
+            return _Owner.GONE if has_ended else _Owner.LOST
+        with reading_summaries() as referenced:
+            if note.kind == "result":
+                self._app.backend.get_task_meta(note.owner, cache=False)
+            else:
+                self._app.backend.chords.read_finished_header_tasks(note.owner)
+        return _Owner.FOUND if name in referenced else _Owner.GONE
+
+    def _find_call(self, name: str, note: Note, age_s: float) -> _Owner:
+        letters = self._letters.get_all(self._letters.ids(LetterFilter(task_id=note.owner))).values()
+        own = [letter for letter in letters if (letter.to_message().payload_reference or "").startswith(name)]
+        if any(letter.state in ("waiting", "replaying") for letter in own):
+            return _Owner.FOUND
+        is_discarded = bool(own) and max(own, key=lambda letter: letter.generation).state == "discarded"
+        if note.state == "ended" or (is_discarded and is_sole_owner(note.owner, name)):
+            return _Owner.ENDED
+        # The letter may be in the records of another host, unless it can have been pruned between two sweeps.
+        keep = self._plan.letters.keep
+        is_unrecorded = (
+            note.state == "dead" and not own and (keep is None or keep > 2 * self._store.settings.grace)
+        )
+        if is_unrecorded or age_s < self._between_searches_s:
+            return _Owner.UNKNOWN
+        # A replay may have gone to any queue.
+        return self._find_pending(note.owner, "" if own else note.place)
+
+    def _find_pending(self, task_id: str, queue: str) -> _Owner:
+        lookup, broker = self._pending.find(task_id), self._pending.broker
+        if lookup.task is not None:
+            return _Owner.FOUND
+        if not all(gap.is_unsupported and gap.store == broker.name for gap in lookup.gaps):
+            return _Owner.UNKNOWN
+        # Where a message cannot be searched for, only an empty queue shows that it is absent.
+        queues = broker.admin.queues([self._plan.letters.queue])
+        if lookup.gaps:
+            queues += [state for state in broker.admin.queues() if not queue or state.name == DELAYED]
+            queues += broker.admin.queues([queue]) if queue else []
+        is_empty = not any(state.ready or state.delayed or state.unacked for state in queues)
+        return _Owner.LOST if is_empty else _Owner.UNKNOWN

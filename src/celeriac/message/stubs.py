@@ -1,0 +1,15 @@
+"""How to recognize a message whose body is in the payload store. See `celeriac.payloads.calls`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from operator import methodcaller
+from typing import Any
+
+#: The header with its `celeriac.payloads.Reference`.
+PAYLOAD = "celeriac-payload"
+#: The stub that replaces the body has this keyword argument and these callbacks. The callbacks are invalid in release
+#: 0.2, whose workers therefore make a dead letter instead of running the task without its arguments.
+STUB_ARGUMENT, STUB_CALLBACKS = "stored by celeriac", ["stored by celeriac"]
+
+has_stored_body: Callable[[Mapping[str, Any]], bool] = methodcaller("__contains__", PAYLOAD)

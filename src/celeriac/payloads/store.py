@@ -1,0 +1,238 @@
+"""`PayloadStore`: saves, encrypts, loads and verifies large values.
+
+Each value is an immutable object with one owner. A small *note* beside it names that owner. The note is written first
+and deleted last, so the sweeper finds every value, even if its writer has crashed.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import re
+import time
+from collections.abc import Callable
+from contextlib import ExitStack
+from typing import Any, Literal, NamedTuple, TypeVar
+from urllib.parse import unquote
+from uuid import uuid4
+
+import msgspec
+from celery.exceptions import Reject
+
+from celeriac.compat.celery import current_task
+from celeriac.errors import PayloadError, PayloadsUnavailable, SecurityError
+from celeriac.events import emit
+from celeriac.origin import install_command
+from celeriac.payloads.objects import Directory, ObjectStore
+from celeriac.plan import Payloads, Plan
+from celeriac.security.encryption import parse_key_ring
+from celeriac.system.backoff import Backoff
+from celeriac.system.deadlines import time_left_s
+from celeriac.system.forks import ProcessLocal
+from celeriac.system.pool_process import SLOT
+
+T = TypeVar("T")
+
+#: The suffix of a note's name.
+NOTE = ".note"
+_REFERENCE = re.compile(r"([0-9a-f]{48}):([0-9a-f]{64}):([0-9a-f]{0,32})")
+_FIRST_PAUSE_S, _LONGEST_PAUSE_S = 0.1, 2.0
+_ATTRIBUTE = "celeriac_payloads"
+
+#: "held": its owner may need it. "dead": its task has become a dead letter. "ended": its task no longer needs it.
+State = Literal["held", "dead", "ended"]
+
+
+class Note(msgspec.Struct, frozen=True, omit_defaults=True):
+    """What a value belongs to.
+
+    Attributes:
+        owner: The task's id, or the group's for a part of a chord.
+        place: The queue of a call if it has exactly one, or the journal of a step.
+        deployment: The plan that wrote the note. Only that plan's stores can show that the owner is gone.
+        is_missed: Whether the sweeper has looked for the owner and not found it.
+    """
+
+    kind: Literal["call", "result", "part", "step"]
+    owner: str
+    place: str = ""
+    state: State = "held"
+    deployment: str = ""
+    is_missed: bool = False
+
+
+class Reference(NamedTuple):
+    """An object's name, its SHA-256, and the name of its key if it is encrypted. It never contains a location."""
+
+    name: str
+    digest: str
+    key: str
+
+    def __str__(self) -> str:
+        return ":".join(self)
+
+    @classmethod
+    def parse(cls, text: object) -> Reference:
+        """Parse the text of a reference, or raise `PayloadError`."""
+        if not (isinstance(text, str) and (match := _REFERENCE.fullmatch(text))):
+            raise PayloadError(
+                "PAYLOAD-003",
+                f"{text!r:.80} is not a reference to a stored value",
+                fix="send the task again with its real arguments",
+            )
+        return cls(*match.groups())
+
+
+def is_sole_owner(task_id: str, name: str) -> bool:
+    """Return whether a value was stored for this task in one queue, so that the task's end is also the value's."""
+    return name.startswith(_owner_tag(task_id))
+
+
+def _owner_tag(owner: str) -> str:
+    return hashlib.sha256(owner.encode(errors="replace")).hexdigest()[:16]
+
+
+class PayloadStore:
+    """The large values of one plan. It connects on first use, and is thread-safe and fork-safe."""
+
+    def __init__(self, plan: Plan, settings: Payloads) -> None:
+        self._plan, self.settings = plan, settings
+        self.deployment = f"{plan.name}/{plan.environment or ''}"
+        self._folder = plan.folder.absolute()
+        self._deadline_s = plan.sending.deadline.total_seconds()
+        self._objects = ProcessLocal(self._open)
+
+    @property
+    def objects(self) -> ObjectStore:
+        """The directory or the bucket."""
+        return self._objects.get()
+
+    def save(self, data: bytes, note: Note, *, encrypts: bool, waits: bool) -> Reference:
+        """Store a value durably. See `_call` for `waits` and the errors."""
+        is_shared = note.kind == "call" and not note.place
+        name, key = _owner_tag("" if is_shared else note.owner) + uuid4().hex, ""
+        if encrypts:
+            ring = parse_key_ring(self._plan.security.keys)
+            data, key = ring.encrypt(data, name.encode()), ring.newest
+
+        def write() -> None:
+            self.write_note(name, note)
+            self.objects.put(name, data)
+
+        self._call(write, waits=waits)
+        return Reference(name, hashlib.sha256(data).hexdigest(), key)
+
+    def load(self, reference: Reference, *, waits: bool, note: Note | None = None) -> bytes:
+        """Return a verified value. `note` replaces its note, which postpones its deletion.
+
+        Raises:
+            PayloadError: If it is missing, has been changed or cannot be decrypted. See also `_call`.
+        """
+        name = reference.name
+        found = self._call(lambda: self.objects.get(name), waits=waits)
+        if found is None:
+            raise PayloadError(
+                "PAYLOAD-002",
+                f"the stored value {name} is not in {self.settings.store}",
+                at="[payloads].store",
+                fix="give every process the same store, and let nothing else delete from it; then replay the task",
+            )
+        if note is not None:
+            self._call(lambda: self.write_note(name, note), waits=waits)
+        if hashlib.sha256(found.data).hexdigest() != reference.digest:
+            raise PayloadError(
+                "PAYLOAD-004",
+                f"the stored value {name} has been changed or truncated",
+                at="[payloads].store",
+                fix="restore the object from a backup and replay the task, or send the task again",
+            )
+        if not reference.key:
+            return found.data
+        try:
+            return parse_key_ring(self._plan.security.keys).decrypt(reference.key, found.data, name.encode())
+        except SecurityError as error:
+            raise PayloadError(
+                "PAYLOAD-005",
+                f"the stored value {name} cannot be decrypted: {error.message}",
+                at="[security].keys",
+                fix=error.fix,
+            ) from error
+
+    def write_note(self, name: str, note: Note) -> None:
+        """Write the note of a value, in one attempt. Raise `OSError` if the store is unavailable."""
+        self.objects.put(
+            name + NOTE, msgspec.json.encode(msgspec.structs.replace(note, deployment=self.deployment))
+        )
+
+    def _call(self, request: Callable[[], T], *, waits: bool) -> T:
+        """Repeat a request until the sending deadline. If it `waits`, repeat it until the worker stops instead.
+
+        Raises:
+            PayloadsUnavailable: At the deadline.
+            Reject: If the worker is stopping. That requeues the running task.
+        """
+        backoff, is_waiting = Backoff(_FIRST_PAUSE_S, _LONGEST_PAUSE_S), False
+        gives_up_at = time.monotonic() + time_left_s(self._deadline_s)
+        with ExitStack() as stack:
+            while True:
+                try:
+                    return request()
+                except OSError as error:
+                    delay_s = backoff.next_delay_s()
+                    if not waits and time.monotonic() + delay_s >= gives_up_at:
+                        raise PayloadsUnavailable(
+                            "PAYLOAD-001",
+                            f"the payload store {self.settings.store} is unavailable: {error}",
+                            at="[payloads].store",
+                            fix="check that it exists, has room, and that this process may read and write it",
+                        ) from error
+                    if waits and SLOT.is_worker_draining and getattr(current_task(), "acks_late", True):
+                        raise Reject("the worker is stopping", requeue=True) from error  # type: ignore[no-untyped-call]
+                    if waits and not is_waiting:
+                        is_waiting = True
+                        stack.enter_context(SLOT.pausing_time_limits())
+                        SLOT.lift_time_limits()
+                        emit("payloads", "payloads.waiting", error=str(error))
+                time.sleep(delay_s)
+
+    def _open(self) -> ObjectStore:
+        url = self.settings.store
+        if not url.startswith("s3://"):
+            return Directory(self._folder / (unquote(url.removeprefix("file://")) if "://" in url else url))
+        try:
+            from celeriac.payloads.s3 import Bucket  # noqa: PLC0415 - optional
+        except ModuleNotFoundError as error:
+            raise PayloadError(
+                "PAYLOAD-006",
+                "a payload store in S3 needs the package boto3, which is not installed",
+                at="[payloads].store",
+                fix=install_command("s3"),
+                is_permanent=True,
+            ) from error
+        return Bucket(url, self._deadline_s)
+
+
+def is_in_worker_task() -> bool:
+    """Return whether the caller is part of a task that a broker has delivered, and should wait out an outage."""
+    task = current_task()
+    return task is not None and not (task.request.called_directly or task.request.is_eager)
+
+
+def install_payload_store(app: Any, plan: Plan) -> None:
+    """Give an app the store that its plan specifies, if any."""
+    setattr(app, _ATTRIBUTE, plan.payloads and PayloadStore(plan, plan.payloads))
+
+
+def payload_store_of(app: Any) -> PayloadStore | None:
+    """Return an app's store, or None if its plan has no `[payloads]`."""
+    return getattr(app, _ATTRIBUTE, None)
+
+
+def require_payload_store(app: Any) -> PayloadStore:
+    """Return the store of an app that has received a reference, or raise `PayloadError`."""
+    if (store := payload_store_of(app)) is None:
+        raise PayloadError(
+            "PAYLOAD-007",
+            "a value is stored by reference, but the plan of this process has no [payloads]",
+            fix="give every process the same [payloads], and replay the task if it has become a dead letter",
+        )
+    return store

@@ -1,0 +1,36 @@
+"""The part of `finish` that records what has become of a call that is stored by reference."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from celeriac.backends.buffer import BUFFER
+from celeriac.events import emit
+from celeriac.message import TaskMessage
+from celeriac.payloads.store import Note, Reference, is_sole_owner, payload_store_of
+from celeriac.tasks.outcomes import Continued, Failed, Outcome, Revoked, Succeeded
+
+if TYPE_CHECKING:
+    from celery import Celery
+
+
+def note_outcome(app: Celery, message: TaskMessage, outcome: Outcome, *, is_trusted: bool) -> None:
+    """Let the sweeper delete a call that has ended, or keep it for its dead letter. A failure only delays deletion.
+
+    After any other outcome, including `Merged`, another message with the same reference may exist.
+    """
+    store = payload_store_of(app)
+    if store is None or not isinstance(outcome, Succeeded | Continued | Revoked | Failed):
+        return
+    try:
+        name = Reference.parse(message.payload_reference).name
+        is_owner = is_sole_owner(message.id, name)
+        if isinstance(outcome, Failed) and outcome.is_dead_letter:
+            if is_owner or is_trusted:
+                store.write_note(name, Note("call", message.id, state="dead"))
+        elif is_owner and is_trusted:
+            # Until the result is stored, a crash makes the task run again.
+            BUFFER.flush()
+            store.write_note(name, Note("call", message.id, state="ended"))
+    except Exception as error:
+        emit("payloads", "payloads.not_released", task_id=message.id[:80], error=str(error))

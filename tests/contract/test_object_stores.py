@@ -1,0 +1,36 @@
+"""A directory and a bucket behave alike as the payload store."""
+
+from __future__ import annotations
+
+import pytest
+
+from celeriac.payloads.objects import Directory
+from celeriac.payloads.s3 import Bucket
+from servers.s3_bucket import new_bucket
+
+
+@pytest.fixture(params=["directory", "bucket"])
+def stores(request, tmp_path, monkeypatch):
+    """A store, and one whose location does not exist."""
+    if request.param == "directory":
+        return Directory(tmp_path / "store"), Directory(tmp_path / "unmounted")
+    return Bucket(new_bucket(monkeypatch, request.getfixturevalue("sqs_server")), 60), Bucket(
+        "s3://absent", 60
+    )
+
+
+def test_objects_are_replaced_listed_and_deleted(stores):
+    store, _ = stores
+    assert list(store.list()) == []
+    store.put("a", b"first")
+    store.put("a", b"\xff")
+    assert store.get("a").data == b"\xff"
+    assert list(store.list()) == [("a", store.get("a").written_at)]
+    store.delete("a")
+    store.delete("a")
+    assert (store.get("a"), list(store.list())) == (None, [])
+
+
+def test_missing_location_is_an_outage_and_not_a_missing_object(stores):
+    with pytest.raises(OSError, match=r"NoSuchBucket|No such file"):
+        stores[1].get("a")

@@ -1,0 +1,274 @@
+"""Large values travel by reference, stay for as long as anything needs them, and are then deleted."""
+
+from __future__ import annotations
+
+import os
+from contextlib import closing
+from datetime import timedelta
+
+import pytest
+from celery import chain, chord, group
+from kombu import Exchange, Queue
+
+import celeriac
+from celeriac import Policy
+from celeriac.app.payload_sweeper import PayloadSweeper
+from celeriac.control.letters import DeadLetterService, letter_filter
+from celeriac.deadletters.edit import CallEdit
+from celeriac.errors import BrokerError, CeleriacError, LetterError, NotNow, PayloadError, PlanError
+from celeriac.payloads import Reference, calls, payload_store_of
+from celeriac.payloads.objects import FOLDER
+from celeriac.plan import Batch, Payloads, Security, Sending
+from celeriac.security.encryption import new_key
+from celeriac.transports.sqlite.admin import SQLiteAdmin
+
+LARGE = "confidential " * 1000
+SETTINGS = Payloads(store="store", over=4096)
+HOUR_S, WEEK_S = 3700, 7 * 86400
+
+
+@pytest.fixture
+def shop(make_shop):
+    return make_shop(payloads=SETTINGS, sending=Sending(deadline=timedelta(seconds=2), max_size=8192))
+
+
+@pytest.fixture
+def letters(shop):
+    with closing(DeadLetterService(shop.plan, lambda: shop.app)) as service:
+        yield service
+
+
+def waiting_letter(letters):
+    letters.record_queued_letters()
+    [letter] = letters.page(letter_filter())
+    return letter
+
+
+def files(shop):
+    return sorted((shop.plan.folder / "store" / FOLDER).glob("*"))
+
+
+def sweep(shop, *ages_s):
+    """Let each period pass and sweep after it. Return the number of values that remain."""
+    for age_s in ages_s:
+        for path in files(shop):
+            os.utime(path, (0, path.stat().st_mtime - age_s))
+        list(PayloadSweeper(shop.app, payload_store_of(shop.app)).sweep())
+    return len({path.stem for path in files(shop)})
+
+
+def echo(value, extra=""):
+    return value + extra
+
+
+def test_small_call_does_not_use_the_store(shop):
+    shop.a.delay("small")
+    assert (shop.work(), files(shop)) == (["small"], [])
+
+
+def test_call_stays_while_it_is_queued_and_for_the_grace_period(shop):
+    shop.a.delay(LARGE)
+    assert sweep(shop, WEEK_S, WEEK_S, WEEK_S) == 1
+    assert shop.work() == [LARGE]
+    assert sweep(shop, 60, 60) == 1
+    assert sweep(shop, HOUR_S) == 0
+
+
+@pytest.mark.parametrize("is_searchable", [True, False])
+def test_call_without_a_message_is_deleted_after_two_searches(shop, monkeypatch, is_searchable):
+    monkeypatch.setattr(SQLiteAdmin, "is_searchable", is_searchable)
+    shop.a.delay(LARGE)
+    assert sweep(shop, WEEK_S, WEEK_S) == 1
+    shop.take_queued()
+    assert sweep(shop, WEEK_S, HOUR_S, HOUR_S) == 1
+    assert sweep(shop, WEEK_S) == 0
+
+
+def test_nothing_is_deleted_on_the_word_of_an_unavailable_broker_or_another_plan(
+    shop, make_shop, monkeypatch
+):
+    def fail(*_, **__):
+        raise BrokerError("BROKER-001", "down")
+
+    shop.a.delay(LARGE)
+    shop.take_queued()
+    assert sweep(make_shop(name="other", payloads=SETTINGS), WEEK_S, WEEK_S) == 1
+    monkeypatch.setattr(SQLiteAdmin, "find", fail)
+    assert sweep(shop, WEEK_S, WEEK_S) == 1
+
+
+def test_dead_letter_keeps_its_call_until_it_is_discarded(shop, letters):
+    def fail(value):
+        shop.ran.append(value)
+        raise ValueError
+
+    shop.task(fail).delay(LARGE)
+    shop.work()
+    assert sweep(shop, WEEK_S, WEEK_S) == 1
+    letter = waiting_letter(letters)
+    assert sweep(shop, WEEK_S, WEEK_S) == 1
+    assert letters.predict_failure(letter) is None
+    with pytest.raises(LetterError, match="LETTER-050"):
+        letters.edit(letter.id, CallEdit(args=[1]))
+    letters.replay([letter.id])
+    assert sweep(shop, WEEK_S, WEEK_S) == 1
+    assert shop.work() == [LARGE, LARGE]
+    letters.discard([waiting_letter(letters).id])
+    assert sweep(shop, HOUR_S) == 0
+
+
+def test_copy_in_another_queue_outlives_the_first_run(shop):
+    exchange = Exchange("both", "topic")
+    queues = [Queue(name, exchange, "#") for name in (shop.app.conf.task_default_queue, "idle")]
+    shop.a.apply_async([LARGE], exchange="both", routing_key="any", declare=queues)
+    assert shop.work() == [LARGE]
+    assert sweep(shop, WEEK_S, WEEK_S) == 1
+
+
+def test_deferral_keeps_its_object_and_a_retry_gets_its_own(shop):
+    def hesitate(task, value):
+        shop.ran.append((value, sweep(shop, HOUR_S)))
+        if len(shop.ran) == 1:
+            raise NotNow("FLOW-001", "later", wait=timedelta())
+        if len(shop.ran) == 2:
+            raise task.retry(countdown=0)
+
+    shop.task(hesitate, bind=True).delay(LARGE)
+    assert shop.work(lambda: len(shop.ran) == 3) == [(LARGE, 1)] * 3
+    assert sweep(shop, HOUR_S) == 0
+
+
+def test_handlers_of_the_task_see_the_real_arguments(shop):
+    class Watched(celeriac.Task):
+        def before_start(self, task_id, args, kwargs):
+            shop.ran.append((*args, kwargs))
+
+        def on_success(self, value, task_id, args, kwargs):
+            shop.ran.append((*args, kwargs))
+
+    shop.task(echo, base=Watched).delay(LARGE, extra="!")
+    assert shop.work() == [(LARGE, {"extra": "!"})] * 2
+
+
+def test_later_steps_of_a_workflow_may_have_large_arguments(shop):
+    task = shop.task(echo)
+    workflow = chain(task.s("a"), task.s(LARGE), group(task.s("b"), task.s(LARGE)), shop.a.s(key=LARGE))
+    workflow.delay()
+    assert shop.work() == [[f"a{LARGE}b", f"a{LARGE}{LARGE}"]]
+
+
+def test_result_stays_until_it_is_forgotten(shop):
+    result = shop.task(echo).delay(LARGE)
+    shop.work()
+    assert len(shop.app.backend.get(shop.app.backend.get_key_for_task(result.id))) < 500
+    assert sweep(shop, WEEK_S, WEEK_S) == 1
+    assert shop.app.backend.get_state(result.id) == "SUCCESS"
+    assert result.get(disable_sync_subtasks=False) == LARGE
+    result.forget()
+    assert sweep(shop, HOUR_S, HOUR_S) == 0
+
+
+@pytest.mark.parametrize("backend", ["sqlite", "redis"])
+def test_part_stays_until_its_chord_has_fired(shop, letters, backend, request):
+    if backend == "redis":
+        shop.app.conf.result_backend = request.getfixturevalue("redis_server").url
+    values = {0: LARGE}
+
+    @shop.task
+    def part(index):
+        return values[index]
+
+    header = chord([part.s(0), part.s(1)])(shop.a.s()).parent
+    shop.work()
+    header[0].forget()
+    assert sweep(shop, WEEK_S, WEEK_S) == 1
+    values[1] = LARGE + "!"
+    letters.replay([waiting_letter(letters).id])
+    assert shop.work() == [[LARGE, LARGE + "!"]]
+    header[1].forget()
+    assert sweep(shop, HOUR_S, HOUR_S) == 0
+
+
+def test_step_value_stays_as_long_as_its_journal(shop, letters):
+    def resume():
+        value = celeriac.step("read", lambda: shop.ran.append("read") or (LARGE * 100, 1))
+        shop.ran.append(value == (LARGE * 100, 1))
+        raise ValueError
+
+    shop.task(resume).delay()
+    shop.work()
+    assert sweep(shop, WEEK_S, WEEK_S) == 1
+    letters.replay([waiting_letter(letters).id])
+    assert shop.work() == ["read", True, True]
+    letters.discard([waiting_letter(letters).id])
+    assert sweep(shop, WEEK_S, WEEK_S, WEEK_S) == 0
+
+
+def test_large_call_of_a_batch_task_runs_alone(make_shop):
+    shop = make_shop(Policy(batch=Batch(size=2, wait=timedelta(seconds=1))), payloads=SETTINGS)
+    shop.a.delay(LARGE)
+    shop.a.delay("small")
+    assert sorted(shop.work(lambda: len(shop.ran) == 2)) == [[LARGE], ["small"]]
+
+
+def test_values_of_an_encrypted_task_are_encrypted(make_shop):
+    shop = make_shop(payloads=SETTINGS, security=Security(keys=new_key(), encrypt=True))
+
+    def copy(value):
+        return celeriac.step("copy", str, value)
+
+    result = shop.task(copy).delay(LARGE)
+    shop.work()
+    assert (result.get(disable_sync_subtasks=False), sweep(shop)) == (LARGE, 3)
+    assert not any(b"confidential" in path.read_bytes() for path in files(shop))
+
+
+@pytest.mark.parametrize("damage", ["changed", "deleted", "linked"])
+def test_damaged_call_becomes_a_dead_letter_that_can_be_replayed(shop, letters, damage, tmp_path):
+    def take_anything(*args, **_):
+        shop.ran.extend(args)
+
+    shop.task(take_anything, autoretry_for=(Exception,)).delay(LARGE)
+    path = files(shop)[0]
+    backup = path.rename(tmp_path / "backup")
+    if damage == "changed":
+        path.write_bytes(backup.read_bytes().upper())
+    elif damage == "linked":
+        path.symlink_to(backup)
+    assert shop.work() == []
+    letter = waiting_letter(letters)
+    assert ("PAYLOAD-004" if damage == "changed" else "PAYLOAD-002") in letter.message
+    backup.replace(path)
+    letters.replay([letter.id])
+    assert shop.work() == [LARGE]
+
+
+@pytest.mark.parametrize("name", ["../backup", "/backup", "a" * 48 + "/../b", "a" * 48 + ".note", ""])
+def test_reference_cannot_name_a_location(name):
+    with pytest.raises(PayloadError, match="PAYLOAD-003"):
+        Reference.parse(f"{name}:{'0' * 64}:")
+
+
+def test_stored_call_cannot_trigger_a_task_that_its_message_hides(shop, letters, monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setattr(calls, "task_names_in_message", lambda name, _: [name])
+        shop.a.apply_async([LARGE], link=shop.b.s())
+    assert shop.work() == []
+    assert "PAYLOAD-008" in waiting_letter(letters).message
+
+
+def test_worker_without_the_store_keeps_the_task_as_a_dead_letter(shop, make_shop, letters):
+    shop.a.delay(LARGE)
+    assert make_shop().work() == []
+    assert "PAYLOAD-007" in waiting_letter(letters).message
+
+
+def test_oversized_message_points_to_payloads(make_shop):
+    with pytest.raises(CeleriacError, match=r"add \[payloads\]"):
+        make_shop(sending=Sending(max_size=4096)).a.delay(LARGE)
+
+
+@pytest.mark.parametrize("store", ["", "gs://bucket", "s3://", "s3://key:secret@bucket", "file://relative"])
+def test_invalid_store_is_refused(make_shop, store):
+    with pytest.raises(PlanError, match="PLAN-340"):
+        make_shop(payloads=Payloads(store=store))
