@@ -83,18 +83,28 @@ class PrivatePodman(Docker):
 
     def provide_images(self, images: Iterable[str]) -> None:
         for image in sorted(_STAGES.keys() & set(images)):
-            if not self.cli("images", "--quiet", f"docker.io/library/{image}"):
+            cached = f"localhost/{_STAGES[image]}:{_digest_of_files(STAND_INS)}"
+            if not self.cli("images", "--quiet", cached):
                 self._import_roots()
                 context = shutil.copytree(STAND_INS, self._work / "stand-ins", dirs_exist_ok=True)
-                self._build(context, image, f"--target={_STAGES[image]}")
+                self._build(context, image, f"--tag={cached}", f"--target={_STAGES[image]}")
 
     def build(self, folder: Path, tag: str, requirements: Iterable[str]) -> None:
         self.provide_images(["python:3.11-slim"])
         # Podman's layer cache doubles the time of a first build, so only finished images are reused.
-        cached = f"localhost/built:{_digest_of_files(folder)}"
+        digest = _digest_of_files(folder) + _digest_of_files(STAND_INS)
+        cached, packages = f"localhost/built:v{digest}", self._cache / "store/packages"
         if not self.cli("images", "--quiet", cached):
             self._download_wheels(list(requirements))
-            self._build(folder, tag, f"--tag={cached}", "--volume=/var/lib/containers/wheels:/wheels:ro")
+            (packages / "building").write_text(digest)
+            volumes = ("wheels:/wheels:ro", "packages:/var/cache/packages")
+            self._build(
+                folder, tag, f"--tag={cached}", *(f"--volume=/var/lib/containers/{each}" for each in volumes)
+            )
+            # With the same timestamps, the shared bytecode is valid for every image.
+            run_command(
+                ["find", packages / digest, "-name", "*.py", "-exec", "touch", "--date=@0", "{}", "+"]
+            )
         self.cli("tag", cached, f"docker.io/library/{tag}")
 
     def _build(self, folder: Path, tag: str, *options: str) -> None:
@@ -151,7 +161,8 @@ class PrivatePodman(Docker):
 @contextmanager
 def private_podman(cache: Path) -> Iterator[tuple[PrivatePodman, Path]]:
     """Start Podman, and yield it with the only directory that it shares with the host."""
-    (cache / "store/wheels").mkdir(parents=True, exist_ok=True)
+    for name in ("wheels", "packages"):
+        (cache / "store" / name).mkdir(parents=True, exist_ok=True)
     for suite, packages in _PACKAGES.items():
         unpack_root(cache / suite, suite, packages.split())
     for name in ("containers.conf", "registries.conf"):

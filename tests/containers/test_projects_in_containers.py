@@ -22,7 +22,7 @@ ETL_VARIABLES = {"USERS_API_URL": UNUSED, "DATABASE_URL": "sqlite:////app/data/w
 TEMPLATE_CASES = {
     "etl": ("rabbitmq", "src.tasks.cleanup_tasks.cleanup_old_data"),
     "ml": ("postgres", "src.tasks.retrain_tasks.retrain"),
-    "analytics": ("redis", "src.tasks.analytics_tasks.analyse_new_events"),
+    "analytics": ("redis", "src.tasks.report_tasks.analyse_new_events"),
     "flask": ("sqlite", None),
     "fastapi": ("redis", None),
     "django": ("postgres", None),

@@ -1,7 +1,11 @@
 # Stand-ins for the official images, made from Debian's packages. Each stage replaces one image.
 FROM localhost/bookworm AS python
 ENV PATH=/usr/local/bin:/usr/sbin:/usr/bin LANG=C.UTF-8 PIP_NO_INDEX=1 PIP_FIND_LINKS=/wheels
-RUN python -m compileall -q /usr/lib/python3.11
+# Each module is compiled when it is first imported, once for all containers, instead of in every build.
+ENV PIP_COMPILE=0
+COPY sitecustomize.py /etc/python3.11/
+RUN python -m compileall -q /usr/lib/python3.11 && python -m venv /venv && mkdir -p /opt && mv /venv /opt/empty-venv
+COPY --chmod=755 python /usr/local/bin/
 
 FROM localhost/bookworm AS redis
 ENV PATH=/usr/local/bin:/usr/sbin:/usr/bin
