@@ -1,0 +1,102 @@
+"""The code and commands of the short how-to pages, on a real worker."""
+
+import json
+import re
+import socket
+import sys
+from pathlib import Path
+
+import httpx
+import pytest
+
+from servers.redis_server import free_port
+
+pytestmark = pytest.mark.full
+
+PAGES = Path(__file__).resolve().parents[2] / "docs" / "how-to"
+PLAN = '[celeriac]\nimports = ["shop_tasks"]\n[queues.default]\n[pools.web]\nqueues = ["default"]\nconcurrency = 1\n'
+NESTED_TASKS = """
+import celeriac
+
+@celeriac.task(bind=True)
+def outer(self):
+    if not self.request.retries:
+        raise self.retry(countdown=0)
+    inner.delay()
+
+@celeriac.task
+def inner():
+    logging.getLogger("shop").warning("reached")
+"""
+
+
+def shown(page: str, language: str) -> str:
+    return "\n".join(re.findall(rf"```{language}\n(.*?)```", (PAGES / page).read_text(), re.DOTALL))
+
+
+def test_process_is_set_up_before_its_first_task(project, eventually):
+    shop = project(plan=PLAN, tasks=shown("process-setup.md", "python") + "    open('closed', 'w').close()\n")
+    worker = shop.start_celeriac("worker", "web")
+    eventually((shop.folder / "shop.db").exists, within=60)
+    assert shop.celeriac("send", "shop_tasks.count_tables", "--wait").stdout == "0\n"
+    worker.stop()
+    assert (shop.folder / "closed").exists()
+
+
+def test_remote_debugger_stops_in_the_task(project):
+    shop = project(plan=PLAN, tasks=shown("debug.md", "python"))
+    shop.environ["CELERY_RDB_PORT"] = str(free_port())
+    worker = shop.start_celeriac("worker", "web")
+    shop.celeriac("send", "shop_tasks.pay", "5")
+    worker.wait_for_log("Waiting for client")
+    port = int(re.findall(r"127\.0\.0\.1 (\d+)", worker.log)[0])
+    with socket.create_connection(("127.0.0.1", port), timeout=60) as client, client.makefile() as replies:
+        client.sendall(b"p amount * 111\ncontinue\n")
+        assert any("(Pdb) 555" in line for line in replies)
+        worker.wait_for_log("succeeded")
+
+
+def test_request_id_survives_a_retry_and_reaches_a_subtask(project):
+    shop = project(
+        plan=PLAN + '[logs]\nformat = "json"', tasks=shown("request-id.md", "python") + NESTED_TASKS
+    )
+    worker = shop.start_celeriac("worker", "web")
+    shop.run(
+        sys.executable, "-c", "import shop_tasks as shop; shop.request_id.set('r-7'); shop.outer.delay()"
+    )
+    worker.wait_for_log("reached")
+    [record] = [json.loads(line) for line in worker.log.splitlines() if "reached" in line]
+    assert record["extra"]["request_id"] == "r-7"
+
+
+def test_task_is_sent_over_http(project):
+    shop, address = project(plan=PLAN + shown("other-languages.md", "toml")), f"127.0.0.1:{free_port()}"
+    shop.environ["CONSOLE_AUTH"] = "storefront:s3cret"
+    worker = shop.start_celeriac("worker", "web")
+    shop.start_celeriac("console", "--address", address).wait_for_log(address)
+    body = json.loads(re.findall(r"--json '(.*)'", shown("other-languages.md", "bash"))[0])
+    headers = {"Authorization": "Bearer s3cret", "Accept": "application/json"}
+    with httpx.Client(base_url=f"http://{address}", headers=headers, timeout=60, trust_env=False) as client:
+        task_id = client.post("/send", json=body).json()["task_id"]
+        worker.wait_for_log(f"{task_id}] succeeded")
+        assert client.get(f"/tasks/{task_id}").status_code == 200
+
+
+def test_customer_is_found_and_their_discarded_letter_expires(project, eventually):
+    plan, customer = PLAN + shown("erase-data.md", "toml"), "ann@example.org"
+    shop = project(plan=plan)
+    up = shop.start_celeriac("up")
+    up.wait_for_log("ready: ")
+    task_id = shop.celeriac("send", "shop_tasks.fail", customer).stdout.strip()
+
+    def found() -> list[bool]:
+        commands = (("dead", "export", "--state", "all"), ("runs", "--text", customer, "--json"))
+        return [customer in shop.celeriac(*command).stdout for command in commands]
+
+    eventually(lambda: all(found()), within=60, every=1)
+    assert shop.celeriac("dead", "discard", task_id, "--yes").returncode == 0
+    up.stop()
+    assert all(found())
+    shop.write("celeriac.toml", plan.replace('"7d"', '"1s"'))
+    shop.start_celeriac("recorder")
+    eventually(lambda: not any(found()), within=90, every=2)
