@@ -110,7 +110,8 @@ class CallFile:
             line = content.count(b"\n", 0, getattr(error, "start", 0)) + 1
             raise self._malformed(f"it is not {encoding} text", line, fix) from None
         if "\0" in text:
-            raise self._malformed(f"it is not {encoding} text", None, fix)
+            line = text.count("\n", 0, text.index("\0")) + 1
+            raise self._malformed(f"it has a NUL character, so it is not {encoding} text", line, fix)
         # DOS programs end a file with Ctrl-Z.
         return _LINE_END.sub("\n", text.lstrip("\ufeff").removesuffix("\x1a"))
 
@@ -138,7 +139,7 @@ class CallFile:
         return list(self._scan_json(text[: text.rindex("]")], text.index("[") + 1, re.compile(r"[\s,]*")))
 
     def _scan_json(self, text: str, start: int, gap: re.Pattern[str]) -> Iterator[tuple[int, Any]]:
-        decoder = json.JSONDecoder(object_pairs_hook=_dict_without_duplicates)
+        decoder = json.JSONDecoder(object_pairs_hook=_dict_without_duplicates, parse_float=Decimal)
         line, counted, position = 1, 0, start
         while True:
             end = position
@@ -159,7 +160,10 @@ class CallFile:
 
     def _json_record(self, line: int, value: Any) -> Record:
         def convert(key: int | str, item: Any) -> Any:
-            return self._parse(self.parameters.find(key), item, line) if isinstance(item, str) else item
+            parameter = self.parameters.find(key)
+            if isinstance(item, str):
+                return self._parse(parameter, item, line)
+            return _convert_number(parameter, item)
 
         if isinstance(value, dict):
             value = {name: item for name, item in value.items() if name not in self.ignored}
@@ -331,6 +335,16 @@ def wrong_value_error(parameter: Parameter, text: str, at: str, hint: str = "") 
         at=at,
         fix=f"correct the value{hint}",
     )
+
+
+def _convert_number(parameter: Parameter, value: Any) -> Any:
+    """Give a JSON number its parameter's type, if that loses nothing. Numbers with a point arrive as `Decimal`."""
+    if type(value) in (int, Decimal) and float not in parameter.types:
+        if int in parameter.types and abs(float(Decimal(value))) < 2**63 and value == int(value):
+            return int(value)
+        if Decimal in parameter.types:
+            return Decimal(value)
+    return json.loads(json.dumps(value, default=float))
 
 
 def _shown(text: str) -> str:

@@ -439,7 +439,13 @@ def render_command(project: Project, target: str, output: Path | None, compare: 
     """
     from celeriac.cli.code_limits import add_code_time_limits
     from celeriac.deploy.application import with_launch_variables
-    from celeriac.deploy.dependencies import warn_of_undeclared_imports
+    from celeriac.deploy.code_variables import warn_of_variables_not_passed
+    from celeriac.deploy.compose import warn_of_hidden_compose_files
+    from celeriac.deploy.dependencies import (
+        celeriac_extras,
+        warn_of_outdated_requirements,
+        warn_of_undeclared_imports,
+    )
     from celeriac.deploy.folder import RenderedFolder
     from celeriac.deploy.targets import render
     from celeriac.onboarding.scaffold.answers import unedited_project_files
@@ -455,9 +461,12 @@ def render_command(project: Project, target: str, output: Path | None, compare: 
     plan, warnings = add_code_time_limits(plan, target)
     files = render(plan, target)
     if target in _CONTAINER_TARGETS:
-        warnings += check_container_readiness(plan)
+        warnings += check_container_readiness(plan) + warn_of_variables_not_passed(plan)
+    if target == "compose" and output is not None:
+        warnings += warn_of_hidden_compose_files(output)
     if target == "dockerfile":
         warnings += warn_of_undeclared_imports(plan)
+        warnings += warn_of_outdated_requirements(plan.folder, celeriac_extras(plan))
     if target == "supervisor" and plan.deploy.release:
         echo(
             "warning: supervisord does not run [deploy].release; run `celeriac release` first",

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import posixpath
 import re
 import tomllib
@@ -13,12 +14,14 @@ from typing import Any, Literal
 
 import msgspec
 from packaging.requirements import InvalidRequirement, Requirement
+from packaging.specifiers import SpecifierSet
 from packaging.utils import canonicalize_name
+from packaging.version import Version
 
 from celeriac.deploy.application import application_variables
-from celeriac.deploy.imports import imported_packages
+from celeriac.deploy.imports import follow_imports
 from celeriac.deploy.targets import plans_by_environment
-from celeriac.errors import PlanError
+from celeriac.errors import DeployError, PlanError
 from celeriac.plan import Plan
 from celeriac.plan.extras import required_extras
 from celeriac.plan.model import DJANGO_APP
@@ -33,21 +36,22 @@ _REQUIREMENTS_FILES = (
 _INCLUDE = re.compile(r"(-r|-c|--requirement|--constraint)[\s=]*(\S+)")
 #: A requirement that is a path in the project, such as "-e ." or "./vendor/client".
 _LOCAL_PATH = re.compile(r"((-e|--editable|-f|--find-links)[\s=]*)?(\.|file:|[\w-]+/)")
+_OWN_PROJECT = re.compile(r"((-e|--editable)[\s=]*)?\./?")
 
 
 class DeclaredDependencies(msgspec.Struct, frozen=True, kw_only=True):
     """How a project declares its dependencies.
 
     Attributes:
-        kind: "pyproject" for a list in pyproject.toml, "requirements" for a requirements file, and "package" if only
-            the project's build backend knows them.
+        kind: "pyproject" for a list in pyproject.toml, "requirements" for a requirements file, "package" if only
+            the project's build backend knows them, and "outside" for a list above the image's build context.
         requirements: The requirements, as far as they can be read without building the project.
         files: The requirements file and the files that it includes. Empty if it needs the whole project.
-        main_file: The requirements file.
+        main_file: The requirements file, or the file with the list that is outside.
         is_package: Whether the project itself can be installed.
     """
 
-    kind: Literal["pyproject", "requirements", "package", "none"]
+    kind: Literal["pyproject", "requirements", "package", "outside", "none"]
     requirements: tuple[str, ...] = ()
     files: tuple[str, ...] = ()
     main_file: str = ""
@@ -76,7 +80,42 @@ def read_pyproject(folder: Path) -> dict[str, Any]:
         return {}
 
 
+def find_project_root(folder: Path) -> Path:
+    """Return the nearest directory that declares dependencies, from the plan's up to the root of its repository.
+
+    Outside a repository, only the parent of a `src` directory is searched.
+    """
+    folder = folder.absolute()
+    upwards = [folder, *folder.parents]
+    last = next(
+        (index for index, path in enumerate(upwards) if (path / ".git").exists()), int(folder.name == "src")
+    )
+    return next((path for path in upwards[: last + 1] if _dependencies_in(path).kind != "none"), folder)
+
+
 def declared_dependencies(folder: Path) -> DeclaredDependencies:
+    """Return the dependencies of the project whose plan is in this directory."""
+    root = find_project_root(folder)
+    declared = _dependencies_in(root)
+    if root == folder.absolute():
+        return declared
+    if declared.kind == "package":
+        return DeclaredDependencies(kind="none")
+    # These are written into the Dockerfile. Without its index, a private name could install an unrelated package.
+    lines = tuple(line for line in declared.requirements if line and not _OWN_PROJECT.fullmatch(line))
+    file = os.path.relpath(root / (declared.main_file or "pyproject.toml"), folder)
+    for line in lines:
+        if not any(item.url is None for item in _parse_requirements([line])) or "#egg=" in line:
+            raise DeployError(
+                "DEPLOY-040",
+                f'the image cannot install "{line}", because its file is outside the directory of the plan',
+                at=file,
+                fix="put a requirements.txt beside the plan",
+            )
+    return DeclaredDependencies(kind="outside", requirements=lines, main_file=file)
+
+
+def _dependencies_in(folder: Path) -> DeclaredDependencies:
     """Return the dependencies from pyproject.toml, or else from a requirements file, or else from the build backend."""
     pyproject = read_pyproject(folder)
     project, poetry = pyproject.get("project", {}), pyproject.get("tool", {}).get("poetry", {})
@@ -126,12 +165,54 @@ def celeriac_extras(plan: Plan) -> set[str]:
     return {requirement.extra for variant in plans for requirement in required_extras(variant)}
 
 
+def find_outdated_requirements(requirements: Iterable[str], extras: Iterable[str]) -> dict[str, str]:
+    """Return the requirements that allow only older versions than Celeriac needs, each with Celeriac's own."""
+    environments = [{"extra": extra} for extra in ("", *extras)]
+    needed = {
+        canonicalize_name(item.name): item.specifier
+        for item in _parse_requirements(metadata.requires("celeriac") or ())
+        if not item.marker or any(map(item.marker.evaluate, environments))
+    }
+    return {
+        str(item): f"{item.name}>={bound.version}"
+        for item in _parse_requirements(requirements)
+        if not item.marker or item.marker.evaluate()
+        for bound in needed.get(canonicalize_name(item.name), ())
+        if bound.operator == ">=" and _ends_below(item.specifier, Version(bound.version))
+    }
+
+
+def _ends_below(allowed: SpecifierSet, version: Version) -> bool:
+    return any(
+        version not in clause and Version(clause.version.removesuffix(".*")) <= version
+        for clause in allowed
+        if clause.operator in ("==", "~=", "<", "<=")
+    )
+
+
+def warn_of_outdated_requirements(folder: Path, extras: Iterable[str]) -> list[PlanError]:
+    """Return a warning for each requirement that would replace a package of Celeriac's with too old a version."""
+    root = find_project_root(folder)
+    declared = _dependencies_in(root)
+    return [
+        PlanError(
+            "PLAN-273",
+            f"the project requires {requirement}, but Celeriac needs {needed}. "
+            "Installing the project's dependencies, as an image does, would break Celeriac.",
+            at=str(root / (declared.main_file or "pyproject.toml")),
+            fix="raise the version in that requirement",
+            severity="warning",
+        )
+        for requirement, needed in find_outdated_requirements(declared.requirements, extras).items()
+    ]
+
+
 def find_unlisted_imports(plan: Plan) -> list[UnlistedImport]:
     """Return the packages that the app imports and that the image would otherwise lack, sorted by name.
 
     A module counts only if it is installed here, or if an extra or a dependency group lists it under its own name.
     """
-    pyproject, declared = read_pyproject(plan.folder), declared_dependencies(plan.folder)
+    pyproject, declared = read_pyproject(find_project_root(plan.folder)), declared_dependencies(plan.folder)
     own_name = pyproject.get("project", {}).get("name", "")
     installed_anyway = _names_with_dependencies(
         [
@@ -145,7 +226,7 @@ def find_unlisted_imports(plan: Plan) -> list[UnlistedImport]:
         optional.setdefault(canonicalize_name(requirement.name), str(requirement))
     distributions = metadata.packages_distributions()
     found: dict[str, UnlistedImport] = {}
-    for module in imported_packages(plan.folder, _entry_modules(plan)):
+    for module in follow_imports(plan.folder, entry_modules(plan)).packages:
         names = {canonicalize_name(name) for name in distributions.get(module, ())}
         if installed_anyway & {*names, canonicalize_name(module)}:
             continue
@@ -180,7 +261,8 @@ def warn_of_undeclared_imports(plan: Plan) -> list[PlanError]:
     ]
 
 
-def _entry_modules(plan: Plan) -> Iterator[str]:
+def entry_modules(plan: Plan) -> Iterator[str]:
+    """Yield the modules from which the plan's processes load the application."""
     for variant in (plan, *plans_by_environment(plan).values()):
         variables = application_variables(variant)
         yield from variant.imports

@@ -13,6 +13,7 @@ from celeriac.deploy.dependencies import (
     DeclaredDependencies,
     celeriac_extras,
     declared_dependencies,
+    find_project_root,
     find_unlisted_imports,
     read_pyproject,
 )
@@ -102,7 +103,10 @@ def render(plan: Plan, install_source: InstallSource | None = None) -> dict[str,
         install_source: Where the image gets Celeriac. By default, that is where this installation came from.
     """
     install_source = install_source or read_install_source()
-    command, base = celeriac_render_command_text(plan, "dockerfile"), _base_image(plan.folder)
+    command, base = (
+        celeriac_render_command_text(plan, "dockerfile"),
+        _base_image(find_project_root(plan.folder)),
+    )
     head = _HEAD.format(name=plan.name, command=command)
     if install_source.path is not None:
         # Use a relative path, so that the file is the same on every machine.
@@ -155,6 +159,10 @@ def _celeriac_install_lines(install_source: InstallSource, extras: set[str]) -> 
 def _project_install_lines(declared: DeclaredDependencies) -> str:
     if declared.kind == "none":
         return "# The project has no pyproject.toml or requirements.txt to install.\n"
+    if declared.kind == "outside":
+        listed = "".join(f" \\\n    {shlex.quote(line)}" for line in declared.requirements)
+        note = f"# From {declared.main_file}, which is outside the build context. Render again when it changes.\n"
+        return note + (listed and f"RUN pip install{listed}\n")
     if declared.kind == "package":
         return "COPY . .\nRUN pip install .\n"
     lines = ["# Install dependencies first, so that this layer is rebuilt only when they change."]

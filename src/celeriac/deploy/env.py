@@ -122,6 +122,10 @@ def env_variables_to_forward(
     """
     plan_keys = {f"[celeriac].{key}" for key in overridden_keys}
     found = {variable.name: variable for variable in plan.variables if not set(variable.at) <= plan_keys}
+    for name, variable in found.items():
+        if (variable.default or "").endswith("://..."):
+            # The server is on another host, and only the operator knows its address.
+            found[name] = msgspec.structs.replace(variable, required=True)
     for variable in _env_variables_not_referenced_by_plan(plan):
         found.setdefault(variable.name, variable)
     known = {env_variable_for_url_key(plan, key) for key in overridden_keys}

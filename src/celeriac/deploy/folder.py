@@ -88,6 +88,13 @@ class RenderedFolder:
         for key, path in conflicts:
             del self._checksums[key][path]
         edited = [path for path in self.manually_edited_files(files) if path not in generated]
+        if edited and not force and self._key not in self._checksums and not self._project_in_headers(edited):
+            raise DeployError(
+                "DEPLOY-002",
+                f"the directory already has its own {', '.join(edited)}",
+                at=str(self._folder),
+                fix="rename what you want to keep, pass another directory to --output, or overwrite with --force",
+            )
         if edited and not force:
             raise DeployError(
                 "DEPLOY-002",

@@ -1,4 +1,4 @@
-"""Finds the packages that a project's app imports, by reading its source files instead of running them."""
+"""Finds the files and packages that a project's app imports, by reading its source files instead of running them."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ import sys
 import warnings
 from collections.abc import Iterable, Iterator
 from pathlib import Path
+from typing import NamedTuple
 
 #: The modules of a Django app that Django and Celery import without an import statement.
 _DISCOVERED = ("apps", "models", "admin", "tasks")
@@ -14,15 +15,22 @@ _DISCOVERED = ("apps", "models", "admin", "tasks")
 _SETTINGS_WITH_PATHS = ("_APPS", "MIDDLEWARE")
 
 
-def imported_packages(folder: Path, entry_modules: Iterable[str]) -> set[str]:
-    """Return the top-level names of the third-party modules that these modules import, directly or not.
+class Imports(NamedTuple):
+    """The top-level names of the third-party modules that an app imports, and the syntax trees of its own files."""
+
+    packages: set[str]
+    files: dict[Path, ast.AST]
+
+
+def follow_imports(folder: Path, entry_modules: Iterable[str]) -> Imports:
+    """Return what these modules import, directly or not.
 
     The search also follows strings that name one of the project's modules, as Django's settings do. It skips imports
     that are optional or only for type checking.
     """
     roots = (folder, folder / "src")
     packages: set[str] = set()
-    seen: set[Path] = set()
+    seen: dict[Path, ast.AST] = {}
     names = [(module, True) for module in entry_modules]
     while names:
         name, is_import = names.pop()
@@ -37,9 +45,9 @@ def imported_packages(folder: Path, entry_modules: Iterable[str]) -> set[str]:
             packages.add(parts[0])
         for file, package in files:
             if file not in seen:
-                seen.add(file)
-                names += _referenced_modules(_parse(file), package)
-    return packages
+                seen[file] = _parse(file)
+                names += _referenced_modules(seen[file], package)
+    return Imports(packages, seen)
 
 
 def _source_files(roots: Iterable[Path], parts: list[str]) -> Iterator[tuple[Path, list[str]]]:

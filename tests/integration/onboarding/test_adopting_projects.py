@@ -313,11 +313,25 @@ def test_module_that_replaces_a_launcher_keeps_the_pools_and_the_apps_own_variab
     place.write("prepared.py", "from tasks import app\n")
     place.write("Procfile", "worker: python manage.py celery -A tasks worker -Q celery -c 3\n")
     report = adopted(place, "-A", "prepared")
-    assert 'broker = "${SHOP_URL}"' in report["text"]
+    assert 'broker = "${SHOP_URL:-redis://}"' in report["text"]
     assert "concurrency = 3" in report["text"]
     assert codes(report)[0] == "ADOPT-156"
     assert "ADOPT-101" not in codes(report)
     assert report["sender_line"] == "from prepared import app; import celeriac; celeriac.adopt(app)"
+
+
+@pytest.mark.full
+def test_variable_for_which_the_app_has_a_default_stays_optional(place):
+    place.environ["SHOP_URL"] = "redis://127.0.0.1:1/0"
+    place.write("requirements.txt", "celery==5.4.0\n")
+    place.write(
+        "tasks.py",
+        "import os\nfrom celery import Celery\n"
+        "app = Celery('tasks', broker=os.getenv('SHOP_URL', 'redis://127.0.0.1:1/7'))\n",
+    )
+    assert codes(adopted(place))[0] == "PLAN-273"
+    del place.environ["SHOP_URL"]
+    assert "redis://127.0.0.1:1/7" in place.celeriac("check").stdout
 
 
 def test_settings_that_are_not_preserved_are_listed_as_a_failure(place):

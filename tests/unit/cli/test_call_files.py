@@ -169,3 +169,9 @@ def test_arguments_that_may_be_text_stay_text(capsys):
     assert not capsys.readouterr().err
     assert parse_argument(find("other"), "[draft") == "[draft"
     assert "sent as a string" in capsys.readouterr().err
+
+
+def test_json_numbers_get_the_type_of_their_parameter():
+    line = '{"total": 12345678901234567.10, "size": 2.0, "other": 2.0, "order": {"price": [0.1]}}'
+    expected = {"total": Decimal("12345678901234567.10"), "size": 2, "other": 2.0, "order": {"price": [0.1]}}
+    assert repr(read(line, function=typed)) == repr([expected])

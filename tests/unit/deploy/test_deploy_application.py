@@ -13,7 +13,10 @@ import pytest
 from ruamel.yaml import YAML
 
 from celeriac.deploy.application import application_variables, with_launch_variables
-from celeriac.deploy.dependencies import warn_of_undeclared_imports
+from celeriac.deploy.code_variables import warn_of_variables_not_passed
+from celeriac.deploy.compose import warn_of_hidden_compose_files
+from celeriac.deploy.dependencies import warn_of_outdated_requirements, warn_of_undeclared_imports
+from celeriac.deploy.folder import RenderedFolder
 from celeriac.deploy.targets import read_plan_with_variable_defaults, render
 from celeriac.errors import DeployError, PlanError
 from celeriac.plan import Plan
@@ -151,6 +154,68 @@ def test_image_installs_declared_dependencies(tmp_path, files, expected):
     lines = dockerfile(plan_of(tmp_path, {**files, "tasks.py": "import yaml\n"}, head='imports = ["tasks"]'))
     at = lines.index(expected[-1])
     assert lines[at - 1 : at + 2] == [*expected, ""]
+
+
+@pytest.mark.parametrize(
+    ("folder", "files"),
+    [
+        ("src", {"../requirements.txt": "-e .\nPyYAML>=6\r\n\ngunicorn  # the server"}),
+        (
+            "apps/site",
+            {"../../.git": "", "../../pyproject.toml": '[project]\ndependencies = ["PyYAML>=6", "gunicorn"]'},
+        ),
+    ],
+)
+def test_image_installs_dependencies_that_are_declared_above_the_plan(tmp_path, folder, files):
+    plan = plan_of(tmp_path / folder, {**files, "tasks.py": "import yaml"}, head='imports = ["tasks"]')
+    assert "RUN pip install \\\n    'PyYAML>=6' \\\n    gunicorn\n" in "\n".join(dockerfile(plan))
+    assert warn_of_undeclared_imports(plan) == []
+
+
+def test_dependencies_above_the_repository_are_ignored(tmp_path):
+    plan = plan_of(tmp_path / "src", {".git": "", "../requirements.txt": "gunicorn"})
+    assert "gunicorn" not in "".join(dockerfile(plan))
+
+
+@pytest.mark.parametrize("line", ["./vendor/client", "--index-url https://ann:s3cret@index.example"])
+def test_outside_requirement_that_is_not_a_name_is_refused(tmp_path, line):
+    with pytest.raises(DeployError, match="DEPLOY-040") as raised:
+        dockerfile(plan_of(tmp_path / "src", {"../requirements.txt": line}))
+    assert "s3cret" not in str(raised.value)
+
+
+def test_requirements_that_are_too_old_for_celeriac_are_reported(tmp_path):
+    old = ["Celery==5.4.0", "celery<5.5", "kombu~=5.3.1", "sqlalchemy==1.*", "redis[hiredis]<=5.1"]
+    fine = ["celery==5.6.1", "celery~=5.3", "celery>=4,!=5.5.0", "flask==1.0", "click==7; python_version<'3'"]
+    (tmp_path / "requirements.txt").write_text("\n".join(old + fine))
+    warnings = warn_of_outdated_requirements(tmp_path, ["redis"])
+    assert [re.findall(r"requires (.*), but", warning.message)[0] for warning in warnings] == old
+
+
+def test_variables_that_the_code_reads_and_containers_lack_are_reported(tmp_path):
+    settings = (
+        "config('SECRET', default='x'), env.bool('DEBUG'), os.getenv('ZONE'), os.environ['TOKEN']\n"
+        "os.environ.get('LISTED'), os.getenv('CELERY_BROKER_URL'), app.config.get('KEY'), os.getenv('HOME')\n"
+        "os.environ['WRITTEN'] = '1'"
+    )
+    files = {"manage.py": MANAGE, "site_/settings.py": settings, "script.py": "os.getenv('UNUSED')"}
+    [warning] = warn_of_variables_not_passed(plan_of(tmp_path, files, deploy='optional = ["LISTED"]'))
+    assert warning.message.endswith(": DEBUG, SECRET, TOKEN, ZONE.")
+
+
+def test_container_files_of_an_existing_project_are_not_replaced_silently(tmp_path):
+    plan = plan_of(tmp_path, {"Dockerfile": "FROM python", "docker-compose.yml": ""})
+    assert [warning.code for warning in warn_of_hidden_compose_files(tmp_path)] == ["PLAN-275"]
+    with pytest.raises(DeployError, match="already has its own Dockerfile"):
+        RenderedFolder(tmp_path, "dockerfile", "shop").write(render(plan, "dockerfile"))
+
+
+def test_address_of_a_remote_broker_that_the_app_reads_is_required(tmp_path):
+    text = PLAN.format(head='app = "shop"', deploy="").replace(
+        "redis://redis:6379/0", "${SHOP_URL:-redis://...}"
+    )
+    environment = services(plan_of(tmp_path, {"celeriac.toml": text}))["web"]["environment"]
+    assert environment["SHOP_URL"].startswith("${SHOP_URL:?")
 
 
 def test_image_has_the_python_that_the_project_requires(tmp_path):

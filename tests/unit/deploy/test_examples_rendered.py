@@ -34,7 +34,7 @@ def test_rendered_files_of_an_example_are_current(folder: Path):
 def test_command_in_the_compose_header_generates_every_required_variable():
     example = EXAMPLES / "portfolio"
     text = (example / "deploy" / "compose" / "compose.yaml").read_text()
-    [environment] = re.findall(r"celeriac(?: --env (\w+))? render env > .env", text)
+    [environment] = re.findall(r"celeriac(?: --env (\w+))? render env >> .env", text)
     asked = render(read_plan_with_variable_defaults(example / "celeriac.toml", environment or None), "env")[
         ".env.example"
     ]

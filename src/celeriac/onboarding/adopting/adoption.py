@@ -17,7 +17,7 @@ import msgspec
 
 from celeriac.errors import AdoptError
 from celeriac.onboarding.adopting import dagster
-from celeriac.onboarding.adopting.advice import Advice, collect_advice
+from celeriac.onboarding.adopting.advice import Advice, advice_on_requirements, collect_advice
 from celeriac.onboarding.adopting.comparison import (
     ConfigDifference,
     compare_app_snapshots,
@@ -327,7 +327,8 @@ def adopt_project(
                 carried=environ,
             ),
         ],
-        advice=collect_advice(before, lines, pools, pins | from_options, unstable),
+        advice=advice_on_requirements(before, location.root)
+        + collect_advice(before, lines, pools, pins | from_options, unstable),
         connected=before.connected,
         sender_line=sender_line,
         sender_file=sender_file,

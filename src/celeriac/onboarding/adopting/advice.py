@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
 from typing import Any
 
 import msgspec
 
 from celeriac.app.settings import SETTINGS
+from celeriac.deploy.dependencies import warn_of_outdated_requirements
 from celeriac.onboarding.adopting.comparison import uses_task_priorities
 from celeriac.onboarding.adopting.discovery import CeleryCommandLine
 from celeriac.onboarding.adopting.snapshot import AppSnapshot
@@ -63,6 +65,14 @@ def collect_advice(
         *_advice_on_settings_kept_at_celery_defaults(
             pins, has_beat=bool(snapshot.schedules) or any(line.kind == "beat" for line in lines)
         ),
+    ]
+
+
+def advice_on_requirements(snapshot: AppSnapshot, folder: Path) -> list[Advice]:
+    """Return the project's requirements that must be raised, because installing Celeriac has overridden them."""
+    return [
+        Advice(code=warning.code, message=warning.message, at=warning.at or "", fix=warning.fix or "")
+        for warning in warn_of_outdated_requirements(folder, [capabilities_of(snapshot.broker).extra or ""])
     ]
 
 

@@ -269,7 +269,9 @@ def url_for_plan(url: str, environ: Mapping[str, str], variable: str, *, is_set_
     # Try `variable` first, because the broker's and the result backend's variables may hold the same URL.
     for name in (variable, *environ):
         if environ.get(name) == url and "://" in url:
-            return f"${{{name}}}"
+            # The app may have a default, so its other commands must keep working without the variable.
+            default = remove_address(url)
+            return f"${{{name}:-{default}}}" if is_set_by_app and lacks_address(default) else f"${{{name}}}"
     # The app may compute another address on another host.
     written = remove_address(url) if is_set_by_app else url
     is_default_login = re.search(r"//guest(:guest)?@(localhost|127\.0\.0\.1)", written)
