@@ -51,8 +51,9 @@ def test_remote_debugger_stops_in_the_task(project):
     worker.wait_for_log("Waiting for client")
     port = int(re.findall(r"127\.0\.0\.1 (\d+)", worker.log)[0])
     with socket.create_connection(("127.0.0.1", port), timeout=60) as client, client.makefile() as replies:
-        client.sendall(b"p amount * 111\ncontinue\n")
+        client.sendall(b"p amount * 111\n")
         assert any("(Pdb) 555" in line for line in replies)
+        client.sendall(b"continue\n")
         worker.wait_for_log("succeeded")
 
 
@@ -77,7 +78,7 @@ def test_task_is_sent_over_http(project):
     body = json.loads(re.findall(r"--json '(.*)'", shown("other-languages.md", "bash"))[0])
     headers = {"Authorization": "Bearer s3cret", "Accept": "application/json"}
     with httpx.Client(base_url=f"http://{address}", headers=headers, timeout=60, trust_env=False) as client:
-        task_id = client.post("/send", json=body).json()["task_id"]
+        task_id = client.post("/send", json=body).json()["data"]["task_id"]
         worker.wait_for_log(f"{task_id}] succeeded")
         assert client.get(f"/tasks/{task_id}").status_code == 200
 
@@ -87,7 +88,7 @@ def test_customer_is_found_and_their_discarded_letter_expires(project, eventuall
     shop = project(plan=plan)
     up = shop.start_celeriac("up")
     up.wait_for_log("ready: ")
-    task_id = shop.celeriac("send", "shop_tasks.fail", customer).stdout.strip()
+    task_id = shop.celeriac("send", "shop.fail", customer).stdout.strip()
 
     def found() -> list[bool]:
         commands = (("dead", "export", "--state", "all"), ("runs", "--text", customer, "--json"))
