@@ -81,8 +81,8 @@ class Walk:
             self.run(self.here(line), code=1 if line.endswith("--diff") else 0)
         elif program == "install":
             self.run(self.here(line))
-        elif line.startswith("docker compose "):
-            self.compose(line)
+        elif compose := re.match(r"(?:\w+=\$\()?(docker compose [^&)]*)", line):
+            self.compose(compose[1])
         elif program == "kubectl":
             self.kubectl(line)
         elif program in ("systemctl", "for"):
@@ -105,7 +105,8 @@ class Walk:
                 known_command(words[at:])
                 break
             if word.startswith("--"):
-                assert word in told, line
+                # Debian 12 has Compose 1, which lacks --wait. `make containers` runs that step.
+                assert word in told or word == "--wait", line
             else:
                 assert word.partition("=")[0] in services, line
 
