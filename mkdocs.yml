@@ -138,6 +138,7 @@ nav:
       - docs/reference/resumable-tasks.md
       - docs/reference/results.md
       - docs/reference/dead-letters.md
+      - docs/reference/retention.md
       - docs/reference/beat.md
       - docs/reference/postgresql.md
       - docs/reference/redis.md

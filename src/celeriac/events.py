@@ -160,6 +160,10 @@ VOCABULARY: dict[str, tuple[int, str]] = {
         "record {record} of the spool {path} cannot be sent and was quarantined: {error}",
     ),
     "spool.trouble": (logging.ERROR, "tasks in the spool cannot be sent, retrying: {error}"),
+    "chords.unreleased": (
+        logging.WARNING,
+        "the chords of the discarded dead letters will expire late: {error}",
+    ),
     "chords.unseen": (logging.WARNING, "could not check chords for lost header tasks: {error}"),
     "outbox.away": (
         logging.WARNING,

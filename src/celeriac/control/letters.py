@@ -444,7 +444,7 @@ class DeadLetterService:
                 with deadline(_RELEASE_CHORDS_S):
                     release_chords(app, members)
             except Exception as error:  # The letters are discarded, even if the app cannot be loaded.
-                emit("deadletters", "chords.unseen", error=error)
+                emit("deadletters", "chords.unreleased", error=error)
 
     def _delete_checkpoints(self, letters: Sequence[Letter]) -> None:
         # An untrusted message can name any task.

@@ -30,7 +30,7 @@ from celeriac.coordination.permits import (
 from celeriac.coordination.permits_scripts import LIMIT_KEYS, SCRIPTS, SHARED_KEYS, to_ms
 from celeriac.stores.redis import ANSWER_TIMEOUT_S
 from celeriac.stores.scripts import EncodedScriptKeys, LuaScript
-from celeriac.system.deadlines import time_left_s
+from celeriac.system.deadlines import size_allowance_s, time_left_s
 
 T = TypeVar("T")
 #: Limits per script call. A script blocks the server while it runs.
@@ -375,7 +375,7 @@ class RedisPermitStore:
         """Return the server's time at which the caller stops waiting for a reply, or 0 if it has no deadline."""
         if time_left_s() == math.inf:
             return 0
-        return math.ceil((self._clock.now() + time_left_s(ANSWER_TIMEOUT_S)) * 1000)
+        return math.ceil((self._clock.now() + time_left_s(ANSWER_TIMEOUT_S + size_allowance_s())) * 1000)
 
     def _run_permit_script(self, script: str, limits: Sequence[str], *arguments: Any) -> Any:
         is_common = len(limits) <= _CACHED_REPEATS and len(set(limits)) <= 1

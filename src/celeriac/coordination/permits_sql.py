@@ -441,7 +441,8 @@ class SqlPermitStore:
                     first.scalar_subquery(),
                 )
                 .where(
-                    limits.c.look_at <= now,
+                    # Without statistics, PostgreSQL uses the index only if the range has both ends.
+                    limits.c.look_at.between(0, now),
                     or_(*(_starts_with_condition(limits.c.name, prefix) for prefix in prefixes)),
                 )
                 .order_by(limits.c.look_at)

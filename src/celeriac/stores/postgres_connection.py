@@ -23,7 +23,7 @@ from celeriac.plan.postgres import PostgresUrl
 from celeriac.stores.postgres import LIBPQ_DEFAULTS, create_schema, is_out_of_connections
 from celeriac.stores.postgres_text import TextEscaper, escaper_for_encoding
 from celeriac.system import silence
-from celeriac.system.deadlines import time_left_s
+from celeriac.system.deadlines import size_allowance_s, time_left_s
 from celeriac.system.forks import ProcessLocal, delay_forks
 from celeriac.system.polling import wait_until_readable, wait_until_writable
 
@@ -56,6 +56,9 @@ _CREATION_TIMEOUT_S = 10.0
 _POOLER_CANCEL_TIMEOUT_S = 0.25
 #: How often a connection attempt checks the caller's deadline.
 _CONNECT_POLL_S = 0.1
+_PROGRESS_CHECK_S = 0.5
+#: A connection plans its statements again after this many uses, but at most this often.
+_REPLAN_AFTER_USES, _REPLAN_EVERY_S = 100, 5.0
 _WRITABLE = int(Ready.W)
 #: How long a stopping process waits for a statement whose timeout is at most the usual one.
 _STOPPING_TIMEOUT_S, _USUAL_TIMEOUT_S = 3.0, 10.0
@@ -235,19 +238,21 @@ class PostgresConnection(psycopg.Connection[Any]):
     def _with_timeout(self, steps: Generator[Any, Any, Any]) -> Generator[Any, Any, Any]:
         """Give psycopg's wait generator a timeout. psycopg resumes it several times a second while idle."""
         started_at, has_waited = time.monotonic(), False
+        timeout_s = self.timeout_s + size_allowance_s()
         try:
             wanted = next(steps)
             while True:
                 ready = yield wanted
                 waited_s, has_waited = time.monotonic() - started_at, True
-                # Early versions of psycopg 3.2 report an idle socket as readable.
-                if (
-                    _has_timed_out(self._server, waited_s, self.timeout_s)
-                    and not ready & _WRITABLE
-                    and not wait_until_readable([self.pgconn.socket], 0)
-                ):
-                    silence.record_timeout(self._server)
-                    raise NoAnswerError(f"no answer within {min(waited_s, self.timeout_s):.3g} s")
+                has_timed_out = _has_timed_out(self._server, waited_s, timeout_s)
+                if has_timed_out or (ready and waited_s > _PROGRESS_CHECK_S):
+                    # Early versions of psycopg 3.2 report an idle socket as readable.
+                    if ready & _WRITABLE or wait_until_readable([self.pgconn.socket], 0):
+                        # A large request or reply is still flowing. Only silence counts towards the timeout.
+                        started_at += waited_s
+                    elif has_timed_out:
+                        silence.record_timeout(self._server)
+                        raise NoAnswerError(f"no answer within {min(waited_s, timeout_s):.3g} s")
                 wanted = steps.send(ready)
         except StopIteration as done:
             if has_waited:
@@ -261,6 +266,20 @@ class AutocommitConnection(PostgresConnection):
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
         self._statement_names: dict[str, bytes] = {}
+        self._uses, self._planned_at = 0, time.monotonic()
+
+    def discard_old_plans(self) -> None:
+        """Count one use, and occasionally make the server plan the prepared statements again.
+
+        The plan for a tiny table reads all of it. The server would keep that plan until the next ANALYZE, even if a
+        backlog has filled the table in the meantime.
+        """
+        self._uses += 1
+        if self._uses >= _REPLAN_AFTER_USES and time.monotonic() - self._planned_at >= _REPLAN_EVERY_S:
+            self._uses, self._planned_at = 0, time.monotonic()
+            if not self.is_pooled:
+                self.pgconn.send_query(b"DISCARD PLANS")
+                self._wait_for_result()
 
     @contextmanager
     def begin(self) -> Iterator[None]:

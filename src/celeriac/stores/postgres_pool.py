@@ -108,6 +108,7 @@ class ConnectionPool:
                     self._url, limits.connect_timeout_s, limits.reply_timeout_s
                 )
             session.timeout_s = limits.reply_timeout_s
+            session.discard_old_plans()
             yield session
         except BaseException as error:
             # A signal may have interrupted a statement, or the server may be a demoted primary.

@@ -1,0 +1,101 @@
+"""Counts everything in a project's stores, and lets time pass for it."""
+
+from __future__ import annotations
+
+import os
+import re
+import sqlite3
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+import psycopg
+from redis import Redis
+
+#: The columns from which a row's expiry is computed. A row whose column is missing here counts as a leak.
+TIME_COLUMNS = {
+    "expires_at",
+    "expires",
+    "lapses_at",
+    "look_at",
+    "at",
+    "seen_at",
+    "discarded_at",
+    "used",
+    "unused_since",
+}
+_SQLITE_COLUMNS = """
+SELECT t.name, c.name, c.type FROM sqlite_master AS t, pragma_table_info(t.name) AS c
+WHERE t.type = 'table' AND t.name NOT LIKE 'sqlite%'
+"""
+_POSTGRES_COLUMNS = """
+SELECT table_schema || '.' || table_name, column_name, data_type
+FROM information_schema.columns JOIN pg_stat_user_tables ON (schemaname, relname) = (table_schema, table_name)
+"""
+
+
+class Stores:
+    """The files in a project's state folder, and its server. Every table and key is found without being listed."""
+
+    def __init__(self, state_folder: Path, url: str) -> None:
+        self._folder, self._url = state_folder, url
+
+    def _databases(self) -> Iterator[tuple[Any, list[tuple[str, str, str]]]]:
+        for path in self._folder.glob("*.db"):
+            with closing(sqlite3.connect(path, timeout=60, isolation_level=None)) as db:
+                yield db, db.execute(_SQLITE_COLUMNS).fetchall()
+        if self._url.startswith("postgres"):
+            with psycopg.connect(self._url, autocommit=True) as db:
+                yield db, db.execute(_POSTGRES_COLUMNS).fetchall()
+
+    def count(self) -> Counter[str]:
+        """Return the number of rows, members or files of each kind."""
+        counts = Counter(f"file {_kind_of(path.relative_to(self._folder))}" for path in self._paths())
+        for db, columns in self._databases():
+            for table in {table for table, _, _ in columns}:
+                counts[f"table {table}"] += db.execute(f"SELECT count(*) FROM {table}").fetchone()[0]
+        if self._url.startswith("redis"):
+            with Redis.from_url(self._url) as client:
+                sizes = {
+                    "list": client.llen,
+                    "hash": client.hlen,
+                    "set": client.scard,
+                    "zset": client.zcard,
+                    "stream": client.xlen,
+                    "string": bool,
+                }
+                for type_, size_of in sizes.items():
+                    for key in client.scan_iter(count=5000, _type=type_):
+                        kind = _kind_of(key.decode())
+                        # The hash that describes one consumer is like one row.
+                        counts[f"key {kind}"] += 1 if type_ == "hash" and "*" in kind else size_of(key)
+        return +counts
+
+    def _paths(self) -> list[Path]:
+        return [
+            Path(parent, name) for parent, folders, files in os.walk(self._folder) for name in folders + files
+        ]
+
+    def largest_file_mb(self) -> float:
+        return max((path.stat().st_size for path in self._folder.glob("*.db")), default=0) / 2**20
+
+    def age(self, seconds: int) -> None:
+        """Make everything older, while no process is running. Only Redis deletes anything by itself."""
+        for db, columns in self._databases():
+            for table, column, type_ in columns:
+                if column in TIME_COLUMNS:
+                    amount = f"interval '{seconds} s'" if type_.startswith("timestamp") else seconds
+                    db.execute(f"UPDATE {table} SET {column} = {column} - {amount}")
+        for path in self._paths():
+            os.utime(path, (path.stat().st_mtime - seconds,) * 2)
+        if self._url.startswith("redis"):
+            with Redis.from_url(self._url) as client:
+                for key in client.scan_iter(count=5000):
+                    if (left_s := client.ttl(key)) >= 0:
+                        client.expire(key, left_s - seconds)
+
+
+def _kind_of(name: object) -> str:
+    return re.sub(r"[0-9a-f-]{8,}|\d+", "*", str(name))
