@@ -33,13 +33,16 @@ nav:
       - docs/how-to/resumable-tasks.md
       - docs/how-to/async-tasks.md
       - docs/how-to/hooks.md
+      - docs/how-to/process-setup.md
       - docs/how-to/results.md
       - docs/how-to/streams.md
       - docs/how-to/testing.md
+      - docs/how-to/debug.md
   - Send tasks:
       - docs/how-to/sending.md
       - docs/how-to/routing.md
       - docs/how-to/send-many.md
+      - docs/how-to/other-languages.md
       - docs/how-to/outbox.md
       - docs/how-to/spool.md
       - docs/how-to/dependencies.md
@@ -101,6 +104,7 @@ nav:
       - docs/how-to/dead-letters.md
       - docs/how-to/edit-dead-letters.md
       - docs/how-to/discard-dead-letters.md
+      - docs/how-to/erase-data.md
       - docs/how-to/dead-letter-handler.md
       - docs/how-to/lost-chord.md
   - Monitor:
@@ -111,6 +115,7 @@ nav:
       - docs/how-to/monitoring.md
       - docs/how-to/alerts.md
       - docs/how-to/logs.md
+      - docs/how-to/request-id.md
       - docs/how-to/tracing.md
       - docs/how-to/flower.md
   - Troubleshoot:
