@@ -28,7 +28,7 @@ from servers.waiting import eventually
 LEASE_S = 10
 #: How long the test waits for anything. The promise of 30 s is measured, and `make timing` and the soak enforce it.
 PATIENCE_S = 150
-KINDS_OF_CALL = ("plain", "awaited", "delayed", "limited", "resumable", "outbox")
+KINDS_OF_CALL = ("plain", "awaited", "delayed", "limited", "resumable", "streamed", "outbox")
 COMMANDS = {
     "worker-a": ("celeriac", "worker", "all"),
     "worker-b": ("celeriac", "worker", "all", "--replica", "2"),
@@ -55,6 +55,10 @@ concurrency = 2
 
 [tasks.limited]
 concurrency = 1
+
+[tasks.streamed]
+rates = {{ tokens = "5/s" }}
+cost = {{ tokens = "words" }}
 
 [schedules.tick]
 task = "tick"
@@ -149,6 +153,7 @@ class Deployment:
         checks = {
             **{f"{kind} call": lambda kind=kind: self._has_run(kind, since) for kind in KINDS_OF_CALL},
             "result": lambda: self.history("received", since),
+            "stream": lambda: self.history("followed", since),
             "schedule": lambda: self.history("scheduled", since) and self.history("ticked", since),
             "worker-a": lambda: self.history("ran", since, "worker-a"),
             "worker-b": lambda: self.history("ran", since, "worker-b"),

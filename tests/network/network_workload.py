@@ -5,6 +5,7 @@ Every process appends what it does to one history file, with the machine's monot
 
 from __future__ import annotations
 
+import asyncio
 import fcntl
 import itertools
 import json
@@ -12,13 +13,14 @@ import os
 import threading
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 from celery import shared_task, signals
 
 import celeriac
-from celeriac.errors import CeleriacError
+from celeriac.errors import CeleriacError, CoordinationUnavailable, StreamTimeout
 
 SHARED = Path(os.environ["NETWORK_TEST_FOLDER"])
 HOST = os.environ["NETWORK_TEST_HOST"]
@@ -65,6 +67,16 @@ def resumable(self, call: str) -> None:
     note("ran", call)
 
 
+@shared_task(name="streamed")
+def streamed(call: str, words: int = 3) -> None:
+    note("streaming", call)
+    for word in range(words):
+        celeriac.write_stream(word)
+        time.sleep(0.1)
+    celeriac.correct_cost(tokens=2)
+    note("ran", call)
+
+
 @shared_task(name="tick", bind=True)
 def tick(self) -> None:
     note("ticked", self.request.id)
@@ -92,6 +104,8 @@ def send_repeatedly(kind: str, every_s: float, send: Callable[[str], Any]) -> No
             note("accepted", call)
             if kind == "awaited":
                 wait_for_result(call, result)
+            elif kind == "streamed":
+                threading.Thread(target=follow_stream, args=(call, result.id, bool(number % 2))).start()
         time.sleep(every_s)
 
 
@@ -101,6 +115,18 @@ def wait_for_result(call: str, result: Any) -> None:
         note("received", call, value=result.get(timeout=2))
     except Exception as error:
         note("gave up", call, error=type(error).__name__, waited_s=time.monotonic() - started_at)
+
+
+def follow_stream(call: str, task_id: str, is_async: bool) -> None:
+    reader, told = celeriac.read_stream(task_id, timeout=60), []
+
+    async def collect() -> list[celeriac.StreamEvent]:
+        return [event async for event in reader.aevents()]
+
+    with suppress(StreamTimeout, CoordinationUnavailable):
+        for kind, _, value in asyncio.run(collect()) if is_async else reader.events():
+            told = [] if kind == "restarted" else [*told, value if kind == "value" else kind]
+        note("followed", call, told=told)
 
 
 def run_web_process() -> None:
@@ -119,6 +145,7 @@ def run_web_process() -> None:
         "delayed": (2.0, lambda call: plain.apply_async((call,), countdown=1)),
         "limited": (2.0, limited.delay),
         "resumable": (2.0, resumable.delay),
+        "streamed": (3.0, streamed.delay),
         "outbox": (2.0, send_through_outbox),
     }
     for kind, (every_s, send) in senders.items():

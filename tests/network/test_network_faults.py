@@ -150,6 +150,11 @@ def check_guarantees(deployment: Deployment, counts: Mapping[str, int]) -> None:
     assert {name for name, count in counts.items() if count} <= {"accepted", "ran_twice"}, counts
     assert all(event["value"] == event["call"] for event in deployment.history("received"))
     assert {event["error"] for event in deployment.history("gave up")} <= {"TimeoutError"}
+    runs = Counter(event["call"] for event in deployment.history("streaming"))
+    for event in deployment.history("followed"):
+        # A duplicate that is cut off has replaced the output of the run that succeeded. No reader gets half of it.
+        is_replaced = runs[event["call"]] > 1 and event["told"] == ["succeeded"]
+        assert is_replaced or event["told"] == [0, 1, 2, "succeeded"], event
     stored_at = {event["call"]: event["at"] for event in reversed(deployment.history("stored"))}
     items = {(event["call"], event["item"]) for event in deployment.history("item")}
     assert {(call, item) for call in deployment.calls("ran") & stored_at.keys() for item in range(3)} <= items
