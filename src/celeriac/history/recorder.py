@@ -65,7 +65,9 @@ class RunRecorder:
         `on_ready` is called each time that the recorder starts listening.
         """
         chore = Chore("task runs", lambda: self._runs.prune(self._settings.keep), PRUNE_EVERY_S)
-        with get_janitor().running(chore):
+        with get_janitor().running(
+            chore, Chore("activity rows", self._runs.prune_activity, 10 * PRUNE_EVERY_S)
+        ):
             self._record_until_stopped(on_ready)
 
     def _record_until_stopped(self, on_ready: Callable[[], object]) -> None:

@@ -246,6 +246,11 @@ class RunStore(RecordsDatabase):
         merged = self.count(RunFilter(is_merged=True)) if counts.get("revoked") else 0
         return {**counts, "revoked": counts.get("revoked", 0) - merged, "merged": merged}
 
+    def prune_activity(self) -> None:
+        """Delete the expired activity, which `store_runs` does only while tasks are running."""
+        with self._transaction_with_merge_lock() as connection:
+            maintain_activity_table(connection, self._clock.wall())
+
     def prune(self, keep: timedelta) -> int:
         """Delete one batch of the runs whose last event is older than `keep`, and return its size."""
         before = self._clock.wall() - keep.total_seconds()

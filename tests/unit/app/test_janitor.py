@@ -11,6 +11,8 @@ import pytest
 from celeriac import create_app
 from celeriac.app.retention import chores_of
 from celeriac.plan import Plan
+from celeriac.records.run import Description, Run, RunEvent
+from celeriac.records.runs import RunStore
 from celeriac.runtime import flow_of
 from celeriac.system.clock import Clock
 from celeriac.system.janitor import Chore, Janitor
@@ -85,3 +87,16 @@ def test_chores_delete_expired_rows_without_a_further_write(tmp_path, eventually
         context.store.claim("new", "me", timedelta(days=1))
         with Janitor().running(*chores_of(app)):
             eventually(lambda: (count("r.db", "results"), count("c.db", "celeriac_claims")) == (0, 1))
+
+
+def test_activity_expires_without_a_further_task(tmp_path):
+    now = 1_800_000_000.0
+    run = Run(task_id="one", description=Description(task="add"), history=(RunEvent(now, "received"),))
+    with closing(RunStore("sqlite:///records.db", tmp_path, Clock(wall=lambda: now))) as runs:
+        runs.store_runs([run])
+        with closing(sqlite3.connect(tmp_path / "records.db")) as db:
+            runs.prune_activity()
+            assert db.execute("SELECT 1 FROM task_activity").fetchall()
+            now += 86_400
+            runs.prune_activity()
+            assert not db.execute("SELECT 1 FROM task_activity").fetchall()
