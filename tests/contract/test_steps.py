@@ -25,7 +25,7 @@ from zoneinfo import ZoneInfo
 import msgspec
 import pydantic
 import pytest
-from celery import chord
+from celery import chord, current_task
 from celery.exceptions import Reject
 from django.core.exceptions import ValidationError as DjangoValidationError
 from django.utils.text import format_lazy
@@ -1373,6 +1373,23 @@ def test_gathered_steps_fail_in_the_same_order_in_every_run(shop):
     shop.wake()
     shop.drain()
     assert (shop.ran, result.state) == (["OSError"], "SUCCESS")
+
+
+@on_one_store
+def test_plain_functions_of_an_async_task_see_its_request(shop):
+    @shop.task(bind=True)
+    async def report(self):
+        def note(_=None):
+            shop.note((self.request.id, current_task.request.id))
+
+        await asyncio.gather(celeriac.astep("a", note), celeriac.astep("b", note))
+        await celeriac.afor_each("items", [1], note)
+        return await asyncio.to_thread(lambda: [self.request.id, bool(current_task)])
+
+    result = report.delay()
+    shop.drain()
+    assert shop.ran == [(result.id, result.id)] * 3
+    assert result.get(timeout=60) == [None, False], "the threads have kept the request"
 
 
 def reject_form():

@@ -73,6 +73,17 @@ def current_task() -> Any:
     return _state.get_current_task()
 
 
+def call_as_task(task: Any, request: Any, function: Callable[[], Any]) -> Any:
+    """Call a function for a task that runs in another thread, with its `current_task` and `task.request`."""
+    _state._task_stack.push(task)
+    task.request_stack.push(request)
+    try:
+        return function()
+    finally:
+        task.request_stack.pop()
+        _state._task_stack.pop()
+
+
 def unproxy(proxy: Any) -> Any:
     """Return the object behind a Celery proxy."""
     return proxy._get_current_object()

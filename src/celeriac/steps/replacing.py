@@ -10,7 +10,7 @@ from functools import wraps
 from typing import Any
 
 from celeriac.message import TaskMessage
-from celeriac.steps.run import CURRENT_RUN
+from celeriac.steps.task_run import CURRENT_RUN
 
 
 def marking_replacement(send: Callable[..., Any]) -> Callable[..., Any]:

@@ -8,7 +8,6 @@ import threading
 import time
 from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from contextlib import contextmanager, suppress
-from contextvars import ContextVar
 from functools import partial
 from types import TracebackType
 from typing import Any, TypeVar
@@ -34,7 +33,7 @@ from celeriac.steps.session import Session
 from celeriac.steps.stopping import POLL_S, Stopper
 from celeriac.steps.stored import ClaimedJournal
 from celeriac.steps.suspending import Waits
-from celeriac.steps.task_run import FORGIVEN_FIELD, TaskRun, delivered_arguments, delivery_of
+from celeriac.steps.task_run import CURRENT_RUN, FORGIVEN_FIELD, TaskRun, delivered_arguments, delivery_of
 from celeriac.steps.transactions import (
     TRANSACTION_CHECKS,
     SqlAlchemyWork,
@@ -51,8 +50,6 @@ MAX_STEPS = 10_000
 MAX_TOTAL_BYTES = 16 * 1024 * 1024
 #: The worker's own soft and hard time limits, for the tasks that have none.
 POOL_TIME_LIMITS: list[float | None] = [None, None]
-#: The run of the current task, unless that was called directly. It reaches the coroutines that the task starts.
-CURRENT_RUN: ContextVar[TaskRun | None] = ContextVar("celeriac-run", default=None)
 _creating = threading.Lock()
 
 

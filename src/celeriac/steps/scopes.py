@@ -13,7 +13,11 @@ from collections import Counter
 from collections.abc import Callable, Coroutine, Iterator
 from contextvars import ContextVar
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any, Literal, TypeVar
+
+from celeriac.compat.celery import call_as_task
+from celeriac.steps.task_run import CURRENT_RUN
 
 T = TypeVar("T")
 
@@ -96,7 +100,10 @@ class _AsyncMode(Mode):
     async def call(self, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         if inspect.iscoroutinefunction(function):
             return await function(*args, **kwargs)
-        result = await asyncio.to_thread(function, *args, **kwargs)
+        call = partial(function, *args, **kwargs)
+        if (run := CURRENT_RUN.get()) is not None:
+            call = partial(call_as_task, run.task, run.request, call)
+        result = await asyncio.to_thread(call)
         return await result if inspect.isawaitable(result) else result
 
     async def request(self, function: Callable[[], T]) -> T:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import AbstractContextManager
+from contextvars import ContextVar
 from copy import deepcopy
 from typing import TYPE_CHECKING, Any, Protocol
 
@@ -22,6 +23,8 @@ if TYPE_CHECKING:
 
 #: On a request: the number of retries that the task had used when it last made progress.
 FORGIVEN_FIELD = "celeriac_forgiven_retries"
+#: The run of the current task, unless that was called directly. It reaches the coroutines that the task starts.
+CURRENT_RUN: ContextVar[TaskRun | None] = ContextVar("celeriac-run", default=None)
 
 
 class TaskRun(Protocol):

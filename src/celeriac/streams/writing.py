@@ -22,8 +22,7 @@ from celeriac.flow.context import FlowContext
 from celeriac.flow.identity import short_sha256_digest
 from celeriac.message import TaskMessage
 from celeriac.steps.ending import retry_in_background
-from celeriac.steps.run import CURRENT_RUN
-from celeriac.steps.task_run import TaskRun
+from celeriac.steps.task_run import CURRENT_RUN, TaskRun
 from celeriac.streams.entries import (
     Ending,
     Entry,

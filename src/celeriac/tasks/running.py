@@ -40,8 +40,8 @@ from celeriac.publish.continuations import continuing
 from celeriac.runtime import Runtime, find_runtime
 from celeriac.steps.interruptions import Interruption
 from celeriac.steps.replacing import marking_replacement
-from celeriac.steps.run import CURRENT_RUN, ResumableRun, steps_of
-from celeriac.steps.task_run import TaskRun
+from celeriac.steps.run import ResumableRun, steps_of
+from celeriac.steps.task_run import CURRENT_RUN, TaskRun
 from celeriac.system.pool_process import SLOT
 from celeriac.system.running_tasks import RUNNING
 from celeriac.system.task_commands import COMMANDS

@@ -33,7 +33,7 @@ from celeriac.protocols import Args, BoundTask, Kwargs, Options, TaskRequest
 from celeriac.publish.admission import CallMerged
 from celeriac.publish.fallback import CURRENT_OUTBOX_BLOCK
 from celeriac.runtime import find_runtime
-from celeriac.steps.run import CURRENT_RUN
+from celeriac.steps.task_run import CURRENT_RUN
 from celeriac.tasks.batched import require_single_call_argument
 from celeriac.tasks.forwarding import carry_revocation, keep_encoding, own_queue_of
 from celeriac.tasks.pickled import pickle_arguments
