@@ -49,5 +49,5 @@ _digests:
   "src/workflows/ml_pipeline.py": c7e18e81907a8ae74e4622098f775b95f120927a
   "tests/conftest.py": 9c6accd7972c8268f6fcb245fd597b460aa26dcd
   "tests/test_tables.py": 4c03f1d14dd08bf5a253fdc207ec985a55beb593
-  "tests/test_tasks.py": 19b0ced224f317fdb05d66963aea063190343f84
+  "tests/test_tasks.py": 0cfeef5bd8c43fc7d3c980771d630f705c8a2057
   "tests/test_workflows.py": 60b7d0ad6046212fbfbb08f6aea008fcbf0cd6a4

@@ -46,9 +46,10 @@ def test_incomplete_rows_are_dropped_and_counted(caplog: pytest.LogCaptureFixtur
     assert f"dropped 1 of {len(ROWS) + 1} rows" in caplog.text
 
 
-def test_rows_that_are_too_large_for_a_message_pass_through_a_chain() -> None:
+def test_rows_that_are_too_large_for_a_message_pass_through_a_chain(celeriac_sent: Any) -> None:
     rows = [{"category": f"C{number:05}", "value": 1.0, "count": number} for number in range(10_000)]
-    assert (transform_data.s(rows) | transform_data.s()).delay().get() == rows
+    assert (transform_data.s(rows) | transform_data.s()).delay().get(timeout=60) == rows
+    celeriac_sent.times(2, transform_data)
 
 
 def test_a_source_is_read_and_what_is_missing_is_null(sales: Path) -> None:
