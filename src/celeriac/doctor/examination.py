@@ -101,8 +101,8 @@ def run_rules(
     except ReadingUnavailable:  # Another rule reports the outage, and nothing is hidden.
         mutes = {}
     incidents = join_findings(plan, findings, mutes)
-    joined = {(each.code, each.at, each.message): each for incident in incidents for each in incident.related}
-    findings = [joined.get((each.code, each.at, each.message), each) for each in findings]
+    joined = {(each.rule, each.at, each.message): each for incident in incidents for each in incident.related}
+    findings = [joined.get((each.rule, each.at, each.message), each) for each in findings]
     return DoctorReport(
         findings=tuple(sorted(findings, key=lambda finding: finding.level != "trouble")),
         incidents=incidents,
