@@ -220,6 +220,7 @@ class PostgresDatabase:
 
     def _find_tables(self) -> bool:
         with self._translate_errors(), self.pool.borrow_connection(self, _LIMITS) as session:
+            session.use_schema(self._url.schema)
             return read_format_version(session, self._url, _FORMAT_TABLE) is not None
 
     def reclaim_space(self, for_s: float) -> bool:
@@ -235,6 +236,7 @@ class PostgresDatabase:
     def _session(self) -> Iterator[AutocommitConnection]:
         self._is_in_use = True
         with self._translate_errors(), self.pool.borrow_connection(self, _LIMITS) as session:
+            session.use_schema(self._url.schema)
             if not self._has_tables:
                 _ensure_tables(session, self._url)
                 self._has_tables = True

@@ -6,10 +6,11 @@ Workers start no paused tasks until they are resumed. Publishing continues, and 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from datetime import datetime
 from typing import TYPE_CHECKING
 
+from celeriac.app.brokers import supports_remote_control
 from celeriac.control.acting import audited_action
 from celeriac.control.broker import (
     is_control_or_event_queue,
@@ -18,10 +19,12 @@ from celeriac.control.broker import (
     require_celeriac_workers,
     unknown_queue_error,
 )
+from celeriac.control.worker_queries import open_remote_control
 from celeriac.coordination import open_coordination
 from celeriac.errors import BrokerError, FlowError
 from celeriac.flow import get_flow_control
 from celeriac.flow.overrides import KINDS, PauseAndOverrideStore
+from celeriac.flow.pauses import announce_changed_pauses
 from celeriac.plan import Plan
 
 if TYPE_CHECKING:
@@ -74,7 +77,8 @@ def pause(
         changed = [target for target in targets if overrides.pause(target, until)]
         when = f" until {datetime.fromtimestamp(until).astimezone():%Y-%m-%d %H:%M %Z}" if until else ""
         entry.outcome = f"paused {_format_target_names(changed)}{when}" if changed else "paused already"
-        return changed
+    _announce(plan, load, changed)
+    return changed
 
 
 def resume(plan: Plan, load: Callable[[], Celery], targets: Sequence[str]) -> list[str]:
@@ -90,11 +94,21 @@ def resume(plan: Plan, load: Callable[[], Celery], targets: Sequence[str]) -> li
     ):
         changed = [target for target in targets if overrides.resume(target)]
         entry.outcome = f"resumed {_format_target_names(changed)}" if changed else "not paused"
+    _announce(plan, load, changed)
     for target in targets:
         if not target.startswith("queue:"):
             # Release the tasks even if the target was no longer paused, because its pause may have expired.
             get_flow_control(load()).release_paused_tasks(target)
     return changed
+
+
+def _announce(plan: Plan, load: Callable[[], Celery], changed: Sequence[str]) -> None:
+    """Tell idle workers about changed queues. Each task checks the other pauses before it starts."""
+    # Workers also poll, and a pause must remain possible while the app or the broker is broken.
+    with suppress(Exception):
+        if _queue_names_in_targets(changed) and supports_remote_control(app := load()):
+            with open_remote_control(plan, app) as control:
+                announce_changed_pauses(control)
 
 
 def _queue_names_in_targets(targets: Sequence[str]) -> list[str]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sqlite3
 import time
+from collections.abc import Sequence
 from contextlib import closing
 from pathlib import Path
 from typing import Any, Protocol
@@ -34,6 +35,9 @@ class DocumentReader(Protocol):
     def read(self, key: str) -> bytes | None:
         """Return a document's value, or None if it does not exist. Raise `CoordinationError` on failure."""
 
+    def read_many(self, keys: Sequence[str]) -> list[bytes | None]:
+        """Read several documents like `read`, with one request to a server."""
+
     def may_have_permit_queues(self) -> bool:
         """Return False if the store certainly has no permit queues. Raise `CoordinationError` on failure."""
 
@@ -54,6 +58,9 @@ class SQLiteDocumentReader:
     def read(self, key: str) -> bytes | None:
         row = self._fetch_first_row(_VALUE_QUERY, key, time.time())
         return None if row is None else bytes(row[0])
+
+    def read_many(self, keys: Sequence[str]) -> list[bytes | None]:
+        return [self.read(key) for key in keys]
 
     def may_have_permit_queues(self) -> bool:
         return self._fetch_first_row("SELECT 1 FROM celeriac_limits LIMIT 1") is not None
@@ -99,6 +106,9 @@ class ServerDocumentReader:
     def read(self, key: str) -> bytes | None:
         found = self._store.load_document(key)
         return None if found is None else found.value
+
+    def read_many(self, keys: Sequence[str]) -> list[bytes | None]:
+        return [None if found is None else found.value for found in self._store.load_documents(keys)]
 
     def may_have_permit_queues(self) -> bool:
         return True

@@ -220,6 +220,9 @@ class PermitStore(Protocol):
     def limits_due_for_sweep(self, prefixes: Sequence[str], count: int) -> list[LimitDueForSweep]:
         """Return up to `count` limits with one of these prefixes whose sweep time has come."""
 
+    def seconds_until_sweep(self, prefix: str) -> float:
+        """Return how long no limit with this prefix is due, with one request. It is infinite if there is none."""
+
     def postpone_sweeps(self, delays: Mapping[str, timedelta]) -> None:
         """Set the next sweep time of limits that are still due."""
 

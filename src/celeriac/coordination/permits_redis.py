@@ -189,6 +189,10 @@ class RedisPermitStore:
                 due.append(LimitDueForSweep(name, group, first_place, bool(has_work), overdue_s))
         return due
 
+    def seconds_until_sweep(self, prefix: str) -> float:
+        left_ms = self._run_permit_script("next_due", [], prefix, _CHUNK)
+        return math.inf if left_ms is None else int(left_ms) / 1000
+
     def postpone_sweeps(self, delays: Mapping[str, timedelta]) -> None:
         if delays:
             self._run_permit_script(

@@ -467,6 +467,14 @@ end
 return found
 """
 
+#: ARGV: prefix, how many limits to examine. Returns the ms until the first with the prefix is due, or a lower bound.
+_NEXT_DUE = """
+local first = redis.call('ZRANGE', limits, 0, ARGV[2] - 1, 'WITHSCORES')
+for at = 1, #first, 2 do
+  if string.sub(first[at], 1, #ARGV[1]) == ARGV[1] or at == 2 * ARGV[2] - 1 then return first[at + 1] - now end
+end
+"""
+
 #: ARGV: group, count. Returns the group's first index members.
 _MEMBERS = r"""
 return redis.call('ZRANGEBYLEX', index, '[' .. ARGV[1] .. '\0', '(' .. ARGV[1] .. '\1', 'LIMIT', 0, ARGV[2])
@@ -543,6 +551,7 @@ _DRAINING = {
 _READING = {
     "due": "return redis.call('ZRANGEBYSCORE', limits, '-inf', now, 'LIMIT', ARGV[1], ARGV[2])",
     "names": "return redis.call('ZSCAN', limits, ARGV[1], 'COUNT', 2000)",
+    "next_due": _NEXT_DUE,
     "count_limits": "return redis.call('ZCARD', limits)",
     "holders": "local running, _, called = keys_of(1)\n"
     "return {redis.call('ZRANGE', running, 0, -1), redis.call('ZRANGE', called, 0, -1)}",

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
@@ -467,6 +468,11 @@ class SqlPermitStore:
             ]
             due.append(LimitDueForSweep(name, group or "", first_place, has_work, max(ages, default=None)))
         return due
+
+    def seconds_until_sweep(self, prefix: str) -> float:
+        query = select(func.min(limits.c.look_at) - self._database.clock())
+        ((left_s,),) = self._fetch_rows(query.where(_starts_with_condition(limits.c.name, prefix)))
+        return math.inf if left_s is None else float(left_s)
 
     def postpone_sweeps(self, delays: Mapping[str, timedelta]) -> None:
         if not delays:

@@ -98,6 +98,7 @@ class SqlCoordination:
         The tables are created on first use.
         """
         self._engine = open_engine(url, folder)
+        self._engine.update_execution_options(sets_lock_timeout=True)
         self._clock = clock
         self._is_sqlite = self._engine.dialect.name == "sqlite"
         self._insert = insert_function_for_dialect(self._engine.dialect)
@@ -226,7 +227,7 @@ class SqlCoordination:
                         random_document_version(),
                         None if ttl is None else ttl.total_seconds(),
                     )
-                    swapped = connection.execution_options(isolation_level="AUTOCOMMIT").exec_driver_sql(
+                    swapped = connection.exec_driver_sql(
                         _POSTGRES_SWAP, (value, new_version, ttl_s, key, version)
                     )
                     return new_version if swapped.rowcount == 1 else ABSENT
@@ -376,14 +377,14 @@ class SqlCoordination:
         return float(connection.execute(select(self._current_time_sql_expression())).scalar_one())
 
     def _read_server_time(self) -> float:
-        with self._translate_errors(), open_connection(self._engine) as connection:
+        with self._translate_errors(), open_connection(self._engine, is_atomic=False) as connection:
             return self._read_database_time(connection)
 
     @contextmanager
     def _read_connection(self) -> Iterator[Connection]:
         with self._translate_errors():
             self._ensure_tables()
-            with open_connection(self._engine) as connection:
+            with open_connection(self._engine, is_atomic=False) as connection:
                 yield connection
 
     @contextmanager

@@ -5,6 +5,7 @@ from __future__ import annotations
 import multiprocessing.util
 import os
 import signal
+import sys
 import threading
 import time
 from typing import Any
@@ -27,6 +28,14 @@ def configure_fork_start_method() -> None:
     # copy of the app without its plan, and would share no memory with the parent.
     set_start_method("fork", force=True)
     signals.worker_process_init.connect(_allow_tasks_to_start_subprocesses, weak=False, dispatch_uid=__name__)
+
+
+def share_redis_connections() -> None:
+    """Make this process's Redis clients take turns on one connection, if the application uses Redis."""
+    if "redis" in sys.modules:
+        from celeriac.stores.redis_sharing import share_connections  # noqa: PLC0415 - redis is an extra
+
+        share_connections()
 
 
 def raise_soft_time_limit(*_: object) -> None:

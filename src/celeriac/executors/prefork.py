@@ -17,7 +17,11 @@ from celery import signals
 from celery.concurrency import asynpool, prefork
 
 from celeriac.compat.prefork import JobTrackingPool, accepted_at, running_job_of
-from celeriac.executors.forking import configure_fork_start_method, raise_soft_time_limit
+from celeriac.executors.forking import (
+    configure_fork_start_method,
+    raise_soft_time_limit,
+    share_redis_connections,
+)
 from celeriac.system.alive import process_may_be_alive
 from celeriac.system.loops import BackgroundLoop, describe_dead_or_stalled_loops
 from celeriac.system.pool_process import SLOT
@@ -64,6 +68,7 @@ class _BlockingChild(billiard_pool.Worker):
 
     def on_loop_start(self, pid: int) -> None:
         signal.signal(signal.SIGUSR1, raise_soft_time_limit)
+        share_redis_connections()
         wait_for_job = self.wait_for_job
         self.wait_for_job = lambda: (
             sys.exit(billiard_pool.EX_RECYCLE) if COMMANDS.has_ended_commands else wait_for_job()
@@ -104,6 +109,7 @@ class TaskPool(prefork.TaskPool):
 
     def __init__(self, *args: Any, **options: Any) -> None:
         super().__init__(*args, **options)
+        share_redis_connections()
         # Shared with the children. One failure is enough to fail the probe, so they may overwrite each other's.
         self._child_failure = mmap.mmap(-1, _FAILURE.size)
 

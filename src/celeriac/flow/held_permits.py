@@ -22,6 +22,7 @@ _MAX_PROCESSES, _LIST_BYTES = 1024, 16 * 1024
 #: The length and the checksum of a list, by which the reader detects one that is being replaced.
 _HEADER = struct.Struct("=II")
 _LISTS_AT = _HEADER.size * _MAX_PROCESSES
+_NO_LISTS = bytes(_LISTS_AT)
 
 
 class HeldPermit(NamedTuple):
@@ -61,6 +62,9 @@ class SharedPermitTable:
     def permits_of_children(self) -> list[HeldPermit]:
         """Return the permits of the running pool processes, or none if this is not the main process."""
         if os.getpid() != self._main_pid:
+            return []
+        if self._map[:_LISTS_AT] == _NO_LISTS:
+            self._lists = {}
             return []
         lists = {}
         for index, (length, checksum) in enumerate(_HEADER.iter_unpack(self._map[:_LISTS_AT])):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import time
 from collections import deque
 from typing import NamedTuple
@@ -16,6 +17,7 @@ from celeriac.system.loops import BackgroundLoop
 _REPEAT_AT_S = (2.0, 30.0)
 _BATCH_DELAY_S = 0.02
 _IDLE_DELAY_S = 1.0
+_UNSTORED_DELAY_S = 3.0
 _MAX_REMEMBERED = 50_000
 
 
@@ -37,7 +39,9 @@ class TaskOutcomeRecorder:
         self._dispatcher = dispatcher
         #: The outcomes that are waiting for their first report, and for each repetition.
         self._stages: list[deque[_TaskOutcome]] = [deque(maxlen=_MAX_REMEMBERED) for _ in (0, *_REPEAT_AT_S)]
-        self._is_tracking = self._is_idle = False
+        self._is_idle = False
+        #: When the newest task without a stored result finished.
+        self._unstored_at = -math.inf
         self._loop = BackgroundLoop(
             "outcomes",
             self._record_collected_outcomes,
@@ -48,9 +52,11 @@ class TaskOutcomeRecorder:
     def add_finished_task(self, task_id: str, state: str | None, *, has_result: bool) -> None:
         """Buffer the outcome of a finished task. This never blocks."""
         self._stages[0].append(_TaskOutcome(task_id, state, has_result, time.monotonic()))
+        if not has_result:
+            self._unstored_at = time.monotonic()
         if not self._loop.is_running:
             self._loop.start()
-        elif self._is_tracking and self._is_idle:
+        elif self._is_idle:
             self._is_idle = False
             self._loop.wake()
 
@@ -65,12 +71,10 @@ class TaskOutcomeRecorder:
                 emit("flow", "flow.sweep_failed", error=str(error))
 
     def _record_collected_outcomes(self) -> float:
-        self._is_tracking, self._is_idle = self._overrides.plan_uses_task_dependencies(), True
+        is_tracking, self._is_idle = self._overrides.plan_uses_task_dependencies(), True
         now, unreported = time.monotonic(), self._stages[0]
-        if not self._is_tracking:
-            while unreported and now - unreported[0].finished_at > _REPEAT_AT_S[-1]:
-                unreported.popleft()
-            return _IDLE_DELAY_S
+        if not is_tracking:
+            return self._wait_for_first_dependent(now)
         was_busy = bool(unreported)
         self._is_idle = not was_busy
         for number, (stage, age_s) in enumerate(zip(self._stages, (0.0, *_REPEAT_AT_S), strict=True)):
@@ -87,4 +91,19 @@ class TaskOutcomeRecorder:
             self._dispatcher.publish_released_tasks(handoffs)
             if number + 1 < len(self._stages):
                 self._stages[number + 1].extend(outcome for outcome in due if not outcome.has_result)
-        return _BATCH_DELAY_S if was_busy else _IDLE_DELAY_S
+        if was_busy:
+            return _BATCH_DELAY_S
+        stages = zip(self._stages[1:], _REPEAT_AT_S, strict=True)
+        due_at = min((stage[0].finished_at + age_s for stage, age_s in stages if stage), default=math.inf)
+        return max(due_at - now, _IDLE_DELAY_S)
+
+    def _wait_for_first_dependent(self, now: float) -> float:
+        """Keep recent outcomes while no task has been sent with `after=`, and return when to ask again."""
+        unreported = self._stages[0]
+        while unreported and now - unreported[0].finished_at > _REPEAT_AT_S[-1]:
+            unreported.popleft()
+        if unreported and now - unreported[-1].finished_at < _IDLE_DELAY_S:
+            self._is_idle = False
+            return _IDLE_DELAY_S
+        # The sweeper finds a stored result by itself.
+        return _UNSTORED_DELAY_S if now - self._unstored_at < _REPEAT_AT_S[-1] else math.inf

@@ -282,15 +282,20 @@ class PauseAndOverrideCache:
         """Read the documents now. Raises `CoordinationError` or `FlowError` if they cannot be read."""
         self._next_read = time.monotonic() + READ_EVERY_S
         reader, name = self.reader.get(), self._plan.name
-        if pauses := reader.read(pauses_document_key(name)):
+        pauses, overrides, after, expires_at = reader.read_many(
+            [
+                pauses_document_key(name),
+                overrides_document_key(name),
+                StoreKeyNames(name).document_key("after"),
+                revocations_document_key(name),
+            ]
+        )
+        if pauses:
             self._clock_offset_s = reader.clock.offset_s()
         self._pauses = _decode_active_and_ended_pauses(pauses, time.time() + self._clock_offset_s)
-        self._overrides = _decode_document(reader.read(overrides_document_key(name)), LimitOverride)
-        self.outcomes_are_tracked = (
-            self.outcomes_are_tracked or reader.read(StoreKeyNames(name).document_key("after")) == b"after"
-        )
-        expires_at = reader.read(revocations_document_key(name)) or b""
-        self._revocations_expire_at = int(expires_at) if expires_at.isdigit() else 0
+        self._overrides = _decode_document(overrides, LimitOverride)
+        self.outcomes_are_tracked = self.outcomes_are_tracked or after == b"after"
+        self._revocations_expire_at = int(expires_at) if expires_at and expires_at.isdigit() else 0
 
     def _refresh_if_stale(self) -> None:
         if (fresh_s := self._next_read - time.monotonic()) > 0:

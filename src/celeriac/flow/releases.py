@@ -8,6 +8,7 @@ A release names its run, so one that is repeated or arrives late cannot free the
 
 from __future__ import annotations
 
+import math
 import time
 from collections import deque
 from collections.abc import Callable, Sequence
@@ -30,7 +31,6 @@ from celeriac.system.loops import BackgroundLoop
 _FIRST_RETRY_S, _LONGEST_RETRY_S = 0.1, 2.0
 #: By then a permit or a reservation has expired, and the sweeper removes it.
 _GIVE_UP_S = 120.0
-_IDLE_S = 3600.0
 #: Only the first requests of an outage are likely to have reached the store.
 _MAX_IN_DOUBT = 100
 
@@ -112,4 +112,4 @@ class PermitReleaser:
                 return unreleased.backoff.next_delay_s()
             unreleased.failed.popleft()
         unreleased.backoff.reset()
-        return _IDLE_S
+        return math.inf

@@ -8,6 +8,7 @@ message are spread out further, so that their total rate stays constant.
 
 from __future__ import annotations
 
+import math
 import time
 from collections.abc import Callable
 from datetime import timedelta
@@ -39,6 +40,8 @@ from celeriac.message import TaskMessage
 
 _LIMITS_PER_SWEEP = 500
 _HOUSEKEEPING_EVERY_S = 5.0
+#: The same without any permit queue, when it only removes ended pauses and marks claims.
+_EMPTY_HOUSEKEEPING_EVERY_S = 300.0
 _MARK_CLAIMS_EVERY_S = 3600.0
 #: A reservation that is this late is given up, even though its queue still has messages.
 _LOST_AFTER_S = 900.0
@@ -88,10 +91,32 @@ class BlockedTaskSweeper:
         self._is_store_used = False
         self._declared: set[str] = set()
         self._undeclared_groups: list[str] = []
-        self._next_housekeeping = self._skip_results_until = 0.0
+        self._next_housekeeping = self._next_announcement = self._skip_results_until = -math.inf
         self._has_marked_claims = False
         self._queue_count = 0
         self._next_count = 0.0
+
+    def sweep_if_due(self) -> float | None:
+        """Do the work that is due, which takes one request if there is none. Errors are those of `sweep_due_limits`.
+
+        Returns:
+            The seconds until the first queue is due, or None if the sweep has left work that is due already.
+        """
+        if not self.may_have_blocked_tasks():
+            return math.inf
+        due_in_s = self._context.permits.seconds_until_sweep(self._names.prefix)
+        now = time.monotonic()
+        must_announce = now >= self._next_announcement
+        if (
+            due_in_s <= 0
+            or self._undeclared_groups
+            or (must_announce and due_in_s < math.inf)
+            or now >= self._next_housekeeping + _EMPTY_HOUSEKEEPING_EVERY_S
+        ):
+            return None if self.sweep_due_limits() else due_in_s
+        if must_announce:
+            self.announce_own_limits_and_read_others()
+        return due_in_s if self._next_announcement > time.monotonic() else 0.0
 
     def sweep_due_limits(self) -> bool:
         """Visit the due queues, and return whether more work is waiting.
@@ -135,7 +160,10 @@ class BlockedTaskSweeper:
 
     def announce_own_limits_and_read_others(self) -> None:
         """Announce this worker's limits, and learn those of the others."""
-        self._declared = announce_worker_limits(self._context, self._rules.limit_names_of_registered_tasks())
+        self._declared, valid_s = announce_worker_limits(
+            self._context, self._rules.limit_names_of_registered_tasks()
+        )
+        self._next_announcement = time.monotonic() + valid_s
 
     def _run_periodic_housekeeping(self) -> None:
         context, names = self._context, self._names

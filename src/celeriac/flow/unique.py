@@ -343,6 +343,9 @@ class UniqueTaskCoordinator:
             if not self._try_to_end_claim(name, rule, task_id, ending):
                 return
             self._claims_to_end.pop((name, task_id), None)
+        self._end_loop.stop()
+        if self._claims_to_end:  # Another thread has added one, and found the loop running.
+            self._end_loop.start()
 
     def _publish_waiting_duplicate(self, name: str, held: bytes) -> None:
         """Publish the duplicate call that a claim has released. If that fails, it stays in the claim."""

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Collection
 from contextlib import suppress
+from typing import NamedTuple
 
 import msgspec
 
@@ -15,11 +16,20 @@ from celeriac.errors import CoordinationError
 from celeriac.flow.context import FlowContext
 
 _TTL_S = 30.0
+#: How long before their expiry an idle worker renews its declarations.
+_MARGIN_S = 12.0
 #: Declared by every worker that sweeps the store.
 _ANY_WORKER = "worker"
 
 
-def announce_worker_limits(context: FlowContext, families: Collection[str]) -> set[str]:
+class Declarations(NamedTuple):
+    """The limits of all live workers, and the time until one expires or this worker must renew its own."""
+
+    names: set[str]
+    valid_s: float
+
+
+def announce_worker_limits(context: FlowContext, families: Collection[str]) -> Declarations:
     """Renew this worker's declarations when they are half expired, and return those of all live workers."""
     key, now = context.names.document_key("declared"), context.clock.now()
     found = context.store.load_document(key)
@@ -27,9 +37,13 @@ def announce_worker_limits(context: FlowContext, families: Collection[str]) -> s
     own = {*families, _ANY_WORKER}
     if any(live.get(name, 0.0) < now + _TTL_S / 2 for name in own):
         live |= dict.fromkeys(own, now + _TTL_S)
-        # If another worker was faster, the next sweep tries again.
-        context.store.compare_and_swap(key, found.version if found else ABSENT, msgspec.json.encode(live))
-    return set(live)
+        if not context.store.compare_and_swap(
+            key, found.version if found else ABSENT, msgspec.json.encode(live)
+        ):
+            # Another worker was faster, so the next sweep tries again.
+            return Declarations(set(live), 0.0)
+    ends_at = min(expiry - _MARGIN_S if name in own else expiry for name, expiry in live.items())
+    return Declarations(set(live), ends_at - now)
 
 
 def is_any_worker_sweeping_store(context: FlowContext) -> bool:

@@ -121,7 +121,6 @@ class PostgresConnection(psycopg.Connection[Any]):
         url: PostgresUrl,
         connect_timeout_s: float,
         reply_timeout_s: float,
-        settings: Mapping[str, str] | None = None,
     ) -> Self:
         """Return a new connection in autocommit mode. Raise psycopg's exceptions.
 
@@ -129,7 +128,6 @@ class PostgresConnection(psycopg.Connection[Any]):
             url: The database. Its schema is ignored.
             connect_timeout_s: How long to wait for each host, unless the URL has a `connect_timeout`.
             reply_timeout_s: The initial `timeout_s`.
-            settings: Server settings that add to or replace `TRANSACTION_SETTINGS`.
         """
         server = _server_state(url)
         try:
@@ -142,7 +140,7 @@ class PostgresConnection(psycopg.Connection[Any]):
             raise
         session._server, session.timeout_s = server, reply_timeout_s
         try:
-            session._configure({**TRANSACTION_SETTINGS, **(settings or {})}, url.assumed_role())
+            session._configure(dict(TRANSACTION_SETTINGS), url.assumed_role())
         except BaseException:
             session.close()
             raise
@@ -261,7 +259,14 @@ class PostgresConnection(psycopg.Connection[Any]):
 
 
 class AutocommitConnection(PostgresConnection):
-    """A connection on which each statement commits, unless it is inside `begin`."""
+    """A connection on which each statement commits, unless it is inside `begin`.
+
+    Attributes:
+        borrower: The store that has borrowed it from the pool.
+    """
+
+    borrower = ""
+    _schema: str | None = None
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
@@ -296,8 +301,28 @@ class AutocommitConnection(PostgresConnection):
             raise
         self.commit()
 
+    def rollback(self) -> None:
+        # psycopg's method would also deallocate the statements that `fetch_value` has prepared.
+        if self.pgconn.transaction_status != TransactionStatus.IDLE:
+            self.pgconn.send_query(b"ROLLBACK")
+            self._wait_for_result()
+
+    def use_schema(self, schema: str | None) -> None:
+        """Make unqualified names refer to a schema, or to the default one. Behind a pooler, this does nothing."""
+        if schema != self._schema and not self.is_pooled:
+            path = "DEFAULT" if schema is None else f'"{schema}"'
+            self.execute(f"SET search_path = {path}".encode(), prepare=False)
+            self._schema = schema
+
+    def ping(self) -> None:
+        """Wait for the server's reply to an empty statement."""
+        self.pgconn.send_query(b";")
+        self.wait(generators.execute(self.pgconn))
+
     def _must_begin(self) -> bool:
-        return self.needs_begin and self.pgconn.transaction_status == TransactionStatus.IDLE
+        return (
+            self.needs_begin and self.autocommit and self.pgconn.transaction_status == TransactionStatus.IDLE
+        )
 
     def execute(self, *args: Any, **kwargs: Any) -> psycopg.Cursor[Any]:
         if not self._must_begin():

@@ -1,4 +1,4 @@
-"""The connections to a PostgreSQL database that the broker and the result backend of one process share."""
+"""The connections to a PostgreSQL database that all stores of one process share."""
 
 from __future__ import annotations
 
@@ -15,6 +15,7 @@ from weakref import WeakSet, WeakValueDictionary
 import psycopg
 
 from celeriac.plan.postgres import PostgresUrl
+from celeriac.stores.idle import IdleTimer
 from celeriac.stores.postgres import CROWD_GROW_AFTER_S, should_open_connection
 from celeriac.stores.postgres_connection import AutocommitConnection, NoAnswerError
 from celeriac.stores.postgres_listener import NotificationListener
@@ -24,7 +25,9 @@ from celeriac.system.forks import ProcessLocal, protect_inherited_from_gc, reset
 from celeriac.system.polling import wait_until_readable
 
 #: How long a further connection stays unused before it is closed.
-_SPARE_IDLE_S = 30.0
+_SPARE_IDLE_S = 10.0
+#: A connection that has answered this recently needs no test.
+_TRUSTED_S = 3.0
 _LONGEST_WAIT_S = 0.125
 
 
@@ -35,6 +38,7 @@ class PoolLimits(NamedTuple):
         max_connections: The number of connections that the store may use at the same time.
         reply_timeout_s: How long it waits for a reply, and for a free connection.
         is_parallel: Whether its threads open another connection at once if one of them is waiting already.
+        ping_timeout_s: If set, a connection that has been idle must answer within this time, or is replaced.
     """
 
     store: str
@@ -42,6 +46,7 @@ class PoolLimits(NamedTuple):
     connect_timeout_s: float
     reply_timeout_s: float
     is_parallel: bool = False
+    ping_timeout_s: float | None = None
 
 
 class _ConnectionSlot:
@@ -49,6 +54,7 @@ class _ConnectionSlot:
 
     session: AutocommitConnection | None = None
     store = ""
+    thread: int | None = None
     returned_at = 0.0
 
     def close(self) -> None:
@@ -78,6 +84,7 @@ class ConnectionPool:
         self.listener = NotificationListener(url)
         self._idle: deque[_ConnectionSlot] = deque()
         self._users: WeakSet[object] = WeakSet()
+        self._idle_timer = IdleTimer(self.close_idle)
         self._reset_after_fork()
         reset_after_fork(self, ConnectionPool._reset_after_fork)
 
@@ -100,14 +107,13 @@ class ConnectionPool:
         reset_if_forked()
         slot = self._acquire(user, limits)
         try:
-            session = slot.session
-            # An idle connection is readable only if the server has closed it.
-            if session is None or session.closed or wait_until_readable([session.fileno()], 0):
+            session, slot.thread = slot.session, threading.get_ident()
+            if session is None or not self._is_usable(session, slot.returned_at, limits):
                 slot.close()
                 session = slot.session = AutocommitConnection.open(
                     self._url, limits.connect_timeout_s, limits.reply_timeout_s
                 )
-            session.timeout_s = limits.reply_timeout_s
+            session.timeout_s, session.borrower = limits.reply_timeout_s, limits.store
             session.discard_old_plans()
             yield session
         except BaseException as error:
@@ -115,10 +121,24 @@ class ConnectionPool:
             slot.close()
             if isinstance(error, NoAnswerError):
                 # Whatever has silenced this connection has probably silenced the idle ones too.
-                self._close_idle()
+                self.close_idle()
             raise
         finally:
             self._release(slot)
+            self._idle_timer.restart()
+
+    def _is_usable(self, session: AutocommitConnection, returned_at: float, limits: PoolLimits) -> bool:
+        # An idle connection is readable only if the server has closed it.
+        if session.closed or wait_until_readable([session.fileno()], 0):
+            return False
+        if limits.ping_timeout_s is not None and time.monotonic() - returned_at >= _TRUSTED_S:
+            session.timeout_s = limits.ping_timeout_s
+            try:
+                session.ping()
+            except psycopg.OperationalError:
+                self.close_idle()
+                return False
+        return True
 
     def remove_user(self, user: object) -> None:
         """Unregister a user of the pool, and close the idle connections if no user remains."""
@@ -126,9 +146,10 @@ class ConnectionPool:
         with self._lock:
             self._users.discard(user)
             if not self._users:
-                self._close_idle()
+                self.close_idle()
 
-    def _close_idle(self) -> None:
+    def close_idle(self) -> None:
+        """Close the connections that are not lent."""
         with self._lock:
             while self._idle:
                 self._idle.popleft().close()
@@ -138,6 +159,10 @@ class ConnectionPool:
             self._users.add(user)
             waiters = self._waiters[limits.store]
             if slot := self._take(limits, may_grow=limits.is_parallel and bool(waiters)):
+                return slot
+            thread = threading.get_ident()
+            is_nested = any(slot.thread == thread for lent in self._lent.values() for slot in lent)
+            if is_nested and (slot := self._take(limits, may_grow=True)):
                 return slot
             waiter = _Waiter(limits, Queue())
             waiters.append(waiter)
@@ -174,7 +199,7 @@ class ConnectionPool:
             slot = _ConnectionSlot()
         else:
             return None
-        slot.store = limits.store
+        slot.store, slot.thread = limits.store, None
         lent.add(slot)
         return slot
 

@@ -16,6 +16,7 @@ from redis import SSLConnection
 from redis.exceptions import RedisError
 
 from celeriac.compat.redis_connection import create_unpooled_connection, socket_of_connection
+from celeriac.stores.idle import IdleTimer
 from celeriac.system.forks import ProcessLocal
 from celeriac.system.polling import wait_until_readable
 
@@ -44,6 +45,14 @@ class _SharedConnection:
         self.turn = threading.Lock()
         self.borrower_thread: int | None = None
         self.settings: Any = None
+        self.idle_timer = IdleTimer(self.close_if_free)
+
+    def close_if_free(self) -> None:
+        if self.turn.acquire(blocking=False):
+            try:
+                self.connection.disconnect()
+            finally:
+                self.turn.release()
 
 
 class _Sharing:
@@ -105,6 +114,7 @@ def give_back(connection: Any) -> bool:
     if shared.borrower_thread is not None:
         shared.borrower_thread = None
         shared.turn.release()
+    shared.idle_timer.restart()
     return True
 
 
@@ -199,11 +209,8 @@ class _SharingPoolMixin:
         base: Any = super()
         base.disconnect(*args, **kwargs)
         shared = _sharing.get().connections.get(_key_and_settings(self)[0]) if is_shared(self) else None
-        if shared is not None and shared.turn.acquire(blocking=False):
-            try:
-                shared.connection.disconnect()
-            finally:
-                shared.turn.release()
+        if shared is not None:
+            shared.close_if_free()
 
 
 @cache

@@ -5,17 +5,13 @@ from __future__ import annotations
 import importlib
 import importlib.util
 import logging
-import threading
-import time
 from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
-from weakref import WeakSet, WeakValueDictionary
 
 from sqlalchemy import URL, Connection, Dialect, Engine, QueuePool, create_engine, event, make_url
 from sqlalchemy.exc import ArgumentError, DBAPIError, OperationalError
-from sqlalchemy.exc import TimeoutError as PoolTimeoutError
 from sqlalchemy.pool import Pool, PoolProxiedConnection
 
 from celeriac.errors import RecordsError
@@ -23,10 +19,8 @@ from celeriac.origin import install_command
 from celeriac.plan.brokers import is_postgres_url, scheme_of
 from celeriac.plan.postgres import PostgresUrl, parse_url
 from celeriac.stores import SQL_SCHEMES, sqlite
-from celeriac.stores.postgres import READ_ONLY_STATE, TRANSIENT_STATES, create_schema, should_open_connection
-from celeriac.system.deadlines import time_left_s
+from celeriac.stores.postgres import READ_ONLY_STATE, TRANSIENT_STATES, create_schema
 from celeriac.system.forks import (
-    ProcessLocal,
     no_fork,
     protect_inherited_from_gc,
     reset_after_fork,
@@ -42,12 +36,8 @@ CONNECT_TIMEOUT_S = 5.0
 REPLY_TIMEOUT_S, PING_TIMEOUT_S = 10.0, 2.0
 #: The timeout of statements that may read or delete many rows, and that of a migration's statements.
 SLOW_TIMEOUT_S, _MIGRATION_TIMEOUT_S = 60.0, 3600.0
-#: Writers of the history take turns, so they wait longer for a lock than the broker's statements do.
-_LOCK_TIMEOUT = "15s"
-#: How long a thread waits for the first connection to open before it opens another.
-_FIRST_CONNECTION_S = 0.5
-_BUSY_POLL_S, _FULL_POLL_S = 0.001, 0.1
-_SURPLUS_KEPT_S = 30.0
+#: The connections that all engines of a process may use on one PostgreSQL database.
+_MAX_CONNECTIONS = 15
 #: The execution option in which a PostgreSQL engine keeps its `PostgresUrl`.
 _URL_OPTION = "celeriac_url"
 
@@ -64,7 +54,7 @@ def open_engine(url: str, folder: Path) -> Engine:
     """
     try:
         if is_postgres_url(url) or scheme_of(url).startswith(("postgresql+", "postgres+")):
-            return _open_postgres_engine(url)
+            return _create_postgres_engine(parse_url(url))
         parsed = make_url(url)
     except (ArgumentError, ValueError) as error:
         raise RecordsError(
@@ -100,60 +90,8 @@ class ForkSafePool(QueuePool):
         return super().connect() if self.replacement is None else self.replacement.connect()
 
 
-class WaitBeforeGrowingPool(ForkSafePool):
-    """An SQLAlchemy pool that waits briefly for a busy connection before it opens another one.
-
-    A process has several background threads, and would otherwise keep a connection for each. `open_connection` closes
-    the further connections when they are no longer needed.
-    """
-
-    def __init__(self, *args: Any, **kwargs: Any) -> None:
-        super().__init__(*args, **{**kwargs, "timeout": _FULL_POLL_S})
-        self._has_connected = False
-        self._needed_at = time.monotonic()
-        self._waiters: set[int] = set()
-
-    def connect(self) -> PoolProxiedConnection:
-        reset_if_forked()
-        started_at = time.monotonic()
-        if self.replacement is None and self._are_all_connections_in_use():
-            self._wait_for_busy_connection(started_at)
-        while True:
-            try:
-                connection = super().connect()
-            except PoolTimeoutError:
-                if time.monotonic() - started_at > REPLY_TIMEOUT_S or not time_left_s():
-                    reason = TimeoutError("all connections of this process are busy")
-                    raise OperationalError(None, None, reason) from None
-            else:
-                self._has_connected = True
-                return connection
-
-    def _wait_for_busy_connection(self, started_at: float) -> None:
-        least_s = 0.0 if self._has_connected else _FIRST_CONNECTION_S
-        self._waiters.add(thread := threading.get_ident())
-        try:
-            while self._are_all_connections_in_use():
-                waited_s = time.monotonic() - started_at
-                if waited_s >= least_s and should_open_connection(waited_s, len(self._waiters)):
-                    self._needed_at = time.monotonic()
-                    return
-                time.sleep(_BUSY_POLL_S)
-        finally:
-            self._waiters.discard(thread)
-
-    def has_surplus_idle_connections(self) -> bool:
-        """Return whether several connections are open, all idle, and no caller has recently needed another."""
-        is_recent = time.monotonic() - self._needed_at < _SURPLUS_KEPT_S
-        return not is_recent and self.checkedin() > 1 and not self.checkedout()
-
-    def _are_all_connections_in_use(self) -> bool:
-        return not self.checkedin() and self.checkedout() > 0
-
-
-# SQLAlchemy names a pool's logger after its class, so these do not inherit the level of "sqlalchemy".
-for _pool in (ForkSafePool, WaitBeforeGrowingPool):
-    logging.getLogger(f"{__name__}.{_pool.__name__}").setLevel(logging.WARNING)
+# SQLAlchemy names a pool's logger after its class, so this one does not inherit the level of "sqlalchemy".
+logging.getLogger(f"{__name__}.{ForkSafePool.__name__}").setLevel(logging.WARNING)
 
 
 def reset_pool_after_fork(engine: Engine) -> None:
@@ -166,20 +104,23 @@ def reset_pool_after_fork(engine: Engine) -> None:
 
 
 @contextmanager
-def open_connection(engine: Engine, timeout_s: float | None = None) -> Iterator[Connection]:
+def open_connection(
+    engine: Engine, timeout_s: float | None = None, *, is_atomic: bool = True
+) -> Iterator[Connection]:
     """Yield a connection. On SQLite, forks by other threads wait until the block ends.
 
     Args:
         engine: The engine.
         timeout_s: How long PostgreSQL may take for each statement, instead of `REPLY_TIMEOUT_S`.
+        is_atomic: If False, PostgreSQL may commit each statement by itself, which saves two requests.
     """
-    if isinstance(engine.pool, WaitBeforeGrowingPool):
-        reset_if_forked()
-        if engine.pool.has_surplus_idle_connections():
-            engine.dispose()
     with no_fork if engine.dialect.name == "sqlite" else nullcontext(), engine.connect() as connection:
         if timeout_s is not None:
             _set_reply_timeout(connection, timeout_s)
+        if not is_atomic and _URL_OPTION in connection.get_execution_options():
+            driver: Any = connection.connection.driver_connection
+            # Behind a pooler, even one statement needs a transaction for its settings.
+            driver.autocommit = not driver.is_pooled
         yield connection
 
 
@@ -229,6 +170,10 @@ def is_transient_database_error(error: DBAPIError, engine: Engine) -> bool:
         return isinstance(error, OperationalError) or error.connection_invalidated
     if state == READ_ONLY_STATE:
         engine.dispose()
+        if url := engine.get_execution_options().get(_URL_OPTION):
+            from celeriac.stores.postgres_pool import get_shared_connection_pool  # noqa: PLC0415 - needs psycopg
+
+            get_shared_connection_pool(url).close_idle()
     return error.connection_invalidated or state.startswith(TRANSIENT_STATES)
 
 
@@ -272,36 +217,13 @@ def _execute_retrying_while_locked(cursor: Cursor, statement: str, parameters: A
     return True
 
 
-#: The engines by URL, and the views of each that stores are using.
-_shared_engines: WeakValueDictionary[str, Engine] = WeakValueDictionary()
-_open_views: WeakSet[Engine] = WeakSet()
-_sharing = ProcessLocal(threading.Lock)
-
-
-def _open_postgres_engine(url: str) -> Engine:
-    """Return an engine. The stores of one schema, such as those beside a broker, share this process's connections."""
-    parsed = parse_url(url)
-    if parsed.schema is None:
-        return _create_postgres_engine(parsed)
-    with _sharing.get():
-        engine = _shared_engines[url] = _shared_engines.get(url) or _create_postgres_engine(parsed)
-        view = engine.execution_options()
-        _open_views.add(view)
-    return view
-
-
 def close_engine(engine: Engine) -> None:
     """Close an engine's connections, unless another store shares them. The engine reconnects if it is used again."""
     reset_if_forked()
-    with _sharing.get():
-        _open_views.discard(engine)
-        is_shared = any(view.pool is engine.pool for view in _open_views)
-    if not is_shared:
-        engine.dispose()
+    engine.dispose()
 
 
 def _create_postgres_engine(url: PostgresUrl) -> Engine:
-    """Return a fork-safe engine on which unqualified table names refer to the URL's schema."""
     if importlib.util.find_spec("psycopg") is None:
         raise RecordsError(
             "RECORD-005",
@@ -309,41 +231,12 @@ def _create_postgres_engine(url: PostgresUrl) -> Engine:
             fix=install_command("postgres"),
             is_permanent=True,
         )
-    from celeriac.stores.postgres_connection import PostgresConnection  # noqa: PLC0415 - needs psycopg
+    from celeriac.stores import postgres_engine, postgres_pool  # noqa: PLC0415 - need psycopg
 
-    settings = {"lock_timeout": _LOCK_TIMEOUT} | ({"search_path": url.schema} if url.schema else {})
-
-    def connect() -> PostgresConnection:
-        driver = PostgresConnection.open(url, CONNECT_TIMEOUT_S, REPLY_TIMEOUT_S, settings)
-        driver.autocommit = False
-        return driver
-
-    engine = create_engine(
-        "postgresql+psycopg://",
-        creator=connect,
-        poolclass=WaitBeforeGrowingPool,
-        pool_pre_ping=True,
-        use_native_hstore=False,
-        execution_options={_URL_OPTION: url},
+    limits = postgres_pool.PoolLimits(
+        "sql", _MAX_CONNECTIONS, CONNECT_TIMEOUT_S, REPLY_TIMEOUT_S, ping_timeout_s=PING_TIMEOUT_S
     )
-
-    @event.listens_for(engine, "checkin")
-    def prepare_for_ping(driver: PostgresConnection | None, *_: object) -> None:
-        if driver is not None:
-            driver.timeout_s = PING_TIMEOUT_S
-
-    @event.listens_for(engine, "checkout")
-    def prepare_for_statements(driver: PostgresConnection, *_: object) -> None:
-        driver.timeout_s = REPLY_TIMEOUT_S
-
-    @event.listens_for(engine, "begin")
-    def apply_local_settings(connection: Connection) -> None:
-        driver: Any = connection.connection.driver_connection
-        if driver.local_settings:
-            connection.exec_driver_sql(driver.local_settings.replace("%", "%%"))
-
-    reset_after_fork(engine, reset_pool_after_fork)
-    return engine
+    return postgres_engine.create_borrowing_engine(url, limits, {_URL_OPTION: url})
 
 
 def display_url(engine: Engine) -> str:

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import logging
+import math
 import threading
 import time
 from collections.abc import Callable
-from contextlib import suppress
 
 from celeriac.errors import CeleriacError
 from celeriac.system.forks import ProcessLocal, delay_forks, reset_after_fork, reset_if_forked
@@ -24,6 +24,8 @@ class _LoopThreadState:
         self.thread = threading.Thread(target=target, args=(self,), name=f"celeriac-{name}", daemon=True)
         self.wakeup = threading.Event()
         self.is_stopped = False
+        #: Whether only `wake` starts the next iteration.
+        self.is_dormant = False
         self.busy_since: float | None = None
         self.error_type: type[Exception] | None = None
 
@@ -37,7 +39,7 @@ class BackgroundLoop:
     Args:
         name: Identifies the loop in logs and in the probe's output.
         step: Runs one iteration. Instead of sleeping, it returns the seconds until the next one, or None for
-            `interval_s`.
+            `interval_s`. After `math.inf`, the loop sleeps until `wake`.
         interval_s: The default delay between iterations, and the delay after an exception.
         first_delay_s: The delay before the first iteration.
         on_error: Reports an exception, once for consecutive failures of one type. By default it is logged.
@@ -89,13 +91,16 @@ class BackgroundLoop:
                 run.thread.start()
                 self._thread_state = run
                 _started.get().add(self)
-        while _monitors.get():
-            # Another thread may have taken the last one.
-            with suppress(IndexError):
-                _monitors.get().pop().start()
+                self._wake_monitors()
+
+    def _wake_monitors(self) -> None:
+        if self not in _monitors.get():
+            for monitor in _monitors.get():
+                monitor.start()
+                monitor.wake()
 
     def start_with_first_other_loop(self) -> None:
-        """Start this loop once any other loop runs in this process, so that a process without one gets no thread."""
+        """Run this loop only while another one has work, so that it never wakes an idle process."""
         _monitors.get().append(self)
         if _started.get():
             self.start()
@@ -136,15 +141,25 @@ class BackgroundLoop:
         while True:
             # Even a zero-length sleep lets other greenlets run under gevent and eventlet.
             time.sleep(0)
-            if run.wakeup.wait(min(delay_s, threading.TIMEOUT_MAX)):
+            if run.wakeup.wait(None if run.is_dormant else min(delay_s, threading.TIMEOUT_MAX)):
                 run.wakeup.clear()
+            if run.is_dormant:
+                run.is_dormant = False
+                self._wake_monitors()
             with delay_forks():
                 if run.is_stopped:
                     self._call_and_log_errors(self._on_stop)
                     return
                 run.busy_since = time.monotonic()
+                is_last = self in _monitors.get() and not self._has_other_loop_work()
                 delay_s = self._run_iteration(run)
                 run.busy_since = None
+            delay_s = math.inf if is_last else delay_s
+            run.is_dormant = delay_s == math.inf
+
+    def _has_other_loop_work(self) -> bool:
+        runs = (loop._thread_state for loop in _started.get().copy() if loop not in _monitors.get())
+        return any(run is not None and not run.is_dormant for run in runs)
 
     def _run_iteration(self, run: _LoopThreadState) -> float:
         try:
@@ -174,7 +189,7 @@ class BackgroundLoop:
 
 
 _started: ProcessLocal[set[BackgroundLoop]] = ProcessLocal(set)
-#: The loops that start together with this process's first other loop.
+#: The loops that run only while another loop has work.
 _monitors: ProcessLocal[list[BackgroundLoop]] = ProcessLocal(list)
 
 

@@ -308,7 +308,7 @@ def _intercept_postgres() -> None:
 
 
 def _postgres_store(connection: Any, query: str) -> str:
-    if isinstance(connection, AutocommitConnection):
+    if isinstance(connection, AutocommitConnection) and connection.borrower != "sql":
         return "results" if _POSTGRES_RESULTS.search(query) else "broker"
     return "outbox" if connection.info.parameter_status("application_name") == "outbox" else "coordination"
 

@@ -68,6 +68,6 @@ def test_unavailable_store_is_not_asked_for_every_retry(
 
     monkeypatch.setattr("celeriac.flow.overrides.READ_EVERY_S", 0)
     monkeypatch.setattr("celeriac.flow.overrides._OUTAGE_PAUSE_S", 3600)
-    monkeypatch.setattr(context.steering.reader.get(), "read", refuse)
+    monkeypatch.setattr(context.steering.reader.get(), "read_many", refuse)
     assert not any(has_stored_revocation(context, retry_of("nightly", 0)) for _ in range(3))
     assert len(reads) == 1

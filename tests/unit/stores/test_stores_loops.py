@@ -108,6 +108,7 @@ def test_worker_that_cannot_consume_is_alive_but_not_ready(tmp_path, heartbeat):
 
 def test_monitor_starts_only_with_another_loop(monkeypatch):
     monkeypatch.setattr(loops, "_started", ProcessLocal(set))
+    monkeypatch.setattr(loops, "_monitors", ProcessLocal(list))
     monitor, other = (BackgroundLoop(name, lambda: None, 60) for name in ("monitor", "other"))
     try:
         monitor.start_with_first_other_loop()
@@ -117,3 +118,14 @@ def test_monitor_starts_only_with_another_loop(monkeypatch):
     finally:
         other.stop(60)
         monitor.stop(60)
+
+
+def test_monitor_sleeps_while_the_other_loops_do(virtual_time):
+    checks, delays_s = [], [5, float("inf")] * 2
+    BackgroundLoop("monitor", lambda: checks.append(round(virtual_time.now)), 2).start_with_first_other_loop()
+    other = BackgroundLoop("other", lambda: delays_s.pop(0), 1)
+    other.start()
+    virtual_time.advance(100)
+    other.wake()
+    virtual_time.advance(100)
+    assert checks == [0, 2, 4, 6, 100, 102, 104, 106]

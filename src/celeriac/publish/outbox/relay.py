@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import atexit
+import math
 import random
 import threading
 import time
@@ -28,6 +29,7 @@ from celeriac.publish.outbox.store import Outbox, OutboxLocked
 from celeriac.runtime import runtime_of
 from celeriac.system.forks import ProcessLocal, protect_inherited_from_gc, reset_after_fork, reset_if_forked
 from celeriac.system.loops import BackgroundLoop
+from celeriac.system.pool_process import SLOT
 
 #: The longest interval at which workers look for rows that a killed process has left.
 _SWEEP_INTERVAL_S = 5.0
@@ -187,7 +189,7 @@ class OutboxRelay:
 
     def _wake_for_ended_transactions(self) -> float:
         """Send the wakeups of the transactions that have ended, and return the delay before the next check."""
-        delay_s, ended = _IDLE_S, []
+        delay_s, ended = math.inf, []
         with self._lock:
             for wakeup, (has_ended, since) in list(self._watched.items()):
                 elapsed_s = time.monotonic() - since
@@ -213,7 +215,8 @@ class OutboxRelay:
         if not (self._is_woken or self._sweeps or self._has_backlog):
             if self._outbox is not None and time.monotonic() - self._used_at >= _IDLE_S:
                 self._outbox.close()
-            return _IDLE_S
+            # A pool process keeps its app, and closes its own idle connections.
+            return math.inf if SLOT.is_own_process else _IDLE_S
         with self._lock:
             self._is_woken, self._has_backlog = False, True
         self._used_at = time.monotonic()
@@ -221,7 +224,7 @@ class OutboxRelay:
         if delay_s is not None:
             return delay_s
         self._has_backlog = False
-        return _SWEEP_INTERVAL_S * random.uniform(0.5, 1) if self._sweeps else _IDLE_S  # noqa: S311
+        return _SWEEP_INTERVAL_S * random.uniform(0.9, 1) if self._sweeps else _IDLE_S  # noqa: S311
 
     def _publish_pending_rows(self) -> float | None:
         """Publish the pending rows. Return the delay before the next attempt, or None if none is needed."""
@@ -249,7 +252,7 @@ class OutboxRelay:
         """Publish the rows that senders staged in a PostgreSQL broker before the plan had `[sending.outbox]`."""
         if time.monotonic() < self._next_staged_check:
             return
-        self._next_staged_check = time.monotonic() + _SWEEP_INTERVAL_S
+        self._next_staged_check = time.monotonic() + _IDLE_S / 2
         for url in self._plan.outbox_urls[1:]:
             with closing(Outbox(self._plan, url)) as outbox:
                 drain_outbox(outbox, send)

@@ -71,6 +71,8 @@ class Outbox:
         self._is_table_expected = schema is None
         self._error = quarantine_error(self._table)
         self._claims = RowClaims(self._table, self._open_connection)
+        #: Whether the last search found nothing. The next then starts with one statement instead of a transaction.
+        self._was_empty = False
         #: Applies a change to the rows that are currently locked.
         self._change_locked_rows: Callable[[Executable], None] | None = None
 
@@ -99,9 +101,17 @@ class Outbox:
             with self._lock_sqlite_rows(self._file, query.where(columns.trouble.is_(None))) as records:
                 yield records
             return
-        query = query.where(self._claims.is_claimable).with_for_update(skip_locked=True)
+        query = query.where(self._claims.is_claimable)
+        if self._was_empty:
+            with self._open_connection(is_atomic=False) as connection:
+                is_empty = connection.execute(query.with_only_columns(columns.id).limit(1)).first() is None
+            if is_empty:
+                yield []
+                return
+        query = query.with_for_update(skip_locked=True)
         with self._open_connection() as connection:
             rows = connection.execute(query).all()
+            self._was_empty = not (rows or after)
             self._claims.claim(connection, [row.id for row in rows])
         with self._keep_claimed_rows(rows) as records:
             yield records
@@ -228,7 +238,7 @@ class Outbox:
 
     def _has_table(self) -> bool:
         if not self._is_table_expected:
-            with self._open_connection() as connection:
+            with self._open_connection(is_atomic=False) as connection:
                 self._is_table_expected = inspect(connection).has_table(self._table.name, self._table.schema)
         return self._is_table_expected
 
@@ -272,9 +282,9 @@ class Outbox:
                     self._change_locked_rows = None
 
     @contextmanager
-    def _open_connection(self) -> Iterator[Connection]:
+    def _open_connection(self, *, is_atomic: bool = True) -> Iterator[Connection]:
         try:
-            with open_connection(self._engine) as connection:
+            with open_connection(self._engine, is_atomic=is_atomic) as connection:
                 yield connection
         except DBAPIError as error:
             if self._table is not TABLE:

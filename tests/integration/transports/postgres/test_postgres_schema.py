@@ -12,8 +12,9 @@ import pytest
 from celeriac.backends.postgres_database import PostgresDatabase
 from celeriac.coordination import open_coordination
 from celeriac.plan import Plan
+from celeriac.plan.postgres import parse_url
 from celeriac.records.database import has_current_schema, upgrade_schema
-from celeriac.stores import postgres, sql
+from celeriac.stores import postgres, postgres_pool, sql
 from celeriac.stores.sql import open_engine
 from servers.pgbouncer_server import running_pgbouncer
 
@@ -49,24 +50,24 @@ def test_stores_leave_the_tables_of_the_application_alone(postgres_server, tmp_p
 
 def test_further_connections_are_opened_on_demand_and_closed_later(postgres_url, tmp_path, monkeypatch):
     engine = open_engine(postgres_url, tmp_path)
-    monkeypatch.setattr(sql, "_SURPLUS_KEPT_S", 3600)
+    pool = postgres_pool.get_shared_connection_pool(parse_url(postgres_url))
+    monkeypatch.setattr(postgres_pool, "_SPARE_IDLE_S", 3600)
     monkeypatch.setattr(postgres, "GROW_AFTER_S", 3600)
     with ThreadPoolExecutor() as threads:
         with sql.open_connection(engine):
             waiter = threads.submit(lambda: engine.connect().close())
             assert not wait([waiter], timeout=0.1).done
         waiter.result(60)
-    assert engine.pool.checkedin() == 1
+    assert len(pool._idle) == 1
 
-    monkeypatch.setattr(postgres, "GROW_AFTER_S", 0)
     with sql.open_connection(engine), sql.open_connection(engine):
         pass
-    assert engine.pool.checkedin() == 2
+    assert len(pool._idle) == 2
 
-    monkeypatch.setattr(sql, "_SURPLUS_KEPT_S", 0)
+    monkeypatch.setattr(postgres_pool, "_SPARE_IDLE_S", 0)
     with sql.open_connection(engine):
         pass
-    assert engine.pool.checkedin() == 1
+    assert len(pool._idle) == 1
     engine.dispose()
 
 
@@ -80,4 +81,22 @@ def test_stores_of_one_schema_share_a_connection_until_the_last_is_closed(postgr
     sql.close_engine(first)
     assert backend_pid(second) == pid
     sql.close_engine(second)
-    assert second.pool.checkedin() == 0
+    assert backend_pid(second) != pid
+    sql.close_engine(second)
+
+
+def test_engine_leaves_nothing_behind_on_the_connection_of_the_results(postgres_url, tmp_path):
+    query = "SELECT concat(pg_backend_pid(), current_setting('search_path'), current_setting('lock_timeout'))"
+    engine = open_engine(f"{postgres_url}?schema=jobs", tmp_path)
+    with closing(PostgresDatabase(postgres_url)) as results:
+        with results._session() as session:
+            session.execute("SELECT 1", prepare=True)
+            before = session.fetch_value(query)
+        with sql.open_connection(engine) as connection:
+            assert connection.exec_driver_sql(query).scalar() == f"{session.info.backend_pid}jobs15s"
+            connection.exec_driver_sql("CREATE TABLE public.uncommitted ()")
+        with results._session() as session:
+            assert session.fetch_value(query) == before
+            assert session.execute("SELECT to_regclass('uncommitted')").fetchone() == (None,)
+            assert session.autocommit
+    sql.close_engine(engine)

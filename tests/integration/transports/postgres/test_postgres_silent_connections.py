@@ -17,7 +17,7 @@ from sqlalchemy.exc import OperationalError
 from celeriac.coordination import open_coordination
 from celeriac.errors import CoordinationUnavailable
 from celeriac.plan.postgres import parse_url
-from celeriac.stores import postgres_connection, postgres_listener, sql
+from celeriac.stores import postgres_connection, postgres_listener, postgres_pool, sql
 from celeriac.stores.postgres_connection import AutocommitConnection, NoAnswerError
 from celeriac.stores.postgres_listener import NotificationChannel, NotificationListener
 from celeriac.system import running_tasks, silence
@@ -46,6 +46,7 @@ def observer(postgres_url: str) -> Iterator[psycopg.Connection[Any]]:
 
 def test_idle_connection_that_has_gone_silent_is_replaced(link: NetworkLink, monkeypatch) -> None:
     monkeypatch.setattr(sql, "PING_TIMEOUT_S", 0.2)
+    monkeypatch.setattr(postgres_pool, "_TRUSTED_S", 0)
     with closing(open_coordination(link.url)) as store:
         assert store.claim("before", "me", MINUTE)
         link.forget()

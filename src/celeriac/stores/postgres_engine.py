@@ -1,0 +1,102 @@
+"""SQLAlchemy engines that borrow their connections from the process's `ConnectionPool`."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping
+from contextlib import ExitStack
+from typing import Any
+
+import psycopg
+from psycopg.pq import TransactionStatus
+from sqlalchemy import Connection, Engine, NullPool, create_engine, event
+
+from celeriac.plan.postgres import PostgresUrl
+from celeriac.stores.postgres_connection import AutocommitConnection
+from celeriac.stores.postgres_pool import PoolLimits, get_shared_connection_pool
+
+#: Writers of the history take turns, so they wait longer for a lock than the broker's statements do.
+_SET_LOCK_TIMEOUT = "SET LOCAL lock_timeout = '15s'"
+
+
+class _BorrowedConnection:
+    """Stands in for a psycopg connection. `close` restores its settings and returns it to the pool."""
+
+    session: AutocommitConnection
+    _loan: ExitStack
+    _pid: int
+
+    def __init__(self, session: AutocommitConnection, loan: ExitStack) -> None:
+        vars(self).update(session=session, _loan=loan, _pid=os.getpid())
+        loan.callback(_restore_settings, session, session.prepare_threshold)
+        # A cached plan could date from an empty table.
+        session.autocommit, session.prepare_threshold = False, None
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self.session, name)
+
+    def __setattr__(self, name: str, value: object) -> None:
+        setattr(self.session, name, value)
+
+    def add_notice_handler(self, _handler: object) -> None:
+        """Do nothing, because SQLAlchemy would add another handler for each loan."""
+
+    def rollback(self) -> None:
+        if self._pid == os.getpid():
+            self.session.rollback()
+
+    def close(self) -> None:
+        if self._pid == os.getpid():
+            self._loan.close()
+
+
+def _restore_settings(session: AutocommitConnection, prepare_threshold: int | None) -> None:
+    if session.pgconn.transaction_status != TransactionStatus.IDLE:
+        session.close()
+        return
+    session.autocommit, session.prepare_threshold = True, prepare_threshold
+    if session.isolation_level != psycopg.IsolationLevel.READ_COMMITTED:
+        session.isolation_level = psycopg.IsolationLevel.READ_COMMITTED
+
+
+def create_borrowing_engine(url: PostgresUrl, limits: PoolLimits, options: Mapping[str, Any]) -> Engine:
+    """Return a fork-safe engine on which unqualified table names refer to the URL's schema.
+
+    With the execution option `sets_lock_timeout`, the caller sets that timeout in its own transactions.
+    """
+    pool = get_shared_connection_pool(url)
+
+    def borrow() -> _BorrowedConnection:
+        with ExitStack() as loan:
+            session = loan.enter_context(pool.borrow_connection(borrow, limits))
+            session.use_schema(url.schema)
+            return _BorrowedConnection(session, loan.pop_all())
+
+    engine = create_engine(
+        "postgresql+psycopg://",
+        creator=borrow,
+        poolclass=NullPool,
+        use_native_hstore=False,
+        execution_options=options,
+    )
+
+    @event.listens_for(engine, "invalidate")
+    def discard(driver: _BorrowedConnection, *_: object) -> None:
+        driver.session.close()
+
+    @event.listens_for(engine, "engine_disposed")
+    def leave_pool(_: Engine) -> None:
+        pool.remove_user(borrow)
+
+    @event.listens_for(engine, "begin")
+    def apply_local_settings(connection: Connection) -> None:
+        driver: Any = connection.connection.driver_connection
+        settings = [
+            driver.local_settings,
+            driver.is_pooled and url.schema and f'SET LOCAL search_path = "{url.schema}"',
+            not connection.get_execution_options().get("sets_lock_timeout") and _SET_LOCK_TIMEOUT,
+        ]
+        if any(settings) and not driver.autocommit:
+            connection.exec_driver_sql("; ".join(filter(None, settings)).replace("%", "%%"))
+
+    return engine
