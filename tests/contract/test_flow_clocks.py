@@ -197,7 +197,7 @@ def test_a_worker_that_is_ahead_keeps_the_limits_of_the_others(host: MakeHost) -
     with wrong_clock(-DAY_S):
         announce_worker_limits(old.flow.context, ["task/job"])
     with wrong_clock(DAY_S):
-        assert "task/job" in announce_worker_limits(new.flow.context, [])
+        assert "task/job" in announce_worker_limits(new.flow.context, []).names
 
 
 def test_tasks_wait_out_a_cool_down_on_a_worker_that_is_ahead(coordination: Coordination) -> None:

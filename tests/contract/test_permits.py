@@ -440,3 +440,12 @@ def test_no_sequence_of_operations_loses_a_task_or_exceeds_the_limit(
         assert not parked or len(running) + len(at_broker) >= capacity
         assert {each.ticket[-1] for each in permits.first_parked_messages(queue.name, 100)} == parked
         assert permits.count_parked_tasks([queue.group]) == len(parked)
+
+
+def test_time_until_the_next_sweep_ignores_other_plans(permits: PermitStore) -> None:
+    own, other = Queue(permits, 0), Queue(permits, 0)
+    permits.park_tasks([other.entry("a")._replace(sweep_after=SHORT)])
+    permits.park_tasks([own.entry("a")._replace(sweep_after=10 * LONG)])
+    assert permits.seconds_until_sweep(other.name) <= 0.061
+    assert 300 < permits.seconds_until_sweep(own.name) <= 600.001
+    assert permits.seconds_until_sweep("unused") == float("inf")

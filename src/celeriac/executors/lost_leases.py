@@ -41,6 +41,8 @@ CANCEL_ON_CONNECTION_LOSS = "worker_cancel_long_running_tasks_on_connection_loss
 _TERMINATE_AT, _KILL_AFTER = 1 / 6, 1 / 10
 #: The interval between checks, as a share of a permit's validity: 0.25 s.
 _CHECK_EVERY = 1 / 120
+#: The same while no task is running: 1 s.
+_IDLE_CHECK_EVERY = 1 / 30
 #: The share that a renewal gets after the main process has stalled, and therefore could not ask for one: 2 s.
 _RENEW_AFTER_STALL = 1 / 15
 #: How long a task has to end if another worker has its message, and the interval between attempts to kill a task.
@@ -110,7 +112,7 @@ class LeaseGuard(bootsteps.StartStopStep):
         self._permits.start()
         self._loop.start()
 
-    def _check(self) -> None:
+    def _check(self) -> float | None:
         if not self._has_processes and time.monotonic() - self._checked_at > _BLOCKED_S:
             self._blocking.update(snapshot_request_set(state.active_requests))
         for loss in (*self._lost_permits(), *self._lost_messages()):
@@ -126,6 +128,9 @@ class LeaseGuard(bootsteps.StartStopStep):
             if now >= kill_at:
                 with suppress(ProcessLookupError):
                     os.kill(held.pid, signal.SIGKILL)
+        # Without pool processes, a long pause would look like a task that blocks this thread.
+        is_idle = self._has_processes and not (state.active_requests or self._kill_at or self._stop_at)
+        return validity_s() * _IDLE_CHECK_EVERY if is_idle else None
 
     # Deciding.
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import socket
 import struct
-import sys
 import time
 from collections import defaultdict, deque
 from collections.abc import Generator, Iterator, Mapping
@@ -212,10 +211,6 @@ class PostgresConnection(psycopg.Connection[Any]):
         return text if self._escaper is None else self._escaper.unescape(text)
 
     def notifies(self, *, timeout: float | None = None, **options: Any) -> Generator[psycopg.Notify]:
-        if timeout and "eventlet" in sys.modules:
-            # psycopg does not yield to eventlet while it waits, so a listener would stop every other green thread.
-            wait_until_readable([self.fileno()], timeout)
-            timeout = 0
         self._is_awaiting_notifications = True
         try:
             yield from super().notifies(timeout=timeout, **options)

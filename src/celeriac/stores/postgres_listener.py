@@ -15,9 +15,11 @@ from celeriac.plan.postgres import PostgresUrl
 from celeriac.stores.postgres_connection import AutocommitConnection, seconds_since_refusal
 from celeriac.system.backoff import Backoff
 from celeriac.system.forks import protect_inherited_from_gc, reset_after_fork, reset_if_forked
+from celeriac.system.polling import wait_until_readable
+from celeriac.system.waker import EventLoopWaker
 
-#: How long the listener takes to notice a change of the subscriptions.
-_CHECK_S = 0.25
+#: How long the listener takes to notice that it should stop listening, or can listen again.
+_CHECK_S = 1.0
 _POLL_S = 0.1
 #: How long the connection may be silent before it is tested, and how long the server has to answer.
 PING_AFTER_S, REPLY_TIMEOUT_S = 5.0, 6.0
@@ -69,6 +71,8 @@ class NotificationListener:
         self._left_at: dict[NotificationChannel, float] = {}
         self._listening: dict[str, NotificationChannel] = {}
         self._thread: threading.Thread | None = None
+        #: Interrupts the thread's wait. It exists while the thread runs.
+        self._waker: EventLoopWaker | None = None
 
     def is_listening(self, channel: NotificationChannel) -> bool:
         """Return whether the channel's notifications arrive."""
@@ -78,9 +82,12 @@ class NotificationListener:
         """Add a subscriber, unless it is subscribed already."""
         reset_if_forked()
         with self._lock:
+            is_new = channel not in self._subscribers
             subscribers = self._subscribers.setdefault(channel, [])
             if subscriber not in subscribers:
                 subscribers.append(subscriber)
+            if self._waker is not None and is_new:
+                self._waker.wake()
             if self._thread is None or not self._thread.is_alive():
                 self._thread = threading.Thread(target=self._run, name="celeriac-listener", daemon=True)
                 self._thread.start()
@@ -111,14 +118,16 @@ class NotificationListener:
 
     def _run(self) -> None:
         backoff = Backoff(0.25, 2.0)
+        waker = self._waker = EventLoopWaker()
         while True:
             with self._lock:
                 if not (channels := self._wanted_channels()):
-                    self._thread = None
+                    self._thread = self._waker = None
+                    waker.close()
                     return
             if not self._can_listen():
                 polled = [channel for channel in channels if channel.is_polled]
-                time.sleep(_POLL_S if polled else _CHECK_S)
+                _wait(waker, _POLL_S if polled else _CHECK_S)
                 for channel in polled:
                     self.dispatch(channel, None)
                 continue
@@ -128,11 +137,11 @@ class NotificationListener:
                 ) as session:
                     self._session, self._is_pooled = session, session.is_pooled
                     backoff.reset()
-                    self._listen(session)
+                    self._listen(session, waker)
             except (psycopg.Error, PlanError, OSError):
                 time.sleep(backoff.next_delay_s())
 
-    def _listen(self, session: AutocommitConnection) -> None:
+    def _listen(self, session: AutocommitConnection, waker: EventLoopWaker) -> None:
         heard_at = time.monotonic()
         try:
             while self._can_listen() and (channels := self._wanted_channels()):
@@ -141,10 +150,11 @@ class NotificationListener:
                     # Repeating LISTEN has no effect, except that the server must answer.
                     session.execute(f"LISTEN {channels[0].name}".encode(), prepare=False)
                     heard_at = time.monotonic()
-                for notification in session.notifies(timeout=_CHECK_S):
+                for notification in session.notifies(timeout=0):
                     heard_at = time.monotonic()
                     if channel := self._listening.get(notification.channel):
                         self.dispatch(channel, session.unescape(notification.payload))
+                _wait(waker, _CHECK_S, session)
         finally:
             lost, self._listening = self._listening, {}
             for channel in lost.values():
@@ -162,3 +172,11 @@ class NotificationListener:
                 self._listening[channel.name] = channel
                 # Whatever was announced before LISTEN took effect has been missed.
                 self.dispatch(channel, None)
+
+
+def _wait(waker: EventLoopWaker, timeout_s: float, session: AutocommitConnection | None = None) -> None:
+    """Wait for a new channel, or for input from the server. psycopg's own wait would wake ten times a second."""
+    if waker.fileno() in wait_until_readable(
+        [waker.fileno(), *([session.fileno()] if session else [])], timeout_s
+    ):
+        waker.clear()

@@ -24,6 +24,7 @@ import redis
 from greenlet import getcurrent
 from psycopg.pq import TransactionStatus
 
+from celeriac.stores import postgres_listener
 from celeriac.stores.postgres_connection import AutocommitConnection
 from simulation.scheduler import EPOCH, SCHEDULER, Process
 
@@ -288,12 +289,15 @@ def _intercept_postgres() -> None:
         query = f"{statement} {values[0]!r}" if "pg_notify" in statement else statement
         return run(session, query, lambda: fetch_value(session, statement, *values))
 
-    def notifies_intercepted(connection: Any, *, timeout: float) -> Iterator[psycopg.Notify]:
-        """Wait in simulated time. A round trip then collects every notification that has been committed."""
-        if connection.seen_notifications == notifications.count:
+    def wait_intercepted(waker: Any, timeout_s: float, connection: Any = None) -> None:
+        """Wait in simulated time."""
+        if connection is None or connection.seen_notifications == notifications.count:
             notifications.waiters.append(getcurrent())
-            SCHEDULER.wait(timeout)
+            wait_for_input(waker, timeout_s)
             notifications.waiters.remove(getcurrent())
+
+    def notifies_intercepted(connection: Any, *, timeout: float) -> Iterator[psycopg.Notify]:
+        """Collect every notification that has been committed, with a round trip."""
         INJECTOR.reach(connection.store, psycopg.OperationalError)
         if connection.seen_notifications != notifications.count:
             connection.seen_notifications = notifications.count
@@ -301,6 +305,7 @@ def _intercept_postgres() -> None:
             while raw := connection.pgconn.notifies():
                 yield psycopg.Notify(raw.relname.decode(), raw.extra.decode(), raw.be_pid)
 
+    wait_for_input, postgres_listener._wait = postgres_listener._wait, wait_intercepted
     notifications = SimpleNamespace(count=0, waiters=[])
     psycopg.Connection.seen_notifications = 0
     psycopg.Connection.commit, AutocommitConnection.fetch_value = commit_intercepted, fetch_value_intercepted

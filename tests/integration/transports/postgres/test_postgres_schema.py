@@ -78,6 +78,7 @@ def test_stores_of_one_schema_share_a_connection_until_the_last_is_closed(postgr
 
     first, second = (open_engine(f"{postgres_url}?schema=jobs", tmp_path) for _ in range(2))
     pid = backend_pid(first)
+    assert backend_pid(second) == pid
     sql.close_engine(first)
     assert backend_pid(second) == pid
     sql.close_engine(second)
