@@ -44,6 +44,7 @@ from celeriac.publish.validation import (
 from celeriac.runtime import overflow_actions_by_queue, runtime_of, sending_settings
 from celeriac.security import message_guard_of
 from celeriac.system.forks import ProcessLocal
+from celeriac.system.pool_process import SLOT
 
 
 class Queues(CeleryQueues):
@@ -101,7 +102,8 @@ class AMQP(compat.AMQP):
             app, spool, connection_capabilities(connection).stores_once, partial(rescue, app)
         )
         if spool is not None:
-            SpoolForwarder(app, spool, fallback.mark_broker_recovered)
+            # A worker's main process looks for the tasks of other senders, so its children need not.
+            SpoolForwarder(app, spool, fallback.mark_broker_recovered, until_empty=SLOT.is_forked)
         connections = connection.Pool()
         blocking = {
             name for name, when_full in overflow_actions_by_queue(app).items() if when_full == "block"

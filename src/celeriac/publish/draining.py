@@ -204,7 +204,7 @@ def _wait_for_other_drain(spool: Spool) -> None:
 class SpoolForwarder:
     """Publishes the spooled tasks in the background as soon as the broker accepts them.
 
-    With `until_empty`, its thread ends when it has published them all.
+    With `until_empty`, its thread ends when it has published them all, and starts when this process stores more.
     """
 
     def __init__(
@@ -222,6 +222,8 @@ class SpoolForwarder:
             first_delay_s=_POLL_INTERVAL_S,
             on_error=lambda error: emit("tasks", "spool.trouble", error=str(error)),
         )
+        if until_empty:
+            spool.on_store = self.start
         self.start()
         atexit.register(self._drain_own_tasks)
 

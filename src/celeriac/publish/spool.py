@@ -10,7 +10,7 @@ import json
 import os
 import sqlite3
 import time
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import NamedTuple
@@ -66,12 +66,14 @@ class Spool:
 
     Attributes:
         last_writer_pid: The process that last stored a record through this object, if any.
+        on_store: Called after records have been stored.
     """
 
     def __init__(self, path: Path, max_size_bytes: int) -> None:
         self.path = path
         self.max_size_bytes = max_size_bytes
         self.last_writer_pid: int | None = None
+        self.on_store: Callable[[], None] = lambda: None
 
     @classmethod
     def of(cls, plan: Plan) -> Spool:
@@ -98,6 +100,7 @@ class Spool:
                 [(time.time(), tasks, len(payload), payload) for tasks, payload in payloads],
             )
         self.last_writer_pid = os.getpid()
+        self.on_store()
 
     def pending_records(self, after: int, limit: int) -> list[SpoolRecord]:
         """Return the records that follow the number `after` and are not quarantined."""

@@ -33,11 +33,11 @@ class PoolProcessState:
     def __init__(self) -> None:
         self.is_pool_process = False
         self._shared = mmap.mmap(-1, _DRAINING + 1)
-        self.pid = self._depth = 0
+        self.pid = self._depth = self._worker_pid = 0
         self._is_waiting = self._has_waited = False
         # Celery's signals are untyped.
         signals: Any = celery_signals
-        signals.worker_init.connect(lambda **_: self._set_worker_stopping(stopping=False), weak=False)
+        signals.worker_init.connect(self._register_worker, weak=False)
         signals.worker_shutting_down.connect(lambda **_: self._set_worker_stopping(stopping=True), weak=False)
         signals.worker_shutdown.connect(lambda **_: self.set_draining(is_draining=False), weak=False)
         signals.worker_process_init.connect(self._register_pool_process, weak=False)
@@ -46,6 +46,15 @@ class PoolProcessState:
     def is_own_process(self) -> bool:
         """Whether this is a pool process, and not one that its task has forked."""
         return self.is_pool_process and self.pid == os.getpid() % PID_LIMIT
+
+    @property
+    def is_forked(self) -> bool:
+        """Whether this pool process is a child of the worker. That of the solo executor is the worker itself."""
+        return self.is_own_process and os.getpid() != self._worker_pid
+
+    def _register_worker(self, **_: Any) -> None:
+        self._worker_pid = os.getpid()
+        self._set_worker_stopping(stopping=False)
 
     @property
     def is_storing_result(self) -> bool:

@@ -252,7 +252,7 @@ class OutboxRelay:
         """Publish the rows that senders staged in a PostgreSQL broker before the plan had `[sending.outbox]`."""
         if time.monotonic() < self._next_staged_check:
             return
-        self._next_staged_check = time.monotonic() + _IDLE_S / 2
+        self._next_staged_check = time.monotonic() + _SWEEP_INTERVAL_S
         for url in self._plan.outbox_urls[1:]:
             with closing(Outbox(self._plan, url)) as outbox:
                 drain_outbox(outbox, send)

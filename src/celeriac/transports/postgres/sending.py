@@ -41,6 +41,8 @@ _UNCOUNTED_SHARE, _UNCOUNTED_S = 0.01, 1.0
 _POSITION_KEPT_S = 60.0
 #: The limits within which the server cannot reject a deferred follow-up for its content.
 _MAX_DEFERRED_BYTES, _MAX_DEFERRED_QUEUE_NAME = 65_536, 255
+#: How long a worker drops its heartbeat events, without asking the server, after finding no monitor for one.
+_UNMONITORED_S = 7.0
 
 _SEND = "SELECT {schema}.celeriac_send($1, $2)"
 #: Converts the due times of the request from the sender's clock to the server's.
@@ -98,6 +100,7 @@ class MessageWriter:
         self._transport = transport
         self._counts: dict[str, _BoundedQueueCount] = {}
         self._confirmed: str | None = None
+        self._unmonitored_until = 0.0
         self._bursts = BurstDetector()
         self._follow_ups = ProcessLocal(_FollowUps)
 
@@ -111,6 +114,9 @@ class MessageWriter:
         """
         if self._defer_if_follow_up(outgoing):
             return
+        is_heartbeat = len(outgoing) == 1 and _is_heartbeat_event(outgoing[0])
+        if is_heartbeat and time.monotonic() < self._unmonitored_until:
+            return
         routes = self._find_destination_queues(outgoing)
         queues = {queue for route in routes for queue in route}
         if queues:
@@ -120,6 +126,8 @@ class MessageWriter:
             )
             is_burst = self._bursts.record_send(started_at, time.monotonic(), time.process_time())
             self._transport.notifier.notify(self._transport.database, queues, is_burst=is_burst)
+        elif is_heartbeat:
+            self._unmonitored_until = time.monotonic() + _UNMONITORED_S
 
     def _defer_if_follow_up(self, outgoing: Sequence[OutgoingMessage]) -> bool:
         task = find_continued_task(outgoing)
@@ -281,3 +289,7 @@ def _find_unconfirmed_send(outgoing: Sequence[OutgoingMessage]) -> tuple[str, in
         return None
     is_shared = all(message.message["properties"].get(ATTEMPT) == attempt for message in outgoing)
     return attempt if is_shared else None
+
+
+def _is_heartbeat_event(message: OutgoingMessage) -> bool:
+    return message.routing_key == "worker.heartbeat" and bool(message.exchange) and not message.is_persistent
