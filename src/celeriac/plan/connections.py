@@ -7,19 +7,19 @@ from celeriac.plan.model import Plan
 from celeriac.plan.topology import list_plan_processes
 from celeriac.plan.workers import explicitly_configured_executor, max_worker_concurrency
 
-#: One for the statements of the broker and the results, LISTEN, and one that the other stores share.
+#: One that all stores share, one for LISTEN, and one more while a statement is slow.
 _PER_PROCESS = 3
 
 
 def estimate_connections(plan: Plan, cpus: int) -> int:
-    """Return the usual number of connections with every pool at its maximum size, excluding senders.
+    """Return the usual number of connections with every pool busy at its maximum size, excluding senders.
 
     It assumes that all stores share the broker's server. A pool whose size depends on the host has `cpus` slots.
     """
     shares_results = plan.results in (plan.broker, default_results_url(plan.broker))
-    per_process = _PER_PROCESS + (is_postgres_url(plan.results) and not shares_results)
-    # A `prefork` slot does not listen.
-    per_slot = {"processes": per_process, "prefork": per_process - 1}
+    for_results = is_postgres_url(plan.results) and not shares_results
+    per_process = _PER_PROCESS + for_results
+    per_slot = dict.fromkeys(("processes", "prefork"), 1 + for_results)
     total = per_process * sum(process.kind != "worker" for process in list_plan_processes(plan))
     for pool in plan.pools.values():
         slots = max_worker_concurrency(pool) or cpus

@@ -13,12 +13,12 @@ BROKER = "postgresql://db/shop"
 @pytest.mark.parametrize(
     ("executor", "results", "per_worker"),
     [
-        ("processes", "", 27),
-        ("prefork", "", 19),
+        ("processes", "", 11),
+        ("prefork", "", 11),
         ("threads", "", 3),
-        ("processes", BROKER, 27),
-        ("processes", "redis://cache/0", 27),
-        ("processes", "postgresql://db/results", 36),
+        ("processes", BROKER, 11),
+        ("processes", "redis://cache/0", 11),
+        ("processes", "postgresql://db/results", 20),
     ],
 )
 def test_connections_of_each_further_worker(executor, results, per_worker):

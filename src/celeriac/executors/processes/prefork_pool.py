@@ -24,7 +24,7 @@ from celery.worker import state
 from celeriac.compat.worker import cancel_running_requests
 from celeriac.errors import AppError
 from celeriac.executors.executor_choice import main_process_signal_handlers
-from celeriac.executors.forking import configure_fork_start_method
+from celeriac.executors.forking import configure_fork_start_method, share_redis_connections
 from celeriac.executors.processes.cold_shutdown import defer_cold_shutdown_while_dispatching
 from celeriac.executors.processes.dispatcher import Dispatcher
 from celeriac.executors.processes.events import publish_slot_events
@@ -34,7 +34,6 @@ from celeriac.executors.processes.recovery import DeadSlot, recover_dead_slot_me
 from celeriac.executors.processes.slot import SlotProcessHandle, TerminationRequest
 from celeriac.executors.processes.slot_forker import SlotProcessForker
 from celeriac.executors.processes.slot_memory import UNWATCHED_S, WATCHED_FOR_S, Field, SlotHealth
-from celeriac.executors.processes.slot_worker import share_redis_connections
 from celeriac.plan.brokers import connection_capabilities
 from celeriac.system.backoff import Backoff
 from celeriac.system.loops import BackgroundLoop

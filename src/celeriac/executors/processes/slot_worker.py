@@ -18,6 +18,7 @@ from celery.worker import state
 from kombu.asynchronous import set_event_loop
 
 from celeriac.compat.billiard import clear_termination_signal_flag
+from celeriac.executors.forking import share_redis_connections
 
 if TYPE_CHECKING:
     from celery import Celery
@@ -70,14 +71,6 @@ class SlotWorker(Worker):
         """Give the process none of the descriptors of billiard's queues."""
         obj.inqW_fd = obj.outqR_fd = obj.synqR_fd = obj.synqW_fd = None
         return obj
-
-
-def share_redis_connections() -> None:
-    """Make this process's Redis clients take turns on one connection, if the application uses Redis."""
-    if "redis" in sys.modules:
-        from celeriac.stores.redis_sharing import share_connections  # noqa: PLC0415 - redis is an extra
-
-        share_connections()
 
 
 def _initialize(app: Celery, hostname: str, close_inherited: Callable[[], None]) -> None:

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from celeriac.transports.postgres.transport import Transport
 
 #: A survey is due when the first lease may have expired, or after this time, because a new lease may be shorter.
-_SURVEY_EVERY_S = 5.0
+_SURVEY_EVERY_S = 6.0
 #: The consumer with the lowest id is never slowed down. The next may read this many pages a second, the third half as
 #: many, and so on. All surveys of a bloated table together then cost little more than those of a few consumers.
 _PAGES_PER_S, _LONGEST_PAUSE_S = 2000, 60.0
@@ -70,6 +70,11 @@ class LeaseRenewer:
         self._survey_at = 0.0
         self.is_first = False
 
+    @property
+    def is_survey_due(self) -> bool:
+        """Whether the next renewal looks for expired leases."""
+        return time.monotonic() >= self._survey_at
+
     def renew(self, consumer: int, running: Sequence[int] = (), lost_claims: Sequence[int] = ()) -> bool:
         """Renew the lease, or return False if it has been reaped.
 
@@ -81,7 +86,7 @@ class LeaseRenewer:
         # A longer gap may have been an outage, for which `celeriac_renew` extends the other leases.
         gap_s = min(self._shortest_lease_s, ConnectionOptions().lease) / 3
         rows = execute(_EXTEND, (ids, self._address, consumer, gap_s)) if self._address else []
-        if not rows or (time.monotonic() >= self._survey_at and self._has_expired_lease(consumer)):
+        if not rows or (self.is_survey_due and self._has_expired_lease(consumer)):
             reply = renew_lease_and_reap_expired(self._transport, self._database, consumer, ids)
             self.is_first = bool(reply["sweeps"])
             rows = execute(_LOCATE, (consumer,))
