@@ -71,7 +71,7 @@ class Lease(lease.Lease):
         self._lost_claims: deque[tuple[int, int]] = deque()
         self._renewals = 0
         self._renewed_at = self._sweep_at = 0.0
-        self.is_failing = False
+        self.is_failing = self._reports_tasks = False
         self._renewer = LeaseRenewer(transport, self._renewal_database)
         self._register_consumer()
         # Reap now, because a short-lived process would exit before its first renewal.
@@ -165,7 +165,7 @@ class Lease(lease.Lease):
             self._renewals += 1
             while self._lost_claims and self._lost_claims[0][0] < self._renewals:
                 self._lost_claims.popleft()
-            self._renewed_at = requested_at
+            self._renewed_at, self._reports_tasks = requested_at, bool(running)
             was_failing, self.is_failing = self.is_failing, False
             if was_failing and self._queues:
                 self._transport.notifier.subscribe(self._wake_channels_for_queue)
@@ -173,7 +173,11 @@ class Lease(lease.Lease):
                 self._wake_channels_for_queue(None)
 
     def _renew_and_reap_if_due(self) -> None:
-        if time.monotonic() - self._renewed_at >= min(1.0, self._lease_s / 5):
+        # A renewal also reports the running tasks, and reaps dead consumers.
+        interval_s = (
+            2.0 if self._is_idle and not (self._reports_tasks or self._renewer.is_survey_due) else 1.0
+        )
+        if self.age_s >= min(interval_s, self._lease_s / 5):
             self.renew()
 
     def _delete_expired(self) -> bool:
