@@ -35,6 +35,8 @@ _WRITES = ("INSERT", "UPDATE", "DELETE", "REPLACE")
 _HAND_OFFS_AT_START, _HAND_OFFS_PER_S = 500, 30
 #: A statement of the result backend, which shares its connections with the broker.
 _POSTGRES_RESULTS = re.compile(r"celeriac_(results|groups|chord)|^BEGIN")
+#: The stores share their connections, so the outage of one must not keep the others from connecting.
+_POSTGRES_SETUP = re.compile(r"pg_stat_get_activity|SET SESSION|SET search_path")
 #: A statement that changes rows, including a call of one of the broker's functions.
 _POSTGRES_WRITE = re.compile(r"INSERT INTO|DELETE FROM|UPDATE \S+ (AS \w+ )?SET|\.celeriac_\w+\(")
 _HARNESS = "simulation"
@@ -283,6 +285,8 @@ def _intercept_postgres() -> None:
             raise
 
     def execute_intercepted(cursor: Any, query: Any, *args: Any, **options: Any) -> Any:
+        if isinstance(query, bytes) and query.startswith(b'SET search_path = "'):
+            query += b", simulation, pg_catalog"  # Keep the simulated clock.
         return run(cursor.connection, str(query), lambda: execute(cursor, query, *args, **options))
 
     def fetch_value_intercepted(session: AutocommitConnection, statement: str, *values: str | bytes) -> bytes:
@@ -313,6 +317,8 @@ def _intercept_postgres() -> None:
 
 
 def _postgres_store(connection: Any, query: str) -> str:
+    if _POSTGRES_SETUP.search(query):
+        return "any store"
     if isinstance(connection, AutocommitConnection) and connection.borrower != "sql":
         return "results" if _POSTGRES_RESULTS.search(query) else "broker"
     return "outbox" if connection.info.parameter_status("application_name") == "outbox" else "coordination"
