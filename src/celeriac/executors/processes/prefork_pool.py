@@ -65,6 +65,8 @@ class TaskPool(prefork.TaskPool):
 
     def __init__(self, *args: Any, **options: Any) -> None:
         super().__init__(*args, **options)
+        # The consumer's steps connect before the pool starts.
+        share_redis_connections()
         self.slots: list[SlotProcessHandle] = []
         self.mirror = WorkerStateMirror(self.app)
         rate_limits = SharedRateLimitFile()
@@ -100,7 +102,6 @@ class TaskPool(prefork.TaskPool):
         """Import the modules that the slots need, and fork the slots."""
         configure_fork_start_method()
         self._starter.preload_before_fork()
-        share_redis_connections()
         self._signal_handlers = main_process_signal_handlers()
         self._start_missing_slots()
         for slot in self.slots:
