@@ -9,13 +9,13 @@ x-environment: &environment
   CELERY_BROKER_URL: "redis://:${REDIS_PASSWORD:?set it in .env}@redis:6379/0" # [celeriac].broker, using the service defined below
   STATE_URL: "postgresql://worker_celery_etl:${POSTGRES_PASSWORD:?set it in .env}@postgres:5432/worker-celery-etl" # [celeriac].state, using the service defined below
   CELERY_RESULT_BACKEND: "${CELERY_RESULT_BACKEND:-}" # [celeriac].results
+  DATA_DIR: null # [payloads].store, [deploy].optional
   METRICS_ADDRESS: "${METRICS_ADDRESS:-}" # [metrics].address
   FLOWER_ADDRESS: "${FLOWER_ADDRESS:-}" # [flower].address
   FLOWER_BASIC_AUTH: "${FLOWER_BASIC_AUTH:-}" # [flower].auth
   LOG_FORMAT: "${LOG_FORMAT:-}" # [logs].format
   USERS_API_URL: "${USERS_API_URL:?set it in .env}" # [deploy].variables
   DATABASE_URL: "${DATABASE_URL:?set it in .env}" # [deploy].secrets
-  DATA_DIR: null # [deploy].optional
   REPORTS_DIR: null # [deploy].optional
   REQUEST_TIMEOUT_S: null # [deploy].optional
 # By default, Docker never rotates logs.
