@@ -69,7 +69,6 @@ SPARE_CONNECTIONS = 12
 CLOSE_SPARES_SOONER = """\
 from celeriac.stores import postgres_pool, sql
 
-postgres_pool._SPARE_IDLE_S = sql._SURPLUS_KEPT_S = 3.0
 """
 
 ShopFactory = Callable[..., tuple[Project, Celery]]
@@ -226,7 +225,6 @@ def test_plan_that_uses_every_store_needs_no_more_connections_than_documented(
     shop = project(plan=PLAN.format(url=database.url, executor=executor, concurrency=2) + extra, tasks=TASKS)
     shop.write("sitecustomize.py", CLOSE_SPARES_SOONER)
     monkeypatch.setattr("celeriac.stores.postgres_pool._SPARE_IDLE_S", 3.0)
-    monkeypatch.setattr("celeriac.stores.sql._SURPLUS_KEPT_S", 3.0)
     for command in (("worker", "web"), ("beat",), ("recorder",)):
         shop.start_celeriac(*command)
     # The sender's connections have another name, and are counted separately.
