@@ -139,6 +139,8 @@ nav:
       - docs/reference/renamed.md
       - docs/reference/settings.md
       - docs/reference/sending.md
+      - docs/reference/delivery.md
+      - docs/reference/faults.md
       - docs/reference/flow-control.md
       - docs/reference/resumable-tasks.md
       - docs/reference/results.md
@@ -346,3 +348,14 @@ plugins:
         docs/performance.md#rabbitmq: benchmarks/README.md
         docs/performance.md#redis-cluster: benchmarks/README.md
         docs/performance.md#the-console: benchmarks/README.md
+        docs/reliability.md#crashes-and-poison-tasks: docs/reference/faults.md#crashes-and-poison-tasks
+        docs/reliability.md#delivery-on-sqlite-postgresql-and-redis: docs/reference/delivery.md#delivery-on-sqlite-postgresql-and-redis
+        docs/reliability.md#keys: docs/reference/redis.md#keys
+        docs/reliability.md#network-faults-and-wrong-clocks: docs/reference/faults.md#network-faults-and-wrong-clocks
+        docs/reliability.md#redis: docs/reference/delivery.md#redis
+        docs/reliability.md#redis-failover: docs/reference/faults.md#redis-failover
+        docs/reliability.md#sqlite: docs/reference/delivery.md#sqlite
+        docs/reliability.md#stopping-a-task-that-has-lost-its-lease: docs/reference/faults.md#stopping-a-task-that-has-lost-its-lease
+        docs/reliability.md#test-results: benchmarks/soak.md#test-results
+        docs/reliability.md#what-happens-after-a-fault: docs/reference/faults.md#what-happens-after-a-fault
+        docs/reliability.md#when-the-broker-refuses-a-message: docs/reference/faults.md#when-the-broker-refuses-a-message

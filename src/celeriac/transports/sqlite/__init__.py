@@ -4,5 +4,5 @@
 consumer, `broker.db.d/` contains a notification pipe and a locked page that lists its running messages.
 
 When a process dies, its page is unlocked and another consumer requeues its messages. If it only stalls, its lease
-expires. A corrupt file raises a coded error and is left unchanged. docs/reliability.md has the details.
+expires. A corrupt file raises a coded error and is left unchanged. See docs/reference/delivery.md.
 """
