@@ -189,6 +189,19 @@ def test_part_stays_until_its_chord_has_fired(shop, letters, backend, request):
     assert sweep(shop, HOUR_S, HOUR_S) == 0
 
 
+def test_unreadable_result_fails_only_its_own_reader(shop, redis_server):
+    shop.app.conf.result_backend = redis_server.url
+    task = shop.task(echo)
+    large, small = task.delay(LARGE), task.delay("small")
+    shop.work()
+    for path in files(shop):
+        path.unlink()
+    shop.app.backend.result_consumer.consume_from(large.id)  # As in a sender that is not also the worker.
+    assert small.get(timeout=40, disable_sync_subtasks=False) == "small"
+    with pytest.raises(PayloadError, match="PAYLOAD-002"):
+        large.get(timeout=40, disable_sync_subtasks=False)
+
+
 def test_step_value_stays_as_long_as_its_journal(shop, letters):
     def resume():
         value = celeriac.step("read", lambda: shop.ran.append("read") or (LARGE * 100, 1))

@@ -21,7 +21,8 @@ from celeriac.backends.redis.listener import listener_for
 from celeriac.backends.waiting import predecessor_ids
 from celeriac.compat import redis_results
 from celeriac.compat.python import cached_property
-from celeriac.errors import ResultsUnavailable
+from celeriac.errors import PayloadError, ResultsUnavailable
+from celeriac.payloads.results import reading_summaries
 from celeriac.stores.redis_listener import ResultListener, logger, repeat_in_thread
 from celeriac.system.forks import reset_after_fork, reset_if_forked
 
@@ -179,7 +180,7 @@ class ResultConsumer(redis_results.ResultConsumer):
         woken.clear()
         if task_ids := list(self._deferred):
             # The listener can read a single result in the request that subscribes to it.
-            has_news = len(task_ids) > 1 and self._read(self._keys_of(task_ids), ready_only=True)
+            has_news = len(task_ids) > 1 and self._read(self._keys_of(task_ids), result, ready_only=True)
             task_ids = [item for item in task_ids if self._deferred.pop(item, self) is not self]
             inbox.keys.update(keys := self._keys_of(task_ids))
             inbox.listener.change(keys, inbox.receive, is_wanted=True)
@@ -189,21 +190,29 @@ class ResultConsumer(redis_results.ResultConsumer):
         if not (is_ready or has_news or inbox.payloads or inbox.keys_to_read):
             inbox.listener.wait(woken, timeout_s)
         for payload in _take_all(inbox.payloads.popleft):
-            has_news |= self._dispatch(payload)
+            has_news |= self._dispatch(payload, result)
         keys = [key for key in _take_all(inbox.keys_to_read.pop) if key in inbox.keys]
-        if self._read(keys) or has_news:
+        if self._read(keys, result) or has_news:
             inbox.wake_others(woken)
 
-    def _read(self, keys: list[bytes], *, ready_only: bool = False) -> bool:
+    def _read(self, keys: list[bytes], awaited: Any = None, *, ready_only: bool = False) -> bool:
         has_news = False
         for start in range(0, len(keys), _KEYS_PER_READ):
             for payload in filter(None, self.backend.mget(keys[start : start + _KEYS_PER_READ])):
-                has_news |= self._dispatch(payload, ready_only=ready_only)
+                has_news |= self._dispatch(payload, awaited, ready_only=ready_only)
         return has_news
 
-    def _dispatch(self, payload: bytes, *, ready_only: bool = False) -> bool:
+    def _dispatch(self, payload: bytes, awaited: Any = None, *, ready_only: bool = False) -> bool:
         """Process a task's state, and return whether the task has finished."""
-        meta = self.backend.decode_result(payload)
+        try:
+            meta = self.backend.decode_result(payload)
+        except (PayloadError, ResultsUnavailable):
+            with reading_summaries():
+                task_id = self.backend.decode_result(payload)["task_id"]
+            if awaited is None or task_id in map(str, redis_results.task_ids_to_wait_for(awaited)):
+                raise
+            # This is another task's large result. Whoever waits for it reads it again, and gets the error.
+            return False
         is_ready = meta["status"] in states.READY_STATES
         if meta["task_id"] in self._wanted and (is_ready or not ready_only):
             self.on_state_change(meta, None)
