@@ -27,6 +27,7 @@ from celeriac.integrations.asgi import stream_response
 from celeriac.plan import Security, TaskResults
 from celeriac.records import LetterFilter
 from celeriac.security.encryption import new_key
+from celeriac.steps.journal import START
 from celeriac.streams.entries import stream_key
 from servers.console import relax_timeouts
 from servers.inline_shop import Shop
@@ -144,6 +145,40 @@ def test_resumable_task_continues_its_stream(shop):
 
     task_id = run(shop, [step("a"), OSError()], [step("a"), step("b")], policy=RETRIED)
     assert told(read(shop, task_id)) == ["a", "RESUMED", "b", "SUCCEEDED"]
+
+
+@on_one_store
+def test_redelivered_task_that_writes_before_its_steps_keeps_their_values(shop):
+    start = ["title", lambda: celeriac.step("a", write_stream, "a")]
+    task_id = run(shop, [*start, Reject(requeue=True)], start, [*start, "b"])
+    events = told(read(shop, task_id))
+    assert [event for event in events if event not in ("title", "RESUMED")] == ["a", "b", "SUCCEEDED"]
+
+
+@on_one_store
+def test_retry_of_the_first_step_restarts_the_stream(shop):
+    def fail():
+        write_stream("a")
+        raise OSError
+
+    runs = [lambda: celeriac.step("ask", fail)], [lambda: celeriac.step("ask", write_stream, "b")]
+    task_id = run(shop, *runs, policy=RETRIED)
+    assert told(read(shop, task_id, after=1)) == ["RESTARTED", "b", "SUCCEEDED"]
+    assert list(read(shop, task_id)) == ["b"]
+
+
+@on_one_store
+@pytest.mark.parametrize(("from_step", "expected"), [(None, ["old", "b"]), (START, ["new", "b"])])
+def test_replay_keeps_the_values_of_steps_unless_it_starts_over(shop, from_step, expected):
+    def step(value):
+        return lambda: celeriac.step("ask", write_stream, value)
+
+    task_id = run(shop, [step("old"), OSError()], [step("new"), "b"])
+    with closing(DeadLetterService(shop.plan, lambda: shop.app)) as letters:
+        letters.record_queued_letters()
+        letters.replay(letters.matching(LetterFilter()), from_step=from_step)
+    shop.work()
+    assert list(read(shop, task_id)) == expected
 
 
 @on_one_store

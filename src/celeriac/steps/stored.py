@@ -26,11 +26,14 @@ class ClaimedJournal:
 
     Attributes:
         is_writable: False if the task has returned before, or another run has taken the journal.
+        is_fresh: Whether earlier runs have left no work that this one skips.
     """
 
     def __init__(self, store: JournalStore, claim: Claim) -> None:
         self._store, self._slot = store, claim.slot
         self.is_writable = claim.verdict == "run"
+        has_work = claim.finished or not all(entry.is_failure for entry in self.head.unfinished)
+        self.is_fresh = self.is_writable and not has_work
         self._settled = {entry.name: entry for entry in claim.finished}
         self._open = {entry.name: entry for entry in self.head.unfinished}
         self._settled_bytes = sum(entry.size for entry in claim.finished)

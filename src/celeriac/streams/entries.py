@@ -31,9 +31,10 @@ class Entry(msgspec.Struct, array_like=True):
 
     Attributes:
         number: Counts the entries of one run, from 1.
-        is_resumable: Whether the run adds to the output of earlier runs, instead of replacing it.
+        is_resumable: Whether the task has checkpoints, so that its output can span several runs.
         value: Unprotected text is stored as UTF-8.
         trusted_at: For an ending, the store's time from which it counts without a result that confirms it.
+        starts_over: Whether this run of a resumable task had no checkpoint to continue from.
     """
 
     task: str
@@ -42,6 +43,12 @@ class Entry(msgspec.Struct, array_like=True):
     value: bytes | StoredValue | None = None
     ending: Ending | None = None
     trusted_at: float = 0.0
+    starts_over: bool = False
+
+    @property
+    def continues(self) -> bool:
+        """Whether the run adds to the output of earlier runs, instead of replacing it."""
+        return self.is_resumable and not self.starts_over
 
 
 decode_entry = msgspec.msgpack.Decoder(Entry).decode

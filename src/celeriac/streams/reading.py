@@ -96,11 +96,11 @@ class StreamCursor:
         entry = decode_entry(data)
         value = None if entry.ending else self._codec.decode(entry)
         if offset > self.offset + 1:
-            if offset - entry.number >= self.offset > 0 and not entry.is_resumable:
+            if offset - entry.number >= self.offset > 0 and not entry.continues:
                 self.events.append(StreamEvent("restarted", self.offset))
             self.events.append(StreamEvent("truncated", offset - 1))
         if entry.number == 1 and offset > 1 and entry.ending in (None, "succeeded"):
-            self.events.append(StreamEvent("resumed" if entry.is_resumable else "restarted", offset - 1))
+            self.events.append(StreamEvent("resumed" if entry.continues else "restarted", offset - 1))
         self.offset, self._is_joining, self._saw_ending = offset, False, entry.ending is not None
         if entry.ending:
             self.check_at = 0.0
@@ -112,7 +112,7 @@ class StreamCursor:
     def _fetch(self, wait_s: float) -> bool:
         streams = self._context.store.streams
         if self._is_joining:
-            if (found := streams.last(self.key)) and not (last := decode_entry(found[1])).is_resumable:
+            if (found := streams.last(self.key)) and not (last := decode_entry(found[1])).continues:
                 # Skip the output of earlier runs. An ending by itself is not a run.
                 self.offset = 0 if last.ending and last.number == 1 else max(found[0] - last.number, 0)
             self._is_joining = False

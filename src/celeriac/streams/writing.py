@@ -21,8 +21,10 @@ from celeriac.events import emit
 from celeriac.flow.context import FlowContext
 from celeriac.flow.identity import short_sha256_digest
 from celeriac.message import TaskMessage
+from celeriac.steps.claiming import find_journal
 from celeriac.steps.ending import retry_in_background
-from celeriac.steps.task_run import CURRENT_RUN, TaskRun
+from celeriac.steps.journal import START, JournalStore
+from celeriac.steps.task_run import CURRENT_RUN, TaskRun, delivered_arguments, delivery_of
 from celeriac.streams.entries import (
     Ending,
     Entry,
@@ -99,7 +101,7 @@ class StreamWriter:
         self._has_result = context.has_result_backend and not is_ignored
         self._ttl_s = max(_result_lifetime_s(task.app, task.name, "succeeded"), _UNFINISHED_S)
         self._lock = threading.Lock()
-        self._number, self._is_open = 0, True
+        self._number, self._is_open, self._will_resume = 0, True, False
         self._outage: NotNow | None = None
 
     def write(self, value: object) -> None:
@@ -139,15 +141,29 @@ class StreamWriter:
 
     def _next_entry(self) -> Entry:
         self._number += 1
-        return Entry(self._run.task.name, self._number, self._run.steps is not None)
+        steps = self._run.steps
+        is_resumable = steps is not None or self._will_resume
+        starts_over = steps is not None and steps.session.is_open and steps.journal.is_fresh
+        return Entry(self._run.task.name, self._number, is_resumable, starts_over=starts_over)
+
+    def _has_unopened_journal(self) -> bool:
+        """A call's first message names no journal, so after a crash the run finds it only at its first step."""
+        run = self._run
+        slots = JournalStore(self._context).slots(run.request.id)
+        if run.request.is_eager or not any(slot.head for slot in slots):
+            return False
+        delivery = delivery_of(run, delivered_arguments(run))
+        return delivery.message.rewind != START and find_journal(slots, delivery) is not None
 
     def _append(self, entry: Entry, ttl_s: float) -> None:
-        data, is_last = msgspec.msgpack.encode(entry), entry.ending is not None
         backoff, give_up_at = Backoff(0.05, 1.0), time.monotonic() + PATIENCE_S
         while self._is_open:
             try:
                 if entry.number == 1:
                     mark_streams_as_used(self._context)
+                    if not entry.is_resumable:
+                        entry.is_resumable = self._will_resume = self._has_unopened_journal()
+                data, is_last = msgspec.msgpack.encode(entry), entry.ending is not None
                 streams = self._context.store.streams
                 self._is_open = streams.append(self._key, self._author, entry.number, data, ttl_s, is_last)
             except CoordinationUnavailable as error:
