@@ -188,7 +188,7 @@ def _add_queued_group_members(pending: PendingTasks, group_id: str, nodes: list[
     queued = pending.scan(TaskFilter(ids=ids), states=["ready"]).tasks if ids else ()
     for name in dict.fromkeys(task.task or "?" for task in queued):
         tasks = [task for task in queued if (task.task or "?") == name]
-        ids = {task.id for task in tasks}
+        ids = frozenset(task.id for task in tasks)
         # A step that an earlier task announced has an id, but no group yet.
         same = (
             node for node in nodes if node.task == name and (node.group_id == group_id or node.task_id in ids)

@@ -69,7 +69,7 @@ class Bucket:
         if session.get_credentials() is None:
             # A client that was created now would never look for credentials again.
             raise NoCredentialsError
-        config = Config(
+        config = Config(  # type: ignore[no-untyped-call]
             connect_timeout=self._timeout_s, read_timeout=read_timeout_s, retries={"total_max_attempts": 1}
         )
         return session.client("s3", config=config)

@@ -186,7 +186,7 @@ class PayloadStore:
                             fix="check that it exists, has room, and that this process may read and write it",
                         ) from error
                     if waits and SLOT.is_worker_draining and getattr(current_task(), "acks_late", True):
-                        raise Reject("the worker is stopping", requeue=True) from error  # type: ignore[no-untyped-call]
+                        raise Reject("the worker is stopping", requeue=True) from error
                     if waits and not is_waiting:
                         is_waiting = True
                         stack.enter_context(SLOT.pausing_time_limits())

@@ -22,7 +22,7 @@ class IdleTimer:
         self._on_idle = weakref.WeakMethod(on_idle)
         self._used_at = 0.0
         self._loop = BackgroundLoop("idle-connections", self._close_if_idle, IDLE_S)
-        self._disarm()
+        self._is_armed = False
         reset_after_fork(self, IdleTimer._disarm)
 
     def restart(self) -> None:

@@ -36,7 +36,8 @@ def load_calls_before_run() -> None:
 
 def is_unloaded(request: TaskRequest) -> bool:
     """Return whether a request still has a stub in place of its arguments."""
-    return request.callbacks == stubs.STUB_CALLBACKS
+    callbacks: object = request.callbacks
+    return callbacks == stubs.STUB_CALLBACKS
 
 
 def load_error(task: BoundTask) -> BaseException:

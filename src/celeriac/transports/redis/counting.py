@@ -55,7 +55,7 @@ class QueueCounter:
                     *(keys.held_messages_key(name, consumer.decode()) for consumer in consumers),
                 )
             ]
-            arguments = (wire.Queried.sent, *map(len, known.values()))
+            arguments: list[str | int] = [wire.Queried.sent, *map(len, known.values())]
             replies = dict(zip(names, server.run_script(_COUNT, script_keys, arguments), strict=True))
             self._consumers |= {name: consumers for name, (*_, consumers, _, _) in replies.items()}
             if all(set(self._consumers[name]) <= set(known[name]) for name in names):

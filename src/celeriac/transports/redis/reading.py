@@ -57,7 +57,8 @@ class MessagePager:
 
     def __init__(self, server: Client, containing: Sequence[bytes] = (), size: int = PAGE_MESSAGES) -> None:
         self._server = server
-        self._arguments = (size, PAGE_BYTES, *(containing if len(containing) <= _MAX_SERVER_TEXTS else ()))
+        texts = containing if len(containing) <= _MAX_SERVER_TEXTS else ()
+        self._arguments: list[bytes | int] = [size, PAGE_BYTES, *texts]
         self._meter = SearchMeter()
 
     def read(self, command: PageCommand, key: str, cursor: int) -> Page:
