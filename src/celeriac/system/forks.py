@@ -100,7 +100,7 @@ def reset_after_fork(owner: T, reset: Callable[[T], None]) -> None:
 
     Args:
         owner: A hashable object, which is referenced weakly. It can have one callback.
-        reset: Replaces locks, connections and identifiers. It must not close anything: see `protect_inherited_from_gc`.
+        reset: Replaces locks, connections and identifiers. It must not end a session: see `protect_inherited_from_gc`.
     """
     # Otherwise an object that was created after an undetected fork would be reset while it is in use.
     reset_if_forked()

@@ -146,6 +146,40 @@ def test_early_ack_reaches_the_broker_before_the_task_starts(own_shop: Shop) -> 
     assert "unexpected error" not in own_shop.worker.log
 
 
+@pytest.mark.full(except_for=["sqlite"])
+def test_task_fails_if_its_slot_dies_between_the_early_ack_and_the_start(own_shop: Shop) -> None:
+    dying = "from celeriac.executors.processes import dispatched\n"
+    dying += "dispatched.wait_until_readable = lambda *_: os._exit(1)\n"
+    own_shop.project.write("shop_tasks.py", TASKS + dying)
+    assert "WorkerLostError" in own_shop.start().ask("out = end(t.early_stall.delay())")
+    own_shop.worker.wait_for_log("is now dead letter")
+    assert not own_shop.runs("early_stall")
+
+
+@pytest.mark.full(except_for=["sqlite"])
+def test_pool_raises_a_soft_limit_on_open_files_that_is_too_low(own_shop: Shop) -> None:
+    limit = "import resource\nresource.setrlimit(resource.RLIMIT_NOFILE, (30, 1024))\n"
+    own_shop.project.write("shop_tasks.py", TASKS + limit)
+    own_shop.start().project.write("shop_tasks.py", TASKS)
+    assert own_shop.ask("out = end(t.add.delay(1, 2))") == 3
+
+
+def test_replacement_slot_keeps_no_copy_of_the_sockets_that_the_parent_watches(project, redis_server) -> None:
+    """After a restart of Redis, such a copy would make the parent's event loop spin."""
+    shop = Shop(project(plan=PLAN, tasks=TASKS, environ={"SHOP_BROKER": redis_server.database(12)})).start()
+    shop.ask("out = end(t.add.delay(1, 2))")
+    os.kill((old := shop.slots())[0], signal.SIGKILL)
+    (new,) = eventually(lambda: set(shop.slots()) - set(old))
+    with Redis.from_url(redis_server.url) as client:
+        listening = {int(it["addr"].rpartition(":")[2]) for it in client.client_list("pubsub")}
+
+    def listeners_of(pid: int) -> set[int]:
+        return listening & {it.laddr.port for it in psutil.Process(pid).net_connections("tcp")}
+
+    eventually(lambda: not listeners_of(new))
+    assert listeners_of(shop.worker.pid)
+
+
 def test_a_slot_killed_after_the_result_and_before_the_ack_changes_nothing(shop: Shop) -> None:
     assert shop.ask(
         "sent = t.die_late.delay(); first = end(sent); time.sleep(1); out = [first, sent.get()]"

@@ -228,7 +228,7 @@ def _add_details(
 
 
 def _merge_consumers_by_worker(consumers: list[ConsumerState]) -> tuple[WorkerView, ...]:
-    """Combine the consumers of each worker. With the `processes` executor, every slot is a consumer."""
+    """Combine the consumers of each worker. In release 0.2, every slot of `processes` is one."""
     workers = []
     for name, group in groupby(
         sorted(consumers, key=lambda consumer: consumer.name), lambda consumer: consumer.name

@@ -32,7 +32,7 @@ from celeriac.executors.processes.mirror import WorkerStateMirror
 from celeriac.executors.processes.rate_limits import SharedRateLimitFile
 from celeriac.executors.processes.recovery import DeadSlot, recover_dead_slot_messages, requeue_messages
 from celeriac.executors.processes.slot import SlotProcessHandle, TerminationRequest
-from celeriac.executors.processes.slot_forker import SlotProcessForker
+from celeriac.executors.processes.slot_forker import SlotProcessForker, allow_open_files_for
 from celeriac.executors.processes.slot_memory import UNWATCHED_S, WATCHED_FOR_S, Field, SlotHealth
 from celeriac.plan.brokers import connection_capabilities
 from celeriac.system.backoff import Backoff
@@ -367,6 +367,7 @@ class TaskPool(prefork.TaskPool):
                     return
                 numbers = {slot.number for slot in self.slots}
                 number = next(item for item in range(1, len(numbers) + 2) if item not in numbers)
+                allow_open_files_for(self.limit)
                 empty = SlotProcessHandle(number, sorted(self.app.tasks))
                 self.slots.append(empty)
             self._start_slot(empty)

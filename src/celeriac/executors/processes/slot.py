@@ -136,6 +136,8 @@ class SlotProcessHandle:
 
     def enforce_time_limits(self, now: float) -> None:
         """Signal a task that has exceeded a time limit, and kill a process that has outlived its hard limit."""
+        # A slot restarts its limits before it ends their pause, so read the pause first.
+        was_paused = SLOT.is_process_storing_result(self.pid)
         run, order = self.current_run(), self.order
         if order is not None and (run is None or run.number != order.number):
             self._kill_at = 0.0
@@ -145,7 +147,7 @@ class SlotProcessHandle:
             if now >= self._kill_at:
                 self._signalled_at = now
                 self.send_signal(signal.SIGKILL, to_group=True)
-        elif run is not None and not SLOT.is_process_storing_result(self.pid):
+        elif run is not None and not (was_paused or SLOT.is_process_storing_result(self.pid)):
             spent_s = now - run.since
             if run.hard_s and spent_s >= run.hard_s:
                 self.memory[Field.TIMED_OUT_RUN] = run.number

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import gc
+import resource
 from collections.abc import Iterable
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 from celery.worker.consumer.events import Events
@@ -17,6 +19,9 @@ from celeriac.executors.processes.task_socket import TaskSocket
 
 if TYPE_CHECKING:
     from celery import Celery
+
+#: The open files that a process needs for each slot of its worker, and for everything else.
+_FILES_PER_SLOT, _OTHER_FILES = 10, 768
 
 
 class SlotProcessForker:
@@ -89,6 +94,14 @@ class SlotProcessForker:
             ).run_until_stopped()
 
         slot.start(build_worker)
+
+
+def allow_open_files_for(slots: int) -> None:
+    """Raise the soft limit on open files, which is often 1,024, if a pool of this size needs more."""
+    needed, (soft, hard) = slots * _FILES_PER_SLOT + _OTHER_FILES, resource.getrlimit(resource.RLIMIT_NOFILE)
+    if 0 <= soft < needed:
+        with suppress(ValueError, OSError):
+            resource.setrlimit(resource.RLIMIT_NOFILE, (needed if hard < 0 else min(needed, hard), hard))
 
 
 def sends_task_events(consumer: Any) -> bool:

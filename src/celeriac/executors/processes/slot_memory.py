@@ -131,6 +131,11 @@ class SlotSharedMemory:
         count = self._counts[counted] = self._counts[counted] + 1
         _NUMBER.pack_into(self._map, self._counter_offsets[counted], count)
 
+    def restart_time_limits(self) -> None:
+        """Measure the running task's time from now."""
+        # `pack_into` would first write zeros, which mean that the slot is idle.
+        self._map[_NUMBER.size : _NUMBER.size + _TIME.size] = _TIME.pack(time.monotonic())
+
     def record_task_end(self) -> None:
         """Record that the slot is idle."""
         _TIME.pack_into(self._map, _NUMBER.size, 0.0)

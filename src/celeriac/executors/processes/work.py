@@ -20,6 +20,7 @@ from celeriac.compat.worker import exit_like_prefork_child_on_signal
 from celeriac.executors.forking import raise_soft_time_limit
 from celeriac.executors.processes.slot_memory import UNWATCHED_S, Field, SlotSharedMemory
 from celeriac.executors.processes.slow_tasks import SlowTaskFlusher
+from celeriac.system.pool_process import SLOT
 from celeriac.system.task_commands import COMMANDS
 
 if TYPE_CHECKING:
@@ -107,7 +108,8 @@ class InlineSlotPool(BasePool):
         request, slow_tasks = self.request, self._slow_tasks
         self._timeout_callback = timeout_callback
         self._run_soft_s = soft_timeout or self._soft_s
-        accept_callback(self._pid, time.monotonic())
+        if acks_late := request.task.acks_late:
+            accept_callback(self._pid, time.monotonic())
         has_buffered_acks = slow_tasks.flush_before_task(request.type)
         hard_s = timeout or self._hard_s
         if has_buffered_acks or 0 < hard_s <= UNWATCHED_S or 0 < self._run_soft_s <= UNWATCHED_S:
@@ -126,6 +128,8 @@ class InlineSlotPool(BasePool):
                     hard_s,
                     has_buffered_acks,
                 )
+                if not acks_late:
+                    self._acknowledge_early(accept_callback)
                 outcome = target(*args, **kwargs or {})
             finally:
                 self._number = 0
@@ -150,6 +154,12 @@ class InlineSlotPool(BasePool):
             self._memory.record_task_end()
         slow_tasks.record_run_time(request.type, time.monotonic() - started_at)
         self._recycle_if_task_or_memory_limit_reached()
+
+    def _acknowledge_early(self, accept: Callable[[int, float], None]) -> None:
+        """Acknowledge a run that is already recorded, so that the parent reports its loss from this moment on."""
+        with SLOT.pausing_time_limits():
+            accept(self._pid, time.monotonic())
+            self._memory.restart_time_limits()
 
     def _exit_if_forked_by_task(self, code: int) -> None:
         """End a process that the task has forked, which would otherwise continue as a second copy of the slot."""

@@ -18,6 +18,7 @@ from celeriac.errors import BrokerError
 from celeriac.events import emit
 from celeriac.stores.redis_errors import classify_error
 from celeriac.stores.redis_subscriber import Publication, Subscriber
+from celeriac.system.forks import reset_after_fork
 from celeriac.transports.redis.errors import to_broker_error
 
 #: The delay before a lost subscription is retried.
@@ -45,6 +46,8 @@ class BroadcastReceiver:
         self.read_at = 0.0
         #: False once the server has refused PSUBSCRIBE.
         self._uses_patterns = True
+        # A child's copy of the socket would keep it in the parent's epoll set after the parent has closed it.
+        reset_after_fork(self, BroadcastReceiver.close)
 
     def fileno(self) -> int | None:
         """Return the descriptor that becomes readable when a broadcast arrives, or None if not subscribed."""

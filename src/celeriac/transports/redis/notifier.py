@@ -26,6 +26,7 @@ from celeriac.compat.redis_connection import (
 )
 from celeriac.events import emit
 from celeriac.stores.redis_errors import classify_error
+from celeriac.system.forks import reset_after_fork
 from celeriac.transports.redis.client import Client, KeyTrackingCommands
 
 #: The channel of tracking notifications in RESP2.
@@ -47,6 +48,13 @@ class KeyChangeListener:
         self._connection: Any = None
         self._retired_connections: list[Any] = []
         self.is_tracking_supported = True
+        reset_after_fork(self, KeyChangeListener._close_inherited_connections)
+
+    def _close_inherited_connections(self) -> None:
+        # epoll keeps reporting a dead socket that the parent has closed, for as long as any process has a copy.
+        self._lock = threading.Lock()
+        self.retire_connection()
+        self.close_retired_connections()
 
     def enable_tracking(self, connection: Any) -> None:
         """Enable tracking on a new connection.
