@@ -22,6 +22,8 @@ from celeriac.transports.sqlite.sending import PublishingChannel
 #: The number of the consumer that fetched a row (0 without acknowledgements), and the row.
 FetchedRow = tuple[int, StoredMessageRow]
 
+#: How many transactions a fetch may spend on making due messages ready, before it takes any.
+_MAX_CATCH_UP_TURNS = 50
 #: As a subquery, the first condition uses the index of delayed messages.
 _WAITING = {
     "delayed": "id IN (SELECT id FROM messages WHERE due IS NOT NULL)",
@@ -63,11 +65,16 @@ class SQLiteDeliverer(delivery.MessageDeliverer[FetchedRow]):
         if fetch_at is None or fetch_at > wall:
             self.next_due_time = fetch_at
             return ()
-        return self._fetch_rows_and_send_acks(acking, no_ack_queues, wall)
+        for turns_left in range(_MAX_CATCH_UP_TURNS, -1, -1):
+            rows = self._fetch_rows_and_send_acks(acking, no_ack_queues, wall, catches_up=turns_left > 0)
+            if rows is not None:
+                return rows
+        return ()
 
     def _fetch_rows_and_send_acks(
-        self, acking: list[str], no_ack_queues: list[str], wall: float
-    ) -> Sequence[FetchedRow]:
+        self, acking: list[str], no_ack_queues: list[str], wall: float, *, catches_up: bool
+    ) -> Sequence[FetchedRow] | None:
+        """Fetch rows. With `catches_up`, return None instead while due messages, which may be urgent, are not ready."""
         channel, lease = self._channel, self._channel.lease
         number, capacity = lease.number, self._next_fetch_size()
         acked = channel.qos.take_buffered_acks()
@@ -75,7 +82,9 @@ class SQLiteDeliverer(delivery.MessageDeliverer[FetchedRow]):
         try:
             with channel.store.write_transaction() as db:
                 removed = messages.delete_acked_messages(db, acked)
-                messages.promote_due_messages(db, acking + no_ack_queues, wall)
+                is_behind = messages.promote_due_messages(db, acking + no_ack_queues, wall) and catches_up
+                if is_behind:
+                    acking = no_ack_queues = []
                 no_ack_rows = (
                     messages.pop_ready_messages(db, no_ack_queues, BATCH_MAX, wall) if no_ack_queues else []
                 )
@@ -94,6 +103,8 @@ class SQLiteDeliverer(delivery.MessageDeliverer[FetchedRow]):
         channel.qos.log_acks_refused_by_broker(len(acked) - removed)
         if not is_lease_valid:
             lease.reregister_after_expiry(number)
+        if is_behind:
+            return None
         fetched = channel.queue_order.sort_into_delivery_order(
             fetched, lambda stored: stored.queue, lambda _: 0
         )

@@ -64,12 +64,20 @@ def _insert_dedup_key_if_new(db: sqlite3.Connection, key: str, now: float) -> bo
     return db.execute("INSERT OR IGNORE INTO receipts VALUES (?, ?)", (key, now)).rowcount == 1
 
 
-def promote_due_messages(db: sqlite3.Connection, names: Iterable[str], now: float) -> None:
-    """Make the earliest due messages of these queues ready. A fetch must not hold the write lock for a backlog."""
-    earliest = "SELECT id FROM messages WHERE queue = ? AND due <= ? ORDER BY due LIMIT 1000"
+def promote_due_messages(
+    db: sqlite3.Connection, names: Iterable[str], now: float, at_most: int = 1000
+) -> bool:
+    """Make the earliest due messages of each queue ready, and return whether more may remain.
+
+    A fetch must not hold the write lock for a whole backlog.
+    """
+    earliest = "SELECT id FROM messages WHERE queue = ? AND due <= ? ORDER BY due LIMIT ?"
+    has_more = False
     for name in names:
-        if due := db.execute(earliest, (name, now)).fetchall():
+        if due := db.execute(earliest, (name, now, at_most)).fetchall():
             db.executemany("UPDATE messages SET due = NULL WHERE id = ?", due)
+            has_more |= len(due) == at_most
+    return has_more
 
 
 def promote_delayed_early(db: sqlite3.Connection, queue: str, at_most: int) -> int:
