@@ -126,7 +126,9 @@ def test_user_without_watch_permission_sends_by_script(redis_server: Any, server
     assert server.llen("q") == 5
 
 
-def test_lost_connection_is_reported_and_the_next_send_reconnects(redis_server: Any, server: Any) -> None:
+def test_lost_connection_is_reported_and_the_next_send_reconnects(redis_server, server, monkeypatch) -> None:
+    # After a pause, the client would notice the closed connection before it sends.
+    monkeypatch.setattr("celeriac.transports.redis.client._CHECK_AFTER_S", 3600)
     sends = storing(redis_server)
     for number in (1, 2):
         send(sends, number)
