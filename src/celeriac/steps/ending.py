@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from datetime import timedelta
@@ -16,35 +15,14 @@ from celeriac.flow import FlowControl
 from celeriac.flow.context import FlowContext
 from celeriac.flow.export import is_same_store
 from celeriac.flow.identity import short_sha256_digest
+from celeriac.flow.late_requests import retry_in_background
 from celeriac.flow.mailboxes import Mailboxes
 from celeriac.message import TaskMessage
 from celeriac.steps.claiming import Delivery, find_journal
 from celeriac.steps.journal import Attempt, Head, JournalStore, Slot
 from celeriac.steps.progress import progress_of
-from celeriac.system.forks import ProcessLocal
-from celeriac.system.loops import BackgroundLoop
 
-_RETRY_EVERY_S = 5.0
 _COPY_REMEMBERED = timedelta(days=30)
-
-_unfinished: ProcessLocal[deque[Callable[[], None]]] = ProcessLocal(lambda: deque(maxlen=10_000))
-
-
-def _retry_unfinished() -> None:
-    requests = _unfinished.get()
-    with suppress(CoordinationError):
-        while requests:
-            requests[0]()
-            requests.popleft()
-
-
-_retrying = BackgroundLoop("checkpoints", _retry_unfinished, _RETRY_EVERY_S, first_delay_s=1.0)
-
-
-def retry_in_background(request: Callable[[], None]) -> None:
-    """Repeat a request until the store is available, or the process exits."""
-    _unfinished.get().append(request)
-    _retrying.start()
 
 
 def journal_of(flow: FlowControl, message: TaskMessage) -> Slot | None:
@@ -82,7 +60,7 @@ def delete_checkpoints(flow: FlowControl, message: TaskMessage, *, is_cancelled:
         delete()
     except CoordinationError as error:
         emit("tasks", "steps.unstored", task_id=message.id, error=error.message)
-        retry_in_background(delete)
+        retry_in_background(flow.context, delete)
 
 
 def delete_checkpoints_of_letters(context: FlowContext, messages: Sequence[TaskMessage]) -> None:
@@ -157,7 +135,7 @@ def wake_if_cancelled(flow: FlowControl, message: TaskMessage) -> None:
     try:
         wake()
     except CoordinationError:
-        retry_in_background(wake)
+        retry_in_background(flow.context, wake)
 
 
 def copy_journals(source: FlowContext, target: FlowContext) -> None:

@@ -14,11 +14,11 @@ from celeriac.errors import CoordinationError, NotNow, StepError
 from celeriac.events import emit
 from celeriac.flow import FlowControl
 from celeriac.flow.exceptions import Cancelled, Superseded, Suspension
+from celeriac.flow.late_requests import retry_in_background
 from celeriac.flow.values import ValueCodec
 from celeriac.message import TaskMessage, wire
 from celeriac.plan.brokers import BrokerCapabilities, capabilities_of
 from celeriac.steps.claiming import Delivery, claim
-from celeriac.steps.ending import retry_in_background
 from celeriac.steps.handling import FailureLedger
 from celeriac.steps.interruptions import (
     Cancellation,
@@ -207,7 +207,7 @@ class Session:
         except CoordinationError as outage:
             emit("tasks", "steps.unstored", task_id=self.message.id, error=outage.message)
             if (is_last or has_compensated) and not isinstance(self.stop, Suspension):
-                retry_in_background(end)
+                retry_in_background(self.flow.context, end)
 
     def _finish(self) -> None:
         try:

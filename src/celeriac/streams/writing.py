@@ -20,9 +20,9 @@ from celeriac.errors import CeleriacError, CoordinationError, CoordinationUnavai
 from celeriac.events import emit
 from celeriac.flow.context import FlowContext
 from celeriac.flow.identity import short_sha256_digest
+from celeriac.flow.late_requests import retry_in_background
 from celeriac.message import TaskMessage
 from celeriac.steps.claiming import find_journal
-from celeriac.steps.ending import retry_in_background
 from celeriac.steps.journal import START, JournalStore
 from celeriac.steps.task_run import CURRENT_RUN, TaskRun, delivered_arguments, delivery_of
 from celeriac.streams.entries import (
@@ -201,7 +201,7 @@ def end_stream(context: FlowContext, message: TaskMessage, request: object, endi
     ):
         with suppress(CeleriacError):
             if are_streams_used(context, max_age_s=1.0):
-                retry_in_background(append_ending)
+                retry_in_background(context, append_ending)
 
 
 def _new_author(attempt: TaskAttempt) -> Author:
