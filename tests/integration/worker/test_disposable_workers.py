@@ -79,8 +79,8 @@ def test_worker_drains_the_spool_of_its_tasks_and_reports_the_rest(project):
     shop = project(plan=SPOOLING, tasks=FILLING)
     worker = shop.start_celeriac("worker", "web")
     assert shop.celeriac("send", "shop.fill", "--wait", "60").returncode == 0
-    shop.write("celeriac.toml", SPOOLING.replace("[sending.spool]", "").replace('"spool"', '"reject"'))
-    purged = shop.celeriac("purge", "mail", "--yes")
+    # `celeriac purge` would empty the spool too.
+    purged = shop.run("python", "-c", SEND.replace("shop_tasks.fill()", ""))
     assert purged.returncode == 0, purged.stderr
     assert worker.stop() == 0
     assert "spool.db: 2;" in worker.log
