@@ -8,6 +8,7 @@ from types import SimpleNamespace
 
 from celery import Celery
 from kombu import Connection, Consumer, Producer, Queue
+from kombu.utils.limits import TokenBucket
 
 from celeriac.executors.processes.dispatcher import STALLED_S, Dispatcher
 from celeriac.executors.processes.message_copy import restore_message
@@ -56,14 +57,13 @@ class Worker:
             add_reader=lambda *_: None, call_later=lambda *call: threading.Timer(*call).start()
         )
         app = Celery(broker="memory://", set_as_current=False)
-        self.dispatcher.attach(
-            SimpleNamespace(app=app, hub=hub, task_consumer=tasks, prefetch_multiplier=prefetch), hub
-        )
+        self.consumer = SimpleNamespace(app=app, hub=hub, task_consumer=tasks, prefetch_multiplier=prefetch)
+        self.dispatcher.attach(self.consumer, hub)
         tasks.consume()
 
-    def send(self, *names, priority=0):
+    def send(self, *names, priority=0, **headers):
         for name in names:
-            Producer(self.client).publish(name, routing_key="jobs", priority=priority)
+            Producer(self.client).publish(name, routing_key="jobs", priority=priority, headers=headers)
         self.run()
 
     def run(self, after_s=0.0):
@@ -177,3 +177,17 @@ def test_only_a_crash_raises_the_delivery_number(tmp_path, virtual_time):
     second.report(requeued=[second.numbers[second.take()]])
     worker.run()
     assert worker.take_ready() == [("crashed", True, 1), ("stopped", True, 0)]
+
+
+def test_rate_limited_messages_block_others_only_once_they_fill_the_prefetch_count(tmp_path, virtual_time):
+    worker = Worker(tmp_path, virtual_time, slots=1, prefetch=3)
+    worker.consumer.task_buckets, worker.consumer.disable_rate_limits = {"mail": TokenBucket(0.001)}, False
+    (slot,) = worker.slots
+    worker.send("first", task="mail", id="1")
+    slot.finish(slot.take())
+    worker.send("second", "third", task="mail", id="2")
+    worker.send("unrelated")
+    assert slot.take() == "unrelated"
+    slot.finish("unrelated")
+    worker.send("fourth", "fifth", task="mail", id="3")
+    assert worker.take_ready() == [("fifth", False, 0)]

@@ -96,7 +96,11 @@ class Dispatcher:
             return 0
         prefetch = 0 if self._is_slow or self._multiplier == 1 else self._multiplier * offers.slot_count
         ahead = max(channel.read_ahead_count, prefetch) - len(offers)
-        return max(max(offers.unserved_count, ahead) - len(self._limited), 0)
+        wanted = max(offers.unserved_count, ahead)
+        if limited := len(self._limited):
+            # As in Celery, messages that wait for a rate limit block others only once they fill the prefetch count.
+            wanted = min(wanted, self._multiplier * offers.slot_count - len(offers) - limited)
+        return max(wanted, 0)
 
     @property
     def prefers_batches(self) -> bool:
