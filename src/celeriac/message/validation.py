@@ -30,6 +30,8 @@ from celeriac.message.wire import PREFIXES
 _MAX_NAME_CHARS = 1024
 #: The maximum depth of lists and objects. Pickling uses two stack frames per level, and Python allows 1000.
 _MAX_NESTING = 400
+#: In a longer body, brackets are searched one by one, because `find` skips text 50 times as fast as `count`.
+_COUNTED_BYTES = 8192
 
 _LIST = (list, tuple)
 _CONTAINERS = (dict, list, tuple)
@@ -258,8 +260,11 @@ def _check_nesting_depth(body: object, payload: Any) -> None:
 
 
 def _has_too_few_brackets_to_nest_deeply(body: Any) -> bool:
-    """Return whether a body has too few brackets to nest deeply. `find` is 50 times faster here than `count`."""
-    for bracket in ("[", "{") if isinstance(body, str) else (b"[", b"{"):
+    """Return whether a body has too few brackets to nest deeply."""
+    brackets = ("[", "{") if isinstance(body, str) else (b"[", b"{")
+    if len(body) <= _COUNTED_BYTES:
+        return bool(sum(map(body.count, brackets)) <= _MAX_NESTING)
+    for bracket in brackets:
         index = -1
         for _ in range(_MAX_NESTING // 2 + 1):
             index = body.find(bracket, index + 1)

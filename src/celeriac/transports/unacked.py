@@ -192,6 +192,8 @@ class UnackedMessageTracker(QoS):
 
     def _requeue_rejected(self) -> None:
         """Requeue the rejected messages. If the broker is unavailable, they stay buffered for the next attempt."""
+        if not (self._unstarted or self._rejected):
+            return
         with self._requeue_lock:
             if unstarted := self._unstarted[:]:
                 try:

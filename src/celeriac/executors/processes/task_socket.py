@@ -25,6 +25,7 @@ from typing import NamedTuple
 from celeriac.system.private_files import open_anonymous_file
 
 _NUMBER = struct.Struct("=Q")
+_PEEK = socket.MSG_PEEK | socket.MSG_DONTWAIT
 #: A larger message is passed as a file.
 _DATAGRAM_BYTES = 64 * 1024
 #: Linux lowers this to `net.core.wmem_max`.
@@ -142,15 +143,15 @@ class TaskSocket:
 
     def oldest_offer(self) -> int | None:
         """Return the number of the offer that the next slot will take, or None if all have been taken."""
-        return self._read_number(socket.MSG_PEEK)
+        return self._read_number(_PEEK)
 
     def withdraw_offers(self) -> list[int]:
         """Take back the offers that no slot has taken, and return their numbers, oldest first."""
         return [number for number in iter(self._read_number, None) if number]
 
-    def _read_number(self, flags: int = 0) -> int | None:
+    def _read_number(self, flags: int = socket.MSG_DONTWAIT) -> int | None:
         try:
-            return int(_NUMBER.unpack(self.slot_end.recv(_NUMBER.size, flags | socket.MSG_DONTWAIT))[0])
+            return int(_NUMBER.unpack(self.slot_end.recv(_NUMBER.size, flags))[0])
         except BlockingIOError:
             return None
 

@@ -268,15 +268,15 @@ class RedisDeliverer(delivery.MessageDeliverer[FetchedMessage]):
             ]
         keys, tracking = self._build_fetch_keys_and_tracking(queues, consumer)
         try:
-            removed, holds_lease, wait_ms, runs, bodies, notes, now_ms = lease.server.run_script(
-                FETCH, keys, arguments, tracking if tracks else None
-            )
+            summary, *bodies = lease.server.run_script(FETCH, keys, arguments, tracking if tracks else None)
         except BrokerError:
             channel.qos.rebuffer_acks(included_acks)
             channel.qos.has_unconfirmed_acks = True
             lease.fence += 1
             self._queues_with_unconfirmed_fetch.update(queue for queue in queues if queue in acking)
             raise
+        *counts, runs, notes = summary.split(b"|")
+        removed, holds_lease, wait_ms, now_ms = map(int, counts)
         channel.qos.log_acks_refused_by_broker(len(included_acks) - removed)
         self._server_time = now_ms / 1000
         if not holds_lease:

@@ -5,9 +5,10 @@
 --   after another by descending priority, 6 the consumer's fence number (see fence.lua), 7 "1" to take nothing while due
 --   messages remain delayed. Then, for each queue: 1 if it uses acks, the number of acks, their message numbers, the
 --   number of delivery numbers to delete, and their hashes.
--- Returns {the number of acked messages that were still held, 1 if the lease is valid, the ms until the next delayed
---   message is due or -1, the layout as "queue priority first-number length length …;…", the concatenated messages in
---   chunks, "position:number …" for redelivered messages, the server's time in epoch ms}.
+-- Returns {a summary, the concatenated messages in chunks…}, because each element is slow to parse. The summary has
+--   these fields, separated by "|": the number of acked messages that were still held, 1 if the lease is valid, the ms
+--   until the next delayed message is due or -1, the server's time in epoch ms, the layout as "queue priority
+--   first-number length length …;…", and "position:number …" for redelivered messages.
 -- When its memory is full, Redis checks only a script's first write, and rejects it if it may allocate memory. The
 -- first write here only removes data, or is a no-op, so that workers can still drain the queues.
 local time = redis.call('TIME')
@@ -68,7 +69,7 @@ local function pop(list, limit)
 end
 
 local wait = -1
-local runs, bodies, small, notes = {}, {}, {}, {}
+local runs, bodies, small, notes = {}, { '' }, {}, {}
 local function join()
   if #small > 0 then
     bodies[#bodies + 1] = table.concat(small)
@@ -177,4 +178,6 @@ else
   end
 end
 join()
-return { removed, ours, math.ceil(wait), table.concat(runs, ';'), bodies, table.concat(notes, ' '), now }
+local counts = string.format('%d|%d|%d|%.0f|', removed, ours, math.ceil(wait), now)
+bodies[1] = counts .. table.concat(runs, ';') .. '|' .. table.concat(notes, ' ')
+return bodies
