@@ -18,6 +18,7 @@ from celeriac.coordination.clock import StoreClock
 from celeriac.coordination.permits import PermitStore
 from celeriac.flow.identity import CustomHeaderFingerprinter
 from celeriac.flow.key_names import StoreKeyNames
+from celeriac.flow.late_requests import LateRequests
 from celeriac.flow.overrides import PauseAndOverrideCache
 from celeriac.message import TaskMessage
 from celeriac.plan import Plan, Policy, policy_for
@@ -43,6 +44,7 @@ class FlowContext:
         self.plan = plan
         self.names = StoreKeyNames(plan.name)
         self.steering = PauseAndOverrideCache(plan)
+        self.late_requests = LateRequests("checkpoints")
         self._store = store
         self._app = app
         self._opening = ProcessLocal(threading.Lock)
@@ -63,6 +65,7 @@ class FlowContext:
 
     def close(self) -> None:
         """Close the connections to the coordination store."""
+        self.late_requests.stop()
         if self._store is not None:
             self._store.close()
         if reader := self.steering.reader.pop():

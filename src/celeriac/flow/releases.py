@@ -8,8 +8,6 @@ A release names its run, so one that is repeated or arrives late cannot free the
 
 from __future__ import annotations
 
-import math
-import time
 from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -22,26 +20,15 @@ from celeriac.errors import CoordinationError
 from celeriac.events import emit
 from celeriac.flow.context import FlowContext
 from celeriac.flow.dispatcher import PermitDispatcher
+from celeriac.flow.late_requests import LateRequests
 from celeriac.flow.leases import validity_s
 from celeriac.message import TaskMessage
-from celeriac.system.backoff import Backoff
 from celeriac.system.forks import ProcessLocal
-from celeriac.system.loops import BackgroundLoop
 
-_FIRST_RETRY_S, _LONGEST_RETRY_S = 0.1, 2.0
 #: By then a permit or a reservation has expired, and the sweeper removes it.
 _GIVE_UP_S = 120.0
 #: Only the first requests of an outage are likely to have reached the store.
 _MAX_IN_DOUBT = 100
-
-
-class _Unreleased:
-    """The permits that one process has yet to release."""
-
-    def __init__(self) -> None:
-        self.batch: deque[Permit] = deque()
-        self.failed: deque[tuple[Callable[[], None], float]] = deque()
-        self.backoff = Backoff(_FIRST_RETRY_S, _LONGEST_RETRY_S)
 
 
 class PermitReleaser:
@@ -50,8 +37,8 @@ class PermitReleaser:
     def __init__(self, context: FlowContext, dispatcher: PermitDispatcher) -> None:
         self._context = context
         self._dispatcher = dispatcher
-        self._unreleased = ProcessLocal(_Unreleased)
-        self._loop = BackgroundLoop("releases", self._retry, _LONGEST_RETRY_S)
+        self._batch: ProcessLocal[deque[Permit]] = ProcessLocal(deque)
+        self._failed = LateRequests("releases", _GIVE_UP_S)
 
     def release(self, permits: Sequence[Permit], reserve_for: timedelta = timedelta()) -> None:
         """Release permits now, and keep them reserved for their tasks for `reserve_for`."""
@@ -64,7 +51,7 @@ class PermitReleaser:
 
     def release_if_granted(self, permit: Permit, reserve_for: timedelta) -> None:
         """Release a permit that was requested without a reply, once the store is available."""
-        if len(self._unreleased.get().failed) < _MAX_IN_DOUBT:
+        if len(self._failed) < _MAX_IN_DOUBT:
             self.retry_later(partial(self._release, [permit], reserve_for))
 
     def cancel_reservations(self, message: TaskMessage, limits: Sequence[str]) -> None:
@@ -78,12 +65,12 @@ class PermitReleaser:
 
     def release_with_results(self, permits: Sequence[Permit]) -> None:
         """Release permits before this process next writes its results, or now if it does not batch them."""
-        self._unreleased.get().batch.extend(permits)
+        self._batch.get().extend(permits)
         BUFFER.defer_write(self.flush)
 
     def flush(self) -> None:
         """Release the permits that are waiting for the next batch of results."""
-        batch, permits = self._unreleased.get().batch, []
+        batch, permits = self._batch.get(), []
         with suppress(IndexError):  # Another thread may take the last one.
             while batch:
                 permits.append(batch.popleft())
@@ -96,20 +83,4 @@ class PermitReleaser:
 
     def retry_later(self, release: Callable[[], None]) -> None:
         """Call `release` in the background until it no longer raises `CoordinationError`, or is too late."""
-        self._unreleased.get().failed.append((release, time.monotonic() + _GIVE_UP_S))
-        self._loop.start()
-        self._loop.wake()
-
-    def _retry(self) -> float:
-        unreleased = self._unreleased.get()
-        while unreleased.failed:
-            release, give_up_at = unreleased.failed[0]
-            try:
-                if time.monotonic() < give_up_at:
-                    release()
-            except CoordinationError:
-                unreleased.failed.rotate(-1)  # One that the store refuses must not hold up the others.
-                return unreleased.backoff.next_delay_s()
-            unreleased.failed.popleft()
-        unreleased.backoff.reset()
-        return math.inf
+        self._failed.add(release)

@@ -15,7 +15,6 @@ from celeriac.flow import FlowControl
 from celeriac.flow.context import FlowContext
 from celeriac.flow.export import is_same_store
 from celeriac.flow.identity import short_sha256_digest
-from celeriac.flow.late_requests import retry_in_background
 from celeriac.flow.mailboxes import Mailboxes
 from celeriac.message import TaskMessage
 from celeriac.steps.claiming import Delivery, find_journal
@@ -60,7 +59,7 @@ def delete_checkpoints(flow: FlowControl, message: TaskMessage, *, is_cancelled:
         delete()
     except CoordinationError as error:
         emit("tasks", "steps.unstored", task_id=message.id, error=error.message)
-        retry_in_background(flow.context, delete)
+        flow.context.late_requests.add(delete)
 
 
 def delete_checkpoints_of_letters(context: FlowContext, messages: Sequence[TaskMessage]) -> None:
@@ -135,7 +134,7 @@ def wake_if_cancelled(flow: FlowControl, message: TaskMessage) -> None:
     try:
         wake()
     except CoordinationError:
-        retry_in_background(flow.context, wake)
+        flow.context.late_requests.add(wake)
 
 
 def copy_journals(source: FlowContext, target: FlowContext) -> None:

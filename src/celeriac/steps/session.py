@@ -14,7 +14,6 @@ from celeriac.errors import CoordinationError, NotNow, StepError
 from celeriac.events import emit
 from celeriac.flow import FlowControl
 from celeriac.flow.exceptions import Cancelled, Superseded, Suspension
-from celeriac.flow.late_requests import retry_in_background
 from celeriac.flow.values import ValueCodec
 from celeriac.message import TaskMessage, wire
 from celeriac.plan.brokers import BrokerCapabilities, capabilities_of
@@ -207,7 +206,7 @@ class Session:
         except CoordinationError as outage:
             emit("tasks", "steps.unstored", task_id=self.message.id, error=outage.message)
             if (is_last or has_compensated) and not isinstance(self.stop, Suspension):
-                retry_in_background(self.flow.context, end)
+                self.flow.context.late_requests.add(end)
 
     def _finish(self) -> None:
         try:

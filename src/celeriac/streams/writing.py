@@ -20,7 +20,6 @@ from celeriac.errors import CeleriacError, CoordinationError, CoordinationUnavai
 from celeriac.events import emit
 from celeriac.flow.context import FlowContext
 from celeriac.flow.identity import short_sha256_digest
-from celeriac.flow.late_requests import retry_in_background
 from celeriac.message import TaskMessage
 from celeriac.steps.claiming import find_journal
 from celeriac.steps.journal import START, JournalStore
@@ -201,7 +200,7 @@ def end_stream(context: FlowContext, message: TaskMessage, request: object, endi
     ):
         with suppress(CeleriacError):
             if are_streams_used(context, max_age_s=1.0):
-                retry_in_background(context, append_ending)
+                context.late_requests.add(append_ending)
 
 
 def _new_author(attempt: TaskAttempt) -> Author:

@@ -264,6 +264,11 @@ def test_importing_celeriac_imports_neither_celery_nor_a_database():
     assert said.stdout.strip() == ""
 
 
+def test_runtime_and_publish_import_flow_only_for_annotations():
+    code = "import sys, celeriac.runtime, celeriac.publish.amqp; assert 'celeriac.flow' not in sys.modules"
+    subprocess.run([sys.executable, "-c", code], check=True)
+
+
 def test_every_public_name_is_importable():
     for name in celeriac.__all__:
         assert getattr(celeriac, name) is not None
