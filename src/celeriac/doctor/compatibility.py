@@ -103,7 +103,11 @@ def _compare_arguments(old: TaskContract, new: TaskContract) -> Iterator[tuple[R
                 return
     previous = {each.name: each for each in old.parameters}
     for each in new.parameters:
-        if each.model is not None and (was := previous.get(each.name)) is not None:
+        if (was := previous.get(each.name)) is None:
+            continue
+        if each.model is None and was.model is not None:
+            yield "some", f"would receive {each.name} as a dict, and no longer as a model"
+        elif each.model is not None:
             for reach, reason in _compare_models(was.model, each.model, each.name):
                 yield reach if was.is_required else "some", f"validates {each.name} differently ({reason})"
 
@@ -197,6 +201,8 @@ class _SchemaComparison:
                     yield reach if name in required else "some", reason
             elif new.get("additionalProperties") is False:
                 yield "all" if name in required else "some", f"{path}.{name} is forbidden"
+            elif not new.get("additionalProperties") and new.get("properties", {}).keys() - fields.keys():
+                yield "some", f"{path}.{name} seems to be renamed, and its value would be ignored"
         for keyword in sorted(new.keys() - {"properties", "required", "$defs"}):
             before, after = old.get(keyword), new[keyword]
             if (

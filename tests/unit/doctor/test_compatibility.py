@@ -99,6 +99,16 @@ def test_models_may_only_widen(fields, expected):
     assert reach(old, new) == expected
 
 
+@pytest.mark.parametrize(
+    ("field", "validates", "expected"),
+    [("comment", True, "some"), ("note", False, "some"), ("id", True, None)],
+)
+def test_call_that_is_accepted_but_misread_is_not_safe(field, validates, expected):
+    old = manifest_of(taking(id=(str, ""), note=(str, "")), bind=True, pydantic=True)
+    new = manifest_of(taking(**{"id": (str, ""), field: (str, "")}), bind=True, pydantic=validates)
+    assert reach(old, new) == expected
+
+
 def settings(task=None, **app) -> Manifest:
     contract = TaskContract(parameters=(), **(task or {}))
     return Manifest(tasks={"bill": contract}, **{"content_types": ("application/json",), **app})
