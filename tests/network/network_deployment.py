@@ -18,7 +18,9 @@ import pytest
 import sqlalchemy
 
 import celeriac
+from celeriac.app.releases import read_releases
 from celeriac.records import RunStore
+from celeriac.runtime import find_runtime
 from servers.network_proxy import NetworkLink
 from servers.project import Project, Running
 from servers.redis_server import free_port
@@ -140,6 +142,9 @@ class Deployment:
     def calls(self, what: str, since: float = 0.0) -> set[str]:
         return {event["call"] for event in self.history(what, since)}
 
+    def releases(self) -> list[str]:
+        return [release.name for release in read_releases(find_runtime(self.app).plan)]
+
     def wait_until(self, condition: Callable[[], Any], description: str) -> Any:
         try:
             return eventually(condition, within=PATIENCE_S, every=0.5)
@@ -159,6 +164,7 @@ class Deployment:
             "worker-b": lambda: self.history("ran", since, "worker-b"),
             "recorder": lambda: self._has_recorded(since),
             "console": self._is_console_showing_queues,
+            "release": self.releases,
             "remote control": self._do_workers_answer,
         }
 

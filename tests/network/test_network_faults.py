@@ -251,3 +251,23 @@ def test_processes_report_an_outage_and_stop_during_it(broker, servers, tmp_path
         # The worker's last tasks end when they give up storing their results.
         time_budget(took_s.pop(worker.name), 10 + 10)
         time_budget(max(took_s.values()), 10)
+
+
+@pytest.mark.timeout(900)
+@pytest.mark.full
+@pytest.mark.parametrize("broker", BROKERS)
+def test_release_that_starts_during_an_outage_is_recorded_after_it(broker, servers, tmp_path, time_budget):
+    with running_deployment(tmp_path, servers, {}, ("worker-a",)) as deployment:
+        worker = deployment.hosts["worker-a"]
+        deployment.wait_until(deployment.releases, "no release is recorded")
+        worker.project.environ["CELERIAC_RELEASE"] = "next"
+        worker.links["store"].cut()
+        worker.restart()
+        deployment.wait_until(
+            lambda: '"release"' in worker.process.log, "recording the release does not time out"
+        )
+        assert "next" not in deployment.releases()
+        worker.links["store"].heal()
+        healed_at = time.monotonic()
+        deployment.wait_until(lambda: "next" in deployment.releases(), "the release is not recorded")
+        time_budget(time.monotonic() - healed_at, RECOVERY_S[broker])

@@ -30,7 +30,7 @@ from celeriac.system.private_files import make_private_folder, replace_file_atom
 #: How long the messages of a replaced release are expected to remain in a queue.
 OVERLAP_S = 86_400.0
 _MAX_REPLACED = 5
-_RETRY_S = 60.0
+_RETRY_S = 15.0
 
 
 class Release(msgspec.Struct, frozen=True, kw_only=True):
