@@ -198,10 +198,12 @@ def print_findings(report: DoctorReport) -> None:
         echo(f"off: {rule.rule} cannot run, because {rule.why}", fg="yellow")
     problems = sum(incident.needs_attention for incident in report.incidents)
     muted = sum(incident.mute is not None for incident in report.incidents)
-    advice = len(report.incidents) - problems - muted
-    summary = [
-        format_count(problems, "problem") if problems else "incomplete" if report.unjudged else "no problems"
-    ]
+    changes = sum(incident.needs_review for incident in report.incidents)
+    advice = len(report.incidents) - problems - muted - changes
+    summary = [format_count(problems, "problem")] if problems else ["incomplete"] if report.unjudged else []
+    if changes:
+        summary.append(f"{format_count(changes, 'change')} to review")
+    summary = summary or ["no problems"]
     if report.unjudged:
         summary.append(f"{format_count(len(report.unjudged), 'rule')} could not be checked")
     if muted:

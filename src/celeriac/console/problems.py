@@ -88,11 +88,11 @@ class Problem(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def problems_from_incidents(context: ConsoleContext, incidents: Iterable[Incident]) -> list[Problem]:
-    """Return one problem for each incident. The first few that need attention get a chart."""
+    """Return one problem for each incident. The first few that need attention or a review get a chart."""
     problems = []
     for rank, incident in enumerate(incidents):
         cause, *related = problems_from_findings(context, [incident.cause, *incident.related])
-        has_chart = rank < _MAX_CHARTS and incident.needs_attention
+        has_chart = rank < _MAX_CHARTS and (incident.needs_attention or incident.needs_review)
         problems.append(
             replace(
                 cause,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from contextlib import closing
 from typing import NamedTuple
 
@@ -9,7 +10,7 @@ from celeriac.doctor.detector import Change, detect_changes
 from celeriac.doctor.finding import RuleDisabled
 from celeriac.plan import Plan
 from celeriac.records import RunFilter
-from celeriac.records.activity import ActivityStore
+from celeriac.records.activity import ActivityRow, ActivityStore
 from celeriac.records.database import has_current_schema
 from celeriac.records.runs import RunStore
 from celeriac.records.stats import StatsPeriod, StatsStore
@@ -19,6 +20,8 @@ from celeriac.units import truncate
 #: A running recorder stores the queue depths several times in this period.
 _RECORDER_PERIOD = StatsPeriod(60, 3)
 _MAX_LOOKUPS = 5
+#: How long a rolling deploy may take to reach the last sender.
+_DEPLOY_S = 600
 _MAX_ANCESTORS, _MIN_LOOP_ROUNDS = 15, 5
 
 
@@ -29,12 +32,14 @@ class ExplainedChange(NamedTuple):
         error: A recent error of a failing task. It may quote an argument.
         sender: The task that sends the calls of a surge.
         is_loop: Whether those calls descend from earlier calls of the same task.
+        is_isolated: Whether a task has stopped while others continue, and without a deploy that may have retired it.
     """
 
     change: Change
     error: str = ""
     sender: str | None = None
     is_loop: bool = False
+    is_isolated: bool = False
 
 
 def read_changes(plan: Plan, now: float) -> list[ExplainedChange]:
@@ -61,9 +66,16 @@ def read_changes(plan: Plan, now: float) -> list[ExplainedChange]:
             if each in failures
             else _with_sender(runs, each)
             if each in surges
-            else ExplainedChange(each)
+            else ExplainedChange(each, is_isolated=each.signal == "drop" and _is_isolated(each, rows, now))
             for each in changes
         ]
+
+
+def _is_isolated(drop: Change, rows: Sequence[ActivityRow], now: float) -> bool:
+    releases = {row.release for row in rows if row.release and abs(row.at - drop.since) <= _DEPLOY_S}
+    return len(releases) <= 1 and any(
+        row.activity.started and row.task not in ("", drop.task) and row.at >= now - 60 for row in rows
+    )
 
 
 def _with_error(runs: RunStore, change: Change) -> ExplainedChange:

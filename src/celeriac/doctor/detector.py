@@ -3,10 +3,15 @@
 For each task and signal, it finds the moment that best divides the series into a baseline and a present. It reports
 the difference if that is large, significant, lasting and not over. The same division, applied to workers or queues
 sorted by their values, shows where the change is concentrated.
+
+A busy pool falls behind after a change that is too small to report by itself. So when waits grow, the detector also
+looks for what has changed in the number of workers, the number of calls and their run time.
 """
 
 from __future__ import annotations
 
+import math
+import statistics
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from operator import attrgetter
@@ -15,11 +20,16 @@ from typing import NamedTuple, TypeVar
 import msgspec
 from msgspec.structs import replace
 
+from celeriac.control.worker_queries import pool_of_worker
 from celeriac.doctor.signals import (
     DROP,
     FAILURES,
+    LOAD_FACTORS,
+    MIN_CAUSE_SCORE,
     MIN_SCORE,
+    SENDS,
     SIGNALS,
+    SLOW_TAIL,
     SLOWER,
     SURGE,
     Sample,
@@ -39,6 +49,10 @@ _DELAY_S = 5
 #: An earlier incident makes a baseline look irregular. It must not hide the next one.
 _MAX_DISPERSION = 8.0
 _MIN_FAILURES_WITHOUT_BASELINE = 20
+#: Waits begin to grow about this long after their cause, which is compared with the period before that.
+_BACKLOG_LAG_S, _BACKLOG_BASELINE_S = 30, 600
+#: During a backlog, a worker that is silent for this long has left, or is busy with long tasks.
+_SILENT_WORKER_S = 45
 Key = TypeVar("Key")
 
 
@@ -47,7 +61,7 @@ class Change(msgspec.Struct, frozen=True, kw_only=True):
 
     Attributes:
         since: When it began, in epoch seconds.
-        before, after: A share of the attempts, a typical time in seconds, or calls per second. `before` is None if
+        before, after: A share of the attempts, a time in seconds, calls per second or workers. `before` is None if
             the task has been like this for as long as it was recorded.
         recent: The activity since it began.
         affected: An estimate of the number of calls that it has affected.
@@ -55,6 +69,10 @@ class Change(msgspec.Struct, frozen=True, kw_only=True):
         workers: The workers on which it is concentrated, if there are others without it. `before` is then the value
             on those others.
         release: The release with which it began, if any.
+        is_tail: Whether only some calls are slower. The times are then arithmetic means.
+        was_steady: Whether the task had been sent continually, from the start of the records until the change.
+        backlog_queues: If it is reported only because it explains longer waits, the queues that have them.
+        silent_workers: For a loss of capacity, the workers that no longer start tasks.
     """
 
     signal: SignalName
@@ -67,6 +85,10 @@ class Change(msgspec.Struct, frozen=True, kw_only=True):
     queues: tuple[str, ...]
     workers: tuple[str, ...] = ()
     release: str | None = None
+    is_tail: bool = False
+    was_steady: bool = False
+    backlog_queues: tuple[str, ...] = ()
+    silent_workers: tuple[str, ...] = ()
 
 
 class _Point(NamedTuple):
@@ -92,12 +114,14 @@ def detect_changes(rows: Sequence[ActivityRow], now: float) -> list[Change]:
     workers = _group((row for row in rows if not row.task), attrgetter("worker"))
     pairs = _group((row for row in rows if row.task and row.worker), attrgetter("task"))
     timeline = _timeline([row for row in rows if not row.worker], now)
-    changes = []
+    changes: dict[tuple[str, SignalName], Change] = {}
     for task, own in tasks.items():
         totals = _totals_by_time(own)
         for signal in SIGNALS:
             shift = _find_shift(signal, _series(signal, totals, timeline), now)
             change = _describe(signal, shift, own) if shift else None
+            if change and signal.name in ("drop", "wait"):
+                change = _with_steadiness(change, totals, timeline)
             if signal in (FAILURES, SLOWER):
                 change = _concentrate(signal, change, pairs.get(task, []), workers, now) or change
             # A task that polls retries itself without an exception.
@@ -106,8 +130,14 @@ def detect_changes(rows: Sequence[ActivityRow], now: float) -> list[Change]:
                 and change.before is None
                 and not (change.recent.error or change.recent.failed)
             ):
-                changes.append(change)
-    return sorted(changes, key=lambda change: (-change.affected, change.task))
+                changes.setdefault((task, signal.name), change)
+    waits = sorted((each for each in changes.values() if each.signal == "wait"), key=attrgetter("affected"))
+    for wait in {each.queues: each for each in waits if each.queues}.values():
+        for cause in _explain_backlog(wait, rows, timeline, now):
+            known = changes.get((cause.task, cause.signal))
+            if known is None or known.before is None:
+                changes[cause.task, cause.signal] = replace(cause, backlog_queues=wait.queues)
+    return sorted(changes.values(), key=lambda change: (-change.affected, change.task))
 
 
 def _group(rows: Iterable[ActivityRow], key: Callable[[ActivityRow], Key]) -> dict[Key, list[ActivityRow]]:
@@ -146,13 +176,13 @@ def _series(signal: Signal, totals: Mapping[int, Activity], timeline: Mapping[in
     return [_Point(at, sample) for at, each in totals.items() if (sample := signal.measure(each, 0)).size]
 
 
-def _splits(signal: Signal, samples: Sequence[Sample]) -> list[_Split]:
+def _splits(signal: Signal, samples: Sequence[Sample], min_score: float = MIN_SCORE) -> list[_Split]:
     """Return the divisions of the samples whose second part is significantly worse, the clearest first."""
     whole = after = Sample.pooled(samples)
     found = []
     for position, sample in enumerate(samples[:-1] if whole.total else (), 1):
         after = after.without(sample)
-        if signal.score(before := whole.without(after), after) >= MIN_SCORE:
+        if signal.score(before := whole.without(after), after) >= min_score:
             found.append(_Split(position, before, after))
     return sorted(found, key=lambda split: -signal.contrast(split.before, split.after))
 
@@ -197,16 +227,27 @@ def _dispersion(signal: Signal, baseline: Sequence[Sample]) -> float:
     # The last interval may contain the beginning of the change.
     settled = baseline[:-1]
     mean = Sample.pooled(settled).mean
-    variance = mean * (1 - mean) if signal.kind == "share" else mean
+    variance = mean * {"share": 1 - mean, "mean": mean}.get(signal.kind, 1)
     if signal.kind == "time" or not variance:
         return 1.0
     spread = sum(each.size * (each.mean - mean) ** 2 for each in settled) / variance / len(settled)
-    return min(max(spread, 1.0), _MAX_DISPERSION)
+    return min(max(spread, 1.0), math.inf if signal.kind == "mean" else _MAX_DISPERSION)
 
 
 def _is_steady(baseline: Sequence[Sample]) -> bool:
     """Return whether calls arrived throughout a baseline, and not in batches."""
     return sum(each.size for each in baseline if not each.total) <= 0.1 * Sample.pooled(baseline).size
+
+
+def _with_steadiness(
+    change: Change, totals: Mapping[int, Activity], timeline: Mapping[int, int]
+) -> Change | None:
+    """Add how the task was sent before a change. Return None for a drop that is only the end of a batch."""
+    sends = [point for point in _series(SENDS, totals, timeline) if point.at < change.since]
+    first_at = min(totals)
+    if change.signal == "drop" and not _is_steady([sample for at, sample in sends if at >= first_at]):
+        return None
+    return replace(change, was_steady=len(sends) >= 6 and _is_steady([point.sample for point in sends[1:]]))
 
 
 def _resembles_present(shift: _Shift, sample: Sample) -> bool:
@@ -243,6 +284,9 @@ def _is_lasting(signal: Signal, shift: _Shift, points: Sequence[_Point], now: fl
         return False
     if signal.kind == "rate" and len(bad) < 0.6 * len(points):
         return False
+    # A few outliers decide a mean.
+    if signal is SLOW_TAIL and len(bad) < max(5, 0.6 * len(points)):
+        return False
     usual_gap_s = (points[-1].at - points[0].at) / len(points)
     latest = next(_stretches(signal, shift, points, 20), points[-1])
     return now - points[-1].at <= max(_CURRENT_S, 2 * usual_gap_s) and _resembles_present(
@@ -252,11 +296,12 @@ def _is_lasting(signal: Signal, shift: _Shift, points: Sequence[_Point], now: fl
 
 def _describe(signal: Signal, shift: _Shift, rows: Sequence[ActivityRow]) -> Change:
     present = [row for row in rows if row.at >= shift.since]
+    recent = _total(present)
     if signal is FAILURES:
         affected: float = _total(row for row in rows if row.at + row.interval_s >= shift.since).first_failures
     else:
         affected = shift.after.size * (
-            1 if signal.kind == "time" else abs(shift.after.mean - shift.before.mean)
+            1 if signal.kind in ("time", "mean") else abs(shift.after.mean - shift.before.mean)
         )
     queues = _group(rows if signal is DROP else present, attrgetter("queue"))
     worst = _worst_groups(signal, queues) if signal.kind != "rate" else None
@@ -266,10 +311,11 @@ def _describe(signal: Signal, shift: _Shift, rows: Sequence[ActivityRow]) -> Cha
         since=shift.since,
         before=signal.value(shift.before) if shift.before.size else None,
         after=signal.value(shift.after),
-        recent=_total(present),
+        recent=recent,
         affected=round(affected),
         queues=tuple(sorted(filter(None, worst[0] if worst else queues))),
         release=_new_release(signal, shift, rows),
+        is_tail=signal.kind == "mean" and SLOWER.value(SLOWER.measure(recent, 0)) < 0.7 * shift.after.mean,
     )
 
 
@@ -336,3 +382,74 @@ def _concentrate(
             )
             return replace(_describe(signal, shift._replace(since=since), own), workers=tuple(sorted(names)))
     return None
+
+
+def _explain_backlog(
+    wait: Change, rows: Sequence[ActivityRow], timeline: Mapping[int, int], now: float
+) -> Iterator[Change]:
+    """Yield the loss of workers and the largest rise in load that came with longer waits."""
+    pairs = [row for row in rows if row.task and row.worker]
+    serving = {row.worker for row in pairs if row.queue in wait.queues}
+    queues = {*wait.queues, *(row.queue for row in pairs if row.worker in serving)}
+    pools, onset = set(map(pool_of_worker, serving)), wait.since - _BACKLOG_LAG_S
+    period = {at: length_s for at, length_s in timeline.items() if at >= onset - _BACKLOG_BASELINE_S}
+    rows = [row for row in rows if row.at >= onset - _BACKLOG_BASELINE_S]
+    workers = _group(
+        (row for row in rows if not row.task and pool_of_worker(row.worker) in pools), attrgetter("worker")
+    )
+    if lost := _lost_capacity(wait, workers, [at for at in period if at < onset], now):
+        yield lost
+    tasks = _group((row for row in rows if not row.worker and row.queue in queues), attrgetter("task"))
+    # Later calls are still in the queue, so their sends are not known yet.
+    known_until = max((row.at for row in tasks.get(wait.task, ()) if row.activity.sent), default=0)
+    period = {at: length_s for at, length_s in period.items() if at < max(known_until, wait.since)}
+    rises = [rise for own in tasks.values() for rise in _load_rises(own, period, wait.since)]
+
+    def added_run_s(rise: Change) -> float:
+        return rise.recent.run_s * (1 - (rise.before or 0) / rise.after)
+
+    all_run_s = sum(row.activity.run_s for own in tasks.values() for row in own if row.at >= onset)
+    if rises and added_run_s(largest := max(rises, key=added_run_s)) >= 0.2 * all_run_s:
+        yield largest
+
+
+def _lost_capacity(
+    wait: Change, workers: Mapping[str, list[ActivityRow]], baseline: Sequence[int], now: float
+) -> Change | None:
+    """Compare the number of workers, and not their names, which a deploy changes."""
+    spans = {
+        name: (min(row.at for row in own), max(row.at + row.interval_s for row in own))
+        for name, own in workers.items()
+    }
+    usual = statistics.median_low(
+        [sum(first <= at < last for first, last in spans.values()) for at in baseline] or [0]
+    )
+    silent = sorted((last, name) for name, (_, last) in spans.items() if last < now - _SILENT_WORKER_S)
+    remaining = len(spans) - len(silent)
+    if not 0 < remaining <= 0.8 * usual:
+        return None
+    lost = silent[remaining - usual :]
+    return replace(
+        wait,
+        signal="capacity",
+        since=lost[0][0],
+        before=usual,
+        after=remaining,
+        silent_workers=tuple(sorted(name for _, name in lost)),
+    )
+
+
+def _load_rises(
+    rows: Sequence[ActivityRow], timeline: Mapping[int, int], backlog_at: int
+) -> Iterator[Change]:
+    """Yield the rises in one task's calls and run time that began at about the time of a backlog."""
+    totals = _totals_by_time(rows)
+    for signal in LOAD_FACTORS:
+        points = _series(signal, totals, timeline)
+        samples = [point.sample for point in points]
+        for position, before, after in _splits(signal, samples, MIN_CAUSE_SCORE):
+            if abs(points[position].at - backlog_at) > 3 * _BACKLOG_LAG_S:
+                continue
+            if signal.score(before, after) >= MIN_CAUSE_SCORE * _dispersion(signal, samples[:position]):
+                yield _describe(signal, _Shift(points[position].at, before, after), rows)
+            break

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from celeriac.doctor.finding import Finding, Level
 from celeriac.plan import Plan, Pool
 from celeriac.records.mutes import Mute
+from celeriac.units import format_count
 
 #: These stop or endanger all tasks.
 _OUTAGES = (
@@ -30,6 +31,7 @@ _LOST_CAPACITY = (
     "worker-hung",
     "process-fails",
     "queue-stalled",
+    "capacity",
     "slower",
     "crashes",
     "failures",
@@ -43,7 +45,8 @@ _CAUSES: dict[str, tuple[str, ...]] = {
     "wait": _DELAYS,
     "expiries": (*_DELAYS, "wait"),
     "drop": (*_DELAYS, "expiries", "schedule-skipped", "task-unknown"),
-    "queue-flooded": (*_HANGS, "slower", "failures", "surge"),
+    "capacity": (*_NO_WORKERS, "worker-hung"),
+    "queue-flooded": (*_HANGS, "capacity", "slower", "failures", "surge"),
     "tasks-blocked": (*_HANGS, "slower", "failures", "surge"),
     "queue-unread": (*_NO_WORKERS, "worker-hung"),
     "queue-unwatched": _NO_WORKERS,
@@ -92,6 +95,12 @@ class Incident(msgspec.Struct, frozen=True, kw_only=True):
     def needs_attention(self) -> bool:
         """Whether it is trouble, and not muted."""
         return self.level == "trouble" and self.mute is None
+
+    @property
+    def needs_review(self) -> bool:
+        """Whether it is a change that may or may not be intended, and is not muted."""
+        has_change = any(each.signal for each in (self.cause, *self.related))
+        return has_change and self.level != "trouble" and self.mute is None
 
 
 def join_findings(plan: Plan, findings: Sequence[Finding], mutes: Mapping[str, Mute]) -> tuple[Incident, ...]:
@@ -147,10 +156,17 @@ def _can_explain(plan: Plan, cause: Finding, symptom: Finding) -> bool:
     if cause.task and symptom.task:
         # A tenant's flood has a more precise remedy than the surge that it causes.
         if cause.task == symptom.task:
-            return not (symptom.rule == "queue-flooded" and cause.level != "trouble")
-        if _kind(symptom) not in _SHARED_SYMPTOMS:
+            if symptom.rule != "queue-flooded" or cause.level == "trouble":
+                return True
+            return cause.signal == "slower" or (cause.signal == "surge" and _is_plain_backlog(symptom))
+        if _kind(symptom) not in _SHARED_SYMPTOMS and not _is_plain_backlog(symptom):
             return False
     return cause.at == symptom.at or _takes_its_workers(plan, cause, symptom)
+
+
+def _is_plain_backlog(finding: Finding) -> bool:
+    """Return whether a flood names only a task. The most frequent task fills any backlog, whatever its cause."""
+    return finding.rule == "queue-flooded" and "task" in finding.facts
 
 
 def _takes_its_workers(plan: Plan, cause: Finding, symptom: Finding) -> bool:
@@ -179,11 +195,31 @@ def _have_one_cause(one: Finding, other: Finding) -> bool:
     )
 
 
+def _speak_for_peers(finding: Finding, tasks: int) -> Finding:
+    """Reword the finding of one task for all the tasks that have changed with it."""
+    is_located = finding.facts.get("workers") or finding.facts.get("release")
+    shared = f"{tasks} tasks changed together, so look for a service or a setting that they share; "
+    return replace(
+        finding,
+        title=f"{finding.title}, like {format_count(tasks - 1, 'other task')}",
+        fix=finding.fix
+        if is_located or finding.signal in ("wait", "surge", "drop", "expiries")
+        else shared + finding.fix,
+    )
+
+
 def _build_incident(cause: Finding, related: list[Finding], mutes: Mapping[str, Mute]) -> Incident:
     findings = [cause, *related]
     level: Level = "trouble" if any(each.level == "trouble" for each in findings) else "advice"
     identity = (cause.code, _kind(cause), cause.task or cause.at, cause.facts.get("workers"), level)
     incident_id = hashlib.sha256(ascii(identity).encode()).hexdigest()[:8]
+    peers = [each for each in findings if each.task and each.signal and each.signal == cause.signal]
+    if len(peers) > 1:
+        largest = max(peers, key=lambda each: (each.level == "trouble", each.affected))
+        cause, related = (
+            _speak_for_peers(largest, len(peers)),
+            [each for each in findings if each is not largest],
+        )
     title = cause.title or cause.at
     # Findings of different kinds count the same calls.
     affected = max(
@@ -197,8 +233,9 @@ def _build_incident(cause: Finding, related: list[Finding], mutes: Mapping[str, 
         level=level,
         cause=cause,
         related=tuple(
-            replace(each, fix=redirected)
-            if _kind(each) != _kind(cause) and _kind(each) in (*_SHARED_SYMPTOMS, "tasks-blocked")
+            replace(each, fix=redirected, commands=(), remedies=())
+            if _kind(each) != _kind(cause)
+            and (_kind(each) in (*_SHARED_SYMPTOMS, "tasks-blocked") or _is_plain_backlog(each))
             else each
             for each in sorted(related, key=lambda each: (each.level != "trouble", -each.affected))
         ),

@@ -11,9 +11,13 @@ from typing import Literal, NamedTuple
 
 from celeriac.records.activity import Activity
 
-SignalName = Literal["failures", "crashes", "expiries", "slower", "faster", "wait", "surge", "drop"]
+SignalName = Literal[
+    "failures", "crashes", "expiries", "slower", "faster", "wait", "surge", "drop", "capacity"
+]
 #: Five standard deviations. Every task and every possible onset is tested, so a lower bar would raise false alarms.
 MIN_SCORE = 25.0
+#: Three standard deviations suffice when a backlog has already given the place and the time.
+MIN_CAUSE_SCORE = 9.0
 _MIN_BASELINE, _MIN_OBSERVATIONS, _MIN_MISHAPS = 8, 5, 8
 #: Even very regular times are assumed to vary this much, as the variance of their logarithms.
 _MIN_VARIANCE = 0.06
@@ -45,18 +49,18 @@ class Signal(NamedTuple):
     """A quantity, and one direction in which it can change.
 
     Attributes:
-        kind: A share of the attempts, the logarithm of a time, or events per second.
+        kind: A share of the attempts, the logarithm of a time, a time itself ("mean"), or events per second.
         measure: Returns the sample of an interval, given its length in seconds.
         is_large: Whether the difference between a baseline and a later sample is worth reporting.
     """
 
     name: SignalName
-    kind: Literal["share", "time", "rate"]
+    kind: Literal["share", "time", "mean", "rate"]
     measure: Callable[[Activity, int], Sample]
     is_large: Callable[[Sample, Sample], bool]
 
     def value(self, sample: Sample) -> float:
-        """Return a sample's share, its rate, or its geometric mean in seconds."""
+        """Return a sample's share, its rate, or its geometric or arithmetic mean in seconds."""
         return math.exp(sample.mean) if self.kind == "time" else sample.mean
 
     def contrast(self, before: Sample, after: Sample) -> float:
@@ -65,6 +69,8 @@ class Signal(NamedTuple):
         if self.kind == "time":
             return (after.mean - before.mean) ** 2 * before.size * after.size / size
         mean = (before.total + after.total) / size
+        if self.kind == "mean":  # The deviance of exponentially distributed times.
+            return 2 * sum(each.size * math.log(mean / max(each.mean, 1e-6)) for each in (before, after))
         cells = [(each.total, each.size * mean) for each in (before, after)]
         if self.kind == "share":
             cells += [(each.size - each.total, each.size * (1 - mean)) for each in (before, after)]
@@ -108,6 +114,13 @@ FAILURES = Signal(
     "failures", "share", lambda it, _: Sample(it.attempts, it.failed + it.retried), _is_more_frequent
 )
 SLOWER = Signal("slower", "time", _run_times, lambda before, after: _is_longer(before, after, 2.5, 0.1))
+#: A minority of very slow calls can fill every slot, and hardly moves the geometric mean.
+SLOW_TAIL = Signal(
+    "slower",
+    "mean",
+    lambda it, _: Sample(it.timed, it.run_s),
+    lambda before, after: after.mean >= max(4 * before.mean, before.mean + 0.5),
+)
 SURGE = Signal(
     "surge", "rate", _arrivals, lambda before, after: after.mean >= 4 * before.mean and after.total >= 50
 )
@@ -117,6 +130,18 @@ DROP = Signal(
     lambda it, interval_s: Sample(interval_s, it.started),
     lambda before, after: before.size >= 60 and after.mean <= before.mean / 10,
 )
+SENDS = Signal(
+    "surge",
+    "rate",
+    lambda it, interval_s: Sample(interval_s, it.sent),
+    lambda before, after: after.mean >= 1.4 * before.mean,
+)
+#: A task's load is the product of these. A small rise in either matters only once a backlog has formed.
+LOAD_FACTORS = (
+    SENDS,
+    SLOWER._replace(is_large=lambda before, after: _is_longer(before, after, 1.4, 0)),
+    SLOW_TAIL._replace(is_large=lambda before, after: after.mean >= 2 * before.mean > 0),
+)
 SIGNALS = (
     FAILURES,
     Signal("crashes", "share", lambda it, _: Sample(it.attempts + it.crashed, it.crashed), _is_more_frequent),
@@ -124,6 +149,7 @@ SIGNALS = (
         "expiries", "share", lambda it, _: Sample(it.attempts + it.expired, it.expired), _is_more_frequent
     ),
     SLOWER,
+    SLOW_TAIL,
     Signal("faster", "time", _run_times, lambda before, after: _is_longer(after, before, 10, 0.1)),
     Signal(
         "wait",

@@ -7,7 +7,7 @@ import time
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import Future, wait
-from contextlib import closing
+from contextlib import closing, suppress
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 from celeriac.app.pending import PendingTasks
@@ -35,7 +35,7 @@ from celeriac.schedule.reading import read_enabled_schedules
 from celeriac.schedule.slots import DeclaredSchedule
 from celeriac.stores.sql import open_engine_if_database_exists
 from celeriac.system.deadlines import start_call
-from celeriac.transports.registry import probe_broker, read_server
+from celeriac.transports.registry import load_driver, probe_broker, read_server
 from celeriac.transports.settings import BrokerSettings
 from celeriac_probe import heartbeats
 
@@ -257,11 +257,16 @@ class SystemSnapshot:
             "overlaps", lambda: stuck.find_held_up_schedules(plan, load, self.schedules.result())
         )
         self.changes = self._make_lazy_reading("changes", lambda: changes.read_changes(plan, self.now))
+        self.dead_holders = LazyBackgroundReading("dead_holders", self._find_dead_holders, 2 * within_s)
         self.mutes = self._make_lazy_reading("mutes", lambda: read_mutes(plan))
         self.blocked_tasks = LazyBackgroundReading("blocked_tasks", self._sample_blocked_tasks, 2 * within_s)
 
     def start_readings(self, names: Iterable[str]) -> None:
         """Start the named readings concurrently."""
+        # Most readings import the broker's client, and concurrent imports of one package can deadlock.
+        with suppress(Exception):  # The reading "broker" reports a missing client or a bad URL.
+            BrokerSettings.from_plan(self.plan).create_connection(_CONNECT_TIMEOUT_S).get_transport_cls()
+            load_driver(capabilities_of(self.plan.broker))
         for name in dict.fromkeys(names):
             look: LazyBackgroundReading[Any] = getattr(self, name)
             look.start_in_background()
@@ -312,6 +317,16 @@ class SystemSnapshot:
             if self.broker.result() is not None:
                 raise ReadingUnavailable("broker", "the broker cannot be reached") from error
             raise
+
+    def _find_dead_holders(self) -> list[ConsumerState]:
+        dead = {
+            (it.name, it.pid)
+            for it in self.holders.result()
+            if it.unacked and not broker.is_consumer_alive(it)
+        }
+        # A draining worker may have finished its tasks and exited since the first reading.
+        current = broker.all_consumers(self.plan, self.load) if dead else []
+        return [it for it in current if (it.name, it.pid) in dead]
 
     def _find_stalled_queues(self) -> list[stalls.StalledQueue]:
         plan, load = self.plan, self.load

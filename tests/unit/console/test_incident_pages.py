@@ -5,6 +5,7 @@ from contextlib import closing
 
 import pytest
 
+from celeriac.cli.doctor import print_findings
 from celeriac.console.pages.doctor import redact_findings
 from celeriac.console.search_box import format_search, parse_search
 from celeriac.console.values import format_value, name_arguments
@@ -59,6 +60,17 @@ def test_event_that_is_recorded_twice_counts_once(tmp_path, store, request):
         for scope in ({"task": TASK}, {"worker": "web-1@host"}):
             total = Activity.total(row.activity for row in activity.series(COARSE, **scope))
             assert (total.started, total.succeeded, total.retried, total.error) == (200, 140, 60, "OSError")
+
+
+def test_change_that_is_only_advice_is_in_both_summaries(console, capsys):
+    client, now = console(records=Records()), time.time()
+    record(
+        client.plan,
+        *(attempt(f"run-{ago}", now - ago, run_s=0.01 if ago <= 60 else 1) for ago in range(1, 201)),
+    )
+    eventually(lambda: "1 change needs a review." in get(client, "/")["sentence"])
+    print_findings(run_rules(client.plan, None, rules=select_rules(["task-changed"]), within_s=60))
+    assert capsys.readouterr().out.splitlines()[-1].startswith("1 change to review (")
 
 
 def test_incident_has_a_chart_that_leads_to_its_runs_and_can_be_muted(console):

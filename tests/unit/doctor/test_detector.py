@@ -159,3 +159,20 @@ def test_earlier_incident_neither_hides_nor_backdates_the_next(incident, seed):
 def test_task_that_has_never_succeeded_needs_no_baseline():
     (change,) = Traffic(0, 60, lambda *_: {"fails": 1.0}).changes(60)
     assert (change.signal, change.before, change.after) == ("failures", None, 1.0)
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_minority_of_slow_calls_is_found_without_a_backlog(seed):
+    def shape(second, _):
+        return {"run_s": 20} if second > 300 and second % 8 == 0 else {}
+
+    (change,) = Traffic(seed, 450, shape).changes(450)
+    assert (change.signal, change.is_tail) == ("slower", True)
+
+
+def test_end_of_a_batch_is_not_a_drop():
+    rows = [
+        ActivityRow(10, START + at, "bill", "default", "", "", Activity(sent=600 * (not at), started=20))
+        for at in range(0, 300, 10)
+    ]
+    assert detect_changes(rows, START + 400) == []

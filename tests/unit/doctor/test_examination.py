@@ -83,3 +83,14 @@ def test_rabbitmq_rules_are_not_counted_as_checked_without_the_management_api(tm
     rules = select_rules(["rabbitmq-alarm", "queue-expires", "policy-discards"])
     examined = run_rules(plan, pytest.fail, rules=rules, within_s=60)
     assert (examined.judged, ["broker_api" in rule.why for rule in examined.unjudged]) == (0, [True] * 3)
+
+
+def test_broker_client_is_imported_before_the_readings_start():
+    program = """
+import sys
+from celeriac.doctor.snapshot import SystemSnapshot
+from celeriac.plan import Plan
+SystemSnapshot(Plan(broker="redis://127.0.0.1:1/0"), None).start_readings([])
+assert {"kombu.transport.virtual.exchange", "celeriac.transports.redis.channel"} <= sys.modules.keys()
+"""
+    subprocess.run([sys.executable, "-c", program], check=True)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from graphlib import TopologicalSorter
+from types import SimpleNamespace
 from typing import get_args
 
 import pytest
@@ -59,6 +60,31 @@ def test_task_that_uses_few_slots_does_not_explain_a_backlog():
 
 def test_changes_that_begin_together_are_one_incident():
     assert joined(slower("x", 100), slower("y", 120), slower("z", 900)) == [["x", "y"], ["z"]]
+
+
+def test_shared_change_is_named_after_its_largest_task_and_keeps_its_id():
+    first, later = (
+        join_findings(PLAN, [slower("x", title="x", affected=5), slower("y", title="y", affected=calls)], {})[
+            0
+        ]
+        for calls in (1, 9)
+    )
+    assert (first.title, later.title, later.id) == ("x, like 1 other task", "y, like 1 other task", first.id)
+
+
+@pytest.mark.parametrize("slow_task", ["ingest", "export"])
+def test_cause_of_a_backlog_replaces_the_fix_for_the_task_that_fills_it(slow_task):
+    flood = finding("queue-flooded", "a", task="ingest", queues=("a",), facts={"task": "ingest"})
+    (incident,) = join_findings(PLAN, [flood, late("a"), slower(slow_task, level="advice")], {})
+    assert {each.fix for each in incident.related} == {f"resolve the cause first ({slow_task})"}
+
+
+@pytest.mark.parametrize("still_listed", [0, 1])
+def test_worker_that_exits_cleanly_during_the_checks_has_not_died(system, monkeypatch, still_listed):
+    worker = SimpleNamespace(name="web-1@a", host="a", pid=7, queues=("a",), unacked=1, is_expired=True)
+    readings = iter([[worker], [worker] * still_listed])
+    monkeypatch.setattr("celeriac.control.broker.all_consumers", lambda *_: next(readings))
+    assert len(system().found("tasks-held")) == still_listed
 
 
 def test_detector_without_records_is_listed_as_disabled(system):

@@ -142,7 +142,9 @@ def _add_problems(
     shown = [
         each
         for each in incidents
-        if each.level == "trouble" or (each.cause.subject and each.cause.subject.kind in _ACTIVE_SUBJECTS)
+        if each.level == "trouble"
+        or each.needs_review
+        or (each.cause.subject and each.cause.subject.kind in _ACTIVE_SUBJECTS)
     ]
     failing = [
         {it.task for it in (each.cause, *each.related) if (it.signal or it.rule) in _FAILURE_KINDS}
@@ -238,6 +240,8 @@ def _summarize(overview: Overview, incidents: Sequence[Incident]) -> Iterator[st
         yield f"{format_count(total, 'dead task', 'needs', 'need')} attention."
     if count := sum(incident.needs_attention for incident in incidents):
         yield f"The health checks found {format_count(count, 'problem')}."
+    if count := sum(incident.needs_review for incident in incidents):
+        yield f"{format_count(count, 'change', 'needs', 'need')} a review."
 
 
 SECTION = ConsoleSection(

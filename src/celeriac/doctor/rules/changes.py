@@ -2,13 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from typing import NamedTuple
 
+from msgspec.structs import replace
+
+from celeriac.control.broker import QueueReport
+from celeriac.control.worker_queries import pool_of_worker
 from celeriac.doctor.changes import ExplainedChange
 from celeriac.doctor.detector import Change
 from celeriac.doctor.finding import Finding, Remedy, Subject, format_short_name_list, round_to_ms, rule
-from celeriac.doctor.snapshot import SystemSnapshot
+from celeriac.doctor.snapshot import ReadingUnavailable, SystemSnapshot
+from celeriac.plan import Plan, policy_for
 from celeriac.redaction import shell_quote
 from celeriac.units import format_count, format_elapsed_seconds, format_latency
 
@@ -17,6 +23,8 @@ _MIN_FAILING_CALLS = 3
 _MUCH_SLOWER = 5.0
 #: A slower loop is usually a task that polls or pages.
 _RUNAWAY_PER_S = 2.0
+#: A steady flow of calls is in trouble when it has stopped for this long, or waits this long without a `max_wait`.
+_INTERRUPTED_S = 60.0
 
 
 class _Account(NamedTuple):
@@ -34,17 +42,86 @@ def check_changes(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """A task behaves differently from the last three hours.
 
     Its failures, crashes, expiries, run time, wait time or number of calls have changed for at least 30 s. The finding
-    names the workers or the release in which the change is concentrated. This needs `[records]`. See
-    [what the detector reports](../how-to/doctor.md#changes).
+    names the workers or the release in which the change is concentrated. Longer waits are traced to fewer workers, more
+    calls or slower calls. This needs `[records]`. See [what the detector reports](../how-to/doctor.md#changes).
     """
     for explained in snapshot.changes.result():
         change = explained.change
-        if change.signal != "surge" or change.before is not None or explained.is_loop:
-            yield describe_change(explained, snapshot.now)
+        queues: Sequence[QueueReport] = ()
+        with suppress(ReadingUnavailable):  # A change is worth reporting while the broker is down.
+            queues = snapshot.queues.result()
+        if explained.is_loop or not _is_expected(snapshot, change, queues):
+            finding = describe_change(explained, snapshot.now)
+            own = [queue for queue in queues if queue.name in change.queues]
+            is_interrupted = change.was_steady and _is_interrupted(explained, own, snapshot.now)
+            yield replace(finding, level="trouble") if is_interrupted else finding
+
+
+def _is_expected(snapshot: SystemSnapshot, change: Change, queues: Sequence[QueueReport]) -> bool:
+    """Return whether the plan or the state of the broker shows that a change is harmless."""
+    if change.signal == "surge" and change.before is None:
+        return True
+    if change.silent_workers:
+        with suppress(ReadingUnavailable):
+            if set(change.silent_workers) <= set(snapshot.live_worker_names()):
+                return True
+    # Otherwise the calls are waiting for a limit or a pause, or the backlog is gone.
+    lacks_slots = any(
+        queue.name in (change.backlog_queues or change.queues)
+        and queue.paused_at is None
+        and (queue.ready > 10 if queue.oldest_age_s is None else queue.oldest_age_s > 10)
+        for queue in queues
+    )
+    is_paced = change.signal in ("wait", "surge") and _has_rate(snapshot.plan, change.task)
+    return (is_paced or bool(change.backlog_queues)) and not lacks_slots
+
+
+def _has_rate(plan: Plan, task: str) -> bool:
+    policy = policy_for(plan, task)
+    return any(each and (each.rate or each.rates) for each in (policy, plan.limits.get(policy.limit or "")))
+
+
+def _is_interrupted(explained: ExplainedChange, queues: Sequence[QueueReport], now: float) -> bool:
+    """Return whether a flow of calls has stopped or fallen far behind, without anybody having asked for that."""
+    change = explained.change
+    if not queues or any(queue.paused_at is not None for queue in queues):
+        return False
+    if change.signal == "drop":
+        is_paused = any(queue.blocked_by.get("pause") for queue in queues)
+        return explained.is_isolated and not is_paused and now - change.since >= _INTERRUPTED_S
+    return any(
+        queue.ready
+        and queue.max_wait_s is None
+        and (change.after if queue.oldest_age_s is None else queue.oldest_age_s) >= _INTERRUPTED_S
+        for queue in queues
+    )
+
+
+def _describe_lost_capacity(change: Change, now: float) -> Finding:
+    queues, silent = format_short_name_list(change.queues), format_short_name_list(change.silent_workers)
+    pool = pool_of_worker(change.silent_workers[0])
+    return Finding(
+        at=f"queue {queues}",
+        title=f'Queue "{queues}" has lost {len(change.silent_workers)} of its {change.before:.0f} workers',
+        level="trouble",
+        message=f"{silent} stopped running tasks {format_elapsed_seconds(now - change.since)} ago, "
+        f"and {format_count(round(change.after), 'worker')} cannot keep up",
+        fix="replace the missing workers"
+        + (f": celeriac worker {shell_quote(pool)}" if pool else "")
+        + "; then look in their logs, the process manager and the autoscaler for why they stopped",
+        facts={"before": change.before, "now": change.after, "missing": silent},
+        subject=Subject("queue", change.queues[0]),
+        queues=change.queues,
+        affected=change.affected,
+        since=change.since,
+        signal=change.signal,
+    )
 
 
 def describe_change(explained: ExplainedChange, now: float) -> Finding:
     """Return the finding for a change."""
+    if explained.change.signal == "capacity":
+        return _describe_lost_capacity(explained.change, now)
     change, account = explained.change, _account_of(explained)
     title, fix, subject = account.title, account.fix, Subject("task-name", change.task)
     pause = f"celeriac pause {shell_quote(f'task:{change.task}')}"
@@ -168,6 +245,8 @@ def _account_of_time(change: Change) -> _Account:
         fix = "see what fills its queue or its limit; if that work is expected, add slots or raise the limit"
         return _Account("waits longer to start", f"{task} has typically waited {times}", fix)
     message = f"{task} has typically taken {times}"
+    if change.is_tail:
+        message = f"a minority of slow calls has raised the mean run time of {task} to {times}"
     if change.signal == "faster":
         return _Account(
             f"ends {1 / factor:.0f} times sooner",
@@ -187,11 +266,15 @@ def _account_of_time(change: Change) -> _Account:
             "check the database or service that it calls, which the stack of a running call shows; "
             "do not add slots, which would add to that load"
         )
+    title = f"is {round(factor, 1 if factor < 3 else 0):g} times slower"
+    if change.is_tail:
+        title = "has some calls that take far longer"
+        fix = f"find what the slow calls have in common, and give them a timeout; {fix}"
     return _Account(
-        f"is {factor:.0f} times slower",
+        title,
         message + (f"; it spends the time {cause}" if cause else ""),
         fix,
-        factor >= _MUCH_SLOWER,
+        factor >= _MUCH_SLOWER and not change.is_tail,
     )
 
 
@@ -217,10 +300,14 @@ def _account_of_volume(explained: ExplainedChange) -> _Account:
             change.after >= _RUNAWAY_PER_S,
             True,
         )
+    is_flood = change.after >= 4 * (change.before or 0)
     fix = (
         f"check {sender or 'the process that sends it'}; "
         "if the calls are expected, add slots, or give the task a limit or its own queue"
     )
     return _Account(
-        "is being sent much more often", message + (f"; {sender} sends it" if sender else ""), fix
+        "is being sent much more often" if is_flood else "is being sent more often",
+        message + (f"; {sender} sends it" if sender else ""),
+        fix,
+        suggests_pause=is_flood,
     )

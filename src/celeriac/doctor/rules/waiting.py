@@ -333,6 +333,7 @@ def check_flooded_queues(snapshot: SystemSnapshot) -> Iterator[Finding]:
 
     At least 70% of the first 10,000 waiting tasks share a key, an argument, a tag or a name. It is trouble if the
     queue is late. In a queue without `max_wait`, it is advice after one minute. RabbitMQ and SQS are not checked.
+    If the tasks share only their name and task-changed finds the cause of the backlog, its fix replaces this one's.
     """
     for flood in snapshot.floods.result():
         queue = flood.queue

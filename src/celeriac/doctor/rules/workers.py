@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from celeriac.control.broker import is_consumer_alive
 from celeriac.control.worker_queries import pool_of_worker
 from celeriac.doctor.finding import (
     Finding,
@@ -180,17 +179,16 @@ def check_hung_workers(snapshot: SystemSnapshot) -> Iterator[Finding]:
             )
 
 
-@rule(code="DOC-206", name="tasks-held", level="trouble", reads=("holders",), needs_plan=False)
+@rule(code="DOC-206", name="tasks-held", level="trouble", reads=("holders", "dead_holders"), needs_plan=False)
 def check_tasks_held_by_dead_workers(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """A worker that has died or lost its lease is still holding tasks.
 
     Any live worker requeues them within seconds. Without one, they stay reserved. It is advice if another worker
     consumes the same queues, as in a rolling restart.
     """
-    holders = snapshot.holders.result()
-    alive = [consumer for consumer in holders if is_consumer_alive(consumer)]
-    for consumer in holders:
-        if consumer in alive or not consumer.unacked:
+    alive = snapshot.live_consumers()
+    for consumer in snapshot.dead_holders.result():
+        if not consumer.unacked:
             continue
         is_covered = any(set(other.queues) & set(consumer.queues) for other in alive)
         fate = "has let its lease expire" if process_may_be_alive(consumer.host, consumer.pid) else "has died"
