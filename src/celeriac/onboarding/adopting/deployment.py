@@ -12,6 +12,7 @@ from celeriac.onboarding.adopting import dagster
 from celeriac.onboarding.adopting.advice import Advice, make_advice
 from celeriac.onboarding.adopting.comparison import ConfigDifference
 from celeriac.onboarding.adopting.discovery import CeleryCommandLine, NodeReference, expand_variables
+from celeriac.onboarding.adopting.services import Service
 from celeriac.onboarding.adopting.snapshot import AppSnapshot
 from celeriac.onboarding.adopting.writing import PoolDraft, options_without_plan_equivalent
 
@@ -107,7 +108,7 @@ def list_omissions(
         for line in (command, *command.copies)
         for omission in (
             *_omitted_options(snapshot, line, pools, has_copy=line is not command),
-            *_omitted_service_settings(line, carried),
+            *_omitted_service_settings(line.service, line.at, command.replicas, carried),
         )
     ]
     for pool in pools:
@@ -167,22 +168,31 @@ def _omitted_options(
         )
 
 
-def _omitted_service_settings(line: CeleryCommandLine, carried: Mapping[str, str]) -> Iterator[Advice]:
-    service = line.service
+def _omitted_service_settings(
+    service: Service, at: str, replicas: str | None, carried: Mapping[str, str]
+) -> Iterator[Advice]:
     if names := [name for name, value in service.variables.items() if carried.get(name) != value]:
         yield _omission(
             f"the environment variables {', '.join(names)}",
-            line.at,
+            at,
             "set them for every `celeriac` command, including adopt if the app reads them",
         )
     if service.health_checks:
-        yield _omission(f"the health check of {service.name}", line.at, "run `celeriac probe` in its place")
+        yield _omission(f"the health check of {service.name}", at, "run `celeriac probe` in its place")
     keys = list(service.other_keys)
     if service.replicas is not None and not re.fullmatch(r"[0-9]+|\$\{\w+:-[0-9]+\}", service.replicas):
         keys.append(f"{service.replicas} replicas")
+    elif service.replicas not in (None, replicas or "1"):
+        yield _omission(
+            f"{service.replicas} replicas of {service.name}",
+            at,
+            "if you deploy with this file, set replicas in the plan",
+        )
     if keys:
         yield _omission(
             f"{', '.join(keys)} of {service.name}",
-            line.at,
+            at,
             "keep them in the service that runs `celeriac up` or `celeriac worker`",
         )
+    for override_at, override in service.overrides.items():
+        yield from _omitted_service_settings(override, override_at, replicas, carried)

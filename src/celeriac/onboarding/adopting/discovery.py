@@ -18,7 +18,7 @@ from celery.bin.worker import worker
 
 from celeriac.errors import AdoptError
 from celeriac.onboarding.adopting import dagster
-from celeriac.onboarding.adopting.containers import read_container_commands
+from celeriac.onboarding.adopting.containers import read_container_commands, read_dockerfile_commands
 from celeriac.onboarding.adopting.multi import expand_multi_command
 from celeriac.onboarding.adopting.services import (
     Service,
@@ -107,13 +107,14 @@ class NodeReference(msgspec.Struct, frozen=True):
 def find_celery_command_lines(folder: Path) -> list[CeleryCommandLine]:
     """Return the distinct worker and beat commands in a project's files."""
     found: dict[tuple[object, ...], CeleryCommandLine] = {}
-    for path, text in _read_small_text_files(_find_script_and_config_files(folder)):
-        if "celery" not in text.lower():
-            continue
-        for number, line, service in _read_commands(folder, path, text):
-            for command in _parse_celery_commands_in_line(
-                line, f"{path.relative_to(folder)}:{number}", service
-            ):
+    files = _read_small_text_files(_find_script_and_config_files(folder))
+    texts = {path.relative_to(folder): text for path, text in files}
+    containers = read_container_commands(
+        {path: text for path, text in texts.items() if path.suffix in (".yml", ".yaml")}
+    )
+    for path in texts:
+        for number, line, service in containers.get(path) or _read_commands(folder, path, texts):
+            for command in _parse_celery_commands_in_line(line, f"{path}:{number}", service):
                 options = (
                     *command.options.items(),
                     *command.unknown.items(),
@@ -137,18 +138,45 @@ def find_node_references(folder: Path) -> list[NodeReference]:
     return found
 
 
-def _read_commands(folder: Path, path: Path, text: str) -> Iterable[ServiceCommand]:
+def _read_commands(folder: Path, path: Path, texts: Mapping[Path, str]) -> Iterable[ServiceCommand]:
+    if path.suffix == ".service" or (
+        path.suffix == ".conf" and any(_is_drop_in(path, unit) for unit in texts)
+    ):
+        return _read_unit_commands(folder, path, texts)
+    text = texts[path]
+    if "celery" not in text.lower():
+        return ()
     services: list[ServiceCommand] = []
-    if path.suffix in (".yml", ".yaml"):
-        services = read_container_commands(text)
-    elif path.suffix == ".service":
-        services = read_systemd_commands(
-            _join_continued_lines(text), partial(_find_project_copy, folder, path)
-        )
+    if path.name.startswith("Dockerfile"):
+        services = read_dockerfile_commands(_join_continued_lines(text))
+        # Otherwise, a RUN instruction may write the script that starts the worker.
+        services = [command for command in services if any(find_celery_commands(command[1]))]
     elif "[program:" in text:
         services = read_supervisord_commands(text)
     script = Service(variables=find_exported_variables(text))
     return services or ((number, line, script) for number, line in _join_continued_lines(text))
+
+
+def _is_drop_in(path: Path, unit: Path) -> bool:
+    """Return whether a file amends a systemd unit, or an instance of it."""
+    if (path.suffix, unit.suffix) != (".conf", ".service"):
+        return False
+    return f"{unit.name}.d" in (path.parent.name, re.sub(r"@.*(?=\.service)", "@", path.parent.name))
+
+
+def _read_unit_commands(folder: Path, path: Path, texts: Mapping[Path, str]) -> Iterator[ServiceCommand]:
+    """Yield the commands of a unit or a drop-in that are in effect when systemd has read both."""
+    unit = next((unit for unit in texts if _is_drop_in(path, unit)), path)
+    drop_ins = [file for file in texts if _is_drop_in(file, unit)]
+    # Separate directories are for separate hosts or instances, so they do not override each other.
+    for directory in sorted({file.parent for file in drop_ins}) or [unit.parent]:
+        lines = (
+            (number if file == path else 0, line)
+            for file in (unit, *(file for file in drop_ins if file.parent == directory))
+            for number, line in _join_continued_lines(texts[file])
+        )
+        commands = read_systemd_commands(lines, partial(_find_project_copy, folder, folder / unit))
+        yield from (command for command in commands if command[0])
 
 
 def _find_project_copy(folder: Path, unit: Path, installed: str) -> Path | None:

@@ -28,6 +28,7 @@ class Service(msgspec.Struct, frozen=True, kw_only=True):
         health_checks: The commands of its health checks.
         variables: Its environment variables.
         other_keys: The keys that are none of the above.
+        overrides: What other files specify for the same process, by their file and line.
     """
 
     name: str = ""
@@ -37,6 +38,7 @@ class Service(msgspec.Struct, frozen=True, kw_only=True):
     health_checks: tuple[str, ...] = ()
     variables: dict[str, str] = {}
     other_keys: tuple[str, ...] = ()
+    overrides: dict[str, Service] = {}
 
 
 #: A line number, a command and its other settings.
@@ -72,7 +74,7 @@ def read_systemd_commands(
     """Return a unit's start commands. `find_file` returns the project's copy of an `EnvironmentFile`."""
     assigned: dict[str, str] = {}
     from_files: dict[str, str] = {}
-    commands = []
+    commands: list[tuple[int, str]] = []
     other_keys: dict[str, None] = {}
     section, timeout = "[Service]", None
     for number, line in lines:
@@ -81,9 +83,9 @@ def read_systemd_commands(
         if section != "[Service]" or not equals or key.startswith(("#", ";")):
             continue
         if key == "Environment":
-            assigned |= _parse_assignments(value)
+            assigned |= parse_assignments(value)
         elif key == "ExecStart":
-            commands.append((number, value))
+            commands = [*commands, (number, value)] if value else []
         elif key in ("TimeoutStopSec", "TimeoutSec"):
             timeout = "infinity" if value == "0" else value
         else:
@@ -119,7 +121,7 @@ def read_supervisord_commands(text: str) -> list[ServiceCommand]:
     except configparser.Error:
         return []
     shared = _expand_expressions(parser.get("supervisord", "environment", fallback=""), "", os.environ)
-    return list(_supervisord_programs(parser, text, _parse_assignments(shared, separators=",")))
+    return list(_supervisord_programs(parser, text, parse_assignments(shared, separators=",")))
 
 
 def _supervisord_programs(
@@ -143,7 +145,7 @@ def _supervisord_programs(
             replicas=values.get("numprocs") or None,
             stop_timeout_s=timeout_s,
             default_stop_timeout_s=None if "stopwaitsecs" in values else _SUPERVISORD_STOP_TIMEOUT_S,
-            variables={**shared, **_parse_assignments(values.get("environment", ""), separators=",")},
+            variables={**shared, **parse_assignments(values.get("environment", ""), separators=",")},
             other_keys=tuple(key for key in values if key not in read),
         )
         yield number, values["command"], service
@@ -162,7 +164,8 @@ def _expand_expressions(text: str, program: str, variables: Mapping[str, str]) -
     return _SUPERVISORD_EXPRESSION.sub(expand, text)
 
 
-def _parse_assignments(text: str, separators: str = "") -> dict[str, str]:
+def parse_assignments(text: str, separators: str = "") -> dict[str, str]:
+    """Parse `NAME=value` words with the shell's quoting. Return {} if a quote is not closed."""
     lexer = shlex.shlex(text, posix=True)
     lexer.whitespace, lexer.whitespace_split, lexer.commenters = lexer.whitespace + separators, True, ""
     try:

@@ -142,7 +142,12 @@ def draft_pools_from_worker_commands(
 
 
 def _grace_s(service: Service) -> float:
-    """Return a grace period that gives running tasks at least as long as the service did."""
+    """Return a grace period that gives running tasks at least as long as the service did, in any of its files."""
+    overrides = [other for other in service.overrides.values() if other.default_stop_timeout_s is None]
+    return max(map(_own_grace_s, (service, *overrides)))
+
+
+def _own_grace_s(service: Service) -> float:
     if service.stop_timeout_s is not None and service.stop_timeout_s != math.inf:
         return min(max(service.stop_timeout_s, 1.0), 365 * _UNLIMITED_GRACE_S)
     if service.stop_timeout_s is None and service.default_stop_timeout_s is not None:

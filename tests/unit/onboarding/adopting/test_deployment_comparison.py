@@ -18,6 +18,7 @@ MANIFEST = """\
 kind: Service
 ---
 kind: Deployment
+metadata: {name: work}
 spec:
   replicas: 3
   template:
@@ -47,6 +48,7 @@ PROBE = """\
 def compare(tmp_path):
     def run(files, **settings):
         for name, text in files.items():
+            (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
             (tmp_path / name).write_text(text)
         snapshot = AppSnapshot(
             name="shop",
@@ -96,6 +98,96 @@ def compare(tmp_path):
 def test_tasks_have_as_long_to_finish_as_before(compare, files, grace):
     values, differences, omitted = compare(files)
     assert (values.get("grace"), differences, omitted) == (grace, [], "")
+
+
+OVERRIDE = "services:\n  work:\n    stop_grace_period: 45m\n"
+PATCH = "{kind: Deployment, metadata: {name: work}, spec: {template: {spec: {terminationGracePeriodSeconds: 2700}}}}"
+JSON_PATCH = "[{op: add, path: /spec/template/spec/terminationGracePeriodSeconds, value: 2700}]"
+DROP_IN = "[Service]\nTimeoutStopSec=45min\n"
+
+
+@pytest.mark.parametrize(
+    "files",
+    [
+        {"compose.yaml": COMPOSE, "compose.override.yaml": OVERRIDE},
+        {"compose.yaml": COMPOSE, "ops/live.yml": f"{OVERRIDE}    deploy: !reset null\n"},
+        {"compose.yaml": f"{COMPOSE}    stop_grace_period: 45m\n", "dev.yml": OVERRIDE.replace("45m", "1s")},
+        {"compose.yaml": f"{COMPOSE}    stop_grace_period: 45m\n", "big.yml": f"{COMPOSE.rstrip()} -c 9"},
+        {
+            "compose.yaml": f"{OVERRIDE}    entrypoint: celery -A shop\n",
+            "live.yml": "services: {work: {command: worker}}",
+        },
+        {
+            "compose.yaml": f"{OVERRIDE}    entrypoint: celery -A shop\n  mail: {{extends: work, command: worker}}"
+        },
+        {
+            "ops/compose.yaml": f"{COMPOSE}    extends: {{file: ../base.yml, service: base}}",
+            "base.yml": OVERRIDE.replace("work", "base"),
+        },
+        {"work.service": UNIT, "work.service.d/stop.conf": DROP_IN},
+        {"work@.service": UNIT, "etc/work@1.service.d/stop.conf": DROP_IN},
+        {
+            "work.service": UNIT + DROP_IN,
+            "work.service.d/a.conf": f"[Service]\nExecStart=\nExecStart={WORKER}",
+        },
+        {"work.yaml": MANIFEST, "live/stop.yaml": PATCH},
+        {"work.yaml": MANIFEST, "kustomization.yaml": f"patches:\n- patch: |\n    {PATCH}"},
+        {
+            "work.yaml": MANIFEST,
+            "kustomization.yaml": f"patches:\n- target: {{name: w.*}}\n  patch: '{JSON_PATCH}'",
+        },
+        {
+            "work.yaml": MANIFEST,
+            "live/kustomization.yaml": "patches: [{target: {kind: Deployment}, path: stop.yaml}]",
+            "live/stop.yaml": JSON_PATCH,
+        },
+    ],
+)
+def test_stop_timeout_in_another_definition_of_the_service_is_kept(compare, files):
+    values, differences, omitted = compare(files)
+    assert (values.get("grace"), differences, omitted) == ('"45m"', [], "")
+
+
+def test_overrides_of_other_services_are_ignored(compare):
+    values, _, omitted = compare(
+        {
+            "compose.yaml": COMPOSE,
+            "live.yml": OVERRIDE.replace("work", "web") + "    user: web",
+            "work.yaml": PATCH,
+        }
+    )
+    assert (values.get("grace"), omitted) == (None, "")
+
+
+@pytest.mark.parametrize("base", ["work", "{file: ../elsewhere.yml, service: base}"])
+def test_unreadable_base_service_is_listed_and_does_not_shorten_the_grace(compare, base):
+    values, _, omitted = compare({"compose.yaml": f"{COMPOSE}    extends: {base}\n"})
+    assert values["grace"] == '"1d"'
+    assert "extends" in omitted
+
+
+@pytest.mark.parametrize(
+    ("files", "expected"),
+    [
+        ({"compose.yaml": COMPOSE, "live.yml": f"{OVERRIDE}    scale: 4"}, '4 replicas of service "work"'),
+        ({"compose.yaml": COMPOSE, "live.yml": f"{COMPOSE}    scale: 4"}, '4 replicas of service "work"'),
+        ({"compose.yaml": COMPOSE, "live.yml": f"{OVERRIDE}    environment: [A=1]"}, "variables A"),
+        ({"work.service": UNIT, "work.service.d/a.conf": "[Service]\nKillSignal=SIGINT"}, "KillSignal"),
+        ({"work.yaml": MANIFEST, "kustomization.yaml": "replicas: [{name: work, count: 8}]"}, "8 replicas"),
+    ],
+)
+def test_settings_of_an_override_are_listed(compare, files, expected):
+    assert expected in compare(files)[2]
+
+
+def test_dockerfile_stage_inherits_its_entry_point_and_settings(compare):
+    base = (
+        'FROM python AS base\nENV A=1 B=2\nENV C 3\nSTOPSIGNAL SIGQUIT\nENTRYPOINT ["celery", "-A", "shop"]\n'
+    )
+    stages = 'FROM base AS web\nUSER web\nFROM base\nHEALTHCHECK CMD true\nCMD ["worker", "-c", "7"]\n'
+    values, _, omitted = compare({"Dockerfile": base + stages})
+    assert values["concurrency"] == "7"
+    assert all(text in omitted for text in ("variables A, B, C", ": STOPSIGNAL of the image", "health check"))
 
 
 def test_unreadable_stop_timeout_is_listed_and_does_not_shorten_the_grace(compare):
