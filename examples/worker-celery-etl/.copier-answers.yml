@@ -6,7 +6,7 @@ template: "etl"
 broker: "redis"
 celeriac: "../.."
 _digests:
-  ".dockerignore": 82a104607ef3c74ac7caf5b1d3dde1cf2cbda72f
+  ".dockerignore": d35761bda00292947029428cc5b069d01c067d43
   ".env.example": 4fdaeed498c4edf91c65c75a6dd216b11f0793bc
   ".github/instructions/service-worker-celery.instructions.md": fd98b8f1fa09174f3c88202e3b66bf31844ffbc9
   ".github/prompts/scaffold-worker-celery-service.md": e409ea3d34b52d332781adbbdf396b569d0b62a4

@@ -112,7 +112,9 @@ class Stack:
         names = []
         for container in self.containers():
             name, state = container["Name"], container["State"]
-            assert (container["RestartCount"], state["ExitCode"]) == (0, 0), name
+            if container["RestartCount"] or state["ExitCode"]:
+                # `eventually` would take an AssertionError as a reason to keep waiting.
+                raise RuntimeError(f"{name} has crashed")
             if container["Config"].get("Healthcheck") and state["Health"]["Status"] != "healthy":
                 names.append(name)
         return names

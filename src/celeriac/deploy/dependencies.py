@@ -166,19 +166,29 @@ def celeriac_extras(plan: Plan) -> set[str]:
 
 
 def find_outdated_requirements(requirements: Iterable[str], extras: Iterable[str]) -> dict[str, str]:
-    """Return the requirements that allow only older versions than Celeriac needs, each with Celeriac's own."""
-    environments = [{"extra": extra} for extra in ("", *extras)]
-    needed = {
-        canonicalize_name(item.name): item.specifier
-        for item in _parse_requirements(metadata.requires("celeriac") or ())
-        if not item.marker or any(map(item.marker.evaluate, environments))
-    }
+    """Return the requirements that allow only older versions than Celeriac needs, each with the one that it needs."""
+    needed = _minimum_versions("celeriac", extras)
+    if "redis" in needed:
+        # kombu refuses to connect with an old redis-py. pip does not notice, because only kombu's extra says so.
+        needed["redis"] = max(
+            needed["redis"], _minimum_versions("kombu", ["redis"]).get("redis", needed["redis"])
+        )
     return {
-        str(item): f"{item.name}>={bound.version}"
+        str(item): f"{item.name}>={minimum}"
         for item in _parse_requirements(requirements)
         if not item.marker or item.marker.evaluate()
-        for bound in needed.get(canonicalize_name(item.name), ())
-        if bound.operator == ">=" and _ends_below(item.specifier, Version(bound.version))
+        if (minimum := needed.get(canonicalize_name(item.name))) and _ends_below(item.specifier, minimum)
+    }
+
+
+def _minimum_versions(distribution: str, extras: Iterable[str]) -> dict[str, Version]:
+    environments = [{"extra": extra} for extra in ("", *extras)]
+    return {
+        canonicalize_name(item.name): Version(bound.version)
+        for item in _parse_requirements(metadata.requires(distribution) or ())
+        if not item.marker or any(map(item.marker.evaluate, environments))
+        for bound in item.specifier
+        if bound.operator == ">="
     }
 
 

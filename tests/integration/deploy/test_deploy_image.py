@@ -90,6 +90,7 @@ def test_no_secret_is_in_a_layer(shop: Path) -> None:
     assert not re.search(r"^ARG|PASSWORD|TOKEN|SECRET", text, re.MULTILINE)
     ignored = (shop / ".dockerignore").read_text().splitlines()
     assert {"**/.env", "**/.env.*", ".git", "**/.celeriac", "**/*.sqlite3"} <= set(ignored)
+    assert {"**/.envrc", "**/.envs"} <= set(ignored)  # of direnv and cookiecutter-django
 
 
 def test_dependencies_are_a_layer_of_their_own(shop: Path) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import configparser
 import re
 import shlex
-from importlib.metadata import version
+from importlib.metadata import requires, version
 from pathlib import Path
 from typing import Any
 
@@ -190,6 +190,16 @@ def test_requirements_that_are_too_old_for_celeriac_are_reported(tmp_path):
     (tmp_path / "requirements.txt").write_text("\n".join(old + fine))
     warnings = warn_of_outdated_requirements(tmp_path, ["redis"])
     assert [re.findall(r"requires (.*), but", warning.message)[0] for warning in warnings] == old
+
+
+@pytest.mark.parametrize(("of_kombu", "needed"), [(">=6.4.0,<9", ["redis>=6.4.0"]), (">=4.5.2", [])])
+def test_redis_client_must_be_new_enough_for_the_installed_kombu(tmp_path, monkeypatch, of_kombu, needed):
+    declared = {"celeriac": requires("celeriac"), "kombu": [f'redis{of_kombu}; extra == "redis"']}
+    monkeypatch.setattr("importlib.metadata.requires", declared.get)
+    (tmp_path / "requirements.txt").write_text("redis==5.2.1")
+    warnings = warn_of_outdated_requirements(tmp_path, ["redis"])
+    assert [re.findall(r"needs (\S+)\. ", warning.message)[0] for warning in warnings] == needed
+    assert warn_of_outdated_requirements(tmp_path, []) == []
 
 
 def test_variables_that_the_code_reads_and_containers_lack_are_reported(tmp_path):

@@ -174,7 +174,7 @@ def _read_environment(service: Mapping[str, Any]) -> dict[str, str]:
 
 
 def _read_pods(path: Path, document: Any) -> Iterator[_Definition]:
-    workload = document.get("spec") or {}
+    workload: Any = document.get("spec") or {}
     pod = (workload.get("template") or {}).get("spec") or {}
     if document["kind"] == "Pod" or "containers" in workload:
         pod = workload
@@ -183,7 +183,8 @@ def _read_pods(path: Path, document: Any) -> Iterator[_Definition]:
     name = _mapping(document.get("metadata")).get("name", path)
     timeout_s = parse_timeout_s(pod.get(_POD_TIMEOUT))
     read = ("containers", *(() if timeout_s is None else (_POD_TIMEOUT,)))
-    for container in pod.get("containers") or [{}]:
+    containers: list[Any] = pod.get("containers") or [{}]
+    for container in containers:
         probes = [_mapping(container[key]) for key in _PROBES if key in container]
         yield _Definition(
             path=path,
