@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import re
 import sqlite3
+import time
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import closing
@@ -41,6 +42,7 @@ class Stores:
 
     def __init__(self, state_folder: Path, url: str) -> None:
         self._folder, self._url = state_folder, url
+        self._counted_samples = "true"
 
     def _databases(self) -> Iterator[tuple[Any, list[tuple[str, str, str]]]]:
         for path in self._folder.glob("*.db"):
@@ -55,7 +57,10 @@ class Stores:
         counts = Counter(f"file {_kind_of(path.relative_to(self._folder))}" for path in self._paths())
         for db, columns in self._databases():
             for table in {table for table, _, _ in columns}:
-                counts[f"table {table}"] += db.execute(f"SELECT count(*) FROM {table}").fetchone()[0]
+                which = self._counted_samples if table.endswith("queue_depths") else "true"
+                counts[f"table {table}"] += db.execute(
+                    f"SELECT count(*) FROM {table} WHERE {which}"
+                ).fetchone()[0]
         if self._url.startswith("redis"):
             with Redis.from_url(self._url) as client:
                 sizes = {
@@ -83,6 +88,8 @@ class Stores:
 
     def age(self, seconds: int) -> None:
         """Make everything older, while no process is running. Only Redis deletes anything by itself."""
+        # The recorder goes on sampling the queues, and its new samples are not leftovers.
+        self._counted_samples = f"at <= {time.time() - seconds}"
         for db, columns in self._databases():
             for table, column, type_ in columns:
                 if column in TIME_COLUMNS:

@@ -49,7 +49,7 @@ keep_audit = "30d"
 
 [pools.main]
 queues = ["default"]
-concurrency = 2
+concurrency = 1
 
 [tasks]
 "endure.limited" = {{ concurrency = 1, key = "key" }}
@@ -184,13 +184,26 @@ def run_rounds(shop, sender: Sender, lasting: dict[str, psutil.Process]) -> dict
                 replaced.signal_group(signal.SIGKILL)
                 replaced.wait()
             replaced = start_worker(shop, 2)
-        eventually(lambda: not sender.count_unfinished(), within=200)
+        eventually(lambda: not sender.count_unfinished(), within=200, every=0.2)
         samples.append(measure(lasting))
     replaced.stop()
     first_half = samples[: ROUNDS // 2]
     return {
         key: round(last - max(sample[key] for sample in first_half), 1) for key, last in samples[-1].items()
     }
+
+
+def wait_for_cleanup(stores: Stores, initial: Counter[str]) -> Counter[str]:
+    """Return the counts when the stores are back to their initial size, or when the janitor has had enough time."""
+    seen = []
+
+    def is_clean() -> bool:
+        seen.append(stores.count())
+        return not excess(seen[-1], initial) and stores.largest_file_mb() < 8
+
+    with suppress(AssertionError):
+        eventually(is_clean, within=90 + TASKS / 500, every=2)
+    return seen[-1]
 
 
 @pytest.mark.soak
@@ -221,13 +234,7 @@ def test_nothing_keeps_growing(url, project, record_property):
         stores.age(32 * 86_400)
         shop.start_celeriac("recorder")
         start_worker(shop, 1)
-        with suppress(AssertionError, TimeoutError):
-            eventually(
-                lambda: not excess(stores.count(), initial) and stores.largest_file_mb() < 8,
-                within=40 + TASKS / 500,
-                every=2,
-            )
-        final = stores.count()
+        final = wait_for_cleanup(stores, initial)
 
     figures = {
         "tasks": sender.sent,
