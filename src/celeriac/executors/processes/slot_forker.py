@@ -49,6 +49,9 @@ class SlotProcessForker:
         # A garbage collection in a child would copy every shared page.
         gc.collect()
         gc.freeze()
+        # Python postpones a full collection in proportion to the objects that survived the last one, so it must recount
+        # without the frozen ones. Each exception in Celery's tracer leaves a cycle of about 200 kB until then.
+        gc.collect()
 
     def start(
         self, slot: SlotProcessHandle, *, others: Iterable[SlotProcessHandle], consumer: Any, hub: Any
