@@ -101,6 +101,41 @@ def test_page_of_large_messages_is_bounded_in_bytes(app: Any, options: Any) -> N
     assert 0 < first.read < whole.read / 3
 
 
+@pytest.mark.parametrize("app", ["sqlite", "postgres"], indirect=True)
+def test_filtered_listing_reads_bounded_pages(app: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("celeriac.transports.sql._ROWS_PER_SEARCH", 50)
+    ready, delayed = add_backlog(app, 300), add_backlog(app, 120, countdown=3600)
+    add_backlog(app, 3, "low", priority=9)
+    last = TaskFilter(ids=frozenset([f"{ready}299"]))
+    with PendingTasks.of(app) as pending:
+        scan = pending.broker.scan
+        with limit_searches(100):
+            assert len(list(scan(TaskFilter(), "low"))) == 3
+            assert next(scan(TaskFilter(), "default")).state == "scheduled"
+            with pytest.raises(SearchStopped):
+                list(scan(last, "default"))
+        assert len(list(scan(last, "default"))) == 1
+        assert len(list(scan(TaskFilter(), "default"))) == 420
+    with app.connection() as connection:
+        channel = connection.default_channel
+        assert (
+            channel.find_delayed_task_message(["default"], f"{delayed}119").headers["id"] == f"{delayed}119"
+        )
+        assert channel.find_delayed_task_message(["default"], f"{ready}0") is None
+        assert sum(map(len, channel.hide_and_revoke_matching(["default"], TaskFilter(), 2e10))) == 420
+
+
+def test_open_chords_are_listed_in_pages(app: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    for module in ("sql_chords", "redis.chords"):
+        monkeypatch.setattr(f"celeriac.backends.{module}._IDS_PER_READ", 4)
+    task, chords = app.tasks["shop.import_row"], app.backend.chords
+    failed, *ids = (chord([task.s(1), task.s(2)], task.s()).delay().parent.id for _ in range(11))
+    chords.mark_failed(failed)
+    assert chords.list_open_chords() == dict.fromkeys(ids, (2, 0))
+    assert len(chords.list_open_chords(at_most=5)) == 5
+    assert (chords.read_progress(ids[-1]), chords.read_progress(failed)) == ((2, 0), None)
+
+
 def test_backlog_is_read_once_for_all_waiting_chords(app: Any) -> None:
     task = app.tasks["shop.import_row"]
     add_backlog(app, 1500)
@@ -177,6 +212,11 @@ def test_many_blocked_tasks_are_counted_and_listed_in_pages(
 
     assert {summary.group: summary.parked for summary in summaries} == pytest.approx(sizes, rel=0.1)
     assert [message.ticket for message in listed] == [entry.applicant.ticket for entry in parked]
+    usages = coordination.permits.estimate_limit_usage(list(sizes))
+    assert {usage.limit: usage.parked for usage in usages} == pytest.approx(sizes, rel=0.1)
+    assert {usage.limit for usage, is_estimated in usages.items() if is_estimated} == {
+        summary.group for summary in summaries if summary.is_estimated
+    }
 
 
 @pytest.mark.full

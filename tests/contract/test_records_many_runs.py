@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from contextlib import closing
 from datetime import timedelta
 
 import pytest
@@ -81,3 +82,14 @@ def test_a_hundred_thousand_runs_are_recorded_listed_and_pruned_quickly(records_
     assert sum(pruned) == RUNS
     assert max(span for what, span in longest_s.items() if what != "commit") < 2.0
     assert longest_s["commit"] < 10.0
+
+
+def test_frequent_state_is_estimated_and_rare_one_is_exact(records_url, monkeypatch):
+    monkeypatch.setattr("celeriac.records.runs.COUNTED_MAX", 20)
+    monkeypatch.setattr("celeriac.stores.sampling._SAMPLED_ROWS", 30)
+    with closing(RunStore(records_url)) as runs:
+        runs.store_runs(
+            run_from_event(told(number, time.time() - 60)[-1], time.time()) for number in range(300)
+        )
+        counts = runs.count_by_state()
+    assert counts == {"succeeded": pytest.approx(297, rel=0.1), "failed": 3, "revoked": 0, "merged": 0}

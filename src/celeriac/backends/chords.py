@@ -117,8 +117,14 @@ class ChordStore(Protocol):
     def read_nested_header_structure(self, group_id: str) -> Payload | None:
         """Return the header's structure, if it was stored."""
 
-    def list_open_chords(self) -> dict[str, ChordProgress]:
-        """Return the progress of each unfinished chord whose body and header task ids were stored, by group id."""
+    def list_open_chords(self, at_most: int | None = None) -> dict[str, ChordProgress]:
+        """Return the progress of the unfinished chords whose body and header task ids were stored, by group id.
+
+        They are read one page at a time, until `at_most` have been found.
+        """
+
+    def read_progress(self, group_id: str) -> ChordProgress | None:
+        """Return the progress of one chord, or None if it has ended."""
 
     def read_stored_body_and_header_ids(self, group_id: str) -> bytes | None:
         """Return the encoded body and header task ids of an unfinished chord, or None if they were not stored."""

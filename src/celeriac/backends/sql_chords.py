@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from contextlib import AbstractContextManager
+from itertools import islice
 from typing import TYPE_CHECKING, Any
 
 from celeriac.backends.base import Payload
@@ -30,6 +31,9 @@ if TYPE_CHECKING:
 _ADDED_MARKER_TTL_S = 3600.0
 #: The id prefix of manifests, which are stored in the groups table. A new table would lock out earlier releases.
 _MANIFEST_PREFIX = "celeriac-chord:"
+#: Sorts after all of those ids, also in a collation that ignores punctuation.
+_MANIFESTS_END = "celeriac-chore"
+_IDS_PER_READ = 500
 
 
 class SqlChordStore:
@@ -190,23 +194,39 @@ class SqlChordStore:
             ).fetchone()
         return row and row[0]
 
-    def list_open_chords(self) -> dict[str, ChordProgress]:
+    def list_open_chords(self, at_most: int | None = None) -> dict[str, ChordProgress]:
+        found: dict[str, ChordProgress] = {}
+        values = {"after": _MANIFEST_PREFIX, "end": _MANIFESTS_END}
+        of_chord = f"FROM {self._chords} WHERE group_id = substr(n.group_id, {len(_MANIFEST_PREFIX) + 1})"
+        while at_most is None or len(found) < at_most:
+            # Unlike a join, the subqueries cannot be planned as a scan of all chords.
+            with self._database.autocommit_executor() as execute:
+                page = execute(
+                    f"SELECT group_id, (SELECT size + added {of_chord}), (SELECT arrived {of_chord}), "
+                    f"(SELECT state {of_chord}) FROM {self._groups} AS n "
+                    f"WHERE group_id > :after AND group_id < :end ORDER BY group_id LIMIT {_IDS_PER_READ}",
+                    values,
+                ).fetchall()
+            for name, size, arrived, state in page:
+                if not name.startswith(_MANIFEST_PREFIX):
+                    continue
+                if state != "open":  # A process of an earlier release has finished the chord.
+                    self._delete_manifest(name)
+                elif size is not None:
+                    found[name.removeprefix(_MANIFEST_PREFIX)] = ChordProgress(size, arrived)
+            if len(page) < _IDS_PER_READ:
+                break
+            values["after"] = page[-1][0]
+        return dict(islice(found.items(), at_most))
+
+    def read_progress(self, group_id: str) -> ChordProgress | None:
         with self._database.autocommit_executor() as execute:
-            found = execute(
-                f"SELECT n.group_id, c.size + c.added, c.arrived, c.state FROM {self._groups} AS n "
-                f"LEFT JOIN {self._chords} AS c ON c.group_id = substr(n.group_id, {len(_MANIFEST_PREFIX) + 1}) "
-                f"WHERE substr(n.group_id, 1, {len(_MANIFEST_PREFIX)}) = :prefix",
-                {"prefix": _MANIFEST_PREFIX},
-            ).fetchall()
-        for name, _, _, state in found:
-            # A process of an earlier release has finished the chord.
-            if state != "open":
-                self._delete_manifest(name)
-        return {
-            name.removeprefix(_MANIFEST_PREFIX): ChordProgress(size, arrived)
-            for name, size, arrived, state in found
-            if state == "open" and size is not None
-        }
+            row = execute(
+                f"SELECT size + added, arrived FROM {self._chords} "
+                "WHERE group_id = :id AND state = 'open' AND size IS NOT NULL",
+                {"id": escape_id_for_database(group_id)},
+            ).fetchone()
+        return ChordProgress(*row) if row else None
 
     def read_stored_body_and_header_ids(self, group_id: str) -> bytes | None:
         with self._database.autocommit_executor() as execute:

@@ -337,7 +337,11 @@ def limits_command(
                 report.key,
                 report.concurrency,
                 report.running,
-                f"{report.waiting} or more" if report.is_partial else report.waiting,
+                f"{report.waiting} or more"
+                if report.is_partial
+                else f"about {report.waiting}"
+                if report.is_estimated
+                else report.waiting,
                 report.rate_text,
                 "changed" if report.is_changed else None,
             )

@@ -111,8 +111,10 @@ def _iter_unfinished_chords(app: Celery, name: str | None = None) -> Iterator[Ch
     """Yield the unfinished chords that this process can read, starting with the one whose group id is `name`."""
     if not isinstance(app.backend, ChordBackend):
         return
-    ids = list(app.backend.chords.list_open_chords())
-    for group_id in [name, *ids[:_MAX_CHORDS_READ]] if name in ids else ids[:_MAX_CHORDS_READ]:
+    ids = list(app.backend.chords.list_open_chords(_MAX_CHORDS_READ))
+    if name is not None and app.backend.chords.read_progress(name) is not None:
+        ids.insert(0, name)
+    for group_id in ids:
         try:
             chord = read_unfinished_chord(app, group_id)
         except SecurityError:

@@ -52,6 +52,7 @@ class LimitReport(msgspec.Struct, frozen=True, kw_only=True):
         is_partial: Not every task that is waiting for the rate could be counted, so `waiting` is a lower bound.
         rates: The named rates.
         paused_s: How much longer a task has paused the limit.
+        is_estimated: `waiting` comes from a sample, because many tasks are blocked.
     """
 
     name: str
@@ -64,6 +65,7 @@ class LimitReport(msgspec.Struct, frozen=True, kw_only=True):
     is_partial: bool = False
     rates: dict[str, str] = {}
     paused_s: int = 0
+    is_estimated: bool = False
 
     @property
     def rate_text(self) -> str | None:
@@ -84,10 +86,10 @@ def read_limit_usage_reports(plan: Plan) -> list[LimitReport]:
         used = (
             _read_usage_of_active_limits(plan, store)
             if any(policy.concurrency for policy in declared.values())
-            else []
+            else {}
         )
         has_lines = any(policy.rates for policy in declared.values())
-        lines = _read_usage_of_active_limits(plan, store, ("task_rate", "limit_rate")) if has_lines else []
+        lines = _read_usage_of_active_limits(plan, store, ("task_rate", "limit_rate")) if has_lines else {}
         pauses = LimitPauses(FlowContext(plan, store))
         paused_s = {name: math.ceil(pauses.remaining(name).total_seconds()) for name in plan.limits}
 
@@ -124,7 +126,19 @@ def read_limit_usage_reports(plan: Plan) -> list[LimitReport]:
         row = rows.get((name, key)) or replace(build_limit_report(entry, None), name=name, key=key)
         rows[name, key] = replace(row, waiting=row.waiting + count)
     reports = [*rows.values(), *(build_limit_report(name, None) for name in declared if name not in listed)]
-    reports = [replace(report, is_partial=is_partial and report.rate_text is not None) for report in reports]
+    estimated = {
+        _parse_limit_name_and_key(plan, usage.limit)
+        for usage, is_estimated in (used | lines).items()
+        if is_estimated
+    }
+    reports = [
+        replace(
+            report,
+            is_partial=is_partial and report.rate_text is not None,
+            is_estimated=(report.name, report.key) in estimated,
+        )
+        for report in reports
+    ]
     return sorted(reports, key=lambda usage: (-usage.waiting, -usage.running, usage.name, usage.key or ""))
 
 
@@ -235,12 +249,12 @@ def _rate_limit_of_task(plan: Plan, task: PendingTask) -> tuple[str, str, str | 
 
 def _read_usage_of_active_limits(
     plan: Plan, store: Coordination, kinds: tuple[Kind, ...] = ("task", "limit")
-) -> list[LimitUsage]:
+) -> dict[LimitUsage, bool]:
     prefixes = [StoreKeyNames(plan.name).permit_queue_name(kind, "") for kind in kinds]
     found = [
         name for prefix in prefixes for name in store.permits.active_limit_names(prefix, _MAX_LIMITS_READ)
     ]
-    return store.permits.read_limit_usage(found)
+    return store.permits.estimate_limit_usage(found)
 
 
 def _parse_limit_name_and_key(plan: Plan, permit_queue: str) -> tuple[str, str | None]:

@@ -6,14 +6,15 @@ from collections import Counter
 from collections.abc import Sequence
 from typing import Any
 
-from sqlalchemy import ColumnElement, Connection, Select, func, literal_column, select, tuple_
+from sqlalchemy import ColumnElement, Connection, Select, func, select, tuple_
 
-from celeriac.coordination.tables import IS_PARKED, permits
-from celeriac.stores.sampling import SAMPLED_PAGES, page_count_sql, page_sample_sql, spread
+from celeriac.coordination.tables import IS_PARKED, limits, permits
+from celeriac.stores.sampling import estimate_counts
 
 #: The tasks of a group are counted up to this number, and estimated beyond it.
 COUNTED_MAX = 10_000
-_SAMPLED_ROWS = 2000
+#: When many limits share that number, the tasks of each are still counted up to this one.
+_COUNTED_MIN = 50
 _PAGE_ROWS, _PAGE_BYTES = 500, 2**20
 _row = permits.c
 
@@ -36,7 +37,7 @@ def summarize_groups(connection: Connection, place: int) -> list[tuple[Any, ...]
             summaries += [(*row, False) for row in complete]
             remaining = _row.task_group >= group
         else:
-            estimates = _estimate_sizes(connection) if estimates is None else estimates
+            estimates = _estimate_sizes(connection, "task_group") if estimates is None else estimates
             size = max(counted, estimates[group])
             summaries.append((group, size, first_place, reached, True))
             remaining = _row.task_group > group
@@ -51,21 +52,32 @@ def _summarize_page(remaining: ColumnElement[bool], place: int) -> Select[Any]:
     return totals.group_by(page.task_group).order_by(page.task_group)
 
 
-def _estimate_sizes(connection: Connection) -> Counter[str]:
-    if connection.dialect.name == "sqlite":
-        rowid: ColumnElement[int] = literal_column("rowid")
-        first, last = (
-            connection.scalar(select(end(rowid)).select_from(permits)) or 0 for end in (func.min, func.max)
-        )
-        ids = spread(first, last, _SAMPLED_ROWS)
-        rows = connection.execute(select(_row.task_group, _row.lapses_at).where(rowid.in_(ids)))
-        scale = (last - first + 1) / len(ids)
-    else:
-        pages = connection.exec_driver_sql(page_count_sql(permits.name)).scalar_one()
-        rows = connection.exec_driver_sql(page_sample_sql(permits.name, "task_group, lapses_at", pages))
-        scale = max(pages / SAMPLED_PAGES, 1)
-    sample = Counter(row.task_group for row in rows if row.lapses_at is None)
-    return Counter({group: round(count * scale) for group, count in sample.items()})
+def count_parked_by_limit(connection: Connection, names: Sequence[str]) -> dict[str, tuple[int, bool]]:
+    """Return the number of parked tasks of each limit in use, and whether it is an estimate."""
+    any_parked = (
+        select(_row.place).where(IS_PARKED).order_by(_row.task_group, _row.place).limit(COUNTED_MAX + 1)
+    )
+    total = connection.execute(select(func.count()).select_from(any_parked.subquery())).scalar_one()
+    at_most = COUNTED_MAX if total <= COUNTED_MAX else max(COUNTED_MAX // len(names), _COUNTED_MIN)
+    line = (
+        select(_row.place)
+        .where(_row.limit_name == limits.c.name, _row.is_running.is_(False), IS_PARKED)
+        .order_by(_row.is_running, _row.lapses_at, _row.place)
+        .limit(at_most + 1)
+        .correlate(limits)
+    )
+    size = select(func.count()).select_from(line.subquery()).scalar_subquery()
+    rows = connection.execute(select(limits.c.name, size).where(limits.c.name.in_(names))).all()
+    is_cut = any(count > at_most for _, count in rows)
+    estimates = _estimate_sizes(connection, "limit_name") if is_cut else Counter()
+    return {
+        name: (max(count, estimates[name]), True) if count > at_most else (count, False)
+        for name, count in rows
+    }
+
+
+def _estimate_sizes(connection: Connection, column: str) -> Counter[str]:
+    return estimate_counts(connection, permits.name, f"CASE WHEN lapses_at IS NULL THEN {column} END")
 
 
 def read_next_parked(

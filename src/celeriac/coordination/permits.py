@@ -229,6 +229,9 @@ class PermitStore(Protocol):
     def read_limit_usage(self, limits: Sequence[str]) -> list[LimitUsage]:
         """Return the capacity and the numbers of running, reserved and parked tasks of each limit."""
 
+    def estimate_limit_usage(self, limits: Sequence[str]) -> dict[LimitUsage, bool]:
+        """Like `read_limit_usage`, at a bounded cost. Each value says whether `parked` is an estimate."""
+
     def running_and_reserved_tickets(self, limit: str) -> list[str]:
         """Return the tickets of the running tasks, followed by those of the reserved ones."""
 

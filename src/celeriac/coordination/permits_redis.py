@@ -206,6 +206,9 @@ class RedisPermitStore:
             for limit, counts in zip(chunk, self._run_permit_script("occupancy", chunk), strict=True)
         ]
 
+    def estimate_limit_usage(self, limits: Sequence[str]) -> dict[LimitUsage, bool]:
+        return dict.fromkeys(self.read_limit_usage(limits), False)
+
     def running_and_reserved_tickets(self, limit: str) -> list[str]:
         return [ticket.decode() for ticket in _flatten(self._run_permit_script("holders", [limit]))]
 

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 from sqlalchemy import ColumnElement, Connection, bindparam, exists, func, or_, select
 
-from celeriac.coordination.parked_sql import read_next_parked, summarize_groups
+from celeriac.coordination.parked_sql import count_parked_by_limit, read_next_parked, summarize_groups
 from celeriac.coordination.permits import (
     ALIAS_SEPARATOR,
     IDLE_SWEEP_AFTER,
@@ -498,6 +498,23 @@ class SqlPermitStore:
             ]
         found = {row[0]: LimitUsage(*row) for row in rows}
         return [found.get(name, LimitUsage(name, 0, 0, 0, 0)) for name in names]
+
+    def estimate_limit_usage(self, names: Sequence[str]) -> dict[LimitUsage, bool]:
+        holders = (
+            select(func.count()).where(_row.limit_name == limits.c.name, state).scalar_subquery()
+            for state in (_RUNNING, _RESERVED)
+        )
+        query = select(limits.c.name, limits.c.most, *holders)
+        found = {}
+        with self._database.reading() as connection:
+            for chunk in _split_into_chunks(names):
+                sizes = count_parked_by_limit(connection, chunk)
+                for name, capacity, running, reserved in connection.execute(
+                    query.where(limits.c.name.in_(chunk))
+                ):
+                    parked, is_estimated = sizes.get(name, (0, False))
+                    found[LimitUsage(name, capacity, running, reserved, parked)] = is_estimated
+        return found
 
     def running_and_reserved_tickets(self, limit: str) -> list[str]:
         with self._database.reading() as connection:

@@ -313,5 +313,5 @@ def _complete_chord_from_stored_results(
 
 
 def _chord_has_all_results(backend: ChordBackend, chord: ChordManifest) -> bool:
-    count = backend.chords.list_open_chords().get(chord.group_id)
+    count = backend.chords.read_progress(chord.group_id)
     return count is not None and count.arrived >= count.size

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from datetime import timedelta
 from functools import cache
@@ -55,6 +55,7 @@ from celeriac.records.run import (
 )
 from celeriac.records.schema import letters, runs
 from celeriac.records.stats import add_attempts_to_stats, create_stats_tables
+from celeriac.stores.sampling import FORCE_INDEXES, estimate_counts
 
 #: The number of runs that a search without an index reads. Reading 20,000 takes about 50 ms.
 SEARCHED_MAX = 20_000
@@ -82,6 +83,7 @@ _SEARCHED_COLUMNS = (
     runs.c.traceback,
 )
 
+_MERGED_MARK = '"merged_into":'
 #: The number of ids in one statement.
 _CHUNK = 2000
 #: A dead letter and the event for the same failure have nearly the same time. The dead letter's error is backdated
@@ -234,16 +236,33 @@ class RunStore(RecordsDatabase):
             return int(connection.execute(_build_count_query(matching)).scalar_one())
 
     def count_by_state(self) -> dict[str, int]:
-        """Count all runs by state. Revoked runs that were merged into another are counted as "merged"."""
-        # Most runs have succeeded. Subtracting the others from the total is several times as fast as counting them.
-        others = [state for state in RUN_STATES if state != "succeeded"]
-        every_run = select(func.count()).select_from(runs)
-        parts = [every_run, *(every_run.where(runs.c.state == state) for state in others)]
+        """Count all runs by state. Revoked runs that were merged into another are counted as "merged".
+
+        The count of a state with more than `COUNTED_MAX` runs is an estimate.
+        """
+
+        def newest(state: str, *columns: ColumnElement[Any]) -> Select[Any]:
+            query = select(runs.c.seen_at, *columns).where(runs.c.state == state)
+            return query.order_by(runs.c.seen_at.desc()).limit(COUNTED_MAX + 1)
+
+        revoked = newest("revoked", runs.c.history).subquery()
+        is_merged = revoked.c.history.contains(_MERGED_MARK)
+        parts = [select(revoked.c.seen_at).where(is_merged), *map(newest, RUN_STATES)]
         with self._read_connection() as connection:
-            total, *sizes = connection.execute(select(*(part.scalar_subquery() for part in parts))).one()
-        by_state = {**dict(zip(others, sizes, strict=True)), "succeeded": total - sum(sizes)}
-        counts = {str(state): size for state, size in by_state.items() if size}
-        merged = self.count(RunFilter(is_merged=True)) if counts.get("revoked") else 0
+            if self._dialect == "postgresql":
+                connection.exec_driver_sql(FORCE_INDEXES)
+            merged, *sizes = connection.execute(
+                select(*(_build_count_query(part).scalar_subquery() for part in parts))
+            ).one()
+            estimates = (
+                estimate_counts(connection, runs.name, "state") if max(sizes) > COUNTED_MAX else Counter()
+            )
+        counts = {
+            str(state): max(size, estimates[state]) if size > COUNTED_MAX else size
+            for state, size in zip(RUN_STATES, sizes, strict=True)
+            if size
+        }
+        merged = max(merged, merged * counts.get("revoked", 0) // (COUNTED_MAX + 1))
         return {**counts, "revoked": counts.get("revoked", 0) - merged, "merged": merged}
 
     def prune_activity(self) -> None:
@@ -314,7 +333,7 @@ def _run_filter_to_sql(wanted: RunFilter, dialect: str, columns: Columns = runs.
     if wanted.task_ids is not None:
         found.append(columns.task_id.in_(wanted.task_ids))
     if wanted.is_merged is not None:
-        is_merged = and_(columns.state == "revoked", columns.history.contains('"merged_into":'))
+        is_merged = and_(columns.state == "revoked", columns.history.contains(_MERGED_MARK))
         found.append(is_merged if wanted.is_merged else ~is_merged)
     if wanted.was_interrupted:
         # Stopping at a checkpoint is not an interruption.

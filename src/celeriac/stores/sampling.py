@@ -2,6 +2,12 @@
 
 from __future__ import annotations
 
+from collections import Counter
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from sqlalchemy import Connection
+
 #: The pages of a PostgreSQL table that a sample reads. A table with no more pages is counted exactly.
 SAMPLED_PAGES = 200
 #: A table can grow from nothing to millions of rows between two runs of ANALYZE, so a bounded read on PostgreSQL must
@@ -10,6 +16,8 @@ FORCE_INDEXES = "SELECT " + ", ".join(
     f"set_config('{name}', 'off', true)"
     for name in ("enable_seqscan", "enable_bitmapscan", "enable_sort", "jit")
 )
+#: The rows of a SQLite table that a sample reads.
+_SAMPLED_ROWS = 2000
 _GOLDEN_RATIO = 0.6180339887
 
 
@@ -37,3 +45,18 @@ def page_sample_sql(table: str, columns: str, pages: int) -> str:
         f"SELECT {columns} FROM {table}"
         " WHERE ctid > ('(' || page || ',0)')::tid AND ctid < ('(' || page || ',65535)')::tid OFFSET 0) AS sampled"
     )
+
+
+def estimate_counts(connection: Connection, table: str, expression: str) -> Counter[str]:
+    """Estimate how many rows of a table have each value of a SQL expression."""
+    read = connection.exec_driver_sql
+    if connection.dialect.name == "sqlite":
+        first, last = (read(f"SELECT {end}(rowid) FROM {table}").scalar() or 0 for end in ("min", "max"))  # noqa: S608
+        ids = spread(first, last, _SAMPLED_ROWS)
+        rows = read(f"SELECT {expression} FROM {table} WHERE rowid IN ({','.join(map(str, ids))})")  # noqa: S608
+        scale = (last - first + 1) / len(ids)
+    else:
+        pages = max(read(page_count_sql(table)).scalar_one(), 1)
+        rows = read(page_sample_sql(table, expression, pages))
+        scale = max(pages / SAMPLED_PAGES, 1)
+    return Counter({value: round(count * scale) for value, count in Counter(row[-1] for row in rows).items()})

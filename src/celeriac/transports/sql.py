@@ -37,6 +37,9 @@ _MAX_ROW_ID = 2**63 - 1
 
 #: Which of the messages that no consumer holds a search includes.
 Waiting = Literal["delayed", "ready", "all"]
+_IS_WAITING = {"delayed": "due IS NOT NULL", "ready": "due IS NULL", "all": "true"}
+#: The columns of the rows that `search_sql` filters.
+SEARCHED_COLUMNS = "id, task_id, task, sent, queue, owner, due"
 
 
 class SqlTransport(LeasingTransport, virtual.Transport):
@@ -99,9 +102,42 @@ class SqlChannel(virtual.Channel):
 
     @abstractmethod
     def _search_waiting_tasks(
-        self, queues: Sequence[str], choice: wire.MessageFilter, waiting: Waiting, after_id: int, limit: int
+        self,
+        queues: Sequence[str],
+        choice: wire.MessageFilter,
+        waiting: Waiting,
+        after_id: int | None,
+        limit: int,
     ) -> Sequence[Sequence[Any]]:
-        """Return the id, task id, task name and send time of the next rows that may match `choice`, by id."""
+        """Read up to `limit` rows, and return those that may match `choice`, using `search_sql`.
+
+        If `after_id` is None, the rows are the first ones in the indexes of these queues. Otherwise they are the next
+        ones in the table, whatever their queue.
+        """
+
+    def _iter_matching_ids(
+        self, queues: Sequence[str], choice: wire.MessageFilter, waiting: Waiting, meter: SearchMeter
+    ) -> Iterator[list[int]]:
+        """Yield the row ids of the matching messages in batches.
+
+        Short queues take one statement, however long other queues are. Beyond that, the search follows the row ids,
+        because a message moves within the indexes when it becomes due or is requeued.
+        """
+        after_id: int | None = None
+        first_rows: set[Sequence[Any]] = set()
+        count = _ROWS_PER_SEARCH
+        while count == _ROWS_PER_SEARCH:
+            meter.check()
+            (_, last_id, _, _, count), *rows = self._search_waiting_tasks(
+                queues, choice, waiting, after_id, _ROWS_PER_SEARCH
+            )
+            ids = [row[1] for row in rows if row not in first_rows and choice.matches(*row[2:])]
+            meter.add_page(int(count) - len(ids))
+            yield ids
+            if after_id is None:
+                after_id, first_rows = 0, set(rows)
+            else:
+                after_id = last_id
 
     @abstractmethod
     def _mark_revoked_and_hide(self, ids: Sequence[int], until: float | None) -> list[Any]:
@@ -122,13 +158,8 @@ class SqlChannel(virtual.Channel):
         passes: tuple[Waiting, ...] = ("delayed", "ready") if until is None else ("all",)
         meter, page_rows = SearchMeter(), _FIRST_PAGE_ROWS
         for waiting in passes:
-            # The first search is short, because most listings need only one page.
-            after_id, limit = 0, _ROWS_PER_PAGE
-            while True:
-                meter.check()
-                rows = self._search_waiting_tasks(queues, choice, waiting, after_id, limit)
-                ids = [row[0] for row in rows if choice.matches(*row[1:])]
-                meter.add_page(len(rows) - len(ids))
+            for found in self._iter_matching_ids(queues, choice, waiting, meter):
+                ids = found
                 while ids:
                     meter.check()
                     page, ids = self._mark_revoked_and_hide(ids[:page_rows], until), ids[page_rows:]
@@ -136,9 +167,17 @@ class SqlChannel(virtual.Channel):
                     meter.add_page(len(page), sum(sizes))
                     page_rows = min(PAGE_BYTES // max(sizes, default=1) + 1, 4 * page_rows, _ROWS_PER_PAGE)
                     yield page
-                if len(rows) < limit:
-                    break
-                after_id, limit = rows[-1][0], min(limit * 2, _ROWS_PER_SEARCH)
+
+    def find_delayed_task_message(self, queues: Sequence[str], task_id: str) -> Any:
+        """Return the delayed message of a task, or None if these queues have none."""
+        choice = wire.MessageFilter(ids=frozenset([task_id]))
+        for ids in self._iter_matching_ids(queues, choice, "delayed", SearchMeter()):
+            for row_id in ids:
+                for message in self._mark_revoked_and_hide([row_id], None):
+                    # SQLite reuses the id of a deleted row.
+                    if message.headers.get("id") == task_id:
+                        return message
+        return None
 
     def _to_unrevoked_messages(self, rows: Iterable[StoredMessageRow]) -> list[Any]:
         """Convert rows into kombu messages, each with its row in `celeriac_stored`. Skip malformed and revoked ones."""
@@ -255,6 +294,18 @@ class SqlAdmin:
             deferred_by=message.blocked,
             preview=wire.task_preview_from_headers(headers),
         )
+
+
+def search_sql(page: str, waiting: Waiting, condition: str) -> str:
+    """Return a query for the waiting tasks that meet a condition, among the rows of the query `page`.
+
+    The first row of its result has the page's last id and its length, even if nothing matches.
+    """
+    return (
+        f"WITH page AS MATERIALIZED ({page}) SELECT 0, max(id), NULL, NULL, count(*) FROM page"  # noqa: S608 - constants
+        " UNION ALL SELECT 1, id, task_id, task, sent FROM page"
+        f" WHERE owner IS NULL AND {_IS_WAITING[waiting]} AND {condition} ORDER BY 1, 2"
+    )
 
 
 def _ms_to_seconds(milliseconds: object) -> float | None:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Sequence
+from itertools import islice
 from typing import Any
 
 from celery import states
@@ -164,19 +165,32 @@ class RedisChordStore:
             found: bytes | None = self._store.client.get(self._group_key(group_id))
         return found
 
-    def list_open_chords(self) -> dict[str, ChordProgress]:
+    def list_open_chords(self, at_most: int | None = None) -> dict[str, ChordProgress]:
         found: dict[str, ChordProgress] = {}
+        client, start = self._store.client, 0
         with translating_errors():
-            ids = [member.decode() for member in self._store.client.zrange(self._open_chords_key, 0, -1)]
-            for start in range(0, len(ids), _IDS_PER_READ):
-                some = ids[start : start + _IDS_PER_READ]
-                for group_id, count in zip(some, self._read_chord_progress(some), strict=True):
+            while at_most is None or len(found) < at_most:
+                page = client.zrange(self._open_chords_key, start, start + _IDS_PER_READ - 1)
+                ids = [member.decode() for member in page]
+                if start and (not ids or ids[0] not in found):
+                    # Each page begins with a known chord, unless earlier ones have ended and moved the rest forward.
+                    start = max(start - _IDS_PER_READ // 2, 0)
+                    continue
+                counts = self._read_chord_progress(ids)
+                for group_id, count in zip(ids, counts, strict=True):
                     if count is not None:
                         found[group_id] = count
                     else:  # A stock worker has ended the chord, or it has expired.
-                        self._store.client.zrem(self._open_chords_key, group_id)
-                        self._store.client.delete(self._manifest_key(group_id))
-        return found
+                        client.zrem(self._open_chords_key, group_id)
+                        client.delete(self._manifest_key(group_id))
+                if len(ids) < _IDS_PER_READ:
+                    break
+                start = max(start + len(ids) - counts.count(None) - 1, 0)
+        return dict(islice(found.items(), at_most))
+
+    def read_progress(self, group_id: str) -> ChordProgress | None:
+        with translating_errors():
+            return self._read_chord_progress([group_id])[0]
 
     def _read_chord_progress(self, group_ids: Sequence[str]) -> list[ChordProgress | None]:
         """Return the progress of each chord, or None for one that has ended."""

@@ -107,6 +107,7 @@ class RunList(msgspec.Struct, frozen=True, kw_only=True):
     Attributes:
         count: The number of matches, or None if there are more than `counted_max`.
         states: The total number of tasks in each lifecycle state, ignoring filters. None means unknown.
+        estimated_states: The states whose totals may come from a sample.
         looked_through: If set, only this many of the newest runs were searched.
         after: Pass this as `after` to get older runs.
         skip: Pass this as `skip` to get more pending tasks.
@@ -118,6 +119,7 @@ class RunList(msgspec.Struct, frozen=True, kw_only=True):
     count: int | None
     counted_max: int
     states: dict[str, int | None]
+    estimated_states: tuple[str, ...] = ()
     looked_through: int | None
     after: str | None
     skip: int | None
@@ -142,14 +144,18 @@ def list_tasks(context: ConsoleContext, request: PageRequest) -> PageContent:
         ttl_s=0.0,
     ).value_or_raise()
     totals = _count_tasks_by_state(context)
+    estimated = _find_estimated_states(context, totals)
     used = {name: value for name, value in filters.items() if value}
     count = found.count if found.is_exact else _search_count_from_state_totals(context, used, totals)
+    if not found.is_exact and used.get("state") in estimated:
+        count = None
     return PageContent(
         RunList(
             runs=tuple(_build_task_list_row(context, privacy, match) for match in found.tasks),
             count=count,
             counted_max=COUNTED_MAX if found.is_exact else found.count,
             states=totals,
+            estimated_states=estimated,
             looked_through=found.window,
             after=found.after,
             skip=found.skip,
@@ -341,6 +347,21 @@ def _count_tasks_by_state(context: ConsoleContext) -> dict[str, int | None]:
         totals |= {state: recorded.get(state, 0) for state in LIFECYCLE if state not in UNFINISHED}
         totals["failed"] = sum(recorded.get(state, 0) for state in ("failed", "rejected", "dead"))
     return totals | {"dead": dead}
+
+
+def _find_estimated_states(context: ConsoleContext, totals: Mapping[str, int | None]) -> tuple[str, ...]:
+    pending_counts = reads.read_pending_counts(context).value
+    states: set[str] = (
+        {count.state for count in pending_counts.counts if count.is_estimated} & {*WAITING}
+        if pending_counts
+        else set()
+    )
+    if context.history.is_recording_enabled:
+        sizes = {state: totals[state] or 0 for state in LIFECYCLE if state not in (*UNFINISHED, "dead")}
+        # The history stores these two as one state.
+        sizes["revoked"] = sizes["merged"] = sizes["revoked"] + sizes["merged"]
+        states |= {state for state, size in sizes.items() if size > COUNTED_MAX}
+    return tuple(sorted(states))
 
 
 def _search_count_from_state_totals(

@@ -9,7 +9,7 @@ from collections import defaultdict
 from collections.abc import Collection, Mapping
 from typing import Any, NamedTuple
 
-from celeriac.stores.sampling import FORCE_INDEXES, SAMPLED_PAGES, page_count_sql, page_sample_sql
+from celeriac.stores.sampling import SAMPLED_PAGES, page_count_sql, page_sample_sql
 from celeriac.transports.admin import DEFERRAL_REASONS, DeferredMessageCount, QueueState
 from celeriac.transports.postgres.database import BrokerDatabase
 from celeriac.transports.postgres.schema import NOW
@@ -105,11 +105,8 @@ def _read_parts(database: BrokerDatabase, only: Collection[str] | None) -> list[
     if pages <= SAMPLED_PAGES:
         return database.execute_if_tables_exist(_STATEMENT.replace("{parts}", _EXACT_PARTS), values)
     parts = _BOUNDED_PARTS.replace("{sample}", page_sample_sql(_MESSAGES, _COLUMNS, pages))
-    statement = _STATEMENT.replace("{parts}", parts).replace("{schema}", f'"{database.url.schema}"')
     values |= {"scale": pages / SAMPLED_PAGES, "counted": COUNTED_MAX}
-    with database.borrow_connection() as session, session.begin():
-        session.execute(FORCE_INDEXES.encode(), prepare=False)
-        return session.execute(statement.encode(), values, prepare=False).fetchall()
+    return database.read_from_indexes(_STATEMENT.replace("{parts}", parts), values)
 
 
 def _to_queue_state(name: str, parts: Mapping[str, _Part]) -> QueueState:

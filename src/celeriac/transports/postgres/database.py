@@ -17,6 +17,7 @@ from psycopg.abc import Params
 from celeriac.plan.postgres import PostgresUrl
 from celeriac.stores.postgres_connection import AutocommitConnection, create_tables, read_format_version
 from celeriac.stores.postgres_pool import ConnectionPool, PoolLimits, get_shared_connection_pool
+from celeriac.stores.sampling import FORCE_INDEXES
 from celeriac.transports.postgres.schema import VERSION, schema_sql
 
 #: The timeout of statements that read or delete a whole queue.
@@ -82,6 +83,15 @@ class BrokerDatabase:
         with self.borrow_connection() as session:
             has_tables = self._find_or_create_tables(session, create=False)
             return self._execute(session, statement, values, timeout_s) if has_tables else []
+
+    def read_from_indexes(self, statement: str, values: Params) -> list[Any]:
+        """Run a query like `execute_if_tables_exist`, with a plan that does not depend on the table's statistics."""
+        with self.borrow_connection() as session:
+            if not self._find_or_create_tables(session, create=False):
+                return []
+            with session.begin():
+                session.execute(FORCE_INDEXES.encode(), prepare=False)
+                return self._execute(session, statement, values, 0.0)
 
     def fetch_value_creating_tables(self, statement: str, *values: str | bytes) -> bytes:
         """Run a statement like `execute_creating_tables`, but with `AutocommitConnection.fetch_value`."""

@@ -8,7 +8,6 @@ from typing import Any
 from celeriac.message import TaskMessage
 from celeriac.message.codec import rewrite_envelope
 from celeriac.message.wire import MessageFilter, add_revoked_header
-from celeriac.transports.postgres.database import SLOW_TIMEOUT_S
 from celeriac.transports.postgres.queues import PublishingChannel
 from celeriac.transports.postgres.rows import (
     IS_EARLY,
@@ -20,9 +19,26 @@ from celeriac.transports.postgres.rows import (
     to_stored_row,
 )
 from celeriac.transports.postgres.schema import NOW, clock_offset_sql
-from celeriac.transports.sql import Waiting
+from celeriac.transports.sql import SEARCHED_COLUMNS, Waiting, search_sql
 
-_WAITING = {"delayed": "due IS NOT NULL", "ready": "due IS NULL", "all": "true"}
+_ROWS = f"SELECT {SEARCHED_COLUMNS} FROM {{schema}}.celeriac_messages"
+#: The highest lane is delivered first.
+_READY_ROWS = f"""
+SELECT m.* FROM unnest(%(queues)s::text[]) AS wanted, generate_series(29, 0, -1) AS level, LATERAL (
+    {_ROWS} WHERE queue = wanted AND lane = level AND owner IS NULL AND due IS NULL ORDER BY txid, id LIMIT %(limit)s
+) AS m"""
+_DELAYED_ROWS = f"""
+SELECT m.* FROM unnest(%(queues)s::text[]) AS wanted, LATERAL (
+    {_ROWS} WHERE queue = wanted AND due IS NOT NULL ORDER BY due LIMIT %(limit)s
+) AS m"""
+_FIRST_ROWS = {
+    "delayed": _DELAYED_ROWS,
+    "ready": _READY_ROWS,
+    "all": f"{_READY_ROWS} UNION ALL {_DELAYED_ROWS}",
+}
+_IS_CHOSEN = (
+    "task IS NOT NULL AND queue = ANY(%(queues)s) AND (%(ids)s::text[] IS NULL OR task_id = ANY(%(ids)s))"
+)
 _CLOCK_OFFSET = clock_offset_sql("%(now)s")
 _MESSAGES = (
     f"SELECT {STORED_ROW_COLUMNS} FROM {{schema}}.celeriac_messages AS m JOIN "
@@ -72,17 +88,15 @@ class MessageEditingChannel(PublishingChannel):
     """Implements `celeriac.transports.driver.EditableChannel`."""
 
     def _search_waiting_tasks(
-        self, queues: Sequence[str], choice: MessageFilter, waiting: Waiting, after_id: int, limit: int
+        self, queues: Sequence[str], choice: MessageFilter, waiting: Waiting, after_id: int | None, limit: int
     ) -> list[Any]:
         task_ids = None if choice.ids is None else list(map(escape_text_for_postgres, choice.ids))
-        return self.database.execute_if_tables_exist(
-            "SELECT id, task_id, task, sent FROM {schema}.celeriac_messages"
-            f" WHERE id > %(after_id)s AND owner IS NULL AND {_WAITING[waiting]} AND task IS NOT NULL"
-            " AND queue = ANY(%(queues)s) AND (%(ids)s::text[] IS NULL OR task_id = ANY(%(ids)s))"
-            " ORDER BY id LIMIT %(limit)s",
-            {"after_id": after_id, "queues": list(queues), "ids": task_ids, "limit": limit},
-            timeout_s=SLOW_TIMEOUT_S,
+        page = _FIRST_ROWS[waiting] if after_id is None else f"{_ROWS} WHERE id > %(after_id)s ORDER BY id"
+        rows = self.database.read_from_indexes(
+            search_sql(f"{page} LIMIT %(limit)s", waiting, _IS_CHOSEN),
+            {"after_id": after_id, "queues": list(dict.fromkeys(queues)), "ids": task_ids, "limit": limit},
         )
+        return rows or [(0, None, None, None, 0)]
 
     def _mark_revoked_and_hide(self, ids: Sequence[int], until: float | None) -> list[Any]:
         condition = "m.id = ANY(%s::bigint[]) AND m.owner IS NULL"
@@ -125,12 +139,6 @@ class MessageEditingChannel(PublishingChannel):
     def make_delayed_messages_ready(self, queue: str, at_most: int) -> int:
         """Make delayed messages ready before they are due, and return their number."""
         return len(self.database.execute_if_tables_exist(_MAKE_READY_EARLY, (queue, at_most)))
-
-    def find_delayed_task_message(self, queues: Sequence[str], task_id: str) -> Any:
-        """Return the delayed message of a task, or None if these queues have none."""
-        condition = "m.due IS NOT NULL AND m.queue = ANY(%s) AND m.task_id = %s"
-        messages = self._read_unrevoked_messages(condition, list(queues), escape_text_for_postgres(task_id))
-        return messages[0] if messages else None
 
     def replace_delayed_message(self, message: Any, new: TaskMessage) -> bool:
         """Replace a message that `find_delayed_task_message` returned.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Collection, Sequence
 from typing import Any
 
@@ -13,7 +14,7 @@ from celeriac.transports import delivery
 from celeriac.transports.channel import LeasingChannel
 from celeriac.transports.message_rows import StoredMessageRow, row_to_kombu_payload
 from celeriac.transports.pacing import BATCH_MAX
-from celeriac.transports.sql import Waiting
+from celeriac.transports.sql import SEARCHED_COLUMNS, Waiting, search_sql
 from celeriac.transports.sqlite import messages, notifier
 from celeriac.transports.sqlite.bursts import BURST_LASTS_S, BURST_PAUSE_S
 from celeriac.transports.sqlite.queues import read_queue_limits
@@ -25,10 +26,14 @@ FetchedRow = tuple[int, StoredMessageRow]
 #: How many transactions a fetch may spend on making due messages ready, before it takes any.
 _MAX_CATCH_UP_TURNS = 50
 #: As a subquery, the first condition uses the index of delayed messages.
-_WAITING = {
-    "delayed": "id IN (SELECT id FROM messages WHERE due IS NOT NULL)",
-    "ready": "due IS NULL",
-    "all": "1",
+_IN_QUEUES = "queue IN (SELECT value FROM json_each(:queues))"
+_ROWS = f"SELECT {SEARCHED_COLUMNS} FROM messages"
+_READY_ROWS = f"{_ROWS} WHERE {_IN_QUEUES} AND owner IS NULL AND due IS NULL"
+_DELAYED_ROWS = f"{_ROWS} WHERE {_IN_QUEUES} AND due IS NOT NULL"
+_FIRST_ROWS = {
+    "delayed": _DELAYED_ROWS,
+    "ready": _READY_ROWS,
+    "all": f"{_READY_ROWS} UNION ALL {_DELAYED_ROWS}",
 }
 
 
@@ -250,18 +255,6 @@ class Channel(LeasingChannel, PublishingChannel):
                 [(int(message.delivery_tag), Queried.revoked.encode()) for message in messages],
             )
 
-    def find_delayed_task_message(self, queues: Sequence[str], task_id: str) -> Any:
-        """Return the delayed message of a task, or None if these queues have none."""
-        with self.store.read_connection() as db:
-            row = db.execute(
-                f"SELECT {messages.STORED_ROW_COLUMNS} FROM messages WHERE task_id = ? AND due IS NOT NULL "
-                "AND owner IS NULL"
-                f" AND queue IN ({_sql_placeholders(queues)})",
-                (task_id, *queues),
-            ).fetchone()
-        found = self._to_unrevoked_messages([StoredMessageRow(*row)] if row else [])
-        return found[0] if found else None
-
     def replace_delayed_message(self, message: Any, new: TaskMessage) -> bool:
         """Replace a message that `find_delayed_task_message` returned.
 
@@ -287,18 +280,23 @@ class Channel(LeasingChannel, PublishingChannel):
         return bool(updated)
 
     def _search_waiting_tasks(
-        self, queues: Sequence[str], choice: MessageFilter, waiting: Waiting, after_id: int, limit: int
+        self, queues: Sequence[str], choice: MessageFilter, waiting: Waiting, after_id: int | None, limit: int
     ) -> list[Any]:
-        by_id = f" AND task_id IN ({_sql_placeholders(choice.ids)})" if choice.ids is not None else ""
+        page = _FIRST_ROWS[waiting] if after_id is None else f"{_ROWS} WHERE id > :after_id ORDER BY id"
+        by_id = "" if choice.ids is None else " AND task_id IN (SELECT value FROM json_each(:ids))"
         # This only saves work, because `matches` decides. GLOB and fnmatch differ in their character sets.
         glob = (
             "*" if choice.task is None or "[" in choice.task or not choice.task.isprintable() else choice.task
         )
         with self.store.read_connection() as db:
             return db.execute(
-                f"SELECT id, task_id, task, sent FROM messages WHERE id > ? AND owner IS NULL AND {_WAITING[waiting]}"
-                f" AND +queue IN ({_sql_placeholders(queues)}){by_id} AND task GLOB ? ORDER BY id LIMIT ?",
-                (after_id, *queues, *(choice.ids or ()), glob, limit),
+                search_sql(f"{page} LIMIT {limit}", waiting, f"{_IN_QUEUES}{by_id} AND task GLOB :glob"),
+                {
+                    "after_id": after_id,
+                    "queues": json.dumps(list(queues)),
+                    "ids": json.dumps(list(choice.ids or ())),
+                    "glob": glob,
+                },
             ).fetchall()
 
     def _mark_revoked_and_hide(self, ids: Sequence[int], until: float | None) -> list[Any]:
