@@ -89,7 +89,7 @@ def test_frequent_state_is_estimated_and_rare_one_is_exact(records_url, monkeypa
     monkeypatch.setattr("celeriac.stores.sampling._SAMPLED_ROWS", 30)
     with closing(RunStore(records_url)) as runs:
         runs.store_runs(
-            run_from_event(told(number, time.time() - 60)[-1], time.time()) for number in range(300)
+            run_from_event(told(number, time.time() - 60)[-1], "redacted") for number in range(300)
         )
         counts = runs.count_by_state()
     assert counts == {"succeeded": pytest.approx(297, rel=0.1), "failed": 3, "revoked": 0, "merged": 0}

@@ -91,7 +91,7 @@ def tables_exist(url: str, folder: Path = Path()) -> bool:
         if engine is None:
             return False
         try:
-            with open_connection(engine) as connection:
+            with open_connection(engine, is_atomic=False) as connection:
                 return inspect(connection).has_table(layout.name)
         except DBAPIError as error:
             if is_transient_database_error(error, engine):

@@ -163,7 +163,7 @@ def create_tables(engine: Engine) -> None:
     Raises:
         CoordinationError: If a newer version of Celeriac created the tables.
     """
-    with open_connection(engine) as connection:
+    with open_connection(engine, is_atomic=False) as connection:
         if _schema_version(connection) == VERSION:
             return
     with open_connection(engine) as connection:
@@ -197,7 +197,7 @@ def add_permit_tables(engine: Engine) -> None:
 
     The layout version stays the same, because those releases work without knowing about the additions.
     """
-    with open_connection(engine) as connection:
+    with open_connection(engine, is_atomic=False) as connection:
         if _has_task_group_column(connection):
             return
     with open_connection(engine) as connection:
@@ -212,7 +212,7 @@ def add_permit_tables(engine: Engine) -> None:
 
 def add_stream_table(engine: Engine) -> None:
     """Add the table of streams to a store that an earlier release has created. The layout version stays the same."""
-    with open_connection(engine) as connection:
+    with open_connection(engine, is_atomic=False) as connection:
         if inspect(connection).has_table(stream_entries.name):
             return
     with open_connection(engine) as connection:

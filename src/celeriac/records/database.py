@@ -62,6 +62,7 @@ class RecordsDatabase:
         self._engine: Engine = open_engine(url, folder)
         self._clock = clock
         self._is_upgraded = False
+        self._known_tables: set[str] = set()
         self._delete_batch_size = AdaptiveBatchSize(_DELETE_BATCH_TARGET_S, PRUNED_AT_ONCE)
 
     @property
@@ -78,15 +79,17 @@ class RecordsDatabase:
         return self._engine.dialect.name
 
     @contextmanager
-    def _read_connection(self) -> Iterator[Connection]:
+    def _read_connection(self, *, is_atomic: bool = False) -> Iterator[Connection]:
         with self._translate_errors():
-            is_outdated = not self._is_upgraded and _read_schema_revision_from_engine(self._engine) not in (
-                None,
-                HEAD,
-            )
-            if not is_outdated:
+            revision = HEAD if self._is_upgraded else _read_schema_revision_from_engine(self._engine)
+            if revision is None:
                 self._ensure_schema()
-            with open_connection(self._engine, SLOW_TIMEOUT_S) as connection:
+            elif revision == HEAD:
+                self._is_upgraded = True
+            is_outdated = revision not in (None, HEAD)
+            with open_connection(
+                self._engine, SLOW_TIMEOUT_S, is_atomic=is_atomic or is_outdated
+            ) as connection:
                 if is_outdated:
                     # The release that wrote these records may still be running. The migration is visible to this
                     # read alone, and is rolled back when the connection is returned.
@@ -165,6 +168,12 @@ class RecordsDatabase:
                 driver: Any = connection.connection.driver_connection
                 reclaim_space(driver, _RECLAIM_SPACE_S)
 
+    def _has_table(self, connection: Connection, name: str) -> bool:
+        """Return whether a table exists that its first writer creates."""
+        if name not in self._known_tables and inspect(connection).has_table(name):
+            self._known_tables.add(name)
+        return name in self._known_tables
+
     def _ensure_schema(self) -> None:
         if not self._is_upgraded:
             upgrade_schema(self._engine)
@@ -237,7 +246,7 @@ def upgrade_schema(engine: Engine) -> None:
     Raises:
         RecordsError: If a newer version of Celeriac wrote the records.
     """
-    with open_connection(engine) as connection:
+    with open_connection(engine, is_atomic=False) as connection:
         if _read_schema_revision(connection) == HEAD:
             return
     with open_connection(engine) as connection:
@@ -259,7 +268,7 @@ def _lock_and_migrate_schema(connection: Connection) -> None:
 
 
 def _read_schema_revision_from_engine(engine: Engine) -> str | None:
-    with open_connection(engine) as connection:
+    with open_connection(engine, is_atomic=False) as connection:
         return _read_schema_revision(connection)
 
 
@@ -278,7 +287,7 @@ def schema_revision(url: str, folder: Path) -> str | None:
     with open_engine_if_database_exists(url, folder) as engine:
         if engine is None:
             return None
-        with open_connection(engine) as connection:
+        with open_connection(engine, is_atomic=False) as connection:
             return _read_schema_revision(connection)
 
 

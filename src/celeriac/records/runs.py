@@ -248,7 +248,7 @@ class RunStore(RecordsDatabase):
         revoked = newest("revoked", runs.c.history).subquery()
         is_merged = revoked.c.history.contains(_MERGED_MARK)
         parts = [select(revoked.c.seen_at).where(is_merged), *map(newest, RUN_STATES)]
-        with self._read_connection() as connection:
+        with self._read_connection(is_atomic=True) as connection:
             if self._dialect == "postgresql":
                 connection.exec_driver_sql(FORCE_INDEXES)
             merged, *sizes = connection.execute(

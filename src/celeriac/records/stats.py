@@ -25,7 +25,6 @@ from sqlalchemy import (
     bindparam,
     delete,
     func,
-    inspect,
     select,
     text,
 )
@@ -76,6 +75,7 @@ queue_depths = Table(
     Column("queue", String(512), primary_key=True),
     Column("depth", BigInteger, nullable=False),
 )
+_DEPTHS_PER_STATEMENT = 1000
 _decode = msgspec.json.Decoder(AttemptTotals).decode
 # The recorder runs these several times a second, and building a statement takes longer than running it.
 _READ_TALLIES = select(task_stats).where(
@@ -157,18 +157,20 @@ class StatsStore(RecordsDatabase):
         if queues is not None:
             query = query.where(queue_depths.c.queue.in_(queues))
         with self._read_connection() as connection:
-            if not inspect(connection).has_table(queue_depths.name):
+            if not self._has_table(connection, queue_depths.name):
                 return {}
             return {at: int(depth) for at, depth in connection.execute(query.group_by(queue_depths.c.at))}
 
     def record_queue_depths(self, depths: Mapping[str, int]) -> None:
         """Record the current number of ready tasks in each queue, and delete all expired statistics."""
         now = self._clock.wall()
+        # One statement cannot write a row twice, so of names that are equal when shortened, the longest queue counts.
+        depths = {queue[:512]: depths[queue] for queue in sorted(depths, key=depths.__getitem__)}
         rows = [
             {
                 "interval_s": period.interval_s,
                 "at": period.interval_start_times(now)[-1],
-                "queue": queue[:512],
+                "queue": queue,
                 "depth": depth,
             }
             for period in PERIODS.values()
@@ -183,8 +185,8 @@ class StatsStore(RecordsDatabase):
                 set_={"depth": insert.excluded.depth},
                 where=is_higher,
             )
-            if rows:
-                connection.execute(upsert, rows)
+            for start in range(0, len(rows), _DEPTHS_PER_STATEMENT):
+                connection.execute(upsert.values(rows[start : start + _DEPTHS_PER_STATEMENT]))
             for table in (task_stats, queue_depths):
                 for period in STORED_PERIODS:
                     is_expired = (table.c.interval_s == period.interval_s) & (
@@ -198,7 +200,7 @@ class StatsStore(RecordsDatabase):
         if queue is not None:
             query = query.where(task_stats.c.queue == queue)
         with self._read_connection() as connection:
-            if not inspect(connection).has_table(task_stats.name):
+            if not self._has_table(connection, task_stats.name):
                 return []
             return [
                 StatsRow(at, task, queue, _decode(tally))

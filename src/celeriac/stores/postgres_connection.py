@@ -7,7 +7,7 @@ import socket
 import struct
 import time
 from collections import defaultdict, deque
-from collections.abc import Generator, Iterator, Mapping
+from collections.abc import Generator, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from typing import Any, Self
 
@@ -158,7 +158,9 @@ class PostgresConnection(psycopg.Connection[Any]):
         self.is_pooled = pid != self.info.backend_pid
         if self.is_pooled:
             self.prepare_threshold = None
-            self.local_settings = self._format_settings("LOCAL", settings)
+            self.local_settings = "; ".join(
+                f"SET LOCAL {name} = {self._quote(value)}" for name, value in settings.items()
+            )
             self.needs_begin = bool(role) or isolation != "read committed"
             return
         self._backend = f"{pid} {started_at}"
@@ -166,12 +168,14 @@ class PostgresConnection(psycopg.Connection[Any]):
         if is_linux and self.info.server_version >= 140000:
             # A long statement then ends when its client disconnects. Not all platforms support this.
             settings["client_connection_check_interval"] = "2s"
-        self.execute(self._format_settings("SESSION", _SESSION_SETTINGS | settings).encode(), prepare=False)
-
-    def _format_settings(self, scope: str, settings: Mapping[str, str]) -> str:
-        return "; ".join(
-            f"SET {scope} {name} = {sql.Literal(value).as_string(self)}" for name, value in settings.items()
+        calls = (
+            f"set_config('{name}', {self._quote(value)}, false)"
+            for name, value in (_SESSION_SETTINGS | settings).items()
         )
+        self.execute(f"SELECT {', '.join(calls)}".encode(), prepare=False)
+
+    def _quote(self, value: str) -> str:
+        return sql.Literal(value).as_string(self)
 
     def _end_abandoned_backends(self) -> None:
         backends = list(self._server.abandoned.copy())

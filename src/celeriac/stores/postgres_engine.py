@@ -9,7 +9,7 @@ from typing import Any
 
 import psycopg
 from psycopg.pq import TransactionStatus
-from sqlalchemy import Connection, Engine, NullPool, create_engine, event
+from sqlalchemy import Connection, Dialect, Engine, NullPool, create_engine, event, make_url
 
 from celeriac.plan.postgres import PostgresUrl
 from celeriac.stores.postgres_connection import AutocommitConnection
@@ -17,6 +17,9 @@ from celeriac.stores.postgres_pool import PoolLimits, get_shared_connection_pool
 
 #: Writers of the history take turns, so they wait longer for a lock than the broker's statements do.
 _SET_LOCK_TIMEOUT = "SET LOCAL lock_timeout = '15s'"
+_ENGINE_URL = make_url("postgresql+psycopg://")
+#: A new dialect takes six requests to inspect its server, and the console and scrapes open many short-lived engines.
+_initialized_dialects: dict[PostgresUrl, Dialect] = {}
 
 
 class _BorrowedConnection:
@@ -72,13 +75,20 @@ def create_borrowing_engine(url: PostgresUrl, limits: PoolLimits, options: Mappi
             session.use_schema(url.schema)
             return _BorrowedConnection(session, loan.pop_all())
 
-    engine = create_engine(
-        "postgresql+psycopg://",
-        creator=borrow,
-        poolclass=NullPool,
-        use_native_hstore=False,
-        execution_options=options,
-    )
+    if dialect := _initialized_dialects.get(url):
+        engine = Engine(NullPool(borrow, dialect=dialect), dialect, _ENGINE_URL, execution_options=options)  # type: ignore[arg-type]
+    else:
+        engine = create_engine(
+            _ENGINE_URL,
+            creator=borrow,
+            poolclass=NullPool,
+            use_native_hstore=False,
+            execution_options=options,
+        )
+
+        @event.listens_for(engine, "engine_connect")
+        def remember_dialect(connection: Connection) -> None:
+            _initialized_dialects[url] = connection.dialect
 
     @event.listens_for(engine, "invalidate")
     def discard(driver: _BorrowedConnection, *_: object) -> None:

@@ -36,7 +36,7 @@ _HAND_OFFS_AT_START, _HAND_OFFS_PER_S = 500, 30
 #: A statement of the result backend, which shares its connections with the broker.
 _POSTGRES_RESULTS = re.compile(r"celeriac_(results|groups|chord)|^BEGIN")
 #: The stores share their connections, so the outage of one must not keep the others from connecting.
-_POSTGRES_SETUP = re.compile(r"pg_stat_get_activity|SET SESSION|SET search_path")
+_POSTGRES_SETUP = re.compile(r"pg_stat_get_activity|tcp_keepalives|SET search_path")
 #: A statement that changes rows, including a call of one of the broker's functions.
 _POSTGRES_WRITE = re.compile(r"INSERT INTO|DELETE FROM|UPDATE \S+ (AS \w+ )?SET|\.celeriac_\w+\(")
 _HARNESS = "simulation"
