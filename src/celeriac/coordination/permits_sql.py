@@ -45,7 +45,8 @@ _CHUNK = 500
 
 _row = permits.c
 _NOT_RUNNING = _row.is_running.is_(False)
-_RUNNING = _row.is_running.is_(True)
+#: Every permit expires. Without the comparison, an analyzed SQLite file with one long line is scanned.
+_RUNNING = _row.is_running.is_(True) & (_row.lapses_at > 0)
 _PARKED = _NOT_RUNNING & IS_PARKED
 #: Includes hand-offs. The comparison lets the index skip the parked rows.
 _RESERVED = _NOT_RUNNING & (_row.lapses_at > 0)

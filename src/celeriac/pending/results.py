@@ -98,9 +98,9 @@ class PendingCounts:
         ages_s = (count.oldest_age_s for count in self._matching_counts(queue, state, reason) if count.count)
         return max((age_s for age_s in ages_s if age_s is not None), default=None)
 
-    def is_estimated(self, queue: str | None = None) -> bool:
+    def is_estimated(self, queue: str | None = None, state: PendingState | None = None) -> bool:
         """Return whether any of the matching counts comes from a sample."""
-        return any(count.is_estimated for count in self._matching_counts(queue))
+        return any(count.is_estimated for count in self._matching_counts(queue, state))
 
     def runnable_count(self, queue: str) -> int:
         """Return the number of tasks that an additional worker could run: those that are ready or due."""

@@ -25,8 +25,9 @@ from celeriac.transports.payload import Body, MalformedEnvelope, decode_envelope
 from celeriac.transports.sending import BatchSender, OutgoingMessage, PublishBatch
 from celeriac.transports.transport import LeasingTransport
 
-#: The number of rows in one search, and the number of messages that are read or revoked at once.
-_ROWS_PER_SEARCH, _ROWS_PER_PAGE = 5000, 200
+#: The number of rows in one search, and the number of messages that are read or revoked at once. One search
+#: covers the 10,000 tasks that the summary of a queue reads.
+_ROWS_PER_SEARCH, _ROWS_PER_PAGE = 12_000, 200
 #: The size of the first page, before the size of the messages is known.
 _FIRST_PAGE_ROWS = 10
 #: The task ids that one statement compares, and the most messages whose content it searches.

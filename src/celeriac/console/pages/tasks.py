@@ -351,11 +351,9 @@ def _count_tasks_by_state(context: ConsoleContext) -> dict[str, int | None]:
 
 def _find_estimated_states(context: ConsoleContext, totals: Mapping[str, int | None]) -> tuple[str, ...]:
     pending_counts = reads.read_pending_counts(context).value
-    states: set[str] = (
-        {count.state for count in pending_counts.counts if count.is_estimated} & {*WAITING}
-        if pending_counts
-        else set()
-    )
+    states: set[str] = {
+        state for state in WAITING if pending_counts and pending_counts.is_estimated(state=state)
+    }
     if context.history.is_recording_enabled:
         sizes = {state: totals[state] or 0 for state in LIFECYCLE if state not in (*UNFINISHED, "dead")}
         # The history stores these two as one state.
