@@ -13,10 +13,11 @@ import sqlite3
 import threading
 import time
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ProcessPoolExecutor
 from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Any
 
 import click
@@ -24,6 +25,7 @@ import psutil
 import psycopg
 import pytest
 from redis import Redis
+from sqlalchemy import text
 from tests.servers.backlogs import add_backlog
 from tests.servers.command_line import preload
 from tests.servers.console import relax_timeouts
@@ -32,12 +34,14 @@ from tests.servers.redis_server import free_port, running_redis
 from tests.servers.waiting import eventually
 
 from benchmarks.console import fetch_page, fill_records, settled_cpu_s
-from benchmarks.processes import scratch_directory
 from celeriac.app import create_app
 from celeriac.cli.main import run
 from celeriac.console.menu import ENTRIES
+from celeriac.coordination.permits import ConcurrencyPermitRequest, ParkTaskRequest
+from celeriac.flow import get_flow_control
 from celeriac.plan import read_plan
 from celeriac.records import DeadLetterStore
+from celeriac.stores.sql import open_connection, open_engine
 
 BROKERS = ("redis", "postgres", "sqlite")
 #: `{middle}` is a task in the middle of the ready tasks.
@@ -67,8 +71,16 @@ broker = "{{broker}}"
 state = "{{state}}"
 [pools.web]
 queues = {json.dumps(_QUEUES)}
+[tasks."shop.limited"]
+concurrency = 1
 [records]
 """ + "".join(f"[queues.{name}]\n" for name in _QUEUES)
+_COPY_BLOCKED = """
+INSERT INTO celeriac_permits (limit_name, who, is_running, place, message, task_group)
+WITH RECURSIVE numbers(n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM numbers WHERE n < :count)
+SELECT limit_name, 'copy' || n, is_running, place + n, message, task_group
+FROM celeriac_permits, numbers WHERE lapses_at IS NULL
+"""
 _STEPS_PER_CALLBACK = 1000
 _CLIENTS = "SELECT count(*) FROM pg_stat_activity WHERE datname = %s AND backend_type = 'client backend'"
 _POSTGRES_WORK = """
@@ -85,14 +97,42 @@ def in_child(function: Callable[..., Any], *arguments: object) -> Any:
 
 
 def fill(folder: Path, tasks: int) -> dict[str, str]:
-    """Store pending tasks, of which 30% are delayed, and a tenth as many dead letters and runs."""
+    """Store pending tasks, of which 30% are delayed and 20% blocked, and a tenth as many dead letters and runs."""
     plan = read_plan(folder)
-    app, ready = create_app(plan), tasks * 7 // 10
+    app, ready = create_app(plan), tasks // 2
     prefix = add_backlog(app, ready)
-    add_backlog(app, tasks - ready, countdown=86400)
+    add_backlog(app, tasks * 3 // 10, countdown=86400)
+    _add_blocked_tasks(app, tasks // 5)
     fill_records(plan.state, runs=tasks // 10, letters=tasks // 10)
     with closing(DeadLetterStore(plan.state)) as records:
         return {"middle": f"{prefix}{ready // 2}", "fault": records.failure_groups(("waiting",))[0][0].id}
+
+
+def _add_blocked_tasks(app: Any, count: int) -> None:
+    """Block one task behind a limit, and copy it."""
+
+    def limited() -> None:
+        pass
+
+    task = app.task(name="shop.limited", ignore_result=True)(limited)
+    for _ in range(2):
+        task.delay()
+    plan, permits = app.celeriac.plan, get_flow_control(app).context.permits
+    (original,), (group,) = permits.iter_parked_messages(plan.name), permits.groups_with_parked_tasks()
+    place = time.time_ns() // 1000
+    if plan.broker.startswith("redis"):
+        for start in range(0, count, 1000):
+            applicants = (
+                ConcurrencyPermitRequest(original.limit, 1, f"copy{n}", place + n)
+                for n in range(start, start + 1000)
+            )
+            permits.park_tasks([ParkTaskRequest(each, group, original.message) for each in applicants])
+    else:
+        with (
+            open_connection(open_engine(plan.coordination, plan.folder), 300) as connection,
+            connection.begin(),
+        ):
+            connection.execute(text(_COPY_BLOCKED), {"count": count})
 
 
 def perform(operation: str, folder: Path) -> Counter[str]:
@@ -184,9 +224,10 @@ def _meter_postgres(url: str) -> Iterator[Counter[str]]:
         work["requests"], work["rows"] = (end - start for start, end in zip(before, read(), strict=True))
 
 
-def measure(broker: str, tasks: int) -> Iterator[tuple[str, dict[str, int]]]:
+def measure(broker: str, tasks: int, operations: Sequence[str]) -> Iterator[tuple[str, dict[str, int]]]:
     """Yield the cost of each operation on a new installation with this many pending tasks."""
-    with scratch_directory() as folder, ExitStack() as servers:
+    with TemporaryDirectory() as directory, ExitStack() as servers:
+        folder = Path(directory)
         url, state = "sqlite:///broker.db", f"sqlite:///{folder}/records.db"
         if broker == "redis":
             url = servers.enter_context(running_redis(folder)).url
@@ -200,7 +241,7 @@ def measure(broker: str, tasks: int) -> Iterator[tuple[str, dict[str, int]]]:
         (folder / "celeriac.toml").write_text(_PLAN.format(broker=url, state=state))
         names = in_child(fill, folder, tasks)
         meter = {"redis": _meter_redis, "postgres": _meter_postgres}.get(broker)
-        for operation in OPERATIONS:
+        for operation in operations:
             with ExitStack() as stack:
                 on_server = stack.enter_context(meter(url)) if meter else Counter()
                 in_process = in_child(perform, operation.format(**names), folder)
@@ -222,7 +263,14 @@ def measure(broker: str, tasks: int) -> Iterator[tuple[str, dict[str, int]]]:
 @click.option(
     "--tasks", default=100_000, type=click.IntRange(20_000), help="N, the smaller number of pending tasks."
 )
-def main(brokers: tuple[str, ...], tasks: int) -> None:
+@click.option(
+    "--only",
+    multiple=True,
+    default=OPERATIONS,
+    type=click.Choice(OPERATIONS),
+    help="An operation to measure.",
+)
+def main(brokers: tuple[str, ...], tasks: int, only: tuple[str, ...]) -> None:
     """Print the requests, the rows read and the peak memory of each operation, as a table for each broker."""
     # The figures exclude imports, which do not depend on the data.
     for module in (
@@ -235,10 +283,10 @@ def main(brokers: tuple[str, ...], tasks: int) -> None:
     # A slow machine must not cut a page's reads short.
     relax_timeouts(pytest.MonkeyPatch())
     for broker in brokers or BROKERS:
-        small, rows = dict(measure(broker, tasks)), "Steps" if broker == "sqlite" else "Rows"
+        small, rows = dict(measure(broker, tasks, only)), "Steps" if broker == "sqlite" else "Rows"
         click.echo(f"\n{broker}\n\n| Operation | Requests, N | 10 N | {rows}, N | 10 N | MB, N | 10 N |")
         click.echo("|---" + "|---:" * 6 + "|")
-        for operation, large in measure(broker, 10 * tasks):
+        for operation, large in measure(broker, 10 * tasks, only):
             costs = small[operation], large
             cells = [f"{cost[name]:,}" for name in ("requests", "rows", "MB") for cost in costs]
             note = " (failed)" if any(cost["failed"] for cost in costs) else ""

@@ -117,6 +117,7 @@ def runs_command(
     if click.get_current_context().invoked_subcommand is not None:
         return
     from celeriac.control.runs import FAILED, run_filter, run_to_json
+    from celeriac.records.run import COUNTED_MAX
 
     if failed and states:
         raise click.UsageError("--failed cannot be combined with --state")
@@ -137,9 +138,11 @@ def runs_command(
             )
             return
         print_run_table(page)
-        total = history.count(criteria)
+        counted = max(COUNTED_MAX, len(page))
+        total = history.count(criteria, counted + 1)
         if total > len(page):
-            echo(f"\n{len(page)} of {total}; --limit shows more")
+            shown = total if total <= counted else f"more than {counted}"
+            echo(f"\n{len(page)} of {shown}; --limit shows more")
 
 
 @runs_command.command("show")
