@@ -78,9 +78,14 @@ concurrency = 1
 _COPY_BLOCKED = """
 INSERT INTO celeriac_permits (limit_name, who, is_running, place, message, task_group)
 WITH RECURSIVE numbers(n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM numbers WHERE n < :count)
-SELECT limit_name, 'copy' || n, is_running, place + n, message, task_group
+SELECT limit_name, {id}, is_running, place + n, {message}, task_group
 FROM celeriac_permits, numbers WHERE lapses_at IS NULL
 """
+_COPY_ID = "'blocked' || (100000000 + n)"
+_COPY_MESSAGE = {
+    "sqlite": f"CAST(replace(message, who, {_COPY_ID}) AS BLOB)",
+    "postgresql": f"convert_to(replace(convert_from(message, 'UTF8'), who, {_COPY_ID}), 'UTF8')",
+}
 _STEPS_PER_CALLBACK = 1000
 _CLIENTS = "SELECT count(*) FROM pg_stat_activity WHERE datname = %s AND backend_type = 'client backend'"
 _POSTGRES_WORK = """
@@ -115,24 +120,34 @@ def _add_blocked_tasks(app: Any, count: int) -> None:
         pass
 
     task = app.task(name="shop.limited", ignore_result=True)(limited)
-    for _ in range(2):
-        task.delay()
+    task.delay()
+    task.apply_async(task_id="blocked100000000")
     plan, permits = app.celeriac.plan, get_flow_control(app).context.permits
     (original,), (group,) = permits.iter_parked_messages(plan.name), permits.groups_with_parked_tasks()
     place = time.time_ns() // 1000
     if plan.broker.startswith("redis"):
         for start in range(0, count, 1000):
             applicants = (
-                ConcurrencyPermitRequest(original.limit, 1, f"copy{n}", place + n)
+                ConcurrencyPermitRequest(original.limit, 1, f"blocked{100000001 + n}", place + n)
                 for n in range(start, start + 1000)
             )
-            permits.park_tasks([ParkTaskRequest(each, group, original.message) for each in applicants])
+            permits.park_tasks(
+                [
+                    ParkTaskRequest(
+                        each, group, original.message.replace(original.ticket.encode(), each.ticket.encode())
+                    )
+                    for each in applicants
+                ]
+            )
     else:
         with (
             open_connection(open_engine(plan.coordination, plan.folder), 300) as connection,
             connection.begin(),
         ):
-            connection.execute(text(_COPY_BLOCKED), {"count": count})
+            connection.execute(
+                text(_COPY_BLOCKED.format(id=_COPY_ID, message=_COPY_MESSAGE[connection.dialect.name])),
+                {"count": count},
+            )
 
 
 def perform(operation: str, folder: Path) -> Counter[str]:

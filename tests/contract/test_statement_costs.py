@@ -18,6 +18,7 @@ from celery import chord
 
 import celeriac
 from celeriac.app.retention import chores_of
+from celeriac.coordination import open_coordination
 from celeriac.plan import read_plan
 from celeriac.stores import sqlite
 from servers.inline_shop import Shop
@@ -215,3 +216,21 @@ def test_postgres_statements_do_not_read_the_backlog(counting_postgres, open_wor
         if buffers > 3 * before.get(text, 0) + 60 and "celeriac_" in text
     }
     assert not costly, "\n".join(map(str, costly.items()))
+
+
+def test_postgres_finds_the_front_of_a_long_line_by_index(counting_postgres):
+    with (
+        closing(open_coordination(f"{counting_postgres}?schema=public")) as store,
+        psycopg.connect(counting_postgres, autocommit=True) as db,
+    ):
+        assert store.permits.count_active_limits() == 0
+        insert(db, "celeriac_", COORDINATION_ROWS[:1])
+        db.execute("INSERT INTO celeriac_limits VALUES ('o', 1, 1)")
+        db.execute("CREATE EXTENSION pg_stat_statements; ANALYZE; SELECT pg_stat_statements_reset()")
+        assert [limit.first_place for limit in store.permits.limits_due_for_sweep(["o"], 1)] == [1]
+        assert [task.ticket for task in store.permits.release_next_parked_tasks("o", 1)] == ["w1"]
+        assert next(store.permits.iter_parked_messages("o")).ticket == "w2"
+        costly = (
+            "SELECT query FROM pg_stat_statements WHERE query ~ 'ORDER BY' AND shared_blks_hit / calls > 100"
+        )
+        assert db.execute(costly).fetchall() == []

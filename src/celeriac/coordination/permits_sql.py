@@ -50,6 +50,8 @@ _RUNNING = _row.is_running.is_(True) & (_row.lapses_at > 0)
 _PARKED = _NOT_RUNNING & IS_PARKED
 #: Includes hand-offs. The comparison lets the index skip the parked rows.
 _RESERVED = _NOT_RUNNING & (_row.lapses_at > 0)
+#: PostgreSQL sorts all of a limit's parked tasks, unless the order includes the index's constant columns.
+_LINE_ORDER = (_row.is_running, _row.lapses_at, _row.place)
 _STORED = select(_row.limit_name, _row.who, _row.message)
 
 
@@ -88,7 +90,9 @@ _LOAD_ACTIVE = (
     .where(_row.limit_name == bindparam("name"), _RUNNING)
     .union_all(select(*_ACTIVE_COLUMNS).where(_row.limit_name == bindparam("name"), _RESERVED))
 )
-_FIRST_PLACE = select(func.min(_row.place)).where(_row.limit_name == bindparam("name"), _PARKED)
+_FIRST_PLACE = (
+    select(_row.place).where(_row.limit_name == bindparam("name"), _PARKED).order_by(*_LINE_ORDER).limit(1)
+)
 _ONE_ROW = (
     _row.limit_name == bindparam("name"),
     _row.who == bindparam("ticket"),
@@ -429,7 +433,10 @@ class SqlPermitStore:
 
     def limits_due_for_sweep(self, prefixes: Sequence[str], count: int) -> list[LimitDueForSweep]:
         first = (
-            select(_row.place).where(_row.limit_name == limits.c.name, _PARKED).order_by(_row.place).limit(1)
+            select(_row.place)
+            .where(_row.limit_name == limits.c.name, _PARKED)
+            .order_by(*_LINE_ORDER)
+            .limit(1)
         )
         other = permits.alias()
         is_parked_elsewhere = exists().where(other.c.who == _row.who, other.c.lapses_at.is_(None))
@@ -552,7 +559,9 @@ class SqlPermitStore:
         return _parse_parked_messages(self._fetch_rows(_first_parked_query(limit, count)))
 
     def iter_parked_messages(self, prefix: str) -> Iterator[ParkedMessage]:
-        return self._iter_parked_messages_matching(_starts_with_condition(_row.limit_name, prefix))
+        # PostgreSQL expects few rows to match the bare comparison, and would then sort the table for each page.
+        has_prefix = func.coalesce(_starts_with_condition(_row.limit_name, prefix), False)
+        return self._iter_parked_messages_matching(has_prefix)
 
     def released_unconfirmed_tasks(self, prefix: str) -> list[ParkedMessage]:
         return _parse_parked_messages(
@@ -678,7 +687,7 @@ def _split_into_chunks(items: Sequence[T]) -> Iterator[Sequence[T]]:
 
 
 def _first_parked_query(limit: str, count: int) -> Select[Any]:
-    return _STORED.where(_row.limit_name == limit, _PARKED).order_by(_row.place, _row.who).limit(count)
+    return _STORED.where(_row.limit_name == limit, _PARKED).order_by(*_LINE_ORDER, _row.who).limit(count)
 
 
 def _starts_with_condition(column: ColumnElement[str], prefix: str) -> ColumnElement[bool]:

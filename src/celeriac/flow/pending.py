@@ -42,6 +42,7 @@ from celeriac.flow.unique import claim_name_of_marker, iter_claims, waiting_dupl
 from celeriac.message import TaskMessage, wire
 from celeriac.message.dependencies import split_event
 from celeriac.pending import BlockedReason, PendingCount, PendingState, PendingTask, Revoke, TaskFilter
+from celeriac.pending.search_limits import SearchMeter
 from celeriac.plan import Plan, matching_task_pattern
 
 #: Tasks that `remove` takes out at once. It must finish with them before the sweeper resends them.
@@ -262,7 +263,10 @@ class BlockedTaskStore:
                 self._released_tasks_not_yet_published(),
                 self._duplicate_calls_from_older_version(),
             )
+        meter = SearchMeter()
         for task in tasks:
+            meter.check()
+            meter.add_page(1, len(task.stored.message))
             message = task.message
             is_selected = selection.matches(message.id, message.name, self._sent_at(message))
             if is_selected and queue in (None, task.message.queue):
