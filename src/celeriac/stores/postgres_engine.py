@@ -76,7 +76,7 @@ def create_borrowing_engine(url: PostgresUrl, limits: PoolLimits, options: Mappi
             return _BorrowedConnection(session, loan.pop_all())
 
     if dialect := _initialized_dialects.get(url):
-        engine = Engine(NullPool(borrow, dialect=dialect), dialect, _ENGINE_URL, execution_options=options)  # type: ignore[arg-type]
+        engine = Engine(NullPool(borrow, dialect=dialect), dialect, _ENGINE_URL, execution_options=options)
     else:
         engine = create_engine(
             _ENGINE_URL,

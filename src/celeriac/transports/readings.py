@@ -6,8 +6,6 @@ from typing import NamedTuple
 
 import msgspec
 
-from celeriac.units import format_size
-
 _NEARLY_FULL = 0.9
 #: Smaller shares of a server's memory are not worth mentioning.
 _NOTABLE_SHARE = 0.02
@@ -58,7 +56,7 @@ class ServerState(msgspec.Struct, frozen=True, kw_only=True):
     def describe_contents(self) -> str:
         """List what fills the server, or return an empty string if that is unknown."""
         return ", ".join(
-            f"about {format_size(share.size_bytes)} of {share.kind}"
+            f"about {share.size_bytes / 2**20:,.1f} MiB of {share.kind}"
             for share in self.contents[:_MAX_LISTED_SHARES]
             if share.size_bytes >= _NOTABLE_SHARE * self.used_bytes
         )
@@ -66,7 +64,7 @@ class ServerState(msgspec.Struct, frozen=True, kw_only=True):
     def describe_memory(self) -> str:
         """Describe the memory use of a server that has a limit, without a final period."""
         percent, contents = 100 * self.used_bytes // self.max_bytes, self.describe_contents()
-        usage = f"Redis is using {format_size(self.used_bytes)}, {percent}% of its memory limit"
+        usage = f"Redis is using {self.used_bytes / 2**20:,.1f} MiB, {percent}% of its memory limit"
         return f"{usage}: {contents}" if contents else usage
 
 
