@@ -87,13 +87,16 @@ def read_next_parked(
     query = select(_row.limit_name, _row.place, _row.who, func.length(_row.message))
     # The constant columns make this the order of an index.
     query = query.order_by(_row.limit_name, _row.is_running, _row.lapses_at, _row.place, _row.who)
-    query = query.where(IS_PARKED, _row.is_running.is_(False), condition).limit(_PAGE_ROWS)
+    query = query.where(condition).limit(_PAGE_ROWS)
+    is_parked = IS_PARKED & _row.is_running.is_(False)
     rows: Sequence[Any] = ()
     if after is not None:
         limit, place, _ = after
         is_later = (_row.place >= place) & (tuple_(_row.place, _row.who) > after[1:])
-        rows = connection.execute(query.where(_row.limit_name == limit, is_later)).all()
+        rows = connection.execute(query.where(_row.limit_name == limit, is_parked, is_later)).all()
         query = query.where(_row.limit_name > limit)
+    # If SQLite saw that those columns are constant, it would drop them from the order, and sort each limit's tasks.
+    query = query.where(func.coalesce(is_parked, False) if connection.dialect.name == "sqlite" else is_parked)
     page, size_bytes = [], 0
     for limit, place, ticket, size in rows or connection.execute(query).all():
         if size_bytes >= _PAGE_BYTES:

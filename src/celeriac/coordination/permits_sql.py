@@ -632,7 +632,7 @@ class SqlPermitStore:
 
     def _parked_rows_without_group(self, prefix: str) -> Iterator[ParkedMessage]:
         return self._iter_parked_messages_matching(
-            _row.task_group.is_(None) & _starts_with_condition(_row.limit_name, prefix)
+            IS_PARKED & _row.task_group.is_(None) & _starts_with_condition(_row.limit_name, prefix)
         )
 
     def _iter_parked_messages_matching(self, condition: ColumnElement[bool]) -> Iterator[ParkedMessage]:
