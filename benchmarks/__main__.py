@@ -1,4 +1,4 @@
-"""`make bench`: compare Celeriac with other task queues, with default settings and with tuned settings."""
+"""`make bench`: compare Celeriac with other task queues, in ordinary use and at full load."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from typing import Any
 
 import click
 
-from benchmarks import measures, publish, report, tables
+from benchmarks import measures, ordinary, publish, report, tables
 from benchmarks import systems as tuned
 from benchmarks.defaults import systems as defaults
 from benchmarks.defaults.servers import SharedServers
@@ -28,7 +28,7 @@ Measurers = dict[str, Callable[[], dict[str, Any]]]
 
 
 @click.command()
-@click.option("--table", type=click.Choice(["defaults", "tuned"]), help="Measure only this table.")
+@click.option("--table", type=click.Choice(list(tables.BY_KIND)), help="Measure only this table.")
 @click.option("--rounds", default=1, show_default=True, type=click.IntRange(1), help="Medians are reported.")
 @click.option("--publish", "publishes", is_flag=True, help="Update the tables in README.md and docs/.")
 @click.option("--quick", is_flag=True, help="Send a quarter of the tasks.")
@@ -67,6 +67,7 @@ def main(
     scale = QUICK_SCALE if quick else 1.0
     servers = SharedServers()
     selected = {
+        "ordinary": _select_ordinary(only, scale) if stored and not workloads else {},
         "defaults": _select_defaults(servers, only, workloads or tuple(WORKLOADS), scale) if stored else {},
         "tuned": {} if workloads else _select_tuned(only, scale, stored=stored),
     }
@@ -84,9 +85,8 @@ def main(
         with servers:
             measured = measure_rounds(measurers, rounds)
         if kind == "defaults":
-            click.echo(f"\n{tables.cpu_table(measured)}\n\n{tables.defaults_table(measured)}\n")
-        else:
-            click.echo(f"\n{tables.tuned_table(measured)}\n")
+            click.echo(f"\n{tables.cpu_table(measured)}")
+        click.echo(f"\n{tables.BY_KIND[kind](measured)}\n")
         if is_complete:
             environment = report.describe_machine(load)
             environment["versions"] |= servers.versions
@@ -99,12 +99,24 @@ def main(
 def _select_defaults(
     servers: SharedServers, only: tuple[str, ...], workloads: tuple[str, ...], scale: float
 ) -> Measurers:
-    keys = {system.key for system in defaults.SYSTEMS}
     return {
         system.name: partial(defaults.measure_supported_workloads, system, servers, workloads, scale)
         for system in defaults.SYSTEMS
-        if not only or system.key in only or _matches(system.name, tuple(set(only) - keys))
+        if _is_selected(system, only)
     }
+
+
+def _select_ordinary(only: tuple[str, ...], scale: float) -> Measurers:
+    return {
+        system.name: partial(ordinary.measure_ordinary_use, system, scale)
+        for system in ordinary.SYSTEMS
+        if _is_selected(system, only)
+    }
+
+
+def _is_selected(system: defaults.DefaultConfigSystem, only: tuple[str, ...]) -> bool:
+    keys = {each.key for each in defaults.SYSTEMS}
+    return not only or system.key in only or _matches(system.name, tuple(set(only) - keys))
 
 
 def _select_tuned(only: tuple[str, ...], scale: float, *, stored: bool) -> Measurers:

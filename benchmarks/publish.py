@@ -23,6 +23,7 @@ PERFORMANCE_PAGE = Path("docs/performance.md")
 BEATS_PAGE = Path("benchmarks/README.md")
 # The software that is named below each kind of table.
 _SOFTWARE = {
+    "ordinary": ("python", "redis-server", "celery", "redis", "hiredis", "dramatiq"),
     "defaults": (
         "python",
         "redis-server",
@@ -53,14 +54,13 @@ def render_sections(path: Path) -> dict[tuple[Path, str], str]:
     """Return the text that a results file contributes to the documentation, by page and marker."""
     run: dict[str, Any] = json.loads(path.read_text())
     kind = _kind(path)
-    if kind == "beats":
-        table = tables.beats_table(run["beats"])
-    else:
-        table = (tables.defaults_table if kind == "defaults" else tables.tuned_table)(run["rounds"])
+    table = tables.beats_table(run["beats"]) if kind == "beats" else tables.BY_KIND[kind](run["rounds"])
     page = BEATS_PAGE if kind == "beats" else PERFORMANCE_PAGE
     sections = {(page, kind): f"{table}\n\n{_describe_run(path, run)}"}
     if kind == "defaults":
         sections[Path("README.md"), "figures"] = _render_readme_figures(run)
+    elif kind == "ordinary":
+        sections[Path("README.md"), kind] = f"{table}\n\n{_load_warning(run).strip()}".strip()
     return sections
 
 

@@ -24,6 +24,14 @@ _TUNED_COLUMNS = {
     "idle_mb": ("Idle MB", False),
     "message_bytes": ("Bytes per message", False),
 }
+_ORDINARY_COLUMNS = {
+    "sender_ms": ("Sender CPU per task", "{:.1f} ms"),
+    "worker_ms": ("Worker CPU per task", "{:.1f} ms"),
+    "commands": ("Redis commands per task", "{:.0f}"),
+    "idle_ms": ("Idle CPU per minute", "{:,.0f} ms"),
+    "idle_requests": ("Idle requests per minute", "{:,.0f}"),
+    "connections": ("Idle connections", "{:.0f}"),
+}
 _CAN_LOSE_TASKS = {system.name for system in defaults.SYSTEMS if system.can_lose_tasks} | {
     system.name for system in tuned.SYSTEMS if system.loses
 }
@@ -71,6 +79,19 @@ def cpu_table(rounds: Rounds) -> str:
         rows.append([name, *cells])
     headings = (WORKLOADS[workload].heading for workload in workloads)
     return _markdown_table(["CPU µs: sender + workers + servers", *headings], rows)
+
+
+def ordinary_table(rounds: Rounds) -> str:
+    """Return each system's median cost of a task and of an idle minute."""
+    rows = []
+    for name, measurements in rounds.items():
+        complete = [measurement for measurement in measurements if measurement]
+        cells = [
+            form.format(statistics.median(each[column] for each in complete)) if complete else "failed"
+            for column, (_, form) in _ORDINARY_COLUMNS.items()
+        ]
+        rows.append([_label(name), *cells])
+    return _markdown_table(["Ordinary use", *(heading for heading, _ in _ORDINARY_COLUMNS.values())], rows)
 
 
 def tuned_table(rounds: Rounds) -> str:
@@ -143,3 +164,7 @@ def _format_ratio(ratio: float) -> str:
 def _markdown_table(headings: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
     header, *body = (f"| {' | '.join(cells)} |" for cells in (headings, *rows))
     return "\n".join([header, "|---|" + "---:|" * (len(headings) - 1), *body])
+
+
+#: The function that formats each table of `make bench`.
+BY_KIND = {"ordinary": ordinary_table, "defaults": defaults_table, "tuned": tuned_table}

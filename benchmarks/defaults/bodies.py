@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import mmap
 import os
+import time
 from functools import cache
 from typing import Any
 
@@ -12,6 +13,8 @@ from benchmarks.ticks import tick
 CHAIN_LENGTH = 3
 CHORD_SIZE = 20
 RESULT_TIMEOUT_S = 60
+#: How long `process_order` waits, as if for a database or an API.
+_WAIT_S = float(os.environ.get("BENCH_WAIT_S", "0"))
 
 Order = dict[str, Any]
 
@@ -47,6 +50,8 @@ def expected_order_summary(order: Order) -> dict[str, int]:
 
 
 def process_order(order: Order) -> dict[str, int]:
+    if _WAIT_S:
+        time.sleep(_WAIT_S)
     tick(order["number"])
     return expected_order_summary(order)
 

@@ -31,8 +31,9 @@ class SharedServers(ExitStack):
         versions: The version of each server that has been used.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, **postgres_settings: str) -> None:
         super().__init__()
+        self._postgres_settings = DURABLE | postgres_settings
         self.versions: dict[str, str] = {}
 
     @contextmanager
@@ -51,7 +52,7 @@ class SharedServers(ExitStack):
     @cached_property
     def _postgres(self) -> PostgresServer:
         # /tmp is often in memory, where fsync is free.
-        server = self.enter_context(running_postgres(DURABLE, Path("/var/tmp")))
+        server = self.enter_context(running_postgres(self._postgres_settings, Path("/var/tmp")))
         with psycopg.connect(server.url) as connection:
             major, minor = divmod(connection.info.server_version, 10_000)
         self.versions["postgresql"] = f"{major}.{minor}"

@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, field, replace
 from pathlib import Path
+from typing import NamedTuple
 
 from tests.servers.redis_server import running_redis
 
@@ -68,6 +69,11 @@ class DefaultConfigSystem:
     share: float = 1.0
     can_lose_tasks: bool = False
     is_in_readme: bool = True
+
+    @property
+    def worker_command(self) -> list[str]:
+        """The command for one worker, without Celeriac's supervisor and other services."""
+        return installed_command(("celeriac", "worker", "web") if self.plan else self.command)
 
 
 _CELERY_WORKER = ("celery", "-A", f"{_APPS}.with_celery", "worker", "--loglevel=INFO")
@@ -144,16 +150,17 @@ def measure_supported_workloads(
         return {name: figures for name in workloads if (figures := run_workload(name, scale)) is not None}
 
 
-@contextmanager
-def running_system(
-    system: DefaultConfigSystem, servers: SharedServers, **variables: str
-) -> Iterator[Callable[[str, float], Figures | None]]:
-    """Start a system with a new Redis server, broker and directory, and with additional environment variables.
+class Setup(NamedTuple):
+    """What a system's processes need. `environ` has the servers' URLs."""
 
-    Yields:
-        A function that takes a workload's name and scale. It returns None if the system lacks the workload, and raises
-        `RuntimeError` if a task is lost, a result is wrong, or Celeriac runs a task twice.
-    """
+    directory: Path
+    environ: dict[str, str]
+    server_pids: list[int]
+
+
+@contextmanager
+def prepared_system(system: DefaultConfigSystem, servers: SharedServers, **variables: str) -> Iterator[Setup]:
+    """Create a system's directory, Redis server and broker. `variables` are added to its environment."""
     with (
         scratch_directory() as directory,
         running_redis(directory) as redis,
@@ -179,8 +186,26 @@ def running_system(
             if not packages.is_dir():
                 raise RuntimeError(f"{packages} is missing. `make bench` installs it.")
             environ["PYTHONPATH"] += os.pathsep + str(packages)
-        program, *arguments = system.command
-        command = [str(Path(sys.executable).with_name(program)), *arguments]
+        yield Setup(directory, environ, server_pids)
+
+
+def installed_command(command: Sequence[str]) -> list[str]:
+    """Return a command with the path of its program in the current environment."""
+    return [str(Path(sys.executable).with_name(command[0])), *command[1:]]
+
+
+@contextmanager
+def running_system(
+    system: DefaultConfigSystem, servers: SharedServers, **variables: str
+) -> Iterator[Callable[[str, float], Figures | None]]:
+    """Start a system with a new Redis server, broker and directory, and with additional environment variables.
+
+    Yields:
+        A function that takes a workload's name and scale. It returns None if the system lacks the workload, and raises
+        `RuntimeError` if a task is lost, a result is wrong, or Celeriac runs a task twice.
+    """
+    with prepared_system(system, servers, **variables) as (directory, environ, server_pids):
+        command = installed_command(system.command)
         client_command = [sys.executable, "-m", "benchmarks.defaults.client", f"{_APPS}.{system.app}"]
         with (
             running_processes([command], directory, environ) as (worker_pid,),

@@ -3,17 +3,13 @@
 from __future__ import annotations
 
 import json
-import socket
 import time
-from collections import Counter
-from collections.abc import Iterator
-from contextlib import closing, contextmanager
 
-import psycopg
 import pytest
 
 from servers.postgres_server import DISPOSABLE, running_postgres
 from servers.redis_server import running_redis
+from servers.request_counts import counting_redis_requests, counting_statements
 from servers.waiting import eventually
 
 QUEUES = ["default", *(f"queue{number}" for number in range(19))]
@@ -36,35 +32,6 @@ for result in [app.send_task("shop.add", (number, 1)) for number in range(50)]:
 REQUESTS_PER_MINUTE = 200
 #: Every periodic request falls into a window of this length, except those of the janitor.
 WINDOW_S = 20
-
-
-@contextmanager
-def counting_redis_requests(port: int) -> Iterator[Counter[str]]:
-    requests: Counter[str] = Counter()
-    with (
-        socket.create_connection(("127.0.0.1", port)) as monitor,
-        monitor.makefile(errors="replace") as lines,
-    ):
-        monitor.sendall(b"MONITOR\r\n")
-        yield requests
-        monitor.sendall(b"QUIT\r\n")
-        for line in lines:
-            client, _, command = line.partition("] ")
-            if command and not client.endswith("lua") and "QUIT" not in command:
-                requests[command[:100]] += 1
-
-
-@contextmanager
-def counting_statements(url: str) -> Iterator[Counter[str]]:
-    requests: Counter[str] = Counter()
-    with closing(psycopg.connect(url, autocommit=True)) as observer:
-        observer.execute(
-            "CREATE EXTENSION IF NOT EXISTS pg_stat_statements; SELECT pg_stat_statements_reset()"
-        )
-        yield requests
-        query = "SELECT left(query, 100), calls FROM pg_stat_statements WHERE query !~ 'pg_stat_statements'"
-        for statement, calls in observer.execute(query):
-            requests[statement] += calls
 
 
 def count_connections(worker, port: int) -> int:
