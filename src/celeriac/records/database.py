@@ -18,6 +18,7 @@ from sqlalchemy import Column, ColumnElement, Connection, Engine, Select, and_, 
 from sqlalchemy.exc import DBAPIError, StatementError
 
 from celeriac.errors import RecordsError, RecordsUnavailable
+from celeriac.records.locks import lock_until_commit
 from celeriac.records.schema import HEAD
 from celeriac.stores.space import disk_is_full
 from celeriac.stores.sql import (
@@ -116,7 +117,7 @@ class RecordsDatabase:
             if self._dialect == "sqlite":
                 connection.exec_driver_sql("BEGIN IMMEDIATE")
             else:
-                connection.execute(text("SELECT pg_advisory_xact_lock(:key)"), {"key": _POSTGRES_RUNS_LOCK})
+                lock_until_commit(connection, _POSTGRES_RUNS_LOCK)
             yield connection
 
     def _lock_and_read_schema_revision(self, connection: Connection) -> str | None:
