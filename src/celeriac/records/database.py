@@ -170,7 +170,7 @@ class RecordsDatabase:
                 reclaim_space(driver, _RECLAIM_SPACE_S)
 
     def _has_table(self, connection: Connection, name: str) -> bool:
-        """Return whether a table exists that its first writer creates."""
+        """Return whether a lazily created table exists."""
         if name not in self._known_tables and inspect(connection).has_table(name):
             self._known_tables.add(name)
         return name in self._known_tables

@@ -1,4 +1,4 @@
-"""The advisory locks with which writers of the records take turns on PostgreSQL."""
+"""PostgreSQL advisory locks that serialize writes to the records."""
 
 from __future__ import annotations
 

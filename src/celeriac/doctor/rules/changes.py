@@ -82,7 +82,7 @@ def _has_rate(plan: Plan, task: str) -> bool:
 
 
 def _is_interrupted(explained: ExplainedChange, queues: Sequence[QueueReport], now: float) -> bool:
-    """Return whether a flow of calls has stopped or fallen far behind, without anybody having asked for that."""
+    """Return whether calls have unexpectedly stopped or fallen far behind."""
     change = explained.change
     if not queues or any(queue.paused_at is not None for queue in queues):
         return False
