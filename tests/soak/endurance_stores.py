@@ -102,6 +102,9 @@ class Stores:
                 for key in client.scan_iter(count=5000):
                     if (left_s := client.ttl(key)) >= 0:
                         client.expire(key, left_s - seconds)
+                    if key.startswith(b"celeriac:bindings:"):
+                        for binding in client.zrange(key, 0, -1):
+                            client.zincrby(key, -seconds, binding)
 
 
 def _kind_of(name: object) -> str:

@@ -22,7 +22,7 @@ from celeriac.app.settings import (
     default_celery_settings,
 )
 from celeriac.backends import BACKENDS
-from celeriac.backends.results import bound_result_timeouts
+from celeriac.backends.results import extend_result_classes
 from celeriac.compat.celery import (
     KNOWN_SETTINGS,
     clear_cached_pool_and_backend,
@@ -235,7 +235,7 @@ def install_celeriac_on_app(app: Celery, plan: Plan) -> Celery:
     app.conf[POLICIES_SETTING] = plan_with_only_policies(plan)
     # This applies to every process, because the recorder reads the messages that workers could not decompress.
     install_size_limited_decompressors()
-    bound_result_timeouts(app)
+    extend_result_classes(app)
     observe(app, plan)
     signals.worker_init.connect(
         select_pool_and_consumer_classes, weak=False, dispatch_uid="celeriac.app.factory"

@@ -1,10 +1,12 @@
-"""The result class of Celeriac's apps."""
+"""The result classes of Celeriac's apps."""
 
 from __future__ import annotations
 
 import time
 from functools import partial
 from typing import Any
+
+from vine import barrier
 
 
 class TimeoutObservingResult:
@@ -29,10 +31,31 @@ class TimeoutObservingResult:
     wait = get
 
 
-def bound_result_timeouts(app: Any) -> None:
-    """Add `TimeoutObservingResult` to an app's result class."""
-    stock = app.AsyncResult
-    if not issubclass(stock, TimeoutObservingResult):
-        app.AsyncResult = type(
-            stock.__name__, (TimeoutObservingResult, stock), {"__module__": stock.__module__}
-        )
+class _WeakBarrier(barrier):
+    def add_noincr(self, member: Any) -> None:
+        if self.ready or self.cancelled:
+            super().add_noincr(member)
+        else:
+            member.then(self, weak=True)
+
+
+class CollectableGroupResult:
+    """A `GroupResult` mixin that lets the members be garbage-collected with their group.
+
+    Celery does that for a group that it sends. The backend would keep the members of a chord, and of a restored group,
+    until somebody waits for them.
+    """
+
+    def __init__(self, id: str | None = None, results: Any = None, *args: Any, **options: Any) -> None:  # noqa: A002
+        if options.get("ready_barrier") is None:
+            options["ready_barrier"] = _WeakBarrier(results)
+        base: Any = super()
+        base.__init__(id, results, *args, **options)
+
+
+def extend_result_classes(app: Any) -> None:
+    """Add the mixins to an app's result classes."""
+    for name, mixin in (("AsyncResult", TimeoutObservingResult), ("GroupResult", CollectableGroupResult)):
+        stock = getattr(app, name)
+        if not issubclass(stock, mixin):
+            setattr(app, name, type(stock.__name__, (mixin, stock), {"__module__": stock.__module__}))

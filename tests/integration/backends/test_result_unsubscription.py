@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import gc
+import pickle
 from typing import Any
 
 import pytest
+from celery import chord
 from celery.exceptions import TimeoutError as NoResult
 
 from celeriac import Plan, create_app
@@ -44,3 +46,24 @@ def test_collecting_unawaited_results_keeps_other_subscriptions(app: Any) -> Non
     assert len(app.backend.result_consumer.subscribed_to) == 1
     app.backend.store_result("held", 5, "SUCCESS")
     assert held.get(timeout=60) == 5
+
+
+def test_results_of_chords_that_nobody_waits_for_are_collected(app: Any) -> None:
+    def part() -> Any:
+        return app.signature("part", immutable=True)
+
+    kept = chord([part(), part()], part(), app=app).delay().parent
+    kept.save()
+    for _ in range(5):
+        chord([part(), part()], part(), app=app).delay()
+        app.GroupResult.restore(kept.id, app=app)
+    assert pickle.loads(pickle.dumps(kept)) == kept
+    gc.collect()
+    assert len(app.backend.result_consumer.subscribed_to) == 2
+
+    notified = []
+    kept.then(notified.append)
+    for number, member in enumerate(kept.results):
+        app.backend.store_result(member.id, number, "SUCCESS")
+    assert kept.get(timeout=60) == [0, 1]
+    assert len(notified) == 1

@@ -117,6 +117,7 @@ class LeasingChannel(Leasing, PublishingChannel):
                 self._server.run_pipeline(
                     [("PEXPIRE", key, ttl_ms) for key in self.keys.priority_list_keys(queue)]
                 )
+        self.renew_temporary_bindings(self.consumed_queue_names)
         # Bindings last for minutes, and senders create them again.
         with suppress(BrokerOutOfMemory):
             self.maybe_refresh_binding_expiry()

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+import time
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
 from typing import Any
@@ -21,7 +22,7 @@ from celeriac.transports.redis.cluster import ClusterClient
 from celeriac.transports.redis.errors import no_retry_policy, to_broker_error
 from celeriac.transports.redis.keys import PRIORITIES, ClusterKeyNames, KeyNames
 from celeriac.transports.redis.pushing import FastPublishClient
-from celeriac.transports.redis.scripts import DECLARE, PURGE
+from celeriac.transports.redis.scripts import DECLARE, PURGE, RENEW_BINDING
 from celeriac.transports.redis.sending import DeduplicatingPublisher, MessageInserter, QueueLengthLimit
 from celeriac.transports.redis.waiting import MessageEditingMixin
 from celeriac.transports.sending import OutgoingMessage, PublishBatch, is_reply_exchange, unroutable_error
@@ -30,6 +31,8 @@ from celeriac.transports.sending import OutgoingMessage, PublishBatch, is_reply_
 SOCKET_TIMEOUT_S = 5.0
 #: The hash tag of the binding keys on a cluster.
 _BINDINGS = "{_kombu}"
+#: How long the binding of a command, reply or event queue outlives its consumer.
+_BINDING_LIFETIME_S = 3600
 
 
 class PublishingChannel(MessageEditingMixin, stock.Channel):
@@ -40,6 +43,7 @@ class PublishingChannel(MessageEditingMixin, stock.Channel):
     socket_timeout = SOCKET_TIMEOUT_S
     socket_connect_timeout = SOCKET_TIMEOUT_S
     socket_keepalive = True
+    keyprefix_temporary_bindings = "celeriac:bindings:%s"
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
@@ -56,6 +60,8 @@ class PublishingChannel(MessageEditingMixin, stock.Channel):
         )
         self._declared: set[str] = set()
         self._ttls_s: dict[str, float] = {}
+        #: When each temporary binding was renewed, by queue, exchange and encoded binding.
+        self._bindings_renewed_at: dict[tuple[str, str, str], float] = {}
 
     def connection_options(self) -> dict[str, Any]:
         # With RESP3, redis-py would read tracking notifications as replies. Its retries are disabled because they can
@@ -102,12 +108,30 @@ class PublishingChannel(MessageEditingMixin, stock.Channel):
             self._declared.add(queue)
 
     def bind(self, exchange: str, routing_key: str, pattern: str, queue: str) -> None:
+        binding = self._encode_binding(routing_key, pattern, queue)
         try:
             super().bind(exchange, routing_key, pattern, queue)
         except BrokerOutOfMemory:
             # Workers bind their queues on start-up, and must be able to drain a server that is out of memory.
             tables = self._binding_set_keys(exchange)[: 1 if queue in self.queue_expiries_ms else 2]
-            self._server.run_script(DECLARE, tables, (self._encode_binding(routing_key, pattern, queue),))
+            self._server.run_script(DECLARE, tables, (binding,))
+        if queue in self.auto_delete_queues and (self.is_fanout(queue) or is_reply_exchange(exchange)):
+            self._renew_binding(queue, exchange, binding)
+
+    def renew_temporary_bindings(self, consumed_queues: Collection[str]) -> None:
+        """Renew the bindings that are due. kombu expires only whole exchanges, which one live worker prevents."""
+        due_before = time.monotonic() - _BINDING_LIFETIME_S / 3
+        for (queue, exchange, binding), renewed_at in list(self._bindings_renewed_at.items()):
+            if renewed_at <= due_before and queue in consumed_queues:
+                self._renew_binding(queue, exchange, binding)
+
+    def _renew_binding(self, queue: str, exchange: str, binding: str) -> None:
+        keys = [self._binding_deadlines_key(exchange), *self._binding_set_keys(exchange)]
+        self._server.run_script(RENEW_BINDING, keys, (binding, _BINDING_LIFETIME_S))
+        self._bindings_renewed_at[queue, exchange, binding] = time.monotonic()
+
+    def _binding_deadlines_key(self, exchange: str) -> str:
+        return f"{self.global_keyprefix}{self.keyprefix_temporary_bindings % (exchange,)}"
 
     def _delete(
         self, queue: str, exchange: str, routing_key: str, pattern: str, *args: Any, **kwargs: Any
@@ -115,7 +139,9 @@ class PublishingChannel(MessageEditingMixin, stock.Channel):
         # kombu uses a transaction, which a server that is out of memory rejects.
         self.auto_delete_queues.discard(queue)
         binding = self._encode_binding(routing_key, pattern, queue)
-        self._server.run_pipeline([("SREM", table, binding) for table in self._binding_set_keys(exchange)])
+        self._bindings_renewed_at.pop((queue, exchange, binding), None)
+        removals = [("SREM", table, binding) for table in self._binding_set_keys(exchange)]
+        self._server.run_pipeline([*removals, ("ZREM", self._binding_deadlines_key(exchange), binding)])
 
     def _binding_set_keys(self, exchange: str) -> list[str]:
         """Return the keys of an exchange's two binding sets: all bindings, and the permanent ones."""
@@ -256,6 +282,7 @@ class ClusterPublishingChannel(PublishingChannel):
     keyprefix_queue = f"{_BINDINGS}.binding.%s"
     keyprefix_binding_permanent = f"{_BINDINGS}.binding_permanent.%s"
     keyprefix_binding_deadlines = f"{_BINDINGS}.binding_deadlines"
+    keyprefix_temporary_bindings = f"celeriac:{_BINDINGS}:bindings:%s"
 
     @property
     def cluster(self) -> ClusterTopology:
