@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import importlib.metadata
 import importlib.util
+import re
 from collections.abc import Iterator
 
 import msgspec
@@ -88,7 +90,7 @@ def _find_required_extras(plan: Plan) -> Iterator[RequiredExtra]:  # noqa: PLR09
 
 
 def report_missing_extras(plan: Plan, report: ProblemReport) -> None:
-    """Report required extras that are not installed."""
+    """Report required extras that are not installed, or are too old to work."""
     for requirement in required_extras(plan):
         if not requirement.is_idle and not is_extra_installed(requirement.extra):
             report.add(
@@ -97,6 +99,30 @@ def report_missing_extras(plan: Plan, report: ProblemReport) -> None:
                 f"this needs the package {MODULES[requirement.extra].partition('.')[0]}, which is not installed here.",
                 fix=install_command(requirement.extra),
             )
+        elif requirement.extra == "redis" and (
+            problem := _describe_outdated_redis(is_broker=requirement.path == ("broker",))
+        ):
+            report.add(
+                requirement.path, "PLAN-190", f"this needs {problem}.", fix="pip install --upgrade 'redis<9'"
+            )
+
+
+def _describe_outdated_redis(*, is_broker: bool) -> str | None:
+    """Return the needed and the installed version of redis-py, if the installed one cannot work.
+
+    Installing Celeriac can upgrade kombu, which checks its own minimum only when it connects.
+    """
+    try:
+        redis, kombu = (
+            tuple(map(int, re.findall(r"\d+", importlib.metadata.version(name))[:2]))
+            for name in ("redis", "kombu")
+        )
+    except importlib.metadata.PackageNotFoundError:
+        return None
+    needed = (6, 1) if is_broker and kombu >= (5, 7) else (4, 6)
+    if redis >= needed:
+        return None
+    return f"version {needed[0]}.{needed[1]} or newer of the package redis, and {redis[0]}.{redis[1]} is installed"
 
 
 def is_extra_installed(extra: str) -> bool:

@@ -65,3 +65,20 @@ def test_check_names_missing_extras_of_the_selected_environment(tmp_path, withou
     assert missing.at.endswith("celeriac.toml:5, [environments.production.celeriac].state")
     assert "[postgres]" in missing.fix
     assert check(read_plan(file, env="production", environ={})) == []
+
+
+@pytest.mark.parametrize(
+    ("kombu", "redis", "needed"),
+    [
+        ("5.7.0", "5.2.1", "6.1"),
+        ("5.5.4", "4.5.5", "4.6"),
+        ("5.5.4", "5.2.1", None),
+        ("5.7.0", "6.1.0b1", None),
+    ],
+)
+def test_check_names_a_redis_client_that_is_too_old(monkeypatch, kombu, redis, needed):
+    monkeypatch.setattr("importlib.metadata.version", {"kombu": kombu, "redis": redis}.get)
+    problems = check(Plan(name="shop", broker="redis://localhost/0"), installed=True)
+    messages = [problem.message for problem in problems if problem.code == "PLAN-190"]
+    assert bool(messages) == bool(needed)
+    assert all(f"version {needed} or newer" in message for message in messages)

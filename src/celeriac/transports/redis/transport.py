@@ -8,6 +8,7 @@ from ssl import CERT_REQUIRED
 from typing import Any
 from urllib.parse import urlsplit
 
+from kombu.exceptions import VersionMismatch
 from kombu.transport import redis as stock
 
 from celeriac.compat.redis_connection import Address
@@ -39,6 +40,17 @@ class Transport(LeasingTransport, stock.Transport):
         self.at = f"{client.hostname or 'localhost'}:{client.port or self.default_port}/{client.virtual_host}"
         self.lease_s = float(self._options.get("lease", LEASE_S))
         self.wait_replicas = _validate_wait_replicas_option(self._options.get("wait_replicas", 0))
+
+    def create_channel(self, connection: Any) -> Any:
+        try:
+            return super().create_channel(connection)
+        except VersionMismatch as error:
+            raise BrokerError(
+                "BROKER-035",
+                f"kombu cannot use the installed package redis: {error}.",
+                fix="pip install --upgrade 'redis<9'",
+                is_permanent=True,
+            ) from error
 
     def _new_lease(self, channel: Any) -> Lease:
         return Lease(
