@@ -226,10 +226,12 @@ def _print_incident(incident: Incident) -> None:
             + ", ".join(f"{name} {'-' if value is None else value}" for name, value in cause.facts.items())
         )
     echo(f"  fix: {cause.fix}")
-    for finding in incident.related:
+    for finding in incident.symptoms:
         echo(f"  also: {finding.code} {finding.at}: {finding.message}")
         if finding.commands:
             echo(f"    fix: {finding.fix}")
+    if codes := sorted({finding.code for finding in incident.superseded}):
+        echo(f"  covers: {', '.join(codes)}")
 
 
 def _group_skipped_rules_by_reason(report: DoctorReport) -> dict[str, list[str]]:

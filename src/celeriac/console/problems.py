@@ -61,6 +61,7 @@ class Problem(msgspec.Struct, frozen=True, kw_only=True):
     Attributes:
         short_fix: The fix without its shell commands, for users who are offered the buttons.
         code: The code of the health check that found it, if one did.
+        covers: The codes of the checks whose findings it replaces.
         link: The page that has the details, without the console's path prefix.
         edit_form: The page on which its dead letters can be edited together, if they need that before a replay.
         at: Its location, unless the title has it.
@@ -75,6 +76,7 @@ class Problem(msgspec.Struct, frozen=True, kw_only=True):
     short_fix: str = ""
     is_advice: bool = False
     code: str = ""
+    covers: tuple[str, ...] = ()
     link: str | None = None
     edit_form: str | None = None
     buttons: tuple[Button, ...] = ()
@@ -91,12 +93,13 @@ def problems_from_incidents(context: ConsoleContext, incidents: Iterable[Inciden
     """Return one problem for each incident. The first few that need attention or a review get a chart."""
     problems = []
     for rank, incident in enumerate(incidents):
-        cause, *related = problems_from_findings(context, [incident.cause, *incident.related])
+        cause, *related = problems_from_findings(context, [incident.cause, *incident.symptoms])
         has_chart = rank < _MAX_CHARTS and (incident.needs_attention or incident.needs_review)
         problems.append(
             replace(
                 cause,
                 incident=incident.id,
+                covers=tuple(sorted({each.code for each in incident.superseded})),
                 is_advice=incident.level != "trouble",
                 affected=incident.affected,
                 related=tuple(

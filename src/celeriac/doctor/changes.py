@@ -2,15 +2,22 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import math
+import statistics
+from collections import Counter
+from collections.abc import Iterator, Sequence
 from contextlib import closing
+from itertools import islice
 from typing import NamedTuple
+
+from msgspec.structs import replace
 
 from celeriac.doctor.detector import Change, detect_changes
 from celeriac.doctor.finding import RuleDisabled
+from celeriac.doctor.traits import Call, Trait, find_duplicates, find_shared_tenant, find_trait, parse_call
 from celeriac.plan import Plan
-from celeriac.records import RunFilter
-from celeriac.records.activity import ActivityRow, ActivityStore
+from celeriac.records import DeadLetterStore, LetterFilter, RunFilter, RunRecord
+from celeriac.records.activity import COARSE, FINE, ActivityRow, ActivityStore
 from celeriac.records.database import has_current_schema
 from celeriac.records.runs import RunStore
 from celeriac.records.stats import StatsPeriod, StatsStore
@@ -19,7 +26,10 @@ from celeriac.units import truncate
 
 #: A running recorder stores the queue depths several times in this period.
 _RECORDER_PERIOD = StatsPeriod(60, 3)
-_MAX_LOOKUPS = 5
+_MAX_LOOKUPS, _SAMPLE_SIZE, _MAX_LETTERS, _MAX_LINEAGES = 5, 200, 20, 10
+#: The uncertainty of an onset.
+_SETTLING_S = 30
+LONG_RUN_S = 30
 #: How long a rolling deploy may take to reach the last sender.
 _DEPLOY_S = 600
 _MAX_ANCESTORS, _MIN_LOOP_ROUNDS = 15, 5
@@ -30,9 +40,14 @@ class ExplainedChange(NamedTuple):
 
     Attributes:
         error: A recent error of a failing task. It may quote an argument.
-        sender: The task that sends the calls of a surge.
+        sender: The task that sends the calls of a surge, or that sent them before a drop.
         is_loop: Whether those calls descend from earlier calls of the same task.
         is_isolated: Whether a task has stopped while others continue, and without a deploy that may have retired it.
+        trait: What the arguments of the affected calls have in common.
+        example: The id of an affected call.
+        occupant: The task with the most calls that have run on its queues for `LONG_RUN_S`, and their number.
+        former_queues: The queues that the task has left.
+        lifetimes_s: The typical time from sending to expiry, before the change and now.
     """
 
     change: Change
@@ -40,6 +55,11 @@ class ExplainedChange(NamedTuple):
     sender: str | None = None
     is_loop: bool = False
     is_isolated: bool = False
+    trait: Trait | None = None
+    example: str | None = None
+    occupant: tuple[str, int] | None = None
+    former_queues: tuple[str, ...] = ()
+    lifetimes_s: tuple[float | None, float | None] = (None, None)
 
 
 def read_changes(plan: Plan, now: float) -> list[ExplainedChange]:
@@ -56,19 +76,38 @@ def read_changes(plan: Plan, now: float) -> list[ExplainedChange]:
                 raise RuleDisabled("no recorder has written to the records for two minutes")
             if not rows and stats.stats_by_queue(_RECORDER_PERIOD):
                 raise RuleDisabled("the recorder is outdated, or may not create the table task_activity")
-    changes = detect_changes(rows, now)
-    failures, surges = (
-        [each for each in changes if each.signal == name][:_MAX_LOOKUPS] for name in ("failures", "surge")
-    )
+    return explain_changes(plan, rows, now)
+
+
+def explain_changes(plan: Plan, rows: Sequence[ActivityRow], now: float) -> list[ExplainedChange]:
+    """Detect the changes in some activity, and look up the evidence for the largest of each kind."""
+    found: list[ExplainedChange] = []
     with closing(RunStore(plan.state, plan.folder)) as runs:
-        return [
-            _with_error(runs, each)
-            if each in failures
-            else _with_sender(runs, each)
-            if each in surges
-            else ExplainedChange(each, is_isolated=each.signal == "drop" and _is_isolated(each, rows, now))
-            for each in changes
-        ]
+        for change in sorted(detect_changes(rows, now, with_leads=True), key=lambda each: each.is_lead):
+            explained = _with_activity(change, rows, now)
+            if sum(each.change.signal == change.signal for each in found) < _MAX_LOOKUPS:
+                explained = _with_shared_tenant(plan, _with_runs(runs, explained))
+            found.append(explained)
+    return found
+
+
+def _with_activity(change: Change, rows: Sequence[ActivityRow], now: float) -> ExplainedChange:
+    if change.signal == "drop":
+        before = {row.release for row in rows if row.at < change.since - COARSE.interval_s} - {""}
+        new = {row.release for row in rows if abs(row.at - change.since) <= COARSE.interval_s} - {"", *before}
+        return ExplainedChange(
+            replace(change, release=max(new)) if before and new else change,
+            is_isolated=_is_isolated(change, rows, now),
+        )
+    if change.signal not in ("surge", "wait"):
+        return ExplainedChange(change)
+    own = [row for row in rows if row.task == change.task and row.queue and row.activity.sent]
+    before = {row.queue for row in own if row.at < change.since - _SETTLING_S}
+    after = {row.queue for row in own if row.at >= change.since + _SETTLING_S}
+    if before - after and after - before:
+        moved = replace(change, queues=tuple(sorted(after)))
+        return ExplainedChange(moved, former_queues=tuple(sorted(before - after)))
+    return ExplainedChange(change)
 
 
 def _is_isolated(drop: Change, rows: Sequence[ActivityRow], now: float) -> bool:
@@ -78,25 +117,106 @@ def _is_isolated(drop: Change, rows: Sequence[ActivityRow], now: float) -> bool:
     )
 
 
-def _with_error(runs: RunStore, change: Change) -> ExplainedChange:
-    for record in runs.find(RunFilter(task=change.task, seen_after=change.since), 100):
+def _with_runs(runs: RunStore, explained: ExplainedChange) -> ExplainedChange:
+    change = explained.change
+    if change.signal in ("wait", "slots", "drop"):
+        long_runs = RunFilter(states=("running",), ran_s=LONG_RUN_S, seen_after=change.since - _DEPLOY_S)
+        running = (each.run.description for each in runs.find(long_runs, _SAMPLE_SIZE))
+        tasks = Counter(each.task for each in running if each.task and each.queue in change.queues)
+        explained = explained._replace(occupant=next(iter(tasks.most_common(1)), None))
+    if change.signal in ("wait", "slots", "capacity"):
+        return explained
+    earlier = runs.find(RunFilter(task=change.task, seen_before=change.since - FINE.interval_s), _SAMPLE_SIZE)
+    if change.signal == "drop":
+        return explained._replace(sender=_trace_senders(runs, earlier)[0])
+    recent = runs.find(RunFilter(task=change.task, seen_after=change.since), _SAMPLE_SIZE)
+    if change.signal == "expiries":
+        return explained._replace(lifetimes_s=(_lifetime_s(earlier), _lifetime_s(recent)))
+    if change.signal == "surge":
+        sender, is_loop = _trace_senders(runs, recent)
+        calls, usual = _calls(recent), _calls(earlier)
+        trait = find_duplicates(calls, usual) or find_trait(calls, usual, are_earlier=True)
+        return explained._replace(sender=sender, is_loop=is_loop, trait=None if is_loop else trait)
+    affected = [each for each in recent if _is_affected(change, each)]
+    spared = [each for each in recent if each.outcome.state == "succeeded" and not _is_affected(change, each)]
+    calls = _calls(affected)
+    trait = find_trait(calls, _calls(spared), are_earlier=False)
+    if trait is None and len(spared) < len(affected):
+        trait = find_trait(calls, _calls(earlier), are_earlier=True)
+    return explained._replace(
+        trait=trait,
+        error=_latest_error(change, affected),
+        example=affected[0].run.task_id if affected else None,
+    )
+
+
+def _with_shared_tenant(plan: Plan, explained: ExplainedChange) -> ExplainedChange:
+    """Look at the dead letters of a task that fails in part, because the history may have masked its strings."""
+    change, trait = explained.change, explained.trait
+    is_partial = change.signal == "failures" and change.after < 0.8 and not (change.workers or change.release)
+    is_explained = trait is not None and (trait.kind != "value" or trait.value)
+    if not is_partial or is_explained or plan.records is None or plan.records.arguments != "redacted":
+        return explained
+    with closing(DeadLetterStore(plan.state, plan.folder)) as store:
+        letters = store.find(LetterFilter(task=change.task, died_after=change.since), limit=_MAX_LETTERS)
+    calls = [parse_call(str(it.headers.get("argsrepr")), str(it.headers.get("kwargsrepr"))) for it in letters]
+    tenant = find_shared_tenant(calls)
+    if tenant and not trait:  # The calls that succeed may have that tenant too, so the title makes no claim.
+        tenant = tenant._replace(summary="")
+    return explained._replace(trait=tenant or trait)
+
+
+def _calls(records: Sequence[RunRecord]) -> list[Call]:
+    descriptions = (each.run.description for each in records)
+    return [parse_call(each.args, each.kwargs) for each in descriptions if each.args or each.kwargs]
+
+
+def _is_affected(change: Change, record: RunRecord) -> bool:
+    if change.signal == "failures":
+        return any(event.state in ("retrying", "failed", "dead") for event in record.run.history)
+    if change.signal == "crashes":
+        return record.was_interrupted
+    border_s = change.after if change.is_tail else math.sqrt((change.before or 0) * change.after)
+    run_s = record.outcome.run_s
+    return run_s is not None and (run_s > border_s) == (change.signal == "slower")
+
+
+def _latest_error(change: Change, records: Sequence[RunRecord]) -> str:
+    for record in records if change.signal in ("failures", "crashes") else ():
         mishap = record.run.mishap
         if mishap and mishap.error and mishap.exception_name == change.recent.error:
-            return ExplainedChange(
-                change, error=truncate(sanitize_line(mishap.error).removeprefix("builtins."), 160)
-            )
-    return ExplainedChange(change)
+            return truncate(sanitize_line(mishap.error).removeprefix("builtins."), 160)
+    return ""
 
 
-def _with_sender(runs: RunStore, change: Change) -> ExplainedChange:
-    record = next(iter(runs.find(RunFilter(task=change.task), 1)), None)
-    sender, rounds = None, 0
-    for _ in range(_MAX_ANCESTORS):
-        parent_id = record.run.description.parent_id if record else None
-        if rounds == _MIN_LOOP_ROUNDS or parent_id is None or (record := runs.get(parent_id)) is None:
-            break
-        sender = sender or record.run.description.task
+def _lifetime_s(records: Sequence[RunRecord]) -> float | None:
+    times = ((each.outcome.sent_at, each.run.description.expires_at) for each in records)
+    lifetimes = [expires_at - sent_at for sent_at, expires_at in times if sent_at and expires_at]
+    return statistics.median(lifetimes) if lifetimes else None
+
+
+def _trace_senders(runs: RunStore, records: Sequence[RunRecord]) -> tuple[str | None, bool]:
+    """Return the task that sends most of these calls, and whether any descends from a loop."""
+    children = [each for each in records if each.run.description.parent_id]
+    if len(children) < len(records) / 3:
+        return None, False
+    senders: Counter[str | None] = Counter()
+    # New calls keep entering a loop, so the ancestors of one call may not show it.
+    for child in children[:_MAX_LINEAGES]:
+        task, ancestors = child.run.description.task, list(islice(_ancestors(runs, child), _MAX_ANCESTORS))
+        senders.update(each.run.description.task for each in ancestors[:1])
         # A chain that repeats a task has announced its steps, and has an end.
-        is_planned = any(step.task == change.task for step in record.detail("steps") or ())
-        rounds += record.run.description.task == change.task and not is_planned
-    return ExplainedChange(change, sender=sender, is_loop=rounds == _MIN_LOOP_ROUNDS)
+        rounds = sum(
+            each.run.description.task == task
+            and all(step.task != task for step in each.detail("steps") or ())
+            for each in ancestors
+        )
+        if rounds >= _MIN_LOOP_ROUNDS:
+            return ancestors[0].run.description.task, True
+    return max(senders, key=senders.__getitem__, default=None), False
+
+
+def _ancestors(runs: RunStore, record: RunRecord) -> Iterator[RunRecord]:
+    while (parent_id := record.run.description.parent_id) and (parent := runs.get(parent_id)):
+        yield parent
+        record = parent

@@ -24,6 +24,7 @@ from celeriac.control.worker_queries import pool_of_worker
 from celeriac.doctor.signals import (
     DROP,
     FAILURES,
+    LEADS,
     LOAD_FACTORS,
     MIN_CAUSE_SCORE,
     MIN_SCORE,
@@ -61,8 +62,8 @@ class Change(msgspec.Struct, frozen=True, kw_only=True):
 
     Attributes:
         since: When it began, in epoch seconds.
-        before, after: A share of the attempts, a time in seconds, calls per second or workers. `before` is None if
-            the task has been like this for as long as it was recorded.
+        before, after: A share of the attempts, a time in seconds, calls per second, workers or busy slots. `before`
+            is None if the task has been like this for as long as it was recorded.
         recent: The activity since it began.
         affected: An estimate of the number of calls that it has affected.
         queues: The queues on which it occurs.
@@ -73,6 +74,7 @@ class Change(msgspec.Struct, frozen=True, kw_only=True):
         was_steady: Whether the task had been sent continually, from the start of the records until the change.
         backlog_queues: If it is reported only because it explains longer waits, the queues that have them.
         silent_workers: For a loss of capacity, the workers that no longer start tasks.
+        is_lead: Whether it is too small to report without other evidence of harm.
     """
 
     signal: SignalName
@@ -89,6 +91,7 @@ class Change(msgspec.Struct, frozen=True, kw_only=True):
     was_steady: bool = False
     backlog_queues: tuple[str, ...] = ()
     silent_workers: tuple[str, ...] = ()
+    is_lead: bool = False
 
 
 class _Point(NamedTuple):
@@ -108,7 +111,7 @@ class _Shift(NamedTuple):
     after: Sample
 
 
-def detect_changes(rows: Sequence[ActivityRow], now: float) -> list[Change]:
+def detect_changes(rows: Sequence[ActivityRow], now: float, *, with_leads: bool = False) -> list[Change]:
     """Return the current changes in the rows of `ActivityStore.everything`, those that affect the most calls first."""
     tasks = _group((row for row in rows if not row.worker), attrgetter("task"))
     workers = _group((row for row in rows if not row.task), attrgetter("worker"))
@@ -117,12 +120,14 @@ def detect_changes(rows: Sequence[ActivityRow], now: float) -> list[Change]:
     changes: dict[tuple[str, SignalName], Change] = {}
     for task, own in tasks.items():
         totals = _totals_by_time(own)
-        for signal in SIGNALS:
+        for signal in (*SIGNALS, *LEADS) if with_leads else SIGNALS:
             shift = _find_shift(signal, _series(signal, totals, timeline), now)
             change = _describe(signal, shift, own) if shift else None
             if change and signal.name in ("drop", "wait"):
                 change = _with_steadiness(change, totals, timeline)
-            if signal in (FAILURES, SLOWER):
+            if signal in (FAILURES, SLOWER) or (
+                change and signal.name != "crashes" and signal.kind == "share"
+            ):
                 change = _concentrate(signal, change, pairs.get(task, []), workers, now) or change
             # A task that polls retries itself without an exception.
             if change and not (
@@ -130,13 +135,20 @@ def detect_changes(rows: Sequence[ActivityRow], now: float) -> list[Change]:
                 and change.before is None
                 and not (change.recent.error or change.recent.failed)
             ):
-                changes.setdefault((task, signal.name), change)
-    waits = sorted((each for each in changes.values() if each.signal == "wait"), key=attrgetter("affected"))
+                known = changes.get((task, signal.name))
+                if known is None or (signal is SENDS and known.before is None):
+                    changes[task, signal.name] = replace(change, is_lead=signal in LEADS)
+    waits = sorted(
+        (each for each in changes.values() if each.signal == "wait"),
+        key=lambda each: (not each.is_lead, each.affected),
+    )
     for wait in {each.queues: each for each in waits if each.queues}.values():
         for cause in _explain_backlog(wait, rows, timeline, now):
             known = changes.get((cause.task, cause.signal))
-            if known is None or known.before is None:
-                changes[cause.task, cause.signal] = replace(cause, backlog_queues=wait.queues)
+            if known is None or known.before is None or known.is_lead:
+                changes[cause.task, cause.signal] = replace(
+                    cause, backlog_queues=wait.queues, is_lead=wait.is_lead
+                )
     return sorted(changes.values(), key=lambda change: (-change.affected, change.task))
 
 
@@ -197,6 +209,9 @@ def _find_shift(signal: Signal, points: Sequence[_Point], now: float) -> _Shift 
             continue
         if signal.kind == "rate" and now - shift.since > _VOLUME_SETTLES_S:
             return None
+        # In the first moments of the records, the senders are still starting.
+        if signal.kind == "rate" and before.size < MIN_DURATION_S:
+            break
         if signal is DROP and not _is_steady(samples[:position]):
             return None
         # A task that is faster than during a short slow spell has only warmed up or recovered.
@@ -297,7 +312,7 @@ def _is_lasting(signal: Signal, shift: _Shift, points: Sequence[_Point], now: fl
 def _describe(signal: Signal, shift: _Shift, rows: Sequence[ActivityRow]) -> Change:
     present = [row for row in rows if row.at >= shift.since]
     recent = _total(present)
-    if signal is FAILURES:
+    if signal.name == "failures":
         affected: float = _total(row for row in rows if row.at + row.interval_s >= shift.since).first_failures
     else:
         affected = shift.after.size * (
@@ -387,7 +402,7 @@ def _concentrate(
 def _explain_backlog(
     wait: Change, rows: Sequence[ActivityRow], timeline: Mapping[int, int], now: float
 ) -> Iterator[Change]:
-    """Yield the loss of workers and the largest rise in load that came with longer waits."""
+    """Yield the loss of workers or slots, and the largest rise in load that came with longer waits."""
     pairs = [row for row in rows if row.task and row.worker]
     serving = {row.worker for row in pairs if row.queue in wait.queues}
     queues = {*wait.queues, *(row.queue for row in pairs if row.worker in serving)}
@@ -400,6 +415,8 @@ def _explain_backlog(
     if lost := _lost_capacity(wait, workers, [at for at in period if at < onset], now):
         yield lost
     tasks = _group((row for row in rows if not row.worker and row.queue in queues), attrgetter("task"))
+    if not lost and (slots := _lost_slots(wait, [row for own in tasks.values() for row in own], period)):
+        yield slots
     # Later calls are still in the queue, so their sends are not known yet.
     known_until = max((row.at for row in tasks.get(wait.task, ()) if row.activity.sent), default=0)
     period = {at: length_s for at, length_s in period.items() if at < max(known_until, wait.since)}
@@ -437,6 +454,20 @@ def _lost_capacity(
         after=remaining,
         silent_workers=tuple(sorted(name for _, name in lost)),
     )
+
+
+def _lost_slots(wait: Change, rows: Sequence[ActivityRow], timeline: Mapping[int, int]) -> Change | None:
+    """Compare the work that ends per second. A backlog keeps every slot busy, so less work means fewer slots."""
+    totals, nothing = _totals_by_time(rows), Activity()
+    busy = {at: totals.get(at, nothing).run_s / length_s for at, length_s in timeline.items()}
+    earlier = [slots for at, slots in busy.items() if at < wait.since - _BACKLOG_LAG_S]
+    recent = [slots for at, slots in busy.items() if at >= wait.since]
+    if min(len(earlier), len(recent)) < 3:
+        return None
+    before, after = statistics.median(earlier), statistics.mean(recent)
+    if after > min(0.8 * before, before - 0.3):
+        return None
+    return replace(wait, signal="slots", before=before, after=after)
 
 
 def _load_rises(

@@ -25,7 +25,7 @@ _MIN_TASKS = 50
 _DOMINANT = 0.7
 #: In a queue without `max_wait`, a shorter wait is not worth reporting.
 _LONG_WAIT_S = 60.0
-_TENANT_LIKE = re.compile(r"tenant|customer|account|org|user|client|shop|project|team|owner", re.IGNORECASE)
+TENANT_LIKE = re.compile(r"tenant|customer|account|org|user|client|shop|project|team|owner", re.IGNORECASE)
 
 
 class Flood(NamedTuple):
@@ -91,9 +91,9 @@ def _most_shared_parameter(plan: Plan, load: Callable[[], Celery], queue: str, n
     distinct = Counter(parameter for parameter, _ in values)
     # A value that every call has is probably an option, and one of only a few is probably a format or a mode.
     candidates = [
-        (bool(_TENANT_LIKE.search(parameter)), count, parameter)
+        (bool(TENANT_LIKE.search(parameter)), count, parameter)
         for (parameter, _), count in values.most_common(20)
-        if count >= _DOMINANT * _MIN_TASKS and (distinct[parameter] > 2 or _TENANT_LIKE.search(parameter))
+        if count >= _DOMINANT * _MIN_TASKS and (distinct[parameter] > 2 or TENANT_LIKE.search(parameter))
     ]
     if not candidates:
         return None

@@ -8,6 +8,8 @@ from collections.abc import Mapping, Sequence
 import msgspec
 from msgspec.structs import replace
 
+from celeriac.doctor.accounts import MORE_SLOTS
+from celeriac.doctor.error_kinds import CRASH, classify_error
 from celeriac.doctor.finding import Finding, Level
 from celeriac.plan import Plan, Pool
 from celeriac.records.mutes import Mute
@@ -36,6 +38,7 @@ _LOST_CAPACITY = (
     "crashes",
     "failures",
     "surge",
+    "slots",
     "queue-flooded",
 )
 _DELAYS = (*_LOST_CAPACITY, "queue-unread", "breaker-open", "tasks-blocked", "queue-late")
@@ -44,9 +47,20 @@ _CAUSES: dict[str, tuple[str, ...]] = {
     "queue-late": _LOST_CAPACITY,
     "wait": _DELAYS,
     "expiries": (*_DELAYS, "wait"),
-    "drop": (*_DELAYS, "expiries", "schedule-skipped", "task-unknown"),
+    "drop": (*_DELAYS, "expiries", "schedule-skipped", "task-unknown", "faster"),
+    "slots": (*_OUTAGES, *_HANGS, "worker-hung", "queue-stalled", "crashes", "slower", "surge"),
+    "queue-stalled": ("capacity",),
     "capacity": (*_NO_WORKERS, "worker-hung"),
-    "queue-flooded": (*_HANGS, "capacity", "slower", "failures", "surge"),
+    "queue-flooded": (
+        *_HANGS,
+        "queue-stalled",
+        "capacity",
+        "slower",
+        "crashes",
+        "failures",
+        "surge",
+        "slots",
+    ),
     "tasks-blocked": (*_HANGS, "slower", "failures", "surge"),
     "queue-unread": (*_NO_WORKERS, "worker-hung"),
     "queue-unwatched": _NO_WORKERS,
@@ -56,8 +70,8 @@ _CAUSES: dict[str, tuple[str, ...]] = {
     "outbox-waiting": _OUTAGES,
     "schedule-skipped": (*_HANGS, "slower", "failures", "queue-unread"),
     "task-stuck": ("slower",),
-    "failures": _BAD_CALLS,
-    "slower": ("failures",),
+    "failures": (*_BAD_CALLS, "crashes", "surge"),
+    "slower": ("failures", "surge"),
     "faster": ("failures",),
     "crashes": ("memory-growing",),
     "breaker-open": ("failures",),
@@ -72,6 +86,8 @@ _SHARED_SYMPTOMS = ("queue-late", "wait", "expiries", "drop")
 _SAME_ONSET_S = 60.0
 #: A task that occupies a smaller share of one worker's slots does not explain the delays of other tasks.
 _MIN_SLOT_SHARE = 0.25
+#: A surge can overload a service that other tasks use if it keeps this many slots busy, and does not begin later.
+_MIN_OVERLOAD_SLOTS, _ONSET_ERROR_S = 0.5, 20.0
 
 
 class Incident(msgspec.Struct, frozen=True, kw_only=True):
@@ -92,6 +108,34 @@ class Incident(msgspec.Struct, frozen=True, kw_only=True):
     mute: Mute | None = None
 
     @property
+    def superseded(self) -> tuple[Finding, ...]:
+        """The findings of rules that only repeat what the detector has found. Only their codes are shown."""
+        crashing = {each.task for each in (self.cause, *self.related) if each.signal == "crashes"}
+        return tuple(
+            each
+            for each in self.related
+            if (self.cause.signal and _is_plain_backlog(each))
+            or (each.rule == "task-repeated" and each.task in crashing and self.cause.quoted_error)
+        )
+
+    @property
+    def symptoms(self) -> tuple[Finding, ...]:
+        """The related findings to show. One finding stands for all the tasks that wait in the same queues."""
+        superseded, shown = self.superseded, []
+        for finding in self.related:
+            alike = [
+                it
+                for it in self.related
+                if it.signal == finding.signal == "wait" and it.queues == finding.queues
+            ]
+            if len(alike) < 2 and finding not in superseded:
+                shown.append(finding)
+            elif alike and finding is alike[0]:
+                others = format_count(len(alike) - 1, "other task", "waits", "wait")
+                shown.append(replace(finding, message=f"{finding.message}; {others} longer too"))
+        return tuple(shown)
+
+    @property
     def needs_attention(self) -> bool:
         """Whether it is trouble, and not muted."""
         return self.level == "trouble" and self.mute is None
@@ -106,6 +150,12 @@ class Incident(msgspec.Struct, frozen=True, kw_only=True):
 def join_findings(plan: Plan, findings: Sequence[Finding], mutes: Mapping[str, Mute]) -> tuple[Incident, ...]:
     """Return the incidents: outages first, then other trouble, advice and muted ones, each by the calls affected."""
     leaders = [_find_leader(plan, findings, position) for position in range(len(findings))]
+    # One bad release or worker can change different tasks in different ways.
+    roots = [position for position, leader in enumerate(leaders) if position == leader]
+    places: dict[object, int] = {}
+    for root in sorted(roots, key=lambda it: (findings[it].level != "trouble", findings[it].at)):
+        if place := _place_of(findings[root]):
+            leaders[root] = places.setdefault(place, root)
     members: dict[int, list[Finding]] = {}
     for position, finding in enumerate(findings):
         root = position
@@ -130,6 +180,20 @@ def _kind(finding: Finding) -> str:
     return finding.signal or finding.rule
 
 
+def _place_of(finding: Finding) -> object:
+    """Return the release or the workers in which a change is concentrated, if any."""
+    return finding.signal and (finding.facts.get("release") or finding.facts.get("workers"))
+
+
+def _error_of(finding: Finding) -> str:
+    return finding.quoted_error or str(finding.facts.get("error", ""))
+
+
+def _follows_load(finding: Finding) -> bool:
+    kind = classify_error(_error_of(finding))
+    return kind is not None and kind.follows_load
+
+
 def _find_leader(plan: Plan, findings: Sequence[Finding], position: int) -> int:
     """Return the position of a finding's cause, or else of the first finding like it, which may be itself."""
     finding = findings[position]
@@ -151,8 +215,45 @@ def _find_leader(plan: Plan, findings: Sequence[Finding], position: int) -> int:
 def _can_explain(plan: Plan, cause: Finding, symptom: Finding) -> bool:
     if cause.rule in (*_OUTAGES, "app-import"):
         return True
-    if symptom.signal == "slower" and cause.level != "trouble":
+    if cause.signal == "surge" and symptom.signal in ("slower", "failures"):
+        return _can_overload(cause, symptom)
+    if symptom.signal == "drop" and cause.task and cause.task == symptom.facts.get("sender"):
+        return True
+    if _is_ruled_out(cause, symptom):
         return False
+    # A struggling service makes one task time out, and another only slow.
+    if symptom.signal == "slower" and cause.task != symptom.task:
+        return (
+            _follows_load(cause)
+            and _begin_together(cause, symptom)
+            and _place_of(cause) == _place_of(symptom)
+        )
+    return _shares_task_or_workers(plan, cause, symptom)
+
+
+def _can_overload(surge: Finding, symptom: Finding) -> bool:
+    """Return whether a surge can be the load behind slow or failing calls, whichever pool it runs in."""
+    lead_s = (symptom.since or 0) - (surge.since or 0)
+    if _place_of(symptom) or not -_ONSET_ERROR_S <= lead_s <= 2 * _SAME_ONSET_S:
+        return False
+    if symptom.signal == "failures" and not _follows_load(symptom):
+        return False
+    # A task in trouble may send more calls, such as alerts.
+    return surge.task == symptom.task or (
+        surge.facts.get("sender") != symptom.task and (surge.busy_slots or 0) >= _MIN_OVERLOAD_SLOTS
+    )
+
+
+def _is_ruled_out(cause: Finding, symptom: Finding) -> bool:
+    if symptom.signal == "drop":
+        needs_no_slot = symptom.facts.get("waiting") in ("scheduled", "blocked")
+        return cause.signal == "faster" or (needs_no_slot and cause.task != symptom.task)
+    if (cause.signal, symptom.signal) == ("crashes", "failures"):
+        return classify_error(_error_of(symptom)) is not CRASH
+    return symptom.signal == "slower" and cause.level != "trouble"
+
+
+def _shares_task_or_workers(plan: Plan, cause: Finding, symptom: Finding) -> bool:
     if cause.task and symptom.task:
         # A tenant's flood has a more precise remedy than the surge that it causes.
         if cause.task == symptom.task:
@@ -190,21 +291,43 @@ def _have_one_cause(one: Finding, other: Finding) -> bool:
     for fact in ("release", "workers"):
         if one.facts.get(fact) or other.facts.get(fact):
             return one.facts.get(fact) == other.facts.get(fact)
-    return abs(one.since - other.since) <= _SAME_ONSET_S and one.facts.get("error") == other.facts.get(
-        "error"
+    is_alike = one.facts.get("error") == other.facts.get("error") or (
+        _follows_load(one) and _follows_load(other)
     )
+    return is_alike and _begin_together(one, other)
+
+
+def _begin_together(one: Finding, other: Finding) -> bool:
+    return abs((one.since or 0) - (other.since or 0)) <= _SAME_ONSET_S
 
 
 def _speak_for_peers(finding: Finding, tasks: int) -> Finding:
     """Reword the finding of one task for all the tasks that have changed with it."""
-    is_located = finding.facts.get("workers") or finding.facts.get("release")
     shared = f"{tasks} tasks changed together, so look for a service or a setting that they share; "
     return replace(
         finding,
         title=f"{finding.title}, like {format_count(tasks - 1, 'other task')}",
         fix=finding.fix
-        if is_located or finding.signal in ("wait", "surge", "drop", "expiries")
+        if _place_of(finding) or finding.signal in ("wait", "surge", "drop", "expiries")
         else shared + finding.fix,
+    )
+
+
+def _with_overload(surge: Finding, related: Sequence[Finding]) -> Finding:
+    """Reword a surge that harms running calls, for which more slots are the wrong fix."""
+    harmed = [
+        each for each in related if each.signal in ("slower", "failures") and _can_overload(surge, each)
+    ]
+    if not harmed:
+        return surge
+    worst = max(harmed, key=lambda each: each.affected)
+    return replace(
+        surge,
+        title=f"{surge.title}, and {worst.title}",
+        message=f"{surge.message}; the changes began together, so these calls probably overload a database or service",
+        fix=surge.fix.replace(
+            MORE_SLOTS, "give the task a rate or a concurrency limit, and do not add slots"
+        ),
     )
 
 
@@ -215,11 +338,17 @@ def _build_incident(cause: Finding, related: list[Finding], mutes: Mapping[str, 
     incident_id = hashlib.sha256(ascii(identity).encode()).hexdigest()[:8]
     peers = [each for each in findings if each.task and each.signal and each.signal == cause.signal]
     if len(peers) > 1:
-        largest = max(peers, key=lambda each: (each.level == "trouble", each.affected))
+        tasks = {each.task for each in peers}
+        largest = max(
+            peers,
+            key=lambda each: (each.level == "trouble", each.facts.get("sender") not in tasks, each.affected),
+        )
         cause, related = (
             _speak_for_peers(largest, len(peers)),
             [each for each in findings if each is not largest],
         )
+    if cause.signal == "surge":
+        cause = _with_overload(cause, related)
     title = cause.title or cause.at
     # Findings of different kinds count the same calls.
     affected = max(

@@ -12,12 +12,14 @@ from typing import Literal, NamedTuple
 from celeriac.records.activity import Activity
 
 SignalName = Literal[
-    "failures", "crashes", "expiries", "slower", "faster", "wait", "surge", "drop", "capacity"
+    "failures", "crashes", "expiries", "slower", "faster", "wait", "surge", "drop", "capacity", "slots"
 ]
 #: Five standard deviations. Every task and every possible onset is tested, so a lower bar would raise false alarms.
 MIN_SCORE = 25.0
 #: Three standard deviations suffice when a backlog has already given the place and the time.
 MIN_CAUSE_SCORE = 9.0
+#: Lost work is worth reporting at three and a half standard deviations.
+_LOSS_WEIGHT = 2.0
 _MIN_BASELINE, _MIN_OBSERVATIONS, _MIN_MISHAPS = 8, 5, 8
 #: Even very regular times are assumed to vary this much, as the variance of their logarithms.
 _MIN_VARIANCE = 0.06
@@ -52,12 +54,14 @@ class Signal(NamedTuple):
         kind: A share of the attempts, the logarithm of a time, a time itself ("mean"), or events per second.
         measure: Returns the sample of an interval, given its length in seconds.
         is_large: Whether the difference between a baseline and a later sample is worth reporting.
+        weight: Multiplies the score of a rise from zero.
     """
 
     name: SignalName
     kind: Literal["share", "time", "mean", "rate"]
     measure: Callable[[Activity, int], Sample]
     is_large: Callable[[Sample, Sample], bool]
+    weight: float = 1.0
 
     def value(self, sample: Sample) -> float:
         """Return a sample's share, its rate, or its geometric or arithmetic mean in seconds."""
@@ -83,7 +87,7 @@ class Signal(NamedTuple):
         if before.size < _MIN_BASELINE or after.size < _MIN_OBSERVATIONS or not self.is_large(before, after):
             return 0.0
         if self.kind != "time":
-            return self.contrast(before, after)
+            return self.contrast(before, after) * (1 if before.total else self.weight)
         usual, recent = (
             max(each.squares / each.size - each.mean**2, _MIN_VARIANCE) for each in (before, after)
         )
@@ -142,21 +146,38 @@ LOAD_FACTORS = (
     SLOWER._replace(is_large=lambda before, after: _is_longer(before, after, 1.4, 0)),
     SLOW_TAIL._replace(is_large=lambda before, after: after.mean >= 2 * before.mean > 0),
 )
+WAIT = Signal(
+    "wait",
+    "time",
+    lambda it, _: Sample(it.waited, it.wait_log, it.wait_log_squares),
+    lambda before, after: _is_longer(before, after, 5, 20),
+)
+#: Smaller changes, which are reported only if the runs or the broker confirm that they do harm.
+LEADS = (WAIT._replace(is_large=lambda before, after: _is_longer(before, after, 5, 4)), SENDS)
 SIGNALS = (
     FAILURES,
-    Signal("crashes", "share", lambda it, _: Sample(it.attempts + it.crashed, it.crashed), _is_more_frequent),
+    # Routine retries must not hide a rise in permanent failures.
     Signal(
-        "expiries", "share", lambda it, _: Sample(it.attempts + it.expired, it.expired), _is_more_frequent
+        "failures", "share", lambda it, _: Sample(it.attempts, it.failed), _is_more_frequent, _LOSS_WEIGHT
+    ),
+    Signal(
+        "crashes",
+        "share",
+        lambda it, _: Sample(it.attempts + it.crashed, it.crashed),
+        _is_more_frequent,
+        _LOSS_WEIGHT,
+    ),
+    Signal(
+        "expiries",
+        "share",
+        lambda it, _: Sample(it.attempts + it.expired, it.expired),
+        _is_more_frequent,
+        _LOSS_WEIGHT,
     ),
     SLOWER,
     SLOW_TAIL,
     Signal("faster", "time", _run_times, lambda before, after: _is_longer(after, before, 10, 0.1)),
-    Signal(
-        "wait",
-        "time",
-        lambda it, _: Sample(it.waited, it.wait_log, it.wait_log_squares),
-        lambda before, after: _is_longer(before, after, 5, 20),
-    ),
+    WAIT,
     SURGE,
     DROP,
 )

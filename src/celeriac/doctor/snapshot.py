@@ -32,7 +32,6 @@ from celeriac.records.stats import PERIODS, StatsStore
 from celeriac.records.tally import AttemptTotals
 from celeriac.redaction import redacted
 from celeriac.schedule.reading import read_enabled_schedules
-from celeriac.schedule.slots import DeclaredSchedule
 from celeriac.stores.sql import open_engine_if_database_exists
 from celeriac.system.deadlines import start_call
 from celeriac.transports.registry import load_driver, probe_broker, read_server
@@ -105,6 +104,9 @@ class LazyBackgroundReading(Generic[T]):
 
     def _read(self) -> T:
         try:
+            # CPython 3.11 can raise this when two threads parse source at once, as `inspect.signature` may.
+            with suppress(SystemError):
+                return self._read_value()
             return self._read_value()
         except (ReadingUnavailable, RuleDisabled):  # These already give their reason.
             raise
@@ -138,128 +140,80 @@ class SystemSnapshot:
         self.load = load
         self.now = time.time()
         self._within_s = within_s
-        self.broker: LazyBackgroundReading[str | None] = self._make_lazy_reading(
-            "broker", self._broker_unreachable_reason
+        self._define_broker_readings(plan, load)
+        self._define_worker_readings(plan, load)
+        self._define_backlog_readings(plan, load)
+        self._define_store_readings(plan, load)
+
+    def _define_broker_readings(self, plan: Plan, load: Callable[[], Celery]) -> None:
+        self.broker = self._reading("broker", self._broker_unreachable_reason)
+        self.queues = self._broker_reading("queues", lambda: broker.queues(plan, load, letters={}))
+        self.holders = self._broker_reading("holders", lambda: broker.all_consumers(plan, load))
+        self.server: LazyBackgroundReading[ServerState | None] = self._broker_reading(
+            "server", lambda: read_server(plan, "redis", None)
         )
-        self.queues: LazyBackgroundReading[list[broker.QueueReport]] = self._make_lazy_reading(
-            "queues", self._skip_if_broker_unreachable(lambda: broker.queues(plan, load, letters={}))
-        )
-        self.holders: LazyBackgroundReading[list[ConsumerState]] = self._make_lazy_reading(
-            "holders", self._skip_if_broker_unreachable(lambda: broker.all_consumers(plan, load))
-        )
-        self.server: LazyBackgroundReading[ServerState | None] = self._make_lazy_reading(
-            "server", self._skip_if_broker_unreachable(lambda: read_server(plan, "redis", None))
-        )
-        self.postgres: LazyBackgroundReading[PostgresState | None] = self._make_lazy_reading(
-            "postgres", self._read_postgres_server_state
-        )
-        self.alarms: LazyBackgroundReading[list[RabbitMQAlarm]] = self._make_lazy_reading(
+        self.postgres = self._reading("postgres", self._read_postgres_server_state)
+        self.alarms: LazyBackgroundReading[list[RabbitMQAlarm]] = self._reading(
             "alarms", lambda: read_server(plan, "alarms", [])
         )
-        self.differing: LazyBackgroundReading[dict[str, str]] = self._make_lazy_reading(
-            "differing",
-            self._skip_if_broker_unreachable(
-                lambda: servers.find_queues_with_mismatched_arguments(plan, load)
-            ),
+        self.differing = self._broker_reading(
+            "differing", lambda: servers.find_queues_with_mismatched_arguments(plan, load)
         )
-        self.policies: LazyBackgroundReading[list[HarmfulPolicy]] = self._make_lazy_reading(
+        self.policies: LazyBackgroundReading[list[HarmfulPolicy]] = self._reading(
             "policies", lambda: read_server(plan, "policies", [])
         )
-        self.permissions: LazyBackgroundReading[list[str]] = self._make_lazy_reading(
-            "permissions", self._skip_if_broker_unreachable(lambda: read_server(plan, "permissions", []))
+        self.permissions: LazyBackgroundReading[list[str]] = self._broker_reading(
+            "permissions", lambda: read_server(plan, "permissions", [])
         )
-        self.registered: LazyBackgroundReading[dict[str, set[str]]] = self._make_lazy_reading(
+        self.cluster: LazyBackgroundReading[list[ClusterNode]] = self._broker_reading(
+            "cluster", lambda: read_server(plan, "cluster", [])
+        )
+        self.clocks = self._reading("clocks", lambda: servers.measure_clock_skews(plan))
+
+    def _define_worker_readings(self, plan: Plan, load: Callable[[], Celery]) -> None:
+        self.app = self._reading("app", load)
+        self.up = self._reading("up", lambda: processes.read_supervisor_state(plan))
+        self.pulses = self._reading("pulses", lambda: heartbeats.read_all(str(heartbeats_folder(plan))))
+        self.disks = self._reading("disks", lambda: host.read_disk_statuses(plan))
+        self.beats = self._reading("beats", lambda: host.find_beat_processes(plan))
+        self.memory = self._reading("memory", lambda: host.measure_worker_memory(self.pulses.result()))
+        self.registered = self._reading(
             "registered", lambda: servers.registered_tasks_by_worker(load(), self.live_worker_names())
         )
-        self.cluster: LazyBackgroundReading[list[ClusterNode]] = self._make_lazy_reading(
-            "cluster", self._skip_if_broker_unreachable(lambda: read_server(plan, "cluster", []))
-        )
-        self.stalls: LazyBackgroundReading[list[stalls.StalledQueue]] = LazyBackgroundReading(
-            "stalls", self._find_stalled_queues, 2 * within_s
-        )
-        self.blocked: LazyBackgroundReading[PendingCounts] = self._make_lazy_reading(
-            "blocked", self._count_blocked_tasks
-        )
-        self.staged: LazyBackgroundReading[PendingCounts] = self._make_lazy_reading(
-            "staged", lambda: self._count_pending_tasks("staged")
-        )
-        self.unplanned: LazyBackgroundReading[dict[str, list[str]]] = self._make_lazy_reading(
-            "unplanned", self._tasks_sent_without_plan
-        )
-        self.app: LazyBackgroundReading[Celery] = self._make_lazy_reading("app", load)
-        self.results: LazyBackgroundReading[None] = self._make_lazy_reading(
-            "results", self._check_result_backend
-        )
-        self.coordination: LazyBackgroundReading[LeaseTerm | None] = self._make_lazy_reading(
-            "coordination", self._read_beat_lease
-        )
-        self.letters: LazyBackgroundReading[list[LetterCount]] = self._make_lazy_reading(
-            "letters", self._count_unresolved_letters
-        )
-        self.lost_chords: LazyBackgroundReading[list[chords.LostChord]] = self._make_lazy_reading(
-            "lost_chords", self._skip_if_broker_unreachable(self._find_chords_with_lost_tasks)
-        )
-        self.declared: LazyBackgroundReading[list[DeclaredSchedule]] = self._make_lazy_reading(
-            "declared", lambda: read_enabled_schedules(load())
-        )
-        self.schedules: LazyBackgroundReading[list[ScheduleReport]] = self._make_lazy_reading(
-            "schedules", self._read_schedules
-        )
-        self.breakers: LazyBackgroundReading[list[breakers.BreakerReport]] = self._make_lazy_reading(
-            "breakers", self._read_breaker_reports
-        )
-        self.spool: LazyBackgroundReading[spool.SpoolReport | None] = self._make_lazy_reading(
-            "spool", self._read_spool_report
-        )
-        self.outbox: LazyBackgroundReading[outbox.OutboxReport | None] = self._make_lazy_reading(
-            "outbox", lambda: outbox.read_outbox_report(plan, load)
-        )
-        self.clocks: LazyBackgroundReading[list[servers.ClockSkew]] = self._make_lazy_reading(
-            "clocks", lambda: servers.measure_clock_skews(plan)
-        )
-        self.up: LazyBackgroundReading[processes.SupervisorState | None] = self._make_lazy_reading(
-            "up", lambda: processes.read_supervisor_state(plan)
-        )
-        self.pulses: LazyBackgroundReading[list[heartbeats.Heartbeat]] = self._make_lazy_reading(
-            "pulses", lambda: heartbeats.read_all(str(heartbeats_folder(plan)))
-        )
-        self.disks: LazyBackgroundReading[list[host.DiskStatus]] = self._make_lazy_reading(
-            "disks", lambda: host.read_disk_statuses(plan)
-        )
-        self.beats: LazyBackgroundReading[list[host.BeatProcess]] = self._make_lazy_reading(
-            "beats", lambda: host.find_beat_processes(plan)
-        )
-        self.memory: LazyBackgroundReading[list[host.WorkerMemory]] = self._make_lazy_reading(
-            "memory", lambda: host.measure_worker_memory(self.pulses.result())
-        )
-        self.workers: LazyBackgroundReading[workers.WorkerReadings] = LazyBackgroundReading(
-            "workers", self._read_workers, 2 * within_s
-        )
-        self.stuck: LazyBackgroundReading[list[stuck.StuckTask]] = LazyBackgroundReading(
-            "stuck", self._find_stuck_tasks, 2 * within_s
-        )
-        self.floods: LazyBackgroundReading[list[floods.Flood]] = LazyBackgroundReading(
-            "floods", self._find_floods, 2 * within_s
-        )
-        self.recent_totals: LazyBackgroundReading[dict[tuple[str, str], AttemptTotals]] = (
-            self._make_lazy_reading("recent_totals", self._read_recent_totals)
-        )
-        self.repeats: LazyBackgroundReading[list[tuple[RunRecord, Repeat]]] = self._make_lazy_reading(
-            "repeats", self._find_repeats
-        )
-        self.type_errors: LazyBackgroundReading[list[tuple[FailureSummary, Letter]]] = (
-            self._make_lazy_reading("type_errors", self._read_type_errors)
-        )
-        self.dead_parts: LazyBackgroundReading[list[dead_parts.ChordWithDeadParts]] = self._make_lazy_reading(
+        self.workers = self._second_reading("workers", self._read_workers)
+        self.stuck = self._second_reading("stuck", self._find_stuck_tasks)
+        self.dead_holders = self._second_reading("dead_holders", self._find_dead_holders)
+
+    def _define_backlog_readings(self, plan: Plan, load: Callable[[], Celery]) -> None:
+        self.stalls = self._second_reading("stalls", self._find_stalled_queues)
+        self.blocked = self._reading("blocked", self._count_blocked_tasks)
+        self.blocked_tasks = self._second_reading("blocked_tasks", self._sample_blocked_tasks)
+        self.waiting_tasks = self._second_reading("waiting_tasks", self._sample_waiting_tasks)
+        self.staged = self._reading("staged", lambda: self._count_pending_tasks("staged"))
+        self.unplanned = self._reading("unplanned", self._tasks_sent_without_plan)
+        self.floods = self._second_reading("floods", self._find_floods)
+        self.spool = self._reading("spool", self._read_spool_report)
+        self.outbox = self._reading("outbox", lambda: outbox.read_outbox_report(plan, load))
+        self.lost_chords = self._broker_reading("lost_chords", self._find_chords_with_lost_tasks)
+        self.dead_parts = self._reading(
             "dead_parts", lambda: dead_parts.find_chords_with_dead_parts(plan, load)
         )
-        self.overlaps: LazyBackgroundReading[list[stuck.HeldUpSchedule]] = self._make_lazy_reading(
+
+    def _define_store_readings(self, plan: Plan, load: Callable[[], Celery]) -> None:
+        self.results = self._reading("results", self._check_result_backend)
+        self.coordination = self._reading("coordination", self._read_beat_lease)
+        self.letters = self._reading("letters", self._count_unresolved_letters)
+        self.declared = self._reading("declared", lambda: read_enabled_schedules(load()))
+        self.schedules = self._reading("schedules", self._read_schedules)
+        self.breakers = self._reading("breakers", self._read_breaker_reports)
+        self.recent_totals = self._reading("recent_totals", self._read_recent_totals)
+        self.repeats = self._reading("repeats", self._find_repeats)
+        self.type_errors = self._reading("type_errors", self._read_type_errors)
+        self.overlaps = self._reading(
             "overlaps", lambda: stuck.find_held_up_schedules(plan, load, self.schedules.result())
         )
-        self.changes = self._make_lazy_reading("changes", lambda: changes.read_changes(plan, self.now))
-        self.dead_holders = LazyBackgroundReading("dead_holders", self._find_dead_holders, 2 * within_s)
-        self.mutes = self._make_lazy_reading("mutes", lambda: read_mutes(plan))
-        self.blocked_tasks = LazyBackgroundReading("blocked_tasks", self._sample_blocked_tasks, 2 * within_s)
+        self.changes = self._reading("changes", lambda: changes.read_changes(plan, self.now))
+        self.mutes = self._reading("mutes", lambda: read_mutes(plan))
 
     def start_readings(self, names: Iterable[str]) -> None:
         """Start the named readings concurrently."""
@@ -283,18 +237,22 @@ class SystemSnapshot:
         """Return whether any process of the plan is running, or raise `ReadingUnavailable`."""
         return self.up.result() is not None or bool(self.live_consumers())
 
-    def _make_lazy_reading(self, name: str, take: Callable[[], T]) -> LazyBackgroundReading[T]:
+    def _reading(self, name: str, take: Callable[[], T]) -> LazyBackgroundReading[T]:
         return LazyBackgroundReading(name, take, self._within_s)
 
-    def _skip_if_broker_unreachable(self, take: Callable[[], T]) -> Callable[[], T]:
-        """Wrap a reading so that it is skipped if the broker is unreachable."""
+    def _second_reading(self, name: str, take: Callable[[], T]) -> LazyBackgroundReading[T]:
+        """Return a reading that has time to wait for another one first."""
+        return LazyBackgroundReading(name, take, 2 * self._within_s)
+
+    def _broker_reading(self, name: str, take: Callable[[], T]) -> LazyBackgroundReading[T]:
+        """Return a reading that is skipped if the broker is unreachable."""
 
         def read_if_reachable() -> T:
             if self.broker.result() is not None:
                 raise ReadingUnavailable("broker", "the broker cannot be reached")
             return take()
 
-        return read_if_reachable
+        return self._reading(name, read_if_reachable)
 
     def _broker_unreachable_reason(self) -> str | None:
         """Return the reason why the broker is unreachable, or None if it is reachable."""
@@ -411,6 +369,22 @@ class SystemSnapshot:
                 if counts.known_task_count(queue, "blocked")
                 for task in pending.scan(TaskFilter(), queue, limit=_SAMPLE_SIZE, states=["blocked"]).tasks
             ]
+
+    def _sample_waiting_tasks(self) -> list[PendingTask]:
+        sample: list[PendingTask] = []
+        with PendingTasks(self.plan, self.load) as pending:
+            for queue in self.queues.result():
+                counts: dict[PendingState, int | None] = {
+                    "ready": queue.ready,
+                    "scheduled": queue.delayed,
+                    "blocked": queue.blocked,
+                }
+                for state, count in counts.items():
+                    if count and queue.name != self.plan.letters.queue:
+                        sample += pending.scan(
+                            TaskFilter(), queue.name, limit=_SAMPLE_SIZE, states=[state]
+                        ).tasks
+        return sample
 
     def _tasks_sent_without_plan(self) -> dict[str, list[str]]:
         """Return the names of the queued tasks that lack Celeriac's send time, by queue."""

@@ -5,6 +5,7 @@ from contextlib import closing
 
 import pytest
 
+from celeriac.app import create_app
 from celeriac.cli.doctor import print_findings
 from celeriac.console.pages.doctor import redact_findings
 from celeriac.console.search_box import format_search, parse_search
@@ -152,3 +153,16 @@ def test_workflow_names_its_longest_part(console):
         attempt("b", began + 2, run_s=40, root_id="a", parent_id="a"),
     )
     assert f"Of 43s, the longest part was {TASK}: 40s." in client.get("/workflows/a").text
+
+
+def test_missing_workers_are_one_problem(console):
+    client = console()
+    with closing(create_app(client.plan)) as app:
+        app.send_task(TASK)
+
+    def check():
+        problems = get(client, "/")["problems"]
+        assert "DOC-202" in [each["code"] for each in problems]
+        return [each["title"] for each in problems]
+
+    assert "No workers are running." not in eventually(check)

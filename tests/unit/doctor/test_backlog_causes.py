@@ -25,7 +25,7 @@ SEEDS = [0, *(pytest.param(seed, marks=pytest.mark.full) for seed in range(1, 10
 def simulate(seed, incident):
     """Return the activity of three workers with two slots each, and the age of the oldest waiting call."""
     chance, cells, sent_at = random.Random(seed), defaultdict(Activity), 0.0
-    slots, tasks = [(0.0, slot // 2) for slot in range(6)], ("bill", "mail", "export")
+    slots, tasks = [(0.0, slot) for slot in range(6)], ("bill", "mail", "export")
 
     def state(at):
         return USUAL | (incident if at >= ONSET else {})
@@ -34,9 +34,9 @@ def simulate(seed, incident):
         rates = [state(sent_at)[task] for task in tasks]
         sent_at += chance.expovariate(sum(rates))
         (task,) = chance.choices(tasks, rates)
-        free_at, worker = heapq.heappop(slots)
-        while worker >= state(free_at)["workers"]:
-            free_at, worker = heapq.heappop(slots)
+        free_at, slot = heapq.heappop(slots)
+        while slot // 2 >= state(free_at)["workers"] or slot % 2 >= state(free_at).get("slots", 2):
+            free_at, slot = heapq.heappop(slots)
         if (at := max(free_at, sent_at)) >= NOW:
             return [
                 ActivityRow(10, *key, cell) for key, cell in sorted(cells.items()) if key[0] < NOW
@@ -46,8 +46,8 @@ def simulate(seed, incident):
             task
         ]
         run_s *= chance.lognormvariate(0, 0.2)
-        heapq.heappush(slots, (at + run_s, worker))
-        name = f"web-{worker}@{now['host']}"
+        heapq.heappush(slots, (at + run_s, slot))
+        name = f"web-{slot // 2}@{now['host']}"
         cells[math.floor(sent_at / 10) * 10, task, "default", "", ""].sent += 1
         for key in ((task, "default", "", now["host"]), ("", "", name, ""), (task, "default", name, "")):
             cells[math.floor(at / 10) * 10, *key].started += 1
@@ -56,19 +56,21 @@ def simulate(seed, incident):
             ended.add_times(run_s, at - sent_at)
 
 
-def diagnose(incident, seed=0, live=(), tasks=None, **queue):
+def diagnose(incident, seed=0, live=(), running=2, tasks=None, **queue):
     rows, age_s = simulate(seed, incident)
     plan = Plan(pools={"web": Pool(queues=("default",), concurrency=2)}, tasks=tasks or {})
     usual = {"ready": 50, "oldest_age_s": age_s, "paused_at": None, "max_wait_s": None, "blocked_by": {}}
     changes = [
-        ExplainedChange(it, is_isolated=_is_isolated(it, rows, NOW)) for it in detect_changes(rows, NOW)
+        ExplainedChange(it, is_isolated=_is_isolated(it, rows, NOW))
+        for it in detect_changes(rows, NOW, with_leads=True)
     ]
     snapshot = SimpleNamespace(
         plan=plan,
         now=NOW,
         changes=SimpleNamespace(result=lambda: changes),
         queues=SimpleNamespace(result=lambda: [SimpleNamespace(name="default", **usual | queue)]),
-        live_worker_names=lambda: live,
+        live_consumers=lambda: [SimpleNamespace(name=it, running=running, unacked=0) for it in live],
+        waiting_tasks=SimpleNamespace(result=list),
     )
     return join_findings(plan, list(check_changes.judge(snapshot)), {})
 
@@ -79,6 +81,7 @@ def diagnose(incident, seed=0, live=(), tasks=None, **queue):
     [
         ({"workers": 1}, "has lost 2 of its 3 workers"),
         ({"workers": 1, "host": "b"}, "has lost 2 of its 3 workers"),
+        ({"slots": 1}, "has fewer working slots"),
         ({"bill": 4.0}, "bill is being sent more often"),
         ({"run_s": 4.8}, "times slower"),
         ({"run_s": 4.8, "host": "b"}, "times slower since release b"),
@@ -99,7 +102,13 @@ def test_change_that_the_workers_keep_up_with_is_not_reported(change, seed):
     assert diagnose(change, seed) == ()
 
 
-def test_connected_workers_are_not_lost():
+def test_connected_workers_that_take_nothing_need_a_restart():
+    (found,) = diagnose({"workers": 1}, live=["web-1@a", "web-2@a"], running=0)
+    assert found.cause.fix.startswith("restart web-1@a and web-2@a")
+    assert [each.message.endswith("1 other task waits longer too") for each in found.symptoms] == [True]
+
+
+def test_busy_workers_are_not_lost():
     assert [each.cause.signal for each in diagnose({"workers": 1}, live=["web-1@a", "web-2@a"])] == ["wait"]
 
 

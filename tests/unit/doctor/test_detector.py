@@ -8,9 +8,9 @@ from collections import defaultdict
 
 import pytest
 
+from celeriac.doctor.accounts import describe_change
 from celeriac.doctor.changes import ExplainedChange
 from celeriac.doctor.detector import detect_changes
-from celeriac.doctor.rules.changes import describe_change
 from celeriac.records.activity import Activity, ActivityRow
 
 START = 1_800_000_000
@@ -176,3 +176,28 @@ def test_end_of_a_batch_is_not_a_drop():
         for at in range(0, 300, 10)
     ]
     assert detect_changes(rows, START + 400) == []
+
+
+def test_sender_that_starts_just_after_the_records_has_no_baseline():
+    rows = [
+        ActivityRow(10, START + at, "bill" if at else "mail", "default", "", "", Activity(sent=30))
+        for at in range(0, 200, 10)
+    ]
+    assert [change.before for change in detect_changes(rows, START + 200)] == [None]
+
+
+def test_routine_retries_do_not_hide_permanent_failures():
+    rows = [
+        ActivityRow(
+            10,
+            START + at,
+            "bill",
+            "default",
+            "",
+            "",
+            Activity(succeeded=12, retried=6, first_failures=5, failed=2 * (at >= 100)),
+        )
+        for at in range(0, 200, 10)
+    ]
+    (change,) = (each for each in detect_changes(rows, START + 200) if each.signal == "failures")
+    assert describe_change(ExplainedChange(change), START + 200).level == "trouble"

@@ -7,6 +7,7 @@ import sys
 import threading
 import time
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -94,3 +95,8 @@ SystemSnapshot(Plan(broker="redis://127.0.0.1:1/0"), None).start_readings([])
 assert {"kombu.transport.virtual.exchange", "celeriac.transports.redis.channel"} <= sys.modules.keys()
 """
     subprocess.run([sys.executable, "-c", program], check=True)
+
+
+def test_reading_is_repeated_after_an_interpreter_error():
+    read = Mock(side_effect=[SystemError("AST constructor recursion depth mismatch"), 7])
+    assert LazyBackgroundReading("holders", read, within_s=60).result() == 7

@@ -9,6 +9,7 @@ from typing import get_args
 import pytest
 
 from celeriac.doctor import Finding
+from celeriac.doctor.accounts import MORE_SLOTS
 from celeriac.doctor.incidents import _CAUSES, join_findings
 from celeriac.doctor.rules import RULES
 from celeriac.doctor.signals import SignalName
@@ -116,3 +117,44 @@ def test_update_state_is_a_progress_report(system):
         return before, last_report(self.request.id) is not None
 
     assert export.apply().get() == (None, True)
+
+
+def change(signal, task, since=0, **fields):
+    return finding("task-changed", task, signal=signal, task=task, queues=("c",), since=since, **fields)
+
+
+BACKFILL = change("surge", "x", busy_slots=2, level="advice", fix=MORE_SLOTS)
+
+
+@pytest.mark.parametrize(
+    ("cause", "symptom", "is_joined"),
+    [
+        (BACKFILL, slower("y", 10), True),
+        (BACKFILL, slower("y", -60), False),
+        (BACKFILL, slower("y", facts={"workers": "w1"}), False),
+        (change("surge", "x", busy_slots=0.1), slower("y"), False),
+        (BACKFILL, change("failures", "y", quoted_error="HTTPError: 429"), True),
+        (BACKFILL, change("failures", "y", quoted_error="KeyError('timeout')"), False),
+        (change("crashes", "x"), change("failures", "x", quoted_error="WorkerLostError()"), True),
+        (change("crashes", "x"), change("failures", "x", quoted_error="KeyError()"), False),
+        (change("failures", "x", quoted_error="ReadTimeout()"), slower("y"), True),
+        (change("faster", "x"), change("drop", "y", facts={"sender": "x"}), True),
+        (change("faster", "x"), change("drop", "y"), False),
+        (BACKFILL, change("drop", "y", facts={"waiting": "scheduled"}), False),
+        (change("failures", "x", facts={"release": "v2"}), slower("y", facts={"release": "v2"}), True),
+    ],
+)
+def test_changes_of_different_kinds_are_joined_only_with_evidence(cause, symptom, is_joined):
+    related = [each.related for each in join_findings(PLAN, [symptom, cause], {})]
+    assert [it.signal for each in related for it in each] == [symptom.signal] * is_joined
+
+
+def test_surge_that_slows_other_tasks_gets_no_more_slots():
+    (incident,) = join_findings(PLAN, [BACKFILL, slower("y")], {})
+    assert "do not add slots" in incident.cause.fix
+
+
+def test_detector_supersedes_the_rule_that_repeats_it():
+    flood = finding("queue-flooded", "a", code="DOC-510", task="x", queues=("a",), facts={"task": "x"})
+    (incident,) = join_findings(PLAN, [flood, slower("x")], {})
+    assert (incident.symptoms, [each.code for each in incident.superseded]) == ((), ["DOC-510"])

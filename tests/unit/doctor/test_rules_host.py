@@ -14,6 +14,8 @@ import pytest
 
 from celeriac.control.processes import LOCK, STATE, ProcessState, SupervisorState
 from celeriac.doctor.rules import broker
+from celeriac.doctor.rules.plan import check_plan_changed_since_start
+from celeriac.doctor.snapshot import SystemSnapshot
 from celeriac.observe.heartbeat import HeartbeatFile, heartbeats_folder
 from celeriac.observe.vitals import LongRun, MemoryGrowth
 from celeriac.plan import Pool, Queue, Resources
@@ -161,3 +163,12 @@ def test_worker_near_its_memory_limit_is_reported(system, beating):
 
 def test_the_folder_of_heartbeats_is_the_one_that_workers_write_to(system, tmp_path: Path):
     assert heartbeats_folder(system(**ONE).plan) == tmp_path / ".celeriac" / "workers"
+
+
+def test_slow_examination_does_not_backdate_a_worker(system, beating, tmp_path):
+    source = tmp_path / "celeriac.toml"
+    source.write_text("")
+    os.utime(source, (time.time() - 60, time.time() - 60))
+    snapshot = SystemSnapshot(system(**ONE, source=source).plan, None, within_s=60)
+    snapshot.now -= 120
+    assert list(check_plan_changed_since_start.judge(snapshot)) == []

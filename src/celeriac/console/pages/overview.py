@@ -154,6 +154,10 @@ def _add_problems(
     parts = [part for problem in found for part in (problem, *problem.related)]
     # A finding says more about its subject than a condition does, unless the condition can be undone.
     explained = {part.link for part in parts} | {button.path for part in parts for button in part.buttons}
+    if any(
+        it.rule == "queue-unread" for each in shown if not each.mute for it in (each.cause, *each.related)
+    ):
+        explained.add("/workers")
 
     def is_new(problem: Problem) -> bool:
         return (problem.buttons[0].path if problem.buttons else problem.link) not in explained

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import time
 from collections.abc import Iterator
 from contextlib import suppress
 
@@ -153,7 +154,8 @@ def check_plan_changed_since_start(snapshot: SystemSnapshot) -> Iterator[Finding
     )
     for worker in snapshot.pulses.result():
         if worker.alive:
-            started.setdefault(worker.name.partition("@")[0], snapshot.now - worker.up_s)
+            # The uptime was read after `snapshot.now`, on a busy host by many seconds.
+            started.setdefault(worker.name.partition("@")[0], time.time() - worker.up_s)
     older = sorted(name for name, since in started.items() if since < written_at)
     if older:
         yield Finding(

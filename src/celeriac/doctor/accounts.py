@@ -1,0 +1,402 @@
+"""Puts a change and its evidence into words, with the action that fits it."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Sequence
+from statistics import median
+from typing import NamedTuple
+
+from celeriac.control.worker_queries import pool_of_worker
+from celeriac.doctor.changes import LONG_RUN_S, ExplainedChange
+from celeriac.doctor.detector import Change
+from celeriac.doctor.error_kinds import CRASH, STORAGE, classify_error
+from celeriac.doctor.finding import Finding, Remedy, Subject, format_short_name_list, round_to_ms
+from celeriac.pending import PendingTask
+from celeriac.redaction import shell_quote
+from celeriac.units import format_count, format_elapsed_seconds, format_latency
+
+#: Fewer calls that keep failing point to their own arguments, and not to the task.
+_MIN_FAILING_CALLS = 3
+_MUCH_SLOWER = 5.0
+#: A slower loop is usually a task that polls or pages.
+RUNAWAY_PER_S = 2.0
+_TRAIT_FIXES = {
+    "value": "see whose calls these are, and what has changed in their data or account",
+    "shape": "find the sender that has changed this argument, and roll it back or make the task accept both forms",
+    "size": "find the sender that passes more data, and split the work into smaller calls",
+    "duplicates": "look for a second sender or scheduler, or one that retries, and make the task unique",
+}
+MORE_SLOTS = "add slots, or give the task a limit or its own queue"
+_HOST_FIX = "check the connections, settings and load of that host"
+
+
+class _Account(NamedTuple):
+    """A change in words. `title` continues the task's name."""
+
+    title: str
+    message: str
+    fix: str
+    is_trouble: bool = False
+    suggests_pause: bool = False
+
+
+def _describe_lost_capacity(explained: ExplainedChange, now: float, idle: Sequence[str]) -> Finding:
+    change = explained.change
+    queues, silent = format_short_name_list(change.queues), format_short_name_list(change.silent_workers)
+    elapsed = format_elapsed_seconds(now - change.since)
+    account = _account_of_workers(change, elapsed, idle) if silent else _account_of_slots(explained, elapsed)
+    return Finding(
+        at=f"queue {queues}",
+        title=f'Queue "{queues}" {account.title}',
+        level="trouble" if account.is_trouble else "advice",
+        message=account.message,
+        fix=account.fix,
+        facts={
+            "before": round_to_ms(change.before),
+            "now": round_to_ms(change.after),
+            **({"missing": silent} if silent else {}),
+        },
+        subject=Subject("queue", change.queues[0]),
+        remedies=tuple(Remedy("recycle-worker", name) for name in idle[:1]),
+        queues=change.queues,
+        affected=change.affected,
+        since=change.since,
+        signal=change.signal,
+    )
+
+
+def _account_of_workers(change: Change, elapsed: str, idle: Sequence[str]) -> _Account:
+    message = (
+        f"{format_short_name_list(change.silent_workers)} stopped running tasks {elapsed} ago, "
+        f"and {format_count(round(change.after), 'worker')} cannot keep up"
+    )
+    if names := format_short_name_list(idle):
+        message += f"; {names} {'are' if idle[1:] else 'is'} connected and idle, but not consuming"
+        fix = f"restart {names}; then look in the logs for a cancelled consumer or a lost connection"
+    else:
+        pool = pool_of_worker(change.silent_workers[0])
+        fix = (
+            "replace the missing workers"
+            + (f": celeriac worker {shell_quote(pool)}" if pool else "")
+            + "; then look in their logs, the process manager and the autoscaler for why they stopped"
+        )
+    return _Account(
+        f"has lost {len(change.silent_workers)} of its {change.before:.0f} workers", message, fix, True
+    )
+
+
+def _account_of_slots(explained: ExplainedChange, elapsed: str) -> _Account:
+    change = explained.change
+    account = _Account(
+        "has fewer working slots" + (f" since release {change.release}" if change.release else ""),
+        f"for {elapsed}, its workers have finished the work of {change.after:.1f} slots despite a backlog, "
+        f"compared with {change.before:.1f} before",
+        "restore the pool's concurrency if it was lowered; otherwise look for time lost between tasks, "
+        "such as process restarts or a slow broker or result backend",
+    )
+    return _with_occupant(account, explained)
+
+
+def _with_occupant(account: _Account, explained: ExplainedChange) -> _Account:
+    if explained.occupant is None:
+        return account
+    task, calls = explained.occupant
+    return account._replace(
+        message=f"{account.message}; {task} has held {format_count(calls, 'slot')} for over {LONG_RUN_S}s",
+        fix=f"give {task} its own pool or a concurrency limit, or {account.fix}",
+    )
+
+
+def _with_evidence(account: _Account, explained: ExplainedChange) -> _Account:
+    """Add the change of route or the trait, whose action replaces a guess from the signal alone."""
+    change, trait = explained.change, explained.trait
+    if former := format_short_name_list(explained.former_queues):
+        return account._replace(
+            title=f'has moved to queue "{format_short_name_list(change.queues)}"',
+            message=f"{account.message} on this queue; it used to run on {former}",
+            fix=f"route it back to {former}, or give its new queue the slots for it",
+            suggests_pause=False,
+        )
+    if trait is None:
+        return account
+    fix = _TRAIT_FIXES[trait.kind]
+    if change.signal in ("failures", "crashes"):
+        fix = f"{fix}; {account.fix}"
+    elif trait.kind == "value" and change.signal != "faster":
+        fix += "; a key and a concurrency limit keep them from taking every slot"
+    return account._replace(
+        title=f"{account.title} {trait.summary}".rstrip(),
+        message=f"{account.message}; {trait.evidence}",
+        fix=fix,
+        # A pause would also stop the healthy calls.
+        suggests_pause=account.suggests_pause and trait.kind != "value",
+    )
+
+
+def _fix_for_workers(explained: ExplainedChange, workers: str) -> str:
+    change, kind = explained.change, classify_error(explained.error)
+    if change.signal == "expiries":
+        return f"check the clock and the prefetch of {workers}, because the other workers are healthy"
+    if kind is STORAGE:
+        fix = f"stop {workers}, because the other workers are healthy, and {STORAGE.fix} of that host"
+    else:
+        fix = f"restart {workers}, because the other workers are healthy; if it recurs, {_HOST_FIX}"
+    return fix + (
+        "; then replay the dead letters" if change.signal == "failures" and change.recent.failed else ""
+    )
+
+
+def describe_change(
+    explained: ExplainedChange, now: float, waiting: Sequence[PendingTask] = (), idle: Sequence[str] = ()
+) -> Finding:
+    """Return the finding for a change.
+
+    Args:
+        explained: The change and its evidence.
+        now: The time in epoch seconds.
+        waiting: For a drop, some calls that were sent but have not run.
+        idle: For a loss of workers, those that are connected and have no task.
+    """
+    change = explained.change
+    if change.signal in ("capacity", "slots"):
+        return _describe_lost_capacity(explained, now, idle)
+    if waiting:
+        ((place, _),) = Counter((each.state, each.queue, each.reason) for each in waiting).most_common(1)
+        waiting = [each for each in waiting if (each.state, each.queue, each.reason) == place]
+    account = _with_evidence(_account_of(explained), explained)
+    if waiting:
+        account = _with_waiting_calls(account, explained, waiting)
+    title, fix, subject = account.title, account.fix, Subject("task-name", change.task)
+    pause = f"celeriac pause {shell_quote(f'task:{change.task}')}"
+    remedies: tuple[Remedy, ...] = ()
+    if change.workers and not change.release:
+        workers = format_short_name_list(change.workers)
+        title, subject = f"{title} on {workers}", Subject("worker", change.workers[0])
+        fix = _fix_for_workers(explained, workers)
+        remedies = (Remedy("recycle-worker", change.workers[0]),)
+    elif account.suggests_pause:
+        fix, remedies = (
+            f"{fix}; until then, pause the task: {pause}",
+            (Remedy("pause", f"task:{change.task}"),),
+        )
+    if change.release:
+        title, fix = (
+            f"{title} since release {change.release}",
+            f"roll back release {change.release} unless this is intended, or {fix}",
+        )
+    error = explained.error or (change.recent.error if change.signal == "failures" else "")
+    return Finding(
+        at=f"task {change.task}",
+        title=f"{change.task} {title}",
+        level="trouble" if account.is_trouble else "advice",
+        message=f"for {format_elapsed_seconds(now - change.since)}, {account.message}"
+        + (f"; the latest error is {error}" if error else ""),
+        fix=fix,
+        facts={
+            "before": round_to_ms(change.before),
+            "now": round_to_ms(change.after),
+            "queues": ", ".join(change.queues),
+            **{
+                name: value
+                for name, value in (
+                    ("workers", ", ".join(change.workers)),
+                    ("release", change.release),
+                    ("error", error and change.recent.error),
+                    ("sender", explained.sender),
+                    ("example", explained.example),
+                    ("waiting", waiting[0].state if waiting else None),
+                )
+                if value
+            },
+        },
+        subject=subject,
+        remedies=remedies,
+        commands=(pause,) if pause in fix else (),
+        task=change.task,
+        queues=(waiting[0].queue,) if waiting else change.queues,
+        affected=change.affected,
+        busy_slots=None
+        if change.signal in ("crashes", "wait")
+        else round_to_ms(change.recent.run_s / max(now - change.since, 1)),
+        since=change.since,
+        signal=change.signal,
+        quoted_error=explained.error,
+        quoted_key=explained.trait.value if explained.trait else "",
+    )
+
+
+def _account_of(explained: ExplainedChange) -> _Account:
+    change = explained.change
+    if change.signal in ("surge", "drop"):
+        return _account_of_volume(explained)
+    if change.signal == "wait":
+        return _with_occupant(_account_of_time(change), explained)
+    if change.signal == "expiries":
+        return _account_of_expiries(explained)
+    return (
+        _account_of_time(change) if change.signal in ("slower", "faster") else _account_of_failures(explained)
+    )
+
+
+def _with_waiting_calls(drop: _Account, explained: ExplainedChange, calls: Sequence[PendingTask]) -> _Account:
+    """Explain a drop by the place where its calls are waiting."""
+    call, message = calls[0], f"{drop.message}; at least {len(calls)} of its calls are"
+    if call.state == "scheduled":
+        delays_s = [each.due_at - each.sent_at for each in calls if each.due_at and each.sent_at]
+        return _Account(
+            "is being scheduled for later instead of running",
+            f"{message} scheduled"
+            + (
+                f", typically for {format_elapsed_seconds(median(delays_s))} after they were sent"
+                if delays_s
+                else ""
+            ),
+            "check the countdown or eta that its sender sets, including the unit, the time zone and the clock; "
+            "the calls that are already scheduled keep their time",
+        )
+    if call.reason == "pause":
+        return _Account(
+            "is paused", f"{message} held by a pause", "resume it if the pause is no longer needed"
+        )
+    if call.state == "blocked":
+        return _Account(
+            "is blocked",
+            f"{message} blocked ({call.reason})",
+            f"see what they are waiting for: celeriac why {shell_quote(call.id)}",
+        )
+    message = f"{message} waiting for a worker in queue {call.queue}"
+    if call.queue not in explained.change.queues:
+        return _Account(
+            f'has moved to queue "{call.queue}"', message, "correct its route, or consume that queue"
+        )
+    fix = "see what its workers are running instead, such as tasks of a higher priority or of another queue"
+    return _with_occupant(_Account("is not getting a slot", message, fix), explained)
+
+
+def _compared(change: Change, value: str) -> str:
+    if change.workers:
+        return f" on {format_short_name_list(change.workers)}, compared with {value} on the other workers"
+    return "" if change.before is None else f", compared with {value} before"
+
+
+def _account_of_expiries(explained: ExplainedChange) -> _Account:
+    change, (usual_s, lifetime_s) = explained.change, explained.lifetimes_s
+    message = f"{change.after:.0%} of the calls of {change.task} have expired"
+    message += _compared(change, f"{change.before or 0:.0%}")
+    fix = "shorten the wait in its queue, or check the expires and the clock of its sender"
+    if lifetime_s is not None and (usual_s is None or lifetime_s < usual_s / 2):
+        side = "before" if lifetime_s < 0 else "after"
+        message += f"; they now expire {format_latency(abs(lifetime_s))} {side} they are sent"
+        fix = "check the expires that its sender sets, including the unit and the time zone; then resend the calls"
+    return _Account("expires before it runs", message, fix, True)
+
+
+def _account_of_failures(explained: ExplainedChange) -> _Account:
+    change = explained.change
+    task, recent, is_mostly = change.task, change.recent, change.after >= 0.5
+    compared = _compared(change, f"{change.before or 0:.0%}")
+    if change.signal == "crashes":
+        message = f"{change.after:.0%} of the attempts of {task} have ended in a crash{compared}"
+        return _Account(
+            "keeps losing its process",
+            message,
+            f"{CRASH.fix}, and at the input of the calls that crash",
+            True,
+            is_mostly,
+        )
+    message = (
+        f"{change.after:.0%} of the attempts of {task} have failed{compared} "
+        f"(in all, {recent.retried} retried, {recent.failed} failed permanently, {recent.succeeded} succeeded)"
+    )
+    if change.affected < _MIN_FAILING_CALLS:
+        return _Account(
+            "has a few calls that keep failing",
+            message,
+            "look at the arguments of these calls, and cancel them if they cannot succeed",
+        )
+    kind = classify_error(explained.error or recent.error)
+    # If only the permanent failures have risen, the retries are routine.
+    if recent.retried > recent.failed and change.after * recent.attempts > 1.5 * recent.failed:
+        fix = kind.fix if kind else "check the service that it calls"
+        fix += "; give the task a circuit breaker, since retries add to the load"
+        return _Account("is failing and retrying", message, fix, change.after >= 0.25, is_mostly)
+    return _Account(
+        "is failing",
+        message,
+        f"{kind.fix if kind else 'fix the cause of the error'}, then replay the dead letters",
+        True,
+        is_mostly,
+    )
+
+
+def _account_of_time(change: Change) -> _Account:
+    task, recent, factor = change.task, change.recent, change.after / (change.before or change.after)
+    times = format_latency(change.after) + _compared(change, format_latency(change.before))
+    if change.signal == "wait":
+        fix = "see what fills its queue or its limit; if that work is expected, add slots or raise the limit"
+        return _Account("waits longer to start", f"{task} has typically waited {times}", fix)
+    message = f"{task} has typically taken {times}"
+    if change.is_tail:
+        message = f"a minority of slow calls has raised the mean run time of {task} to {times}"
+    if change.signal == "faster":
+        return _Account(
+            f"ends {1 / factor:.0f} times sooner",
+            message,
+            "check that it still does its work, and does not hide an error",
+        )
+    if recent.cpu_wait_s > recent.run_s / 2:
+        cause, fix = (
+            "waiting for a CPU",
+            "find what else is using the CPUs, or add hosts; more slots on the same host would make it slower",
+        )
+    elif recent.cpu_s > recent.run_s / 2:
+        cause, fix = "computing", "check whether its inputs have grown or its code has changed"
+    else:
+        cause = "waiting, not computing" if recent.cpu_s else ""
+        fix = (
+            "check the database or service that it calls, which the stack of a running call shows; "
+            "do not add slots, which would add to that load"
+        )
+    title = f"is {round(factor, 1 if factor < 3 else 0):g} times slower"
+    if change.is_tail:
+        title = "has some calls that take far longer"
+        fix = f"find what the slow calls have in common, and give them a timeout; {fix}"
+    return _Account(
+        title,
+        message + (f"; it spends the time {cause}" if cause else ""),
+        fix,
+        factor >= _MUCH_SLOWER and not change.is_tail,
+    )
+
+
+def _account_of_volume(explained: ExplainedChange) -> _Account:
+    change, sender = explained.change, explained.sender
+    rate = f"{format_count(round(60 * change.after), 'time')} a minute" + _compared(
+        change, f"{60 * (change.before or 0):.0f}"
+    )
+    if change.signal == "drop":
+        title = "has almost stopped running" if change.after else "has stopped running"
+        return _Account(
+            title,
+            f"{change.task} has started {rate}" + (f"; {sender} used to send it" if sender else ""),
+            f"unless it is paused or its work is done, check {sender or 'the process that sends it'}",
+        )
+    message = f"{change.task} has been sent {rate}"
+    if explained.is_loop:
+        route = "" if sender == change.task else f" through {sender}"
+        return _Account(
+            "keeps sending itself",
+            f"{message}; each call comes from an earlier one{route}",
+            "give the loop a condition that ends it, and cancel the waiting calls",
+            change.after >= RUNAWAY_PER_S,
+            True,
+        )
+    is_flood = change.after >= 4 * (change.before or 0)
+    fix = f"check {sender or 'the process that sends it'}; if the calls are expected, {MORE_SLOTS}"
+    return _Account(
+        "is being sent much more often" if is_flood else "is being sent more often",
+        message + (f"; {sender} sends it" if sender else ""),
+        fix,
+        suggests_pause=is_flood,
+    )
