@@ -60,12 +60,10 @@ class Tasks:
             return self.call(arguments, task_id, **call)
         if action == "hold":
             text = f"{who} %d {arguments}"
-            to_send, _ = self.claims.store_newest_duplicate_message(
+            stored = self.claims.store_newest_duplicate_message(
                 self.name, self.rule, who, lambda number: (text % number).encode()
             )
-            if to_send is None:
-                return who
-            action, edition = "send", to_send
+            self.take(stored.to_send)
         if action == "send":
             self.arrive(who, edition, arguments)
         return who if action != "drop" else ""
@@ -316,7 +314,7 @@ def test_debounce_runs_the_last_call_after_the_quiet_period(
     assert one.call(4) != first
 
 
-def test_call_is_not_lost_if_its_task_starts_while_the_call_is_stored(
+def test_call_is_refused_if_its_task_starts_before_the_call_is_stored(
     tasks: Callable[[DuplicateCallRule], Tasks], time: Time
 ) -> None:
     for others_come in (False, True):
@@ -328,13 +326,8 @@ def test_call_is_not_lost_if_its_task_starts_while_the_call_is_stored(
         one.finish()
         if others_come:
             one.call(3)
-        edition, _ = one.claims.store_newest_duplicate_message(
-            one.name, one.rule, first, lambda number: b"never"
-        )
-        assert edition is not None
-        one.arrive(first, edition, 4)
-        one.finish()
-        assert (first, 4) in one.ran
+        stored = one.claims.store_newest_duplicate_message(one.name, one.rule, first, lambda number: b"never")
+        assert stored is None
 
 
 def test_continuous_calls_cannot_postpone_a_debounced_run_forever(

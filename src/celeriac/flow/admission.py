@@ -18,7 +18,7 @@ from typing import TypeVar
 from celeriac.coordination.permits import ParkedMessage
 from celeriac.errors import CeleriacError, CoordinationError, QueueFull
 from celeriac.events import emit
-from celeriac.flow.claims import DuplicateCallDecision
+from celeriac.flow.claims import DuplicateCallDecision, StoredDuplicate
 from celeriac.flow.context import FlowContext
 from celeriac.flow.dependencies import TaskDependencyTracker
 from celeriac.flow.dispatcher import BlockedMessage, PermitDispatcher, ReadyAndBlockedMessages
@@ -29,7 +29,7 @@ from celeriac.flow.store_timeout import StoreTimeoutRunner
 from celeriac.flow.unique import UniqueTaskCoordinator
 from celeriac.flow.worker_limits import is_any_worker_sweeping_store
 from celeriac.message import TaskMessage
-from celeriac.publish.admission import ATTEMPTS_PER_DEADLINE, CallMerged, Delivery
+from celeriac.publish.admission import ATTEMPTS_PER_DEADLINE, CallMerged, Delivery, HeldCall
 from celeriac.publish.batching import body_bytes
 from celeriac.stores import REDIS_SCHEMES
 from celeriac.system.deadlines import allow_for_size
@@ -162,16 +162,14 @@ class FlowAdmission:
 
     def admit(self, messages: Sequence[TaskMessage], delivery: Delivery) -> None:
         """Publish the messages that have their permits, park the others, and store held duplicates in their claims."""
-        if not self._is_store_visible_to_workers(messages):
+        held = [message for message in messages if message.held_call is not None]
+        if not (held or self._is_store_visible_to_workers(messages)):
             delivery.publish(messages)
             return
         try:
-            self._route(
-                self._fit_queues([item for item in messages if item.merge != "held"], delivery), delivery
-            )
-            for message in messages:
-                if message.merge == "held":
-                    self._hold(message, delivery)
+            self._route([message for message in messages if message.held_call is None], delivery)
+            for message in held:
+                self._hold(message, delivery)
         except Exception as error:
             self._confirm_claims(delivery)
             unsent = delivery.unsent(messages)
@@ -181,7 +179,7 @@ class FlowAdmission:
             raise
 
     def _route(self, messages: Sequence[TaskMessage], delivery: Delivery) -> None:
-        routing = self._reserve(messages, delivery)
+        routing = self._reserve(self._fit_queues(messages, delivery), delivery)
         delivery.publish(routing.ready)
         if routing.blocked:
             self._park(routing, delivery)
@@ -260,25 +258,47 @@ class FlowAdmission:
         self._full_limits.difference_update(item.limit for item in handoffs)
 
     def _hold(self, message: TaskMessage, delivery: Delivery) -> None:
-        """Store a duplicate call in its claim, or send it if the claim has ended in the meantime."""
-        copy = message.copy()
-        try:
-            with allow_for_size(len(copy.body)):
-                is_held = self._run_before_publishing(
-                    partial(self._unique.store_duplicate_call_in_claim, copy), delivery.give_up_at
-                )
-        except CoordinationError as error:
-            _report_outage([message], error)
-            message.merge = "claimed"
-            delivery.publish([message], in_doubt=True)
-        else:
-            if not is_held:
-                message.headers.update(copy.headers)
-                self._route([message], delivery)
+        """Store a duplicate call in its claim. If that fails, the call leaves the task whose id it was given."""
+        while message.merge == "held":
+            store = partial(self._unique.store_duplicate_call_in_claim, message.copy())
+            try:
+                with allow_for_size(len(message.body)):
+                    stored = self._run_before_publishing(store, delivery.give_up_at)
+            except CoordinationError as error:
+                _report_outage([message], error)
+                with delivery.doubting(message):
+                    self._claim_again(message, delivery.give_up_at, may_merge=False)
+                delivery.publish([message], in_doubt=True)
+                delivery.take_accepted()  # It has no claim to confirm.
                 return
-            delivery.accept([message])
-            self._queues_with_blocked.add(message.queue)
-        delivery.take_accepted()  # The claim's own message is still the current one.
+            if stored is not None:
+                self._accept_stored_duplicate(message, stored, delivery)
+                return
+            self._claim_again(message, delivery.give_up_at, may_merge=time.monotonic() < delivery.give_up_at)
+        self._route([message], delivery)
+
+    def _claim_again(self, message: TaskMessage, give_up_at: float, *, may_merge: bool) -> None:
+        call: HeldCall = message.held_call
+        call.reset(message)
+        self.claim(message, (lambda _: False) if may_merge else None, give_up_at)
+        if message.merged_into is None:
+            call.encode(message)
+        else:  # A task's own next run is neither joined nor dropped.
+            self._claim_again(message, give_up_at, may_merge=False)
+
+    def _accept_stored_duplicate(
+        self, message: TaskMessage, stored: StoredDuplicate, delivery: Delivery
+    ) -> None:
+        delivery.accept([message])
+        delivery.take_accepted()  # Only a message that has been published is confirmed.
+        self._queues_with_blocked.add(message.queue)
+        if stored.needs_marker:
+            announce = partial(self._unique.announce_stored_duplicate, message, stored)
+            try:
+                with allow_for_size(len(message.body)):
+                    self._run(announce, delivery.give_up_at, 1)
+            except Exception as error:  # The broker may be involved too. The call is safe in its claim.
+                emit("flow", "limit.unsent", task_id=message.id, limit=message.claim, error=str(error))
 
     def _confirm_claims(self, delivery: Delivery) -> None:
         def confirm_in_store() -> None:
@@ -369,13 +389,9 @@ def _apply_decision(decision: DuplicateCallDecision, message: TaskMessage) -> Ca
         message.headers["eta"] = datetime.fromtimestamp(not_after, UTC).isoformat()
     if task_id == message.id:
         return None
-    # Signal receivers keep the call's own headers. The message that is sent belongs to the claim's task.
     call = TaskMessage(headers=message.headers)
-    message.headers = {**call.headers, "id": task_id}
-    message.ticket = permit_ticket_of_task_id(task_id)
-    if call.headers.get("root_id") == call.id:
-        message.headers["root_id"] = task_id
-    message.properties["correlation_id"] = call.merged_into = task_id
+    message.change_id(task_id)
+    message.ticket, call.merged_into = permit_ticket_of_task_id(task_id), task_id
     return CallMerged(task_id)
 
 

@@ -5,7 +5,11 @@ reads it, decides, and writes it back unless another process was faster. It belo
 ends when that task does.
 
 The messages of one task id are numbered by *revision* (stored as `edition`), and an older revision does not run. A
-new revision only takes effect once the broker has it, so a failed send never invalidates the message before it.
+new revision only takes effect once the broker or the claim has it, so a failed send never invalidates the message
+before it.
+
+A call whose arguments matter shares a task's id only by storing its message in the claim before that task has begun.
+Any other message with the id could be overtaken by an older one, whose result the caller would then receive.
 """
 
 from __future__ import annotations
@@ -52,6 +56,11 @@ class DuplicateCallRule(NamedTuple):
     lasts_s: float = 0.0
     quiet_s: float = 0.0
     at_most_s: float = float("inf")
+
+    @property
+    def newest_wins(self) -> bool:
+        """Whether a duplicate's arguments must run, unless those of a newer call do."""
+        return self.on_conflict in ("replace", "again")
 
 
 class DeferredDuplicateCall(NamedTuple):
@@ -141,6 +150,18 @@ class DuplicateCallDecision(NamedTuple):
     not_after: float = float("inf")
 
 
+class StoredDuplicate(NamedTuple):
+    """What remains to be done for a call that a claim has stored.
+
+    Attributes:
+        needs_marker: Whether commands and the sweeper cannot find it yet.
+        to_send: Its message, if that must be published now.
+    """
+
+    needs_marker: bool
+    to_send: bytes = b""
+
+
 class ShouldRunDecision(NamedTuple):
     """Whether a delivered message may run, and the stored duplicate (if any) that must be published first.
 
@@ -222,7 +243,7 @@ class UniquenessClaimStore:
         def compute_claim_update(  # noqa: PLR0911
             claim: UniquenessClaim | None,
         ) -> tuple[UniquenessClaim | None, DuplicateCallDecision]:
-            if claim is None or (not call.is_exclusive and _has_claim_ended_at_task_start(claim, rule)):
+            if claim is None or (not call.is_exclusive and _is_vacant(claim, rule)):
                 return new_claim, DuplicateCallDecision("send", call.task_id)
             if call.is_exclusive:
                 return claim, DuplicateCallDecision("send", call.task_id)
@@ -233,14 +254,15 @@ class UniquenessClaimStore:
                 awaited != (claim.task_id, claim.issued) or time.monotonic() < give_up_at
             ):
                 return claim, DuplicateCallDecision("wait", claim.task_id, claim.issued)
-            is_over = claim.is_sent and has_ended(claim)
+            is_over = not claim.to_send and has_ended(claim)
             if is_accepted and not is_over and not may_be_lost(claim):
                 return _resolve_duplicate_call(claim, rule, call, now)
-            if claim.next_id in claim.held or (is_over and claim.held):
+            is_over = is_over or (claim.ran_before and rule.newest_wins)
+            if claim.next_id in claim.held or (is_over and (claim.held or claim.to_send)):
                 return claim, DuplicateCallDecision("recover", claim.task_id)
             if is_over or claim.is_exclusive:
                 return new_claim, DuplicateCallDecision("send", call.task_id)
-            return _issue_new_revision(replace(claim, due=now, has_begun=False))
+            return _issue_new_revision(replace(claim, due=now, has_begun=False), rule)
 
         guess = None if self._seen.get(name, _ClaimVersion()).claim else _ClaimVersion()
         while (decision := self._update_claim_atomically(name, compute_claim_update, guess)).action == "wait":
@@ -252,37 +274,30 @@ class UniquenessClaimStore:
 
     def store_newest_duplicate_message(
         self, name: str, rule: DuplicateCallRule, task_id: str, encode: Callable[[int], bytes]
-    ) -> tuple[int | None, bool]:
-        """Store the newest message of a task.
+    ) -> StoredDuplicate | None:
+        """Store the newest message of a task. Return None if it is too late for that task to run with it.
 
         Args:
             encode: Returns the message with a given revision.
-
-        Returns:
-            The revision with which to publish the message instead, if the claim has ended in the meantime. Also
-            whether this is the first message for the task that runs next.
         """
         now = self._now()
 
         def compute_claim_update(
             claim: UniquenessClaim | None,
-        ) -> tuple[UniquenessClaim | None, tuple[int | None, bool]]:
-            is_known = claim is not None and (claim.task_id == task_id or task_id in claim.held)
-            revision = (
-                claim.next_revision(task_id)
-                if claim and is_known
-                else self._next_revision_without_claim(task_id)
-            )
-            if claim is None or claim.ends_at or _has_claim_ended_at_task_start(claim, rule):
-                new_claim = UniquenessClaim(
-                    task_id, revision, since=now, newest_at=now, due=now, ran_before=True
-                )
-                return new_claim, (revision, False)
-            if rule.ends_at_start and claim.task_id != task_id and not claim.is_exclusive:
-                # Its task has started, and nothing would send a message after the claim's current one.
-                return claim, (revision, False)
+        ) -> tuple[UniquenessClaim | None, StoredDuplicate | None]:
+            if claim is None or claim.ends_at or _is_vacant(claim, rule):
+                return claim, None
+            revision = claim.next_revision(task_id)
             held = {**claim.held, task_id: DeferredDuplicateCall(revision, encode(revision))}
-            return replace(claim, held=held, newest_at=now), (None, not is_known)
+            updated = replace(claim, held=held, newest_at=now)
+            if task_id == claim.next_id:
+                return updated, StoredDuplicate(task_id not in claim.held)
+            if task_id != claim.task_id or claim.has_begun:
+                return claim, None
+            if claim.issued > claim.edition:  # The current message is lost, or is due too late.
+                promoted = _make_stored_duplicate_current(updated, task_id, now)
+                return promoted, StoredDuplicate(True, promoted.to_send)
+            return (updated, StoredDuplicate(False)) if rule.on_conflict == "replace" else (claim, None)
 
         return self._update_claim_atomically(name, compute_claim_update)
 
@@ -359,9 +374,7 @@ class UniquenessClaimStore:
                     promoted = _make_stored_duplicate_current(claim, claim.next_id, now)
                     return promoted, ShouldRunDecision(True, promoted.to_send, is_holder=True)
                 return None, ShouldRunDecision(True, is_holder=True)
-            return replace(claim, has_begun=rule.on_conflict == "replace"), ShouldRunDecision(
-                True, is_holder=True
-            )
+            return replace(claim, has_begun=rule.newest_wins), ShouldRunDecision(True, is_holder=True)
 
         decision = self._update_claim_atomically(name, compute_claim_update)
         if decision.is_handing_over:
@@ -487,10 +500,6 @@ class UniquenessClaimStore:
         document = self._store().load_document(_oldest_revision_key(task_id))
         return 0 if document is None else int(document.value)
 
-    def _next_revision_without_claim(self, task_id: str) -> int:
-        last = self.oldest_runnable_revision(task_id)
-        return last and last + 1
-
     def _read_version(self, name: str) -> _ClaimVersion:
         document = self._store().load_document(claim_document_key(name))
         found = _ClaimVersion()
@@ -543,8 +552,10 @@ def _oldest_revision_key(task_id: str) -> str:
     return f"edition:{digest_if_too_long(task_id)}"
 
 
-def _has_claim_ended_at_task_start(claim: UniquenessClaim, rule: DuplicateCallRule) -> bool:
-    """Return whether a claim that ends at the start of its task has already published its final message."""
+def _is_vacant(claim: UniquenessClaim, rule: DuplicateCallRule) -> bool:
+    """Return whether a new call takes a claim over, because it can neither join its task nor has to wait for it."""
+    if claim.ends_at:
+        return rule.newest_wins
     return rule.ends_at_start and claim.has_begun and claim.is_sent and not claim.held
 
 
@@ -557,9 +568,9 @@ def _resolve_duplicate_call(
         return claim, DuplicateCallDecision(
             rule.on_conflict, claim.task_id if rule.on_conflict == "join" else call.task_id
         )
-    if rule.on_conflict == "replace" and not (claim.has_begun or claim.is_exclusive or claim.ends_at):
+    if rule.on_conflict == "replace" and not (claim.has_begun or claim.is_exclusive or claim.ran_before):
         if claim.has_countdown and not rule.quiet_s and max(call.due, now) < claim.due:
-            return _issue_new_revision(claim)
+            return _issue_new_revision(claim, rule)
         revision = claim.next_revision(claim.task_id)
         return claim, DuplicateCallDecision("hold", claim.task_id, revision, claim.since + rule.at_most_s)
     # All calls from now on share the next run.
@@ -567,10 +578,14 @@ def _resolve_duplicate_call(
     return claim, DuplicateCallDecision("hold", claim.next_id, claim.next_revision(claim.next_id))
 
 
-def _issue_new_revision(claim: UniquenessClaim) -> tuple[UniquenessClaim, DuplicateCallDecision]:
+def _issue_new_revision(
+    claim: UniquenessClaim, rule: DuplicateCallRule
+) -> tuple[UniquenessClaim, DuplicateCallDecision]:
     """Arrange for a call to be published as a new revision of the claim's task."""
     revision = claim.next_revision(claim.task_id)
-    return replace(claim, issued=revision), DuplicateCallDecision("send", claim.task_id, revision)
+    return replace(claim, issued=revision), DuplicateCallDecision(
+        "hold" if rule.newest_wins else "send", claim.task_id, revision
+    )
 
 
 def _claim_with_current_revision(claim: UniquenessClaim, revision: int) -> UniquenessClaim:

@@ -189,7 +189,8 @@ class BlockedTaskSweeper:
         context = self._context
         policies = (*context.registered_task_policies().values(), *context.plan.tasks.values())
         if not any(
-            policy.unique and policy.unique.on_conflict in ("again", "replace") for policy in policies
+            policy.debounce or (policy.unique and policy.unique.on_conflict in ("again", "replace"))
+            for policy in policies
         ):
             return
         key = self._names.document_key(CLAIMS_MARKED)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import suppress
 from datetime import timedelta
 
 from celery import states
@@ -25,6 +24,7 @@ from celeriac.flow.claims import (
     Ending,
     NewUniqueCall,
     PublishedMessageInfo,
+    StoredDuplicate,
     UniquenessClaim,
     UniquenessClaimStore,
     claim_document_key,
@@ -150,8 +150,8 @@ class UniqueTaskCoordinator:
                 return decision._replace(not_after=decision.not_after - offset_s)
             self._end_claim_of_lost_task(name, rule, decision.task_id)
 
-    def store_duplicate_call_in_claim(self, message: TaskMessage) -> bool:
-        """Store a call in its claim. Return False if the claim has ended, and the call must be published instead."""
+    def store_duplicate_call_in_claim(self, message: TaskMessage) -> StoredDuplicate | None:
+        """Store a call in its claim. Return None if it is too late for the task whose id the message has."""
         name, rule = self._claim_name_and_rule(message)
 
         def encode_with_revision(revision: int) -> bytes:
@@ -159,17 +159,13 @@ class UniqueTaskCoordinator:
             stored.revision, stored.merge = revision, "claimed"
             return encode_stored_message(stored)
 
-        revision, is_first = self.claims.store_newest_duplicate_message(
-            name, rule, message.id, encode_with_revision
-        )
-        if revision is not None:
-            message.revision, message.merge = revision, "claimed"
-        elif is_first:
-            with suppress(
-                CoordinationError
-            ):  # The call is safe, and `add_missing_duplicate_markers` adds the marker later.
-                self.park_duplicate_marker(name, encode_stored_message(message))
-        return revision is None
+        return self.claims.store_newest_duplicate_message(name, rule, message.id, encode_with_revision)
+
+    def announce_stored_duplicate(self, message: TaskMessage, stored: StoredDuplicate) -> None:
+        """Park a stored call's marker, and publish the call if it is due. After a failure, the sweeper does both."""
+        name = self._claim_name_and_rule(message)[0]
+        self.park_duplicate_marker(name, encode_stored_message(message))
+        self._publish_waiting_duplicate(name, stored.to_send)
 
     def park_duplicate_marker(self, name: str, held: bytes) -> None:
         """Park a marker for a call that is waiting behind a duplicate, so that commands can find it."""
@@ -219,7 +215,7 @@ class UniqueTaskCoordinator:
             self._publish_waiting_duplicate(name, decision.to_send)
             # An operator who replays a dead letter wants it to run.
             may_be_superseded = message.merge is not None and not message.generation
-            if decision.runs and starts and may_be_superseded and rule.on_conflict in ("replace", "again"):
+            if decision.runs and starts and may_be_superseded and rule.newest_wins:
                 newer_id = self.claims.record_newest_started_call(
                     name, task_id, self._context.place_of(message), is_holder=decision.is_holder
                 )
@@ -243,7 +239,7 @@ class UniqueTaskCoordinator:
         while not self._try_to_end_claim(name, rule, message.id, "succeeded"):
             if time.monotonic() < give_up_at:
                 time.sleep(0.2)
-            elif rule.on_conflict in ("replace", "again") and not rule.ends_at_start:
+            elif rule.newest_wins and not rule.ends_at_start:
                 raise Reject("the call that runs after it could not be sent", requeue=True)
             else:
                 self._end_claim_in_background(name, rule, message.id, "succeeded")
@@ -313,6 +309,8 @@ class UniqueTaskCoordinator:
     def add_missing_duplicate_markers(self) -> None:
         """Add the markers that are missing, because release e689fc88 held the call or its sender died."""
         for name, claim in iter_claims(self._context.store, self._context.names):
+            if claim.to_send:
+                self.park_duplicate_marker(name, claim.to_send)
             for task_id, call in claim.held.items():
                 if task_id != claim.task_id:
                     self.park_duplicate_marker(name, call.message)

@@ -64,6 +64,7 @@ class TaskMessage(msgspec.Struct):
         arguments: Further arguments of `basic_publish`.
         chord: The chord's body, if this is a task of its header.
         done: Called after the message has been published.
+        held_call: The `publish.admission.HeldCall` of a duplicate that has yet to be stored in its claim.
     """
 
     body: Any = b""
@@ -78,6 +79,7 @@ class TaskMessage(msgspec.Struct):
     arguments: Mapping[str, Any] = {}
     chord: Any = None
     done: Callable[[], None] | None = None
+    held_call: Any = None
 
     # Limits.
     key = _Header[str](wire.KEY, str)
@@ -239,6 +241,12 @@ class TaskMessage(msgspec.Struct):
     def copy(self, **fields: Any) -> TaskMessage:
         """Return a message with its own headers, and with other values for the given fields."""
         return msgspec.structs.replace(self, **{"headers": dict(self.headers), **fields})
+
+    def change_id(self, task_id: str) -> None:
+        """Give an unencoded message another task id. Signal receivers keep the headers that they have seen."""
+        root = {"root_id": task_id} if self.headers.get("root_id") == self.id else {}
+        self.headers = {**self.headers, **root, "id": task_id}
+        self.properties["correlation_id"] = task_id
 
     def own_headers(self) -> dict[str, Any]:
         """Return the headers without the name, id and retry count, which Celery adds to a message that it sends."""

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Sequence
-from typing import Protocol
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from typing import Any, Protocol
+from uuid import uuid4
 
 from celeriac.errors import CeleriacError, QueueFull
 from celeriac.message import TaskMessage
@@ -20,12 +22,52 @@ class CallMerged(Exception):
 
     Attributes:
         is_dropped: Whether the call was discarded instead, and has no result.
+        result: The result that `apply_async` has returned for a call whose batch has not been sent yet.
     """
 
     def __init__(self, task_id: str, *, is_dropped: bool = False) -> None:
         super().__init__(task_id)
         self.task_id = task_id
         self.is_dropped = is_dropped
+        self.result: Any = None
+
+
+class HeldCall:
+    """A duplicate call, which must move to another task if its claim does not store it.
+
+    Encryption, signatures and stored bodies depend on the task id, so the message is then encoded again.
+
+    Args:
+        original: A copy of the message from before it was claimed and encoded.
+        signalled: The headers that `after_task_publish` receives.
+    """
+
+    def __init__(
+        self,
+        original: TaskMessage,
+        signalled: dict[str, Any],
+        merged: CallMerged,
+        encode: Callable[[TaskMessage], None],
+    ) -> None:
+        self._original = original
+        self._signalled = TaskMessage(headers=signalled)
+        self._merged = merged
+        self._encode = encode
+
+    def reset(self, message: TaskMessage) -> None:
+        """Make the message an unclaimed call again. It gets a new id, because other calls may share its own."""
+        original, place = self._original, message.place
+        message.body, message.headers = original.body, original.headers
+        message.content_type, message.content_encoding = original.content_type, original.content_encoding
+        message.change_id(str(uuid4()))
+        message.place = place
+
+    def encode(self, message: TaskMessage) -> None:
+        """Encode the message after `reset` and a new claim, and give the caller its task's id."""
+        self._encode(message)
+        self._signalled.merged_into = self._merged.task_id = message.id
+        if self._merged.result is not None:
+            self._merged.result.id = message.id
 
 
 class Admission(Protocol):
@@ -106,6 +148,15 @@ class Delivery:
                 self._in_doubt += (message.id for message in messages)
             raise
         self.accept(messages)
+
+    @contextmanager
+    def doubting(self, message: TaskMessage) -> Iterator[None]:
+        """If the block raises, report a message as one that a store may have accepted."""
+        try:
+            yield
+        except Exception:
+            self._in_doubt.append(message.id)
+            raise
 
     def handle_full_queue(self, error: QueueFull, messages: Sequence[TaskMessage]) -> Sequence[TaskMessage]:
         """Spool the messages for a full queue and return the others, or raise the error."""

@@ -25,7 +25,7 @@ from celeriac.message import TaskMessage, wire
 from celeriac.message.codec import ForwardedBody
 from celeriac.payloads import payload_store_of
 from celeriac.plan.brokers import connection_capabilities
-from celeriac.publish.admission import ATTEMPTS_PER_DEADLINE, Admission, Delivery
+from celeriac.publish.admission import ATTEMPTS_PER_DEADLINE, Admission, CallMerged, Delivery, HeldCall
 from celeriac.publish.batching import OnPublished, body_bytes, publish_batch, split_into_batches
 from celeriac.publish.continuations import Continuation, find_continued_request
 from celeriac.publish.fallback import (
@@ -193,16 +193,24 @@ class Publisher(ValidatingProducer):
         policy: dict[str, Any],
     ) -> None:
         """Claim, encode and send a task under flow control. Raise `CallMerged` if another task stands for it."""
+
+        def encode(message: TaskMessage) -> None:
+            self._stamp_clock(message)
+            self.encode_message(message, serializer, compression)
+
+        original, signalled = message.copy(), message.headers
         # A transaction may be rolled back, which would leave a claim behind.
         is_unsent = self._collected_ids.__contains__ if CURRENT_OUTBOX_BLOCK.get() is None else None
         started_at = time.monotonic()
         merged = admission.claim(message, is_unsent, started_at + self.deadline_s - self.waited_s)
         self._claimed_s = max(self._claimed_s, time.monotonic() - started_at)
         messages = [message] if merged is None or message.merged_into is None else []
+        if original.merge == "new" and message.merge == "held":
+            merged = merged or CallMerged(message.id)
+            message.held_call = HeldCall(original, signalled, merged, encode)
         try:
             if messages:
-                self._stamp_clock(message)
-                self.encode_message(message, serializer, compression)
+                encode(message)
         except Exception:
             admission.release(messages, self._start_send())
             raise
@@ -210,6 +218,8 @@ class Publisher(ValidatingProducer):
             self.send(messages, retry, policy)
             if message.done is not None:
                 message.done()
+            if messages and message.id == original.id:
+                return
         elif messages:
             self._collected.append(message)
             self._collected_ids.add(message.id)

@@ -193,7 +193,7 @@ def send_with_policy(
     except CallMerged as merged:
         if merged.is_dropped:
             return EagerResult(merged.task_id, None, states.IGNORED, name=task.name)
-        result = task.AsyncResult(merged.task_id)
+        result = merged.result = task.AsyncResult(merged.task_id)
         result.ignored = options.get("ignore_result", task.ignore_result)
         return result
 
