@@ -31,7 +31,7 @@ from celeriac.coordination.permits import (
     REFUSED,
     RESEND_AFTER,
 )
-from celeriac.stores.scripts import ALSO_WHEN_FULL, LuaScript
+from celeriac.stores.scripts import LuaScript
 
 SHARED_KEYS = ("places", "limits", "index", "indexed", "aliases", "handoffs")
 LIMIT_KEYS = ("running", "runs", "called", "waiting", "messages")
@@ -57,6 +57,15 @@ local function first_of(key)
   return first[1], tonumber(first[2])
 end
 
+-- Return the size of a sorted set and its lowest score. For a small set, that takes one command.
+local function survey(key)
+  local first = redis.call('ZRANGE', key, 0, 15, 'WITHSCORES')
+  return #first < 32 and #first / 2 or redis.call('ZCARD', key), tonumber(first[2]) or math.huge
+end
+
+-- A full server checks only a script's first write, and accepts one that cannot allocate memory.
+local function write_even_if_full() redis.call('ZREM', limits, '') end
+
 local function is_first(waiting, place)
   local _, first_place = first_of(waiting)
   return not first_place or tonumber(place) <= first_place
@@ -72,9 +81,11 @@ local function unindex(ticket)
 end
 
 local function add_to_index(ticket, member)
-  unindex(ticket)
+  if redis.call('HSETNX', indexed, ticket, member) == 0 then
+    unindex(ticket)
+    redis.call('HSET', indexed, ticket, member)
+  end
   redis.call('ZADD', index, 0, member)
-  redis.call('HSET', indexed, ticket, member)
   if string.find(ticket, ALIAS, 1, true) then redis.call('ZADD', aliases, 0, ticket) end
 end
 
@@ -95,16 +106,16 @@ local function clear_refusal(ticket, runs)
 end
 
 -- Remove a reservation. A hand-off of another message with this ticket stays: its place is not in that message.
+-- Either way, the script can then write to a full server.
 local function unreserve(name, number, ticket, place)
-  local _, runs, called, _, messages = keys_of(number)
-  if not redis.call('ZSCORE', called, ticket) then return false end
+  local _, _, called, _, messages = keys_of(number)
   local message = redis.call('HGET', messages, ticket)
-  if message then
-    if not (place and string.find(message, place, 1, true)) then return false end
-    drop_handoff(name, ticket, messages)
+  if message and not (place and string.find(message, place, 1, true)) then
+    write_even_if_full()
+    return false
   end
-  redis.call('ZREM', called, ticket)
-  clear_refusal(ticket, runs)
+  if redis.call('ZREM', called, ticket) == 0 then return false end
+  if message then drop_handoff(name, ticket, messages) end
   return true
 end
 
@@ -113,7 +124,10 @@ local function drop_permit(ticket, running, runs)
   redis.call('HDEL', runs, ticket, '?' .. ticket)
 end
 
+-- Return the number of permits that remain, and when the first of them expires.
 local function expire_leases(running, runs)
+  local count, first_end = survey(running)
+  if first_end > now then return count, first_end end
   for _, ticket in ipairs(redis.call('ZRANGEBYSCORE', running, '-inf', now)) do
     local grace = redis.call('HGET', runs, '?' .. ticket)
     if grace then
@@ -121,11 +135,43 @@ local function expire_leases(running, runs)
       redis.call('HDEL', runs, '?' .. ticket)
     else drop_permit(ticket, running, runs) end
   end
+  return survey(running)
 end
 
-local function sweep_by(name, time)
-  local planned = tonumber(redis.call('ZSCORE', limits, name) or nil)
-  if not planned or time < planned then redis.call('ZADD', limits, time, name) end
+local function sweep_by(name, time) redis.call('ZADD', limits, 'LT', time, name) end
+
+local function reserve(name, number, capacity, ticket, place, ttl)
+  local running, runs, called, waiting, messages = keys_of(number)
+  local is_reserved = redis.call('ZSCORE', called, ticket)
+  local is_refused = is_reserved and redis.call('HGET', runs, ticket) == REFUSED
+  if is_refused or not is_reserved then
+    if not is_first(waiting, place) then return false end
+    local used = redis.call('ZCARD', running) + redis.call('ZCARD', called) - (is_refused and 1 or 0)
+    if used >= tonumber(capacity) then return false end
+  end
+  if redis.call('HEXISTS', messages, ticket) == 1 then return false end
+  redis.call('ZADD', called, now + ttl, ticket)
+  if is_refused then redis.call('HDEL', runs, ticket) end
+  redis.call('ZADD', limits, 'NX', now + IDLE_SWEEP_AFTER, name)
+  return true
+end
+
+-- Return false if another message has this ticket.
+local function park(name, number, capacity, ticket, place, member, message, delay)
+  local _, runs, called, waiting, messages = keys_of(number)
+  if redis.call('HSETNX', places, ticket, name) == 0 then
+    if not redis.call('ZSCORE', waiting, ticket) or redis.call('HGET', indexed, ticket) ~= member then return false end
+    redis.call('HSET', messages, ticket, message)
+  elseif redis.call('HSETNX', messages, ticket, message) == 0 then
+    redis.call('HDEL', places, ticket)
+    return false
+  end
+  redis.call('ZADD', waiting, place, ticket)
+  redis.call('HSET', runs, '', capacity)
+  if redis.call('ZREM', called, ticket) == 1 then clear_refusal(ticket, runs) end
+  add_to_index(ticket, member)
+  sweep_by(name, now + delay)
+  return true
 end
 
 local function delete_if_unused(name, number)
@@ -138,7 +184,8 @@ end
 
 local function dispatch(name, number, out, expire)
   local running, runs, called, waiting, messages = keys_of(number)
-  expire_leases(running, runs)
+  local holders, lease_end = expire_leases(running, runs)
+  local reserved, reservation_end = survey(called)
   local room = MAX_HANDOFFS
   local function hand_off(ticket, message)
     redis.call('ZADD', called, now + RESEND_AFTER, ticket)
@@ -146,35 +193,33 @@ local function dispatch(name, number, out, expire)
     out[#out + 1] = {name, ticket, message}
     room = room - 1
   end
-  for _, ticket in ipairs(redis.call('ZRANGEBYSCORE', called, '-inf', now)) do
-    local message = redis.call('HGET', messages, ticket)
-    if message then
-      if room > 0 then hand_off(ticket, message) end
-    elseif expire or redis.call('HGET', runs, ticket) == REFUSED then
-      redis.call('ZREM', called, ticket)
-      clear_refusal(ticket, runs)
+  if reservation_end <= now then
+    for _, ticket in ipairs(redis.call('ZRANGEBYSCORE', called, '-inf', now)) do
+      local message = redis.call('HGET', messages, ticket)
+      if message then
+        if room > 0 then hand_off(ticket, message) end
+      elseif expire or redis.call('HGET', runs, ticket) == REFUSED then
+        redis.call('ZREM', called, ticket)
+        clear_refusal(ticket, runs)
+      end
     end
+    reserved, reservation_end = survey(called)
   end
-  local free = (tonumber(redis.call('HGET', runs, '') or nil) or 0)
-    - redis.call('ZCARD', running) - redis.call('ZCARD', called)
-  while free > 0 and room > 0 do
-    local ticket = first_of(waiting)
+  local capacity = tonumber(redis.call('HGET', runs, '') or nil) or 0
+  while holders + reserved < capacity and room > 0 do
+    local ticket = redis.call('ZPOPMIN', waiting)[1]
     if not ticket then break end
-    unpark(ticket, waiting)
+    redis.call('HDEL', places, ticket)
+    unindex(ticket)
     local message = redis.call('HGET', messages, ticket)
     if message then
       hand_off(ticket, message)
-      free = free - 1
+      reserved, reservation_end = reserved + 1, math.min(reservation_end, now + RESEND_AFTER)
     end
   end
-  if delete_if_unused(name, number) then return end
-  local _, lease_end = first_of(running)
-  local _, reservation_end = first_of(called)
-  if redis.call('EXISTS', messages) == 0 then
-    redis.call('ZADD', limits, now + IDLE_SWEEP_AFTER, name)
-  elseif lease_end or reservation_end then
-    redis.call('ZADD', limits, math.min(lease_end or math.huge, reservation_end or math.huge), name)
-  end
+  if holders + reserved == 0 then delete_if_unused(name, number)
+  elseif redis.call('EXISTS', messages) == 0 then redis.call('ZADD', limits, now + IDLE_SWEEP_AFTER, name)
+  else redis.call('ZADD', limits, math.min(lease_end, reservation_end), name) end
 end
 
 local function each_group(prefix, visit)
@@ -202,17 +247,7 @@ _RESERVE = """
 local granted = {}
 for number = 1, limit_count do
   local name, capacity, ticket, place = unpack(ARGV, number * 4 - 2, number * 4 + 1)
-  local running, runs, called, waiting, messages = keys_of(number)
-  local free = tonumber(capacity) - redis.call('ZCARD', running) - redis.call('ZCARD', called)
-  local is_reserved = redis.call('ZSCORE', called, ticket)
-  if is_reserved and redis.call('HGET', runs, ticket) == REFUSED then is_reserved, free = false, free + 1 end
-  granted[number] = 0
-  if (is_reserved or (free > 0 and is_first(waiting, place))) and redis.call('HEXISTS', messages, ticket) == 0 then
-    redis.call('ZADD', called, now + ARGV[1], ticket)
-    clear_refusal(ticket, runs)
-    redis.call('ZADD', limits, 'NX', now + IDLE_SWEEP_AFTER, name)
-    granted[number] = 1
-  end
+  granted[number] = reserve(name, number, capacity, ticket, place, ARGV[1]) and 1 or 0
 end
 return granted
 """
@@ -221,21 +256,9 @@ return granted
 _PARK = """
 local conflicts, out, numbers = {}, {}, {}
 for number = 1, limit_count do
-  local name, capacity, ticket, place, member, message, delay = unpack(ARGV, number * 7 - 6, number * 7)
-  local _, runs, called, waiting, messages = keys_of(number)
-  local is_taken = redis.call('HEXISTS', places, ticket) + redis.call('HEXISTS', messages, ticket) > 0
-  local is_same = redis.call('ZSCORE', waiting, ticket) and redis.call('HGET', indexed, ticket) == member
-  if is_taken and not is_same then conflicts[#conflicts + 1] = number - 1
-  else
-    redis.call('ZADD', waiting, place, ticket)
-    redis.call('HSET', messages, ticket, message)
-    redis.call('HSET', places, ticket, name)
-    redis.call('HSET', runs, '', capacity)
-    if redis.call('ZREM', called, ticket) == 1 then clear_refusal(ticket, runs) end
-    add_to_index(ticket, member)
-    sweep_by(name, now + delay)
-    numbers[name] = number
-  end
+  local name = ARGV[number * 7 - 6]
+  if park(name, number, unpack(ARGV, number * 7 - 5, number * 7)) then numbers[name] = number
+  else conflicts[#conflicts + 1] = number - 1 end
 end
 for number = 1, limit_count do
   local name = ARGV[number * 7 - 6]
@@ -296,16 +319,18 @@ return out
 _ACQUIRE = """
 local name, capacity, ticket, place, run, ttl, dead_run, alias = unpack(ARGV)
 local running, runs, called, waiting = keys_of(1)
-expire_leases(running, runs)
 local was_reserved = unreserve(name, 1, ticket, place)
-local rival = redis.call('ZSCORE', running, ticket) and redis.call('HGET', runs, ticket)
+local holders = expire_leases(running, runs)
+local rival = redis.call('HGET', runs, ticket)
+if was_reserved and rival == REFUSED then redis.call('HDEL', runs, ticket) end
+rival = rival and redis.call('ZSCORE', running, ticket) and rival
 local takes_over = rival == dead_run
 if takes_over then
   drop_permit(ticket, running, runs)
-  rival = false
+  rival, holders = false, holders - 1
 end
 local is_next = was_reserved or takes_over or is_first(waiting, place)
-if not is_next or redis.call('ZCARD', running) >= tonumber(capacity) then
+if not is_next or holders >= tonumber(capacity) then
   if redis.call('EXISTS', waiting) == 1 then redis.call('HSET', runs, '', capacity) end
   if was_reserved and not rival then
     redis.call('ZADD', called, now + RESEND_AFTER, ticket)
@@ -347,7 +372,7 @@ for number = 1, limit_count do
     if ttl ~= '0' and redis.call('HEXISTS', messages, ticket) == 0 then
       redis.call('ZADD', called, now + ttl, ticket)
     end
-  end
+  else write_even_if_full() end
   numbers[name] = number
 end
 for number = 1, limit_count do
@@ -362,7 +387,11 @@ return out
 #: ARGV: name, ticket, optional place. Returns hand-offs.
 _CANCEL = """
 local out = {}
-if unreserve(ARGV[1], 1, ARGV[2], ARGV[3]) then dispatch(ARGV[1], 1, out) end
+if unreserve(ARGV[1], 1, ARGV[2], ARGV[3]) then
+  local _, runs = keys_of(1)
+  clear_refusal(ARGV[2], runs)
+  dispatch(ARGV[1], 1, out)
+end
 return out
 """
 
@@ -538,16 +567,15 @@ _DRAINING = {
     "park_accepted": _UNLESS_LATE + _PARK,
     "transfer": _TRANSFER,
     "confirm": _CONFIRM,
-    "acquire": _UNLESS_LATE + _ACQUIRE,
     "renew": _RENEW,
-    "release": _RELEASE,
-    "cancel": _CANCEL,
     "dispatch": _DISPATCH,
     "postpone": _POSTPONE,
     "withdraw": _WITHDRAW,
     "reindex": _REINDEX,
     "prune_handoffs": _PRUNE_HANDOFFS,
 }
+#: So must these, whose own first write is a removal.
+_REMOVING = {"acquire": _UNLESS_LATE + _ACQUIRE, "release": _RELEASE, "cancel": _CANCEL}
 _READING = {
     "due": "return redis.call('ZRANGEBYSCORE', limits, '-inf', now, 'LIMIT', ARGV[1], ARGV[2])",
     "names": "return redis.call('ZSCAN', limits, ARGV[1], 'COUNT', 2000)",
@@ -570,6 +598,6 @@ _READING = {
     "summarize": _SUMMARIZE,
     "count": _COUNT,
 }
-SCRIPTS = {name: LuaScript(_PRELUDE + text) for name, text in (_ADDING | _READING).items()} | {
-    name: LuaScript(ALSO_WHEN_FULL + _PRELUDE + text) for name, text in _DRAINING.items()
+SCRIPTS = {name: LuaScript(_PRELUDE + text) for name, text in (_ADDING | _REMOVING | _READING).items()} | {
+    name: LuaScript(_PRELUDE + "write_even_if_full()" + text) for name, text in _DRAINING.items()
 }
