@@ -46,7 +46,7 @@ name = "shop"
 imports = ["network_workload"]
 broker = "{broker}"
 results = "{store}"
-coordination = "{store}"
+coordination = "{coordination}"
 state = "{records}"
 
 [queues.default]
@@ -209,6 +209,7 @@ def running_deployment(
     servers: Mapping[str, str],
     skews_s: Mapping[str, int],
     names: tuple[str, ...] = (*COMMANDS,),
+    coordination: str = "store",
 ) -> Iterator[Deployment]:
     """Start one process on each host.
 
@@ -217,6 +218,7 @@ def running_deployment(
         servers: The URLs of "broker" and "store", and of "records" unless they are in a file.
         skews_s: The error of each host's clock, if it has one.
         names: The hosts to start.
+        coordination: The link to the coordination store. With "broker", Redis parks and releases tasks itself.
     """
     urls = {"records": f"sqlite:///{folder}/records.db", **servers}
     deployment = Deployment(folder)
@@ -225,7 +227,9 @@ def running_deployment(
     clock = compile_wrong_clock(folder) if skews_s else None
     values = {"console_port": deployment.console_port, "shared": folder}
     with ExitStack() as stack:
-        (folder / "celeriac.toml").write_text(PLAN.format(**urls, **values).replace('"network_workload"', ""))
+        (folder / "celeriac.toml").write_text(
+            PLAN.format(**urls, **values, coordination=urls[coordination]).replace('"network_workload"', "")
+        )
         deployment.app = celeriac.create_app(folder / "celeriac.toml")
         stack.callback(deployment.app.close)
         deployment.runs = stack.enter_context(closing(RunStore(urls["records"], folder)))
@@ -234,7 +238,11 @@ def running_deployment(
             environ = {"NETWORK_TEST_FOLDER": str(folder), "NETWORK_TEST_HOST": name, "C_FORCE_ROOT": "1"}
             if name in skews_s:
                 environ |= {"LD_PRELOAD": str(clock), "NETWORK_TEST_SKEW": str(skews_s[name])}
-            plan = PLAN.format(**(urls | {server: link.url for server, link in links.items()}), **values)
+            plan = PLAN.format(
+                **(urls | {server: link.url for server, link in links.items()}),
+                **values,
+                coordination=links[coordination].url,
+            )
             project = stack.enter_context(closing(Project(folder / name, plan=plan, environ=environ)))
             shutil.copy(Path(__file__).with_name("network_workload.py"), project.folder)
             deployment.hosts[name] = Host(name, project, links)

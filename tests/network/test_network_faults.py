@@ -188,7 +188,8 @@ def whole_matrix() -> list[Round]:
 @pytest.mark.parametrize("broker", BROKERS)
 def test_sample_of_faults_loses_nothing(broker, clocks, servers, skews_s, tmp_path, time_budget):
     rounds = random_rounds((SEED, broker, clocks), [name for name in FAULTS if name != "long cut"])
-    with running_deployment(tmp_path, servers, skews_s) as deployment:
+    coordination = "broker" if broker == "redis" else "store"
+    with running_deployment(tmp_path, servers, skews_s, coordination=coordination) as deployment:
         deployment.wait_until_every_role_works()
         for _ in range(2):
             time_budget(run_round(deployment, next(rounds)), RECOVERY_S[broker])

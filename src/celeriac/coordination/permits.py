@@ -274,6 +274,40 @@ class PermitStore(Protocol):
         """Bring the groups up to date with changes made by an earlier release. This is quick if there are none."""
 
 
+class GateLimit(NamedTuple):
+    """A limit that a message must pass, with its group if it is parked there and its reservation time if not."""
+
+    applicant: ConcurrencyPermitRequest
+    group: str
+    reserve_for: timedelta
+
+
+class Gate(NamedTuple):
+    """What a broker needs to apply a message's limits while it stores the message.
+
+    Attributes:
+        limits: The keys and script arguments of each limit, by name and in order.
+        record_ending: What completes the message's stored form, after its body and headers.
+    """
+
+    ticket: str
+    shared_keys: tuple[str, ...]
+    limits: Mapping[str, tuple[tuple[str, ...], tuple[str | int, ...]]]
+    record_ending: bytes
+
+
+class BrokerPermitStore(PermitStore, Protocol):
+    """A store that can share a database with the broker."""
+
+    def build_gate(self, limits: Sequence[GateLimit], record_ending: bytes) -> Gate:
+        """Return the gate for a message. This makes no request."""
+
+    def release_and_publish(
+        self, permits: Sequence[Permit], reserve_for: timedelta, ready_lists: tuple[str, ...]
+    ) -> list[ParkedMessage]:
+        """Like `release`, but queue the next tasks itself if a gate has parked them for one of these lists."""
+
+
 def summarize_parked_positions(places: Mapping[str, Sequence[int]], reached: int) -> list[ParkedGroupSummary]:
     """Return a summary for each group, given the queue positions of its tasks."""
     return [

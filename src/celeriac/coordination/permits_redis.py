@@ -16,6 +16,8 @@ from celeriac.coordination.permits import (
     AcquirePermitResult,
     Classify,
     ConcurrencyPermitRequest,
+    Gate,
+    GateLimit,
     LimitDueForSweep,
     LimitUsage,
     ParkedGroupSummary,
@@ -59,7 +61,7 @@ class _ParkedTaskIndexEntry(NamedTuple):
 
 
 class RedisPermitStore:
-    """The `PermitStore` protocol on Redis.
+    """The `BrokerPermitStore` protocol on Redis.
 
     Args:
         run: Runs a script with keys and arguments.
@@ -77,7 +79,17 @@ class RedisPermitStore:
         self._key = key
         self._clock = clock
         self._cached_keys = lru_cache(maxsize=1000)(self._redis_keys_for_script)
-        self._shared_keys = [key("permits", name) for name in SHARED_KEYS]
+        self._shared_keys = tuple(key("permits", name) for name in SHARED_KEYS)
+
+    def build_gate(self, limits: Sequence[GateLimit], record_ending: bytes) -> Gate:
+        encoded = {}
+        for request, group, reserve_for in limits:
+            member = _ParkedTaskIndexEntry(group, request.place, request.ticket, request.limit)
+            encoded[request.limit] = (
+                self._keys_of(request.limit),
+                (*request, member.encode(), to_ms(reserve_for)),
+            )
+        return Gate(limits[0].applicant.ticket, self._shared_keys, encoded, record_ending)
 
     def reserve_permits(self, applicants: Sequence[ConcurrencyPermitRequest], ttl: timedelta) -> list[bool]:
         granted: list[bool] = []
@@ -156,11 +168,18 @@ class RedisPermitStore:
         return renewed
 
     def release(self, *permits: Permit, reserve_for: timedelta = timedelta()) -> list[ParkedMessage]:
+        return self.release_and_publish(permits, reserve_for, ())
+
+    def release_and_publish(
+        self, permits: Sequence[Permit], reserve_for: timedelta, ready_lists: tuple[str, ...]
+    ) -> list[ParkedMessage]:
         handoffs: list[ParkedMessage] = []
         for chunk in _split_into_chunks(permits):
             limits = [permit.limit for permit in chunk]
             handoffs += _parse_parked_messages(
-                self._run_permit_script("release", limits, _to_ms_or_zero(reserve_for), *_flatten(chunk))
+                self._run_permit_script(
+                    "release", limits, _to_ms_or_zero(reserve_for), *_flatten(chunk), lists=ready_lists
+                )
             )
         return handoffs
 
@@ -384,14 +403,18 @@ class RedisPermitStore:
             return 0
         return math.ceil((self._clock.now() + time_left_s(ANSWER_TIMEOUT_S + size_allowance_s())) * 1000)
 
-    def _run_permit_script(self, script: str, limits: Sequence[str], *arguments: Any) -> Any:
+    def _run_permit_script(
+        self, script: str, limits: Sequence[str], *arguments: Any, lists: tuple[str, ...] = ()
+    ) -> Any:
         is_common = len(limits) <= _CACHED_REPEATS and len(set(limits)) <= 1
-        keys = self._cached_keys(*limits) if is_common else self._redis_keys_for_script(*limits)
+        keys = (self._cached_keys if is_common else self._redis_keys_for_script)(lists, *limits)
         return self._run_script(SCRIPTS[script], keys, arguments)
 
-    def _redis_keys_for_script(self, *limits: str) -> EncodedScriptKeys:
-        keys = [self._key(f"permits:{kind}", limit) for limit in limits for kind in LIMIT_KEYS]
-        return EncodedScriptKeys([*self._shared_keys, *keys])
+    def _redis_keys_for_script(self, lists: tuple[str, ...], *limits: str) -> EncodedScriptKeys:
+        return EncodedScriptKeys([*self._shared_keys, *_flatten(map(self._keys_of, limits)), *lists])
+
+    def _keys_of(self, limit: str) -> tuple[str, ...]:
+        return tuple(self._key(f"permits:{kind}", limit) for kind in LIMIT_KEYS)
 
 
 def _split_into_chunks(items: Iterable[T]) -> Iterator[list[T]]:

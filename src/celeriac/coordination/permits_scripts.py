@@ -18,6 +18,15 @@ Shared keys:
     handoffs  set: limit and ticket of each hand-off
 
 Release e689fc88 does not maintain the last four, so readers verify what they find there.
+
+A task that the broker's send script has parked is one record (see `message.codec`) that contains its envelope:
+
+    envelope  {"properties":{"delivery_tag":"TIME SHARED }}
+    record    [{"push":"ROUTE TTL LENGTH","envelope":{"delivery_tag":" SHARED ENDING
+
+SHARED has LENGTH bytes and ends with the body and the unclosed headers, so those are stored once. ROUTE is the SHA-1
+of the task's last limit and its ready list, and TTL is its reservation time there. Decoding ignores the added fields,
+so a record that any release has changed no longer has them, and is handed off.
 """
 
 from __future__ import annotations
@@ -42,16 +51,16 @@ def to_ms(duration: timedelta) -> int:
     return max(1, round(duration.total_seconds() * 1000))
 
 
-_PRELUDE = (
-    "local RESEND_AFTER, IDLE_SWEEP_AFTER, MAX_HANDOFFS, REFUSED, ALIAS = "
-    f"{to_ms(RESEND_AFTER)}, {to_ms(IDLE_SWEEP_AFTER)}, {MAX_HANDOFFS}, '{REFUSED}', '{ALIAS_SEPARATOR}'"
-    r"""
+_HEAD = """
 local t = redis.call('TIME'); local now = t[1] * 1000 + math.floor(t[2] / 1000)
 local places, limits, index, indexed, aliases, handoffs = unpack(KEYS, 1, 6)
 local limit_count = (#KEYS - 6) / 5
-
 local function keys_of(number) return unpack(KEYS, 2 + number * 5, 6 + number * 5) end
-
+"""
+_FUNCTIONS = (
+    "local RESEND_AFTER, IDLE_SWEEP_AFTER, MAX_HANDOFFS, REFUSED, ALIAS = "
+    f"{to_ms(RESEND_AFTER)}, {to_ms(IDLE_SWEEP_AFTER)}, {MAX_HANDOFFS}, '{REFUSED}', '{ALIAS_SEPARATOR}'"
+    r"""
 local function first_of(key)
   local first = redis.call('ZRANGE', key, 0, 0, 'WITHSCORES')
   return first[1], tonumber(first[2])
@@ -182,7 +191,28 @@ local function delete_if_unused(name, number)
   return true
 end
 
-local function dispatch(name, number, out, expire)
+local function route_of(name, list) return redis.sha1hex(name .. '\0' .. list) end
+
+-- Queue a parked task if this is its last limit and its list is among `lists`. Return the end of its reservation.
+local function publish(name, number, ticket, record, lists)
+  local route, ttl, length, from = string.match(record, '^%[{"push":"(%x+) (%d+) (%d+)","envelope":{"delivery_tag":"()')
+  for _, list in ipairs(route and lists or {}) do
+    if route == route_of(name, list) then
+      local _, _, called, _, messages = keys_of(number)
+      -- A queue's TTL counts from the time in the tag. It is formatted in halves, which fit a 32-bit server.
+      local start = string.format('{"properties":{"delivery_tag":"%x%06x', math.floor(now / 2 ^ 24), now % 2 ^ 24)
+      -- After an error, the task must still become a hand-off.
+      if type(redis.pcall('LPUSH', list, start .. string.sub(record, from, from + length - 1) .. '}}')) ~= 'number' then
+        return
+      end
+      redis.call('HDEL', messages, ticket)
+      redis.call('ZADD', called, now + ttl, ticket)
+      return now + ttl
+    end
+  end
+end
+
+local function dispatch(name, number, out, expire, lists)
   local running, runs, called, waiting, messages = keys_of(number)
   local holders, lease_end = expire_leases(running, runs)
   local reserved, reservation_end = survey(called)
@@ -213,8 +243,10 @@ local function dispatch(name, number, out, expire)
     unindex(ticket)
     local message = redis.call('HGET', messages, ticket)
     if message then
-      hand_off(ticket, message)
-      reserved, reservation_end = reserved + 1, math.min(reservation_end, now + RESEND_AFTER)
+      -- The last task of a full round is handed off, because its confirmation starts the next round.
+      local reserved_until = room > 1 and publish(name, number, ticket, message, lists)
+      if reserved_until then room = room - 1 else hand_off(ticket, message) end
+      reserved, reservation_end = reserved + 1, math.min(reservation_end, reserved_until or now + RESEND_AFTER)
     end
   end
   if holders + reserved == 0 then delete_if_unused(name, number)
@@ -231,6 +263,51 @@ local function each_group(prefix, visit)
     visit(group, member)
     from = '[' .. group .. '\1'
   end
+end
+"""
+)
+_PRELUDE = _HEAD + _FUNCTIONS
+
+#: Runs inside the broker's send script, and replaces its `last` and `push`. After the messages, ARGV has for each
+#: gate: the message's number, the ending of its record, the number of its limits, and for each of those the index of
+#: its keys, name, capacity, ticket, place, index member and reservation time. Then come the index of the shared keys,
+#: and `last`.
+GATED_PUSH = (
+    """
+last = tonumber(ARGV[#ARGV])
+local places, limits, index, indexed, aliases, handoffs = unpack(KEYS, ARGV[#ARGV - 1], ARGV[#ARGV - 1] + 5)
+local function keys_of(first) return unpack(KEYS, first, first + 4) end
+"""
+    + _FUNCTIONS
+    + r"""
+local gates, at, push_now = {}, last + 1, push
+while at < #ARGV - 1 do
+  gates[tonumber(ARGV[at])] = at
+  at = at + 3 + 7 * ARGV[at + 2]
+end
+
+function push(list, envelope, number)
+  local gate = gates[number]
+  if not gate then return push_now(list, envelope) end
+  local final = gate + 3 + 7 * (ARGV[gate + 2] - 1)
+  for each = gate + 3, final, 7 do
+    local keys, name, capacity, ticket, place, member, ttl = unpack(ARGV, each, each + 6)
+    if not reserve(name, keys, capacity, ticket, place, ttl) then
+      local shared = string.sub(envelope, string.find(envelope, '.', 1, true), -3)
+      local start = '[{"push":"' .. route_of(ARGV[final + 1], list) .. ' ' .. ARGV[final + 6] .. ' '
+      while true do
+        local record = start .. #shared .. '","envelope":{"delivery_tag":"' .. shared .. ARGV[gate + 1]
+        if park(name, keys, capacity, ticket, place, member, record, RESEND_AFTER) then return end
+        -- Another message with this task id is stored, so this one gets an alias. Its ticket is its last header.
+        local old = string.match(ticket, ALIAS .. string.rep('[0-9a-f]', 12) .. '$') or ''
+        local new = ALIAS .. string.sub(redis.sha1hex(ticket .. ARGV[gate + 1]), 1, 12)
+        ticket = string.sub(ticket, 1, -#old - 1) .. new
+        shared = string.sub(shared, 1, -#old - 2) .. new .. '"'
+        member = string.sub(member, 1, -#old - #name - 2) .. new .. '\0' .. name
+      end
+    end
+  end
+  push_now(list, envelope)
 end
 """
 )
@@ -362,8 +439,10 @@ return renewed
 """
 
 #: ARGV: reservation time, then name, ticket and run of each permit. Returns hand-offs.
+#: KEYS ends with the broker's lists to which it may publish.
 _RELEASE = """
-local ttl, out, numbers = ARGV[1], {}, {}
+limit_count = (#ARGV - 1) / 3
+local ttl, out, numbers, lists = ARGV[1], {}, {}, {unpack(KEYS, 7 + limit_count * 5)}
 for number = 1, limit_count do
   local name, ticket, run = unpack(ARGV, number * 3 - 1, number * 3 + 1)
   local running, runs, called, _, messages = keys_of(number)
@@ -378,7 +457,8 @@ end
 for number = 1, limit_count do
   local name, _, _, _, _, messages = ARGV[number * 3 - 1], keys_of(number)
   if numbers[name] == number then
-    if redis.call('EXISTS', messages) == 1 then dispatch(name, number, out) else delete_if_unused(name, number) end
+    if redis.call('EXISTS', messages) == 1 then dispatch(name, number, out, false, lists)
+    else delete_if_unused(name, number) end
   end
 end
 return out

@@ -2,7 +2,7 @@
 
 Nothing is stored that could run before the broker has accepted the rest of the same send. A send that fails therefore
 only has to release its claims and reservations. If the store is unavailable, messages go to the broker, and the
-worker applies their limits.
+worker applies their limits. A broker that shares the store's database applies them itself: see `direct`.
 """
 
 from __future__ import annotations
@@ -181,6 +181,7 @@ class FlowAdmission:
     def _route(self, messages: Sequence[TaskMessage], delivery: Delivery) -> None:
         routing = self._reserve(self._fit_queues(messages, delivery), delivery)
         delivery.publish(routing.ready)
+        self._queues_with_blocked.update(item.queue for item in routing.ready if item.gate is not None)
         if routing.blocked:
             self._park(routing, delivery)
         self._confirm_claims(delivery)
@@ -188,7 +189,7 @@ class FlowAdmission:
     def _reserve(self, messages: Sequence[TaskMessage], delivery: Delivery) -> ReadyAndBlockedMessages:
         def reserve_in_store() -> ReadyAndBlockedMessages:
             self._dependencies.register_awaited_tasks(copies)
-            return self._dispatcher.reserve_permits_and_route(copies, full=full)
+            return self._dispatcher.reserve_permits_and_route(copies, full=full, uses_gates=True)
 
         if not messages:
             return ReadyAndBlockedMessages()

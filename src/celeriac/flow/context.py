@@ -129,6 +129,11 @@ class FlowContext:
             with self._publisher.locked_publisher() as publisher:
                 publisher.publish_batches_with_retries(split_into_batches(messages), True, {})
 
+    def ready_lists_of(self, messages: Sequence[TaskMessage]) -> list[str]:
+        """Return the key to which each message is published, on a broker that can park tasks."""
+        with self._publisher.locked_publisher() as publisher:
+            return [publisher.channel.ready_list_of(message.queue, message.priority) for message in messages]
+
     def encode_message(self, message: TaskMessage, serializer: str | None, compression: str | None) -> None:
         """Encode and protect a message without publishing it."""
         with self._publisher.locked_publisher() as publisher:

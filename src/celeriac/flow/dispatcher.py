@@ -17,6 +17,7 @@ from typing import NamedTuple
 from celeriac.coordination.permits import (
     UNLIMITED,
     ConcurrencyPermitRequest,
+    GateLimit,
     ParkedMessage,
     ParkTaskRequest,
     make_second_ticket_for_task,
@@ -25,6 +26,7 @@ from celeriac.events import emit
 from celeriac.flow.batches import BatchCollector
 from celeriac.flow.context import FlowContext
 from celeriac.flow.dependencies import TaskDependencyTracker
+from celeriac.flow.direct import DirectRoute
 from celeriac.flow.key_names import PERMIT_KINDS, RATE_KINDS, ParkedTaskGroup, PermitQueueSpec
 from celeriac.flow.messages import (
     decode_stored_message,
@@ -80,21 +82,32 @@ class PermitDispatcher:
         self._rules = rules
         self._batches = batches
         self._dependencies = dependencies
+        self.direct = DirectRoute(context)
 
     def reserve_permits_and_route(
-        self, messages: Sequence[TaskMessage], sources: Sequence[str] = (), full: Container[str] = ()
+        self,
+        messages: Sequence[TaskMessage],
+        sources: Sequence[str] = (),
+        full: Container[str] = (),
+        *,
+        uses_gates: bool = False,
     ) -> ReadyAndBlockedMessages:
         """Reserve permits for messages, and find the limit that blocks each of the others. Nothing is parked yet.
 
         Args:
             sources: For messages that are being handed off, the limit that each has just passed.
             full: The limits that are assumed to have no free permit.
+            uses_gates: Whether to leave limits to the broker where it can apply them. Such messages count as ready.
 
         Raises:
             CoordinationError: If the store is unavailable.
         """
         pairs = zip(messages, sources or [""] * len(messages), strict=True)
         remaining = [self._limits_left_to_pass(message, source) for message, source in pairs]
+        for message, limits in zip(messages, remaining, strict=True):
+            if uses_gates and limits and limits[0].kind in PERMIT_KINDS and self.direct.accepts(message):
+                self.direct.attach_gate(message, [self._to_gate_limit(message, limit) for limit in limits])
+                limits.clear()
         blocked_at: dict[int, PermitQueueSpec] = {}
         while any(remaining):
             requests_by_ttl: dict[timedelta, list[tuple[int, PermitQueueSpec]]] = defaultdict(list)
@@ -263,6 +276,7 @@ class PermitDispatcher:
             [message for _, message in moving], [handoff.limit for handoff, _ in moving]
         )
         self._context.publish(routing.ready)
+        self.direct.note_handed_off(routing.ready)
         next_handoffs += self.park_blocked_messages(routing.blocked, is_new=False)
         halted = {
             ticket_of(blocked.message)
@@ -303,14 +317,14 @@ class PermitDispatcher:
         pause = self._rules.pause_blocking_task(policy, task, key, message.queue)
         return [pause] if pause is not None and pause.name != source else limits
 
-    def _to_park_request(self, blocked: BlockedMessage) -> ParkTaskRequest:
-        message, limit = blocked
+    def _to_gate_limit(self, message: TaskMessage, limit: PermitQueueSpec) -> GateLimit:
         group = self._names.parked_group_label(ParkedTaskGroup(limit.kind, limit.family, message.queue))
+        return GateLimit(_build_permit_request(message, limit), group, reservation_ttl(limit.kind))
+
+    def _to_park_request(self, blocked: BlockedMessage) -> ParkTaskRequest:
+        request, group, _ = self._to_gate_limit(*blocked)
         return ParkTaskRequest(
-            _build_permit_request(message, limit),
-            group,
-            encode_stored_message(message),
-            limit.sweep_after,
+            request, group, encode_stored_message(blocked.message), blocked.limit.sweep_after
         )
 
     def _release_full_batches_and_finished_waits(

@@ -252,6 +252,11 @@ class PauseAndOverrideCache:
         now = time.time() + self._clock_offset_s
         return {target: pause for target, pause in self._pauses.items() if pause.is_active(now)}
 
+    def has_pauses(self) -> bool:
+        """Return whether anything is paused."""
+        self._refresh_if_stale()
+        return bool(self.active_pauses())
+
     def ended_pause_targets(self) -> list[str]:
         """Return the targets of pauses that ended long enough ago for every process to have noticed."""
         before = time.time() + self._clock_offset_s - 3 * READ_EVERY_S

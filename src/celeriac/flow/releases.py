@@ -78,7 +78,7 @@ class PermitReleaser:
             self.release(permits)
 
     def _release(self, permits: Sequence[Permit], reserve_for: timedelta) -> None:
-        handoffs = self._context.permits.release(*permits, reserve_for=reserve_for)
+        handoffs = self._dispatcher.direct.release(permits, reserve_for)
         self._dispatcher.publish_released_tasks(handoffs)
 
     def retry_later(self, release: Callable[[], None]) -> None:

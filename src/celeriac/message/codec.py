@@ -87,6 +87,15 @@ def encode_record(messages: Sequence[TaskMessage]) -> bytes:
     return text.encode()
 
 
+def encode_record_ending(message: TaskMessage) -> bytes:
+    """Return the rest of a record that has a body in base64, and then every header but the idempotency key."""
+    fields = _encode_message(message.copy(body=b""), "")
+    del fields["body"], fields["headers"]
+    fields["properties"].pop(ATTEMPT, None)
+    rest: str = dumps(fields, separators=(",", ":"))
+    return f',"{wire.ONCE}":{json.dumps(message.once)}}},{rest[1:]}]'.encode()
+
+
 def _encode_message(message: TaskMessage, idempotency_key: str) -> dict[str, Any]:
     body = message.body
     return {

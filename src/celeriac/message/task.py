@@ -65,6 +65,7 @@ class TaskMessage(msgspec.Struct):
         chord: The chord's body, if this is a task of its header.
         done: Called after the message has been published.
         held_call: The `publish.admission.HeldCall` of a duplicate that has yet to be stored in its claim.
+        gate: The `coordination.permits.Gate` of a task whose limits the broker applies. It is never stored.
     """
 
     body: Any = b""
@@ -80,6 +81,7 @@ class TaskMessage(msgspec.Struct):
     chord: Any = None
     done: Callable[[], None] | None = None
     held_call: Any = None
+    gate: Any = None
 
     # Limits.
     key = _Header[str](wire.KEY, str)

@@ -16,7 +16,7 @@ from celeriac.transports.confirmed import (
     publish_to_queue,
     returns_unroutable_messages,
 )
-from celeriac.transports.driver import BatchingChannel
+from celeriac.transports.driver import GATE, BatchingChannel
 
 #: The limits of one batch. The server does nothing else while it stores a batch.
 MAX_BATCH_MESSAGES = 1000
@@ -135,7 +135,7 @@ def _has_exchange_named_after_queue(entity: Any, name: str) -> bool:
 
 
 def _to_channel_message(channel: Any, message: TaskMessage) -> Any:
-    return channel.prepare_message(
+    payload = channel.prepare_message(
         message.body,
         message.priority,
         message.content_type,
@@ -143,3 +143,6 @@ def _to_channel_message(channel: Any, message: TaskMessage) -> Any:
         message.headers,
         message.properties,
     )
+    if message.gate is not None:
+        payload[GATE] = message.gate
+    return payload

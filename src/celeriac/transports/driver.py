@@ -20,6 +20,8 @@ if TYPE_CHECKING:
 
 #: The name used for connection checks. No queue or key of this name is kept.
 PROBE_QUEUE = "celeriac.anybody-there"
+#: The field of a kombu payload that holds its `Gate`. See `Driver.can_park`.
+GATE = "gate"
 #: Takes the name of a full queue. Returns an exchange and a routing key with which a message waits at the broker until
 #: the queue has room, or None if they are unavailable.
 Detour = Callable[[str], tuple[str, str] | None]
@@ -63,6 +65,10 @@ class Driver(ABC):
     def run_id_store(self, connection: Any) -> RunIdStore | None:
         """Return the store of run ids on a kombu connection, without connecting, or None if the broker has none."""
         return None
+
+    def can_park(self, connection: Any, broker_url: str, coordination_url: str) -> bool:
+        """Return whether the connection's channels apply a payload's `GATE`, and have `ready_list_of`."""
+        return False
 
     def create_detour(self, app: Any) -> Detour | None:
         """Return a `Detour` without connecting, if a full queue also rejects the messages that continue a task."""

@@ -3,12 +3,13 @@
 # ruff: noqa: PLC0415 - redis is optional
 from __future__ import annotations
 
+import re
 import time
 from collections.abc import Sequence
 from typing import Any, ClassVar
 
 from celeriac.plan import Plan
-from celeriac.plan.brokers import cluster_node_urls, connection_capabilities
+from celeriac.plan.brokers import REDIS, cluster_node_urls, connection_capabilities, default_coordination_url
 from celeriac.transports.admin import BrokerAdmin
 from celeriac.transports.driver import PROBE_QUEUE, Driver, RunIdStore
 from celeriac.transports.host_clock import ServerTime
@@ -47,6 +48,12 @@ class RedisDriver(Driver):
     def run_id_store(self, connection: Any) -> RunIdStore | None:
         # kombu's own transport has the same driver.
         return RedisRunIds(connection) if connection_capabilities(connection).leases else None
+
+    def can_park(self, connection: Any, broker_url: str, coordination_url: str) -> bool:
+        # The user must be the same too. With several addresses, two connections could reach different servers.
+        store = re.sub(r"(?<=[?&])global_keyprefix=[^&]*&?", "", coordination_url).rstrip("?&")
+        is_same_database = store == default_coordination_url(broker_url, "sqlite:")
+        return is_same_database and connection_capabilities(connection) is REDIS
 
     def deduplicating_transport(self, transport: Any) -> type[Any]:
         return make_deduplicating_redis_transport(transport)

@@ -19,7 +19,7 @@ ATTEMPT = "celeriac-attempt"
 #: The key with which ripen.lua marks a message that it has made ready before it was due.
 _EARLY = "celeriac-early"
 #: The properties that the broker sets itself, or that are not stored.
-_BROKER_PROPERTIES = frozenset({"delivery_tag", "body_encoding", "delivery_info", ATTEMPT})
+BROKER_PROPERTIES = frozenset({"delivery_tag", "body_encoding", "delivery_info", ATTEMPT})
 #: From this length on, a text body is stored as it is. Validating it is cheaper than base64's extra size.
 _LONG_CHARS = 16 * 1024
 
@@ -28,7 +28,7 @@ def encode_kombu_envelope(
     message: Mapping[str, Any], headers: Mapping[str, Any], queue: str, tag: str, outgoing: OutgoingMessage
 ) -> bytes:
     """Encode a message in kombu's format."""
-    properties = {key: value for key, value in message["properties"].items() if key not in _BROKER_PROPERTIES}
+    properties = {key: value for key, value in message["properties"].items() if key not in BROKER_PROPERTIES}
     is_all_plain = encodes_same_in_msgspec_and_kombu(properties) and encodes_same_in_msgspec_and_kombu(
         headers
     )

@@ -19,6 +19,7 @@ from celeriac.stores.redis_cluster import ClusterTopology
 from celeriac.stores.redis_connection import configure_pool
 from celeriac.transports.redis.client import Client
 from celeriac.transports.redis.cluster import ClusterClient
+from celeriac.transports.redis.envelope import clamped_message_priority
 from celeriac.transports.redis.errors import no_retry_policy, to_broker_error
 from celeriac.transports.redis.keys import PRIORITIES, ClusterKeyNames, KeyNames
 from celeriac.transports.redis.pushing import FastPublishClient
@@ -229,6 +230,11 @@ class PublishingChannel(MessageEditingMixin, stock.Channel):
         self, message: Mapping[str, Any], exchange: str, routing_key: str
     ) -> OutgoingMessage:
         return OutgoingMessage(message, exchange or "", routing_key or "", None)
+
+    def ready_list_of(self, queue: str, priority: int) -> str:
+        """Return the key of the list in which a queue's ready messages of this priority are stored."""
+        step = self._round_to_priority_step(clamped_message_priority({"properties": {"priority": priority}}))
+        return self.keys.ready_list_key(queue, step)
 
     def create_publish_batch(self, max_size: int) -> PublishBatch:
         return PublishBatch(self, self._sender, max_size)

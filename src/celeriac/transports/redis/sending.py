@@ -12,12 +12,14 @@ from uuid import uuid4
 
 import msgspec
 
+from celeriac.coordination.permits import Gate
 from celeriac.errors import BrokerOutOfMemory, BrokerUnavailable
 from celeriac.message import wire
 from celeriac.stores.resp import Argument
 from celeriac.stores.scripts import EncodedScriptKeys, LuaScript
 from celeriac.system.clock import Clock
 from celeriac.system.forks import reset_after_fork, reset_if_forked
+from celeriac.transports.driver import GATE
 from celeriac.transports.follow_ups import is_sent_by_task
 from celeriac.transports.payload import effective_ttl_s, eta_if_in_future
 from celeriac.transports.redis.client import Client, EncodedPushTransaction
@@ -28,6 +30,7 @@ from celeriac.transports.redis.envelope import (
     encode_kombu_envelope,
 )
 from celeriac.transports.redis.keys import KeyNames
+from celeriac.transports.redis.parking import GATED_SEND, append_gates, encode_parkable_envelope
 from celeriac.transports.redis.pushing import pre_encode_push_transaction
 from celeriac.transports.redis.scripts import PUSH, SEND
 from celeriac.transports.redis.server import read_server_time
@@ -68,6 +71,7 @@ class EncodedMessage(msgspec.Struct, frozen=True, gc=False):
         once: Its deduplication key.
         max_length: The queue's length limit.
         is_new: Whether it is new work, which a full queue or server may refuse.
+        gate: The limits that it must pass.
     """
 
     queue: str
@@ -77,13 +81,16 @@ class EncodedMessage(msgspec.Struct, frozen=True, gc=False):
     once: str | None = None
     max_length: int | None = None
     is_new: bool = True
+    gate: Gate | None = None
 
     def is_unconditional_push_to(self, queue: str, priority: int) -> bool:
         """Return whether the message can simply be appended to the list for this queue and priority.
 
-        That requires a new task without a delay, a deduplication key or a length limit.
+        That requires a new task without a delay, a deduplication key, a length limit or a gate.
         """
-        has_no_conditions = self.delay_s is None and self.once is None and self.max_length is None
+        has_no_conditions = (
+            self.delay_s is None and self.once is None and self.max_length is None and self.gate is None
+        )
         return has_no_conditions and self.is_new and self.queue == queue and self.priority == priority
 
 
@@ -137,7 +144,11 @@ class MessageInserter:
         )
         for message in messages:
             request.add_message(message)
-        return cast("Sequence[Any]", self._run(SEND, request.keys, request.arguments))
+        script = SEND
+        if any(gates := [message.gate for message in messages]):
+            script = GATED_SEND
+            append_gates(request.keys, request.arguments, gates)
+        return cast("Sequence[Any]", self._run(script, request.keys, request.arguments))
 
     def read_server_time(self, queue: str) -> float:
         """Return the time on a queue's server, in seconds since the epoch."""
@@ -384,14 +395,18 @@ class DeduplicatingPublisher:
         is_new = outgoing.is_subject_to_max_length
         length_limit = self._length_limit_of(queue) if is_new else None
         due = eta_if_in_future(headers, now) if headers.get("eta") else None
+        gate = message.get(GATE)
         return EncodedMessage(
             queue,
             self._priority_step_of(clamped_message_priority(message)),
-            encode_kombu_envelope(message, headers, queue, tag, outgoing),
+            encode_kombu_envelope(message, headers, queue, tag, outgoing)
+            if gate is None
+            else encode_parkable_envelope(message, headers, queue, tag, gate),
             None if due is None else due - now,
             None if dedup_key is None else str(dedup_key),
             None if length_limit is None else length_limit.max_length,
             is_new,
+            gate,
         )
 
 

@@ -25,8 +25,15 @@ if ARGV[3] == '1' or (ARGV[3] == '2' and is_within_margin()) then
   -- Accept this send even when memory is full (see fetch.lua), because the message that caused it is removed next.
   redis.call('DEL', KEYS[1])
 end
+local time = redis.call('TIME')
+local now = time[1] * 1000 + math.ceil(time[2] / 1000)
+local last = #ARGV
+local function push(list, message)
+  redis.call('LPUSH', list, message)
+end
+-- parking.py replaces `last` and `push` here.
 local added = {}
-for i = 4, #ARGV, 9 do
+for i = 4, last, 9 do
   local bound = tonumber(ARGV[i + 5])
   if bound > 0 then
     local first = tonumber(ARGV[i + 6])
@@ -41,16 +48,14 @@ for i = 4, #ARGV, 9 do
     added[first] = (added[first] or 0) + 1
   end
 end
-local time = redis.call('TIME')
-local now = time[1] * 1000 + math.ceil(time[2] / 1000)
-for i = 4, #ARGV, 9 do
+for i = 4, last, 9 do
   local once = tonumber(ARGV[i + 3])
   if once == 0 or redis.call('SET', KEYS[once], '1', 'NX', 'EX', ARGV[i + 4]) then
     local delayed = tonumber(ARGV[i + 1])
     if delayed > 0 then
       redis.call('ZADD', KEYS[delayed], now + ARGV[i + 2], ARGV[i + 7] .. ARGV[i + 8])
     else
-      redis.call('LPUSH', KEYS[tonumber(ARGV[i])], ARGV[i + 8])
+      push(KEYS[tonumber(ARGV[i])], ARGV[i + 8], (i - 4) / 9)
     end
   end
 end

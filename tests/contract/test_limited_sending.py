@@ -1,0 +1,248 @@
+"""Limited tasks behave alike whether the Redis broker parks and releases them itself, or processes hand them off."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator
+from contextlib import ExitStack
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Any
+from unittest.mock import patch
+
+import pytest
+from redis import Redis
+
+from celeriac import NotSent, Policy, Queue, send_many
+from celeriac.errors import BrokerUnavailable, QueueFull
+from celeriac.flow.messages import decode_stored_message, encode_stored_message
+from celeriac.flow.overrides import PauseAndOverrideStore
+from celeriac.message import TaskMessage
+from celeriac.plan import Sending, SharedLimit, Spool
+from celeriac.publish import publisher
+from celeriac.publish.amqp import open_spool
+from celeriac.publish.draining import drain_spool, make_stored_message_sender
+from celeriac.transports.redis.envelope import sent_time_from_tag
+from celeriac.transports.redis.sending import MessageInserter
+from celeriac.transports.sending import Unroutable
+from servers.failing import failing
+from servers.inline_shop import MakeShop, Shop
+from servers.messages import take_all
+from servers.redis_server import RedisServer, running_redis
+
+ONE = Policy(concurrency=1)
+BROKER_DOWN = (MessageInserter, "insert_messages", BrokerUnavailable("BROKER-030", "the broker is down"))
+direct_only = pytest.mark.parametrize("route", ["direct"])
+
+
+@pytest.fixture(scope="module")
+def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RedisServer]:
+    with running_redis(tmp_path_factory.mktemp("redis")) as running:
+        yield running
+
+
+@pytest.fixture
+def client(server: RedisServer) -> Iterator[Redis]:
+    with Redis.from_url(server.url) as opened:
+        yield opened
+        opened.config_set("maxmemory", 0)
+
+
+@pytest.fixture(params=["direct", "hand-off"])
+def route(request: pytest.FixtureRequest) -> str:
+    return str(request.param)
+
+
+@pytest.fixture
+def make_shop(route: str, server: RedisServer, tmp_path: Path) -> Iterator[MakeShop]:
+    def make(*policies: Policy | None, prefix: str = "broker:", replicas: int = 0, **plan: Any) -> Shop:
+        shop = Shop(
+            tmp_path,
+            *policies,
+            broker=server.url,
+            results=server.url,
+            coordination=f"{server.database(int(route != 'direct'))}?global_keyprefix=store:",
+            celery={"broker_transport_options": {"global_keyprefix": prefix, "wait_replicas": replicas}},
+            **plan,
+        )
+        apps.enter_context(shop.app)
+        return shop
+
+    server.flush()
+    with ExitStack() as apps:
+        yield make
+
+
+@pytest.fixture
+def no_retries(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(publisher.Publisher, "_should_stop_retrying", lambda *_: True)
+    monkeypatch.setattr("celeriac.publish.draining._POLL_INTERVAL_S", 3600.0)
+
+
+def run(shop: Shop, messages: list[Any]) -> list[Any]:
+    """Acquire and release the permits of received tasks, and return their first arguments."""
+    for message in messages:
+        task = TaskMessage(headers=dict(message.headers))
+        with shop.flow.apply_limits_to_task_run(shop.flow.context.policy_for_task(task.name), task):
+            pass
+    return [message.payload[0][0] for message in messages]
+
+
+def step(shop: Shop) -> list[Any]:
+    return run(shop, take_all(shop.app))
+
+
+def steps(shop: Shop) -> list[list[Any]]:
+    """Run everything without the sweeper, and return the tasks that were in the queue together."""
+    rounds = list(iter(lambda: step(shop), []))
+    assert shop.flow.store.permits.count_active_limits() == 0
+    return rounds
+
+
+def send(shop: Shop, count: int, **options: Any) -> list[str]:
+    return [shop.a.apply_async((number,), **options).id for number in range(count)]
+
+
+def test_only_as_many_tasks_are_queued_as_may_run(make_shop: MakeShop, route: str) -> None:
+    shop = make_shop(Policy(concurrency=2))
+    ids = send(shop, 7)
+    assert shop.blocked() == ids[2:]
+    with patch.object(shop.flow.context, "publish", wraps=shop.flow.context.publish) as hand_off:
+        assert steps(shop) == [[0, 1], [2, 3], [4, 5], [6]]
+    assert hand_off.call_count == (1 if route == "direct" else 5)
+
+
+def test_one_send_mixes_plain_tasks_and_several_limits(make_shop: MakeShop) -> None:
+    shop = make_shop(
+        Policy(key="key", concurrency=1, limit="api"), limits={"api": SharedLimit(concurrency=2)}
+    )
+    limited = [shop.a.s(name, key=name[0]) for name in ("x1", "y1", "z1", "w1", "x2", "y2")]
+    send_many([shop.b.s("first"), *limited, shop.b.s("last")])
+    assert steps(shop) == [["first", "x1", "y1", "last"], ["z1", "w1"], ["x2", "y2"]]
+
+
+@pytest.mark.parametrize("note", ['é"}},"body":\0', datetime(2030, 1, 1, tzinfo=UTC)], ids=["text", "date"])
+def test_a_released_task_is_unchanged_and_its_ttl_starts_then(
+    make_shop: MakeShop, client: Redis, note: Any
+) -> None:
+    shop = make_shop(ONE)
+    ids = send(shop, 3, priority=7, headers={"note": note}, compression="gzip")
+    released_at = 0.0
+    for number, task_id in enumerate(ids):
+        (raw,) = client.lrange("broker:celery\x06\x167", 0, -1)
+        tag = raw.decode().split('"delivery_tag":')[1].split('"')[1]
+        assert released_at - 0.001 <= sent_time_from_tag(tag) <= time.time() + 0.001
+        (message,) = take_all(shop.app)
+        assert (message.headers["note"], message.properties["correlation_id"]) == (note, task_id)
+        assert TaskMessage(headers=message.headers).once is None
+        released_at = time.time()
+        assert run(shop, [message]) == [number]
+
+
+def test_a_parked_task_is_stored_once(make_shop: MakeShop) -> None:
+    shop = make_shop(ONE)
+    _, parked = (shop.a.delay("x" * 30_000) for _ in range(2))
+    assert len(shop.flow.store.permits.find_parked_task(parked.id)[0].message) < 45_000
+
+
+def test_tasks_with_one_id_run_in_order(make_shop: MakeShop) -> None:
+    shop = make_shop(ONE)
+    shop.a.delay(-1)
+    send(shop, 3, task_id="sämé")
+    assert shop.blocked() == ["sämé"] * 3
+    assert steps(shop) == [[-1], [0], [1], [2]]
+
+
+def test_a_pause_holds_back_tasks_that_were_parked_before_it(make_shop: MakeShop) -> None:
+    shop = make_shop(ONE)
+    send(shop, 4)
+    step(shop)
+    (running,), pauses = take_all(shop.app), PauseAndOverrideStore(shop.plan.name, shop.flow.store)
+    with shop.flow.apply_limits_to_task_run(ONE, TaskMessage(headers=running.headers)):
+        pauses.pause("task:a")
+        shop.flow.steering.refresh()
+    assert shop.take_queued() == []
+    pauses.resume("task:a")
+    shop.flow.release_paused_tasks("task:a")
+    assert steps(shop) == [[2], [3]]
+
+
+@pytest.mark.usefixtures("no_retries")
+def test_a_send_that_raised_leaves_nothing_behind(make_shop: MakeShop) -> None:
+    shop = make_shop(ONE, queues={"default": Queue(max_length=3, when_full="reject")})
+    with failing(*BROKER_DOWN), pytest.raises(NotSent):
+        send_many([shop.a.s(1), shop.a.s(2)])
+    with pytest.raises((Unroutable, NotSent), match="no queue is bound"):
+        shop.a.apply_async((1,), exchange="nowhere", routing_key="nothing")
+    send(shop, 3)
+    for task in (shop.a, shop.b):
+        with pytest.raises(QueueFull):
+            task.delay("refused")
+    assert steps(shop) == [[0], [1], [2]]
+
+
+@pytest.mark.usefixtures("no_retries")
+def test_a_full_server_refuses_new_tasks_and_drains(make_shop: MakeShop, client: Redis) -> None:
+    shop = make_shop(ONE)
+    send(shop, 3)
+    client.config_set("maxmemory", 1)
+    with pytest.raises(NotSent, match="Nothing was sent"):
+        shop.a.delay("refused")
+    assert steps(shop) == [[0], [1], [2]]
+
+
+@direct_only
+@pytest.mark.parametrize("is_stored", [False, True])
+def test_a_sender_that_exits_does_not_block_the_key(make_shop: MakeShop, is_stored: bool) -> None:
+    shop = make_shop(ONE)
+    with failing(*BROKER_DOWN[:2], SystemExit(), loses_reply=is_stored), pytest.raises(SystemExit):
+        shop.a.delay("last")
+    shop.a.delay("next")
+    assert steps(shop) == [["last"]] * is_stored + [["next"]]
+
+
+@direct_only
+@pytest.mark.usefixtures("no_retries")
+@pytest.mark.parametrize("is_stored", [False, True])
+def test_an_unconfirmed_send_runs_once_although_it_is_repeated(make_shop: MakeShop, is_stored: bool) -> None:
+    shop = make_shop(ONE, sending=Sending(spool=Spool()))
+    with failing(*BROKER_DOWN, loses_reply=is_stored):
+        send_many([shop.a.s(number) for number in range(3)])
+    before = steps(shop)
+    assert drain_spool(open_spool(shop.plan), make_stored_message_sender(shop.app)) == 3
+    assert before + steps(shop) == [[0], [1], [2]]
+
+
+@direct_only
+def test_parking_waits_for_replicas(make_shop: MakeShop) -> None:
+    make_shop(ONE).a.delay(0)
+    shop = make_shop(ONE, replicas=1)
+    with patch("celeriac.transports.redis.client.Client.run_script_and_wait_for_replicas") as waiting:
+        shop.a.delay(1)
+    assert waiting.call_count == 1
+
+
+@direct_only
+def test_a_record_that_was_rewritten_is_published_in_its_new_form(make_shop: MakeShop, client: Redis) -> None:
+    shop = make_shop(ONE)
+    (limit, ticket, record), _ = shop.flow.store.permits.find_parked_task(send(shop, 3)[2])
+    edited = encode_stored_message(decode_stored_message(record).copy(body=b'[["new"], {}, {}]'))
+    client.hset(f"store:{{celeriac}}:permits:messages:{limit}", ticket, edited)
+    assert steps(shop) == [[0], [1], ["new"]]
+
+
+def test_tasks_are_released_to_the_broker_of_the_worker(make_shop: MakeShop) -> None:
+    old, new = make_shop(ONE), make_shop(ONE, prefix="new:")
+    send(old, 4)
+    run(new, take_all(old.app))
+    assert steps(new) == [[1], [2], [3]]
+
+
+def test_a_raised_capacity_releases_more_than_one_round(make_shop: MakeShop) -> None:
+    before, after = make_shop(ONE), make_shop(Policy(concurrency=150))
+    send(after, 1)
+    send(before, 1)
+    step(after)
+    send_many([before.a.s(number) for number in range(120)])
+    step(after)
+    assert [message.payload[0][0] for message in take_all(after.app)] == list(range(120))
