@@ -18,7 +18,9 @@ _CHART_OF = {
     **dict.fromkeys(("failures", "crashes", "expiries", "signature-changed", "breaker-open"), "failures"),
     **dict.fromkeys(("slower", "faster"), "run time"),
     **dict.fromkeys(("wait", "capacity", "slots", "queue-late", "queue-flooded", "tasks-blocked"), "wait"),
-    **dict.fromkeys(("surge", "drop", "task-stuck", "queue-unread", "queue-stalled"), "throughput"),
+    **dict.fromkeys(
+        ("surge", "drop", "throttled", "task-stuck", "queue-unread", "queue-stalled"), "throughput"
+    ),
 }
 _MIN_INTERVALS = 18
 

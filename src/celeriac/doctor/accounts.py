@@ -28,6 +28,7 @@ _TRAIT_FIXES = {
     "duplicates": "look for a second sender or scheduler, or one that retries, and make the task unique",
 }
 MORE_SLOTS = "add slots, or give the task a limit or its own queue"
+_KEY_FIX = "a key and a concurrency limit keep them from taking every slot"
 _HOST_FIX = "check the connections, settings and load of that host"
 
 
@@ -56,6 +57,7 @@ def _describe_lost_capacity(explained: ExplainedChange, now: float, idle: Sequen
             "before": round_to_ms(change.before),
             "now": round_to_ms(change.after),
             **({"missing": silent} if silent else {}),
+            **_forerunner_facts(explained),
         },
         subject=Subject("queue", change.queues[0]),
         remedies=tuple(Remedy("recycle-worker", name) for name in idle[:1]),
@@ -102,10 +104,31 @@ def _with_occupant(account: _Account, explained: ExplainedChange) -> _Account:
     if explained.occupant is None:
         return account
     task, calls = explained.occupant
+    message = f"{account.message}; {task} has held {format_count(calls, 'slot')} for over {LONG_RUN_S}s"
+    if explained.is_hanging:
+        return account._replace(
+            message=f"{message}, far longer than it usually runs",
+            fix=f"see in the stack of a running call what {task} is waiting for, and give that a timeout",
+        )
     return account._replace(
-        message=f"{account.message}; {task} has held {format_count(calls, 'slot')} for over {LONG_RUN_S}s",
-        fix=f"give {task} its own pool or a concurrency limit, or {account.fix}",
+        message=message, fix=f"give {task} its own pool or a concurrency limit, or {account.fix}"
     )
+
+
+def _account_of_rate_limit(explained: ExplainedChange) -> _Account:
+    task, limit = explained.change.task, explained.rate_limit
+    return _Account(
+        f"is held back by a rate_limit of {limit}",
+        f"{_account_of(explained).message}; its workers apply Celery's rate_limit of {limit}, "
+        "and the calls that they hold back can block other tasks",
+        f"if the limit is no longer needed, lift it with app.control.rate_limit({task!r}, 0), and remove it from the "
+        f'code if it is there; otherwise replace it with a rate in [tasks."{task}"]; more slots would not help',
+    )
+
+
+def _forerunner_facts(explained: ExplainedChange) -> dict[str, str]:
+    call = explained.forerunner
+    return {"preceded by": call.task, "preceding call": call.task_id} if call else {}
 
 
 def _with_evidence(account: _Account, explained: ExplainedChange) -> _Account:
@@ -124,7 +147,7 @@ def _with_evidence(account: _Account, explained: ExplainedChange) -> _Account:
     if change.signal in ("failures", "crashes"):
         fix = f"{fix}; {account.fix}"
     elif trait.kind == "value" and change.signal != "faster":
-        fix += "; a key and a concurrency limit keep them from taking every slot"
+        fix += f"; {_KEY_FIX}"
     return account._replace(
         title=f"{account.title} {trait.summary}".rstrip(),
         message=f"{account.message}; {trait.evidence}",
@@ -165,7 +188,9 @@ def describe_change(
         ((place, _),) = Counter((each.state, each.queue, each.reason) for each in waiting).most_common(1)
         waiting = [each for each in waiting if (each.state, each.queue, each.reason) == place]
     account = _with_evidence(_account_of(explained), explained)
-    if waiting:
+    if explained.rate_limit:
+        account = _account_of_rate_limit(explained)
+    elif waiting:
         account = _with_waiting_calls(account, explained, waiting)
     title, fix, subject = account.title, account.fix, Subject("task-name", change.task)
     pause = f"celeriac pause {shell_quote(f'task:{change.task}')}"
@@ -197,6 +222,7 @@ def describe_change(
             "before": round_to_ms(change.before),
             "now": round_to_ms(change.after),
             "queues": ", ".join(change.queues),
+            **_forerunner_facts(explained),
             **{
                 name: value
                 for name, value in (
@@ -217,10 +243,10 @@ def describe_change(
         queues=(waiting[0].queue,) if waiting else change.queues,
         affected=change.affected,
         busy_slots=None
-        if change.signal in ("crashes", "wait")
+        if change.signal in ("crashes", "wait") or explained.rate_limit
         else round_to_ms(change.recent.run_s / max(now - change.since, 1)),
         since=change.since,
-        signal=change.signal,
+        signal="throttled" if explained.rate_limit else change.signal,
         quoted_error=explained.error,
         quoted_key=explained.trait.value if explained.trait else "",
     )
@@ -319,7 +345,12 @@ def _account_of_failures(explained: ExplainedChange) -> _Account:
     # If only the permanent failures have risen, the retries are routine.
     if recent.retried > recent.failed and change.after * recent.attempts > 1.5 * recent.failed:
         fix = kind.fix if kind else "check the service that it calls"
-        fix += "; give the task a circuit breaker, since retries add to the load"
+        if (
+            explained.trait and explained.trait.kind == "value"
+        ):  # A breaker would also stop the healthy calls.
+            fix += f"; {_KEY_FIX}"
+        else:
+            fix += "; give the task a circuit breaker, since retries add to the load"
         return _Account("is failing and retrying", message, fix, change.after >= 0.25, is_mostly)
     return _Account(
         "is failing",

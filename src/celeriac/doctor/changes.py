@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import statistics
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence
 from contextlib import closing
 from itertools import islice
@@ -13,11 +13,20 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from celeriac.doctor.detector import Change, detect_changes
+from celeriac.doctor.error_kinds import classify_error
 from celeriac.doctor.finding import RuleDisabled
-from celeriac.doctor.traits import Call, Trait, find_duplicates, find_shared_tenant, find_trait, parse_call
+from celeriac.doctor.traits import (
+    MIN_CALLS,
+    Call,
+    Trait,
+    find_duplicates,
+    find_shared_tenant,
+    find_trait,
+    parse_call,
+)
 from celeriac.plan import Plan
 from celeriac.records import DeadLetterStore, LetterFilter, RunFilter, RunRecord
-from celeriac.records.activity import COARSE, FINE, ActivityRow, ActivityStore
+from celeriac.records.activity import COARSE, FINE, Activity, ActivityRow, ActivityStore
 from celeriac.records.database import has_current_schema
 from celeriac.records.runs import RunStore
 from celeriac.records.stats import StatsPeriod, StatsStore
@@ -33,6 +42,15 @@ LONG_RUN_S = 30
 #: How long a rolling deploy may take to reach the last sender.
 _DEPLOY_S = 600
 _MAX_ANCESTORS, _MIN_LOOP_ROUNDS = 15, 5
+#: A task that has started more often than this is routine, and a call of it near an onset is a coincidence.
+_MAX_RARE_STARTS = 3
+
+
+class Forerunner(NamedTuple):
+    """A call of a rare task that started just before other calls began to hang or slow down, and is still running."""
+
+    task: str
+    task_id: str
 
 
 class ExplainedChange(NamedTuple):
@@ -46,6 +64,9 @@ class ExplainedChange(NamedTuple):
         trait: What the arguments of the affected calls have in common.
         example: The id of an affected call.
         occupant: The task with the most calls that have run on its queues for `LONG_RUN_S`, and their number.
+        is_hanging: Whether the calls of the occupant usually end within a tenth of that time.
+        failing_ids: The recent calls that have had a failed attempt.
+        rate_limit: Celery's `rate_limit` on its workers, if the task is running at that rate.
         former_queues: The queues that the task has left.
         lifetimes_s: The typical time from sending to expiry, before the change and now.
     """
@@ -58,6 +79,10 @@ class ExplainedChange(NamedTuple):
     trait: Trait | None = None
     example: str | None = None
     occupant: tuple[str, int] | None = None
+    is_hanging: bool = False
+    rate_limit: str = ""
+    forerunner: Forerunner | None = None
+    failing_ids: frozenset[str] = frozenset()
     former_queues: tuple[str, ...] = ()
     lifetimes_s: tuple[float | None, float | None] = (None, None)
 
@@ -87,6 +112,7 @@ def explain_changes(plan: Plan, rows: Sequence[ActivityRow], now: float) -> list
             explained = _with_activity(change, rows, now)
             if sum(each.change.signal == change.signal for each in found) < _MAX_LOOKUPS:
                 explained = _with_shared_tenant(plan, _with_runs(runs, explained))
+                explained = _with_long_runs(runs, explained, rows)
             found.append(explained)
     return found
 
@@ -117,13 +143,61 @@ def _is_isolated(drop: Change, rows: Sequence[ActivityRow], now: float) -> bool:
     )
 
 
+def _with_long_runs(
+    runs: RunStore, explained: ExplainedChange, rows: Sequence[ActivityRow]
+) -> ExplainedChange:
+    """Add the running calls that hold the slots, and the call that may hold a lock or load a service."""
+    change, kind = explained.change, classify_error(explained.error)
+    is_contended = change.signal == "slower" or (kind is not None and kind.follows_load)
+    if not is_contended and change.signal not in ("wait", "slots", "drop"):
+        return explained
+    long_runs = RunFilter(states=("running",), ran_s=LONG_RUN_S, seen_after=change.since - _DEPLOY_S)
+    running = runs.find(long_runs, _SAMPLE_SIZE)
+    if is_contended:
+        if change.workers or change.release or explained.trait:
+            return explained
+        return explained._replace(forerunner=_find_forerunner(running, rows, change.since + FINE.interval_s))
+    starts: defaultdict[str, list[float]] = defaultdict(list)
+    for record in running:
+        call, started_at = record.run.description, record.outcome.started_at
+        if call.task and call.queue in change.queues and started_at:
+            starts[call.task].append(started_at)
+    if not starts:
+        return explained
+    hanging = {task for task in starts if _is_usually_short(_activity_of(task, rows))}
+    task = max(starts, key=lambda it: (len(starts[it]), it in hanging))
+    return explained._replace(
+        occupant=(task, len(starts[task])),
+        is_hanging=task in hanging,
+        forerunner=_find_forerunner(running, rows, min(starts[task])) if task in hanging else None,
+    )
+
+
+def _activity_of(task: str, rows: Sequence[ActivityRow]) -> Activity:
+    return Activity.total(row.activity for row in rows if row.task == task and not row.worker)
+
+
+def _is_usually_short(activity: Activity) -> bool:
+    return activity.timed >= MIN_CALLS and activity.run_s / activity.timed < LONG_RUN_S / 10
+
+
+def _find_forerunner(
+    running: Sequence[RunRecord], rows: Sequence[ActivityRow], onset: float
+) -> Forerunner | None:
+    candidates = {
+        record.run.description.task: record.run.task_id
+        for record in sorted(running, key=lambda each: -(each.outcome.started_at or 0))
+        if 0 <= onset - (record.outcome.started_at or 0) <= 2 * _SETTLING_S
+    }
+    # A rare task that started later may itself be waiting for the first one.
+    for task, task_id in reversed(candidates.items()):
+        if task and _activity_of(task, rows).started <= _MAX_RARE_STARTS:
+            return Forerunner(task, task_id)
+    return None
+
+
 def _with_runs(runs: RunStore, explained: ExplainedChange) -> ExplainedChange:
     change = explained.change
-    if change.signal in ("wait", "slots", "drop"):
-        long_runs = RunFilter(states=("running",), ran_s=LONG_RUN_S, seen_after=change.since - _DEPLOY_S)
-        running = (each.run.description for each in runs.find(long_runs, _SAMPLE_SIZE))
-        tasks = Counter(each.task for each in running if each.task and each.queue in change.queues)
-        explained = explained._replace(occupant=next(iter(tasks.most_common(1)), None))
     if change.signal in ("wait", "slots", "capacity"):
         return explained
     earlier = runs.find(RunFilter(task=change.task, seen_before=change.since - FINE.interval_s), _SAMPLE_SIZE)
@@ -147,15 +221,24 @@ def _with_runs(runs: RunStore, explained: ExplainedChange) -> ExplainedChange:
         trait=trait,
         error=_latest_error(change, affected),
         example=affected[0].run.task_id if affected else None,
+        failing_ids=frozenset(each.run.task_id for each in affected if change.signal == "failures"),
+    )
+
+
+def may_hide_tenant(plan: Plan, explained: ExplainedChange) -> bool:
+    """Return whether a task fails in part, and a string that the history has masked may set those calls apart."""
+    change, trait = explained.change, explained.trait
+    is_partial = change.signal == "failures" and change.after < 0.8 and not (change.workers or change.release)
+    is_explained = trait is not None and (trait.kind != "value" or trait.value)
+    return (
+        is_partial and not is_explained and plan.records is not None and plan.records.arguments == "redacted"
     )
 
 
 def _with_shared_tenant(plan: Plan, explained: ExplainedChange) -> ExplainedChange:
     """Look at the dead letters of a task that fails in part, because the history may have masked its strings."""
     change, trait = explained.change, explained.trait
-    is_partial = change.signal == "failures" and change.after < 0.8 and not (change.workers or change.release)
-    is_explained = trait is not None and (trait.kind != "value" or trait.value)
-    if not is_partial or is_explained or plan.records is None or plan.records.arguments != "redacted":
+    if not may_hide_tenant(plan, explained):
         return explained
     with closing(DeadLetterStore(plan.state, plan.folder)) as store:
         letters = store.find(LetterFilter(task=change.task, died_after=change.since), limit=_MAX_LETTERS)

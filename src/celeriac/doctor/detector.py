@@ -260,6 +260,9 @@ def _with_steadiness(
     """Add how the task was sent before a change. Return None for a drop that is only the end of a batch."""
     sends = [point for point in _series(SENDS, totals, timeline) if point.at < change.since]
     first_at = min(totals)
+    # The last calls to start were sent some time earlier, and the sends after them are not known.
+    if change.signal == "drop":
+        sends = [point for point in sends if point.sample.total or point.at < change.since - _BACKLOG_LAG_S]
     if change.signal == "drop" and not _is_steady([sample for at, sample in sends if at >= first_at]):
         return None
     return replace(change, was_steady=len(sends) >= 6 and _is_steady([point.sample for point in sends[1:]]))

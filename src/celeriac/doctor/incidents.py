@@ -10,9 +10,10 @@ from msgspec.structs import replace
 
 from celeriac.doctor.accounts import MORE_SLOTS
 from celeriac.doctor.error_kinds import CRASH, classify_error
-from celeriac.doctor.finding import Finding, Level
+from celeriac.doctor.finding import Finding, Level, Subject
 from celeriac.plan import Plan, Pool
 from celeriac.records.mutes import Mute
+from celeriac.redaction import shell_quote
 from celeriac.units import format_count
 
 #: These stop or endanger all tasks.
@@ -34,6 +35,7 @@ _LOST_CAPACITY = (
     "process-fails",
     "queue-stalled",
     "capacity",
+    "throttled",
     "slower",
     "crashes",
     "failures",
@@ -48,13 +50,15 @@ _CAUSES: dict[str, tuple[str, ...]] = {
     "wait": _DELAYS,
     "expiries": (*_DELAYS, "wait"),
     "drop": (*_DELAYS, "expiries", "schedule-skipped", "task-unknown", "faster"),
-    "slots": (*_OUTAGES, *_HANGS, "worker-hung", "queue-stalled", "crashes", "slower", "surge"),
+    "slots": (*_OUTAGES, *_HANGS, "worker-hung", "queue-stalled", "throttled", "crashes", "slower", "surge"),
+    "throttled": ("surge",),
     "queue-stalled": ("capacity",),
     "capacity": (*_NO_WORKERS, "worker-hung"),
     "queue-flooded": (
         *_HANGS,
         "queue-stalled",
         "capacity",
+        "throttled",
         "slower",
         "crashes",
         "failures",
@@ -82,6 +86,8 @@ _CAUSES: dict[str, tuple[str, ...]] = {
 }
 #: These can be caused by any task that uses the same workers. The others need a cause in the same task.
 _SHARED_SYMPTOMS = ("queue-late", "wait", "expiries", "drop")
+#: These can follow from one call that holds a lock or loads a shared service.
+_CONTENTION = (*_HANGS, *_SHARED_SYMPTOMS, "slower", "failures", "slots", "queue-flooded")
 #: Changes of one kind that begin this close together probably have one cause.
 _SAME_ONSET_S = 60.0
 #: A task that occupies a smaller share of one worker's slots does not explain the delays of other tasks.
@@ -126,13 +132,14 @@ class Incident(msgspec.Struct, frozen=True, kw_only=True):
             alike = [
                 it
                 for it in self.related
-                if it.signal == finding.signal == "wait" and it.queues == finding.queues
+                if _is_waiting(it) and _is_waiting(finding) and it.queues == finding.queues
             ]
             if len(alike) < 2 and finding not in superseded:
                 shown.append(finding)
             elif alike and finding is alike[0]:
-                others = format_count(len(alike) - 1, "other task", "waits", "wait")
-                shown.append(replace(finding, message=f"{finding.message}; {others} longer too"))
+                count = len({it.task for it in alike}) - 1
+                others = f"; {format_count(count, 'other task', 'waits', 'wait')} longer too" if count else ""
+                shown.append(replace(finding, message=finding.message + others))
         return tuple(shown)
 
     @property
@@ -178,6 +185,10 @@ def join_findings(plan: Plan, findings: Sequence[Finding], mutes: Mapping[str, M
 
 def _kind(finding: Finding) -> str:
     return finding.signal or finding.rule
+
+
+def _is_waiting(finding: Finding) -> bool:
+    return finding.signal == "wait" or (finding.signal == "drop" and finding.facts.get("waiting") == "ready")
 
 
 def _place_of(finding: Finding) -> object:
@@ -259,7 +270,9 @@ def _shares_task_or_workers(plan: Plan, cause: Finding, symptom: Finding) -> boo
         if cause.task == symptom.task:
             if symptom.rule != "queue-flooded" or cause.level == "trouble":
                 return True
-            return cause.signal == "slower" or (cause.signal == "surge" and _is_plain_backlog(symptom))
+            return cause.signal in ("slower", "throttled") or (
+                cause.signal == "surge" and _is_plain_backlog(symptom)
+            )
         if _kind(symptom) not in _SHARED_SYMPTOMS and not _is_plain_backlog(symptom):
             return False
     return cause.at == symptom.at or _takes_its_workers(plan, cause, symptom)
@@ -286,6 +299,9 @@ def _slots_of(pool: Pool) -> int:
 def _have_one_cause(one: Finding, other: Finding) -> bool:
     if _kind(one) != _kind(other):
         return False
+    if one.rule == "task-stuck":
+        one_s, other_s = (float(each.facts.get("running_s") or 0) for each in (one, other))
+        return one.level == other.level == "trouble" and abs(one_s - other_s) <= _SAME_ONSET_S
     if one.since is None or other.since is None:
         return one.rule in ("queue-unread", "process-fails") and one.fix == other.fix
     for fact in ("release", "workers"):
@@ -331,6 +347,24 @@ def _with_overload(surge: Finding, related: Sequence[Finding]) -> Finding:
     )
 
 
+def _with_forerunner(cause: Finding, related: Sequence[Finding]) -> Finding:
+    """Point to the rare call that began just before the trouble. Stopping the calls that wait for it would not help."""
+    facts = next((each.facts for each in (cause, *related) if "preceded by" in each.facts), None)
+    if facts is None or facts["preceded by"] == cause.task or _kind(cause) not in _CONTENTION:
+        return cause
+    task, task_id = facts["preceded by"], str(facts["preceding call"])
+    command = f"celeriac why {shell_quote(task_id)}"
+    return replace(
+        cause,
+        title=f"{cause.title}, since {task} started",
+        message=f"{cause.message}; {task}, which rarely runs, started just before and is still running",
+        fix=f"check whether {task} holds a lock or loads a service that these calls need: {command}; "
+        f"if so, let it finish or stop it; otherwise {cause.fix}",
+        commands=(command, *cause.commands),
+        subject=Subject("task", task_id),
+    )
+
+
 def _build_incident(cause: Finding, related: list[Finding], mutes: Mapping[str, Mute]) -> Incident:
     findings = [cause, *related]
     level: Level = "trouble" if any(each.level == "trouble" for each in findings) else "advice"
@@ -349,6 +383,7 @@ def _build_incident(cause: Finding, related: list[Finding], mutes: Mapping[str, 
         )
     if cause.signal == "surge":
         cause = _with_overload(cause, related)
+    cause = _with_forerunner(cause, related)
     title = cause.title or cause.at
     # Findings of different kinds count the same calls.
     affected = max(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
@@ -22,6 +23,7 @@ from celeriac.transports.driver import transport_extensions_or_default
 
 #: How long to wait for replies. A worker that is running a task in its main loop misses this and is omitted.
 _REPLY_TIMEOUT_S = 1.5
+_RATE_LIMIT = re.compile(r"[\[ ]rate_limit=(\d+(?:\.\d+)?(?:/[smh])?)[\] ]")
 
 
 class ClockSkew(msgspec.Struct, frozen=True, kw_only=True):
@@ -88,8 +90,8 @@ def find_queues_with_mismatched_arguments(plan: Plan, load: Callable[[], Celery]
         return dict(transport_extensions_or_default(connection.transport).mismatched_queue_errors)
 
 
-def registered_tasks_by_worker(app: Celery, workers: Sequence[str]) -> dict[str, set[str]]:
-    """Return the names of the registered tasks, including Celery's own, for each of the `workers` that replies.
+def registered_tasks_by_worker(app: Celery, workers: Sequence[str]) -> dict[str, dict[str, str]]:
+    """Return the `rate_limit`, or "", of all registered tasks, for each of the `workers` that replies.
 
     Nothing is sent if `workers` is empty or the broker does not support broadcasts. Errors from the broker
     client propagate.
@@ -104,4 +106,7 @@ def registered_tasks_by_worker(app: Celery, workers: Sequence[str]) -> dict[str,
         worker: names for each in answers or () for worker, names in each.items()
     }
     # Entries can have a suffix, as in "name [rate_limit=10/m]".
-    return {worker: {name.partition(" [")[0] for name in names} for worker, names in replies.items()}
+    return {
+        worker: {name.partition(" [")[0]: "".join(_RATE_LIMIT.findall(name)[:1]) for name in names}
+        for worker, names in replies.items()
+    }

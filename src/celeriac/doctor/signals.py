@@ -12,7 +12,17 @@ from typing import Literal, NamedTuple
 from celeriac.records.activity import Activity
 
 SignalName = Literal[
-    "failures", "crashes", "expiries", "slower", "faster", "wait", "surge", "drop", "capacity", "slots"
+    "failures",
+    "crashes",
+    "expiries",
+    "slower",
+    "faster",
+    "wait",
+    "surge",
+    "drop",
+    "capacity",
+    "slots",
+    "throttled",
 ]
 #: Five standard deviations. Every task and every possible onset is tested, so a lower bar would raise false alarms.
 MIN_SCORE = 25.0

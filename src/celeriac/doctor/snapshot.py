@@ -177,7 +177,7 @@ class SystemSnapshot:
         self.disks = self._reading("disks", lambda: host.read_disk_statuses(plan))
         self.beats = self._reading("beats", lambda: host.find_beat_processes(plan))
         self.memory = self._reading("memory", lambda: host.measure_worker_memory(self.pulses.result()))
-        self.registered = self._reading(
+        self.registered = self._second_reading(
             "registered", lambda: servers.registered_tasks_by_worker(load(), self.live_worker_names())
         )
         self.workers = self._second_reading("workers", self._read_workers)

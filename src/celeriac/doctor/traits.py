@@ -182,6 +182,27 @@ def find_shared_tenant(letters: Sequence[Call]) -> Trait | None:
     return None
 
 
+def find_retry_trait(retries: Sequence[Call], others: Sequence[Call]) -> Trait | None:
+    """Return the string argument that waiting retries share. It is not masked, so it is not quoted.
+
+    Args:
+        retries: The waiting calls that have already failed.
+        others: The other waiting calls of their task, some of which will fail too.
+    """
+    items = Counter(item for call in retries for item in call.items() if _type_of(item[1]) == "a string")
+    shared = [item for item, count in items.items() if count >= max(MIN_CALLS, 0.9 * len(retries))]
+    for name, text in sorted(shared, key=lambda item: not TENANT_LIKE.search(item[0])):
+        evidence = f"{items[name, text]} of {len(retries)} waiting retries have the same argument {name}"
+        alike = sum(call.get(name) == text for call in others)
+        if len(others) < MIN_CALLS:
+            return Trait("value", "", evidence) if TENANT_LIKE.search(name) else None
+        # A value that no newer call has may be only a date or the id of a batch.
+        if alike <= len(others) / 2 and (alike or TENANT_LIKE.search(name)):
+            evidence += f", which {alike} of {len(others)} other waiting calls have"
+            return Trait("value", f"for one value of argument {name}", evidence)
+    return None
+
+
 def find_duplicates(recent: Sequence[Call], earlier: Sequence[Call]) -> Trait | None:
     """Return a trait if calls repeat each other's arguments, which they did not do before."""
     size = min(len(recent), len(earlier))

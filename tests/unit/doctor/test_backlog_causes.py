@@ -14,6 +14,7 @@ from celeriac.doctor.changes import ExplainedChange, _is_isolated
 from celeriac.doctor.detector import detect_changes
 from celeriac.doctor.incidents import join_findings
 from celeriac.doctor.rules.changes import check_changes
+from celeriac.doctor.servers import registered_tasks_by_worker
 from celeriac.plan import Plan, Policy, Pool
 from celeriac.records.activity import Activity, ActivityRow
 
@@ -56,7 +57,7 @@ def simulate(seed, incident):
             ended.add_times(run_s, at - sent_at)
 
 
-def diagnose(incident, seed=0, live=(), running=2, tasks=None, **queue):
+def diagnose(incident, seed=0, live=(), running=2, tasks=None, rate_limit="", **queue):
     rows, age_s = simulate(seed, incident)
     plan = Plan(pools={"web": Pool(queues=("default",), concurrency=2)}, tasks=tasks or {})
     usual = {"ready": 50, "oldest_age_s": age_s, "paused_at": None, "max_wait_s": None, "blocked_by": {}}
@@ -69,7 +70,10 @@ def diagnose(incident, seed=0, live=(), running=2, tasks=None, **queue):
         now=NOW,
         changes=SimpleNamespace(result=lambda: changes),
         queues=SimpleNamespace(result=lambda: [SimpleNamespace(name="default", **usual | queue)]),
-        live_consumers=lambda: [SimpleNamespace(name=it, running=running, unacked=0) for it in live],
+        live_consumers=lambda: [
+            SimpleNamespace(name=it, running=running, unacked=0, queues=("default",)) for it in live
+        ],
+        registered=SimpleNamespace(result=lambda: {it: {"bill": rate_limit} for it in live}),
         waiting_tasks=SimpleNamespace(result=list),
     )
     return join_findings(plan, list(check_changes.judge(snapshot)), {})
@@ -106,6 +110,21 @@ def test_connected_workers_that_take_nothing_need_a_restart():
     (found,) = diagnose({"workers": 1}, live=["web-1@a", "web-2@a"], running=0)
     assert found.cause.fix.startswith("restart web-1@a and web-2@a")
     assert [each.message.endswith("1 other task waits longer too") for each in found.symptoms] == [True]
+
+
+@pytest.mark.parametrize(("limit", "signal"), [("24/m", "throttled"), ("10/s", "slots"), ("0", "slots")])
+def test_rate_limit_is_the_cause_only_if_the_task_runs_at_that_rate(limit, signal):
+    (found,) = diagnose({"slots": 1}, live=["web-0@a", "web-1@a", "web-2@a"], rate_limit=limit)
+    assert (found.cause.signal, found.needs_attention) == (signal, True)
+
+
+def test_rate_limits_are_read_from_the_replies_of_workers(system, monkeypatch):
+    app, names = (
+        system().app,
+        ["a", "b [rate_limit=6/m]", "c [rate_limit=0.5 routing_key=x]", "d [rate_limit=x]"],
+    )
+    monkeypatch.setattr(app.control, "broadcast", lambda *_, **__: [{"w": names}])
+    assert registered_tasks_by_worker(app, ["w"]) == {"w": {"a": "", "b": "6/m", "c": "0.5", "d": ""}}
 
 
 def test_busy_workers_are_not_lost():

@@ -5,11 +5,15 @@ from __future__ import annotations
 import time
 
 import pytest
+from msgspec.structs import replace
 
+from celeriac.control import broker
+from celeriac.doctor.detector import detect_changes
 from celeriac.doctor.traits import find_shared_tenant, find_trait, parse_call
 from celeriac.history.runs import redacted_arguments
 from celeriac.plan import Records
 from celeriac.records import Description, Run, RunError, RunEvent
+from celeriac.records.activity import Activity, ActivityRow
 from servers.console import record
 
 
@@ -94,6 +98,78 @@ def test_stopped_task_is_traced_to_its_waiting_calls(system, options, title):
     for _ in range(6):
         shop.send("bill", **options)
     assert [each.title for each in shop.found("task-changed")] == [title]
+
+
+def running(task, *ages_s, queue="default"):
+    return [
+        Run(
+            task_id=f"{task}-{age_s}",
+            history=(RunEvent(time.time() - age_s, "running", "web-1@host", 1),),
+            description=Description(True, 1.0, task, queue),
+        )
+        for age_s in ages_s
+    ]
+
+
+def standstill(system, monkeypatch, *runs):
+    """Return the incident of a queue in which calls have waited for 90 s behind these runs."""
+    shop, queues = shop_with(system, lambda *_: {}, rate=0), broker.queues
+    record(shop.plan, *runs, *running("recent", 0, queue="other"))
+    # No other task of a stopped system runs. The recent run only stands in for the recorder.
+    monkeypatch.setattr("celeriac.doctor.changes._is_isolated", lambda *_: False)
+    monkeypatch.setattr(
+        broker,
+        "queues",
+        lambda *args, **kwargs: [replace(it, oldest_age_s=90) for it in queues(*args, **kwargs)],
+    )
+    for _ in range(6):
+        shop.send("bill", "default")
+    (incident,) = shop.examine("task-changed").incidents
+    return incident
+
+
+def test_long_task_that_holds_the_slots_is_named(system, monkeypatch):
+    runs = *running("export", 100, 99, 5), *running("tidy", 101), *running("video", 97, 98, 99, queue="bulk")
+    incident = standstill(system, monkeypatch, *runs)
+    assert incident.cause.message.endswith("export has held 2 slots for over 30s")
+    assert incident.cause.fix.startswith("give export its own pool")
+    assert incident.needs_attention
+
+
+@pytest.mark.parametrize(("age_s", "is_named"), [(103, True), (80, False), (240, False)])
+def test_hang_is_traced_to_the_rare_call_just_before_it(system, monkeypatch, age_s, is_named):
+    incident = standstill(
+        system, monkeypatch, *running("bill", 100, 99), *running("migrate", age_s, queue="bulk")
+    )
+    assert incident.title.endswith("since migrate started") == is_named
+    assert "what bill is waiting for" in incident.cause.fix
+
+
+@pytest.mark.parametrize(("ages_s", "is_named"), [((120,), True), ((120, 140, 170, 200), False)])
+def test_slowdown_is_not_blamed_on_a_routine_task(system, ages_s, is_named):
+    shop = shop_with(system, lambda _, bad: {"run_s": 0.1 + bad})
+    record(shop.plan, *running("report", *ages_s, queue="bulk"))
+    (incident,) = shop.examine("task-changed").incidents
+    assert incident.title.endswith("since report started") == is_named
+
+
+@pytest.mark.parametrize(("others", "is_named"), [("bolt", True), ("hush", False)])
+def test_masked_tenant_is_found_in_the_waiting_retries(system, others, is_named):
+    shop = shop_with(system, lambda n, bad: {"state": "retrying"} if bad and n % 3 == 0 else {})
+    for n in range(225, 261):
+        shop.send("bill", "default", task_id=f"run-{n}", args=[others if n % 3 else "hush"])
+    (found,) = shop.found("task-changed")
+    assert found.title.endswith("for one value of argument 1") == is_named
+    assert ("circuit breaker" in found.fix) != is_named
+    assert "hush" not in repr(found)
+
+
+def test_flow_with_a_countdown_was_steady_although_its_sends_end_before_its_starts():
+    rows = [
+        ActivityRow(10, at, "bill", "default", "", "", Activity(sent=10 * (at < 90), started=10))
+        for at in range(0, 120, 10)
+    ]
+    assert [(each.signal, each.was_steady) for each in detect_changes(rows, 220)] == [("drop", True)]
 
 
 def test_shortened_and_nested_arguments_are_split():

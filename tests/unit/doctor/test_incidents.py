@@ -154,6 +154,22 @@ def test_surge_that_slows_other_tasks_gets_no_more_slots():
     assert "do not add slots" in incident.cause.fix
 
 
+def test_tasks_that_hang_together_are_one_incident_that_names_the_call_before_them():
+    hangs = [
+        finding("task-stuck", task, task=task, title=task, queues=("c",), facts={"running_s": running_s})
+        for task, running_s in (("x", 100), ("y", 95), ("z", 900))
+    ]
+    facts = {"waiting": "ready", "preceded by": "migrate", "preceding call": "id"}
+    first, second = join_findings(PLAN, [*hangs, *(change("drop", it, facts=facts) for it in "pqr")], {})
+    assert (first.title, second.title) == ("x, since migrate started", "z")
+    assert [each.task for each in first.symptoms] == ["y", "p"]
+
+
+def test_rate_limit_explains_the_backlog_of_its_task():
+    flood = finding("queue-flooded", "c", task="x", queues=("c",), facts={"task": "x"})
+    assert joined(flood, change("throttled", "x", level="advice"), change("drop", "y")) == [["x", "c", "y"]]
+
+
 def test_detector_supersedes_the_rule_that_repeats_it():
     flood = finding("queue-flooded", "a", code="DOC-510", task="x", queues=("a",), facts={"task": "x"})
     (incident,) = join_findings(PLAN, [flood, slower("x")], {})

@@ -5,14 +5,16 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 
+from celery.utils.time import rate
 from msgspec.structs import replace
 
 from celeriac.control.broker import QueueReport
 from celeriac.doctor.accounts import RUNAWAY_PER_S, describe_change
-from celeriac.doctor.changes import ExplainedChange
+from celeriac.doctor.changes import ExplainedChange, may_hide_tenant
 from celeriac.doctor.detector import Change
 from celeriac.doctor.finding import Finding, rule
 from celeriac.doctor.snapshot import ReadingUnavailable, SystemSnapshot
+from celeriac.doctor.traits import Trait, find_retry_trait, parse_call
 from celeriac.pending import PendingTask
 from celeriac.plan import Plan, policy_for
 
@@ -32,7 +34,7 @@ def check_changes(snapshot: SystemSnapshot) -> Iterator[Finding]:
     fewer workers or slots, more calls or slower calls. This needs `[records]`.
     See [what the detector reports](../how-to/doctor.md#changes).
     """
-    for explained in snapshot.changes.result():
+    for explained in _with_live_evidence(snapshot):
         change = explained.change
         queues: Sequence[QueueReport] = ()
         with suppress(ReadingUnavailable):  # A change is worth reporting while the broker is down.
@@ -42,10 +44,51 @@ def check_changes(snapshot: SystemSnapshot) -> Iterator[Finding]:
         if is_loop or has_duplicates or not _is_expected(snapshot, change, queues):
             connected = _connected_workers(snapshot, change)
             idle = sorted(name for name, is_busy in connected.items() if not is_busy)
-            finding = describe_change(explained, snapshot.now, _waiting_calls(snapshot, change), idle)
+            waiting = _waiting_calls(snapshot, change)
+            finding = describe_change(explained, snapshot.now, waiting, idle)
             own = [queue for queue in queues if queue.name in change.queues]
-            is_interrupted = change.was_steady and _is_interrupted(explained, own, snapshot.now)
+            is_interrupted = change.was_steady and _is_interrupted(explained, own, waiting, snapshot.now)
             yield replace(finding, level="trouble") if is_interrupted else finding
+
+
+def _with_live_evidence(snapshot: SystemSnapshot) -> Iterator[ExplainedChange]:
+    """Yield the changes, with the evidence that only the workers and the broker have."""
+    throttled = set()
+    for recorded in snapshot.changes.result():
+        explained, change = recorded, recorded.change
+        with suppress(ReadingUnavailable):
+            if change.signal in ("wait", "drop") and change.task not in throttled:
+                explained = recorded._replace(rate_limit=_binding_rate_limit(snapshot, change))
+            elif change.recent.retried and may_hide_tenant(snapshot.plan, recorded):
+                trait = _trait_of_retries(snapshot, recorded)
+                if trait and (trait.summary or recorded.trait is None):
+                    explained = recorded._replace(trait=trait)
+        if explained.rate_limit and not change.is_lead:
+            throttled.add(change.task)
+        yield explained
+
+
+def _binding_rate_limit(snapshot: SystemSnapshot, change: Change) -> str:
+    """Return Celery's `rate_limit` if all of a task's workers have one, and start about as many calls as it allows."""
+    registered = snapshot.registered.result()
+    if not any(tasks.get(change.task) for tasks in registered.values()):
+        return ""
+    workers = {each.name for each in snapshot.live_consumers() if set(each.queues) & set(change.queues)}
+    limits = [registered.get(name, {}).get(change.task, "") for name in workers]
+    rates = [rate(limit) for limit in limits]
+    allowed = sum(rates) * (snapshot.now - change.since)
+    is_binding = rates and all(rates) and change.recent.started >= 0.7 * allowed - len(workers)
+    return min(limits, key=rate) if is_binding else ""
+
+
+def _trait_of_retries(snapshot: SystemSnapshot, explained: ExplainedChange) -> Trait | None:
+    calls = {
+        each.id: parse_call(each.preview.args, each.preview.kwargs)
+        for each in snapshot.waiting_tasks.result()
+        if each.task == explained.change.task and each.preview
+    }
+    retries = [calls.pop(task_id) for task_id in explained.failing_ids if task_id in calls]
+    return find_retry_trait(retries, list(calls.values()))
 
 
 def _connected_workers(snapshot: SystemSnapshot, change: Change) -> dict[str, bool]:
@@ -105,17 +148,24 @@ def _has_rate(plan: Plan, task: str) -> bool:
     return any(each and (each.rate or each.rates) for each in (policy, plan.limits.get(policy.limit or "")))
 
 
-def _is_interrupted(explained: ExplainedChange, queues: Sequence[QueueReport], now: float) -> bool:
+def _is_interrupted(
+    explained: ExplainedChange, queues: Sequence[QueueReport], waiting: Sequence[PendingTask], now: float
+) -> bool:
     """Return whether calls have unexpectedly stopped or fallen far behind."""
     change = explained.change
     if not queues or any(queue.paused_at is not None for queue in queues):
         return False
     if change.signal == "drop":
         is_paused = any(queue.blocked_by.get("pause") for queue in queues)
-        return explained.is_isolated and not is_paused and now - change.since >= _INTERRUPTED_S
+        if explained.is_isolated and not is_paused and now - change.since >= _INTERRUPTED_S:
+            return True
+        # When every task has stopped, no wait is recorded, and only the backlog shows that calls are still sent.
+        if not any(call.state == "ready" for call in waiting):
+            return False
+    wait_s = now - change.since if change.signal == "drop" else change.after
     return any(
         queue.ready
         and queue.max_wait_s is None
-        and (change.after if queue.oldest_age_s is None else queue.oldest_age_s) >= _INTERRUPTED_S
+        and (wait_s if queue.oldest_age_s is None else queue.oldest_age_s) >= _INTERRUPTED_S
         for queue in queues
     )
