@@ -163,6 +163,10 @@ def _fix_for_workers(explained: ExplainedChange, workers: str) -> str:
         return f"check the clock and the prefetch of {workers}, because the other workers are healthy"
     if kind is STORAGE:
         fix = f"stop {workers}, because the other workers are healthy, and {STORAGE.fix} of that host"
+    elif change.has_new_workers:
+        fix = (
+            f"stop {workers}, which joined when this began, and compare its settings and code with the others"
+        )
     else:
         fix = f"restart {workers}, because the other workers are healthy; if it recurs, {_HOST_FIX}"
     return fix + (
@@ -199,7 +203,7 @@ def describe_change(
         workers = format_short_name_list(change.workers)
         title, subject = f"{title} on {workers}", Subject("worker", change.workers[0])
         fix = _fix_for_workers(explained, workers)
-        remedies = (Remedy("recycle-worker", change.workers[0]),)
+        remedies = () if change.has_new_workers else (Remedy("recycle-worker", change.workers[0]),)
     elif account.suggests_pause:
         fix, remedies = (
             f"{fix}; until then, pause the task: {pause}",

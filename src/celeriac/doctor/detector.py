@@ -69,6 +69,7 @@ class Change(msgspec.Struct, frozen=True, kw_only=True):
         queues: The queues on which it occurs.
         workers: The workers on which it is concentrated, if there are others without it. `before` is then the value
             on those others.
+        has_new_workers: Whether those workers joined the others when it began.
         release: The release with which it began, if any.
         is_tail: Whether only some calls are slower. The times are then arithmetic means.
         was_steady: Whether the task had been sent continually, from the start of the records until the change.
@@ -86,6 +87,7 @@ class Change(msgspec.Struct, frozen=True, kw_only=True):
     affected: int
     queues: tuple[str, ...]
     workers: tuple[str, ...] = ()
+    has_new_workers: bool = False
     release: str | None = None
     is_tail: bool = False
     was_steady: bool = False
@@ -129,6 +131,7 @@ def detect_changes(rows: Sequence[ActivityRow], now: float, *, with_leads: bool 
                 change and signal.name != "crashes" and signal.kind == "share"
             ):
                 change = _concentrate(signal, change, pairs.get(task, []), workers, now) or change
+                change = change and replace(change, has_new_workers=_has_new_workers(change, workers))
             # A task that polls retries itself without an exception.
             if change and not (
                 signal is FAILURES
@@ -400,6 +403,13 @@ def _concentrate(
             )
             return replace(_describe(signal, shift._replace(since=since), own), workers=tuple(sorted(names)))
     return None
+
+
+def _has_new_workers(change: Change, workers: Mapping[str, list[ActivityRow]]) -> bool:
+    def ran_before(name: str) -> bool:
+        return any(row.at < change.since - MIN_DURATION_S for row in workers.get(name, ()))
+
+    return bool(change.workers) and not any(map(ran_before, change.workers)) and any(map(ran_before, workers))
 
 
 def _explain_backlog(

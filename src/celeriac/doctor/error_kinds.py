@@ -19,6 +19,11 @@ CRASH = ErrorKind(
     "look in the logs of the workers and the kernel for memory kills and segmentation faults",
 )
 STORAGE = ErrorKind(r"no space left|disk (quota|full)|read-only file system", "free or repair the disk")
+QUOTA = ErrorKind(
+    r"\b429\b|rate.?limit|too.?many.?requests|throttl|quota",
+    "give the task a rate within the quota of the service that it calls",
+    follows_load=True,
+)
 #: The first match applies.
 _KINDS = (
     CRASH,
@@ -33,11 +38,7 @@ _KINDS = (
         "find what makes it outlast its time limit, or raise that limit",
         follows_load=True,
     ),
-    ErrorKind(
-        r"\b429\b|rate.?limit|too.?many.?requests|throttl|quota",
-        "give the task a rate within the quota of the service that it calls",
-        follows_load=True,
-    ),
+    QUOTA,
     ErrorKind(
         r"too many (connections|clients)|pool.{0,20}(limit|exhausted|timeout)|deadlock|lock.{0,6}timeout|is locked",
         "find what holds the connections or locks, and lower the task's concurrency",

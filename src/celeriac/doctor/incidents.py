@@ -9,7 +9,7 @@ import msgspec
 from msgspec.structs import replace
 
 from celeriac.doctor.accounts import MORE_SLOTS
-from celeriac.doctor.error_kinds import CRASH, classify_error
+from celeriac.doctor.error_kinds import CRASH, QUOTA, classify_error
 from celeriac.doctor.finding import Finding, Level, Subject
 from celeriac.plan import Plan, Pool
 from celeriac.records.mutes import Mute
@@ -20,6 +20,8 @@ from celeriac.units import format_count
 _OUTAGES = (
     "broker-away",
     "redis-full",
+    "redis-read-only",
+    "redis-save-fails",
     "rabbitmq-alarm",
     "postgres-read-only",
     "results-away",
@@ -249,10 +251,12 @@ def _can_overload(surge: Finding, symptom: Finding) -> bool:
         return False
     if symptom.signal == "failures" and not _follows_load(symptom):
         return False
-    # A task in trouble may send more calls, such as alerts.
-    return surge.task == symptom.task or (
-        surge.facts.get("sender") != symptom.task and (surge.busy_slots or 0) >= _MIN_OVERLOAD_SLOTS
+    # A quota counts calls, however short they are.
+    is_heavy = (surge.busy_slots or 0) >= _MIN_OVERLOAD_SLOTS or (
+        classify_error(_error_of(symptom)) is QUOTA and surge.affected >= symptom.affected
     )
+    # A task in trouble may send more calls, such as alerts.
+    return surge.task == symptom.task or (surge.facts.get("sender") != symptom.task and is_heavy)
 
 
 def _is_ruled_out(cause: Finding, symptom: Finding) -> bool:
@@ -365,6 +369,14 @@ def _with_forerunner(cause: Finding, related: Sequence[Finding]) -> Finding:
     )
 
 
+def _ends_with_cause(symptom: Finding, cause: Finding) -> bool:
+    """Return whether a symptom needs no action of its own. The victim of an overload must not be paused."""
+    if cause.signal == "surge" and symptom.signal in ("slower", "failures"):
+        return symptom.task != cause.task
+    is_backlog = _kind(symptom) in (*_SHARED_SYMPTOMS, "tasks-blocked") or _is_plain_backlog(symptom)
+    return is_backlog and _kind(symptom) != _kind(cause)
+
+
 def _build_incident(cause: Finding, related: list[Finding], mutes: Mapping[str, Mute]) -> Incident:
     findings = [cause, *related]
     level: Level = "trouble" if any(each.level == "trouble" for each in findings) else "advice"
@@ -397,10 +409,7 @@ def _build_incident(cause: Finding, related: list[Finding], mutes: Mapping[str, 
         level=level,
         cause=cause,
         related=tuple(
-            replace(each, fix=redirected, commands=(), remedies=())
-            if _kind(each) != _kind(cause)
-            and (_kind(each) in (*_SHARED_SYMPTOMS, "tasks-blocked") or _is_plain_backlog(each))
-            else each
+            replace(each, fix=redirected, commands=(), remedies=()) if _ends_with_cause(each, cause) else each
             for each in sorted(related, key=lambda each: (each.level != "trouble", -each.affected))
         ),
         affected=affected,

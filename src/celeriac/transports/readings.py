@@ -33,6 +33,8 @@ class ServerState(msgspec.Struct, frozen=True, kw_only=True):
         ahead_s: How far its clock is ahead of this host's.
         unsure_s: The uncertainty of `ahead_s`.
         contents: What uses its memory, largest first. It is measured only if the server is nearly full.
+        is_read_only: Whether it is a replica that refuses writes.
+        missing_replicas: How many more replicas `min-replicas-to-write` requires.
     """
 
     version: str
@@ -47,6 +49,8 @@ class ServerState(msgspec.Struct, frozen=True, kw_only=True):
     ahead_s: float
     unsure_s: float
     contents: tuple[MemoryShare, ...] = ()
+    is_read_only: bool = False
+    missing_replicas: int = 0
 
     @property
     def is_nearly_full(self) -> bool:

@@ -292,7 +292,7 @@ def test_redis_settings_that_can_lose_tasks_are_reported(project, tmp_path: Path
     folder.mkdir()
     with running_redis(folder) as server, Redis.from_url(server.url) as client:
         shop = project(plan=plan_text(server.url), tasks=TASKS)
-        rules = ("redis-evicts", "redis-full", "redis-unsaved", "redis-save-fails")
+        rules = ("redis-evicts", "redis-full", "redis-unsaved", "redis-save-fails", "redis-read-only")
         wait_for_findings(shop, ["redis-unsaved"], *rules)
         client.config_set("maxmemory", "1gb")
         client.config_set("maxmemory-policy", "allkeys-lru")
@@ -302,6 +302,12 @@ def test_redis_settings_that_can_lose_tasks_are_reported(project, tmp_path: Path
         client.config_set("maxmemory", client.info("memory")["used_memory"] + 50_000)
         assert finding(shop, "redis-full", *rules)["level"] == "trouble"
         client.config_set("maxmemory", 0)
+        client.config_set("min-replicas-to-write", 2)
+        assert "2 more replicas" in finding(shop, "redis-read-only", *rules)["message"]
+        client.config_set("min-replicas-to-write", 0)
+        client.replicaof("127.0.0.1", client.connection_pool.connection_kwargs["port"])
+        assert "read-only replica" in finding(shop, "redis-read-only", *rules)["message"]
+        client.replicaof("NO", "ONE")
         shutil.rmtree(folder)  # where it would save
         client.bgsave()
         eventually(lambda: client.info("persistence")["rdb_last_bgsave_status"] == "err")

@@ -201,3 +201,14 @@ def test_routine_retries_do_not_hide_permanent_failures():
     ]
     (change,) = (each for each in detect_changes(rows, START + 200) if each.signal == "failures")
     assert describe_change(ExplainedChange(change), START + 200).level == "trouble"
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_worker_that_has_failed_since_it_joined_is_not_restarted(seed):
+    def shape(second, worker):
+        return {"rate": 2 * (second > 300), "fails": 1} if worker == 1 else {}
+
+    (change,) = Traffic(seed, 400, shape).changes(400)
+    found = describe_change(ExplainedChange(change), START + 400)
+    assert found.fix.startswith("stop w1, which joined")
+    assert not found.remedies

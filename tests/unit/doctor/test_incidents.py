@@ -174,3 +174,11 @@ def test_detector_supersedes_the_rule_that_repeats_it():
     flood = finding("queue-flooded", "a", code="DOC-510", task="x", queues=("a",), facts={"task": "x"})
     (incident,) = join_findings(PLAN, [flood, slower("x")], {})
     assert (incident.symptoms, [each.code for each in incident.superseded]) == ((), ["DOC-510"])
+
+
+def test_quick_calls_that_use_up_a_quota_are_blamed_instead_of_their_victim():
+    surge = change("surge", "backfill", level="advice", busy_slots=0.1, affected=300)
+    victim = change("failures", "checkout", quoted_error="HTTPError('429')", affected=50)
+    (incident,) = join_findings(PLAN, [victim, surge], {})
+    assert (incident.level, incident.cause.task) == ("trouble", "backfill")
+    assert incident.related[0].fix.startswith("resolve the cause first")

@@ -15,7 +15,7 @@ from celeriac.doctor.finding import (
 )
 from celeriac.doctor.snapshot import SystemSnapshot
 from celeriac.redaction import shell_quote
-from celeriac.units import format_duration
+from celeriac.units import format_count, format_duration
 
 #: A busy SQLite broker grows by tens of megabytes a minute.
 _MIN_FREE_BYTES = 256 * 2**20
@@ -128,6 +128,27 @@ def check_redis_disk_writes(snapshot: SystemSnapshot) -> Iterator[Finding]:
             "aof_last_write_status": "err" if server.append_failed else "ok",
         },
     )
+
+
+@rule(code="DOC-122", name="redis-read-only", level="trouble", reads=("server",))
+def check_redis_accepts_writes(snapshot: SystemSnapshot) -> Iterator[Finding]:
+    """Redis refuses writes.
+
+    It is a replica, or has fewer replicas than `min-replicas-to-write`, so no task can be sent or fetched.
+    """
+    server, at = snapshot.server.result(), format_url_without_secrets(snapshot.plan.broker)
+    if server is not None and server.is_read_only:
+        yield Finding(
+            at=at,
+            message="this Redis is a read-only replica, which is usual after a failover",
+            fix="point the broker's URL or host name at the current master",
+        )
+    elif server is not None and server.missing_replicas:
+        yield Finding(
+            at=at,
+            message=f"Redis refuses writes until it has {format_count(server.missing_replicas, 'more replica')}",
+            fix="repair the replicas, or accept the risk of a failover and lower min-replicas-to-write",
+        )
 
 
 @rule(code="DOC-107", name="rabbitmq-alarm", level="trouble", reads=("alarms",), needs_plan=False)
