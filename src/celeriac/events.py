@@ -220,6 +220,10 @@ VOCABULARY: dict[str, tuple[int, str]] = {
         logging.WARNING,
         "stopping the running tasks, because the stop timeout of {timeout} is over",
     ),
+    "task.files_exhausted": (
+        logging.WARNING,
+        "replacing this process, which is at its limit of {limit} open files after task {task}; look for a leak",
+    ),
     "task.stopped": (logging.WARNING, "stopping task {task}[{task_id}], because {why}"),
     "task.stray_error": (logging.ERROR, "unexpected error while handling a message of {queue}: {error}"),
     "task.revoke_left": (

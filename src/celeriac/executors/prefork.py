@@ -23,6 +23,7 @@ from celeriac.executors.forking import (
     share_redis_connections,
 )
 from celeriac.system.alive import process_may_be_alive
+from celeriac.system.descriptors import DESCRIPTORS
 from celeriac.system.loops import BackgroundLoop, describe_dead_or_stalled_loops
 from celeriac.system.pool_process import SLOT
 from celeriac.system.task_commands import COMMANDS, TaskCommands
@@ -69,9 +70,12 @@ class _BlockingChild(billiard_pool.Worker):
     def on_loop_start(self, pid: int) -> None:
         signal.signal(signal.SIGUSR1, raise_soft_time_limit)
         share_redis_connections()
+        DESCRIPTORS.fill()
         wait_for_job = self.wait_for_job
         self.wait_for_job = lambda: (
-            sys.exit(billiard_pool.EX_RECYCLE) if COMMANDS.has_ended_commands else wait_for_job()
+            sys.exit(billiard_pool.EX_RECYCLE)
+            if COMMANDS.has_ended_commands or DESCRIPTORS.is_spent
+            else wait_for_job()
         )
         super().on_loop_start(pid)
 

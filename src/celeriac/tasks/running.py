@@ -42,6 +42,7 @@ from celeriac.steps.interruptions import Interruption
 from celeriac.steps.replacing import marking_replacement
 from celeriac.steps.run import ResumableRun, steps_of
 from celeriac.steps.task_run import CURRENT_RUN, TaskRun
+from celeriac.system.descriptors import DESCRIPTORS
 from celeriac.system.pool_process import SLOT
 from celeriac.system.running_tasks import RUNNING
 from celeriac.system.task_commands import COMMANDS
@@ -248,7 +249,7 @@ def wrap_task_run(task: BoundTask) -> None:
     let_autoretry_see_errors(task)
 
     @wraps(function)
-    def run_with_policy(*args: object, **kwargs: object) -> object:
+    def run_with_policy(*args: object, **kwargs: object) -> object:  # noqa: PLR0912
         policy, request = task.policy or NO_POLICY, task.request
         runtime = None if request.called_directly else find_runtime(task.app)
         flow = None if runtime is None else runtime.gate
@@ -268,6 +269,8 @@ def wrap_task_run(task: BoundTask) -> None:
                         returned = complete_task_coroutine(task, function, returned)
                 finally:
                     is_interrupted = is_tracked and RUNNING.end(key)
+                    if is_tracked:
+                        DESCRIPTORS.spend_if_needed(task.name)
                     COMMANDS.finish(commands, is_killed=not isinstance(sys.exception(), _OWN_ENDINGS))
                     if is_interrupted:
                         _discard_outcome()

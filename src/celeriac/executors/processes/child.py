@@ -27,6 +27,7 @@ from celeriac.executors.processes.slot_memory import WATCHED_FOR_S, Field, SlotH
 from celeriac.executors.processes.slow_tasks import SlowTaskFlusher
 from celeriac.executors.processes.task_socket import Report, TaskSocket
 from celeriac.executors.processes.work import InlineSlotPool
+from celeriac.system.descriptors import DESCRIPTORS
 from celeriac.system.loops import describe_dead_or_stalled_loops
 from celeriac.system.waker import EventLoopWaker
 from celeriac.worker.runs import RUNS
@@ -92,6 +93,7 @@ class SlotProcessController:
         # The parent applies this setting, and Celery would warn here that the transport does not support it.
         self.app.conf.worker_disable_prefetch = False
         self._build_consumer()
+        DESCRIPTORS.fill()
         threading.Thread(target=self._commands.serve, name="celeriac-slot-answers", daemon=True).start()
         self.pool.install_signal_handlers()
         # After any other exception, skip the clean-up so that the parent recovers the messages.

@@ -20,6 +20,7 @@ from celeriac.compat.worker import exit_like_prefork_child_on_signal
 from celeriac.executors.forking import raise_soft_time_limit
 from celeriac.executors.processes.slot_memory import UNWATCHED_S, Field, SlotSharedMemory
 from celeriac.executors.processes.slow_tasks import SlowTaskFlusher
+from celeriac.system.descriptors import DESCRIPTORS
 from celeriac.system.pool_process import SLOT
 from celeriac.system.task_commands import COMMANDS
 
@@ -174,7 +175,8 @@ class InlineSlotPool(BasePool):
 
     def _recycle_if_task_or_memory_limit_reached(self) -> None:
         self._runs += 1
-        if COMMANDS.has_ended_commands or (self._max_tasks and self._runs >= self._max_tasks):
+        is_unusable = COMMANDS.has_ended_commands or DESCRIPTORS.is_spent
+        if is_unusable or (self._max_tasks and self._runs >= self._max_tasks):
             self._on_recycle()
         elif self._max_memory_kib and mem_rss() > self._max_memory_kib:
             logger.info("child process exiting after exceeding memory limit (%dKiB)", self._max_memory_kib)
