@@ -50,6 +50,8 @@ _DELAY_S = 5
 #: An earlier incident makes a baseline look irregular. It must not hide the next one.
 _MAX_DISPERSION = 8.0
 _MIN_FAILURES_WITHOUT_BASELINE = 20
+#: Fewer intervals do not show whether a rate is usual.
+_MIN_RATE_INTERVALS = 3
 #: Waits begin to grow about this long after their cause, which is compared with the period before that.
 _BACKLOG_LAG_S, _BACKLOG_BASELINE_S = 30, 600
 #: During a backlog, a worker that is silent for this long has left, or is busy with long tasks.
@@ -212,8 +214,8 @@ def _find_shift(signal: Signal, points: Sequence[_Point], now: float) -> _Shift 
             continue
         if signal.kind == "rate" and now - shift.since > _VOLUME_SETTLES_S:
             return None
-        # In the first moments of the records, the senders are still starting.
-        if signal.kind == "rate" and before.size < MIN_DURATION_S:
+        # In the first moments of the records, the senders are still starting. Later, those moments are one interval.
+        if signal.kind == "rate" and position < _MIN_RATE_INTERVALS:
             break
         if signal is DROP and not _is_steady(samples[:position]):
             return None

@@ -77,6 +77,8 @@ HEALTHY = {
     "heavy tail": lambda *_: {"spread": 2.0},
     "waves": lambda second, _: {"rate": 2 + math.sin(second / 300), "run_s": 0.2 + second / 30_000},
     "bursts": lambda second, _: {"rate": 30 * (second % 300 < 15)},
+    "start at the end of a minute": lambda second, _: {"rate": 2 * (second > 56)},
+    "batch in the first minute": lambda second, _: {"rate": 30 * (20 < second % 900 < 30)},
     "blips": lambda second, _: {"fails": 1, "run_s": 5} if second % 700 > 688 else {},
     "polling": lambda *_: {"fails": 0.98, "error": ""},
     "unequal hosts": lambda _, worker: {"run_s": 1.0} if worker == 0 else {},
