@@ -103,7 +103,7 @@ def report_missing_extras(plan: Plan, report: ProblemReport) -> None:
             problem := _describe_outdated_redis(is_broker=requirement.path == ("broker",))
         ):
             report.add(
-                requirement.path, "PLAN-190", f"this needs {problem}.", fix="pip install --upgrade 'redis<9'"
+                requirement.path, "PLAN-190", f"this needs {problem}.", fix="pip install 'redis>=6.4,<9'"
             )
 
 

@@ -48,7 +48,7 @@ class Transport(LeasingTransport, stock.Transport):
             raise BrokerError(
                 "BROKER-035",
                 f"kombu cannot use the installed package redis: {error}.",
-                fix="pip install --upgrade 'redis<9'",
+                fix="pip install 'redis>=6.4,<9'",
                 is_permanent=True,
             ) from error
 
