@@ -13,12 +13,14 @@ from uuid import uuid4
 import pytest
 
 from celeriac import Batch, Plan, Policy, Unique, create_app, tell, wait_for
+from celeriac.control.limits import read_limit_usage_reports
 from celeriac.coordination.redis import RedisCoordination
 from celeriac.coordination.tables import permits
 from celeriac.flow import get_flow_control
 from celeriac.flow.overrides import PauseAndOverrideStore
 from celeriac.flow.pending import BlockedTaskStore
 from celeriac.pending import TaskFilter
+from celeriac.pending.search_limits import limit_searches
 from servers.messages import take_all
 from servers.waiting import eventually
 
@@ -151,3 +153,23 @@ def test_export_moves_every_task_and_pause_to_another_store(scene: Scene, tmp_pa
     assert take_all(target) == []
     assert tell("paid", key=7, app=target) == 1
     target.close()
+
+
+def test_listing_a_queue_reads_no_tasks_of_other_queues(scene: Scene) -> None:
+    queue = next(scene.blocked.scan(TaskFilter())).queue
+    with limit_searches(1000) as searches:
+        assert not list(scene.blocked.scan(TaskFilter(), "other"))
+    assert searches.read == 0
+    assert Counter(task.reason for task in scene.blocked.scan(TaskFilter(), queue)) == BLOCKED
+    strip_groups(scene.flow.store)
+    assert Counter(task.reason for task in scene.blocked.scan(TaskFilter(), queue)) == BLOCKED
+    scene.flow.sweeper.sweep_due_limits()
+
+
+def test_key_with_waiting_tasks_is_reported_among_too_many_keys(scene: Scene, monkeypatch) -> None:
+    assert not read_limit_usage_reports(scene.plan)[0].may_omit_keys
+    monkeypatch.setattr("celeriac.control.limits._MAX_LIMITS_READ", 2)
+    for key in "abc":
+        scene.app.tasks["import"].delay(key)
+    first = read_limit_usage_reports(scene.plan)[0]
+    assert (first.key, first.waiting, first.may_omit_keys) == ("north", 2, True)

@@ -20,6 +20,7 @@ from celeriac.control.broker import QueueReader, open_searchable_admin, queues, 
 from celeriac.control.chords import find_chords_with_lost_tasks
 from celeriac.coordination import Coordination
 from celeriac.coordination.permits import ConcurrencyPermitRequest, ParkTaskRequest
+from celeriac.flow import get_flow_control
 from celeriac.message import wire
 from celeriac.pending import TaskFilter
 from celeriac.pending.search_limits import PAGE_BYTES, SearchStopped, limit_searches
@@ -194,6 +195,19 @@ def test_full_redis_shows_its_queues_and_what_fills_it(app: Any, own_redis: str)
         assert pending.find(f"{prefix}5").task.state == "scheduled"
 
 
+@on_redis
+def test_blocked_tasks_that_fill_redis_are_found_among_many_keys(app: Any, own_redis: str) -> None:
+    requests = (ConcurrencyPermitRequest("shop:a", 0, str(number), number) for number in range(2000))
+    get_flow_control(app).store.permits.park_tasks([ParkTaskRequest(it, "a", b"x" * 5000) for it in requests])
+    with Redis.from_url(own_redis) as client:
+        client.mset(dict.fromkeys(map(str, range(30_000)), ""))
+        client.config_set("maxmemory", "8mb")
+
+    largest = read_full_server(app.celeriac.plan).contents[0]
+
+    assert (largest.kind, largest.size_bytes) == ("blocked tasks", pytest.approx(11e6, rel=0.2))
+
+
 @pytest.mark.parametrize("coordination_url", ["sqlite", "redis", "postgres"], indirect=True)
 def test_many_blocked_tasks_are_counted_and_listed_in_pages(
     coordination: Coordination, monkeypatch: pytest.MonkeyPatch
@@ -212,6 +226,9 @@ def test_many_blocked_tasks_are_counted_and_listed_in_pages(
 
     assert {summary.group: summary.parked for summary in summaries} == pytest.approx(sizes, rel=0.1)
     assert [message.ticket for message in listed] == [entry.applicant.ticket for entry in parked]
+    for name in sizes:
+        own = [entry.applicant.ticket for entry in parked if entry.group == name]
+        assert [each.ticket for each in coordination.permits.iter_parked_messages("shop:", [name])] == own
     usages = coordination.permits.estimate_limit_usage(list(sizes))
     assert {usage.limit: usage.parked for usage in usages} == pytest.approx(sizes, rel=0.1)
     assert {usage.limit for usage, is_estimated in usages.items() if is_estimated} == {

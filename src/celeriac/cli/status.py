@@ -348,6 +348,8 @@ def limits_command(
             for report in reports
         ],
     )
+    if reports[0].may_omit_keys:
+        echo("So many keys are in use that some may be missing. Those with the longest waits are listed.")
 
 
 @click.command()

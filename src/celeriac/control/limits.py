@@ -53,6 +53,7 @@ class LimitReport(msgspec.Struct, frozen=True, kw_only=True):
         rates: The named rates.
         paused_s: How much longer a task has paused the limit.
         is_estimated: `waiting` comes from a sample, because many tasks are blocked.
+        may_omit_keys: So many keys are in use that others may have no report.
     """
 
     name: str
@@ -66,6 +67,7 @@ class LimitReport(msgspec.Struct, frozen=True, kw_only=True):
     rates: dict[str, str] = {}
     paused_s: int = 0
     is_estimated: bool = False
+    may_omit_keys: bool = False
 
     @property
     def rate_text(self) -> str | None:
@@ -136,6 +138,7 @@ def read_limit_usage_reports(plan: Plan) -> list[LimitReport]:
             report,
             is_partial=is_partial and report.rate_text is not None,
             is_estimated=(report.name, report.key) in estimated,
+            may_omit_keys=max(len(used), len(lines)) >= _MAX_LIMITS_READ,
         )
         for report in reports
     ]
@@ -250,11 +253,17 @@ def _rate_limit_of_task(plan: Plan, task: PendingTask) -> tuple[str, str, str | 
 def _read_usage_of_active_limits(
     plan: Plan, store: Coordination, kinds: tuple[Kind, ...] = ("task", "limit")
 ) -> dict[LimitUsage, bool]:
-    prefixes = [StoreKeyNames(plan.name).permit_queue_name(kind, "") for kind in kinds]
+    names, permits = StoreKeyNames(plan.name), store.permits
     found = [
-        name for prefix in prefixes for name in store.permits.active_limit_names(prefix, _MAX_LIMITS_READ)
+        name
+        for kind in kinds
+        for name in permits.active_limit_names(names.permit_queue_name(kind, ""), _MAX_LIMITS_READ)
     ]
-    return store.permits.estimate_limit_usage(found)
+    # Among more keys than that, those with the longest waits matter most.
+    for label in permits.groups_with_parked_tasks() if len(found) >= _MAX_LIMITS_READ else ():
+        if label.startswith(names.prefix) and names.parse_group_label(label).kind in kinds:
+            found += permits.limits_of_parked_group(label, _MAX_LIMITS_READ)
+    return permits.estimate_limit_usage(list(dict.fromkeys(found)))
 
 
 def _parse_limit_name_and_key(plan: Plan, permit_queue: str) -> tuple[str, str | None]:

@@ -97,8 +97,23 @@ def read_next_parked(
         query = query.where(_row.limit_name > limit)
     # If SQLite saw that those columns are constant, it would drop them from the order, and sort each limit's tasks.
     query = query.where(func.coalesce(is_parked, False) if connection.dialect.name == "sqlite" else is_parked)
+    return _fit_page(rows or connection.execute(query).all())
+
+
+def read_next_of_group(
+    connection: Connection, group: str | None, after: tuple[str, int, str] | None
+) -> list[tuple[str, int, str]]:
+    """Like `read_next_parked`, but read only the index entries of one group."""
+    query = select(_row.limit_name, _row.place, _row.who, func.length(_row.message))
+    query = query.where(IS_PARKED, _row.task_group == group).order_by(_row.place, _row.who)
+    if after is not None:
+        query = query.where(_row.place >= after[1], tuple_(_row.place, _row.who) > after[1:])
+    return _fit_page(connection.execute(query.limit(_PAGE_ROWS)).all())
+
+
+def _fit_page(rows: Sequence[Any]) -> list[tuple[str, int, str]]:
     page, size_bytes = [], 0
-    for limit, place, ticket, size in rows or connection.execute(query).all():
+    for limit, place, ticket, size in rows:
         if size_bytes >= _PAGE_BYTES:
             break
         page.append((limit, place, ticket))

@@ -247,8 +247,13 @@ class PermitStore(Protocol):
     def first_parked_messages(self, limit: str, count: int) -> list[ParkedMessage]:
         """Return the first parked tasks of a limit."""
 
-    def iter_parked_messages(self, prefix: str) -> Iterator[ParkedMessage]:
-        """Yield the parked tasks of all limits with this prefix. Those of one limit are in order."""
+    def iter_parked_messages(
+        self, prefix: str, groups: Sequence[str] | None = None
+    ) -> Iterator[ParkedMessage]:
+        """Yield the parked tasks of all limits with this prefix. Those of one limit are in order.
+
+        With `groups`, the store may skip all other groups, and then keeps the order only within each.
+        """
 
     def released_unconfirmed_tasks(self, prefix: str) -> list[ParkedMessage]:
         """Return the tasks that have been released, but whose publishing has not been confirmed."""

@@ -248,7 +248,13 @@ class RedisPermitStore:
         (tickets,) = self._run_permit_script("tickets", [limit], count - 1)
         return list(self._load_parked_messages((limit, ticket.decode()) for ticket in tickets))
 
-    def iter_parked_messages(self, prefix: str) -> Iterator[ParkedMessage]:
+    def iter_parked_messages(
+        self, prefix: str, groups: Sequence[str] | None = None
+    ) -> Iterator[ParkedMessage]:
+        if groups is not None and self._is_index_complete(prefix):
+            for group in groups:
+                yield from self._load_parked_messages(self._iter_group(group))
+            return
         for names in _split_into_chunks(self._limit_names(prefix)):
             yield from self._load_parked_messages(
                 (name, ticket.decode())
@@ -257,6 +263,16 @@ class RedisPermitStore:
                 )
                 for ticket in (first if len(first) <= _SHORT_QUEUE else self._iter_tickets(name))
             )
+
+    def _is_index_complete(self, prefix: str) -> bool:
+        return bool(self._run_permit_script("summarize", [], prefix, 0)[0])
+
+    def _iter_group(self, group: str) -> Iterator[tuple[str, str]]:
+        members: list[bytes] = []
+        while members := self._run_permit_script("members", [], group, _CHUNK, *members[-1:]):
+            for member in members:
+                entry = _ParkedTaskIndexEntry.decode(member.decode())
+                yield entry.limit, entry.ticket
 
     def _iter_tickets(self, limit: str) -> Iterator[bytes]:
         """Page by place, because ranks change when tasks are released."""
@@ -316,8 +332,7 @@ class RedisPermitStore:
     def rebuild_parked_group_index(self, prefix: str, classify: Classify) -> None:
         for pairs in _split_into_chunks(self._read_unconfirmed_releases()):
             self._run_permit_script("prune_handoffs", [limit for limit, _ in pairs], *_flatten(pairs))
-        is_complete, _ = self._run_permit_script("summarize", [], prefix, 0)
-        if is_complete:
+        if self._is_index_complete(prefix):
             return
         _, missing, stale = self._find_index_discrepancies(prefix, classify)
         changes = [(member.ticket, member.limit, member.encode()) for member in missing]

@@ -584,9 +584,10 @@ for at = 1, #first, 2 do
 end
 """
 
-#: ARGV: group, count. Returns the group's first index members.
+#: ARGV: group, count, and optionally the last member of the previous page. Returns the group's next index members.
 _MEMBERS = r"""
-return redis.call('ZRANGEBYLEX', index, '[' .. ARGV[1] .. '\0', '(' .. ARGV[1] .. '\1', 'LIMIT', 0, ARGV[2])
+local from = ARGV[3] and '(' .. ARGV[3] or '[' .. ARGV[1] .. '\0'
+return redis.call('ZRANGEBYLEX', index, from, '(' .. ARGV[1] .. '\1', 'LIMIT', 0, ARGV[2])
 """
 
 #: ARGV: a ticket for each limit. Returns for each its message or '', and its rank or -1 if it is not parked.

@@ -11,7 +11,12 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 from sqlalchemy import ColumnElement, Connection, bindparam, exists, func, or_, select
 
-from celeriac.coordination.parked_sql import count_parked_by_limit, read_next_parked, summarize_groups
+from celeriac.coordination.parked_sql import (
+    count_parked_by_limit,
+    read_next_of_group,
+    read_next_parked,
+    summarize_groups,
+)
 from celeriac.coordination.permits import (
     ALIAS_SEPARATOR,
     IDLE_SWEEP_AFTER,
@@ -558,10 +563,16 @@ class SqlPermitStore:
     def first_parked_messages(self, limit: str, count: int) -> list[ParkedMessage]:
         return _parse_parked_messages(self._fetch_rows(_first_parked_query(limit, count)))
 
-    def iter_parked_messages(self, prefix: str) -> Iterator[ParkedMessage]:
+    def iter_parked_messages(
+        self, prefix: str, groups: Sequence[str] | None = None
+    ) -> Iterator[ParkedMessage]:
+        if groups is not None:
+            # The tasks that release e689fc88 has parked have no group.
+            scans = (self._iter_pages(read_next_of_group, group) for group in (None, *groups))
+            return (stored for scan in scans for stored in scan if stored.limit.startswith(prefix))
         # PostgreSQL expects few rows to match the bare comparison, and would then sort the table for each page.
         has_prefix = func.coalesce(_starts_with_condition(_row.limit_name, prefix), False)
-        return self._iter_parked_messages_matching(has_prefix)
+        return self._iter_pages(read_next_parked, has_prefix)
 
     def released_unconfirmed_tasks(self, prefix: str) -> list[ParkedMessage]:
         return _parse_parked_messages(
@@ -631,15 +642,18 @@ class SqlPermitStore:
                     limit.delete_if_unused()
 
     def _parked_rows_without_group(self, prefix: str) -> Iterator[ParkedMessage]:
-        return self._iter_parked_messages_matching(
-            IS_PARKED & _row.task_group.is_(None) & _starts_with_condition(_row.limit_name, prefix)
+        return self._iter_pages(
+            read_next_parked,
+            IS_PARKED & _row.task_group.is_(None) & _starts_with_condition(_row.limit_name, prefix),
         )
 
-    def _iter_parked_messages_matching(self, condition: ColumnElement[bool]) -> Iterator[ParkedMessage]:
+    def _iter_pages(
+        self, read_next: Callable[[Connection, T, Any], list[tuple[str, int, str]]], which: T
+    ) -> Iterator[ParkedMessage]:
         chunk: list[tuple[str, int, str]] = []
         while True:
             with self._database.reading() as connection:
-                chunk = read_next_parked(connection, condition, chunk[-1] if chunk else None)
+                chunk = read_next(connection, which, chunk[-1] if chunk else None)
             if not chunk:
                 return
             query = _STORED.add_columns(_row.lapses_at).where(

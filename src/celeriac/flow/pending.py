@@ -49,6 +49,8 @@ from celeriac.plan import Plan, matching_task_pattern
 _CHUNK = 50
 #: The most limits that `count` inspects for free permits and expired leases.
 _MAX_DUE = 500
+#: A search decodes each blocked task, which takes about as long as a broker needs to skip this many messages.
+_SEARCH_WEIGHT = 10
 
 
 class _BlockedTask(NamedTuple):
@@ -256,14 +258,14 @@ class BlockedTaskStore:
             ]
         else:
             parked = self._decode_parked_messages(
-                self._context.permits.iter_parked_messages(self._names.prefix)
+                self._context.permits.iter_parked_messages(self._names.prefix, self._groups_of(queue))
             )
             tasks = chain(
                 filter(self._is_call_still_in_claim, parked),
                 self._released_tasks_not_yet_published(),
                 self._duplicate_calls_from_older_version(),
             )
-        meter = SearchMeter()
+        meter = SearchMeter(_SEARCH_WEIGHT)
         for task in tasks:
             meter.check()
             meter.add_page(1, len(task.stored.message))
@@ -271,6 +273,15 @@ class BlockedTaskStore:
             is_selected = selection.matches(message.id, message.name, self._sent_at(message))
             if is_selected and queue in (None, task.message.queue):
                 yield task
+
+    def _groups_of(self, queue: str | None) -> list[str] | None:
+        if queue is None:
+            return None
+        return [
+            label
+            for label in self._context.permits.groups_with_parked_tasks()
+            if label.startswith(self._names.prefix) and self._names.parse_group_label(label).queue == queue
+        ]
 
     def _find_task_and_queue_position(
         self, task_id: str, leaving: Callable[[], list[_BlockedTask]]

@@ -46,15 +46,16 @@ def limit_searches(messages: int) -> Iterator[SearchLimit]:
 
 
 class SearchMeter:
-    """Counts what one search reads."""
+    """Counts what one search reads. Each message counts as at least `weight`."""
 
-    def __init__(self) -> None:
+    def __init__(self, weight: int = 1) -> None:
+        self._weight = weight
         self._limit = _limit.get()
         self._messages = self._cost = 0
 
     def add_page(self, messages: int, size_bytes: int = 0) -> None:
         """Count a page that has been read."""
-        cost = max(messages, size_bytes // _BYTES_PER_MESSAGE)
+        cost = max(messages * self._weight, size_bytes // _BYTES_PER_MESSAGE)
         self._messages += messages
         self._cost += cost
         if self._limit is not None:

@@ -44,7 +44,7 @@ from celeriac.transports.redis.delivery import (
 from celeriac.transports.redis.envelope import sent_time_from_tag
 from celeriac.transports.redis.errors import to_broker_error
 from celeriac.transports.redis.keys import PRIORITIES, KeyNames
-from celeriac.transports.redis.memory import measure_contents
+from celeriac.transports.redis.memory import label_permit_keys, measure_contents
 from celeriac.transports.redis.reading import PAGE_MESSAGES, MessagePager, read_many
 from celeriac.transports.redis.server import read_server_state
 from celeriac.transports.settings import BrokerSettings
@@ -289,8 +289,10 @@ class RedisAdmin:
 
     def _label_keys(self) -> dict[str, str]:
         """Describe the keys that hold many messages each, which a sample of all keys would miss."""
-        _, keys = self._get_client_and_key_names()
+        server, keys = self._get_client_and_key_names()
         labels = {self._kombu_key_reader.unacked_key: "tasks that workers are holding"}
+        with suppress(BrokerError):
+            labels |= label_permit_keys(server, self._kombu_key_reader.prefix)
         for name in self._known_queue_names():
             labels |= dict.fromkeys(keys.priority_list_keys(name), f'ready tasks in queue "{name}"')
             labels[keys.delayed_set_key(name)] = f'delayed tasks in queue "{name}"'
@@ -320,10 +322,10 @@ class _KombuKeyReader:
     def __init__(self, server: Client, keys: KeyNames, channel: Any) -> None:
         self._server = server
         self._is_supported = not keys.spans_multiple_servers
-        self._prefix: str = channel.global_keyprefix or ""
+        self.prefix: str = channel.global_keyprefix or ""
         self._separator: str = channel.sep
-        self._bindings: str = self._prefix + channel.keyprefix_queue
-        self.unacked_key: str = self._prefix + channel.unacked_key
+        self._bindings: str = self.prefix + channel.keyprefix_queue
+        self.unacked_key: str = self.prefix + channel.unacked_key
 
     def control_queue_names(self) -> set[str]:
         """Return the remote control queues of all workers."""
@@ -337,10 +339,10 @@ class _KombuKeyReader:
         """Return the queues that have a binding or contain a task. This scans all keys of the database."""
         keys = set(self._scan_keys(self._bindings % "", "set")) - {self._bindings % "celeryev"}
         names = {name for key in keys for name in self._read_queues_in_binding_set(key)}
-        for key in self._scan_keys(self._prefix, "list"):
+        for key in self._scan_keys(self.prefix, "list"):
             with suppress(MalformedEnvelope):
                 if "task" in decode_envelope(self._server.run_command("LINDEX", key, -1))["headers"]:
-                    name = key.removeprefix(self._prefix)
+                    name = key.removeprefix(self.prefix)
                     queue, _, priority = name.rpartition(self._separator)
                     names.add(queue if queue and priority.isdigit() else name)
         return {name for name in names if name and not is_control_or_event_queue(name)}

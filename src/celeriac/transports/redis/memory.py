@@ -6,6 +6,7 @@ import re
 from collections import Counter
 from collections.abc import Iterator, Mapping
 
+from celeriac.coordination.permits_scripts import SHARED_KEYS
 from celeriac.stores.scripts import read_script
 from celeriac.transports.readings import MemoryShare
 from celeriac.transports.redis.client import Client
@@ -50,6 +51,14 @@ def measure_contents(server: Client, labels: Mapping[str, str], used_bytes: int)
     if sizes:
         sizes["overhead and keys outside the sample"] = used_bytes - sizes.total()
     return tuple(MemoryShare(kind, min(size, used_bytes)) for kind, size in (+sizes).most_common())
+
+
+def label_permit_keys(server: Client, prefix: str) -> dict[str, str]:
+    """Describe the indexes of blocked tasks, and the keys of the limits that a sample of those tasks waits for."""
+    start = f"{prefix}{{celeriac}}:permits"
+    limits = set(server.run_command("HRANDFIELD", f"{start}:places", 200, "WITHVALUES")[1::2])
+    own = [f"{kind}:{limit.decode()}" for limit in limits for kind in ("messages", "waiting")]
+    return {f"{start}:{name}": "blocked tasks" for name in (*SHARED_KEYS, *own)}
 
 
 def _sample_database(server: Client, database: str, labels: Mapping[str, str]) -> Iterator[tuple[str, int]]:
