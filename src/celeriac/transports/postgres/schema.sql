@@ -169,7 +169,8 @@ BEGIN
         END LOOP;
     END IF;
     FOR number IN 0 .. jsonb_array_length(request->'messages') - 1 LOOP
-        item := request->'messages'->number;
+        -- Two `->` operators would copy the whole array for each message.
+        item := request #> ARRAY['messages', number::text];
         envelope_size := (item->>'envelope_size')::integer;
         total_size := envelope_size + coalesce((item->>'body_size')::integer, 0);
         start := start + total_size;
