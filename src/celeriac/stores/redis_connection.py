@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import socket
 from collections.abc import Callable
-from functools import cache
+from functools import lru_cache
 from typing import Any, TypeVar
 
 from redis import Connection, exceptions
@@ -45,7 +45,8 @@ def configure_pool(pool: Pool) -> Pool:
     return pool
 
 
-@cache
+# kombu defines a class for each channel, and that class keeps its channel alive.
+@lru_cache(maxsize=16)
 def _add_deadlines(base: type) -> type:
     return base if issubclass(base, DeadlineMixin) else type(base.__name__, (DeadlineMixin, base), {})
 

@@ -1,6 +1,9 @@
-"""The bindings of command, reply and event queues do not outlive their processes for long."""
+"""Consumers and channels that have ended leave nothing behind for long."""
 
 from __future__ import annotations
+
+import gc
+import weakref
 
 import pytest
 from kombu import Connection, Exchange, Queue
@@ -40,3 +43,12 @@ def test_only_abandoned_temporary_bindings_are_removed(redis_server, monkeypatch
         channel.basic_cancel("tag")
         assert bound() == {"lasting"}
         assert not client.exists(deadlines)
+
+
+def test_closed_channels_are_collected(redis_server):
+    located, channels = to_kombu_url_and_transport(redis_server.url), weakref.WeakSet()
+    for _ in range(40):
+        with Connection(located.url, transport=located.transport) as connection:
+            channels.add(connection.default_channel)
+    gc.collect()
+    assert len(channels) < 20
