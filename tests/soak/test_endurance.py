@@ -207,6 +207,7 @@ def wait_for_cleanup(stores: Stores, initial: Counter[str]) -> Counter[str]:
 
 
 @pytest.mark.soak
+@pytest.mark.timeout(7200)
 def test_nothing_keeps_growing(url, project, record_property):
     shop = project(plan=PLAN.format(url=url), tasks=None)
     shop.write("endurance_workload.py", Path(tasks.__file__).read_text())
