@@ -24,6 +24,8 @@ _SCHEMA_LOCK = 0x43656C53
 _EXHAUSTED = ("too many clients", "too many connections", "connection slots", "no more connections")
 #: How long a thread waits for a busy connection before it opens another: alone, and in a crowd of this size.
 GROW_AFTER_S, CROWD_GROW_AFTER_S, _CROWD = 0.25, 0.02, 4
+#: The same where connections are scarce. A slow server must not make every process open another one.
+FRUGAL_GROW_AFTER_S = 2.0
 
 
 def is_out_of_connections(error: Exception) -> bool:
@@ -32,12 +34,12 @@ def is_out_of_connections(error: Exception) -> bool:
     return state == "53300" if state else any(phrase in str(error) for phrase in _EXHAUSTED)
 
 
-def should_open_connection(waited_s: float, waiting_threads: int) -> bool:
+def should_open_connection(waited_s: float, waiting_threads: int, patience_s: float = 0.0) -> bool:
     """Return whether a thread that is waiting for a busy connection should open another.
 
     The few background threads of a process take turns on one connection, unless a statement is slow.
     """
-    return waited_s >= (CROWD_GROW_AFTER_S if waiting_threads >= _CROWD else GROW_AFTER_S)
+    return waited_s >= (CROWD_GROW_AFTER_S if waiting_threads >= _CROWD else max(GROW_AFTER_S, patience_s))
 
 
 def create_schema(execute: Callable[[str], Any], schema: str | None) -> None:

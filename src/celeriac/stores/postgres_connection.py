@@ -7,8 +7,8 @@ import socket
 import struct
 import time
 from collections import defaultdict, deque
-from collections.abc import Generator, Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from collections.abc import Generator, Iterator, Sequence
+from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from typing import Any, Self
 
 import psycopg
@@ -38,7 +38,8 @@ _SESSION_SETTINGS = {
 TRANSACTION_SETTINGS = {"lock_timeout": "5s", "idle_in_transaction_session_timeout": "15s"}
 
 _PROBE = """
-SELECT pid, extract(epoch FROM backend_start)::text, current_setting('transaction_isolation'), version() ~ 'linux'
+SELECT pid, extract(epoch FROM backend_start)::text, current_setting('transaction_isolation'), version() ~ 'linux',
+    (SELECT count(*) FROM pg_catalog.pg_stat_get_backend_idset()) * 4 > current_setting('max_connections')::int * 3
 FROM pg_catalog.pg_stat_get_activity(pg_backend_pid())
 """
 #: The start time tells a backend from a later one with the same process id.
@@ -101,6 +102,7 @@ class PostgresConnection(psycopg.Connection[Any]):
 
     Attributes:
         timeout_s: How long to wait for a reply. The connection then closes and raises `NoAnswerError`.
+        is_server_crowded: Whether over three quarters of the server's connections were in use when this one opened.
         is_pooled: Whether a pooler is in between, so that LISTEN and prepared statements may not work.
         local_settings: The statements with which a transaction must start. They are empty unless `is_pooled`, where a
             session's settings would leak to other clients.
@@ -108,7 +110,7 @@ class PostgresConnection(psycopg.Connection[Any]):
     """
 
     timeout_s = _USUAL_TIMEOUT_S
-    is_pooled = needs_begin = _is_awaiting_notifications = False
+    is_server_crowded = is_pooled = needs_begin = _is_awaiting_notifications = False
     local_settings = ""
     _escaper: TextEscaper | None = None
     _server: _ServerState
@@ -151,7 +153,9 @@ class PostgresConnection(psycopg.Connection[Any]):
         self._escaper = escaper_for_encoding(self.info.parameter_status("server_encoding") or "UTF8")
         if self._escaper is not None:
             self._escaper.register(self.adapters)
-        ((pid, started_at, isolation, is_linux),) = self.execute(_PROBE, prepare=False).fetchall()
+        ((pid, started_at, isolation, is_linux, self.is_server_crowded),) = self.execute(
+            _PROBE, prepare=False
+        ).fetchall()
         if role:
             settings["role"] = role
         # A pooler reports its own id in the protocol's cancellation key.
@@ -338,6 +342,14 @@ class AutocommitConnection(PostgresConnection):
             return self._fetch_value(statement, values)
         with self.begin():
             return self._fetch_value(statement, values)
+
+    def fetch_rows(self, statement: str, values: Sequence[object]) -> list[Any]:
+        """Run and commit a frequent statement with the parameters $1, $2 and so on. Return its rows."""
+        with self.begin() if self._must_begin() else nullcontext():
+            cursor = psycopg.RawCursor(self)
+            return cursor.execute(
+                statement.encode(), values, prepare=not self.is_pooled, binary=True
+            ).fetchall()
 
     def _fetch_value(self, statement: str, values: tuple[str | bytes, ...]) -> bytes:
         escaper = self._escaper

@@ -16,18 +16,25 @@ import psycopg
 
 from celeriac.plan.postgres import PostgresUrl
 from celeriac.stores.idle import IdleTimer
-from celeriac.stores.postgres import CROWD_GROW_AFTER_S, should_open_connection
+from celeriac.stores.postgres import (
+    CROWD_GROW_AFTER_S,
+    FRUGAL_GROW_AFTER_S,
+    should_open_connection,
+)
 from celeriac.stores.postgres_connection import AutocommitConnection, NoAnswerError
 from celeriac.stores.postgres_listener import NotificationListener
 from celeriac.system.backoff import Backoff
 from celeriac.system.deadlines import time_left_s
 from celeriac.system.forks import ProcessLocal, protect_inherited_from_gc, reset_after_fork, reset_if_forked
 from celeriac.system.polling import wait_until_readable
+from celeriac.system.pool_process import SLOT
 
 #: How long a further connection stays unused before it is closed.
 _SPARE_IDLE_S = 10.0
 #: A connection that has answered this recently needs no test.
 _TRUSTED_S = 3.0
+#: How long a process avoids further connections after it has found the server nearly full.
+_CROWDED_FOR_S = 60.0
 _LONGEST_WAIT_S = 0.125
 
 
@@ -84,6 +91,7 @@ class ConnectionPool:
         self.listener = NotificationListener(url)
         self._idle: deque[_ConnectionSlot] = deque()
         self._users: WeakSet[object] = WeakSet()
+        self._crowded_until = 0.0
         self._idle_timer = IdleTimer(self.close_idle)
         self._reset_after_fork()
         reset_after_fork(self, ConnectionPool._reset_after_fork)
@@ -113,6 +121,8 @@ class ConnectionPool:
                 session = slot.session = AutocommitConnection.open(
                     self._url, limits.connect_timeout_s, limits.reply_timeout_s
                 )
+                if session.is_server_crowded and not session.is_pooled:
+                    self._crowded_until = time.monotonic() + _CROWDED_FOR_S
             session.timeout_s, session.borrower = limits.reply_timeout_s, limits.store
             session.discard_old_plans()
             yield session
@@ -126,6 +136,10 @@ class ConnectionPool:
         finally:
             self._release(slot)
             self._idle_timer.restart()
+
+    @property
+    def _is_server_crowded(self) -> bool:
+        return time.monotonic() < self._crowded_until
 
     def _is_usable(self, session: AutocommitConnection, returned_at: float, limits: PoolLimits) -> bool:
         # An idle connection is readable only if the server has closed it.
@@ -158,7 +172,9 @@ class ConnectionPool:
         with self._lock:
             self._users.add(user)
             waiters = self._waiters[limits.store]
-            if slot := self._take(limits, may_grow=limits.is_parallel and bool(waiters)):
+            if slot := self._take(
+                limits, may_grow=limits.is_parallel and bool(waiters) and not self._is_server_crowded
+            ):
                 return slot
             thread = threading.get_ident()
             is_nested = any(slot.thread == thread for lent in self._lent.values() for slot in lent)
@@ -167,13 +183,17 @@ class ConnectionPool:
             waiter = _Waiter(limits, Queue())
             waiters.append(waiter)
         started_at, backoff = time.monotonic(), Backoff(CROWD_GROW_AFTER_S, _LONGEST_WAIT_S)
+        # A worker has many pool processes, and none of them renews a lease.
+        is_frugal = self._is_server_crowded or SLOT.is_forked
+        patience_s = min(FRUGAL_GROW_AFTER_S, time_left_s(limits.reply_timeout_s) / 2) if is_frugal else 0.0
         try:
             while True:
                 with suppress(Empty):
                     return waiter.inbox.get(timeout=backoff.next_delay_s())
                 waited_s = time.monotonic() - started_at
                 with self._lock:
-                    may_grow = should_open_connection(waited_s, sum(map(len, self._waiters.values())))
+                    waiting = 1 if self._is_server_crowded else sum(map(len, self._waiters.values()))
+                    may_grow = should_open_connection(waited_s, waiting, patience_s)
                     if waiter.inbox.empty() and (slot := self._take(limits, may_grow=may_grow)):
                         waiters.remove(waiter)
                         return slot
@@ -214,6 +234,8 @@ class ConnectionPool:
             for waiters in self._waiters.values():
                 while waiters and (free := self._take(waiters[0].limits)):
                     waiters.popleft().inbox.put(free)
+            if self._is_server_crowded and len(self._idle) > 1:
+                self._idle.popleft().close()
 
 
 _pools: WeakValueDictionary[PostgresUrl, ConnectionPool] = WeakValueDictionary()

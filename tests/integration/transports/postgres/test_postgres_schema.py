@@ -17,6 +17,7 @@ from celeriac.records.database import has_current_schema, upgrade_schema
 from celeriac.stores import postgres, postgres_pool, sql
 from celeriac.stores.sql import open_engine
 from servers.pgbouncer_server import running_pgbouncer
+from servers.postgres_server import DISPOSABLE, running_postgres
 
 _TABLES = (
     "SELECT schemaname, tablename FROM pg_tables WHERE schemaname NOT IN ('pg_catalog', 'information_schema')"
@@ -69,6 +70,17 @@ def test_further_connections_are_opened_on_demand_and_closed_later(postgres_url,
         pass
     assert len(pool._idle) == 1
     engine.dispose()
+
+
+def test_further_connection_to_a_nearly_full_server_is_closed_at_once(tmp_path):
+    with running_postgres(DISPOSABLE | {"max_connections": "12"}) as server, ExitStack() as others:
+        for _ in range(9):
+            others.enter_context(psycopg.connect(server.url))
+        engine = open_engine(server.url, tmp_path)
+        with sql.open_connection(engine), sql.open_connection(engine):
+            pass
+        assert len(postgres_pool.get_shared_connection_pool(parse_url(server.url))._idle) == 1
+        engine.dispose()
 
 
 def test_stores_of_one_schema_share_a_connection_until_the_last_is_closed(postgres_url, tmp_path):
