@@ -8,16 +8,20 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
+from datetime import datetime
 from functools import partial
 from typing import Any
 
-from celery import states
+from celery import Celery, states
 from celery.backends import base as stock
 from celery.exceptions import BackendGetMetaError, BackendStoreError
 from celery.utils.time import get_exponential_backoff_interval
 from kombu import compression
 
-from celeriac.compat import json
+from celeriac.compat import json, tracer
+from celeriac.compat.python import cached_property
+from celeriac.compat.sending import FastSettingReader
+from celeriac.compat.source_digests import is_fast_path_enabled
 
 #: The prefix of a compressed result. It is followed by the compression format and a NUL byte.
 _COMPRESSED = b"\0celery-compressed\0"
@@ -143,10 +147,31 @@ class Backend(_Backend):
         written = json.try_fast_json_encode(meta) if self.serializer == json.NAME else None
         return self._encode(meta)[2] if written is None else written
 
+    @cached_property
+    def _has_plain_records(self) -> bool:
+        """Whether records have the known format, which the application has not changed."""
+        overridable = ((self._get_result_meta, _Backend._get_result_meta), (self.app.now, Celery.now))
+        return is_fast_path_enabled("tracer", tracer.COPIED) and all(
+            getattr(method, "__func__", None) is original for method, original in overridable
+        )
+
+    @cached_property
+    def _is_extended(self) -> Callable[[], object]:
+        return FastSettingReader(self.app, "result_extended")
+
     def build_result_record(
         self, result: Any, state: str, traceback: str | None, request: Any
     ) -> dict[str, Any]:
         """Return Celery's record of a task's state."""
+        if state == states.SUCCESS and self._has_plain_records and not self._is_extended():
+            # Celery's method spends most of its time on reading that setting, and on converting UTC to UTC.
+            record = {"status": state, "result": result, "traceback": traceback}
+            record["children"] = self.current_task_children(request)
+            record["date_done"] = datetime.now(self.app.timezone).isoformat()
+            for key, field in (("group_id", "group"), ("parent_id", "parent_id")):
+                if value := getattr(request, field, None):
+                    record[key] = value
+            return record
         meta: dict[str, Any] = self._get_result_meta(
             result=result, state=state, traceback=traceback, request=request
         )

@@ -68,9 +68,14 @@ def _is_celery_default_app(app: Any) -> bool:
     return (app.main, app.set_as_current) == ("default", False) and not app.conf.broker_url
 
 
+#: The stack of running tasks for each thread in this process, or True if that is unknown.
+TASK_STACKS: Any = getattr(getattr(_state._task_stack, "_local", None), "__storage__", True)
+
+
 def current_task() -> Any:
     """Return the task that this thread is running, or None. The public `current_task` is a proxy."""
-    return _state.get_current_task()
+    # Outside a task, Celery's lookup raises and catches two exceptions.
+    return _state.get_current_task() if TASK_STACKS else None
 
 
 def call_as_task(task: Any, request: Any, function: Callable[[], Any]) -> Any:

@@ -12,7 +12,6 @@ from contextvars import ContextVar
 from typing import Any
 
 import celery
-from celery._state import _task_stack
 from celery.app import amqp as stock_amqp
 from celery.app import routes as stock
 from celery.app.defaults import DEFAULTS
@@ -20,6 +19,7 @@ from celery.utils.functional import maybe_list
 from kombu.entity import Queue
 from kombu.exceptions import LimitExceeded
 
+from celeriac.compat.celery import TASK_STACKS
 from celeriac.compat.python import cached_property
 from celeriac.compat.reprs import DEFAULT_LEVELS, wrap_message_factory_with_fast_reprs
 from celeriac.compat.source_digests import is_fast_path_enabled
@@ -120,10 +120,6 @@ _BYPASSED_APP_MEMBERS = (
 )
 
 
-#: The stack of running tasks for each thread in this process.
-_RUNNING: Any = getattr(getattr(_task_stack, "_local", None), "__storage__", True)
-
-
 def _fast_uuid4() -> str:
     """Return a random version 4 UUID as a string, five times as fast as the `uuid` module."""
     digits = os.urandom(16).hex()
@@ -189,7 +185,7 @@ class FastTaskSender:
         pop_option("expires", None)
         task_id = task_id or _fast_uuid4()
         options = amqp.router.route(options, name, args, kwargs, task)
-        parent = app.current_worker_task if _RUNNING else None
+        parent = app.current_worker_task if TASK_STACKS else None
         if parent and not (root_id and parent_id):
             root_id = root_id or parent.request.root_id or parent.request.id
             parent_id = parent_id or parent.request.id

@@ -29,6 +29,8 @@ from celeriac.compat.retries import select_trace_info_class
 from celeriac.compat.source_digests import is_fast_path_enabled
 
 COPIED = {
+    "celery.backends.base:Backend._get_result_meta": ("b3c23555f12a",),  # in `compat.backends`
+    "celery.app.base:Celery.now": ("bd331505c5e4",),
     "celery.app.trace:build_tracer": ("bcc8fd527261",),
     "celery.app.trace:_install_stack_protection": ("2aae7ea32204",),
     "celery.utils.threads:_LocalStack.push": ("84c0208fe064",),

@@ -41,7 +41,7 @@ CANCEL_ON_CONNECTION_LOSS = "worker_cancel_long_running_tasks_on_connection_loss
 _TERMINATE_AT, _KILL_AFTER = 1 / 6, 1 / 10
 #: The interval between checks, as a share of a permit's validity: 0.25 s.
 _CHECK_EVERY = 1 / 120
-#: The same while no task is running: 1 s.
+#: The same while no running task has used half of a lease or a permit: 1 s.
 _IDLE_CHECK_EVERY = 1 / 30
 #: The share that a renewal gets after the main process has stalled, and therefore could not ask for one: 2 s.
 _RENEW_AFTER_STALL = 1 / 15
@@ -88,7 +88,7 @@ class LeaseGuard(bootsteps.StartStopStep):
         self._abandoned: dict[HeldPermit, float] = {}
         #: When to stop the holder of each expiring permit, unless the permit is renewed first.
         self._stop_at: dict[HeldPermit, float] = {}
-        self._checked_at = time.monotonic()
+        self._checked_at, self._is_near_expiry = time.monotonic(), False
         #: The tasks that another worker had started at the last check, and those for which two checks have agreed.
         self._suspected: WeakSet[Any] = WeakSet()
         self._started_elsewhere: WeakSet[Any] = WeakSet()
@@ -129,7 +129,7 @@ class LeaseGuard(bootsteps.StartStopStep):
                 with suppress(ProcessLookupError):
                     os.kill(held.pid, signal.SIGKILL)
         # Without pool processes, a long pause would look like a task that blocks this thread.
-        is_idle = self._has_processes and not (state.active_requests or self._kill_at or self._stop_at)
+        is_idle = self._has_processes and not (self._is_near_expiry or self._kill_at or self._stop_at)
         return validity_s() * _IDLE_CHECK_EVERY if is_idle else None
 
     # Deciding.
@@ -147,6 +147,7 @@ class LeaseGuard(bootsteps.StartStopStep):
 
     def _expiring_permits(self) -> list[HeldPermit]:
         left, now, margin_s = self._permits.seconds_left(), time.monotonic(), validity_s() * _TERMINATE_AT
+        self._is_near_expiry = any((left_s or 0.0) < validity_s() / 2 for left_s in left.values())
         # A task that blocks all greenlets causes a stall itself, and would be stopped in every run.
         has_stalled, self._checked_at = now - self._checked_at > margin_s, now
         stop_at = now + validity_s() * _RENEW_AFTER_STALL if has_stalled else now
@@ -190,6 +191,7 @@ class LeaseGuard(bootsteps.StartStopStep):
             else:
                 message = request.message
                 status = channel_extensions_or_default(message.channel).lease_status(message.delivery_tag)
+            self._is_near_expiry |= status.left_s <= max(status.length_s / 2, 2 * _BLOCKED_S)
             if status.left_s <= status.length_s * _TERMINATE_AT:
                 yield request, status
 

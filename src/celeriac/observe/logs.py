@@ -97,6 +97,27 @@ def _prevent_duplicate_console_lines(logger: logging.Logger, **_: Any) -> None:
     for handler in logger.handlers:
         if isinstance(handler.formatter, ColorFormatter) and _is_console_handler(handler):
             handler.addFilter(_UnprintedRecordFilter(logger))
+            if type(formatter := handler.formatter) is ColorFormatter:
+                formatter.__class__ = _ConsoleFormatter
+
+
+class _TimeCachingFormatter(logging.Formatter):
+    """Formats each second once, because the time costs more than the rest of a line."""
+
+    _cached: tuple[object, str] = None, ""
+
+    def formatTime(self, record: logging.LogRecord, datefmt: str | None = None) -> str:  # noqa: N802
+        if datefmt or not self.default_msec_format:
+            return super().formatTime(record, datefmt)
+        second, text = self._cached
+        if second != int(record.created):
+            text = super().formatTime(record, self.default_time_format)
+            self._cached = int(record.created), text
+        return self.default_msec_format % (text, record.msecs)
+
+
+class _ConsoleFormatter(ColorFormatter, _TimeCachingFormatter):
+    """Celery's formatter, with a cached time."""
 
 
 class _UnprintedRecordFilter(logging.Filter):
@@ -227,7 +248,7 @@ _BUILT_IN = frozenset(vars(logging.makeLogRecord({}))) | {"message", "asctime", 
 _EXCLUDED_ATTRIBUTES = frozenset({"event", "fields", "data"})
 
 
-class HumanFormatter(logging.Formatter):
+class HumanFormatter(_TimeCachingFormatter):
     """Formats a record as one line with its time, level, task and message, followed by any traceback."""
 
     default_msec_format = "%s.%03d"

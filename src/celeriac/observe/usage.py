@@ -208,7 +208,8 @@ def private_memory_bytes(pid: int) -> int:
     """Return a process's resident memory, without mapped files on Linux. Return 0 if the process has exited."""
     if sys.platform == "linux":
         try:
-            _, resident, shared = map(int, Path(f"/proc/{pid}/statm").read_bytes().split()[:3])
+            with open(f"/proc/{pid}/statm", "rb", buffering=0) as file:  # noqa: PTH123 - a `Path` doubles the cost
+                _, resident, shared = map(int, file.read(256).split()[:3])
         except (OSError, ValueError):
             return 0
         size_bytes = (resident - shared) * _PAGE_BYTES

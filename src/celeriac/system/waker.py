@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-from contextlib import suppress
 
 _NEW_WORK, _NO_NEW_WORK = b"!", b"."
 
@@ -32,9 +31,10 @@ class EventLoopWaker:
             # Skip redundant writes. Each one releases the GIL, which is costly when hundreds of tasks finish at once.
             return
         self._is_signalled = is_news
-        # The pipe is already full, or has just been closed.
-        with suppress(BlockingIOError, OSError):
+        try:
             os.write(self._writing, _NEW_WORK if is_news else _NO_NEW_WORK)
+        except OSError:  # The pipe is already full, or has just been closed.
+            return
 
     def clear(self) -> bool:
         """Drain the pipe, and return whether new work was signalled. Fetch after calling this, not before."""
@@ -45,12 +45,12 @@ class EventLoopWaker:
 
     def _drain(self) -> bytes:
         signals = b""
-        with suppress(BlockingIOError):
-            while woken := os.read(self._reading, 4096):
+        try:
+            while len(woken := os.read(self._reading, 4096)) == 4096:
                 signals += woken
-                if len(woken) < 4096:
-                    break
-        return signals
+        except BlockingIOError:
+            return signals
+        return signals + woken
 
     def close(self) -> None:
         for descriptor in (self._reading, self._writing):

@@ -212,6 +212,4 @@ class SlotCommandServer:
         elif command == "cancel_consumer":
             consumer.cancel_task_queue(arguments["queue"])
         elif command in ("enable_events", "disable_events"):
-            groups = consumer.event_dispatcher.groups
-            if groups:
-                (groups.add if command == "enable_events" else groups.discard)("task")
+            consumer.event_dispatcher.set_task_events(is_enabled=command == "enable_events")

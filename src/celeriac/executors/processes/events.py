@@ -11,6 +11,7 @@ from operator import itemgetter
 from typing import TYPE_CHECKING, Any
 
 import msgspec
+from celery import signals
 from celery.utils.log import get_logger
 from celery.worker import state
 
@@ -51,14 +52,22 @@ class SlotEventDispatcher(TaskEventDispatcher):
         task_events: bool,
         on_event: Callable[[], None],
     ) -> None:
-        groups = ["worker", "task"] if task_events else ["worker"]
-        super().__init__(app.connection_for_write(), hostname, False, app=app, groups=groups)
+        super().__init__(app.connection_for_write(), hostname, False, app=app, groups=["worker"])
         self.enabled, self.connection = True, None
         self._queue, self._on_event = queue, on_event
         self._adds_details = self._is_batching and issubclass(app.events.Dispatcher, TaskEventDispatcher)
         # An application that overrides `send` must see each event.
         self._sends_json = self._adds_details and app.events.Dispatcher.send is TaskEventDispatcher.send
         self._is_dropping = False
+        self.set_task_events(is_enabled=task_events)
+
+    def set_task_events(self, *, is_enabled: bool) -> None:
+        """Turn task events on or off. While they are off, a task sends no signal on their behalf."""
+        (self.groups.add if is_enabled else self.groups.discard)("task")
+        received: Any = signals.task_received
+        (received.connect if is_enabled and self._is_batching else received.disconnect)(
+            self._remember_received_request
+        )
 
     def send(self, type: str, *_: Any, **fields: Any) -> None:  # noqa: A002 - Celery's name
         """Pass an event to the parent. An outcome is passed on once its result is stored."""
