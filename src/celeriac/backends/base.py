@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Callable, Generator, Iterator
+from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import closing, contextmanager
 from datetime import timedelta
 from typing import Any, NamedTuple, TypeVar
@@ -82,6 +82,12 @@ class ResultBackend(Backend):
     def sync_before_outcome(self, sync: Callable[[], None]) -> None:
         """Call `sync` before the running task's outcome is stored and its message is acknowledged."""
         BUFFER.register_disk_sync_before_flush(sync)
+
+    def write_in_background(
+        self, outcomes: Sequence[PendingResultWrite], on_written: Callable[[], object]
+    ) -> None:
+        """Store outcomes in the buffer's thread, which retries until it succeeds."""
+        BUFFER.adopt(self, outcomes, on_written)
 
     def apply_retry_defaults(self) -> None:
         """Apply Celeriac's retry and expiry defaults. Subclasses call this from their constructor."""

@@ -12,9 +12,10 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Callable
-from typing import NamedTuple, Protocol
+from collections.abc import Callable, Sequence
+from typing import Any, NamedTuple, Protocol
 
+import msgspec
 from celery import states
 
 from celeriac.backends.order import TaskAttempt
@@ -67,6 +68,16 @@ class ResultStore(Protocol):
         self, outcome: PendingResultWrite, refusal: Exception
     ) -> PendingResultWrite:
         """Return a substitute for an outcome that the store rejects permanently."""
+
+
+class JointWrite(msgspec.Struct, frozen=True):
+    """A deferred write that can store results too. It is called with `store` and those, and returns whether it has."""
+
+    store: ResultStore
+    write: Callable[[Any, Sequence[PendingResultWrite]], bool]
+
+    def __call__(self) -> None:
+        self.write(self.store, ())
 
 
 class ResultBuffer:
@@ -154,6 +165,26 @@ class ResultBuffer:
         if not (is_left_to_transport or self._not_empty.is_set()):
             self._not_empty.set()
 
+    def take_only_result(self, store: object, max_bytes: int) -> PendingResultWrite | None:
+        """Remove and return a small success for `store`, if nothing else is buffered, precedes it or waits for it."""
+        with self._lock:
+            if len(self._buffered) != 1 or self._syncs or self._after_write or self._is_writing:
+                return None
+            own, outcome = self._buffered[0]
+            size = len(outcome.payload) + len(outcome.run.line or "")
+            if own is not store or outcome.state != states.SUCCESS or size > max_bytes:
+                return None
+            return self._buffered.pop()[1]
+
+    def adopt(
+        self, store: ResultStore, outcomes: Sequence[PendingResultWrite], on_written: Callable[[], object]
+    ) -> None:
+        """Leave results to the background thread, without ever blocking. `begin` must have been called once."""
+        with self._lock:
+            self._buffered += [(store, outcome) for outcome in outcomes]
+            self._after_write.append(on_written)
+        self._not_empty.set()
+
     def register_disk_sync_before_flush(self, sync: Callable[[], None]) -> None:
         """Call `sync` once before the next results are written and acknowledged, or now if buffering is off."""
         reset_if_forked()
@@ -211,9 +242,8 @@ class ResultBuffer:
                     had_deferred_write, self._has_deferred_write = self._has_deferred_write, False
                     self._is_writing = True
                 try:
-                    for sync in syncs:
-                        sync()
-                    _write_grouped_by_store(waiting)
+                    if not (syncs and _run_syncs(syncs, waiting)):
+                        _write_grouped_by_store(waiting)
                 except BaseException:
                     with self._lock:
                         # Writes are idempotent, so the whole batch can be repeated.
@@ -307,6 +337,20 @@ class ResultBuffer:
     def reset_after_fork(self) -> None:
         """Discard all state after a fork. The parent writes the results that were buffered."""
         self.__dict__.update(ResultBuffer().__dict__)
+
+
+def _run_syncs(syncs: set[Callable[[], None]], waiting: list[tuple[ResultStore, PendingResultWrite]]) -> bool:
+    """Make the writes that must precede some results, and return whether the last one has stored those too."""
+    # One statement can write each task only once.
+    is_one_statement = len({outcome.task_id for _, outcome in waiting}) == len(waiting)
+    places = {store.place for store, _ in waiting} if is_one_statement else set()
+    joint = next(
+        (sync for sync in syncs if isinstance(sync, JointWrite) and places == {sync.store.place}), None
+    )
+    for sync in syncs:
+        if sync is not joint:
+            sync()
+    return joint is not None and joint.write(joint.store, [outcome for _, outcome in waiting])
 
 
 def _write_grouped_by_store(waiting: list[tuple[ResultStore, PendingResultWrite]]) -> None:

@@ -5,11 +5,11 @@ This backend has its own tables. It does not read the results of Celery's `db+po
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import AbstractContextManager
 from typing import TYPE_CHECKING, Any
 
-from celeriac.backends.buffer import BUFFER
+from celeriac.backends.buffer import BUFFER, JointWrite, PendingResultWrite
 from celeriac.backends.postgres_chords import PostgresChordStore
 from celeriac.backends.postgres_notifier import get_notifier
 from celeriac.backends.sql import SqlBackend
@@ -44,14 +44,33 @@ class PostgresBackend(SqlBackend):
 
     def can_defer_writes_to(self, pool: object) -> bool:
         """Return whether results are being buffered for this pool's database, so that both share any outage."""
-        return pool is self._notifier.database.pool and BUFFER.has_room
+        return self.shares_server_with(pool) and BUFFER.has_room
 
-    def write_before_outcome(self, write: Callable[[], None]) -> None:
-        """Call `write` soon, and before the running task's outcome is stored and its message is acknowledged.
+    def write_with_outcome(
+        self, write: Callable[[PostgresBackend, Sequence[PendingResultWrite]], bool]
+    ) -> None:
+        """Call `write` soon, and before the running task's message is acknowledged.
 
-        It is repeated for as long as it raises `ResultsUnavailable`.
+        It receives this backend and the buffered results, and returns whether it has passed them to `write_along`.
+        Otherwise, they are stored after it. It is repeated for as long as it raises `ResultsUnavailable`.
         """
-        BUFFER.defer_write(write)
+        BUFFER.defer_write(JointWrite(self, write))
+
+    def shares_server_with(self, pool: object) -> bool:
+        """Return whether the broker's connection pool reaches the same database, as the same user."""
+        return pool is self._notifier.database.pool
+
+    def write_along(
+        self,
+        outcomes: Sequence[PendingResultWrite],
+        query: str,
+        parameters: Sequence[object],
+        timeout_s: float = 0.0,
+    ) -> list[Any]:
+        """Store outcomes and run a query of the broker with one commit. Return the query's rows."""
+        refused, rows = self._notifier.database.write_along(outcomes, query, parameters, timeout_s)
+        self._report_refused(refused)
+        return rows
 
     def as_uri(self, include_password: bool = False) -> str:
         """Return the URL for a worker's banner. Celery's own method cannot parse one with several hosts."""

@@ -194,17 +194,31 @@ class PostgresDatabase:
         for batch in _split_into_batches_of_distinct_tasks(outcomes):
             values = (*_encode_batch(batch), *parameters)
             with self._session() as session:
-                ids, has_listener = msgspec.json.decode(session.fetch_value(statement, *values))
-                if ids and has_listener:
-                    _notify_finished_tasks(
-                        session, [outcome.task_id for outcome in batch if outcome.is_ready]
-                    )
-            if len(ids) < len(batch):
-                stored = set(ids)
-                refused += [
-                    outcome for outcome in batch if escape_id_for_database(outcome.task_id) not in stored
-                ]
+                refused += _announce(
+                    session, batch, *msgspec.json.decode(session.fetch_value(statement, *values))
+                )
         return refused
+
+    def write_along(
+        self,
+        outcomes: Sequence[PendingResultWrite],
+        query: str,
+        parameters: Sequence[object],
+        timeout_s: float,
+    ) -> tuple[list[PendingResultWrite], list[Any]]:
+        """Store outcomes in the statement of a query that has the parameters $1, $2 and so on, and at least one row.
+
+        Returns:
+            The refused outcomes, and the query's rows.
+        """
+        *earlier, batch = _split_into_batches_of_distinct_tasks(outcomes)
+        refused = [outcome for part in earlier for outcome in self.write(part)]
+        with self._session() as session:
+            session.timeout_s = max(session.timeout_s, timeout_s)
+            rows = session.fetch_rows(
+                _join(self._write_statement, query), (*_encode_batch(batch), *parameters)
+            )
+            return refused + _announce(session, batch, *rows[0][0]), [row[1:] for row in rows]
 
     def task_ids_to_query_parameter(self, task_ids: Sequence[str]) -> Sequence[str]:
         return task_ids
@@ -271,6 +285,24 @@ def _is_transient(error: psycopg.Error) -> bool:
         "FATAL",
         "PANIC",
     )
+
+
+@lru_cache(maxsize=32)
+def _join(results_statement: str, query: str) -> str:
+    renumbered = re.sub(r"\$(\d)\b(?=[,):])", lambda number: f"${int(number[1]) + 2}", query)
+    return f"{results_statement}, other.* FROM ({renumbered}) AS other"
+
+
+def _announce(
+    session: AutocommitConnection, batch: Sequence[PendingResultWrite], ids: list[str], has_listener: bool
+) -> list[PendingResultWrite]:
+    """Notify the callers that are waiting for a batch, and return the outcomes that are not among the stored `ids`."""
+    if ids and has_listener:
+        _notify_finished_tasks(session, [outcome.task_id for outcome in batch if outcome.is_ready])
+    if len(ids) == len(batch):
+        return []
+    stored = set(ids)
+    return [outcome for outcome in batch if escape_id_for_database(outcome.task_id) not in stored]
 
 
 def _notify_finished_tasks(session: AutocommitConnection, task_ids: Sequence[str]) -> None:

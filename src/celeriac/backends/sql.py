@@ -73,7 +73,9 @@ class SqlBackend(WaitingBackend, ChordBackend, SqlKeyValueMixin):
 
     def write(self, outcomes: list[PendingResultWrite]) -> None:
         """Store outcomes atomically and in order, skipping those that the rules in `order` reject."""
-        refused = self.database.write(outcomes)
+        self._report_refused(self.database.write(outcomes))
+
+    def _report_refused(self, refused: Sequence[PendingResultWrite]) -> None:
         for outcome in refused:
             # A write after a stored success is an ordinary redelivery, and is not reported.
             if self._read_write_decision(outcome.task_id, outcome.run) is ResultWriteDecision.OVERTAKEN:

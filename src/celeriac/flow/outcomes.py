@@ -5,8 +5,10 @@ from __future__ import annotations
 import math
 import time
 from collections import deque
+from functools import partial
 from typing import NamedTuple
 
+from celeriac.backends.buffer import BUFFER
 from celeriac.events import emit
 from celeriac.flow.context import FlowContext
 from celeriac.flow.dependencies import TaskDependencyTracker
@@ -51,6 +53,13 @@ class TaskOutcomeRecorder:
 
     def add_finished_task(self, task_id: str, state: str | None, *, has_result: bool) -> None:
         """Buffer the outcome of a finished task. This never blocks."""
+        if self._overrides.outcomes_are_tracked:
+            # A dependent may read the result.
+            BUFFER.call_after_write(partial(self._add, task_id, state, has_result=has_result))
+        else:
+            self._add(task_id, state, has_result=has_result)
+
+    def _add(self, task_id: str, state: str | None, *, has_result: bool) -> None:
         self._stages[0].append(_TaskOutcome(task_id, state, has_result, time.monotonic()))
         if not has_result:
             self._unstored_at = time.monotonic()

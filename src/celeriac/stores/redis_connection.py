@@ -110,6 +110,22 @@ class DeadlineMixin:
         silence.record_reply(self._server_id)
         return reply
 
+    def request(self, packed: bytes, *, unread: int = 0) -> Any:
+        """Send encoded commands, return the first reply, and discard `unread` further ones.
+
+        After any error but `NoScriptError`, those may be outstanding.
+        """
+        self.send_packed_command([packed])
+        try:
+            reply = self.read_response()
+        except exceptions.NoScriptError as error:
+            reply = error
+        for _ in range(unread):
+            self.read_response()
+        if isinstance(reply, Exception):
+            raise reply
+        return reply
+
     def call_within_deadline(self, call: Callable[..., T], *args: Any, **kwargs: Any) -> T:
         """Call a function that waits on this connection's socket."""
         usual_s, sock = self.socket_timeout, socket_of_connection(self)

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Sequence
+from functools import cache
 from pathlib import Path
+from typing import NamedTuple
 
 from celeriac.stores.resp import Argument, encode_arguments, encode_arguments_as_bytes
 
@@ -28,12 +30,45 @@ class LuaScript:
 
 
 class EncodedScriptKeys:
-    """A script's key count and keys, encoded once for use in many calls."""
+    """A script's keys, encoded once for use in many calls. `rest` are further keys that are already encoded."""
 
-    def __init__(self, keys: Sequence[str]) -> None:
+    def __init__(self, keys: Sequence[str], rest: EncodedScriptKeys | None = None) -> None:
         self.first = keys[0]
-        self.count = len(keys)
-        self.wire = encode_arguments_as_bytes((len(keys), *keys))
+        self.count: int = len(keys) + (rest.count if rest else 0)
+        self.names: bytes = encode_arguments_as_bytes(keys) + (rest.names if rest else b"")
+        self.wire = encode_arguments_as_bytes((self.count,)) + self.names
+
+
+class ScriptCall(NamedTuple):
+    """A script with its keys and arguments."""
+
+    script: LuaScript
+    keys: EncodedScriptKeys
+    arguments: Sequence[Argument]
+
+    def after(self, script: LuaScript, keys: Sequence[str], arguments: Sequence[Argument]) -> ScriptCall:
+        """Return a call that runs another script first, and this one only if that succeeds. It has both replies."""
+        return ScriptCall(
+            _join_scripts(script, self.script),
+            EncodedScriptKeys(keys, self.keys),
+            (len(keys), len(arguments), *arguments, *self.arguments),
+        )
+
+
+@cache
+def _join_scripts(first: LuaScript, second: LuaScript) -> LuaScript:
+    return LuaScript(f"""
+local function first(KEYS, ARGV) {first.text.decode()} end
+local function second(KEYS, ARGV) {second.text.decode()} end
+local function slice(list, from, to)
+  local part = {{}}
+  for i = from, to do part[#part + 1] = list[i] end
+  return part
+end
+local keys, arguments = tonumber(ARGV[1]), 2 + ARGV[2]
+local reply = first(slice(KEYS, 1, keys), slice(ARGV, 3, arguments))
+return {{ reply, second(slice(KEYS, keys + 1, #KEYS), slice(ARGV, arguments + 1, #ARGV)) }}
+""")
 
 
 def encode_script_call(

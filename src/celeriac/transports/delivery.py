@@ -54,10 +54,12 @@ class MessageDeliverer(ABC, Generic[Item]):
         self._batch_size = 1
         self._fetched_at = 0.0
         self._is_batch_measured = True
-        self._polled_at = 0.0
+        self._polled_at, self._idle_poll_s = 0.0, POLL_INTERVAL_S
         #: The number of fetches that will still linger.
         self._lingers_left = 0
         self._should_fetch = True
+        #: Set by a driver whose last fetch has emptied the queues, and which will be notified of the next message.
+        self._is_caught_up = False
         self._is_failing = False
         self._has_postponed_acks = False
         self._delivering_thread_id: int | None = None
@@ -128,10 +130,6 @@ class MessageDeliverer(ABC, Generic[Item]):
             else self._idle_poll_s
         )
 
-    @property
-    def _idle_poll_s(self) -> float:
-        return POLL_INTERVAL_S
-
     def request_fetch(self) -> None:
         """Make the next event loop iteration fetch messages from the broker."""
         self._should_fetch = True
@@ -171,7 +169,11 @@ class MessageDeliverer(ABC, Generic[Item]):
                     break
         finally:
             self._delivering_thread_id = None
-            self._flush_acks_unless_pool_busy()
+            if channel.attached_results.by_message:
+                # A caller may be waiting for one of them.
+                channel.qos.write_acks()
+            else:
+                self._flush_acks_unless_pool_busy()
         return delivered
 
     def _flush_acks_unless_pool_busy(self) -> None:
@@ -237,7 +239,8 @@ class MessageDeliverer(ABC, Generic[Item]):
             self._lingers_left = _LINGERING_FETCHES if len(messages) > 1 else max(self._lingers_left - 1, 0)
         self._prefetched.extend(messages)
         if messages:
-            self._should_fetch = True
+            if not self._is_caught_up:
+                self._should_fetch = True
             self._fetched_at = time.monotonic()
             if demand is None:
                 self._is_batch_measured = False

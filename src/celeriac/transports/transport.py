@@ -152,6 +152,8 @@ class LeasingTransport(EventLoopTransport):
         self.takes_early = bool(options.get("takes_early"))
         self.lease: Any = None
         self._lease_pid = 0
+        #: The channels that consumed a queue at the last delivery.
+        self._fetching: list[Any] = []
         self._fetch_timer: Any = None
         self._fetch_timer_due_at: float | None = None
         self._has_failover = isinstance(client, FailoverConnection) and client.has_failover_urls
@@ -219,7 +221,7 @@ class LeasingTransport(EventLoopTransport):
             self._disconnect_if_failover_is_up()
         # Deliver broadcasts first, so that a task that was sent after its revocation cannot run before it.
         count = sum([channel.receive_broadcasts() for channel in self.channels])
-        channels = self._fetching_channels()
+        channels = self._fetching = [channel for channel in self.channels if channel.is_fetching]
         if len(channels) > 1:
             channels.sort(key=lambda channel: not channel.has_only_no_ack_queues())
         for channel in channels:
@@ -228,9 +230,6 @@ class LeasingTransport(EventLoopTransport):
             count += delivered if channel.demand is None else 0
         return count
 
-    def _fetching_channels(self) -> list[Any]:
-        return [channel for channel in self.channels if channel.is_fetching]
-
     def _request_immediate_iteration(self) -> None:
         if self.lease is not None:
             self.lease.waker.wake(is_news=False)
@@ -238,7 +237,7 @@ class LeasingTransport(EventLoopTransport):
     def _next_fetch(self) -> tuple[float | None, float]:
         """Return when the next delayed message is due, and the seconds until that or the next poll."""
         due, poll_s = None, MAX_LOOP_SLEEP_S
-        for channel in self._fetching_channels():
+        for channel in self._fetching:
             poll_s = min(poll_s, channel.poll_interval_s)
             if (channel_due := channel.next_due_time) is not None:
                 due = min(channel_due, due or channel_due)

@@ -68,6 +68,15 @@ class AcksBlockedByResults(BrokerUnavailable):
     """The results of finished tasks cannot be stored. Until they can, no ack is sent and no message is fetched."""
 
 
+def acks_blocked_by(error: Exception) -> AcksBlockedByResults:
+    """Return the error of an acknowledgement whose result could not be stored."""
+    return AcksBlockedByResults(
+        "BROKER-018",
+        f"acks wait until the results of their tasks can be stored: {error}",
+        fix="check that the result backend is available",
+    )
+
+
 class AckingChannel(ChannelExtensions):
     """The base class of channels whose QoS is an `UnackedMessageTracker`.
 
@@ -156,6 +165,10 @@ class UnackedMessageTracker(QoS):
 
     def get(self, delivery_tag: Any) -> Any:
         return self._held[delivery_tag]
+
+    def holds(self, delivery_tag: Any) -> bool:
+        """Return whether a message has been delivered and not settled."""
+        return delivery_tag in self._held
 
     def ack(self, delivery_tag: Any) -> None:
         held = self._held.get(delivery_tag)
@@ -315,11 +328,7 @@ class UnackedMessageTracker(QoS):
                 if not self._is_waiting_for_results:
                     self._is_waiting_for_results = True
                     emit("broker", "broker.acks_wait", error=str(error))
-                raise AcksBlockedByResults(
-                    "BROKER-018",
-                    f"acks wait until the results of their tasks can be stored: {error}",
-                    fix="check that the result backend is available",
-                ) from error
+                raise acks_blocked_by(error) from error
             except BaseException:
                 self.rebuffer_acks(acked)
                 raise

@@ -9,6 +9,7 @@ import pytest
 
 from celeriac.system.clock import SYSTEM
 from celeriac.transports import delivery
+from celeriac.transports.attached_results import AttachedResults
 
 
 class Time:
@@ -39,7 +40,15 @@ class Arrivals(delivery.MessageDeliverer[int]):
         )
         lease = SimpleNamespace(start_frequent_upkeep=bool)
         super().__init__(
-            SimpleNamespace(qos=qos, has_only_no_ack_queues=bool, wake=bool, demand=None, lease=lease), SYSTEM
+            SimpleNamespace(
+                qos=qos,
+                has_only_no_ack_queues=bool,
+                wake=bool,
+                demand=None,
+                lease=lease,
+                attached_results=AttachedResults(bool),
+            ),
+            SYSTEM,
         )
         self._time, self._every_s, self._next = time, every_s, time.now
         self.fetches = self.ran = 0

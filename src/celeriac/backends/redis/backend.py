@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import weakref
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from datetime import timedelta
 from types import MappingProxyType
 from typing import Any
@@ -12,7 +12,7 @@ from typing import Any
 from celery import states
 from celery.result import GroupResult
 from kombu.utils.encoding import bytes_to_str, str_to_bytes
-from redis import Redis
+from redis import ConnectionPool, Redis
 
 from celeriac.backends.base import Payload, observing_timeout
 from celeriac.backends.buffer import BUFFER, PendingResultWrite
@@ -20,7 +20,12 @@ from celeriac.backends.chords import ChordBackend
 from celeriac.backends.order import ResultWriteDecision, TaskAttempt
 from celeriac.backends.redis.chords import RedisChordStore
 from celeriac.backends.redis.consumer import ResultConsumer
-from celeriac.backends.redis.store import ResultScriptRunner, translating_errors, write_script_arguments
+from celeriac.backends.redis.store import (
+    WRITE,
+    ResultScriptRunner,
+    translating_errors,
+    write_script_arguments,
+)
 from celeriac.compat import redis_results
 from celeriac.compat.python import cached_property
 from celeriac.errors import ResultsUnavailable, redacted
@@ -35,6 +40,8 @@ from celeriac.stores.redis import (
 from celeriac.stores.redis_connection import configure_pool
 from celeriac.stores.redis_errors import error_message
 from celeriac.stores.redis_pools import load_credential_provider
+from celeriac.stores.redis_sharing import is_same_session
+from celeriac.stores.scripts import ScriptCall
 from celeriac.system.deadlines import time_left_s
 
 #: The connect and read timeout, unless Celery's settings specify one.
@@ -162,14 +169,28 @@ class RedisBackend(ChordBackend, redis_results.RedisBackend):
 
     def write(self, outcomes: list[PendingResultWrite]) -> None:
         """Store outcomes atomically and in order, skipping those that the rules in `order` reject."""
+        _report_late_writes(outcomes, self.store.run("write", *self._encode_writes(outcomes)))
+
+    def shares_server_with(self, pool: object) -> bool:
+        """Return whether the broker's connection pool reaches the same database, as the same user."""
+        is_single_server = isinstance(pool, ConnectionPool) and not self._routed_url
+        return is_single_server and is_same_session(pool, self.client.connection_pool)
+
+    def write_along(
+        self, outcomes: Sequence[PendingResultWrite], call: ScriptCall, run: Callable[..., Any]
+    ) -> Any:
+        """Store outcomes and then run a script of the broker, in one call of `run`. Return the script's reply."""
+        late, reply = run(*call.after(WRITE, *self._encode_writes(outcomes)))
+        _report_late_writes(outcomes, late)
+        return reply
+
+    def _encode_writes(self, outcomes: Sequence[PendingResultWrite]) -> tuple[list[str], list[bytes]]:
         keys: list[str] = []
-        arguments: list[Any] = []
+        arguments: list[bytes] = []
         for outcome in outcomes:
             keys += self.keys_of_task(outcome.task_id)
             arguments += write_script_arguments(outcome)
-        for place in self.store.run("write", keys, arguments):
-            late = outcomes[place]
-            emit("backends", "results.late_write_refused", task_id=late.task_id, state=late.state)
+        return keys, arguments
 
     def check_write_allowed(self, task_id: str, run: TaskAttempt) -> ResultWriteDecision:
         """Return whether a write by this attempt would be accepted."""
@@ -251,6 +272,16 @@ class RedisBackend(ChordBackend, redis_results.RedisBackend):
     def _restore_group(self, group_id: str) -> dict[str, Any] | None:
         payload = self.get(self.get_key_for_group(group_id))
         return None if payload is None else {"result": self._decode_group_result(payload)}
+
+
+def _report_late_writes(outcomes: Sequence[PendingResultWrite], places: list[int]) -> None:
+    for place in places:
+        emit(
+            "backends",
+            "results.late_write_refused",
+            task_id=outcomes[place].task_id,
+            state=outcomes[place].state,
+        )
 
 
 def _to_milliseconds(span: float | timedelta) -> int:

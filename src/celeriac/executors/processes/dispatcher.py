@@ -8,11 +8,12 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from itertools import chain, count, groupby
 from operator import attrgetter
 from typing import Any
 
+from celeriac.backends.buffer import BUFFER, PendingResultWrite
 from celeriac.events import emit
 from celeriac.executors.processes.message_copy import copy_message, restore_message
 from celeriac.executors.processes.offers import Delivery, OfferQueue, sort_by_urgency
@@ -67,6 +68,7 @@ class Dispatcher:
         self._numbers = count(1)
         self._size = ReadAheadSize()
         self._consumer: Any = None
+        self._backend: Any = None
         self._channel: DispatchingChannel | None = None
         self._prefetch_count: int | None = None
         self._multiplier, self._may_read_ahead = 1, True
@@ -81,6 +83,7 @@ class Dispatcher:
         self.drain()
         channel = consumer.task_consumer.channel
         self._consumer, self._channel, channel.demand = consumer, channel, self
+        self._backend = consumer.app.backend
         self._may_read_ahead = not consumer.app.conf.get("worker_disable_prefetch")
         self._multiplier = (consumer.prefetch_multiplier or BATCH_MAX) if self._may_read_ahead else 1
         self._prefetch_count = None
@@ -239,11 +242,11 @@ class Dispatcher:
         return slot
 
     def _apply(self, report: Report) -> None:
-        for delivery in self._remove(report.acked):
-            message = delivery.message
-            if delivery.is_redelivered:
-                run_log_of(self._consumer.app).take_back(message, has_crashed=False)
-            message.channel.basic_ack(message.delivery_tag)
+        result = report.result
+        for delivery in (acked := self._remove(report.acked)):
+            self._acknowledge(delivery, result)
+        if result is not None and not acked:
+            BUFFER.adopt(self._backend, [result], lambda: None)
         if report.finished:
             self._is_slow = report.busy_s / report.finished * (self._multiplier - 1) > STALLED_S / 2
             if self._may_read_ahead:
@@ -263,7 +266,19 @@ class Dispatcher:
         if report.prefetch_count is not None:
             self._slot_prefetch_counts[report.slot] = report.prefetch_count
 
-    def _remove(self, numbers: Sequence[int]) -> Iterable[Delivery]:
+    def _acknowledge(self, delivery: Delivery, result: PendingResultWrite | None) -> None:
+        message = delivery.message
+        if delivery.is_redelivered:
+            run_log_of(self._consumer.app).take_back(message, has_crashed=False)
+        if result is None:
+            message.channel.basic_ack(message.delivery_tag)
+            return
+        message.channel.ack_with_result(message.delivery_tag, self._backend, result)
+        if self._offers.unclaimed():
+            # As with prefork, the slot's next task can read the result.
+            message.channel.flush_buffered_acks()
+
+    def _remove(self, numbers: Sequence[int]) -> Sequence[Delivery]:
         if not numbers:
             return ()
         deliveries = [self._offers.offered.pop(number, None) for number in numbers]
@@ -293,6 +308,7 @@ class Dispatcher:
         channel, now = self._channel, time.monotonic()
         if channel is None or self.is_stopping:
             return
+        self.socket.takes_results[0] = channel.can_carry_results_of(self._backend)
         is_isolating = ISOLATION_LOCK.is_held()
         if channel.is_pushed:
             self._update_prefetch_count()
@@ -343,8 +359,15 @@ class Dispatcher:
             messages = consumer.receiver.requeue_read_ahead(messages)
         self._give_back(messages)
 
+    def stop_taking_results(self) -> None:
+        """Have the slots store their own results until the next `maintain`, and store those that they have reported."""
+        if self.socket.takes_results[0]:
+            self.socket.takes_results[0] = False
+            self.read_reports()
+
     def drain(self) -> None:
         """Settle the reported messages and give back all others, after the consumer has been cancelled."""
+        self.stop_taking_results()
         self.read_reports()
         self._give_back(self._withdraw(lambda _: True, with_scheduled=True))
 

@@ -14,14 +14,15 @@ from __future__ import annotations
 
 import mmap
 import os
-import pickle
 import socket
 import struct
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from itertools import takewhile
-from typing import NamedTuple
 
+import msgspec
+
+from celeriac.backends.buffer import PendingResultWrite
 from celeriac.system.private_files import open_anonymous_file
 
 _NUMBER = struct.Struct("=Q")
@@ -32,16 +33,19 @@ _DATAGRAM_BYTES = 64 * 1024
 _BUFFER_BYTES = 1024 * 1024
 #: This many numbers fit into one datagram.
 REPORT_SIZE = 4096
+#: A result of this size fits into a report.
+REPORTED_RESULT_BYTES = 12 * 1024
 #: The highest prefetch count that AMQP allows.
 _MAX_CLAIMS = 65_535
 
 
-class Report(NamedTuple):
+class Report(msgspec.Struct, omit_defaults=True):
     """A slot's report to its parent. Messages are given by the numbers of their offers.
 
     Attributes:
         slot: The slot's number.
         acked: Messages whose outcomes are stored.
+        result: The unwritten result of the only message in `acked`.
         finished, busy_s: How many messages the slot has handled since it last said so, and the time that they took.
         discarded: Messages that were rejected without requeuing.
         crashed: Messages that must be delivered again, because their tasks have left no outcome.
@@ -67,6 +71,10 @@ class Report(NamedTuple):
     needs_watching: bool = False
     needs_receipt: bool = False
     prefetch_count: int | None = None
+    result: PendingResultWrite | None = None
+
+
+_REPORT_DECODER = msgspec.msgpack.Decoder(Report)
 
 
 class Claims:
@@ -113,7 +121,11 @@ class Claims:
 
 
 class TaskSocket:
-    """Both ends of the socket. The parent creates it before forking."""
+    """Both ends of the socket. The parent creates it before forking.
+
+    Attributes:
+        takes_results: One shared byte, which is set while the parent can store a result with its acknowledgement.
+    """
 
     def __init__(self) -> None:
         self.parent_end, self.slot_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_DGRAM)
@@ -122,6 +134,7 @@ class TaskSocket:
             end.setblocking(True)
             end.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, _BUFFER_BYTES)
             end.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, _BUFFER_BYTES)
+        self.takes_results = mmap.mmap(-1, 1)
         self._buffer = memoryview(bytearray(_DATAGRAM_BYTES))
 
     # Methods for the parent.
@@ -157,9 +170,12 @@ class TaskSocket:
 
     def read_reports(self) -> Iterator[Report]:
         """Yield the reports that have arrived."""
-        with suppress(BlockingIOError):
-            while True:
-                yield Report(*pickle.loads(self.parent_end.recv(_DATAGRAM_BYTES, socket.MSG_DONTWAIT)))  # noqa: S301
+        while True:
+            try:
+                content = self.parent_end.recv(_DATAGRAM_BYTES, socket.MSG_DONTWAIT)
+            except BlockingIOError:
+                return
+            yield _REPORT_DECODER.decode(content)
 
     # Methods for a slot.
 
@@ -184,7 +200,7 @@ class TaskSocket:
 
     def report(self, report: Report, *, waits: bool = True) -> None:
         """Send a report. While the parent has many unread ones, either wait or drop it."""
-        content = pickle.dumps(tuple(report), pickle.HIGHEST_PROTOCOL)
+        content = msgspec.msgpack.encode(report)
         if waits:
             self.slot_end.send(content)
         else:

@@ -97,7 +97,11 @@ class BrokerDatabase:
         """Run a statement like `execute_creating_tables`, but with `AutocommitConnection.fetch_value`."""
         with self.borrow_connection() as session:
             self._find_or_create_tables(session, create=True)
-            return session.fetch_value(statement.replace("{schema}", f'"{self.url.schema}"'), *values)
+            return session.fetch_value(self.qualify(statement), *values)
+
+    def qualify(self, statement: str) -> str:
+        """Insert the broker's schema into a statement."""
+        return statement.replace("{schema}", f'"{self.url.schema}"')
 
     def has_tables(self, *, create: bool = False) -> bool:
         """Return whether the tables exist, after creating them if `create` is set."""
@@ -124,7 +128,7 @@ class BrokerDatabase:
         session.timeout_s = max(session.timeout_s, timeout_s)
         # Only function calls are prepared. The cached plan of any other statement could date from an empty table.
         is_call = statement.startswith("SELECT * FROM {schema}.") and not session.is_pooled
-        query: Any = statement.replace("{schema}", f'"{self.url.schema}"')
+        query: Any = self.qualify(statement)
         cursor = session.execute(query, values, prepare=is_call, binary=True)
         return cursor.fetchall() if cursor.rownumber is not None else []
 

@@ -6,13 +6,15 @@ import os
 import threading
 import time
 from collections import Counter, deque
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import msgspec
 
-from celeriac.errors import BrokerError, ResultsUnavailable
+from celeriac.errors import BrokerError, ResultsError, ResultsUnavailable
 from celeriac.system.forks import ProcessLocal
+from celeriac.transports.attached_results import JointResultStore
 from celeriac.transports.follow_ups import find_continued_task
 from celeriac.transports.postgres.pacing import BurstDetector
 from celeriac.transports.postgres.rows import (
@@ -63,6 +65,8 @@ _WAIT_FOR_STANDBY = "WITH filler AS (INSERT INTO {schema}.celeriac_receipts VALU
 Route = dict[str, float | None]
 #: A message's columns, envelope and body.
 EncodedMessage = tuple[MessageColumns, bytes, bytes | None]
+#: Runs a query with its parameters, and stores results in the same statement.
+_Along = Callable[[str, Sequence[object]], object]
 
 
 class _BoundedQueueCount(NamedTuple):
@@ -92,8 +96,8 @@ class MessageWriter:
     The server keeps a receipt for each send. After a failure the send's id stays attached to its messages, so that
     the server recognizes them if they are published again. The next send deletes the receipt of a confirmed one.
 
-    If a worker's results are in the same database, it stores the follow-ups of a batch of tasks with one commit, just
-    before their results.
+    If a worker's results are in the same database, it stores the follow-ups of a batch of tasks and their results
+    with one commit.
     """
 
     def __init__(self, transport: Transport) -> None:
@@ -151,10 +155,11 @@ class MessageWriter:
         if columns.envelope_size + (columns.body_size or 0) > _MAX_DEFERRED_BYTES:
             return False
         self._follow_ups.get().waiting.append(encoded)
-        task.backend.write_before_outcome(self._store_follow_ups)
+        task.backend.write_with_outcome(self._store_follow_ups)
         return True
 
-    def _store_follow_ups(self) -> None:
+    def _store_follow_ups(self, store: JointResultStore, outcomes: Sequence[Any]) -> bool:
+        """Store the waiting follow-ups, and return whether the outcomes were stored with them."""
         follow_ups = self._follow_ups.get()
         with follow_ups.lock:
             if follow_ups.unconfirmed is not None:
@@ -164,14 +169,22 @@ class MessageWriter:
                 follow_ups.unconfirmed = os.urandom(16).hex(), batch
                 for _ in batch:
                     follow_ups.waiting.popleft()
-                self._store_unconfirmed(follow_ups, *follow_ups.unconfirmed, is_retry=False)
+                along = partial(store.write_along, outcomes) if outcomes else None
+                self._store_unconfirmed(follow_ups, *follow_ups.unconfirmed, is_retry=False, along=along)
+            return bool(batch and outcomes)
 
     def _store_unconfirmed(
-        self, follow_ups: _FollowUps, receipt: str, batch: Sequence[EncodedMessage], *, is_retry: bool
+        self,
+        follow_ups: _FollowUps,
+        receipt: str,
+        batch: Sequence[EncodedMessage],
+        *,
+        is_retry: bool,
+        along: _Along | None = None,
     ) -> None:
         try:
-            self._call_send(receipt, batch, {}, is_retry=is_retry)
-        except BrokerError as error:
+            self._call_send(receipt, batch, {}, is_retry=is_retry, along=along)
+        except (BrokerError, ResultsError) as error:
             raise ResultsUnavailable(
                 "RESULT-036",
                 f"results wait until the retries and chain steps of their tasks can be stored: {error.message}",
@@ -182,9 +195,15 @@ class MessageWriter:
         self._transport.notify_queue_consumers({columns.queue for columns, _, _ in batch})
 
     def _call_send(
-        self, receipt: str, batch: Sequence[EncodedMessage], options: dict[str, Any], *, is_retry: bool
+        self,
+        receipt: str,
+        batch: Sequence[EncodedMessage],
+        options: dict[str, Any],
+        *,
+        is_retry: bool,
+        along: _Along | None = None,
     ) -> bytes:
-        """Run `celeriac_send` and return its reply."""
+        """Run `celeriac_send`. Return its reply, unless it runs `along` with results."""
         messages = [columns for columns, _, _ in batch]
         request = {
             "receipt": receipt,
@@ -194,11 +213,13 @@ class MessageWriter:
             **options,
         }
         is_delayed = any(columns.due is not None for columns in messages)
-        reply = self._transport.database.fetch_value_creating_tables(
-            (_WAIT_FOR_STANDBY if is_retry else "") + (_SEND_DELAYED if is_delayed else _SEND),
-            to_json(request),
-            b"".join(part or b"" for _, *content in batch for part in content),
-        )
+        query = (_WAIT_FOR_STANDBY if is_retry else "") + (_SEND_DELAYED if is_delayed else _SEND)
+        values = to_json(request), b"".join(part or b"" for _, *content in batch for part in content)
+        database, reply = self._transport.database, b""
+        if along is None:
+            reply = database.fetch_value_creating_tables(query, *values)
+        else:
+            along(database.qualify(query), values)
         # The receipt of a retried send stays until it expires, because the first attempt may still be on its way.
         self._confirmed = None if is_retry else receipt
         return reply

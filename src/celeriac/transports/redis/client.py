@@ -39,7 +39,7 @@ class EncodedPushTransaction(NamedTuple):
 
 
 class KeyTrackingCommands:
-    """Encoded commands that ask Redis to report changes to some keys. They are sent just before a script call.
+    """Encoded commands that ask Redis to report changes to some keys. They are sent right after a script call.
 
     They are skipped if client tracking is off, and their replies are discarded.
     """
@@ -121,14 +121,14 @@ class Client:
         script: LuaScript,
         keys: Sequence[str] | EncodedScriptKeys,
         arguments: Sequence[Argument],
-        ahead: KeyTrackingCommands | None = None,
+        tracking: KeyTrackingCommands | None = None,
     ) -> Any:
         """Run a script and return its reply, sending the source if the server has not cached it."""
         try:
-            return self._send_and_read_reply(encode_script_call(script, keys, arguments), ahead)
+            return self._send_and_read_reply(encode_script_call(script, keys, arguments), tracking)
         except exceptions.NoScriptError:
             pass
-        return self._send_and_read_reply(encode_script_call(script, keys, arguments, is_new=True), ahead)
+        return self._send_and_read_reply(encode_script_call(script, keys, arguments, is_new=True), tracking)
 
     def run_script_and_wait_for_replicas(
         self,
@@ -191,16 +191,13 @@ class Client:
         with self._lock:
             self._close_connection()
 
-    def _send_and_read_reply(self, packed: bytes, ahead: KeyTrackingCommands | None = None) -> Any:
+    def _send_and_read_reply(self, packed: bytes, tracking: KeyTrackingCommands | None = None) -> Any:
         with self._lock:
             try:
                 connection = self._ensure_connection()
-                if ahead is not None and self.supports_client_tracking:
-                    connection.send_packed_command([ahead.wire + packed])
-                    self._skip_replies(connection, ahead.count)
-                else:
-                    connection.send_packed_command([packed])
-                return connection.read_response()
+                if tracking is None or not self.supports_client_tracking:
+                    return connection.request(packed)
+                return connection.request(packed + tracking.wire, unread=tracking.count)
             except exceptions.NoScriptError:
                 raise
             except CONNECTION_ERRORS as error:
@@ -208,22 +205,14 @@ class Client:
                 raise to_broker_error(error, self.at) from error
             except exceptions.RedisError as error:
                 coded = to_broker_error(error, self.at)
-                if isinstance(coded, BrokerUnavailable):
+                # The replies to the tracking commands may be unread.
+                if isinstance(coded, BrokerUnavailable) or tracking is not None:
                     # After a failover the old master replies READONLY. A new connection finds the current one.
                     self._close_connection()
                 raise coded from error
             except BaseException:
                 self._close_connection()
                 raise
-
-    def _skip_replies(self, connection: Any, replies: int) -> None:
-        try:
-            for _ in range(replies):
-                connection.read_response()
-        except exceptions.ResponseError:
-            # The script's reply is still unread, and must not be mistaken for the next call's.
-            self._close_connection()
-            raise
 
     def _ensure_connection(self) -> Any:
         used_at, self._used_at = self._used_at, time.monotonic()

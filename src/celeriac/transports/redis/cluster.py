@@ -61,11 +61,11 @@ class ClusterClient(Client, Generic[MasterClient]):
         script: LuaScript,
         keys: Sequence[str] | EncodedScriptKeys,
         arguments: Sequence[Argument],
-        ahead: KeyTrackingCommands | None = None,
+        tracking: KeyTrackingCommands | None = None,
     ) -> Any:
         first = keys.first if isinstance(keys, EncodedScriptKeys) else keys[0]
         return self._call_master_of_key(
-            first, lambda client: client.run_script(script, keys, arguments, ahead)
+            first, lambda client: client.run_script(script, keys, arguments, tracking)
         )
 
     def run_script_and_wait_for_replicas(

@@ -14,7 +14,7 @@ import msgspec
 
 from celeriac.errors import BrokerError
 from celeriac.stores.resp import Argument
-from celeriac.stores.scripts import EncodedScriptKeys
+from celeriac.stores.scripts import EncodedScriptKeys, ScriptCall
 from celeriac.transports import delivery
 from celeriac.transports.admin import REPLY_SUFFIX
 from celeriac.transports.pacing import BATCH_MAX
@@ -31,6 +31,8 @@ _TRACKED_POLL_INTERVAL_S = 10.0
 _MAX_CACHED_KEY_SETS = 200
 #: The maximum number of acknowledgements in one fetch, which is limited by Lua's stack.
 ACKS_MAX = 1000
+#: The size at which fetch.lua stops taking messages.
+_FETCH_BYTES = 1024 * 1024
 #: How long the server refuses a late fetch, which is far longer than TCP retransmits one.
 _FENCE_TTL_S = 86_400
 #: How many calls a fetch may spend on making due messages ready, 500 at a time, before it takes any.
@@ -74,22 +76,17 @@ class RedisDeliverer(delivery.MessageDeliverer[FetchedMessage]):
         self._packed: dict[tuple[str, ...], tuple[EncodedScriptKeys, KeyTrackingCommands]] = {}
         #: The queues from which a fetch without a reply may have leased messages.
         self._queues_with_unconfirmed_fetch: set[str] = set()
-        self._last_fetch_had_messages = False
         #: The number of consecutive fetches that have filled the consumer. They need no notifications.
         self._full_fetches = 0
         self._is_tracking = False
         #: The server's time at the last fetch, in seconds since the epoch.
         self._server_time = 0.0
 
-    @property
-    def _idle_poll_s(self) -> float:
-        lease = self._channel.lease
-        has_tracking = lease is None or all(
-            server.supports_client_tracking for server in lease.server.used_server_clients
-        )
-        if not has_tracking:
-            return UNTRACKED_POLL_INTERVAL_S
-        return _TRACKED_POLL_INTERVAL_S if self._is_tracking else super()._idle_poll_s
+    def _choose_poll_interval_s(self) -> float:
+        for server in self._channel.lease.server.used_server_clients:
+            if not server.supports_client_tracking:
+                return UNTRACKED_POLL_INTERVAL_S
+        return _TRACKED_POLL_INTERVAL_S if self._is_tracking else delivery.POLL_INTERVAL_S
 
     def _queue_of_message(self, item: FetchedMessage) -> str:
         return item.held.queue
@@ -136,6 +133,7 @@ class RedisDeliverer(delivery.MessageDeliverer[FetchedMessage]):
 
     def _fetch_batch(self, wall: float) -> Sequence[FetchedMessage]:
         lease, self._is_tracking = self._channel.lease, False
+        self._idle_poll_s = min(self._idle_poll_s, delivery.POLL_INTERVAL_S)
         # Skip unreachable servers, which would block the loop. The lease thread keeps trying to reach them.
         acking, no_ack_queues = (
             [*filter(lease.is_queue_reachable, queues)]
@@ -151,15 +149,24 @@ class RedisDeliverer(delivery.MessageDeliverer[FetchedMessage]):
         if self._full_fetches > 1 and not no_ack_queues:
             found = self.fetch_messages_and_send_acks(acking, [], room)
         if not found:
-            if self._last_fetch_had_messages:
-                # The last fetch changed the lists, and its own notifications would wake the loop needlessly.
-                for server in lease.server.used_server_clients:
-                    server.notifier.discard_notifications()
+            # The messages of a lost fetch are recovered without a new one.
+            is_recovering = bool(self._queues_with_unconfirmed_fetch)
             found = self.fetch_messages_and_send_acks(acking, no_ack_queues, room, tracks=True)
-            self._is_tracking = not self._queues_with_unconfirmed_fetch
+            self._is_tracking = not (is_recovering or self._queues_with_unconfirmed_fetch)
+            self._idle_poll_s = self._choose_poll_interval_s()
+        self._is_caught_up = self._is_tracking and self._has_emptied_queues(found, room, acking)
         self._full_fetches = self._full_fetches + 1 if len(found) >= room else 0
         return self._channel.queue_order.sort_into_delivery_order(
             found, self._queue_of_message, attrgetter("priority")
+        )
+
+    def _has_emptied_queues(self, found: list[FetchedMessage], room: int, acking: list[str]) -> bool:
+        channel = self._channel
+        return (
+            len(found) < min(room, channel.queue_order.fetch_limit_per_queue(room, acking), BATCH_MAX)
+            and not channel.keys.spans_multiple_servers
+            and channel.lease.server.supports_client_tracking
+            and sum(len(item.raw) for item in found) < _FETCH_BYTES
         )
 
     def fetch_messages_and_send_acks(
@@ -205,7 +212,6 @@ class RedisDeliverer(delivery.MessageDeliverer[FetchedMessage]):
             except BrokerError as error:
                 # The other queues may be on masters that are available.
                 first_error = first_error or error
-        self._last_fetch_had_messages = bool(found)
         if first_error is not None and not found:
             raise first_error
         return found
@@ -268,7 +274,9 @@ class RedisDeliverer(delivery.MessageDeliverer[FetchedMessage]):
             ]
         keys, tracking = self._build_fetch_keys_and_tracking(queues, consumer)
         try:
-            summary, *bodies = lease.server.run_script(FETCH, keys, arguments, tracking if tracks else None)
+            summary, *bodies = channel.run_acking_script(
+                ScriptCall(FETCH, keys, arguments), included_acks, tracking if tracks else None
+            )
         except BrokerError:
             channel.qos.rebuffer_acks(included_acks)
             channel.qos.has_unconfirmed_acks = True
@@ -281,7 +289,6 @@ class RedisDeliverer(delivery.MessageDeliverer[FetchedMessage]):
         self._server_time = now_ms / 1000
         if not holds_lease:
             lease.reregister_after_expiry(consumer)
-        self._last_fetch_had_messages = bool(runs)
         found = list(_parse_fetch_reply(queues, acking, consumer, runs, bodies, notes)) if runs else []
         return found, None if wait_ms < 0 else wait_ms / 1000
 

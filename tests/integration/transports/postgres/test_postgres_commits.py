@@ -125,7 +125,7 @@ def next_step(app: Celery, *args: object, **options: object) -> list[dict]:
     return [dict(step)]
 
 
-def test_retries_and_chain_steps_share_one_commit_that_precedes_their_results(app, tables, buffer):
+def test_retries_and_chain_steps_share_one_commit_with_their_results(app, tables, buffer):
     for number in range(3):
         run_in_worker(app, "echo", f"step-{number}", chain=next_step(app))
         run_in_worker(app, "retries", f"retry-{number}")
@@ -135,7 +135,7 @@ def test_retries_and_chain_steps_share_one_commit_that_precedes_their_results(ap
     assert (tables.count("messages"), tables.count("results")) == (6, 6)
     assert tables.count("messages WHERE due > extract(epoch FROM now())") == 3
     (sent,), (stored,) = tables.commits("messages"), tables.commits("results")
-    assert sent < stored
+    assert sent == stored
 
 
 def test_send_by_a_tasks_own_code_is_committed_when_delay_returns(app):
@@ -162,12 +162,12 @@ def test_chain_step_is_committed_at_once_if_results_are_elsewhere(app, tables):
     assert tables.count("messages") == 1
 
 
-def test_follow_ups_whose_reply_is_lost_hold_back_the_results_and_are_stored_once(app, tables, proxy, buffer):
+def test_follow_ups_whose_reply_is_lost_are_stored_once(app, tables, proxy, buffer):
     run_in_worker(app, "echo", "first", chain=next_step(app, "in doubt"))
     proxy.lose_reply_to(b"in doubt")
     with pytest.raises(ResultsUnavailable, match="RESULT-036"):
         buffer.flush()
-    assert tables.count("results") == 0
+    assert tables.count("results") == tables.count("messages") == 1
     run_in_worker(app, "echo", "second", chain=next_step(app))
 
     buffer.flush()

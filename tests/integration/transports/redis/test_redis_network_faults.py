@@ -157,7 +157,9 @@ def test_worker_whose_clock_is_ahead_does_not_spin(connect, monkeypatch):
     consume(worker)
     server, scripts = worker.transport.lease.server, []
     run = server.run_script
-    monkeypatch.setattr(server, "run_script", lambda *call: (scripts.append(call[0]), run(*call))[1])
+    monkeypatch.setattr(
+        server, "run_script", lambda *call, **more: (scripts.append(call[0]), run(*call, **more))[1]
+    )
 
     started_at = time.monotonic()
     for _ in range(5):

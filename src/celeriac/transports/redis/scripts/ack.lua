@@ -3,9 +3,13 @@
 -- Returns how many of the messages this consumer still held.
 local numbers = tonumber(ARGV[1])
 local removed = redis.call('HDEL', KEYS[1], unpack(ARGV, 2, numbers + 1))
+-- Only redelivered messages are marked as started, and have delivery numbers.
+if #ARGV == numbers + 1 then
+  return removed
+end
 redis.call('SREM', KEYS[2], unpack(ARGV, 2, numbers + 1))
 -- After a late ack, the messages belong to another consumer, which needs their delivery numbers.
-if removed == numbers and #ARGV > numbers + 1 then
+if removed == numbers then
   redis.call('HDEL', KEYS[3], unpack(ARGV, numbers + 2))
 end
 return removed

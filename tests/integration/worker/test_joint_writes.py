@@ -1,0 +1,155 @@
+"""A result shares its request with the acknowledgement, and on PostgreSQL its commit with the next chain step."""
+
+from __future__ import annotations
+
+import signal
+from contextlib import closing, contextmanager, suppress
+from types import SimpleNamespace
+
+import psycopg
+import pytest
+from celery.exceptions import TimeoutError as ResultTimeout
+from redis import Redis
+
+import celeriac
+from servers.network_proxy import NetworkLink
+from servers.redis_server import running_redis
+from servers.waiting import eventually
+
+PLAN = """
+[celeriac]
+name = "shop"
+imports = ["shop_tasks"]
+broker = "{broker}"
+
+[queues.default]
+[queues.unread]
+
+[pools.web]
+queues = ["default"]
+concurrency = 1
+
+[pools.stopped]
+queues = ["unread"]
+"""
+TASKS = """
+import os, time
+from celery import shared_task
+
+@shared_task(name="gated")
+def gated(name):
+    with open("runs", "a") as runs:
+        print(name, file=runs)
+    time.sleep(0.03)
+    while not os.path.exists(name):
+        time.sleep(0.01)
+    return name
+"""
+
+
+class System(SimpleNamespace):
+    def runs(self):
+        return (self.shop.folder / "runs").read_text().split()
+
+    def start(self, name):
+        result = self.app.send_task("gated", [name])
+        eventually(lambda: name in self.runs())
+        return result
+
+    def finish(self, name):
+        self.shop.write(name, "")
+        self.worker.wait_for_log(f"s: '{name}'")
+
+    def run_until_results_are_handed_over(self):
+        """A suspended main process shows who stores the result, because the slot goes on without it."""
+
+        def is_handed_over():
+            result = self.start(name := f"probe{len(self.runs())}")
+            self.worker.signal(signal.SIGSTOP)
+            self.finish(name)
+            with suppress(ResultTimeout):
+                result.get(timeout=0.5)
+            has_waited = not result.ready()
+            self.worker.signal(signal.SIGCONT)
+            return result.get(timeout=60) == name and has_waited
+
+        eventually(is_handed_over, within=90)
+
+
+@pytest.fixture(params=["redis", "postgres"])
+def system(request, project, tmp_path):
+    with running_redis(tmp_path) as redis:
+        url = redis.url if request.param == "redis" else request.getfixturevalue("postgres_url")
+        with (
+            NetworkLink(url) as link,
+            closing(project(plan=PLAN.format(broker=link.url), tasks=TASKS)) as shop,
+        ):
+            shop.write("runs", "")
+            worker = shop.start_celeriac("worker", "web")
+            worker.wait_for_log(" ready")
+            direct = shop.write("direct.toml", PLAN.format(broker=url))
+            with closing(celeriac.create_app(direct)) as app:
+                yield System(shop=shop, worker=worker, app=app, url=url, link=link)
+
+
+@contextmanager
+def refusing_results(url):
+    """Make the server reject results, and yield a function that counts the unacknowledged messages."""
+    if url.startswith("redis"):
+        with Redis.from_url(url) as redis:
+            redis.execute_command("ACL", "SETUSER", "default", "resetkeys", "~[^c]*", "~celeriac*")
+            yield lambda: sum(map(redis.hlen, redis.keys("*held*")))
+            redis.execute_command("ACL", "SETUSER", "default", "allkeys")
+    else:
+        with psycopg.connect(url, autocommit=True) as database:
+            database.execute("SET search_path = celeriac, public")
+            database.execute("ALTER TABLE celeriac_results ADD CONSTRAINT never CHECK (false) NOT VALID")
+            yield lambda: database.execute("SELECT FROM celeriac_messages WHERE queue = 'default'").rowcount
+            database.execute("ALTER TABLE celeriac_results DROP CONSTRAINT never")
+
+
+def test_rejected_result_holds_its_message_and_leaves_the_worker_responsive(system):
+    system.run_until_results_are_handed_over()
+    result = system.start("rejected")
+    with refusing_results(system.url) as count_held:
+        system.finish("rejected")
+        system.worker.wait_for_log("is being retried")
+        assert system.app.control.ping(timeout=30, limit=1)
+        assert count_held() == 1
+    assert result.get(timeout=60) == "rejected"
+
+    later = system.start("later")
+    system.finish("later")
+    assert later.get(timeout=60) == "later"
+    assert system.runs()[-2:] == ["rejected", "later"]
+
+
+@pytest.mark.full(except_for=["redis-replies"])
+@pytest.mark.parametrize("lost", ["requests", "replies"])
+def test_result_is_stored_after_its_request_has_timed_out(system, lost):
+    system.run_until_results_are_handed_over()
+    result = system.start("cut")
+    system.link.cut(requests=lost == "requests", replies=lost == "replies")
+    system.finish("cut")
+    system.worker.wait_for_log("is being retried", within=90)
+    system.link.heal()
+    assert result.get(timeout=60) == "cut"
+    system.start("later")
+
+
+@pytest.mark.parametrize("system", ["postgres"], indirect=True)
+def test_result_shares_a_commit_with_the_next_claim_and_with_the_next_step(system):
+    shared = """
+        SELECT FROM celeriac_results AS r JOIN celeriac_messages AS m ON m.xmin = r.xmin
+        WHERE r.task_id = %s AND m.task_id = %s
+    """
+    system.run_until_results_are_handed_over()
+    first = system.start("first")
+    step = system.app.signature("gated", ["step"])
+    last = (step | system.app.signature("gated", queue="unread")).delay()
+    with psycopg.connect(system.url, autocommit=True) as database:
+        database.execute("SET search_path = celeriac, public")
+        for name, result, following in (("first", first, last.parent), ("step", last.parent, last)):
+            system.finish(name)
+            assert result.get(timeout=60) == name
+            assert database.execute(shared, (result.id, following.id)).rowcount == 1
