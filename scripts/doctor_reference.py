@@ -42,6 +42,7 @@ JSON = """
 | `findings[].title`, `.task`, `.queues`, `.affected` | A summary, what it concerns, and the number of calls |
 | `findings[].signal`, `.since` | For the rule `task-changed`: what has changed, and when, in epoch seconds |
 | `incidents` | The findings by cause: `id`, `title`, `level`, `cause`, `related`, `affected` and `mute` |
+| `incidents[].evidence` | The `source` and `text` of each [observation](../how-to/doctor.md#evidence) |
 | `complete` | False if a rule is in `unjudged` or `disabled`. Check it together with `ok` |
 | `disabled` | The rules whose data the system does not collect, in the form of `unjudged` |
 | `unjudged` | The skipped rules: `code`, `rule`, the reading that was needed (`look`) and `why` it failed |

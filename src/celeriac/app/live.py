@@ -10,15 +10,16 @@ import celery
 import msgspec
 from celery.worker.control import inspect_command
 
-from celeriac import __version__
+from celeriac import __version__, events
 from celeriac.executors import stacks
-from celeriac.observe import task_lines
+from celeriac.observe import task_lines, worker_errors
 
 
 def enable_stack_dumps_and_log_buffering(**_: Any) -> None:
     """Enable stack dumps and log buffering for this worker's tasks. Call this before the pool forks."""
     stacks.install_stack_dump_handler()
     task_lines.start_buffering_log_lines()
+    events.add_listener("worker-errors", worker_errors.remember_error)
 
 
 def report_task_stack_and_log_lines(panel: Any, task_id: str, **_: Any) -> dict[str, Any]:
@@ -30,7 +31,15 @@ def report_task_stack_and_log_lines(panel: Any, task_id: str, **_: Any) -> dict[
 def report_worker_versions_and_memory(panel: Any, vitals: bool = False, **_: Any) -> dict[str, Any]:
     """Report this worker's versions and the resident memory of it and its child processes, or else its vitals."""
     if vitals:  # A separate command would make the workers of earlier releases log an error.
-        return {"vitals": msgspec.to_builtins(panel.app.celeriac_heart.measure_vitals())}
+        report, pool = panel.app.celeriac_heart.measure_vitals(), panel.consumer.pool
+        report = report and msgspec.structs.replace(
+            report,
+            # The gevent pool counts only its running greenlets as processes.
+            slots=(pool.limit if pool.is_green else pool.num_processes) or 0,
+            up_s=panel.consumer.controller.info()["uptime"],
+            errors=worker_errors.latest_errors(),
+        )
+        return {"vitals": msgspec.to_builtins(report)}
     import psutil  # noqa: PLC0415 - most workers are never asked
 
     main, memory_bytes = psutil.Process(), 0

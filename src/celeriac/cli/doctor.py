@@ -225,6 +225,8 @@ def _print_incident(incident: Incident) -> None:
             "  seen: "
             + ", ".join(f"{name} {'-' if value is None else value}" for name, value in cause.facts.items())
         )
+    for evidence in incident.evidence:
+        echo(f"  {evidence.source}: {evidence.text}")
     echo(f"  fix: {cause.fix}")
     for finding in incident.symptoms:
         echo(f"  also: {finding.code} {finding.at}: {finding.message}")

@@ -19,7 +19,17 @@ _CHART_OF = {
     **dict.fromkeys(("slower", "faster"), "run time"),
     **dict.fromkeys(("wait", "capacity", "slots", "queue-late", "queue-flooded", "tasks-blocked"), "wait"),
     **dict.fromkeys(
-        ("surge", "drop", "throttled", "task-stuck", "queue-unread", "queue-stalled"), "throughput"
+        (
+            "surge",
+            "drop",
+            "throttled",
+            "unfinished",
+            "tasks-paused",
+            "task-stuck",
+            "queue-unread",
+            "queue-stalled",
+        ),
+        "throughput",
     ),
 }
 _MIN_INTERVALS = 18
@@ -53,7 +63,7 @@ def activity_charts(
 
 def chart_of_finding(context: ConsoleContext, finding: Finding) -> Chart | None:
     """Return the chart that shows a finding, with a mark at its onset."""
-    name = _CHART_OF.get(finding.signal or finding.rule)
+    name = _CHART_OF.get(finding.kind)
     filters = (
         {"task": finding.task} if finding.task else {"queue": finding.queues[0]} if finding.queues else {}
     )

@@ -12,7 +12,7 @@ from celeriac.console import reads
 from celeriac.console.charts import Chart, chart_of_finding
 from celeriac.console.context import ConsoleContext
 from celeriac.console.rendering import html_row_id, quote_path_segment
-from celeriac.doctor import Finding, Incident, Remedy, Subject
+from celeriac.doctor import Evidence, Finding, Incident, Remedy, Subject
 from celeriac.records import FailureSummary
 from celeriac.records.mutes import Mute
 from celeriac.redaction import sanitize
@@ -85,6 +85,7 @@ class Problem(msgspec.Struct, frozen=True, kw_only=True):
     affected: int = 0
     since: float | None = None
     related: tuple[Problem, ...] = ()
+    evidence: tuple[Evidence, ...] = ()
     chart: Chart | None = None
     mute: Mute | None = None
 
@@ -102,6 +103,7 @@ def problems_from_incidents(context: ConsoleContext, incidents: Iterable[Inciden
                 covers=tuple(sorted({each.code for each in incident.superseded})),
                 is_advice=incident.level != "trouble",
                 affected=incident.affected,
+                evidence=incident.evidence,
                 related=tuple(
                     replace(each, buttons=tuple(it for it in each.buttons if it not in cause.buttons))
                     for each in related

@@ -10,6 +10,7 @@ from collections.abc import Callable
 from typing import Any
 
 from celery import Celery
+from msgspec.structs import replace
 
 from celeriac.control.acting import Actor
 from celeriac.control.arguments import format_argument_values
@@ -20,17 +21,25 @@ from celeriac.message import TaskMessage
 from celeriac.message.wire import Preview
 from celeriac.plan import Plan
 from celeriac.plan.tables.tasks import Arguments
-from celeriac.records import Description, Letter
+from celeriac.records import AuditEntry, Description, Letter
 from celeriac.redaction import redacted
 from celeriac.runtime import effective_task_policy
 
 HIDDEN = "(hidden)"
+_KEY = re.compile(r"\bkey[ :].*", re.DOTALL)
 _EXCEPTION_NAME = re.compile(r"[A-Za-z_][\w.]*(?=\(|: )")
 
 
 def redact_search_text(description: str) -> str:
     """Hide the search text in the description of a bulk action. Users search for argument values."""
     return re.sub(r"\bq=.*", f"q={HIDDEN}", description, flags=re.DOTALL)
+
+
+def redact_audit_entry(entry: AuditEntry) -> AuditEntry:
+    """Hide limit keys, search texts and error messages, all of which can contain arguments."""
+    about = _KEY.sub(f"key {HIDDEN}", redact_search_text(entry.about))
+    outcome = "failed" if entry.failed else "done" if _KEY.search(entry.about) else entry.outcome
+    return replace(entry, about=about, outcome=outcome)
 
 
 def searchable_arguments(

@@ -9,7 +9,8 @@ import msgspec
 _FRAME = re.compile(r'  File "(?P<file>[^"\n]+)", line (?P<line>\d+)(?:, in (?P<function>[^\n]+))?\n?')
 #: Paths of installed packages and of Python itself.
 _LIBRARY_PATH = re.compile(
-    r"site-packages|dist-packages|/lib/python3|/celeriac/(?:tasks|pools|app|compat|flow|worker)/|<frozen|^<"
+    r"site-packages|dist-packages|/lib/python3|<frozen|^<|/celeriac/"
+    r"(?:tasks|pools|app|compat|flow|worker|backends|executors|observe|publish|steps|stores|system|transports)/"
 )
 _FRAMES_MAX = 200
 

@@ -9,6 +9,15 @@ and they share one deadline. If a reading fails, only the rules that need it are
 
 from celeriac.doctor.examination import DoctorReport, run_rules, select_rules
 from celeriac.doctor.finding import Finding, Remedy, Subject
-from celeriac.doctor.incidents import Incident
+from celeriac.doctor.incidents import Evidence, Incident
 
-__all__ = ["DoctorReport", "Finding", "Incident", "Remedy", "Subject", "run_rules", "select_rules"]
+__all__ = [
+    "DoctorReport",
+    "Evidence",
+    "Finding",
+    "Incident",
+    "Remedy",
+    "Subject",
+    "run_rules",
+    "select_rules",
+]

@@ -7,11 +7,14 @@ from collections.abc import Sequence
 from statistics import median
 from typing import NamedTuple
 
+from msgspec.structs import replace
+
 from celeriac.control.worker_queries import pool_of_worker
 from celeriac.doctor.changes import LONG_RUN_S, ExplainedChange
 from celeriac.doctor.detector import Change
-from celeriac.doctor.error_kinds import CRASH, STORAGE, classify_error
-from celeriac.doctor.finding import Finding, Remedy, Subject, format_short_name_list, round_to_ms
+from celeriac.doctor.error_kinds import CONTENTION, CRASH, STORAGE, classify_error
+from celeriac.doctor.fates import Fate
+from celeriac.doctor.finding import Fact, Finding, Remedy, Subject, format_short_name_list, round_to_ms
 from celeriac.pending import PendingTask
 from celeriac.redaction import shell_quote
 from celeriac.units import format_count, format_elapsed_seconds, format_latency
@@ -25,6 +28,7 @@ _TRAIT_FIXES = {
     "value": "see whose calls these are, and what has changed in their data or account",
     "shape": "find the sender that has changed this argument, and roll it back or make the task accept both forms",
     "size": "find the sender that passes more data, and split the work into smaller calls",
+    "result": "find the setting or the hidden error that makes it return early; then run the affected calls again",
     "duplicates": "look for a second sender or scheduler, or one that retries, and make the task unique",
 }
 MORE_SLOTS = "add slots, or give the task a limit or its own queue"
@@ -92,8 +96,8 @@ def _account_of_slots(explained: ExplainedChange, elapsed: str) -> _Account:
     change = explained.change
     account = _Account(
         "has fewer working slots" + (f" since release {change.release}" if change.release else ""),
-        f"for {elapsed}, its workers have finished the work of {change.after:.1f} slots despite a backlog, "
-        f"compared with {change.before:.1f} before",
+        f"for {elapsed}, an average of {change.after:.1f} slots have been busy despite a backlog, "
+        f"although the earlier load kept {change.before:.1f} busy",
         "restore the pool's concurrency if it was lowered; otherwise look for time lost between tasks, "
         "such as process restarts or a slow broker or result backend",
     )
@@ -152,6 +156,7 @@ def _with_evidence(account: _Account, explained: ExplainedChange) -> _Account:
         title=f"{account.title} {trait.summary}".rstrip(),
         message=f"{account.message}; {trait.evidence}",
         fix=fix,
+        is_trouble=account.is_trouble or trait.kind == "result",
         # A pause would also stop the healthy calls.
         suggests_pause=account.suggests_pause and trait.kind != "value",
     )
@@ -167,6 +172,11 @@ def _fix_for_workers(explained: ExplainedChange, workers: str) -> str:
         fix = (
             f"stop {workers}, which joined when this began, and compare its settings and code with the others"
         )
+    elif change.signal == "slower" and change.recent.cpu_wait_s > change.recent.run_s / 3:
+        fix = f"find what else uses or limits the CPUs of {workers}, or move the work to another host"
+    elif kind:
+        fix = f"restart {workers}, because the other workers are healthy; "
+        fix += f"if it recurs, stop it, and on that host {kind.fix}"
     else:
         fix = f"restart {workers}, because the other workers are healthy; if it recurs, {_HOST_FIX}"
     return fix + (
@@ -194,70 +204,104 @@ def describe_change(
     account = _with_evidence(_account_of(explained), explained)
     if explained.rate_limit:
         account = _account_of_rate_limit(explained)
-    elif waiting:
+    elif waiting and not explained.fate:
         account = _with_waiting_calls(account, explained, waiting)
-    title, fix, subject = account.title, account.fix, Subject("task-name", change.task)
-    pause = f"celeriac pause {shell_quote(f'task:{change.task}')}"
-    remedies: tuple[Remedy, ...] = ()
-    if change.workers and not change.release:
-        workers = format_short_name_list(change.workers)
-        title, subject = f"{title} on {workers}", Subject("worker", change.workers[0])
-        fix = _fix_for_workers(explained, workers)
-        remedies = () if change.has_new_workers else (Remedy("recycle-worker", change.workers[0]),)
-    elif account.suggests_pause:
-        fix, remedies = (
-            f"{fix}; until then, pause the task: {pause}",
-            (Remedy("pause", f"task:{change.task}"),),
-        )
-    if change.release:
-        title, fix = (
-            f"{title} since release {change.release}",
-            f"roll back release {change.release} unless this is intended, or {fix}",
-        )
     error = explained.error or (change.recent.error if change.signal == "failures" else "")
-    return Finding(
+    takes_slots = change.signal not in ("crashes", "wait", "unfinished") and not explained.rate_limit
+    finding = Finding(
         at=f"task {change.task}",
-        title=f"{change.task} {title}",
+        title=f"{change.task} {account.title}",
         level="trouble" if account.is_trouble else "advice",
         message=f"for {format_elapsed_seconds(now - change.since)}, {account.message}"
-        + (f"; the latest error is {error}" if error else ""),
-        fix=fix,
-        facts={
-            "before": round_to_ms(change.before),
-            "now": round_to_ms(change.after),
-            "queues": ", ".join(change.queues),
-            **_forerunner_facts(explained),
-            **{
-                name: value
-                for name, value in (
-                    ("workers", ", ".join(change.workers)),
-                    ("release", change.release),
-                    ("error", error and change.recent.error),
-                    ("sender", explained.sender),
-                    ("example", explained.example),
-                    ("waiting", waiting[0].state if waiting else None),
-                )
-                if value
-            },
-        },
-        subject=subject,
-        remedies=remedies,
-        commands=(pause,) if pause in fix else (),
+        + (f"; the most common error is {error}" if error else ""),
+        fix=account.fix,
+        facts=_facts_of(explained, now, waiting),
+        subject=Subject("task-name", change.task),
         task=change.task,
         queues=(waiting[0].queue,) if waiting else change.queues,
         affected=change.affected,
-        busy_slots=None
-        if change.signal in ("crashes", "wait") or explained.rate_limit
-        else round_to_ms(change.recent.run_s / max(now - change.since, 1)),
+        busy_slots=round_to_ms(change.recent.run_s / max(now - change.since, 1)) if takes_slots else None,
         since=change.since,
         signal="throttled" if explained.rate_limit else change.signal,
         quoted_error=explained.error,
         quoted_key=explained.trait.value if explained.trait else "",
     )
+    return _with_place(_with_pause(finding) if account.suggests_pause else finding, explained)
+
+
+def _facts_of(explained: ExplainedChange, now: float, waiting: Sequence[PendingTask]) -> dict[str, Fact]:
+    change = explained.change
+    optional: dict[str, Fact] = {
+        "workers": ", ".join(change.workers),
+        "release": change.release,
+        "error": (explained.error or change.signal == "failures") and change.recent.error,
+        "cpus": change.signal == "slower" and round(change.recent.cpu_s / max(now - change.since, 1), 1),
+        "sender": explained.sender,
+        "schedule": explained.schedule,
+        "example": explained.example,
+        "waiting": waiting[0].state if waiting else None,
+    }
+    return {
+        "before": round_to_ms(change.before),
+        "now": round_to_ms(change.after),
+        "queues": ", ".join(change.queues),
+        **_forerunner_facts(explained),
+        **{name: value for name, value in optional.items() if value},
+    }
+
+
+def _with_pause(finding: Finding) -> Finding:
+    target = f"task:{finding.task}"
+    command = f"celeriac pause {shell_quote(target)}"
+    return replace(
+        finding,
+        fix=f"{finding.fix}; until then, pause the task: {command}",
+        remedies=(Remedy("pause", target),),
+        commands=(command,),
+    )
+
+
+def _with_place(finding: Finding, explained: ExplainedChange) -> Finding:
+    """Direct the title and the action to the release or the workers in which a change is concentrated."""
+    change = explained.change
+    if change.release:
+        return replace(
+            finding,
+            title=f"{finding.title} since release {change.release}",
+            fix=f"roll back release {change.release} unless this is intended, or {finding.fix}",
+        )
+    if not change.workers:
+        return finding
+    workers = format_short_name_list(change.workers)
+    return replace(
+        finding,
+        title=f"{finding.title} on {workers}",
+        subject=Subject("worker", change.workers[0]),
+        fix=_fix_for_workers(explained, workers),
+        remedies=() if change.has_new_workers else (Remedy("recycle-worker", change.workers[0]),),
+        commands=(),
+    )
+
+
+def _account_of_fate(explained: ExplainedChange, fate: Fate) -> _Account:
+    change = explained.change
+    message = (
+        _account_of_volume(explained).message
+        if change.signal == "drop"
+        else f"{change.after:.0%} of the starts of {change.task} have had no outcome"
+    )
+    return _Account(
+        fate.title,
+        f"{message}; at least {change.affected} of its calls {fate.event}",
+        fate.fix,
+        fate.is_trouble,
+    )
 
 
 def _account_of(explained: ExplainedChange) -> _Account:
     change = explained.change
+    if explained.fate:
+        return _account_of_fate(explained, explained.fate)
     if change.signal in ("surge", "drop"):
         return _account_of_volume(explained)
     if change.signal == "wait":
@@ -301,6 +345,9 @@ def _with_waiting_calls(drop: _Account, explained: ExplainedChange, calls: Seque
             f'has moved to queue "{call.queue}"', message, "correct its route, or consume that queue"
         )
     fix = "see what its workers are running instead, such as tasks of a higher priority or of another queue"
+    if explained.is_total and not explained.occupant:
+        message += ", and no other task is starting"
+        fix = "the cause is unknown, so read the logs of its workers, and then restart them"
     return _with_occupant(_Account("is not getting a slot", message, fix), explained)
 
 
@@ -346,14 +393,16 @@ def _account_of_failures(explained: ExplainedChange) -> _Account:
             "look at the arguments of these calls, and cancel them if they cannot succeed",
         )
     kind = classify_error(explained.error or recent.error)
+    # A task that cannot get a lock or a connection is usually the victim of another.
+    is_mostly = is_mostly and kind is not CONTENTION
     # If only the permanent failures have risen, the retries are routine.
     if recent.retried > recent.failed and change.after * recent.attempts > 1.5 * recent.failed:
-        fix = kind.fix if kind else "check the service that it calls"
+        fix = kind.fix if kind else "check the service or the data that it needs"
         if (
             explained.trait and explained.trait.kind == "value"
         ):  # A breaker would also stop the healthy calls.
             fix += f"; {_KEY_FIX}"
-        else:
+        elif kind is None or (kind.follows_load and kind is not CONTENTION):
             fix += "; give the task a circuit breaker, since retries add to the load"
         return _Account("is failing and retrying", message, fix, change.after >= 0.25, is_mostly)
     return _Account(
@@ -390,7 +439,7 @@ def _account_of_time(change: Change) -> _Account:
     else:
         cause = "waiting, not computing" if recent.cpu_s else ""
         fix = (
-            "check the database or service that it calls, which the stack of a running call shows; "
+            "check the database, service or lock that its running calls are waiting for; "
             "do not add slots, which would add to that load"
         )
     title = f"is {round(factor, 1 if factor < 3 else 0):g} times slower"
@@ -406,12 +455,20 @@ def _account_of_time(change: Change) -> _Account:
 
 
 def _account_of_volume(explained: ExplainedChange) -> _Account:
-    change, sender = explained.change, explained.sender
+    change = explained.change
+    sender = explained.sender or (explained.schedule and f'schedule "{explained.schedule}"')
     rate = f"{format_count(round(60 * change.after), 'time')} a minute" + _compared(
         change, f"{60 * (change.before or 0):.0f}"
     )
     if change.signal == "drop":
         title = "has almost stopped running" if change.after else "has stopped running"
+        if explained.is_total and not sender:
+            return _Account(
+                title,
+                f"{change.task} has started {rate}",
+                "no task is running at all, so unless the work is done, check that the senders are running, "
+                "and that they can reach this broker and have not been pointed at another",
+            )
         return _Account(
             title,
             f"{change.task} has started {rate}" + (f"; {sender} used to send it" if sender else ""),
@@ -427,7 +484,8 @@ def _account_of_volume(explained: ExplainedChange) -> _Account:
             change.after >= RUNAWAY_PER_S,
             True,
         )
-    is_flood = change.after >= 4 * (change.before or 0)
+    # The extra calls of a scheduled task may come from anywhere.
+    sender, is_flood = explained.sender or "", change.after >= 4 * (change.before or 0)
     fix = f"check {sender or 'the process that sends it'}; if the calls are expected, {MORE_SLOTS}"
     return _Account(
         "is being sent much more often" if is_flood else "is being sent more often",

@@ -13,12 +13,14 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from celeriac.doctor.detector import Change, detect_changes
-from celeriac.doctor.error_kinds import classify_error
+from celeriac.doctor.error_kinds import classify_error, most_common_error
+from celeriac.doctor.fates import BLOCKED, Fate, find_fate
 from celeriac.doctor.finding import RuleDisabled
 from celeriac.doctor.traits import (
     MIN_CALLS,
     Call,
     Trait,
+    find_changed_result,
     find_duplicates,
     find_shared_tenant,
     find_trait,
@@ -30,8 +32,6 @@ from celeriac.records.activity import COARSE, FINE, Activity, ActivityRow, Activ
 from celeriac.records.database import has_current_schema
 from celeriac.records.runs import RunStore
 from celeriac.records.stats import StatsPeriod, StatsStore
-from celeriac.redaction import sanitize_line
-from celeriac.units import truncate
 
 #: A running recorder stores the queue depths several times in this period.
 _RECORDER_PERIOD = StatsPeriod(60, 3)
@@ -57,7 +57,7 @@ class ExplainedChange(NamedTuple):
     """A change with evidence from the history.
 
     Attributes:
-        error: A recent error of a failing task. It may quote an argument.
+        error: The most common recent error of a failing task. It may quote an argument.
         sender: The task that sends the calls of a surge, or that sent them before a drop.
         is_loop: Whether those calls descend from earlier calls of the same task.
         is_isolated: Whether a task has stopped while others continue, and without a deploy that may have retired it.
@@ -69,6 +69,9 @@ class ExplainedChange(NamedTuple):
         rate_limit: Celery's `rate_limit` on its workers, if the task is running at that rate.
         former_queues: The queues that the task has left.
         lifetimes_s: The typical time from sending to expiry, before the change and now.
+        fate: What has become of the calls that did not run to an end.
+        is_total: Whether every other task has stopped too.
+        schedule: The schedule that sends the task.
     """
 
     change: Change
@@ -85,10 +88,13 @@ class ExplainedChange(NamedTuple):
     failing_ids: frozenset[str] = frozenset()
     former_queues: tuple[str, ...] = ()
     lifetimes_s: tuple[float | None, float | None] = (None, None)
+    fate: Fate | None = None
+    is_total: bool = False
+    schedule: str = ""
 
 
-def read_changes(plan: Plan, now: float) -> list[ExplainedChange]:
-    """Return the current changes, or raise `RuleDisabled` if no activity is being recorded."""
+def read_activity(plan: Plan, now: float) -> list[ActivityRow]:
+    """Return the recent activity, or raise `RuleDisabled` if none is being recorded."""
     if plan.records is None:
         raise RuleDisabled("the plan has no [records] table")
     if not has_current_schema(plan.state, plan.folder):
@@ -101,7 +107,7 @@ def read_changes(plan: Plan, now: float) -> list[ExplainedChange]:
                 raise RuleDisabled("no recorder has written to the records for two minutes")
             if not rows and stats.stats_by_queue(_RECORDER_PERIOD):
                 raise RuleDisabled("the recorder is outdated, or may not create the table task_activity")
-    return explain_changes(plan, rows, now)
+    return rows
 
 
 def explain_changes(plan: Plan, rows: Sequence[ActivityRow], now: float) -> list[ExplainedChange]:
@@ -124,6 +130,11 @@ def _with_activity(change: Change, rows: Sequence[ActivityRow], now: float) -> E
         return ExplainedChange(
             replace(change, release=max(new)) if before and new else change,
             is_isolated=_is_isolated(change, rows, now),
+            is_total=not any(
+                row.activity.started
+                for row in rows
+                if row.at >= max(now - 60, change.since + FINE.interval_s)
+            ),
         )
     if change.signal not in ("surge", "wait"):
         return ExplainedChange(change)
@@ -201,9 +212,11 @@ def _with_runs(runs: RunStore, explained: ExplainedChange) -> ExplainedChange:
     if change.signal in ("wait", "slots", "capacity"):
         return explained
     earlier = runs.find(RunFilter(task=change.task, seen_before=change.since - FINE.interval_s), _SAMPLE_SIZE)
-    if change.signal == "drop":
-        return explained._replace(sender=_trace_senders(runs, earlier)[0])
     recent = runs.find(RunFilter(task=change.task, seen_after=change.since), _SAMPLE_SIZE)
+    if change.signal == "drop":
+        explained = explained._replace(sender=_trace_senders(runs, earlier)[0])
+    if change.signal in ("drop", "unfinished"):
+        return _with_fate(explained, recent)
     if change.signal == "expiries":
         return explained._replace(lifetimes_s=(_lifetime_s(earlier), _lifetime_s(recent)))
     if change.signal == "surge":
@@ -217,9 +230,15 @@ def _with_runs(runs: RunStore, explained: ExplainedChange) -> ExplainedChange:
     trait = find_trait(calls, _calls(spared), are_earlier=False)
     if trait is None and len(spared) < len(affected):
         trait = find_trait(calls, _calls(earlier), are_earlier=True)
+    if change.signal == "crashes":  # A message that is given back also counts as a crash.
+        explained = _with_fate(explained, affected)
+    if trait is None and change.signal == "faster":
+        trait = find_changed_result(_results(affected), _results(earlier))
+    if change.signal in ("failures", "crashes") and (error := most_common_error(affected)):
+        named = replace(change, recent=replace(change.recent, error=error.name or change.recent.error))
+        explained = explained._replace(change=named, error=error.text)
     return explained._replace(
         trait=trait,
-        error=_latest_error(change, affected),
         example=affected[0].run.task_id if affected else None,
         failing_ids=frozenset(each.run.task_id for each in affected if change.signal == "failures"),
     )
@@ -264,12 +283,25 @@ def _is_affected(change: Change, record: RunRecord) -> bool:
     return run_s is not None and (run_s > border_s) == (change.signal == "slower")
 
 
-def _latest_error(change: Change, records: Sequence[RunRecord]) -> str:
-    for record in records if change.signal in ("failures", "crashes") else ():
-        mishap = record.run.mishap
-        if mishap and mishap.error and mishap.exception_name == change.recent.error:
-            return truncate(sanitize_line(mishap.error).removeprefix("builtins."), 160)
-    return ""
+def _with_fate(explained: ExplainedChange, recent: Sequence[RunRecord]) -> ExplainedChange:
+    change = explained.change
+    found = find_fate(recent, change.since, max(MIN_CALLS, min(change.affected / 3, _MAX_LETTERS)))
+    if found is None:
+        return explained
+    fate, records = found
+    # Merging and waiting are routine while other calls of the task still run.
+    has_stopped = change.signal == "drop" or (fate in BLOCKED.values() and change.after >= 0.9)
+    if not (fate.is_trouble or has_stopped):
+        return explained
+    return explained._replace(
+        change=replace(change, is_lead=False, affected=len(records)),
+        fate=fate,
+        example=records[0].run.task_id,
+    )
+
+
+def _results(records: Sequence[RunRecord]) -> list[str]:
+    return [result for each in records if (result := each.detail("result"))]
 
 
 def _lifetime_s(records: Sequence[RunRecord]) -> float | None:

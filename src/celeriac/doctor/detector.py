@@ -50,6 +50,8 @@ _DELAY_S = 5
 #: An earlier incident makes a baseline look irregular. It must not hide the next one.
 _MAX_DISPERSION = 8.0
 _MIN_FAILURES_WITHOUT_BASELINE = 20
+#: A rare task has changed after this many successes in a row, followed by as many permanent failures.
+_MIN_STREAK = 4
 #: Fewer intervals do not show whether a rate is usual.
 _MIN_RATE_INTERVALS = 3
 #: Waits begin to grow about this long after their cause, which is compared with the period before that.
@@ -126,11 +128,13 @@ def detect_changes(rows: Sequence[ActivityRow], now: float, *, with_leads: bool 
         totals = _totals_by_time(own)
         for signal in (*SIGNALS, *LEADS) if with_leads else SIGNALS:
             shift = _find_shift(signal, _series(signal, totals, timeline), now)
+            if shift is None and signal is FAILURES:
+                shift = _find_early_failures(totals, min(timeline, default=0), now)
             change = _describe(signal, shift, own) if shift else None
             if change and signal.name in ("drop", "wait"):
                 change = _with_steadiness(change, totals, timeline)
             if signal in (FAILURES, SLOWER) or (
-                change and signal.name != "crashes" and signal.kind == "share"
+                change and signal.name not in ("crashes", "unfinished") and signal.kind == "share"
             ):
                 change = _concentrate(signal, change, pairs.get(task, []), workers, now) or change
                 change = change and replace(change, has_new_workers=_has_new_workers(change, workers))
@@ -240,6 +244,27 @@ def _find_bad_start(signal: Signal, points: Sequence[_Point], now: float) -> _Sh
         is_bad = signal is SURGE and rest.size < _VOLUME_SETTLES_S and signal.is_large(Sample(), rest)
     shift = _Shift(points[0].at, Sample(), rest) if is_bad else None
     return shift if shift and _is_lasting(signal, shift, points, now) else None
+
+
+def _find_early_failures(totals: Mapping[int, Activity], recorded_from: int, now: float) -> _Shift | None:
+    """Judge a task that is too new or too rare to have a significant baseline."""
+    points = _series(FAILURES, totals, {})
+    first = next((position for position, point in enumerate(points) if point.sample.total), None)
+    if first is None:
+        return None
+    before, after = (Sample.pooled(it.sample for it in part) for part in (points[:first], points[first:]))
+    lost = sum(each.failed for each in totals.values())
+    is_new = min(totals) >= recorded_from + COARSE.interval_s and now - min(totals) < _VOLUME_SETTLES_S
+    if min(before.size, lost) >= _MIN_STREAK and after.mean == 1:
+        shift = _Shift(points[first].at, before, after)
+    elif is_new and (
+        lost >= max(2 * _MIN_STREAK, 0.1 * after.size)
+        or after.total >= max(_MIN_FAILURES_WITHOUT_BASELINE, after.size / 2)
+    ):
+        shift = _Shift(points[first].at, Sample(), after)
+    else:
+        return None
+    return shift if _is_lasting(FAILURES, shift, points[first:], now) else None
 
 
 def _dispersion(signal: Signal, baseline: Sequence[Sample]) -> float:

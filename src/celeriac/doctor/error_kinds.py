@@ -3,7 +3,14 @@
 from __future__ import annotations
 
 import re
+from collections import defaultdict
+from collections.abc import Sequence
 from typing import NamedTuple
+
+from celeriac.doctor.locations import Location, locate
+from celeriac.records import RunError, RunRecord
+from celeriac.redaction import sanitize_line
+from celeriac.units import truncate
 
 
 class ErrorKind(NamedTuple):
@@ -24,6 +31,12 @@ QUOTA = ErrorKind(
     "give the task a rate within the quota of the service that it calls",
     follows_load=True,
 )
+CONTENTION = ErrorKind(
+    r"too many (connections|clients)|connection slots|pool.{0,20}(limit|exhausted|timeout)"
+    r"|deadlock|\block.{0,6}timeout|is locked|(acquire|obtain).{0,10}lock",
+    "find what holds or leaks the connections or locks; more slots would make it worse",
+    follows_load=True,
+)
 #: The first match applies.
 _KINDS = (
     CRASH,
@@ -32,26 +45,37 @@ _KINDS = (
         r"^(\w+\.)*(Key|Type|Attribute|Index|Name|Import|ModuleNotFound|Validation)Error",
         "find which code or data has changed, starting from the traceback",
     ),
-    ErrorKind(r"too many open files", "find what leaks files or sockets, and restart the workers"),
+    ErrorKind(r"open files", "find what leaks files or sockets, and restart the workers"),
     ErrorKind(
         r"TimeLimitExceeded",
         "find what makes it outlast its time limit, or raise that limit",
         follows_load=True,
     ),
     QUOTA,
+    CONTENTION,
     ErrorKind(
-        r"too many (connections|clients)|pool.{0,20}(limit|exhausted|timeout)|deadlock|lock.{0,6}timeout|is locked",
-        "find what holds the connections or locks, and lower the task's concurrency",
-        follows_load=True,
+        r"no such (table|column)|unknown column|undefined(table|column)|(column|relation) .{1,80} does not exist",
+        "apply or revert the migration, so that the database schema matches the workers' code",
+    ),
+    ErrorKind(
+        r"read.?only", "check whether its database has failed over, and reconnect the workers to the primary"
+    ),
+    ErrorKind(
+        r"DoesNotExist|NoResultFound",
+        "check whether it is sent before its data is committed, or reads a lagging replica or the wrong database",
+    ),
+    ErrorKind(
+        r"IntegrityError|duplicate key|unique constraint",
+        "check whether calls are sent twice, or a constraint or a sequence has changed",
     ),
     ErrorKind(r"certificate", "check the expiry and the trust chain of the certificate"),
     ErrorKind(
-        r"\b40[13]\b|unauthori[sz]ed|forbidden|authenticat|credential|(permission|access).?denied",
+        r"\b40[13]\b|unauthori[sz]ed|forbidden|authenticat|credential|token.{0,12}expired|expired.?token|(permission|access).?denied",
         "check whether its credentials have expired, changed or lost a permission",
     ),
     ErrorKind(r"gaierror|name.?resolution|service not known", "check DNS and the host name that it uses"),
     ErrorKind(
-        r"\b50[234]\b|timed?.?out|connection|unavailable",
+        r"\b50[0234]\b|timed?.?out|connection|unavailable",
         "check the service that it calls, and the network to it",
         follows_load=True,
     ),
@@ -61,3 +85,28 @@ _KINDS = (
 def classify_error(error: str) -> ErrorKind | None:
     """Return the kind of an error, given its class and its message."""
     return next((kind for kind in _KINDS if re.search(kind.pattern, error, re.IGNORECASE)), None)
+
+
+class CommonError(NamedTuple):
+    """The runs that raised one class of error, with the newest text and location. The text may quote task data."""
+
+    name: str
+    text: str
+    location: Location
+    records: list[RunRecord]
+
+
+def most_common_error(records: Sequence[RunRecord]) -> CommonError | None:
+    """Return the most common error of some runs, which are given newest first."""
+    groups: defaultdict[str, list[tuple[RunError, RunRecord]]] = defaultdict(list)
+    for record in records:
+        if (error := record.run.mishap) and error.error:
+            groups[error.exception_name or ""].append((error, record))
+    if not groups:
+        return None
+    name = max(groups, key=lambda it: len(groups[it]))
+    error = groups[name][0][0]
+    text = truncate(sanitize_line(error.error).removeprefix("builtins."), 200)
+    # The first traceback of a chain has the original failure. That of a retry comes later.
+    original = (error.traceback or "").partition("\nDuring handling of the above exception")[0]
+    return CommonError(name, text, locate(original), [record for _, record in groups[name]])

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
+from celeriac.doctor.evidence import add_evidence
 from celeriac.doctor.finding import DoctorRule, Finding, RuleDisabled
 from celeriac.doctor.incidents import Incident, join_findings
 from celeriac.doctor.rules import RULES
@@ -100,7 +101,7 @@ def run_rules(
         mutes = snapshot.mutes.result()
     except ReadingUnavailable:  # Another rule reports the outage, and nothing is hidden.
         mutes = {}
-    incidents = join_findings(plan, findings, mutes)
+    incidents = add_evidence(snapshot, join_findings(plan, findings, mutes), within_s)
     joined = {(each.rule, each.at, each.message): each for incident in incidents for each in incident.related}
     findings = [joined.get((each.rule, each.at, each.message), each) for each in findings]
     return DoctorReport(

@@ -93,6 +93,11 @@ class Finding(msgspec.Struct, frozen=True, kw_only=True):
     quoted_error: str = ""
     quoted_key: str = ""
 
+    @property
+    def kind(self) -> str:
+        """Its signal, or else the name of its rule."""
+        return self.signal or self.rule
+
 
 class RuleDisabled(Exception):
     """A rule cannot run, because the system does not collect its data. The message gives the reason."""

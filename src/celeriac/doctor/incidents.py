@@ -9,7 +9,7 @@ import msgspec
 from msgspec.structs import replace
 
 from celeriac.doctor.accounts import MORE_SLOTS
-from celeriac.doctor.error_kinds import CRASH, QUOTA, classify_error
+from celeriac.doctor.error_kinds import CONTENTION, CRASH, QUOTA, classify_error
 from celeriac.doctor.finding import Finding, Level, Subject
 from celeriac.plan import Plan, Pool
 from celeriac.records.mutes import Mute
@@ -17,19 +17,20 @@ from celeriac.redaction import shell_quote
 from celeriac.units import format_count
 
 #: These stop or endanger all tasks.
-_OUTAGES = (
+_SERVER_FAULTS = (
     "broker-away",
     "redis-full",
     "redis-read-only",
     "redis-save-fails",
     "rabbitmq-alarm",
     "postgres-read-only",
-    "results-away",
-    "coordination-away",
 )
+_OUTAGES = (*_SERVER_FAULTS, "broker-refuses", "results-away", "coordination-away")
 _HANGS = ("task-stuck", "task-stalled")
 _BAD_CALLS = ("signature-changed", "task-unknown")
 _NO_WORKERS = ("app-import", "process-fails")
+_NO_BEAT = ("beat-none", "schedule-late", "schedule-faulty")
+#: The causes of a backlog.
 _LOST_CAPACITY = (
     *_OUTAGES,
     *_HANGS,
@@ -38,53 +39,68 @@ _LOST_CAPACITY = (
     "queue-stalled",
     "capacity",
     "throttled",
+    "unfinished",
     "slower",
     "crashes",
     "failures",
     "surge",
     "slots",
-    "queue-flooded",
 )
-_DELAYS = (*_LOST_CAPACITY, "queue-unread", "breaker-open", "tasks-blocked", "queue-late")
+_DELAYS = (
+    "tasks-paused",
+    *_LOST_CAPACITY,
+    "queue-flooded",
+    "queue-unread",
+    "breaker-open",
+    "tasks-blocked",
+    "queue-late",
+)
 #: The possible causes of each kind of finding, the most likely first. A kind is a signal or the name of a rule.
 _CAUSES: dict[str, tuple[str, ...]] = {
-    "queue-late": _LOST_CAPACITY,
+    "broker-refuses": _SERVER_FAULTS,
+    "results-away": (*_SERVER_FAULTS, "broker-refuses"),
+    "coordination-away": (*_SERVER_FAULTS, "broker-refuses"),
+    "task-unknown": ("worker-outdated",),
+    "worker-errors": _OUTAGES,
+    "unfinished": ("crashes", *_HANGS),
+    "surge": ("beat-twice",),
+    "queue-late": (*_LOST_CAPACITY, "queue-flooded"),
     "wait": _DELAYS,
-    "expiries": (*_DELAYS, "wait"),
-    "drop": (*_DELAYS, "expiries", "schedule-skipped", "task-unknown", "faster"),
-    "slots": (*_OUTAGES, *_HANGS, "worker-hung", "queue-stalled", "throttled", "crashes", "slower", "surge"),
-    "throttled": ("surge",),
-    "queue-stalled": ("capacity",),
-    "capacity": (*_NO_WORKERS, "worker-hung"),
-    "queue-flooded": (
+    "expiries": ("worker-clock-skew", *_DELAYS, "wait"),
+    "drop": (*_NO_BEAT, *_DELAYS, "expiries", "schedule-skipped", "task-unknown", "faster"),
+    "slots": (
+        *_OUTAGES,
         *_HANGS,
+        "worker-hung",
         "queue-stalled",
-        "capacity",
         "throttled",
-        "slower",
+        "unfinished",
         "crashes",
-        "failures",
+        "slower",
         "surge",
-        "slots",
     ),
+    "throttled": ("surge",),
+    "queue-stalled": (*_OUTAGES, "capacity"),
+    "capacity": (*_NO_WORKERS, "worker-hung"),
+    "queue-flooded": _LOST_CAPACITY,
     "tasks-blocked": (*_HANGS, "slower", "failures", "surge"),
-    "queue-unread": (*_NO_WORKERS, "worker-hung"),
+    "queue-unread": (*_SERVER_FAULTS, *_NO_WORKERS, "worker-hung"),
     "queue-unwatched": _NO_WORKERS,
     "process-fails": ("app-import", "broker-away"),
     "tasks-held": ("worker-hung", "process-fails"),
     "spool-waiting": _OUTAGES,
     "outbox-waiting": _OUTAGES,
     "schedule-skipped": (*_HANGS, "slower", "failures", "queue-unread"),
-    "task-stuck": ("slower",),
-    "failures": (*_BAD_CALLS, "crashes", "surge"),
-    "slower": ("failures", "surge"),
+    "task-stuck": ("results-away", "slower"),
+    "failures": (*_BAD_CALLS, "worker-clock-skew", "crashes", "surge"),
+    "slower": ("memory-growing", "failures", "surge"),
     "faster": ("failures",),
     "crashes": ("memory-growing",),
     "breaker-open": ("failures",),
     "task-repeated": ("crashes", "memory-growing"),
     "worker-memory": ("memory-growing",),
     "chord-part-dead": (*_BAD_CALLS, "failures"),
-    "letters-waiting": (*_BAD_CALLS, "failures", "crashes", "chord-part-dead"),
+    "letters-waiting": (*_BAD_CALLS, "failures", "crashes", "unfinished", "chord-part-dead", "drop"),
 }
 #: These can be caused by any task that uses the same workers. The others need a cause in the same task.
 _SHARED_SYMPTOMS = ("queue-late", "wait", "expiries", "drop")
@@ -96,6 +112,14 @@ _SAME_ONSET_S = 60.0
 _MIN_SLOT_SHARE = 0.25
 #: A surge can overload a service that other tasks use if it keeps this many slots busy, and does not begin later.
 _MIN_OVERLOAD_SLOTS, _ONSET_ERROR_S = 0.5, 20.0
+
+
+class Evidence(msgspec.Struct, frozen=True):
+    """An observation that may explain an incident. `quoted_error` is a part of `text` that may contain task data."""
+
+    source: str
+    text: str
+    quoted_error: str = ""
 
 
 class Incident(msgspec.Struct, frozen=True, kw_only=True):
@@ -114,6 +138,7 @@ class Incident(msgspec.Struct, frozen=True, kw_only=True):
     related: tuple[Finding, ...] = ()
     affected: int = 0
     mute: Mute | None = None
+    evidence: tuple[Evidence, ...] = ()
 
     @property
     def superseded(self) -> tuple[Finding, ...]:
@@ -152,7 +177,7 @@ class Incident(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def needs_review(self) -> bool:
         """Whether it is a change that may or may not be intended, and is not muted."""
-        has_change = any(each.signal for each in (self.cause, *self.related))
+        has_change = any(each.signal or each.since for each in (self.cause, *self.related))
         return has_change and self.level != "trouble" and self.mute is None
 
 
@@ -165,6 +190,13 @@ def join_findings(plan: Plan, findings: Sequence[Finding], mutes: Mapping[str, M
     for root in sorted(roots, key=lambda it: (findings[it].level != "trouble", findings[it].at)):
         if place := _place_of(findings[root]):
             leaders[root] = places.setdefault(place, root)
+        else:
+            stuck = (
+                it
+                for it in roots
+                if findings[it].rule in _HANGS and _may_hold_lock(findings[it], findings[root])
+            )
+            leaders[root] = next(stuck, root)
     members: dict[int, list[Finding]] = {}
     for position, finding in enumerate(findings):
         root = position
@@ -183,10 +215,6 @@ def join_findings(plan: Plan, findings: Sequence[Finding], mutes: Mapping[str, M
             ),
         )
     )
-
-
-def _kind(finding: Finding) -> str:
-    return finding.signal or finding.rule
 
 
 def _is_waiting(finding: Finding) -> bool:
@@ -210,11 +238,11 @@ def _follows_load(finding: Finding) -> bool:
 def _find_leader(plan: Plan, findings: Sequence[Finding], position: int) -> int:
     """Return the position of a finding's cause, or else of the first finding like it, which may be itself."""
     finding = findings[position]
-    kinds = _CAUSES.get(_kind(finding), ())
+    kinds = _CAUSES.get(finding.kind, ())
     causes = [
-        (other.level != "trouble", kinds.index(_kind(other)), -other.affected, index)
+        (other.level != "trouble", kinds.index(other.kind), -other.affected, index)
         for index, other in enumerate(findings)
-        if _kind(other) in kinds and _can_explain(plan, other, finding)
+        if other.kind in kinds and _can_explain(plan, other, finding)
     ]
     if causes:
         return min(causes)[-1]
@@ -226,16 +254,24 @@ def _find_leader(plan: Plan, findings: Sequence[Finding], position: int) -> int:
 
 
 def _can_explain(plan: Plan, cause: Finding, symptom: Finding) -> bool:
-    if cause.rule in (*_OUTAGES, "app-import"):
-        return True
+    if cause.rule in (
+        *_OUTAGES,
+        *_NO_BEAT,
+        "beat-twice",
+        "app-import",
+        "worker-outdated",
+        "worker-clock-skew",
+        "tasks-paused",
+    ):
+        return _is_in_reach(cause, symptom)
     if cause.signal == "surge" and symptom.signal in ("slower", "failures"):
-        return _can_overload(cause, symptom)
+        return can_overload(cause, symptom)
     if symptom.signal == "drop" and cause.task and cause.task == symptom.facts.get("sender"):
         return True
     if _is_ruled_out(cause, symptom):
         return False
     # A struggling service makes one task time out, and another only slow.
-    if symptom.signal == "slower" and cause.task != symptom.task:
+    if (cause.signal, symptom.signal) == ("failures", "slower") and cause.task != symptom.task:
         return (
             _follows_load(cause)
             and _begin_together(cause, symptom)
@@ -244,10 +280,36 @@ def _can_explain(plan: Plan, cause: Finding, symptom: Finding) -> bool:
     return _shares_task_or_workers(plan, cause, symptom)
 
 
-def _can_overload(surge: Finding, symptom: Finding) -> bool:
+def _is_in_reach(cause: Finding, symptom: Finding) -> bool:
+    """Return whether a fault outside the tasks applies to the place of a symptom."""
+    if symptom.rule in _OUTAGES:
+        return cause.at == symptom.at or symptom.rule == "broker-refuses"
+    if cause.rule in (*_NO_BEAT, "beat-twice"):
+        schedule = symptom.facts.get("schedule")
+        return bool(schedule) and (cause.subject is None or cause.subject.name == schedule)
+    if cause.rule == "worker-clock-skew":
+        return cause.subject == symptom.subject
+    if cause.rule == "worker-outdated":
+        return bool(symptom.task and symptom.task in cause.message)
+    if cause.rule == "tasks-paused":
+        return cause.task == symptom.task if cause.task else bool({*cause.queues} & {*symptom.queues})
+    return True
+
+
+def _may_hold_lock(holder: Finding, victim: Finding) -> bool:
+    """Return whether a slow or stuck task may hold the locks or connections that another task fails to get."""
+    is_starved = victim.signal == "failures" and classify_error(_error_of(victim)) is CONTENTION
+    return is_starved and holder.kind in (*_HANGS, "slower") and holder.task != victim.task
+
+
+def can_overload(surge: Finding, symptom: Finding) -> bool:
     """Return whether a surge can be the load behind slow or failing calls, whichever pool it runs in."""
     lead_s = (symptom.since or 0) - (surge.since or 0)
-    if _place_of(symptom) or not -_ONSET_ERROR_S <= lead_s <= 2 * _SAME_ONSET_S:
+    if (
+        symptom.signal not in ("slower", "failures")
+        or _place_of(symptom)
+        or not -_ONSET_ERROR_S <= lead_s <= 2 * _SAME_ONSET_S
+    ):
         return False
     if symptom.signal == "failures" and not _follows_load(symptom):
         return False
@@ -263,8 +325,10 @@ def _is_ruled_out(cause: Finding, symptom: Finding) -> bool:
     if symptom.signal == "drop":
         needs_no_slot = symptom.facts.get("waiting") in ("scheduled", "blocked")
         return cause.signal == "faster" or (needs_no_slot and cause.task != symptom.task)
+    if cause.signal == "drop":  # Its calls have become dead letters only if they were received.
+        return "example" not in cause.facts
     if (cause.signal, symptom.signal) == ("crashes", "failures"):
-        return classify_error(_error_of(symptom)) is not CRASH
+        return classify_error(_error_of(symptom)) is not CRASH and _error_of(symptom) != _error_of(cause)
     return symptom.signal == "slower" and cause.level != "trouble"
 
 
@@ -277,7 +341,7 @@ def _shares_task_or_workers(plan: Plan, cause: Finding, symptom: Finding) -> boo
             return cause.signal in ("slower", "throttled") or (
                 cause.signal == "surge" and _is_plain_backlog(symptom)
             )
-        if _kind(symptom) not in _SHARED_SYMPTOMS and not _is_plain_backlog(symptom):
+        if symptom.kind not in _SHARED_SYMPTOMS and not _is_plain_backlog(symptom):
             return False
     return cause.at == symptom.at or _takes_its_workers(plan, cause, symptom)
 
@@ -301,18 +365,21 @@ def _slots_of(pool: Pool) -> int:
 
 
 def _have_one_cause(one: Finding, other: Finding) -> bool:
-    if _kind(one) != _kind(other):
+    if one.kind != other.kind:
         return False
     if one.rule == "task-stuck":
         one_s, other_s = (float(each.facts.get("running_s") or 0) for each in (one, other))
         return one.level == other.level == "trouble" and abs(one_s - other_s) <= _SAME_ONSET_S
-    if one.since is None or other.since is None:
+    if not one.signal:
         return one.rule in ("queue-unread", "process-fails") and one.fix == other.fix
     for fact in ("release", "workers"):
         if one.facts.get(fact) or other.facts.get(fact):
             return one.facts.get(fact) == other.facts.get(fact)
-    is_alike = one.facts.get("error") == other.facts.get("error") or (
-        _follows_load(one) and _follows_load(other)
+    kind = classify_error(_error_of(one))
+    is_alike = (
+        one.facts.get("error") == other.facts.get("error")
+        or (kind is not None and kind is classify_error(_error_of(other)))
+        or (_follows_load(one) and _follows_load(other))
     )
     return is_alike and _begin_together(one, other)
 
@@ -335,12 +402,10 @@ def _speak_for_peers(finding: Finding, tasks: int) -> Finding:
 
 def _with_overload(surge: Finding, related: Sequence[Finding]) -> Finding:
     """Reword a surge that harms running calls, for which more slots are the wrong fix."""
-    harmed = [
-        each for each in related if each.signal in ("slower", "failures") and _can_overload(surge, each)
-    ]
+    harmed = [each for each in related if can_overload(surge, each)]
     if not harmed:
         return surge
-    worst = max(harmed, key=lambda each: each.affected)
+    worst = max(harmed, key=lambda each: (each.task != surge.task, each.affected))
     return replace(
         surge,
         title=f"{surge.title}, and {worst.title}",
@@ -354,7 +419,7 @@ def _with_overload(surge: Finding, related: Sequence[Finding]) -> Finding:
 def _with_forerunner(cause: Finding, related: Sequence[Finding]) -> Finding:
     """Point to the rare call that began just before the trouble. Stopping the calls that wait for it would not help."""
     facts = next((each.facts for each in (cause, *related) if "preceded by" in each.facts), None)
-    if facts is None or facts["preceded by"] == cause.task or _kind(cause) not in _CONTENTION:
+    if facts is None or facts["preceded by"] == cause.task or cause.kind not in _CONTENTION:
         return cause
     task, task_id = facts["preceded by"], str(facts["preceding call"])
     command = f"celeriac why {shell_quote(task_id)}"
@@ -366,6 +431,7 @@ def _with_forerunner(cause: Finding, related: Sequence[Finding]) -> Finding:
         f"if so, let it finish or stop it; otherwise {cause.fix}",
         commands=(command, *cause.commands),
         subject=Subject("task", task_id),
+        remedies=(),
     )
 
 
@@ -373,21 +439,53 @@ def _ends_with_cause(symptom: Finding, cause: Finding) -> bool:
     """Return whether a symptom needs no action of its own. The victim of an overload must not be paused."""
     if cause.signal == "surge" and symptom.signal in ("slower", "failures"):
         return symptom.task != cause.task
-    is_backlog = _kind(symptom) in (*_SHARED_SYMPTOMS, "tasks-blocked") or _is_plain_backlog(symptom)
-    return is_backlog and _kind(symptom) != _kind(cause)
+    if _may_hold_lock(cause, symptom) or (
+        cause.rule in _OUTAGES and symptom.rule in (*_HANGS, "queue-stalled")
+    ):
+        return True
+    is_backlog = symptom.kind in (*_SHARED_SYMPTOMS, "tasks-blocked") or _is_plain_backlog(symptom)
+    return is_backlog and symptom.kind != cause.kind
+
+
+def _find_culprit(cause: Finding, related: Sequence[Finding]) -> Finding:
+    """Return the finding to lead with, where the usual order of causes would blame a victim."""
+    if _is_plain_backlog(cause):
+        # A task that has stopped starting fills the queue because it is waiting, and not because it floods it.
+        return next((it for it in related if it.signal == "drop" and it.task == cause.task), cause)
+    failing = {it.task for it in related if it.signal == "failures"}
+    holders = [it for it in related if _may_hold_lock(it, cause) and it.task not in failing]
+    return max(holders, key=lambda it: it.busy_slots or 0, default=cause)
+
+
+def _with_victim(cause: Finding, related: Sequence[Finding]) -> Finding:
+    victim = next((it for it in related if _may_hold_lock(cause, it)), None)
+    if victim is None:
+        return cause
+    return replace(
+        cause,
+        title=f"{cause.title}, and {victim.title}",
+        fix=f"check whether {cause.task} holds the locks or connections that {victim.task} needs; {cause.fix}",
+    )
 
 
 def _build_incident(cause: Finding, related: list[Finding], mutes: Mapping[str, Mute]) -> Incident:
     findings = [cause, *related]
     level: Level = "trouble" if any(each.level == "trouble" for each in findings) else "advice"
-    identity = (cause.code, _kind(cause), cause.task or cause.at, cause.facts.get("workers"), level)
+    identity = (cause.code, cause.kind, cause.task or cause.at, cause.facts.get("workers"), level)
     incident_id = hashlib.sha256(ascii(identity).encode()).hexdigest()[:8]
+    cause = _find_culprit(cause, related)
+    related = [each for each in findings if each is not cause]
     peers = [each for each in findings if each.task and each.signal and each.signal == cause.signal]
     if len(peers) > 1:
         tasks = {each.task for each in peers}
         largest = max(
             peers,
-            key=lambda each: (each.level == "trouble", each.facts.get("sender") not in tasks, each.affected),
+            key=lambda each: (
+                each.level == "trouble",
+                each.facts.get("sender") not in tasks,
+                each.facts.get("cpus", 0),
+                each.affected,
+            ),
         )
         cause, related = (
             _speak_for_peers(largest, len(peers)),
@@ -395,11 +493,11 @@ def _build_incident(cause: Finding, related: list[Finding], mutes: Mapping[str, 
         )
     if cause.signal == "surge":
         cause = _with_overload(cause, related)
-    cause = _with_forerunner(cause, related)
+    cause = _with_forerunner(_with_victim(cause, related), related)
     title = cause.title or cause.at
     # Findings of different kinds count the same calls.
     affected = max(
-        sum(each.affected for each in findings if _kind(each) == kind) for kind in map(_kind, findings)
+        sum(each.affected for each in findings if each.kind == kind) for kind in {it.kind for it in findings}
     )
     # The usual fix of a backlog, more capacity, does not help and can make the cause worse.
     redirected = f"resolve the cause first ({title})"

@@ -23,6 +23,7 @@ SignalName = Literal[
     "capacity",
     "slots",
     "throttled",
+    "unfinished",
 ]
 #: Five standard deviations. Every task and every possible onset is tested, so a lower bar would raise false alarms.
 MIN_SCORE = 25.0
@@ -162,8 +163,15 @@ WAIT = Signal(
     lambda it, _: Sample(it.waited, it.wait_log, it.wait_log_squares),
     lambda before, after: _is_longer(before, after, 5, 20),
 )
+#: Starts without an outcome. Limits and checkpoints cause them too.
+_UNFINISHED = Signal(
+    "unfinished",
+    "share",
+    lambda it, _: Sample(it.started, max(it.started - it.attempts - it.crashed, 0)),
+    _is_more_frequent,
+)
 #: Smaller changes, which are reported only if the runs or the broker confirm that they do harm.
-LEADS = (WAIT._replace(is_large=lambda before, after: _is_longer(before, after, 5, 4)), SENDS)
+LEADS = (WAIT._replace(is_large=lambda before, after: _is_longer(before, after, 5, 4)), SENDS, _UNFINISHED)
 SIGNALS = (
     FAILURES,
     # Routine retries must not hide a rise in permanent failures.

@@ -15,11 +15,12 @@ from celeriac.control import breakers, broker, chords, dead_parts, outbox, proce
 from celeriac.control.repeats import Repeat, find_unplanned_repeats
 from celeriac.control.runs import History
 from celeriac.control.schedules import ScheduleReport, open_schedule_service
-from celeriac.coordination import LeaseTerm, tables_exist
+from celeriac.coordination import LeaseTerm, open_document_reader, tables_exist
 from celeriac.doctor import changes, floods, host, servers, stalls, stuck, workers
 from celeriac.doctor.finding import RuleDisabled
 from celeriac.doctor.muting import read_mutes
 from celeriac.errors import CeleriacError
+from celeriac.flow.overrides import Pause, read_pauses_in_force
 from celeriac.flow.waiting import TELL_TASK
 from celeriac.observe.heartbeat import heartbeats_folder
 from celeriac.pending import PendingCounts, PendingState, PendingTask, TaskFilter
@@ -212,7 +213,11 @@ class SystemSnapshot:
         self.overlaps = self._reading(
             "overlaps", lambda: stuck.find_held_up_schedules(plan, load, self.schedules.result())
         )
-        self.changes = self._reading("changes", lambda: changes.read_changes(plan, self.now))
+        self.activity = self._reading("activity", lambda: changes.read_activity(plan, self.now))
+        self.changes = self._second_reading(
+            "changes", lambda: changes.explain_changes(plan, self.activity.result(), self.now)
+        )
+        self.pauses = self._reading("pauses", self._read_pauses)
         self.mutes = self._reading("mutes", lambda: read_mutes(plan))
 
     def start_readings(self, names: Iterable[str]) -> None:
@@ -442,6 +447,10 @@ class SystemSnapshot:
 
         with closing(open_coordination(self.plan.coordination, self.plan.folder)) as store:
             return store.current_lease(beat_lease_name(self.plan.name))
+
+    def _read_pauses(self) -> dict[str, Pause]:
+        with closing(open_document_reader(self.plan.coordination, self.plan.folder)) as reader:
+            return read_pauses_in_force(reader, self.plan.name)
 
     def _count_unresolved_letters(self) -> list[LetterCount]:
         plan = self.plan

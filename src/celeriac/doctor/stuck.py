@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import closing, suppress
@@ -20,6 +19,7 @@ from celeriac.control.runs import History
 from celeriac.control.schedules import ScheduleReport
 from celeriac.control.steps import describe_position, read_checkpoints, seconds_without_checkpoint
 from celeriac.control.worker_queries import find_task_on_workers
+from celeriac.doctor.locations import Location, locate
 from celeriac.errors import CoordinationError
 from celeriac.observe.vitals import LongRun, Vitals
 from celeriac.pending import PendingTask
@@ -42,8 +42,6 @@ _MIN_SUCCESSES = 3
 MIN_HELD_UP = 3
 #: Each of these can cost a round trip to a worker.
 _MAX_LOOKUPS = 3
-_FRAME = re.compile(r'File "([^"\n]+)", line (\d+), in (\S+)')
-_LIBRARY = re.compile(r"/(site|dist)-packages/|/lib/python\d")
 
 
 class UsualRunTime(NamedTuple):
@@ -57,7 +55,7 @@ class StuckTask(NamedTuple):
     """A task that has been running for too long, or for too long without a checkpoint.
 
     Attributes:
-        where: Its current line of code, or "" if that is unknown.
+        where: Its current line of code.
         stall_after: The limit in its policy, which replaces `usual`.
         position: The step of a resumable task, in words.
         checkpoint_age_s: The time since a resumable task's last checkpoint.
@@ -67,7 +65,7 @@ class StuckTask(NamedTuple):
     run: LongRun
     worker: str
     usual: UsualRunTime | None
-    where: str = ""
+    where: Location = Location()
     stall_after: timedelta | None = None
     position: str = ""
     checkpoint_age_s: float | None = None
@@ -193,7 +191,7 @@ def find_stuck_tasks(
     )
     stuck = sorted(reported, key=lambda task: -task.quiet_s)
     stuck[:_MAX_LOOKUPS] = [
-        task._replace(where=_current_line(inspect_running_task(load(), task.run.task_id, task.worker).stack))
+        task._replace(where=locate(inspect_running_task(load(), task.run.task_id, task.worker).stack))
         for task in stuck[:_MAX_LOOKUPS]
     ]
     recorded = overdue(_recorded_runs(plan, set(busy_workers) - set(vitals)))[:_MAX_LOOKUPS]
@@ -254,15 +252,3 @@ def _is_running(plan: Plan, load: Callable[[], Celery], task_id: str) -> bool:
         return task.state == "running"
     on_worker = find_task_on_workers(plan, load(), task_id) if supports_remote_control(load()) else None
     return on_worker is not None and on_worker.is_running
-
-
-def _current_line(stack: str | None) -> str:
-    """Name the innermost line of the application's code, and the library function that it is waiting in."""
-    frames = [
-        (not _LIBRARY.search(file), f"{file.rpartition('/')[2]}:{line} in {function}")
-        for file, line, function in _FRAME.findall(stack or "")
-    ]
-    if not frames:
-        return ""
-    own = next((place for is_own, place in reversed(frames) if is_own), frames[-1][1])
-    return own if own == frames[-1][1] else f"{own}, inside {frames[-1][1]}"

@@ -38,7 +38,7 @@ class Trait(NamedTuple):
         value: The value that `evidence` quotes, if any.
     """
 
-    kind: Literal["value", "shape", "size", "duplicates"]
+    kind: Literal["value", "shape", "size", "duplicates", "result"]
     summary: str
     evidence: str
     value: str = ""
@@ -170,6 +170,17 @@ def _compare_values(name: str, ours: list[str], theirs: list[str], are_earlier: 
     evidence = _contrast(one, other, are_earlier, f"argument {name} is {shown}")
     summary = f"for {'certain values' if masked else 'one value'} of argument {name}"
     return Trait("value", summary, evidence, value) if evidence else None
+
+
+def find_changed_result(results: Sequence[str], earlier: Sequence[str]) -> Trait | None:
+    """Return a trait if calls now return one value that used to be rare. Only an empty value is quoted."""
+    if min(len(results), len(earlier)) < MIN_CALLS:
+        return None
+    ((text, _),) = Counter(results).most_common(1)
+    shown = text if text in ("None", "False", "0", "''", "[]", "{}") else "one new value"
+    one, other = ([it == text for it in each] for each in (results, earlier))
+    evidence = _contrast(one, other, True, f"the result is {shown}")
+    return Trait("result", "and returns a different result", evidence) if evidence else None
 
 
 def find_shared_tenant(letters: Sequence[Call]) -> Trait | None:

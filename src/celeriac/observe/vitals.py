@@ -16,6 +16,7 @@ from typing import Any
 import msgspec
 
 from celeriac.observe.usage import private_memory_bytes
+from celeriac.observe.worker_errors import LoggedError
 from celeriac.system.progress_marks import ProgressReport, last_report
 
 #: Growth below this is not worth an operator's attention.
@@ -72,6 +73,7 @@ class Vitals(msgspec.Struct, frozen=True, kw_only=True):
         is_memory_limited: Whether `max_memory_per_child` replaces the processes that grow.
         busiest_tasks: The names of the tasks that it has started most often.
         reports: The last progress report of the tasks in `running`, by task id.
+        slots, up_s, errors: Its size, its uptime and its latest errors. Only a reply to remote control has them.
     """
 
     at: float
@@ -82,6 +84,9 @@ class Vitals(msgspec.Struct, frozen=True, kw_only=True):
     is_memory_limited: bool = False
     busiest_tasks: tuple[str, ...] = ()
     reports: dict[str, ProgressReport] = {}
+    slots: int = 0
+    up_s: float = 0.0
+    errors: tuple[LoggedError, ...] = ()
 
 
 def decode_vitals(encoded: bytes) -> Vitals | None:

@@ -258,8 +258,7 @@ class RunFilter(msgspec.Struct, frozen=True, kw_only=True):
         planned_id: Only runs whose workflow announces a later step with this id.
         tag: Only runs that have this tag, in lower case.
         was_interrupted: If true, only runs with an attempt that ended without an outcome.
-        has_error: If true, only runs with a failed attempt. The time bounds then select the runs that began before
-            the end, and last failed after the start.
+        has_error: If true, only runs with a failed attempt. The time bounds then apply to that failure.
         has_future_eta: Whether the task is due later.
     """
 

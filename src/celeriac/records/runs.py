@@ -13,6 +13,7 @@ import msgspec
 from msgspec.structs import astuple, replace
 from sqlalchemy import (
     ARRAY,
+    JSON,
     ColumnElement,
     Connection,
     RowMapping,
@@ -28,6 +29,7 @@ from sqlalchemy import (
     text,
     true,
 )
+from sqlalchemy import column as sql_column
 from sqlalchemy.sql.base import ReadOnlyColumnCollection
 
 from celeriac.records.activity import add_activity, maintain_activity_table
@@ -323,6 +325,8 @@ def _run_filter_to_sql(wanted: RunFilter, dialect: str, columns: Columns = runs.
         found.append((columns.began_at if wanted.has_error else columns.seen_at) < wanted.seen_before)
     if wanted.has_error:
         found.append(columns.failed_at >= (wanted.seen_after or 0.0))
+        if wanted.seen_before is not None:
+            found.append(_failed_between(wanted.seen_after or 0.0, wanted.seen_before, dialect, columns))
     if wanted.ran_s is not None:
         is_still_running = and_(columns.state == "running", columns.started_at <= time.time() - wanted.ran_s)
         found.append(or_(columns.run_s >= wanted.ran_s, is_still_running))
@@ -354,6 +358,18 @@ def _run_filter_to_sql(wanted: RunFilter, dialect: str, columns: Columns = runs.
         if value is not None
     ]
     return and_(*found)
+
+
+def _failed_between(start: float, end: float, dialect: str, columns: Columns) -> ColumnElement[bool]:
+    """Build the condition that an attempt failed in a period. Only the last failure has its own column."""
+    events = (
+        func.json_array_elements(cast(columns.history, JSON))
+        if dialect == "postgresql"
+        else func.json_each(columns.history)
+    ).table_valued(sql_column("value", JSON))
+    at, state = events.c.value[0].as_float(), events.c.value[1].as_string()
+    earlier = select(events).where(at >= start, at < end, state.in_(("retrying", "failed")))
+    return or_(columns.failed_at < end, earlier.exists())
 
 
 def merge_and_store_runs(connection: Connection, batch: Iterable[Run]) -> int:

@@ -120,6 +120,8 @@ def test_stuck_task_is_reported_until_it_ends(project, executor):
     assert (found["level"], found["subject"]) == ("trouble", {"kind": "task", "name": task_id})
     assert bool(found["remedies"]) == (executor in ("processes", "prefork"))
     shop.write("go", "")
+    query = "app.control.broadcast('celeriac_worker', {'vitals': True}, reply=True, limit=1, timeout=60)"
+    assert int(run(shop, f"print({query}[0].popitem()[1]['vitals']['slots'])")) >= 1
     eventually(lambda: not findings(shop, "task-stuck"), within=60)
 
 

@@ -14,8 +14,9 @@ from celeriac.control.acting import ROLES, Actor
 from celeriac.control.privacy import PrivacyRules
 from celeriac.doctor import DoctorReport, Finding, Remedy, run_rules, select_rules
 from celeriac.plan import Plan, Records
-from celeriac.records import Description, EventDetail, Run, RunError, RunEvent
+from celeriac.records import Description, EventDetail, Run, RunError, RunEvent, RunFilter
 from celeriac.records.activity import COARSE, Activity, ActivityStore
+from celeriac.records.runs import RunStore
 from servers.console import record
 from servers.waiting import eventually
 
@@ -63,6 +64,19 @@ def test_event_that_is_recorded_twice_counts_once(tmp_path, store, request):
             assert (total.started, total.succeeded, total.retried, total.error) == (200, 140, 60, "OSError")
 
 
+@pytest.mark.parametrize("store", ["sqlite", "postgres"])
+def test_interval_of_a_chart_lists_only_the_runs_that_failed_in_it(tmp_path, store, request):
+    plan = Plan(folder=tmp_path, state=request.getfixturevalue("postgres_url") if store == "postgres" else "")
+    record(plan, *(attempt("a", 1.8e9 + at, "retrying") for at in (5, 25)))
+    with closing(RunStore(plan.state, plan.folder)) as runs:
+        for queue in (None, "default"):
+            filters = (
+                RunFilter(has_error=True, queue=queue, seen_after=1.8e9 + at, seen_before=1.8e9 + at + 10)
+                for at in (0, 10, 20)
+            )
+            assert [runs.search(each).count for each in filters] == [1, 0, 1]
+
+
 def test_change_that_is_only_advice_is_in_both_summaries(console, capsys):
     client, now = console(records=Records()), time.time()
     record(
@@ -79,6 +93,7 @@ def test_incident_has_a_chart_that_leads_to_its_runs_and_can_be_muted(console):
     record(client.plan, *outage())
     (problem,) = eventually(lambda: changes(client))
     assert problem["title"] == f"{TASK} is failing and retrying since release v2"
+    assert "recent calls of" in client.get("/").text
     chart, since = problem["chart"], problem["since"] + 20
     assert (
         get(client, "/tasks", **chart["filters"], since=since, until=since + chart["interval"])["count"] == 10

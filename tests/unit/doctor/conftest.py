@@ -39,7 +39,7 @@ class System:
         """Register a consumer on a queue without fetching any message."""
         connection: Any = self._open.enter_context(self.app.connection_for_read())
         channel = connection.channel()
-        declared = self.app.amqp.queues[queue]
+        declared = self.app.amqp.queues.get(queue) or Queue(queue)
         self._open.enter_context(Consumer(channel, [Queue(queue, declared.exchange, declared.routing_key)]))
 
     def examine(self, *rules: str) -> DoctorReport:

@@ -74,6 +74,7 @@ def diagnose(incident, seed=0, live=(), running=2, tasks=None, rate_limit="", **
             SimpleNamespace(name=it, running=running, unacked=0, queues=("default",)) for it in live
         ],
         registered=SimpleNamespace(result=lambda: {it: {"bill": rate_limit} for it in live}),
+        declared=SimpleNamespace(result=list),
         waiting_tasks=SimpleNamespace(result=list),
     )
     return join_findings(plan, list(check_changes.judge(snapshot)), {})

@@ -214,3 +214,21 @@ def test_worker_that_has_failed_since_it_joined_is_not_restarted(seed):
     found = describe_change(ExplainedChange(change), START + 400)
     assert found.fix.startswith("stop w1, which joined")
     assert not found.remedies
+
+
+@pytest.mark.parametrize(
+    ("first_s", "before", "after", "is_reported"),
+    [
+        (100, None, Activity(succeeded=7, failed=3), True),
+        (100, None, Activity(succeeded=7, retried=3, error="OSError"), False),
+        (0, Activity(succeeded=7, failed=3), Activity(succeeded=7, failed=3), False),
+        (0, Activity(succeeded=1), Activity(failed=1), True),
+    ],
+)
+def test_failures_of_a_new_or_rare_task_need_no_full_baseline(first_s, before, after, is_reported):
+    rows = [ActivityRow(10, 0, "mail", "default", "", "", Activity(succeeded=1))]
+    rows += [
+        ActivityRow(10, at, "bill", "default", "", "", before if at < 100 else after)
+        for at in range(first_s, 200, 20)
+    ]
+    assert ("failures" in {each.signal for each in detect_changes(rows, 200)}) == is_reported

@@ -2,38 +2,63 @@
 
 from __future__ import annotations
 
+import os
 import time
+from contextlib import closing
+from datetime import timedelta
 
 import pytest
 from msgspec.structs import replace
 
+from celeriac.console.pages.doctor import redact_incidents
 from celeriac.control import broker
+from celeriac.control.acting import ROLES, Actor
+from celeriac.control.privacy import PrivacyRules
+from celeriac.control.progress import LiveTaskInfo
 from celeriac.doctor.detector import detect_changes
+from celeriac.doctor.snapshot import SystemSnapshot
 from celeriac.doctor.traits import find_shared_tenant, find_trait, parse_call
+from celeriac.doctor.workers import WorkerReadings
+from celeriac.errors import BrokerError
+from celeriac.flow.overrides import Pause
 from celeriac.history.runs import redacted_arguments
-from celeriac.plan import Records
-from celeriac.records import Description, Run, RunError, RunEvent
+from celeriac.observe.vitals import Vitals
+from celeriac.observe.worker_errors import LoggedError, latest_errors, remember_error
+from celeriac.pending import PendingTask
+from celeriac.plan import Pool, Queue, Records
+from celeriac.records import AuditEntry, AuditLog, Description, EventDetail, Run, RunError, RunEvent
 from celeriac.records.activity import Activity, ActivityRow
 from servers.console import record
 
+STACK = '  File "/app/shop.py", line 7, in bill\n    charge()\n  File "/x/site-packages/{}", line 1, in get\n'
 
-def run(number, at, kwargs=None, run_s=0.1, error=None, queue="default", state="succeeded", **fields):
+
+def run(
+    number, at, kwargs=None, run_s=0.1, error=None, queue="default", state="succeeded", detail=None, **fields
+):
     return Run(
         task_id=f"run-{number}",
         history=(
             RunEvent(at, "running", "web-1@host", 1, sent_at=at),
-            RunEvent(at + run_s, "failed" if error else state, "web-1@host", 1),
+            RunEvent(at + run_s, "failed" if error else state, "web-1@host", 1, detail=detail),
         ),
         description=Description(
             True, 1.0, "bill", queue, kwargs=redacted_arguments(repr(kwargs or {})), **fields
         ),
-        mishap=error and RunError(at, error),
+        mishap=error and RunError(at, error, STACK.format("http.py")),
     )
 
 
 def shop_with(system, shape, rate=1):
     """Record 150 healthy seconds at one call a second, and then 100 bad seconds at `rate`."""
-    shop, onset = system(records=Records()), time.time() - 100
+    shop, onset = (
+        system(
+            records=Records(),
+            queues={"default": Queue(), "typo": Queue()},
+            pools={"web": Pool(queues=("default",), concurrency=4), "other": Pool(queues=("typo",))},
+        ),
+        time.time() - 100,
+    )
     times = [*range(-150, 0), *(step / rate for step in range(100 * rate))]
     record(shop.plan, *(run(n, onset + at, **shape(n, at >= 0)) for n, at in enumerate(times)))
     return shop
@@ -65,6 +90,24 @@ def shop_with(system, shape, rate=1):
         (lambda n, bad: {"kwargs": {"order": n // (1 + bad)}}, 2, "with duplicate calls"),
         (lambda n, bad: {"parent_id": f"run-{n - 2}" if bad and n % 2 == 0 else None}, 3, "sending itself"),
         (lambda _, bad: {"queue": "urgent" if bad else "default"}, 5, 'has moved to queue "urgent"'),
+        (
+            lambda n, bad: {
+                "run_s": 0.01 if bad else 1,
+                "detail": EventDetail(result="None" if bad else str(n)),
+            },
+            1,
+            "returns a different result",
+        ),
+        (
+            lambda _, bad: {"state": "returned", "detail": EventDetail(cause="rejected")} if bad else {},
+            1,
+            "keeps returning to its queue",
+        ),
+        (
+            lambda _, bad: {"state": "returned", "detail": EventDetail(blocked="event")} if bad else {},
+            1,
+            "is blocked instead of running",
+        ),
     ],
 )
 def test_title_says_what_sets_the_affected_calls_apart(system, shape, rate, title):
@@ -186,3 +229,139 @@ def test_secrets_and_the_values_in_dead_letters_are_not_quoted():
     tenant = find_shared_tenant([{"account": "'hush'", "format": "'csv'"}] * 20)
     assert (secret.kind, tenant.summary) == ("value", "for one account")
     assert "hush" not in repr((secret, tenant))
+
+
+def evidence(incident):
+    found = {each.source: each.text for each in incident.evidence}
+    assert "not read" not in found
+    return found
+
+
+def report_vitals(monkeypatch, stack=None, **vitals):
+    readings = WorkerReadings({"web-1@host": Vitals(at=time.time(), **vitals)}, {})
+    call = PendingTask(id="a", task="bill", queue="default", state="running", store="worker")
+    monkeypatch.setattr(SystemSnapshot, "_read_workers", lambda _: readings)
+    monkeypatch.setattr("celeriac.doctor.evidence.list_running_and_reserved_tasks", lambda *_: [call])
+    monkeypatch.setattr("celeriac.doctor.evidence.inspect_running_task", lambda *_: LiveTaskInfo(stack=stack))
+
+
+@pytest.mark.parametrize(("age_s", "is_cause"), [(95, True), (900, False)])
+def test_standstill_is_explained_by_the_error_of_its_worker(system, monkeypatch, age_s, is_cause):
+    report_vitals(monkeypatch, errors=(LoggedError("letter.unwritten", age_s, "held"),))
+    incident = standstill(system, monkeypatch)
+    assert (incident.title == "Workers cannot write dead letters") == is_cause
+    assert ("worker log" in evidence(incident)) == is_cause
+
+
+def test_standstill_shows_the_last_new_error_and_the_missing_slots(system, monkeypatch):
+    report_vitals(monkeypatch, slots=1, up_s=105)
+    found = evidence(standstill(system, monkeypatch, run("last", time.time() - 100, error="OSError(24)")))
+    assert "OSError(24) at shop.py:7 in bill (`charge()`), inside http.py:1" in found["errors"]
+    assert found["slots"] == "1 worker has 1 slot, and the plan specifies 4"
+    assert found["restart"].startswith("web-1@host started")
+
+
+@pytest.mark.parametrize(
+    ("library", "fix"), [("db.py", "check the database"), ("celery/result.py", "replace the wait")]
+)
+def test_slow_task_shows_where_its_calls_wait(system, monkeypatch, library, fix):
+    report_vitals(monkeypatch, STACK.format(library))
+    (incident,) = shop_with(system, lambda _, bad: {"run_s": 0.1 + bad}).examine("task-changed").incidents
+    assert evidence(incident)["running"].startswith("bill is at shop.py:7")
+    assert incident.cause.fix.startswith(fix)
+
+
+@pytest.mark.parametrize(("age_s", "sources"), [(110, {"operator", "new work"}), (240, set()), (20, set())])
+def test_only_what_happened_just_before_is_a_possible_trigger(system, age_s, sources):
+    shop, at = shop_with(system, lambda _, bad: {"run_s": 0.1 + bad}), time.time() - age_s
+    record(shop.plan, replace(run("flush", at), description=Description(True, 1.0, "flush", "bulk")))
+    with closing(AuditLog(shop.plan.state, shop.plan.folder)) as log:
+        log.add_entry(
+            AuditEntry(at=at, who="root", via="cli", verb="resume", about="key hush", outcome="hush")
+        )
+    (incident,) = shop.examine("task-changed").incidents
+    assert evidence(incident).keys() == sources
+    assert "hush" not in repr(incident)
+
+
+def test_viewer_sees_no_error_message_in_the_evidence(system, monkeypatch):
+    report_vitals(monkeypatch, errors=(LoggedError("hook.failed", 5, "the hook failed: hush"),))
+    shop = shop_with(system, lambda _, bad: {"run_s": 0.1 + bad})
+    record(shop.plan, run("last", time.time() - 50, error="KeyError('hush')"))
+    report, viewer = shop.examine("task-changed"), Actor("viewer", may=ROLES["viewer"])
+    assert ["hush" in text for text in evidence(report.incidents[0]).values()] == [True, True]
+    assert "hush" not in repr(redact_incidents(PrivacyRules(shop.plan, None, viewer), report))
+
+
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+def test_error_in_a_forked_process_reaches_its_parent_without_secrets():
+    if not (pid := os.fork()):
+        remember_error("backends", "results.waiting", {"error": "redis://:hush@host " + "é" * 500})
+        os._exit(0)
+    os.waitpid(pid, 0)
+    assert "redis://:***@host" in {each.event: each.text for each in latest_errors()}["results.waiting"]
+
+
+@pytest.mark.parametrize("detail", [EventDetail(cause="checkpoint-sleep"), EventDetail(blocked="rate")])
+def test_starts_that_end_at_a_checkpoint_or_a_limit_are_not_reported(system, detail):
+    shop = shop_with(system, lambda _, bad: {"state": "returned", "detail": detail} if bad else {})
+    assert shop.found("task-changed") == []
+
+
+def test_stopped_task_whose_calls_are_revoked_is_not_blamed_on_its_sender(system):
+    shop, now = shop_with(system, lambda *_: {}, rate=0), time.time()
+    shop.read(shop.plan.letters.queue)
+    record(
+        shop.plan, *(replace(run(f"r{n}", now), history=(RunEvent(now - n, "revoked"),)) for n in range(99))
+    )
+    assert [each.title for each in shop.found("task-changed")] == [
+        "bill is being cancelled instead of running"
+    ]
+
+
+@pytest.mark.parametrize("has_recorder", [True, False])
+def test_total_stop_is_trouble_unless_the_recorder_has_stopped(system, monkeypatch, has_recorder):
+    shop = shop_with(system, lambda *_: {}, rate=0)
+    monkeypatch.setattr("celeriac.records.stats.StatsStore.peak_queue_depths", lambda *_: [1])
+    if has_recorder:
+        shop.read(shop.plan.letters.queue)
+    report = shop.examine("task-changed")
+    assert (report.is_healthy, bool(report.disabled)) == (not has_recorder, not has_recorder)
+
+
+def test_broker_that_refuses_the_checks_is_trouble(system, monkeypatch):
+    def refuse(*_):
+        raise BrokerError("BROKER-013", "NOPERM", fix="none")
+
+    monkeypatch.setattr(broker, "all_consumers", refuse)
+    (found,) = system().found("broker-refuses")
+    assert (found.level, found.fix) == ("trouble", "restore the permissions of the broker's user")
+
+
+@pytest.mark.parametrize(
+    ("age_s", "until", "levels"),
+    [(20, None, []), (90, None, ["advice"]), (400, None, ["trouble"]), (400, 4e9, ["advice"])],
+)
+def test_pause_without_an_end_becomes_trouble_after_max_wait(system, monkeypatch, age_s, until, levels):
+    shop, queues = system(queues={"default": Queue(max_wait=timedelta(minutes=5))}), broker.queues
+    shop.send("bill", "default")
+    pauses = {"queue:default": Pause(since=time.time() - 900, until=until)}
+    monkeypatch.setattr(SystemSnapshot, "_read_pauses", lambda _: pauses)
+    monkeypatch.setattr(
+        broker, "queues", lambda *args, **_: [replace(it, oldest_age_s=age_s) for it in queues(*args)]
+    )
+    assert [each.level for each in shop.found("tasks-paused")] == levels
+
+
+@pytest.mark.parametrize(
+    ("error", "levels"),
+    [
+        (LoggedError("task.files_exhausted", 5, "leak", 4, 90), ["advice"]),
+        (LoggedError("results.refused", 5, "too large", 4, 90), ["trouble"]),
+        (LoggedError("broker.trouble", 5, "brief", 40, 3), []),
+        (LoggedError("broker.trouble", 200, "over", 40, 90), []),
+    ],
+)
+def test_worker_error_is_reported_only_while_it_recurs(system, monkeypatch, error, levels):
+    report_vitals(monkeypatch, errors=(error,))
+    assert [each.level for each in system().found("worker-errors")] == levels

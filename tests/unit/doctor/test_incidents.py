@@ -182,3 +182,28 @@ def test_quick_calls_that_use_up_a_quota_are_blamed_instead_of_their_victim():
     (incident,) = join_findings(PLAN, [victim, surge], {})
     assert (incident.level, incident.cause.task) == ("trouble", "backfill")
     assert incident.related[0].fix.startswith("resolve the cause first")
+
+
+STARVED = change("failures", "victim", quoted_error="TimeoutError('QueuePool limit reached')", affected=99)
+
+
+@pytest.mark.parametrize(
+    ("cause", "victim"),
+    [
+        (slower("cause"), STARVED),
+        (finding("task-stuck", "cause", task="cause"), STARVED),
+        (slower("cause", facts={"cpus": 1.8}), slower("victim", affected=99)),
+        (finding("beat-none", "cause"), change("drop", "victim", facts={"schedule": "tick"})),
+        (finding("beat-twice", "cause"), change("surge", "victim", facts={"schedule": "tick"})),
+        (finding("tasks-paused", "cause", queues=("c",), level="advice"), change("drop", "victim")),
+        (finding("redis-read-only", "cause"), finding("broker-refuses", "victim")),
+        (change("drop", "cause"), finding("queue-flooded", "victim", task="cause", facts={"task": "cause"})),
+    ],
+)
+def test_cause_comes_before_its_victim(cause, victim):
+    assert joined(victim, cause) == [["cause", "victim"]]
+
+
+@pytest.mark.parametrize("rule", ["beat-none", "tasks-paused"])
+def test_stopped_task_is_not_joined_to_a_fault_elsewhere(rule):
+    assert len(joined(finding(rule, "a", queues=("a",)), change("drop", "x"))) == 2

@@ -2,19 +2,15 @@
 
 from __future__ import annotations
 
-import re
-
 import msgspec
-from msgspec.structs import replace
 
 from celeriac.console.context import ConsoleContext
 from celeriac.console.page import ConsoleSection, PageContent, PageRequest, PageRoute
 from celeriac.control.audit import read_audit_log
-from celeriac.control.privacy import HIDDEN, redact_search_text
+from celeriac.control.privacy import redact_audit_entry
 from celeriac.records import AuditEntry
 
 _DEFAULT_LIMIT, _MAX_LIMIT = 100, 1000
-_KEY = re.compile(r"\bkey[ :].*", re.DOTALL)
 
 
 class AuditPage(msgspec.Struct, frozen=True, kw_only=True):
@@ -30,17 +26,10 @@ def show_audit_log(context: ConsoleContext, request: PageRequest) -> PageContent
     limit = request.int_parameter("limit", maximum=_MAX_LIMIT) or _DEFAULT_LIMIT
     entries = read_audit_log(context.plan, limit, who)
     if context.privacy_rules_for(request.actor).forbids_revealing_arguments():
-        entries = [_redact_audit_entry(entry) for entry in entries]
+        entries = [redact_audit_entry(entry) for entry in entries]
     return PageContent(
         AuditPage(entries=tuple(entries), who=who), {"has_more": len(entries) == limit < _MAX_LIMIT}
     )
-
-
-def _redact_audit_entry(entry: AuditEntry) -> AuditEntry:
-    """Hide limit keys, search texts and error messages, all of which can contain arguments."""
-    about = _KEY.sub(f"key {HIDDEN}", redact_search_text(entry.about))
-    outcome = "failed" if entry.failed else "done" if _KEY.search(entry.about) else entry.outcome
-    return replace(entry, about=about, outcome=outcome)
 
 
 SECTION = ConsoleSection(

@@ -17,7 +17,7 @@ from celeriac.console.page import (
 )
 from celeriac.console.problems import fix_without_commands, problems_from_incidents
 from celeriac.control.privacy import HIDDEN, PrivacyRules
-from celeriac.doctor import DoctorReport, Finding, Incident
+from celeriac.doctor import DoctorReport, Evidence, Finding, Incident
 from celeriac.doctor.muting import mute_incident, unmute_incident
 
 
@@ -54,9 +54,17 @@ def redact_incidents(privacy: PrivacyRules, examination: DoctorReport | None) ->
             each,
             cause=_redact(privacy, each.cause),
             related=tuple(_redact(privacy, it) for it in each.related),
+            evidence=tuple(_redact_evidence(privacy, it) for it in each.evidence),
         )
         for each in (examination.incidents if examination else ())
     )
+
+
+def _redact_evidence(privacy: PrivacyRules, evidence: Evidence) -> Evidence:
+    if not (error := evidence.quoted_error):
+        return evidence
+    shown = privacy.redact_error(None, error) or HIDDEN
+    return replace(evidence, text=evidence.text.replace(error, shown), quoted_error=shown)
 
 
 def _redact(privacy: PrivacyRules, finding: Finding) -> Finding:

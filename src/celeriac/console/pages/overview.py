@@ -158,6 +158,8 @@ def _add_problems(
         it.rule == "queue-unread" for each in shown if not each.mute for it in (each.cause, *each.related)
     ):
         explained.add("/workers")
+    if any(each.cause.rule == "tasks-paused" and each.cause.task for each in shown):
+        explained.add("/limits")
 
     def is_new(problem: Problem) -> bool:
         return (problem.buttons[0].path if problem.buttons else problem.link) not in explained

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 from datetime import timedelta
 
+from celeriac.control.worker_queries import UnreadableReplies
 from celeriac.doctor.finding import (
     Fact,
     Finding,
@@ -13,7 +15,8 @@ from celeriac.doctor.finding import (
     format_url_without_secrets,
     rule,
 )
-from celeriac.doctor.snapshot import SystemSnapshot
+from celeriac.doctor.snapshot import ReadingUnavailable, SystemSnapshot
+from celeriac.errors import BrokerError
 from celeriac.redaction import shell_quote
 from celeriac.units import format_count, format_duration
 
@@ -21,6 +24,21 @@ from celeriac.units import format_count, format_duration
 _MIN_FREE_BYTES = 256 * 2**20
 #: Workers can take ten minutes to mark the delay queues as used.
 _SAFE_EXPIRY_S = 20 * 60
+#: The errors of a broker that is running, and their fixes.
+_REFUSALS = {
+    r"max number of clients|too many (clients|connections)|connection (slots|limit)": (
+        "find the client that holds or leaks connections, or raise the broker's connection limit"
+    ),
+    r"NOAUTH|WRONGPASS|authenticat|password|ACCESS.REFUSED": (
+        "check whether its password has changed, and correct the URL in [celeriac].broker or CELERY_BROKER_URL"
+    ),
+    r"NOPERM|no permissions": "restore the permissions of the broker's user",
+    r"busy running": "find the client whose script blocks Redis, and end the script with SCRIPT KILL",
+    r"certificate": "check the expiry and the trust chain of the broker's certificate",
+    r"no answer|timed? ?out": (
+        "check that it is running and not frozen or overloaded, the network to it, and its URL in [celeriac].broker"
+    ),
+}
 
 
 @rule(code="DOC-101", name="broker-away", level="trouble", reads=("broker",), needs_plan=False)
@@ -34,8 +52,33 @@ def check_broker_reachable(snapshot: SystemSnapshot) -> Iterator[Finding]:
         yield Finding(
             at=format_url_without_secrets(snapshot.plan.broker),
             message=f"the broker cannot be reached: {reason}",
-            fix="start it, or correct its URL in [celeriac].broker or CELERY_BROKER_URL",
+            fix=_fix_for_refusal(reason)
+            or "start it, or correct its URL in [celeriac].broker or CELERY_BROKER_URL",
         )
+
+
+@rule(code="DOC-123", name="broker-refuses", level="trouble", reads=("queues", "holders"))
+def check_broker_accepts_requests(snapshot: SystemSnapshot) -> Iterator[Finding]:
+    """The broker accepts connections, but refuses requests.
+
+    Reading the queues or the consumers failed with an error, so senders and workers probably fail too.
+    """
+    try:
+        snapshot.queues.result()
+        snapshot.holders.result()
+    except ReadingUnavailable as error:
+        if not isinstance(error.__cause__, BrokerError) or isinstance(error.__cause__, UnreadableReplies):
+            raise
+        yield Finding(
+            at=format_url_without_secrets(snapshot.plan.broker),
+            message=f"its queues or consumers cannot be read: {error.why}",
+            fix=_fix_for_refusal(error.why)
+            or "look for this error in the broker's log, and for a changed setting",
+        )
+
+
+def _fix_for_refusal(error: str) -> str | None:
+    return next((fix for pattern, fix in _REFUSALS.items() if re.search(pattern, error, re.IGNORECASE)), None)
 
 
 @rule(code="DOC-102", name="broker-fallback", level="advice")

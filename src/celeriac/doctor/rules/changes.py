@@ -12,7 +12,8 @@ from celeriac.control.broker import QueueReport
 from celeriac.doctor.accounts import RUNAWAY_PER_S, describe_change
 from celeriac.doctor.changes import ExplainedChange, may_hide_tenant
 from celeriac.doctor.detector import Change
-from celeriac.doctor.finding import Finding, rule
+from celeriac.doctor.finding import Finding, RuleDisabled, rule
+from celeriac.doctor.incidents import can_overload
 from celeriac.doctor.snapshot import ReadingUnavailable, SystemSnapshot
 from celeriac.doctor.traits import Trait, find_retry_trait, parse_call
 from celeriac.pending import PendingTask
@@ -34,11 +35,13 @@ def check_changes(snapshot: SystemSnapshot) -> Iterator[Finding]:
     fewer workers or slots, more calls or slower calls. This needs `[records]`.
     See [what the detector reports](../how-to/doctor.md#changes).
     """
-    for explained in _with_live_evidence(snapshot):
+    changes, findings, surges = list(_with_live_evidence(snapshot)), [], []
+    queues: Sequence[QueueReport] = ()
+    with suppress(ReadingUnavailable):  # A change is worth reporting while the broker is down.
+        queues = snapshot.queues.result() if changes else ()
+    _require_recorder(snapshot.plan, changes, queues)
+    for explained in changes:
         change = explained.change
-        queues: Sequence[QueueReport] = ()
-        with suppress(ReadingUnavailable):  # A change is worth reporting while the broker is down.
-            queues = snapshot.queues.result()
         has_duplicates = explained.trait is not None and explained.trait.kind == "duplicates"
         is_loop = explained.is_loop and (not change.is_lead or change.after >= RUNAWAY_PER_S)
         if is_loop or has_duplicates or not _is_expected(snapshot, change, queues):
@@ -48,7 +51,19 @@ def check_changes(snapshot: SystemSnapshot) -> Iterator[Finding]:
             finding = describe_change(explained, snapshot.now, waiting, idle)
             own = [queue for queue in queues if queue.name in change.queues]
             is_interrupted = change.was_steady and _is_interrupted(explained, own, waiting, snapshot.now)
-            yield replace(finding, level="trouble") if is_interrupted else finding
+            findings.append(replace(finding, level="trouble") if is_interrupted else finding)
+        elif change.signal == "surge" and change.before is not None and change.after >= 2 * change.before:
+            surges.append(describe_change(explained, snapshot.now))
+    yield from findings
+    # A rise that the workers keep up with can still be too much for a service.
+    yield from (surge for surge in surges if any(can_overload(surge, each) for each in findings))
+
+
+def _require_recorder(plan: Plan, changes: Sequence[ExplainedChange], queues: Sequence[QueueReport]) -> None:
+    """Raise `RuleDisabled` if it only appears that all tasks have stopped, because the recorder has."""
+    is_unrecorded = any(queue.name == plan.letters.queue and queue.consumers == 0 for queue in queues)
+    if is_unrecorded and any(each.is_total for each in changes):
+        raise RuleDisabled("the recorder has stopped; start it with celeriac recorder")
 
 
 def _with_live_evidence(snapshot: SystemSnapshot) -> Iterator[ExplainedChange]:
@@ -63,6 +78,11 @@ def _with_live_evidence(snapshot: SystemSnapshot) -> Iterator[ExplainedChange]:
                 trait = _trait_of_retries(snapshot, recorded)
                 if trait and (trait.summary or recorded.trait is None):
                     explained = recorded._replace(trait=trait)
+        with suppress(ReadingUnavailable):
+            schedules = snapshot.declared.result() if change.signal in ("surge", "drop") else ()
+            explained = explained._replace(
+                schedule=next((it.name for it in schedules if it.task == change.task), "")
+            )
         if explained.rate_limit and not change.is_lead:
             throttled.add(change.task)
         yield explained
@@ -153,15 +173,22 @@ def _is_interrupted(
 ) -> bool:
     """Return whether calls have unexpectedly stopped or fallen far behind."""
     change = explained.change
-    if not queues or any(queue.paused_at is not None for queue in queues):
+    if not queues:
+        return explained.is_total and now - change.since >= _INTERRUPTED_S
+    if any(queue.paused_at is not None for queue in queues):
         return False
     if change.signal == "drop":
         is_paused = any(queue.blocked_by.get("pause") for queue in queues)
-        if explained.is_isolated and not is_paused and now - change.since >= _INTERRUPTED_S:
+        # A deploy may retire a task, but then nothing sends it.
+        is_deferred = any(call.state == "scheduled" for call in waiting)
+        is_unexpected = explained.is_isolated or explained.is_total or is_deferred
+        if is_unexpected and not is_paused and now - change.since >= _INTERRUPTED_S:
             return True
-        # When every task has stopped, no wait is recorded, and only the backlog shows that calls are still sent.
+        # Without starts, no wait is recorded, and only the backlog shows that calls are still sent.
         if not any(call.state == "ready" for call in waiting):
             return False
+    if change.signal == "slots" and _is_confirmed(change, queues):
+        return True
     wait_s = now - change.since if change.signal == "drop" else change.after
     return any(
         queue.ready

@@ -18,6 +18,7 @@ from celeriac.doctor.finding import (
     round_to_ms,
     rule,
 )
+from celeriac.doctor.locations import SUBTASK_FIX
 from celeriac.doctor.snapshot import SystemSnapshot
 from celeriac.doctor.stuck import MIN_STUCK_S, StuckTask
 from celeriac.observe.vitals import MIN_GROWTH_BYTES, Vitals
@@ -121,6 +122,8 @@ def _stuck_task_finding(
     if can_interrupt and calls[0].position:
         stop = f"restart worker {worker}, so that the task continues from its last checkpoint, or {stop}"
     count = sum(call.run.calls for call in calls)
+    if count > 1 and not where.awaits_task:
+        stop = f"check the service or lock that these {count} calls are waiting for; if a call cannot continue, {stop}"
     return Finding(
         title=f"{run.task} is stuck" if level == "trouble" else f"{run.task} is running for unusually long",
         task=run.task,
@@ -131,8 +134,10 @@ def _stuck_task_finding(
         ),
         at=f"task {run.task_id}",
         level=level,
-        message=f"{run.task} {problem}" + (f"; it is at {where}" if where else ""),
-        fix=f"{stop}; then give the call that it is waiting in a timeout"
+        message=f"{run.task} {problem}" + (f"; it is at {where.text}" if where.text else ""),
+        fix=f"{SUBTASK_FIX}; to free a slot now, {stop}"
+        if where.awaits_task
+        else f"{stop}; then give the call that it is waiting in a timeout"
         + (", and the task a time_limit" if can_interrupt and calls[0].time_limit is None else ""),
         facts={
             "task": run.task,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterator
+from typing import NamedTuple
 
 from celeriac.app.pending.fallback import inactive_broker_store_name
 from celeriac.control.dead_parts import ChordWithDeadParts
@@ -31,6 +32,8 @@ _RETRY_WITHIN_S = 15.0
 _PUBLISH_WITHIN_S = 10.0
 #: In a queue without `max_wait`, a shorter wait for a limit is not worth reporting.
 _LONG_BLOCKED_S = 60.0
+#: In a queue without `max_wait`, a pause without an end may have been forgotten after this long.
+_FORGOTTEN_S = 900.0
 _MAX_LISTED_LETTERS = 5
 _LIMITS: tuple[BlockedReason, ...] = ("concurrency", "rate")
 
@@ -380,3 +383,59 @@ def _describe_flood(flood: Flood) -> tuple[str, str, str | None]:
             None,
         )
     return f'have the tag "{name}"', f"write a key and a concurrency limit in {entry}; {details}", None
+
+
+class _PausedCalls(NamedTuple):
+    calls: int
+    oldest_age_s: float | None
+    queue: str
+    task: str | None = None
+
+
+@rule(code="DOC-511", name="tasks-paused", level="advice", reads=("pauses",))
+def check_paused_backlog(snapshot: SystemSnapshot) -> Iterator[Finding]:
+    """A pause has been holding tasks for more than a minute.
+
+    It is trouble if the pause has no end, and has held them for longer than their queue's `max_wait`, or else than
+    15 minutes.
+    """
+    for target, pause in snapshot.pauses.result().items():
+        if (held := _find_paused_calls(snapshot, target)) is None:
+            continue
+        paused_s = snapshot.now - pause.since
+        held_s = min(paused_s, held.oldest_age_s or paused_s)
+        if held_s < _LONG_BLOCKED_S:
+            continue
+        declared = snapshot.plan.queues.get(held.queue)
+        limit_s = declared.max_wait.total_seconds() if declared and declared.max_wait else _FORGOTTEN_S
+        kind, _, name = target.partition(":")
+        end = f"until {format_local_time(pause.until)}" if pause.until else "with no end"
+        command = f"celeriac resume {shell_quote(target)}"
+        yield Finding(
+            at=f"queue {held.queue}",
+            title="A key is paused" if kind == "key" else f'{kind.capitalize()} "{name}" is paused',
+            level="trouble" if pause.until is None and held_s > limit_s else "advice",
+            message=f'{kind} "{name}" was paused {format_elapsed_seconds(paused_s)} ago, {end}, '
+            f"and at least {format_waiting_count(held.calls)}",
+            fix=f"resume it if the pause is no longer needed: {command}",
+            task=held.task,
+            affected=held.calls,
+            since=pause.since,
+            quoted_key=name if kind == "key" else "",
+            subject=Subject("queue", held.queue),
+            remedies=(Remedy("resume", target),),
+            commands=(command,),
+        )
+
+
+def _find_paused_calls(snapshot: SystemSnapshot, target: str) -> _PausedCalls | None:
+    if target.startswith("queue:"):
+        queues = (it for it in snapshot.queues.result() if it.ready and target == f"queue:{it.name}")
+        return next((_PausedCalls(it.ready, it.oldest_age_s, it.name) for it in queues), None)
+    calls = [it for it in snapshot.blocked_tasks.result() if (it.reason, it.blocked_by) == ("pause", target)]
+    if not calls:
+        return None
+    oldest = min(calls, key=lambda it: it.sent_at or snapshot.now)
+    return _PausedCalls(
+        len(calls), oldest.sent_at and snapshot.now - oldest.sent_at, oldest.queue, oldest.task
+    )

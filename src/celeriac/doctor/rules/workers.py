@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Iterator
 
 from celeriac.control.worker_queries import pool_of_worker
+from celeriac.doctor.error_kinds import classify_error
 from celeriac.doctor.finding import (
     Finding,
     Subject,
@@ -27,6 +29,9 @@ from celeriac_probe import heartbeats
 _RESTART_S = 30.0
 _NEARLY_FULL = 0.9
 _MAX_NAMED_TASKS = 5
+_MIN_ERRORS, _CURRENT_ERROR_S = 3, 60.0
+#: With these events a task seems to end normally, although something of it is lost.
+_LOSSES = ("results.refused", "task.outcome_unstored", "letter.untold", "stream.unstored")
 
 
 @rule(code="DOC-201", name="nothing-runs", level="advice", reads=("holders", "up", "coordination"))
@@ -330,4 +335,35 @@ def check_stalled_queues(snapshot: SystemSnapshot) -> Iterator[Finding]:
                 "oldest_age_s": round_to_ms(stall.oldest_age_s),
                 "idle": len(stall.idle_workers),
             },
+        )
+
+
+@rule(code="DOC-215", name="worker-errors", level="advice", reads=("workers",))
+def check_recurring_worker_errors(snapshot: SystemSnapshot) -> Iterator[Finding]:
+    """Workers keep logging an error that is not the failure of a task.
+
+    It has occurred three times over at least 30 s, and again in the last minute. Examples are a failing hook, a leak
+    of open files and an unreliable store. It is trouble if results, streamed output or dead-letter handlers are lost.
+    Workers are asked by remote control, so this is not checked on SQS.
+    """
+    by_event = defaultdict(list)
+    for worker, vitals in sorted(snapshot.workers.result().vitals.items()):
+        for error in vitals.errors:
+            is_recurring = error.times >= _MIN_ERRORS and error.over_s >= _RESTART_S
+            if is_recurring and error.age_s <= _CURRENT_ERROR_S and error.event != "limit.paused":
+                by_event[error.event].append((worker, error))
+    for event, reports in by_event.items():
+        (worker, error), names = reports[0], [name for name, _ in reports]
+        kind = classify_error(error.text)
+        yield Finding(
+            at=f"event {event}",
+            title=f"{format_short_name_list(names)} {'keep' if names[1:] else 'keeps'} logging {event}",
+            level="trouble" if event in _LOSSES else "advice",
+            message=f"{worker} has logged this {error.times} times in {format_elapsed_seconds(error.over_s)}, "
+            f"most recently: {error.text}",
+            fix=kind.fix if kind else f"resolve this error; the log of {worker} has the details",
+            queues=queues_of_pool(snapshot.plan, pool_of_worker(worker)),
+            since=snapshot.now - error.age_s - error.over_s,
+            quoted_error=error.text,
+            subject=Subject("worker", worker),
         )

@@ -1,0 +1,400 @@
+"""Collects what an engineer would look up for any incident, whichever rule has found it.
+
+That is what the workers have logged, what changed just before, where calls fail or wait, and what uses the slots.
+Evidence never creates an incident. Where it is more specific than the finding, it changes the fix.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import closing, suppress
+from functools import partial
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from celeriac.control.audit import read_audit_log
+from celeriac.control.privacy import redact_audit_entry
+from celeriac.control.progress import inspect_running_task
+from celeriac.control.worker_queries import pool_of_worker
+from celeriac.control.workers import list_running_and_reserved_tasks
+from celeriac.doctor.error_kinds import classify_error, most_common_error
+from celeriac.doctor.finding import RuleDisabled, format_short_name_list, queues_of_pool
+from celeriac.doctor.incidents import Evidence, Incident
+from celeriac.doctor.locations import SUBTASK_FIX, locate
+from celeriac.doctor.snapshot import LazyBackgroundReading, ReadingUnavailable, SystemSnapshot
+from celeriac.observe.vitals import Vitals
+from celeriac.records import RunFilter
+from celeriac.records.activity import FINE, ActivityRow
+from celeriac.records.database import has_current_schema
+from celeriac.records.runs import RunStore
+from celeriac.redaction import sanitize_line
+from celeriac.units import format_count, format_elapsed_seconds, truncate
+from celeriac_probe import heartbeats
+
+_MAX_INCIDENTS, _MAX_CLUES, _MAX_STACKS, _SAMPLE_SIZE = 4, 2, 4, 100
+#: A possible trigger precedes an onset by at most this, or follows it by the uncertainty of the onset.
+_LEAD_S, _ONSET_ERROR_S = 90, 20
+#: In the first moments of the records, every task, worker and release is new.
+_WARM_UP_S = 45
+_RECENT_S = 600
+#: These say that tasks are not running, but not why.
+_BACKLOGS = frozenset({"wait", "drop", "slots", "expiries", "queue-late", "queue-stalled", "queue-flooded"})
+#: The events with which a worker stops finishing tasks, each with a title for the incident.
+_BLOCKING_EVENTS = {
+    "results.waiting": "Workers cannot store results",
+    "broker.acks_wait": "Workers cannot store results",
+    "letter.unwritten": "Workers cannot write dead letters",
+    "task.waiting_for_broker": "Workers cannot send retries or next steps",
+    "payloads.waiting": "Workers cannot read the payload store",
+    "steps.waiting": "Workers cannot store checkpoints",
+    "limit.blind": "Workers cannot check limits",
+    "rate.blind": "Workers cannot check limits",
+    "breaker.blind": "Workers cannot check circuit breakers",
+    "rabbitmq.blocked": "RabbitMQ is blocking publishers",
+    "broker.trouble": "Workers have trouble using the broker",
+}
+#: The operator actions that can cause each kind of finding.
+_RISKY_VERBS = {
+    **dict.fromkeys((*_BACKLOGS, "capacity", "queue-unread"), ("scale", "drain", "limit", "move", "rebuild")),
+    **dict.fromkeys(("surge", "slower", "failures"), ("replay", "enqueue", "resume", "limit", "scale")),
+    "drop": ("pause", "purge", "limit", "move"),
+    "tasks-blocked": ("limit",),
+}
+
+
+class _Clue(NamedTuple):
+    """A piece of evidence, with the fix and the title that the incident should have instead, if any."""
+
+    text: str
+    fix: str = ""
+    title: str = ""
+    quoted_error: str = ""
+
+
+def add_evidence(
+    snapshot: SystemSnapshot, incidents: Sequence[Incident], within_s: float
+) -> tuple[Incident, ...]:
+    """Return the incidents, the first few with their evidence. A source that cannot be read is listed as such."""
+    current = [
+        each
+        for each in incidents
+        if (each.needs_attention or each.needs_review or each.cause.rule == "letters-waiting")
+        and any(finding.task or finding.queues for finding in (each.cause, *each.related))
+    ][:_MAX_INCIDENTS]
+    lookups = [_Inquiry(snapshot, each, current).start(within_s) for each in current]
+    return tuple(
+        _with_clues(each, lookups[current.index(each)]) if each in current else each for each in incidents
+    )
+
+
+def _with_clues(incident: Incident, lookups: Sequence[LazyBackgroundReading[list[_Clue]]]) -> Incident:
+    evidence, leads, gaps = [], [], defaultdict(list)
+    for lookup in lookups:
+        try:
+            clues = lookup.result()
+        except ReadingUnavailable as unavailable:
+            gaps[unavailable.why].append(lookup.name)
+            continue
+        evidence += [Evidence(lookup.name, clue.text, clue.quoted_error) for clue in clues]
+        leads += [clue for clue in clues if clue.fix]
+    evidence += [Evidence("not read", f"{', '.join(names)}: {why}") for why, names in gaps.items()]
+    if not leads:
+        return replace(incident, evidence=tuple(evidence))
+    cause = replace(incident.cause, fix=leads[0].fix, title=leads[0].title or incident.title)
+    if incident.cause.fix not in cause.fix:
+        cause = replace(cause, commands=(), remedies=())
+    return replace(incident, cause=cause, title=cause.title, evidence=tuple(evidence))
+
+
+def _onset_of(incident: Incident, now: float) -> float | None:
+    for finding in (incident.cause, *incident.related):
+        age_s = finding.facts.get("running_s") or finding.facts.get("oldest_age_s")
+        if finding.since is not None or age_s:
+            return finding.since or now - float(age_s or 0)
+    return None
+
+
+def _take_clues(source: Callable[[], Iterator[_Clue]]) -> list[_Clue]:
+    with suppress(RuleDisabled):  # The report already says that nothing is recorded.
+        return sorted(source(), key=lambda clue: not clue.fix)[:_MAX_CLUES]
+    return []
+
+
+class _Inquiry:
+    """The sources of evidence for one incident."""
+
+    def __init__(self, snapshot: SystemSnapshot, incident: Incident, incidents: Sequence[Incident]) -> None:
+        self._snapshot, self._plan, self._cause = snapshot, snapshot.plan, incident.cause
+        self._others = [each for each in incidents if each is not incident]
+        self._findings = findings = (incident.cause, *incident.related)
+        self._kind = incident.cause.kind
+        self._tasks = {each.task for each in findings if each.task}
+        self._queues = {queue for each in findings for queue in each.queues}
+        self._onset = _onset_of(incident, snapshot.now)
+        self._since = self._onset or snapshot.now - _RECENT_S
+        self._has_backlog = any(
+            each.kind in _BACKLOGS and (each.signal != "drop" or each.facts.get("waiting") == "ready")
+            for each in findings
+        )
+
+    def start(self, within_s: float) -> list[LazyBackgroundReading[list[_Clue]]]:
+        """Start reading the sources. The first one that suggests a fix decides it."""
+        sources = {
+            "worker log": self._worker_errors,
+            "worker state": self._worker_states,
+            "operator": self._operator_actions,
+            "running": self._stacks,
+            "errors": self._task_errors,
+            "slots": self._slots,
+            "load": self._load,
+            "new work": self._new_tasks,
+            "deploy": self._deploys,
+            "restart": self._restarts,
+            "same time": self._other_incidents,
+        }
+        lookups = [
+            LazyBackgroundReading(name, partial(_take_clues, it), within_s) for name, it in sources.items()
+        ]
+        for lookup in lookups:
+            lookup.start_in_background()
+        return lookups
+
+    def _ago(self, at: float) -> str:
+        return f"{format_elapsed_seconds(max(self._snapshot.now - at, 0))} ago"
+
+    def _is_near_onset(self, at: float) -> bool:
+        return self._onset is not None and -_ONSET_ERROR_S <= self._onset - at <= _LEAD_S
+
+    def _is_involved(self, worker: str) -> bool:
+        queues = queues_of_pool(self._plan, pool_of_worker(worker))
+        return not (queues and self._queues and self._queues.isdisjoint(queues))
+
+    def _vitals(self) -> dict[str, Vitals]:
+        reports = self._snapshot.workers.result().vitals
+        return {name: reports[name] for name in sorted(reports) if self._is_involved(name)}
+
+    def _task_rows(self) -> list[ActivityRow]:
+        return [row for row in self._snapshot.activity.result() if not row.worker]
+
+    def _worker_errors(self) -> Iterator[_Clue]:
+        now, by_event = self._snapshot.now, defaultdict(list)
+        for worker, vitals in self._vitals().items():
+            for error in vitals.errors:
+                if now - error.age_s >= self._since - _LEAD_S and error.text != self._cause.quoted_error:
+                    by_event[error.event].append((error.age_s, error.text, worker))
+        for event, reports in sorted(by_event.items(), key=lambda item: min(item[1])):
+            (age_s, text, _), workers = min(reports), format_short_name_list([it[-1] for it in reports])
+            clue = _Clue(f"{workers}, {self._ago(now - age_s)}: {text}", quoted_error=text)
+            if event in _BLOCKING_EVENTS and self._has_backlog and self._kind in (*_BACKLOGS, "task-stuck"):
+                fix = f"resolve the error in the log of {workers}"
+                # While tasks still run, the error may have been brief.
+                if any(each.kind in ("drop", "queue-stalled") for each in self._findings):
+                    fix += ", and restart the workers if they do not recover; more slots would not help"
+                    clue = clue._replace(title=_BLOCKING_EVENTS[event], fix=fix)
+                else:
+                    clue = clue._replace(fix=f"{fix} if it persists; otherwise {self._cause.fix}")
+            yield clue
+
+    def _worker_states(self) -> Iterator[_Clue]:
+        """Read this host's heartbeats, because a worker that cannot reach the broker cannot reply."""
+        for beat in self._snapshot.pulses.result():
+            if not self._is_involved(beat.name):
+                continue
+            last_at = self._snapshot.now - beat.beat_age_s
+            if not beat.alive and last_at >= self._since - _LEAD_S:
+                yield _Clue(
+                    f"{beat.name} ended without a shutdown {self._ago(last_at)}, as after a kill or a crash"
+                )
+            elif beat.alive and beat.phase == heartbeats.CONNECTING:
+                fix = f"check the network and the credentials between {beat.name} and the broker"
+                is_missed = self._kind in ("capacity", "queue-unread")
+                yield _Clue(
+                    f"{beat.name} is running, but is not connected to the broker", fix if is_missed else ""
+                )
+            elif beat.alive and beat.not_ready_reason:
+                yield _Clue(f"{beat.name} is not ready: {sanitize_line(beat.not_ready_reason)}")
+
+    def _operator_actions(self) -> Iterator[_Clue]:
+        if not has_current_schema(self._plan.state, self._plan.folder):
+            return
+        for entry in map(redact_audit_entry, read_audit_log(self._plan, _SAMPLE_SIZE)):
+            if (
+                not entry.failed
+                and entry.verb not in ("mute", "reveal", "tell")
+                and self._is_near_onset(entry.at)
+            ):
+                action = truncate(sanitize_line(f"{entry.verb} {entry.about}"), 80)
+                outcome = truncate(sanitize_line(entry.outcome), 120)
+                fix = f'review the operator action "{action}", and undo it if it is the cause; otherwise '
+                yield _Clue(
+                    f"{sanitize_line(entry.who)}, {self._ago(entry.at)}: {action} ({outcome})",
+                    fix + self._cause.fix if entry.verb in _RISKY_VERBS.get(self._kind, ()) else "",
+                )
+
+    def _stacks(self) -> Iterator[_Clue]:
+        slow = {each.task for each in self._findings if each.signal == "slower"}
+        if self._kind in ("task-stuck", "slots") or not (
+            slow or (self._has_backlog and self._kind in _BACKLOGS)
+        ):
+            return
+        named = str(self._cause.facts.get("workers", "")).split(", ")
+        workers = [name for name in self._vitals() if name in named] or list(self._vitals())
+        if not workers:
+            return
+        app = self._snapshot.app.result()
+        calls = [
+            call
+            for call in list_running_and_reserved_tasks(self._plan, app, workers[: 2 * _MAX_STACKS])
+            if call.state == "running" and (call.task in slow or not slow)
+        ]
+        places = Counter(
+            (call.task, place)
+            for call in sorted(calls, key=lambda call: call.task != self._cause.task)[:_MAX_STACKS]
+            if (place := locate(inspect_running_task(app, call.id, call.worker).stack)).text
+        )
+        for (task, place), count in places.most_common():
+            yield _Clue(
+                f"{task} is at {place.text}, in {count} of {format_count(places.total(), 'sampled call')}",
+                SUBTASK_FIX if place.awaits_task and count > places.total() / 2 else "",
+            )
+
+    def _task_errors(self) -> Iterator[_Clue]:
+        """Locate the error that a finding quotes, or else report a new error that is too rare to be a change."""
+        start, rows = self._since - _ONSET_ERROR_S, self._task_rows()
+        failing = next((it for it in self._findings if it.kind in ("failures", "letters-waiting")), None)
+        with closing(RunStore(self._plan.state, self._plan.folder)) as runs:
+            wanted = RunFilter(task=failing.task if failing else None, has_error=True, seen_after=start)
+            records = runs.find(wanted, _SAMPLE_SIZE)
+        routine = {
+            (row.task, row.activity.error.rpartition(".")[2]) for row in rows if row.at < start - _LEAD_S / 3
+        }
+        records = [
+            each
+            for each in records
+            if each.run.mishap
+            and (each.run.description.task in self._tasks or each.run.description.queue in self._queues)
+            and (failing or (each.run.description.task, each.run.mishap.exception_name) not in routine)
+        ]
+        if (common := most_common_error(records)) is None:
+            return
+        tasks = sorted({each.run.description.task or "a task" for each in common.records})
+        text = (
+            f"{format_count(len(common.records), 'recent call')} of {format_short_name_list(tasks)} raised "
+        )
+        is_quoted = any(each.quoted_error == common.text for each in self._findings)
+        text += (is_quoted and common.name) or common.text
+        if place := common.location.text:
+            text += f" at {place}"
+        if recovered := sum(each.outcome.state == "succeeded" for each in common.records):
+            text += f"; {recovered} of them succeeded in a later attempt"
+        kind, fix = classify_error(common.text), ""
+        if common.location.awaits_task:
+            fix = SUBTASK_FIX if self._kind == "failures" and self._has_backlog else ""
+        elif kind and self._kind in _BACKLOGS:
+            fix = f"start from the new error: {kind.fix}; otherwise {self._cause.fix}"
+        yield _Clue(text, fix, quoted_error=common.text)
+
+    def _slots(self) -> Iterator[_Clue]:
+        if not self._has_backlog or self._kind not in _BACKLOGS:
+            return
+        sizes = {name: vitals.slots for name, vitals in self._vitals().items()}
+        live = set(filter(self._is_involved, self._snapshot.live_worker_names()))
+        if not sizes or not all(sizes.values()) or live - sizes.keys():
+            return
+        slots, fix = sum(sizes.values()), ""
+        text = f"{format_count(len(sizes), 'worker', 'has', 'have')} {format_count(slots, 'slot')}"
+        pools = [pool for pool in self._plan.pools.values() if self._queues & set(pool.queues)]
+        planned = sum(
+            pool.concurrency * pool.replica_range.min
+            for pool in pools
+            if isinstance(pool.concurrency, int) and pool.autoscale is None
+        )
+        if slots < planned:
+            text += f", and the plan specifies {planned}"
+            fix = "restore the missing workers or slots, and find the command or setting that removed them"
+        elif (
+            self._kind == "slots"
+            and not any(each.running for each in self._vitals().values())
+            and slots >= 1.5 * float(self._cause.facts["now"] or 0)
+        ):
+            text += ", so the time is lost between tasks"
+            fix = (
+                "look for pool processes that restart often (max_tasks_per_child, max_memory_per_child), "
+                "slow signal handlers, or a slow network to the broker or the result backend"
+            )
+        yield _Clue(text, fix)
+
+    def _load(self) -> Iterator[_Clue]:
+        """Name the task whose share of the workers' time has grown most."""
+        if not self._has_backlog:
+            return
+        pools = [pool for pool in self._plan.pools.values() if self._queues & set(pool.queues)]
+        queues = self._queues.union(*(pool.queues for pool in pools))
+        before, after = defaultdict[str, float](float), defaultdict[str, float](float)
+        for row in self._task_rows():
+            if row.queue in queues and row.activity.run_s:
+                (after if row.at >= self._since else before)[row.task] += row.activity.run_s
+        before_s, after_s = sum(before.values()), sum(after.values())
+        for task, run_s in after.items() if before_s and after_s >= _LEAD_S / 3 else ():
+            share, usual = run_s / after_s, before[task] / before_s
+            if share - usual >= 0.3:
+                yield _Clue(
+                    f"{task} takes {share:.0%} of the workers' time, compared with {usual:.0%} before"
+                )
+
+    def _newcomers(self, field: str) -> dict[str, int]:
+        """Return the tasks or releases that first ran near the onset, with that time."""
+        rows, first = self._task_rows(), dict[str, int]()
+        for row in rows:
+            if (name := getattr(row, field)) and (row.activity.started or row.activity.attempts):
+                first.setdefault(name, row.at)
+        return {
+            name: at
+            for name, at in first.items()
+            if self._is_near_onset(at) and at >= rows[0].at + _WARM_UP_S
+        }
+
+    def _new_tasks(self) -> Iterator[_Clue]:
+        known = self._tasks | {each.facts.get("preceded by") for each in self._findings}
+        new = {
+            task: at
+            for task, at in self._newcomers("task").items()
+            if task not in known and at <= self._since + FINE.interval_s
+        }
+        is_open = self._kind in ("failures", "slower", "faster", "task-stuck") and not any(
+            each.facts.keys() & {"release", "workers", "preceded by"} for each in self._findings
+        )
+        for task, at in new.items():
+            fix = f"check whether {task} has changed or used up something that these calls need; otherwise "
+            yield _Clue(
+                f"{task} started {self._ago(at)}, about when this began, and had not run in the recent past",
+                fix + self._cause.fix if is_open and len(new) == 1 else "",
+            )
+
+    def _deploys(self) -> Iterator[_Clue]:
+        for release, at in self._newcomers("release").items():
+            if release not in self._cause.title:
+                yield _Clue(f"release {release} first ran a task {self._ago(at)}, about when this began")
+
+    def _restarts(self) -> Iterator[_Clue]:
+        rows, now = self._task_rows(), self._snapshot.now
+        earliest = max(self._since - _LEAD_S, rows[0].at + _WARM_UP_S) if rows and self._onset else now
+        starts = {
+            name: now - it.up_s for name, it in self._vitals().items() if it.up_s and now - it.up_s > earliest
+        }
+        if near := [name for name, at in starts.items() if self._is_near_onset(at)]:
+            yield _Clue(
+                f"{format_short_name_list(near)} started {self._ago(starts[near[0]])}, about when this began, "
+                "so the settings or the number of workers may have changed"
+            )
+        if later := [name for name in starts if name not in near]:
+            yield _Clue(
+                f"{format_short_name_list(later)} started {self._ago(starts[later[0]])}, after this began"
+            )
+
+    def _other_incidents(self) -> Iterator[_Clue]:
+        for other in self._others:
+            if (at := _onset_of(other, self._snapshot.now)) and self._is_near_onset(at):
+                yield _Clue(f'"{other.title}" began {self._ago(at)}, and may be related')
