@@ -29,12 +29,13 @@ from simulation.scenario import (
 )
 
 HERE = Path(__file__).parent
-#: The coordination store. With "postgres-broker", the broker and the results are in the same database.
-STORES = ("sqlite", "redis", "postgres", "postgres-broker")
+#: The coordination store. With "-broker", the broker is in the same database.
+STORES = ("sqlite", "redis", "redis-broker", "postgres", "postgres-broker")
 #: The seeds that CI runs on each store.
 SEEDS = {
     "sqlite": range(18),
-    "redis": range(18, 49),
+    "redis": [18, *range(20, 31), 32, *range(35, 49)],
+    "redis-broker": [19, 31, 33, 34],
     "postgres": range(74, 77),
     "postgres-broker": range(6, 12),
 }
@@ -50,7 +51,7 @@ def simulate(request, tmp_path) -> Callable[..., list[dict]]:
 
     def run(store: str, *arguments: object) -> list[dict]:
         url = ""
-        if store == "redis":
+        if store.startswith("redis"):
             url = request.getfixturevalue("redis_server").database(13)
         elif store != "sqlite":
             url = request.getfixturevalue("postgres_server").new_database()
@@ -152,14 +153,9 @@ def test_a_crash_in_replace_repeats_no_step_of_the_replacement(simulate):
     assert_no_violations("sqlite", simulate("sqlite", 417))
 
 
-def test_streams_and_rates_by_cost_keep_the_guarantees(simulate):
-    seeds = range(FIRST_SEED_WITH_STREAMS, FIRST_SEED_WITH_STREAMS + 2)
-    assert_no_violations("redis", simulate("redis", *seeds))
-
-
-def test_calls_with_their_own_serializer_arrive_unchanged(simulate):
-    seeds = range(FIRST_SEED_WITH_ENCODINGS, FIRST_SEED_WITH_ENCODINGS + 2)
-    assert_no_violations("redis", simulate("redis", *seeds))
+def test_streams_costs_serializers_and_stored_payloads_keep_the_guarantees(simulate):
+    seeds = [first + n for first in (FIRST_SEED_WITH_STREAMS, FIRST_SEED_WITH_ENCODINGS) for n in range(2)]
+    assert_no_violations("redis", simulate("redis", *seeds, *SEEDS_WITH_PAYLOADS[:2]))
 
 
 @pytest.mark.full
@@ -168,12 +164,9 @@ def test_a_fault_at_a_checkpoint_keeps_the_guarantees(simulate, store):
     assert_no_violations(store, faults_at_hand_offs(simulate, store, "steps", is_exhaustive=False))
 
 
-def test_calls_that_are_stored_by_reference_keep_the_guarantees(simulate):
-    assert_no_violations("redis", simulate("redis", *SEEDS_WITH_PAYLOADS[:2]))
-
-
-def test_a_seed_always_gives_the_same_history(simulate):
-    assert simulate("redis", 3, 8) == simulate("redis", 8, 3)[::-1]
+@pytest.mark.parametrize("store", ["redis", pytest.param("redis-broker", marks=pytest.mark.full)])
+def test_a_seed_always_gives_the_same_history(simulate, store):
+    assert simulate(store, 3, 8) == simulate(store, 8, 3)[::-1]
 
 
 @pytest.mark.full

@@ -32,11 +32,10 @@ def simulate(scenario: Scenario, directory: Path, url: str, arguments: argparse.
     gc.disable()  # finalizers would run at unpredictable moments
     scheduler.seed_randomness(scenario.seed)
     faults.INJECTOR.latency.seed(scenario.seed)
-    faults.reset_server(url)
+    faults.reset_server(url, is_broker=arguments.store.endswith("-broker"))
     os.environ["SIMULATION_KEYS"] = system.new_encryption_key()
     coordination = url or f"sqlite:///{directory}/coordination.db"
-    is_all_postgres = arguments.store == "postgres-broker"
-    simulation = world.World(system.Deployment(scenario, directory, coordination, is_all_postgres))
+    simulation = world.World(system.Deployment(scenario, directory, coordination, arguments.store))
     history = simulation.history
     logging.root.handlers = [world.LogRecorder(history) if arguments.logs else logging.NullHandler()]
     logging.root.setLevel(logging.INFO if arguments.logs else logging.CRITICAL)
@@ -69,7 +68,7 @@ def simulate_in_fork(scenario: Scenario, url: str, arguments: argparse.Namespace
 
 
 def start_server(store: str, servers: ExitStack) -> str:
-    if store == "redis":
+    if store.startswith("redis"):
         directory = servers.enter_context(tempfile.TemporaryDirectory())
         return servers.enter_context(running_redis(Path(directory))).url
     return servers.enter_context(running_postgres()).new_database() if store != "sqlite" else ""
@@ -82,9 +81,9 @@ def main() -> int:
     )
     parser.add_argument(
         "--store",
-        choices=("sqlite", "redis", "postgres", "postgres-broker"),
+        choices=("sqlite", "redis", "redis-broker", "postgres", "postgres-broker"),
         default="sqlite",
-        help="the coordination store; postgres-broker also keeps the broker and the results there",
+        help="the coordination store; with -broker, the broker is there too",
     )
     parser.add_argument(
         "--url", help="use this coordination store, and erase it, instead of starting a server"

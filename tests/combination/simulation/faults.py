@@ -10,6 +10,7 @@ import fcntl
 import os
 import random
 import re
+import socket
 import sqlite3
 import time
 from collections.abc import Callable, Iterator
@@ -67,13 +68,20 @@ function redis.call(command, ...)
 end
 """
 
+#: ARGV: seconds, microseconds, databases. An expiry that no script has set is on the real clock, and is left to it.
 _SET_REDIS_CLOCK = f"""
-redis.call('HSET', '{_CLOCK_KEY}', 's', ARGV[1], 'us', ARGV[2])
-for _, key in ipairs(redis.call('KEYS', '*')) do
-  local at = redis.call('PEXPIRETIME', key)
-  if at > 0 and at <= ARGV[1] * 1000 + ARGV[2] / 1000 then redis.call('DEL', key) end
+for database = 3, #ARGV do
+  redis.call('SELECT', ARGV[database])
+  redis.call('HSET', '{_CLOCK_KEY}', 's', ARGV[1], 'us', ARGV[2])
+  for _, key in ipairs(redis.call('KEYS', '*')) do
+    local at = redis.call('PEXPIRETIME', key)
+    if at >= {EPOCH} * 1000 and at <= ARGV[1] * 1000 + ARGV[2] / 1000 then redis.call('DEL', key) end
+  end
 end
 """
+_SCRIPT_CALL = re.compile(rb"EVALSHA\r\n\$40\r\n(\w+)")
+#: The two commands that can follow the broker's fetch script start with this.
+_TRACKING = b"*3\r\n$6\r\nCLIENT\r\n$7\r\nCACHING"
 
 _RESET_POSTGRES = """
 DROP SCHEMA IF EXISTS public, simulation, broker_1, broker_2, broker_3 CASCADE;
@@ -113,6 +121,8 @@ class Injector:
     on_fault: Callable[[str, str], object] = lambda kind, store: None
     latency: random.Random = field(default_factory=random.Random)
     set_server_clock: Callable[[float], object] = lambda epoch: None
+    #: If Redis is the broker, a connection on which to wait for its notifications.
+    redis_broker: socket.socket | None = None
     hand_offs: int = 0
     in_flight: int = 0
     _server_time: float = -1.0
@@ -182,14 +192,20 @@ def install() -> None:
     _release_file_locks_at_death()
 
 
-def reset_server(url: str) -> None:
+def reset_server(url: str, *, is_broker: bool) -> None:
     """Empty the coordination store at `url`, and put it on the simulated clock."""
     if url.startswith("redis"):
         client = redis.Redis.from_url(url, client_name=_HARNESS)
-        client.flushdb()
+        address = client.get_connection_kwargs()
+        databases = range(address["db"], address["db"] + (3 if is_broker else 1))
+        for database in databases:
+            client.eval("redis.call('SELECT', ARGV[1]); redis.call('FLUSHDB')", 0, database)
         INJECTOR.set_server_clock = lambda epoch: client.eval(
-            _SET_REDIS_CLOCK, 0, *divmod(round(epoch * 1_000_000), 1_000_000)
+            _SET_REDIS_CLOCK, 0, *divmod(round(epoch * 1_000_000), 1_000_000), *databases
         )
+        if is_broker:
+            INJECTOR.redis_broker = socket.create_connection((address["host"], address["port"]))
+            SCHEDULER.are_sockets_settled = True
     elif url.startswith("postgresql"):
         connection: Any = psycopg.connect(url, autocommit=True)
         connection.pgconn.exec_(_RESET_POSTGRES.format(database=connection.info.dbname).encode())
@@ -331,6 +347,29 @@ def _disconnect(connection: Any) -> None:
         connection.close()
 
 
+def _reach_redis() -> None:
+    """If one server is both the broker and the store, an outage of either affects both."""
+    if INJECTOR.redis_broker is not None:
+        INJECTOR.reach("broker", redis.ConnectionError)
+    INJECTOR.reach("coordination", redis.ConnectionError)
+
+
+def _finish_redis_iteration() -> None:
+    """Wait until a Redis broker has sent the notifications of every request that it has started to answer."""
+    if INJECTOR.redis_broker is not None:
+        INJECTOR.redis_broker.sendall(b"PING\r\n")
+        INJECTOR.redis_broker.recv(16)
+
+
+def _hand_off_to_redis(call: Callable[[], T]) -> T:
+    def commit() -> T:
+        reply = call()
+        _finish_redis_iteration()
+        return reply
+
+    return INJECTOR.hand_off("coordination", commit, redis.ConnectionError)
+
+
 def _intercept_redis() -> None:
     from celeriac.stores.scripts import LuaScript
 
@@ -341,37 +380,49 @@ def _intercept_redis() -> None:
         _scripts[script.sha] = script.text
 
     LuaScript.__init__ = define_intercepted
+    from celeriac.transports.redis import pushing
+
+    loaded: set[bytes] = set()
+    push = pushing._execute_raw_transaction
     base = redis.connection.AbstractConnection
     send, read = base.send_packed_command, base.read_response
 
     def send_intercepted(connection: Any, command: Any, check_health: bool = True) -> None:
         if connection.client_name == _HARNESS:
             return send(connection, command, check_health)
-        INJECTOR.reach("coordination", redis.ConnectionError)
-        if not (isinstance(command, list) and b"EVAL" in bytes(command[0][:20])):
-            return send(connection, command, check_health)
-
-        def call() -> Any:
+        _reach_redis()
+        packet = b"".join(command) if isinstance(command, list) else b""
+        is_tracked, found = _TRACKING in packet, _SCRIPT_CALL.search(packet)
+        if found is None or found[1] not in _scripts:  # kombu's scripts only maintain bindings.
             send(connection, command, check_health)
-            try:
-                return read(connection)
-            except redis.exceptions.NoScriptError:
-                # The server's cache depends on earlier scenarios, so a miss must not count as a hand-off.
-                packet = b"".join(command)
-                text = next(text for sha, text in _scripts.items() if sha in packet)
-                send(connection, connection.pack_command("SCRIPT", "LOAD", text))
-                read(connection)
-                return call()
+            for _ in range(2):  # The first PING may be answered before the command.
+                _finish_redis_iteration()
+            return None
 
-        connection.replies = [INJECTOR.hand_off("coordination", call, redis.ConnectionError)]
+        if found[1] not in loaded:
+            # The server's cache depends on earlier scenarios, so a miss must not count as a hand-off.
+            send(connection, connection.pack_command("SCRIPT", "LOAD", _scripts[found[1]]))
+            read(connection)
+            loaded.add(found[1])
+
+        def call() -> list[Any]:
+            send(connection, command, check_health)
+            return [read(connection) for _ in range(3 if is_tracked else 1)]
+
+        connection.replies = _hand_off_to_redis(call)
         return None
+
+    def push_intercepted(*arguments: Any) -> bytes:
+        _reach_redis()
+        return _hand_off_to_redis(lambda: push(*arguments))
 
     def read_intercepted(connection: Any, *args: Any, **options: Any) -> Any:
         replies = getattr(connection, "replies", None)
-        return replies.pop() if replies else read(connection, *args, **options)
+        return replies.pop(0) if replies else read(connection, *args, **options)
 
     base.send_packed_command = send_intercepted
     base.read_response = read_intercepted
+    pushing._execute_raw_transaction = push_intercepted
 
 
 def _release_file_locks_at_death() -> None:

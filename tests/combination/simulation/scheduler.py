@@ -71,6 +71,8 @@ class Scheduler:
         self.now = 0.0
         self.variables: list[ProcessVariable] = []
         self.errors: list[str] = []
+        #: Whether the server has always sent everything that it is going to, so that no socket needs a real wait.
+        self.are_sockets_settled = False
         self._hub = getcurrent()
         self._process: Process | None = None
         self._runnable: deque[tuple[Fiber, int]] = deque()
@@ -217,7 +219,7 @@ class Lock:
 
 
 class Poll:
-    """Replaces `select.poll`. Pipes wait in simulated time. TCP sockets lead to real servers and really wait."""
+    """Replaces `select.poll`. Pipes wait in simulated time. TCP sockets really wait, unless they are settled."""
 
     def __init__(self) -> None:
         self._poller = _real_poll()
@@ -233,7 +235,7 @@ class Poll:
         self._poller.register(source, *events)
 
     def poll(self, timeout_ms: float | None = None) -> list[tuple[int, int]]:
-        if self._has_socket:
+        if self._has_socket and (timeout_ms == 0 or not SCHEDULER.are_sockets_settled):
             return self._poller.poll(timeout_ms)
         if self._poller.poll(0):
             SCHEDULER.wait(0)

@@ -43,7 +43,7 @@ from celeriac.schedule.sending import SchedulePublisher
 from celeriac.schedule.slots import DeclaredSchedule
 from celeriac.security.encryption import new_key
 from celeriac.steps import read_progress
-from celeriac.stores import postgres_connection, postgres_pool
+from celeriac.stores import postgres_connection, postgres_pool, redis_connection
 from celeriac.stores import redis as redis_store
 from celeriac.stores import sql as sql_store
 from celeriac.system import deadlines
@@ -66,7 +66,8 @@ _PRELOADED_PACKAGES = [
         f"celeriac.{name}"
         for name in ("app", "backends", "control", "coordination", "flow", "publish", "worker")
     ),
-    *("celeriac.transports.sqlite", "celeriac.transports.postgres", "celeriac.security", "celery.worker"),
+    *(f"celeriac.transports.{name}" for name in ("sqlite", "postgres", "redis")),
+    *("celeriac.security", "celery.worker"),
 ]
 _PRELOADED_MODULES = [
     *("alembic.command", "alembic.config", "sqlalchemy.dialects.sqlite", "sqlalchemy.dialects.postgresql"),
@@ -83,6 +84,7 @@ def install() -> None:
         importlib.import_module(name)
     # These timeouts run in real time, so a stall of the machine would be a fault that no scenario has planned.
     redis_store.CONNECT_TIMEOUT_S = redis_store.ANSWER_TIMEOUT_S = sql_store.CONNECT_TIMEOUT_S = 120
+    redis_connection.DeadlineMixin._timeout_s = lambda *_: 120
     postgres_connection.TRANSACTION_SETTINGS["idle_in_transaction_session_timeout"] = "0"
     rules.LINE_LENGTH = 2  # Scenarios are small, and must still park tasks at named rates.
     tables._SET_TIMEOUTS = "SET LOCAL lock_timeout = '20s'"
@@ -139,19 +141,27 @@ class Deployment:
     """One version of the plan and the code.
 
     Attributes:
-        is_all_postgres: Whether the broker, the results and the application's transactions use the coordination
-            store's PostgreSQL database. Otherwise they use SQLite files.
+        store: With "postgres-broker", the broker, the results and the application's transactions use the coordination
+            store's database. With "redis-broker", only the broker does, and a move takes the store along. Everything
+            else is in SQLite files.
     """
 
     scenario: Scenario
     directory: Path
     coordination: str
-    is_all_postgres: bool
+    store: str
     broker_number: int = 1
     changes: tuple[str, ...] = ()
 
     @property
+    def is_all_postgres(self) -> bool:
+        return self.store == "postgres-broker"
+
+    @property
     def broker(self) -> str:
+        if self.store == "redis-broker":
+            server, _, database = self.coordination.rpartition("/")
+            return f"{server}/{int(database) + self.broker_number - 1}"
         if self.is_all_postgres:
             return f"{self.coordination}?schema=broker_{self.broker_number}"
         return f"sqlite:///{self.directory}/broker-{self.broker_number}.db"
@@ -175,7 +185,8 @@ class Deployment:
         scenario = self.scenario
         lines = [
             '[celeriac]\nname = "shop"',
-            f'broker = "{self.broker}"\ncoordination = "{self.coordination}"',
+            f'broker = "{self.broker}"',
+            "" if self.store == "redis-broker" else f'coordination = "{self.coordination}"',
             f'results = "{self.results}"\nstate = "sqlite:///{self.directory}/records.db"',
             f'[queues.{QUEUE}]\n[pools.main]\nqueues = ["{QUEUE}"]\nexecutor = "threads"',
             "[sending]",
