@@ -280,7 +280,13 @@ class PermitStore(Protocol):
 
 
 class GateLimit(NamedTuple):
-    """A limit that a message must pass, with its group if it is parked there and its reservation time if not."""
+    """One concurrency limit that the broker applies to a message.
+
+    Attributes:
+        applicant: The limit, its capacity, and the task's ticket and place.
+        group: The label under which the task is counted if the limit is full and parks it.
+        reserve_for: How long the task's reservation lasts once the limit has let it pass.
+    """
 
     applicant: ConcurrencyPermitRequest
     group: str
@@ -310,7 +316,17 @@ class BrokerPermitStore(PermitStore, Protocol):
     def release_and_publish(
         self, permits: Sequence[Permit], reserve_for: timedelta, ready_lists: tuple[str, ...]
     ) -> list[ParkedMessage]:
-        """Like `release`, but queue the next tasks itself if a gate has parked them for one of these lists."""
+        """Release permits, and move the next tasks to the broker in the same atomic step.
+
+        A task is moved if a gate has parked it, it has no further limit to pass, and its list is in `ready_lists`.
+
+        Args:
+            reserve_for: How long the permits stay reserved for the same tasks, as in `release`.
+            ready_lists: The keys of the broker's lists to which the store may write.
+
+        Returns:
+            The other released tasks, which the caller must publish and confirm.
+        """
 
 
 def summarize_parked_positions(places: Mapping[str, Sequence[int]], reached: int) -> list[ParkedGroupSummary]:

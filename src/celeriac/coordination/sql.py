@@ -29,10 +29,11 @@ from sqlalchemy import (
 )
 from sqlalchemy.exc import DBAPIError
 
+from celeriac.coordination.access_sql import DatabaseAccessors
 from celeriac.coordination.clock import StoreClock
 from celeriac.coordination.document_reader import EXPIRED_TABLES_QUERY
 from celeriac.coordination.permits import PermitStore
-from celeriac.coordination.permits_sql import DatabaseAccessors, SqlPermitStore
+from celeriac.coordination.permits_sql import SqlPermitStore
 from celeriac.coordination.protocol import (
     ABSENT,
     MARKER,

@@ -56,7 +56,11 @@ class DirectRoute:
         message.gate = self._permits.build_gate(limits, encode_record_ending(with_deduplication_key(message)))
 
     def note_handed_off(self, messages: Sequence[TaskMessage]) -> None:
-        """Let later releases write to the lists of these messages. A script must be given its keys in advance."""
+        """Remember the broker's lists to which this process has just published released tasks.
+
+        A Redis script may only write to keys that its caller names, and a worker does not know the queue and priority
+        of the next task. It therefore publishes the first task of each list itself, and names that list from then on.
+        """
         if messages and self._is_available:
             lists = self._context.ready_lists_of([message for message in messages if not message.exchange])
             self._ready_lists = tuple(dict.fromkeys([*lists, *self._ready_lists]))[:_MAX_READY_LISTS]

@@ -1,0 +1,184 @@
+"""One limit inside a SQL transaction: its permits, its reservations and the release of its next tasks."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from datetime import timedelta
+from typing import Any
+
+from sqlalchemy import Connection, bindparam, select, text
+
+from celeriac.coordination.access_sql import DatabaseAccessors
+from celeriac.coordination.permit_rows_sql import (
+    FIRST_PARKED,
+    LINE_ORDER,
+    LOAD_ACTIVE,
+    NOT_RUNNING,
+    PARKED,
+    ActiveRow,
+    parse_parked_messages,
+)
+from celeriac.coordination.permits import (
+    IDLE_SWEEP_AFTER,
+    MAX_HANDOFFS,
+    REFUSED,
+    RESEND_AFTER,
+    ParkedMessage,
+)
+from celeriac.coordination.tables import limits, permits
+
+_row = permits.c
+_FIRST_PLACE = (
+    select(_row.place).where(_row.limit_name == bindparam("name"), PARKED).order_by(*LINE_ORDER).limit(1)
+)
+_ONE_ROW = (
+    _row.limit_name == bindparam("name"),
+    _row.who == bindparam("ticket"),
+    _row.is_running == bindparam("running"),
+)
+_DELETE_ROW = permits.delete().where(*_ONE_ROW)
+_LOAD_MESSAGE = select(_row.message).where(*_ONE_ROW)
+_UPDATE_WAITING = permits.update().where(
+    _row.limit_name == bindparam("name"), _row.who.in_(bindparam("tickets")), NOT_RUNNING
+)
+_SET_SWEEP_TIME = limits.update().where(limits.c.name == bindparam("limit"))
+_DELETE_LIMIT = limits.delete().where(limits.c.name == bindparam("limit"))
+# These are text, because SQLAlchemy 2.0 compiles an ON CONFLICT clause again for every execution.
+_LOCK = """
+INSERT INTO celeriac_limits (name, most, look_at) VALUES (:name, coalesce(:capacity, 0), {now} + :idle_s)
+ON CONFLICT (name) DO UPDATE SET most = coalesce(:capacity, celeriac_limits.most)
+RETURNING most, look_at, {now}
+"""
+_LOCK_IN_SQLITE = text(_LOCK.format(now=":now"))
+_LOCK_IN_POSTGRES = text(_LOCK.format(now="date_part('epoch', clock_timestamp())"))
+_UPSERT_ROW = text("""
+INSERT INTO celeriac_permits (limit_name, who, is_running, run, place, lapses_at, message, task_group)
+VALUES (:limit_name, :who, :is_running, :run, :place, :lapses_at, :message, :task_group)
+ON CONFLICT (limit_name, who, is_running) DO UPDATE SET run = excluded.run, place = excluded.place,
+  lapses_at = excluded.lapses_at, message = excluded.message, task_group = excluded.task_group
+""")
+_EMPTY_ROW = {**dict.fromkeys(permits.c.keys()), "is_running": False}
+
+
+class LockedLimit:
+    """A limit with its permits and reservations. Its row is locked until the transaction ends.
+
+    Args:
+        capacity: Its new capacity, or None to keep the stored one.
+    """
+
+    def __init__(
+        self, database: DatabaseAccessors, connection: Connection, name: str, capacity: int | None
+    ) -> None:
+        self._execute = connection.execute
+        self.name = name
+        lock, values = (
+            _LOCK_IN_POSTGRES,
+            {"name": name, "capacity": capacity, "idle_s": IDLE_SWEEP_AFTER.total_seconds()},
+        )
+        if connection.dialect.name == "sqlite":
+            lock, values["now"] = _LOCK_IN_SQLITE, database.now(connection)
+        # The time is read after the wait for the lock, which may have been long.
+        self.capacity, self._sweep_at, self.now = self._execute(lock, values).one()
+        rows = [ActiveRow(*row) for row in self._execute(LOAD_ACTIVE, {"name": name})]
+        self.running = {row.ticket: row for row in rows if row.is_running}
+        self.reserved = {row.ticket: row for row in rows if not row.is_running}
+
+    @property
+    def free_permit_count(self) -> int:
+        return int(self.capacity) - len(self.running) - len(self.reserved)
+
+    def first_parked_task_position(self) -> int | None:
+        place: int | None = self._execute(_FIRST_PLACE, {"name": self.name}).scalar()
+        return place
+
+    def read_parked_message(self, ticket: str) -> bytes:
+        return bytes(
+            self._execute(_LOAD_MESSAGE, self._row_key_parameters(ticket, is_running=False)).scalar_one()
+        )
+
+    def upsert_rows(self, rows: Sequence[Mapping[str, Any]]) -> None:
+        """Insert or replace rows. Omitted columns become NULL."""
+        if rows:
+            self._execute(_UPSERT_ROW, [{**_EMPTY_ROW, "limit_name": self.name, **row} for row in rows])
+
+    def add_reservations(self, tickets: Iterable[str], ttl: timedelta, run: str | None = None) -> None:
+        until = self.now + ttl.total_seconds()
+        rows = {ticket: ActiveRow(ticket, False, run, None, until, False) for ticket in tickets}
+        self.upsert_rows([{"who": ticket, "run": run, "lapses_at": until} for ticket in rows])
+        self.reserved.update(rows)
+
+    def write_permit_lease(self, ticket: str, run: str | None, seconds: float, grace_ms: int | None) -> None:
+        until = self.now + seconds
+        self.upsert_rows(
+            [{"who": ticket, "is_running": True, "run": run, "place": grace_ms, "lapses_at": until}]
+        )
+        self.running[ticket] = ActiveRow(ticket, True, run, grace_ms, until, False)
+
+    def delete_row(self, row: ActiveRow) -> None:
+        self._execute(_DELETE_ROW, self._row_key_parameters(row.ticket, is_running=row.is_running))
+        del (self.running if row.is_running else self.reserved)[row.ticket]
+
+    def remove_reservation(self, ticket: str, place: int | None) -> bool:
+        """Remove a reservation. A hand-off of another message with this ticket stays: it has another place."""
+        row = self.reserved.get(ticket)
+        if row is None:
+            return False
+        if row.has_message and (place is None or str(place).encode() not in self.read_parked_message(ticket)):
+            return False
+        self.delete_row(row)
+        return True
+
+    def expire_leases(self) -> None:
+        for row in [row for row in self.running.values() if row.expires_at <= self.now]:
+            if row.place is None:
+                self.delete_row(row)
+            else:
+                self.write_permit_lease(row.ticket, row.run, row.place / 1000, None)
+
+    def release_tasks_for_free_permits(self, *, expire: bool = False) -> list[ParkedMessage]:
+        self.expire_leases()
+        handoffs: list[ParkedMessage] = []
+        for row in [row for row in self.reserved.values() if row.expires_at <= self.now]:
+            if row.has_message:
+                if len(handoffs) < MAX_HANDOFFS:
+                    handoffs.append(
+                        ParkedMessage(self.name, row.ticket, self.read_parked_message(row.ticket))
+                    )
+            elif expire or row.run == REFUSED:
+                self.delete_row(row)
+        available = min(self.free_permit_count, MAX_HANDOFFS - len(handoffs))
+        if available > 0:
+            handoffs += parse_parked_messages(
+                self._execute(FIRST_PARKED, {"name": self.name, "count": available})
+            )
+        if handoffs:
+            until, tickets = self.now + RESEND_AFTER.total_seconds(), [item.ticket for item in handoffs]
+            self._execute(_UPDATE_WAITING, {"name": self.name, "tickets": tickets, "lapses_at": until})
+            self.reserved.update({item: ActiveRow(item, False, None, None, until, True) for item in tickets})
+        active = [*self.running.values(), *self.reserved.values()]
+        if not active:
+            self.delete_if_unused()
+        elif any(row.has_message for row in active) or self.first_parked_task_position() is not None:
+            self.schedule_sweep_at(min(row.expires_at for row in active))
+        else:
+            self.schedule_sweep_at(self.now + IDLE_SWEEP_AFTER.total_seconds())
+        return handoffs
+
+    def schedule_sweep_at(self, sweep_at: float) -> None:
+        if sweep_at != self._sweep_at:
+            self._sweep_at = sweep_at
+            self._execute(_SET_SWEEP_TIME, {"limit": self.name, "look_at": sweep_at})
+
+    def schedule_sweep_within(self, delay: timedelta) -> None:
+        self.schedule_sweep_at(min(self._sweep_at, self.now + delay.total_seconds()))
+
+    def is_unused(self) -> bool:
+        return not self.running and not self.reserved and self.first_parked_task_position() is None
+
+    def delete_if_unused(self) -> None:
+        if self.is_unused():
+            self._execute(_DELETE_LIMIT, {"limit": self.name})
+
+    def _row_key_parameters(self, ticket: str, *, is_running: bool) -> dict[str, Any]:
+        return {"name": self.name, "ticket": ticket, "running": is_running}

@@ -1,0 +1,257 @@
+"""The operations of the SQL permit store that only read, and lock nothing."""
+
+from __future__ import annotations
+
+import math
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any, TypeVar
+
+from sqlalchemy import ColumnElement, Connection, bindparam, exists, func, or_, select
+
+from celeriac.coordination.access_sql import DatabaseAccessors
+from celeriac.coordination.parked_sql import (
+    count_parked_by_limit,
+    read_next_of_group,
+    read_next_parked,
+    summarize_groups,
+)
+from celeriac.coordination.permit_rows_sql import (
+    ACTIVE_COLUMNS,
+    FIRST_PARKED,
+    LINE_ORDER,
+    LOAD_ACTIVE,
+    PARKED,
+    RESERVED,
+    RUNNING,
+    STORED,
+    ActiveRow,
+    parse_parked_messages,
+    split_into_chunks,
+)
+from celeriac.coordination.permits import (
+    ALIAS_SEPARATOR,
+    REFUSED,
+    Classify,
+    LimitDueForSweep,
+    LimitUsage,
+    ParkedGroupSummary,
+    ParkedMessage,
+    summarize_parked_positions,
+)
+from celeriac.coordination.tables import IS_HANDOFF, IS_PARKED, limits, permits
+
+T = TypeVar("T")
+_row = permits.c
+
+
+class SqlPermitReader:
+    """The read-only part of the `PermitStore` protocol on SQLite and PostgreSQL."""
+
+    def __init__(self, database: DatabaseAccessors) -> None:
+        self._database = database
+
+    def limits_due_for_sweep(self, prefixes: Sequence[str], count: int) -> list[LimitDueForSweep]:
+        first = (
+            select(_row.place).where(_row.limit_name == limits.c.name, PARKED).order_by(*LINE_ORDER).limit(1)
+        )
+        other = permits.alias()
+        is_parked_elsewhere = exists().where(other.c.who == _row.who, other.c.lapses_at.is_(None))
+        with self._database.reading() as connection:
+            now = self._database.now(connection)
+            found = connection.execute(
+                select(
+                    limits.c.name,
+                    limits.c.most,
+                    first.with_only_columns(_row.task_group).scalar_subquery(),
+                    first.scalar_subquery(),
+                )
+                .where(
+                    # Without statistics, PostgreSQL uses the index only if the range has both ends.
+                    limits.c.look_at.between(0, now),
+                    or_(*(_starts_with_condition(limits.c.name, prefix) for prefix in prefixes)),
+                )
+                .order_by(limits.c.look_at)
+                .limit(count)
+            ).all()
+            active: dict[str, list[tuple[ActiveRow, bool]]] = defaultdict(list)
+            for names in split_into_chunks([row[0] for row in found]):
+                for state in (RUNNING, RESERVED):
+                    rows = select(_row.limit_name, is_parked_elsewhere, *ACTIVE_COLUMNS)
+                    for name, is_parked, *row in connection.execute(
+                        rows.where(_row.limit_name.in_(names), state)
+                    ):
+                        active[name].append((ActiveRow(*row), is_parked))
+        due = []
+        for name, capacity, group, first_place in found:
+            expired = [(row, is_parked) for row, is_parked in active[name] if row.expires_at <= now]
+            has_work = (first_place is not None and capacity > len(active[name])) or any(
+                row.is_running or row.has_message or row.run == REFUSED for row, _ in expired
+            )
+            ages = [
+                now - row.expires_at for row, is_parked in expired if not row.is_running and not is_parked
+            ]
+            due.append(LimitDueForSweep(name, group or "", first_place, has_work, max(ages, default=None)))
+        return due
+
+    def seconds_until_sweep(self, prefix: str) -> float:
+        query = select(func.min(limits.c.look_at) - self._database.clock())
+        ((left_s,),) = self._fetch_rows(query.where(_starts_with_condition(limits.c.name, prefix)))
+        return math.inf if left_s is None else float(left_s)
+
+    def read_limit_usage(self, names: Sequence[str]) -> list[LimitUsage]:
+        counts = [func.count(_row.who).filter(state) for state in (RUNNING, RESERVED, PARKED)]
+        query = (
+            select(limits.c.name, limits.c.most, *counts)
+            .outerjoin(permits, _row.limit_name == limits.c.name)
+            .group_by(limits.c.name, limits.c.most)
+        )
+        with self._database.reading() as connection:
+            rows = [
+                row
+                for item in split_into_chunks(names)
+                for row in connection.execute(query.where(limits.c.name.in_(item)))
+            ]
+        found = {row[0]: LimitUsage(*row) for row in rows}
+        return [found.get(name, LimitUsage(name, 0, 0, 0, 0)) for name in names]
+
+    def estimate_limit_usage(self, names: Sequence[str]) -> dict[LimitUsage, bool]:
+        holders = (
+            select(func.count()).where(_row.limit_name == limits.c.name, state).scalar_subquery()
+            for state in (RUNNING, RESERVED)
+        )
+        query = select(limits.c.name, limits.c.most, *holders)
+        found = {}
+        with self._database.reading() as connection:
+            for chunk in split_into_chunks(names):
+                sizes = count_parked_by_limit(connection, chunk)
+                for name, capacity, running, reserved in connection.execute(
+                    query.where(limits.c.name.in_(chunk))
+                ):
+                    parked, is_estimated = sizes.get(name, (0, False))
+                    found[LimitUsage(name, capacity, running, reserved, parked)] = is_estimated
+        return found
+
+    def running_and_reserved_tickets(self, limit: str) -> list[str]:
+        with self._database.reading() as connection:
+            rows = [ActiveRow(*row) for row in connection.execute(LOAD_ACTIVE, {"name": limit})]
+        return [row.ticket for row in sorted(rows, key=lambda row: (not row.is_running, row.expires_at))]
+
+    def active_limit_names(self, prefix: str, count: int) -> list[str]:
+        query = select(limits.c.name).where(_starts_with_condition(limits.c.name, prefix))
+        return [name for (name,) in self._fetch_rows(query.order_by(limits.c.name).limit(count))]
+
+    def count_active_limits(self) -> int:
+        return int(self._fetch_rows(select(func.count()).select_from(limits))[0][0])
+
+    def find_parked_task(self, task_id: str) -> tuple[ParkedMessage, int] | None:
+        # An alias has a suffix of hexadecimal digits, so it is in this range under every collation.
+        alias = task_id + ALIAS_SEPARATOR
+        is_alias = _row.who.between(alias, alias + "g") & _starts_with_condition(_row.who, alias)
+        query = STORED.add_columns(_row.place).where(IS_PARKED)
+        with self._database.reading() as connection:
+            found = (
+                connection.execute(query.where(_row.who == task_id)).first()
+                or connection.execute(query.where(is_alias)).first()
+            )
+            if found is None:
+                return None
+            limit, ticket, message, place = found
+            is_ahead = (_row.place < place) | ((_row.place == place) & (_row.who < ticket))
+            ahead = select(func.count()).where(_row.limit_name == limit, PARKED, is_ahead)
+            return ParkedMessage(limit, ticket, bytes(message)), connection.execute(ahead).scalar_one()
+
+    def first_parked_messages(self, limit: str, count: int) -> list[ParkedMessage]:
+        return parse_parked_messages(self._fetch_rows(FIRST_PARKED.params(name=limit, count=count)))
+
+    def iter_parked_messages(
+        self, prefix: str, groups: Sequence[str] | None = None
+    ) -> Iterator[ParkedMessage]:
+        if groups is not None:
+            # The tasks that release e689fc88 has parked have no group.
+            scans = (self._iter_pages(read_next_of_group, group) for group in (None, *groups))
+            return (stored for scan in scans for stored in scan if stored.limit.startswith(prefix))
+        # PostgreSQL expects few rows to match the bare comparison, and would then sort the table for each page.
+        has_prefix = func.coalesce(_starts_with_condition(_row.limit_name, prefix), False)
+        return self._iter_pages(read_next_parked, has_prefix)
+
+    def released_unconfirmed_tasks(self, prefix: str) -> list[ParkedMessage]:
+        return parse_parked_messages(
+            self._fetch_rows(STORED.where(IS_HANDOFF, _starts_with_condition(_row.limit_name, prefix)))
+        )
+
+    def groups_with_parked_tasks(self) -> list[str]:
+        # One index lookup for each group, where DISTINCT would read every row.
+        next_group_query = select(func.min(_row.task_group)).where(
+            IS_PARKED, _row.task_group > bindparam("after")
+        )
+        groups = [""]
+        with self._database.reading() as connection:
+            while (group := connection.execute(next_group_query, {"after": groups[-1]}).scalar()) is not None:
+                groups.append(group)
+        return groups[1:]
+
+    def limits_of_parked_group(self, group: str, count: int) -> list[str]:
+        query = select(_row.limit_name).where(IS_PARKED, _row.task_group == group)
+        return list(
+            dict.fromkeys(name for (name,) in self._fetch_rows(query.order_by(_row.place).limit(count)))
+        )
+
+    def summarize_parked_groups(
+        self, prefix: str, place: int, classify: Classify
+    ) -> list[ParkedGroupSummary]:
+        with self._database.reading() as connection:
+            rows = summarize_groups(connection, place)
+        places: dict[str, list[int]] = defaultdict(list)
+        if any(row[0] is None for row in rows):
+            for group, position in map(classify, self._parked_rows_without_group(prefix)):
+                places[group].append(position)
+        summaries = {item.group: item for item in summarize_parked_positions(places, place)}
+        for group, parked, first_place, reached, is_estimated in rows:
+            if group is not None and group.startswith(prefix):
+                other = summaries.get(group, ParkedGroupSummary(group, 0, first_place, 0))
+                summaries[group] = ParkedGroupSummary(
+                    group,
+                    parked + other.parked,
+                    min(first_place, other.first_place),
+                    reached + other.reached,
+                    is_estimated,
+                )
+        return list(summaries.values())
+
+    def count_parked_tasks(self, groups: Sequence[str]) -> int:
+        return int(self._fetch_rows(select(func.count()).where(IS_PARKED, _row.task_group.in_(groups)))[0][0])
+
+    def _parked_rows_without_group(self, prefix: str) -> Iterator[ParkedMessage]:
+        return self._iter_pages(
+            read_next_parked,
+            IS_PARKED & _row.task_group.is_(None) & _starts_with_condition(_row.limit_name, prefix),
+        )
+
+    def _iter_pages(
+        self, read_next: Callable[[Connection, T, Any], list[tuple[str, int, str]]], which: T
+    ) -> Iterator[ParkedMessage]:
+        chunk: list[tuple[str, int, str]] = []
+        while True:
+            with self._database.reading() as connection:
+                chunk = read_next(connection, which, chunk[-1] if chunk else None)
+            if not chunk:
+                return
+            query = STORED.add_columns(_row.lapses_at).where(_row.who.in_([ticket for _, _, ticket in chunk]))
+            found = {
+                (name, ticket): message
+                for name, ticket, message, until in self._fetch_rows(query)
+                if until is None
+            }
+            for name, _, ticket in chunk:
+                if (name, ticket) in found:
+                    yield ParkedMessage(name, ticket, bytes(found[name, ticket]))
+
+    def _fetch_rows(self, query: Any) -> Sequence[Any]:
+        with self._database.reading() as connection:
+            return connection.execute(query).all()
+
+
+def _starts_with_condition(column: ColumnElement[str], prefix: str) -> ColumnElement[bool]:
+    # SQLite's LIKE ignores case.
+    return func.substr(column, 1, func.length(prefix)) == prefix
