@@ -18,6 +18,7 @@ from celeriac.coordination.permits import (
     ParkTaskRequest,
     Permit,
     PermitStore,
+    Reservation,
     make_second_ticket_for_task,
 )
 from celeriac.errors import CoordinationError
@@ -449,3 +450,41 @@ def test_time_until_the_next_sweep_ignores_other_plans(permits: PermitStore) -> 
     assert permits.seconds_until_sweep(other.name) <= 0.061
     assert 300 < permits.seconds_until_sweep(own.name) <= 600.001
     assert permits.seconds_until_sweep("unused") == float("inf")
+
+
+def reserve_provisionally(queue: Queue, tasks: str) -> list[Reservation]:
+    assert all(queue.permits.reserve_permits([queue.applicant(task) for task in tasks], LONG, SHORT))
+    return [Reservation(queue.name, queue.ticket(task)) for task in tasks]
+
+
+@pytest.mark.parametrize("confirmed", [1, 2])
+def test_only_an_unconfirmed_reservation_ends_by_itself(
+    queue: Queue, eventually: Eventually, confirmed: int
+) -> None:
+    queue.capacity = confirmed + 2
+    queue.reserve("a")  # Sending it again must not make this one provisional.
+    tasks = "abc"[: confirmed + 1]
+    queue.permits.confirm_reservations(reserve_provisionally(queue, tasks + "d")[1:-1], LONG)
+    released = queue.park("ef") or eventually(lambda: queue.permits.release_next_parked_tasks(queue.name))
+    assert released == [queue.stored("e")]
+    assert set(queue.permits.running_and_reserved_tickets(queue.name)) == set(map(queue.ticket, tasks + "e"))
+
+
+def test_a_late_confirmation_changes_nothing(queue: Queue) -> None:
+    queue.capacity = 3
+    reservations = reserve_provisionally(queue, "abc")
+    assert queue.acquire("a") and queue.acquire("b")
+    queue.capacity = 1
+    queue.park("c")
+    queue.release("b")
+    queue.permits.confirm_reservations(reservations, LONG)
+    assert queue.read_limit_usage() == (1, 0, 1)
+    assert queue.release("a") == [queue.stored("c")]
+
+
+def test_a_task_that_sends_itself_again_keeps_its_permit(queue: Queue) -> None:
+    queue.capacity = 2
+    permit = queue.acquire("a")
+    queue.permits.confirm_reservations(reserve_provisionally(queue, "a"), LONG)
+    assert queue.permits.renew([permit], LONG) == [True]
+    assert queue.read_limit_usage() == (1, 1, 0)

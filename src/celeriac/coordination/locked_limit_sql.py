@@ -8,7 +8,7 @@ from typing import Any
 
 from sqlalchemy import Connection, bindparam, select, text
 
-from celeriac.coordination.access_sql import DatabaseAccessors
+from celeriac.coordination.access_sql import DatabaseAccessors, TimedStatement
 from celeriac.coordination.permit_rows_sql import (
     FIRST_PARKED,
     LINE_ORDER,
@@ -21,7 +21,7 @@ from celeriac.coordination.permit_rows_sql import (
 from celeriac.coordination.permits import (
     IDLE_SWEEP_AFTER,
     MAX_HANDOFFS,
-    REFUSED,
+    PROVISIONAL,
     RESEND_AFTER,
     ParkedMessage,
 )
@@ -44,13 +44,12 @@ _UPDATE_WAITING = permits.update().where(
 _SET_SWEEP_TIME = limits.update().where(limits.c.name == bindparam("limit"))
 _DELETE_LIMIT = limits.delete().where(limits.c.name == bindparam("limit"))
 # These are text, because SQLAlchemy 2.0 compiles an ON CONFLICT clause again for every execution.
-_LOCK = """
-INSERT INTO celeriac_limits (name, most, look_at) VALUES (:name, coalesce(:capacity, 0), {now} + :idle_s)
+_LOCK = TimedStatement("""
+INSERT INTO celeriac_limits (name, most, look_at) VALUES (:name, coalesce(:capacity, 0), :now + :idle_s)
 ON CONFLICT (name) DO UPDATE SET most = coalesce(:capacity, celeriac_limits.most)
-RETURNING most, look_at, {now}
-"""
-_LOCK_IN_SQLITE = text(_LOCK.format(now=":now"))
-_LOCK_IN_POSTGRES = text(_LOCK.format(now="date_part('epoch', clock_timestamp())"))
+RETURNING most, look_at, :now
+""")
+_LOCK_EXISTING = text("UPDATE celeriac_limits SET most = most WHERE name = :name")
 _UPSERT_ROW = text("""
 INSERT INTO celeriac_permits (limit_name, who, is_running, run, place, lapses_at, message, task_group)
 VALUES (:limit_name, :who, :is_running, :run, :place, :lapses_at, :message, :task_group)
@@ -58,6 +57,11 @@ ON CONFLICT (limit_name, who, is_running) DO UPDATE SET run = excluded.run, plac
   lapses_at = excluded.lapses_at, message = excluded.message, task_group = excluded.task_group
 """)
 _EMPTY_ROW = {**dict.fromkeys(permits.c.keys()), "is_running": False}
+
+
+def lock_existing_limits(connection: Connection, names: Iterable[str]) -> None:
+    """Lock limits until the transaction ends, without creating or loading them."""
+    connection.execute(_LOCK_EXISTING, [{"name": name} for name in sorted(names)])
 
 
 class LockedLimit:
@@ -72,14 +76,9 @@ class LockedLimit:
     ) -> None:
         self._execute = connection.execute
         self.name = name
-        lock, values = (
-            _LOCK_IN_POSTGRES,
-            {"name": name, "capacity": capacity, "idle_s": IDLE_SWEEP_AFTER.total_seconds()},
-        )
-        if connection.dialect.name == "sqlite":
-            lock, values["now"] = _LOCK_IN_SQLITE, database.now(connection)
+        values = {"name": name, "capacity": capacity, "idle_s": IDLE_SWEEP_AFTER.total_seconds()}
         # The time is read after the wait for the lock, which may have been long.
-        self.capacity, self._sweep_at, self.now = self._execute(lock, values).one()
+        self.capacity, self._sweep_at, self.now = _LOCK.execute(database, connection, values).one()
         rows = [ActiveRow(*row) for row in self._execute(LOAD_ACTIVE, {"name": name})]
         self.running = {row.ticket: row for row in rows if row.is_running}
         self.reserved = {row.ticket: row for row in rows if not row.is_running}
@@ -145,7 +144,7 @@ class LockedLimit:
                     handoffs.append(
                         ParkedMessage(self.name, row.ticket, self.read_parked_message(row.ticket))
                     )
-            elif expire or row.run == REFUSED:
+            elif expire or row.run == PROVISIONAL:
                 self.delete_row(row)
         available = min(self.free_permit_count, MAX_HANDOFFS - len(handoffs))
         if available > 0:

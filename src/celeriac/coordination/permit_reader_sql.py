@@ -31,7 +31,7 @@ from celeriac.coordination.permit_rows_sql import (
 )
 from celeriac.coordination.permits import (
     ALIAS_SEPARATOR,
-    REFUSED,
+    PROVISIONAL,
     Classify,
     LimitDueForSweep,
     LimitUsage,
@@ -86,7 +86,7 @@ class SqlPermitReader:
         for name, capacity, group, first_place in found:
             expired = [(row, is_parked) for row, is_parked in active[name] if row.expires_at <= now]
             has_work = (first_place is not None and capacity > len(active[name])) or any(
-                row.is_running or row.has_message or row.run == REFUSED for row, _ in expired
+                row.is_running or row.has_message or row.run == PROVISIONAL for row, _ in expired
             )
             ages = [
                 now - row.expires_at for row, is_parked in expired if not row.is_running and not is_parked

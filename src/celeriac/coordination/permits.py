@@ -6,7 +6,8 @@ A limit has a capacity. Each task is known to it by a ticket, which is normally 
 - *being handed off*: it is next, and a process is publishing it. The store keeps the message until that is
   confirmed, and hands it out again after `RESEND_AFTER`, so a crash loses nothing.
 - *reserved*: it is at the broker. Reservations count against the capacity, so that the broker's queue does not fill
-  with tasks that cannot run. They only keep the order: a task may run without one.
+  with tasks that cannot run. They only keep the order: a task may run without one. An expired reservation stays until
+  the sweeper decides that its message is lost. A *provisional* one, whose task is not at the broker yet, just ends.
 - *running*: it holds a permit under a lease. Only permits decide whether a task may run, so a limit holds however
   many messages are lost or duplicated.
 
@@ -28,8 +29,8 @@ from typing import NamedTuple, Protocol
 RESEND_AFTER = timedelta(seconds=5)
 #: When a limit without parked tasks is swept. That only collects garbage.
 IDLE_SWEEP_AFTER = timedelta(hours=1)
-#: Stored in place of a run id for a reserved task that found no free permit.
-REFUSED = "refused"
+#: Stored in place of a run id for a provisional reservation: its task is being sent, or has found no free permit.
+PROVISIONAL = "refused"
 #: The most hand-offs that one operation starts for a limit.
 MAX_HANDOFFS = 100
 #: A capacity that releases every parked task.
@@ -88,6 +89,13 @@ class ParkedTaskTransfer(NamedTuple):
     limit: str
     tickets: Sequence[str]
     handoff: ParkedMessage
+
+
+class Reservation(NamedTuple):
+    """Identifies a task's reservation in one limit."""
+
+    limit: str
+    ticket: str
 
 
 class Permit(NamedTuple):
@@ -159,8 +167,20 @@ class PermitStore(Protocol):
     for other failures.
     """
 
-    def reserve_permits(self, applicants: Sequence[ConcurrencyPermitRequest], ttl: timedelta) -> list[bool]:
-        """Reserve a permit for each applicant that has no parked task ahead of it, while capacity lasts."""
+    def reserve_permits(
+        self,
+        applicants: Sequence[ConcurrencyPermitRequest],
+        ttl: timedelta,
+        confirm_within: timedelta = timedelta(),
+    ) -> list[bool]:
+        """Reserve a permit for each applicant that has no parked task ahead of it, while capacity lasts.
+
+        Args:
+            confirm_within: If not zero, a new reservation is provisional, and is removed after this time.
+        """
+
+    def confirm_reservations(self, reservations: Sequence[Reservation], ttl: timedelta) -> None:
+        """Turn provisional reservations into ordinary ones. One that has been used or removed is ignored."""
 
     def park_tasks(self, entries: Sequence[ParkTaskRequest], *, is_new: bool = True) -> ParkTasksResult:
         """Store tasks, then start hand-offs for free permits. Parking the same message again changes nothing.

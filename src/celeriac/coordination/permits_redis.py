@@ -26,6 +26,7 @@ from celeriac.coordination.permits import (
     ParkTaskRequest,
     ParkTasksResult,
     Permit,
+    Reservation,
     make_second_ticket_for_task,
     summarize_parked_positions,
 )
@@ -91,17 +92,32 @@ class RedisPermitStore:
             )
         return Gate(limits[0].applicant.ticket, self._shared_keys, encoded, record_ending)
 
-    def reserve_permits(self, applicants: Sequence[ConcurrencyPermitRequest], ttl: timedelta) -> list[bool]:
+    def reserve_permits(
+        self,
+        applicants: Sequence[ConcurrencyPermitRequest],
+        ttl: timedelta,
+        confirm_within: timedelta = timedelta(),
+    ) -> list[bool]:
         granted: list[bool] = []
         for chunk in _split_into_chunks(applicants):
             limits = [request.limit for request in chunk]
             granted += map(
                 bool,
                 self._run_permit_script(
-                    "reserve", limits, to_ms(ttl), *_flatten(chunk), self._give_up_at_ms()
+                    "reserve",
+                    limits,
+                    to_ms(ttl),
+                    _to_ms_or_zero(confirm_within),
+                    *_flatten(chunk),
+                    self._give_up_at_ms(),
                 ),
             )
         return granted
+
+    def confirm_reservations(self, reservations: Sequence[Reservation], ttl: timedelta) -> None:
+        for chunk in _split_into_chunks(reservations):
+            limits, tickets = zip(*chunk, strict=True)
+            self._run_permit_script("confirm_reservations", limits, to_ms(ttl), *tickets)
 
     def park_tasks(self, entries: Sequence[ParkTaskRequest], *, is_new: bool = True) -> ParkTasksResult:
         result = ParkTasksResult([], [])

@@ -3,7 +3,7 @@
 Keys of each limit:
 
     running   sorted set: ticket by lease expiry
-    runs      hash: ticket -> run id or REFUSED, "?ticket" -> unused grace period, "" -> capacity
+    runs      hash: ticket -> run id or PROVISIONAL, "?ticket" -> unused grace period, "" -> capacity
     called    sorted set: reserved tickets and hand-offs, by expiry
     waiting   sorted set: parked tickets by place
     messages  hash: ticket -> message, while it is parked or being handed off
@@ -37,7 +37,7 @@ from celeriac.coordination.permits import (
     ALIAS_SEPARATOR,
     IDLE_SWEEP_AFTER,
     MAX_HANDOFFS,
-    REFUSED,
+    PROVISIONAL,
     RESEND_AFTER,
 )
 from celeriac.stores.scripts import LuaScript
@@ -58,8 +58,8 @@ local limit_count = (#KEYS - 6) / 5
 local function keys_of(number) return unpack(KEYS, 2 + number * 5, 6 + number * 5) end
 """
 _FUNCTIONS = (
-    "local RESEND_AFTER, IDLE_SWEEP_AFTER, MAX_HANDOFFS, REFUSED, ALIAS = "
-    f"{to_ms(RESEND_AFTER)}, {to_ms(IDLE_SWEEP_AFTER)}, {MAX_HANDOFFS}, '{REFUSED}', '{ALIAS_SEPARATOR}'"
+    "local RESEND_AFTER, IDLE_SWEEP_AFTER, MAX_HANDOFFS, PROVISIONAL, ALIAS = "
+    f"{to_ms(RESEND_AFTER)}, {to_ms(IDLE_SWEEP_AFTER)}, {MAX_HANDOFFS}, '{PROVISIONAL}', '{ALIAS_SEPARATOR}'"
     r"""
 local function first_of(key)
   local first = redis.call('ZRANGE', key, 0, 0, 'WITHSCORES')
@@ -110,8 +110,8 @@ local function drop_handoff(name, ticket, messages)
   redis.call('SREM', handoffs, name .. '\0' .. ticket)
 end
 
-local function clear_refusal(ticket, runs)
-  if redis.call('HGET', runs, ticket) == REFUSED then redis.call('HDEL', runs, ticket) end
+local function clear_provisional(ticket, runs)
+  if redis.call('HGET', runs, ticket) == PROVISIONAL then redis.call('HDEL', runs, ticket) end
 end
 
 -- Remove a reservation. A hand-off of another message with this ticket stays: its place is not in that message.
@@ -149,18 +149,21 @@ end
 
 local function sweep_by(name, time) redis.call('ZADD', limits, 'LT', time, name) end
 
-local function reserve(name, number, capacity, ticket, place, ttl)
+local function reserve(name, number, capacity, ticket, place, ttl, confirm_within)
   local running, runs, called, waiting, messages = keys_of(number)
   local is_reserved = redis.call('ZSCORE', called, ticket)
-  local is_refused = is_reserved and redis.call('HGET', runs, ticket) == REFUSED
-  if is_refused or not is_reserved then
+  local is_provisional = is_reserved and redis.call('HGET', runs, ticket) == PROVISIONAL
+  if is_provisional or not is_reserved then
     if not is_first(waiting, place) then return false end
-    local used = redis.call('ZCARD', running) + redis.call('ZCARD', called) - (is_refused and 1 or 0)
+    local used = redis.call('ZCARD', running) + redis.call('ZCARD', called) - (is_provisional and 1 or 0)
     if used >= tonumber(capacity) then return false end
   end
   if redis.call('HEXISTS', messages, ticket) == 1 then return false end
+  -- The mark must not replace the run of a task that sends itself again.
+  local is_marked = confirm_within and not is_reserved and redis.call('HSETNX', runs, ticket, PROVISIONAL) == 1
+  if is_marked or (confirm_within and is_provisional) then ttl = confirm_within
+  elseif is_provisional then redis.call('HDEL', runs, ticket) end
   redis.call('ZADD', called, now + ttl, ticket)
-  if is_refused then redis.call('HDEL', runs, ticket) end
   redis.call('ZADD', limits, 'NX', now + IDLE_SWEEP_AFTER, name)
   return true
 end
@@ -177,7 +180,7 @@ local function park(name, number, capacity, ticket, place, member, message, dela
   end
   redis.call('ZADD', waiting, place, ticket)
   redis.call('HSET', runs, '', capacity)
-  if redis.call('ZREM', called, ticket) == 1 then clear_refusal(ticket, runs) end
+  if redis.call('ZREM', called, ticket) == 1 then clear_provisional(ticket, runs) end
   add_to_index(ticket, member)
   sweep_by(name, now + delay)
   return true
@@ -228,9 +231,9 @@ local function dispatch(name, number, out, expire, lists)
       local message = redis.call('HGET', messages, ticket)
       if message then
         if room > 0 then hand_off(ticket, message) end
-      elseif expire or redis.call('HGET', runs, ticket) == REFUSED then
+      elseif expire or redis.call('HGET', runs, ticket) == PROVISIONAL then
         redis.call('ZREM', called, ticket)
-        clear_refusal(ticket, runs)
+        clear_provisional(ticket, runs)
       end
     end
     reserved, reservation_end = survey(called)
@@ -319,14 +322,25 @@ local give_up_at = tonumber(ARGV[#ARGV])
 if give_up_at > 0 and now > give_up_at then return redis.error_reply('ERR the request arrived after its deadline') end
 """
 
-#: ARGV: ttl, then name, capacity, ticket, place of each applicant. Returns 1 or 0 for each.
+#: ARGV: ttl, the time to confirm or 0, then name, capacity, ticket, place of each applicant. Returns 1 or 0 for each.
 _RESERVE = """
 local granted = {}
 for number = 1, limit_count do
-  local name, capacity, ticket, place = unpack(ARGV, number * 4 - 2, number * 4 + 1)
-  granted[number] = reserve(name, number, capacity, ticket, place, ARGV[1]) and 1 or 0
+  local name, capacity, ticket, place = unpack(ARGV, number * 4 - 1, number * 4 + 2)
+  granted[number] = reserve(name, number, capacity, ticket, place, ARGV[1], ARGV[2] ~= '0' and ARGV[2]) and 1 or 0
 end
 return granted
+"""
+
+#: ARGV: ttl, then the ticket of each reservation.
+_CONFIRM_RESERVATIONS = """
+for number = 1, limit_count do
+  local ticket, _, runs, called = ARGV[number + 1], keys_of(number)
+  if redis.call('HGET', runs, ticket) == PROVISIONAL then
+    redis.call('HDEL', runs, ticket)
+    redis.call('ZADD', called, 'XX', now + ARGV[1], ticket)
+  end
+end
 """
 
 #: ARGV: name, capacity, ticket, place, index member, message, sweep delay of each entry. Returns conflicts, hand-offs.
@@ -399,7 +413,7 @@ local running, runs, called, waiting = keys_of(1)
 local was_reserved = unreserve(name, 1, ticket, place)
 local holders = expire_leases(running, runs)
 local rival = redis.call('HGET', runs, ticket)
-if was_reserved and rival == REFUSED then redis.call('HDEL', runs, ticket) end
+if was_reserved and rival == PROVISIONAL then redis.call('HDEL', runs, ticket) end
 rival = rival and redis.call('ZSCORE', running, ticket) and rival
 local takes_over = rival == dead_run
 if takes_over then
@@ -411,7 +425,7 @@ if not is_next or holders >= tonumber(capacity) then
   if redis.call('EXISTS', waiting) == 1 then redis.call('HSET', runs, '', capacity) end
   if was_reserved and not rival then
     redis.call('ZADD', called, now + RESEND_AFTER, ticket)
-    redis.call('HSET', runs, ticket, REFUSED)
+    redis.call('HSET', runs, ticket, PROVISIONAL)
   end
   return {'', rival or ''}
 end
@@ -469,7 +483,7 @@ _CANCEL = """
 local out = {}
 if unreserve(ARGV[1], 1, ARGV[2], ARGV[3]) then
   local _, runs = keys_of(1)
-  clear_refusal(ARGV[2], runs)
+  clear_provisional(ARGV[2], runs)
   dispatch(ARGV[1], 1, out)
 end
 return out
@@ -534,7 +548,8 @@ for number = 1, limit_count do
   local expired = redis.call('ZRANGEBYSCORE', called, '-inf', now, 'WITHSCORES')
   for at = 1, #expired, 2 do
     local ticket = expired[at]
-    if redis.call('HEXISTS', messages, ticket) == 1 or redis.call('HGET', runs, ticket) == REFUSED then has_work = true
+    if redis.call('HEXISTS', messages, ticket) == 1 or redis.call('HGET', runs, ticket) == PROVISIONAL then
+      has_work = true
     elseif redis.call('HEXISTS', places, ticket) == 0 then overdue = math.max(overdue, now - expired[at + 1]) end
   end
   local member = first[1] and redis.call('HGET', indexed, first[1])
@@ -656,7 +671,12 @@ _DRAINING = {
     "prune_handoffs": _PRUNE_HANDOFFS,
 }
 #: So must these, whose own first write is a removal.
-_REMOVING = {"acquire": _UNLESS_LATE + _ACQUIRE, "release": _RELEASE, "cancel": _CANCEL}
+_REMOVING = {
+    "acquire": _UNLESS_LATE + _ACQUIRE,
+    "release": _RELEASE,
+    "cancel": _CANCEL,
+    "confirm_reservations": _CONFIRM_RESERVATIONS,
+}
 _READING = {
     "due": "return redis.call('ZRANGEBYSCORE', limits, '-inf', now, 'LIMIT', ARGV[1], ARGV[2])",
     "names": "return redis.call('ZSCAN', limits, ARGV[1], 'COUNT', 2000)",

@@ -10,7 +10,8 @@ from typing import Any
 
 from sqlalchemy import Connection, bindparam, select
 
-from celeriac.coordination.locked_limit_sql import LockedLimit
+from celeriac.coordination.access_sql import TimedStatement
+from celeriac.coordination.locked_limit_sql import LockedLimit, lock_existing_limits
 from celeriac.coordination.permit_reader_sql import SqlPermitReader
 from celeriac.coordination.permit_rows_sql import (
     CHUNK,
@@ -19,7 +20,7 @@ from celeriac.coordination.permit_rows_sql import (
     split_into_chunks,
 )
 from celeriac.coordination.permits import (
-    REFUSED,
+    PROVISIONAL,
     RESEND_AFTER,
     AcquirePermitResult,
     Classify,
@@ -29,6 +30,7 @@ from celeriac.coordination.permits import (
     ParkTaskRequest,
     ParkTasksResult,
     Permit,
+    Reservation,
     make_second_ticket_for_task,
 )
 from celeriac.coordination.tables import limits, permits
@@ -39,12 +41,21 @@ _row = permits.c
 _FIND_STORED = select(_row.who, _row.limit_name, _row.place, _row.task_group, _row.lapses_at).where(
     _row.who.in_(bindparam("tickets")), _row.message.is_not(None)
 )
+_CONFIRM = TimedStatement("""
+UPDATE celeriac_permits SET run = NULL, lapses_at = :now + :ttl_s
+WHERE limit_name = :limit AND who = :ticket AND is_running = false AND run = :mark
+""")
 
 
 class SqlPermitStore(SqlPermitReader):
     """The `PermitStore` protocol on SQLite and PostgreSQL."""
 
-    def reserve_permits(self, applicants: Sequence[ConcurrencyPermitRequest], ttl: timedelta) -> list[bool]:
+    def reserve_permits(
+        self,
+        applicants: Sequence[ConcurrencyPermitRequest],
+        ttl: timedelta,
+        confirm_within: timedelta = timedelta(),
+    ) -> list[bool]:
         granted: list[bool] = []
         for chunk in split_into_chunks(applicants):
             with self._transaction_locking_limits({request.limit: request.capacity for request in chunk}) as (
@@ -54,23 +65,36 @@ class SqlPermitStore(SqlPermitReader):
                 stored = connection.execute(_FIND_STORED, {"tickets": [request.ticket for request in chunk]})
                 taken = {(name, ticket) for ticket, name, *_ in stored}
                 first_places = {name: limit.first_parked_task_position() for name, limit in locked.items()}
-                tickets: dict[str, list[str]] = defaultdict(list)
+                tickets: dict[tuple[str, str | None], list[str]] = defaultdict(list)
                 for name, _, ticket, place in chunk:
                     limit, first_place = locked[name], first_places[name]
                     row = limit.reserved.get(ticket)
                     is_next = limit.free_permit_count + (row is not None) > 0 and (
                         first_place is None or place <= first_place
                     )
-                    is_reserved = row is not None and row.run != REFUSED
+                    is_reserved = row is not None and row.run != PROVISIONAL
                     granted.append((is_reserved or is_next) and (name, ticket) not in taken)
                     if granted[-1]:
-                        tickets[name].append(ticket)
-                        limit.reserved[ticket] = ActiveRow(ticket, False, None, None, limit.now, False)
+                        mark = PROVISIONAL if confirm_within and not is_reserved else None
+                        tickets[name, mark].append(ticket)
+                        limit.reserved[ticket] = ActiveRow(ticket, False, mark, None, limit.now, False)
                 for name, limit in locked.items():
-                    limit.add_reservations(tickets[name], ttl)
+                    limit.add_reservations(tickets[name, None], ttl)
+                    limit.add_reservations(tickets[name, PROVISIONAL], confirm_within, PROVISIONAL)
                     limit.delete_if_unused()
                 _raise_if_caller_gave_up(connection)
         return granted
+
+    def confirm_reservations(self, reservations: Sequence[Reservation], ttl: timedelta) -> None:
+        for chunk in split_into_chunks(reservations):
+            rows = [{**item._asdict(), "mark": PROVISIONAL, "ttl_s": ttl.total_seconds()} for item in chunk]
+            with self._database.writing(
+                survives_power_loss=False, is_one_statement=len(rows) == 1
+            ) as connection:
+                # Only a transaction that changes several rows can deadlock with one that has locked their limit.
+                if len(rows) > 1:
+                    lock_existing_limits(connection, {item.limit for item in chunk})
+                _CONFIRM.execute(self._database, connection, *rows)
 
     def park_tasks(self, entries: Sequence[ParkTaskRequest], *, is_new: bool = True) -> ParkTasksResult:
         result = ParkTasksResult([], [])
@@ -176,7 +200,7 @@ class SqlPermitStore(SqlPermitReader):
             )
             if not is_next or len(limit.running) >= capacity:
                 if was_reserved and not rival:
-                    limit.add_reservations([ticket], RESEND_AFTER, REFUSED)
+                    limit.add_reservations([ticket], RESEND_AFTER, PROVISIONAL)
                 limit.delete_if_unused()
                 return AcquirePermitResult(None, rival)
             permit = Permit(name, make_second_ticket_for_task(ticket, run) if rival else ticket, run)

@@ -390,16 +390,21 @@ class SqlCoordination:
 
     @contextmanager
     def _write_transaction(
-        self, *, survives_power_loss: bool = True, timeout_s: float | None = None
+        self,
+        *,
+        survives_power_loss: bool = True,
+        timeout_s: float | None = None,
+        is_one_statement: bool = False,
     ) -> Iterator[Connection]:
         with self._translate_errors():
             self._ensure_tables()
-            with open_connection(self._engine, timeout_s) as connection:
+            with open_connection(self._engine, timeout_s, is_atomic=not is_one_statement) as connection:
                 if self._is_sqlite:
                     # Without fsync, the file is locked for a tenth of the time.
                     level = "FULL" if survives_power_loss else "NORMAL"
                     connection.exec_driver_sql(f"PRAGMA synchronous={level}")
-                begin_write_transaction(connection)
+                if self._is_sqlite or not is_one_statement:
+                    begin_write_transaction(connection)
                 yield connection
                 connection.commit()
 

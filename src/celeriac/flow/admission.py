@@ -3,6 +3,9 @@
 Nothing is stored that could run before the broker has accepted the rest of the same send. A send that fails therefore
 only has to release its claims and reservations. If the store is unavailable, messages go to the broker, and the
 worker applies their limits. A broker that shares the store's database applies them itself: see `direct`.
+
+A reservation is provisional until its message is stored, so a sender that dies holds up a key only until its deadline.
+The sender confirms it before the call returns, so a call that has returned keeps its turn.
 """
 
 from __future__ import annotations
@@ -11,19 +14,24 @@ import time
 from collections import Counter
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from functools import partial
 from typing import TypeVar
 
-from celeriac.coordination.permits import ParkedMessage
+from celeriac.coordination.permits import ParkedMessage, Reservation
 from celeriac.errors import CeleriacError, CoordinationError, QueueFull
 from celeriac.events import emit
 from celeriac.flow.claims import DuplicateCallDecision, StoredDuplicate
 from celeriac.flow.context import FlowContext
 from celeriac.flow.dependencies import TaskDependencyTracker
-from celeriac.flow.dispatcher import BlockedMessage, PermitDispatcher, ReadyAndBlockedMessages
+from celeriac.flow.dispatcher import RESERVATION, BlockedMessage, PermitDispatcher, ReadyAndBlockedMessages
 from celeriac.flow.key_names import PERMIT_KINDS, REASONS
-from celeriac.flow.messages import has_foreign_ticket, permit_ticket_of_task_id, with_deduplication_key
+from celeriac.flow.messages import (
+    has_foreign_ticket,
+    permit_ticket_of_task_id,
+    ticket_of,
+    with_deduplication_key,
+)
 from celeriac.flow.releases import PermitReleaser
 from celeriac.flow.store_timeout import StoreTimeoutRunner
 from celeriac.flow.unique import UniqueTaskCoordinator
@@ -36,6 +44,8 @@ from celeriac.system.deadlines import allow_for_size
 
 T = TypeVar("T")
 _FULL_POLL_S = 0.1
+#: How long a provisional reservation outlasts the deadline of its send.
+_CONFIRM_MARGIN_S = 1.0
 #: How long a sender assumes that a limit is still full. If it is not, parking a task releases it at once.
 _FULL_FOR_S = 0.25
 #: After a larger correction, continuing from the last place would put this sender behind all others.
@@ -141,7 +151,7 @@ class FlowAdmission:
             try:
                 self._run(release_in_store, give_up_at, len(messages))
             except CoordinationError:
-                # The next call takes over an unconfirmed claim, but a reservation would hold up its key for a minute.
+                # The next call takes over an unconfirmed claim, but a reservation would hold up its key.
                 if any(message.reserved for message in messages):
                     self._releaser.retry_later(cancel_reservations)
 
@@ -180,16 +190,45 @@ class FlowAdmission:
 
     def _route(self, messages: Sequence[TaskMessage], delivery: Delivery) -> None:
         routing = self._reserve(self._fit_queues(messages, delivery), delivery)
-        delivery.publish(routing.ready)
+        try:
+            delivery.publish(routing.ready)
+        finally:
+            self._confirm_stored(routing, routing.ready, delivery)
         self._queues_with_blocked.update(item.queue for item in routing.ready if item.gate is not None)
         if routing.blocked:
-            self._park(routing, delivery)
+            try:
+                self._park(routing, delivery)
+            finally:
+                self._confirm_stored(routing, [message for message, _ in routing.blocked], delivery)
         self._confirm_claims(delivery)
+
+    def _confirm_stored(
+        self, routing: ReadyAndBlockedMessages, messages: Sequence[TaskMessage], delivery: Delivery
+    ) -> None:
+        """Confirm the provisional reservations of those messages that were published, parked or spooled."""
+        if not routing.provisional:
+            return
+        stored = Counter(item.id for item in messages) - Counter(
+            item.id for item in delivery.unsent(messages)
+        )
+        if reservations := [item for task_id in stored for item in routing.provisional.pop(task_id, ())]:
+            confirm = partial(self._confirm_reservations, reservations)
+            try:
+                self._run_before_publishing(confirm, delivery.give_up_at, len(reservations))
+            except CoordinationError as error:
+                emit("flow", "limit.blind", task=messages[0].name, error=error.message)
+                self._releaser.retry_later(confirm)
+
+    def _confirm_reservations(self, reservations: Sequence[Reservation]) -> None:
+        self._context.permits.confirm_reservations(reservations, RESERVATION)
 
     def _reserve(self, messages: Sequence[TaskMessage], delivery: Delivery) -> ReadyAndBlockedMessages:
         def reserve_in_store() -> ReadyAndBlockedMessages:
             self._dependencies.register_awaited_tasks(copies)
-            return self._dispatcher.reserve_permits_and_route(copies, full=full, uses_gates=True)
+            left_s = max(delivery.give_up_at - time.monotonic(), 0.0) + _CONFIRM_MARGIN_S
+            return self._dispatcher.reserve_permits_and_route(
+                copies, full=full, uses_gates=True, confirm_within=min(timedelta(seconds=left_s), RESERVATION)
+            )
 
         if not messages:
             return ReadyAndBlockedMessages()
@@ -217,6 +256,14 @@ class FlowAdmission:
             for message in delivery.unsent(messages) if is_in_doubt else ():
                 self._dispatcher.assume_reserved(message)
             raise
+        # If the store has made reservations, these tasks keep their turn.
+        copies = [message.copy() for message in messages] if is_in_doubt else []
+        for copy in copies:
+            self._dispatcher.assume_reserved(copy)
+        if reservations := [
+            Reservation(limit, ticket_of(copy)) for copy in copies for limit in copy.reserved
+        ]:
+            self._releaser.settle_later(partial(self._confirm_reservations, reservations))
 
     def _park(self, routing: ReadyAndBlockedMessages, delivery: Delivery) -> None:
         messages = [message for message, _ in routing.blocked]

@@ -20,6 +20,7 @@ from celeriac.coordination.permits import (
     GateLimit,
     ParkedMessage,
     ParkTaskRequest,
+    Reservation,
     make_second_ticket_for_task,
 )
 from celeriac.events import emit
@@ -54,10 +55,15 @@ class BlockedMessage(NamedTuple):
 
 @dataclass
 class ReadyAndBlockedMessages:
-    """Where messages must go: to the broker, or into a permit queue."""
+    """Where messages must go: to the broker, or into a permit queue.
+
+    Attributes:
+        provisional: The reservations that the sender must confirm, by task id.
+    """
 
     ready: list[TaskMessage] = field(default_factory=list)
     blocked: list[BlockedMessage] = field(default_factory=list)
+    provisional: dict[str, list[Reservation]] = field(default_factory=dict)
 
 
 def reservation_ttl(kind: str) -> timedelta:
@@ -91,6 +97,7 @@ class PermitDispatcher:
         full: Container[str] = (),
         *,
         uses_gates: bool = False,
+        confirm_within: timedelta = timedelta(),
     ) -> ReadyAndBlockedMessages:
         """Reserve permits for messages, and find the limit that blocks each of the others. Nothing is parked yet.
 
@@ -98,6 +105,7 @@ class PermitDispatcher:
             sources: For messages that are being handed off, the limit that each has just passed.
             full: The limits that are assumed to have no free permit.
             uses_gates: Whether to leave limits to the broker where it can apply them. Such messages count as ready.
+            confirm_within: If not zero, the reservations are provisional for this long.
 
         Raises:
             CoordinationError: If the store is unavailable.
@@ -109,6 +117,7 @@ class PermitDispatcher:
                 self.direct.attach_gate(message, [self._to_gate_limit(message, limit) for limit in limits])
                 limits.clear()
         blocked_at: dict[int, PermitQueueSpec] = {}
+        provisional: dict[str, list[Reservation]] = {}
         while any(remaining):
             requests_by_ttl: dict[timedelta, list[tuple[int, PermitQueueSpec]]] = defaultdict(list)
             for index, limits in enumerate(remaining):
@@ -118,19 +127,25 @@ class PermitDispatcher:
                     requests_by_ttl[ttl].append((index, limit))
             for ttl, indexed_limits in requests_by_ttl.items():
                 requests = [_build_permit_request(messages[index], limit) for index, limit in indexed_limits]
+                # A reservation in a shared limit ends within seconds anyway.
+                within = confirm_within if ttl == RESERVATION else timedelta()
                 granted = (
-                    self._context.permits.reserve_permits(requests, ttl)
+                    self._context.permits.reserve_permits(requests, ttl, within)
                     if ttl
                     else [False] * len(indexed_limits)
                 )
                 for (index, limit), is_granted in zip(indexed_limits, granted, strict=True):
                     if is_granted:
                         _add_reservation_to_headers(messages[index], limit.name)
+                        if within:
+                            reservation = Reservation(limit.name, ticket_of(messages[index]))
+                            provisional.setdefault(messages[index].id, []).append(reservation)
                     else:
                         blocked_at[index], remaining[index] = limit, []
         return ReadyAndBlockedMessages(
             [message for index, message in enumerate(messages) if index not in blocked_at],
             [BlockedMessage(messages[index], blocked_at[index]) for index in sorted(blocked_at)],
+            provisional,
         )
 
     def assume_reserved(self, message: TaskMessage) -> None:

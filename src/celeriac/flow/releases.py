@@ -51,8 +51,12 @@ class PermitReleaser:
 
     def release_if_granted(self, permit: Permit, reserve_for: timedelta) -> None:
         """Release a permit that was requested without a reply, once the store is available."""
+        self.settle_later(partial(self._release, [permit], reserve_for))
+
+    def settle_later(self, settle: Callable[[], None]) -> None:
+        """Like `retry_later`, for the follow-up of a request that may not have reached the store."""
         if len(self._failed) < _MAX_IN_DOUBT:
-            self.retry_later(partial(self._release, [permit], reserve_for))
+            self.retry_later(settle)
 
     def cancel_reservations(self, message: TaskMessage, limits: Sequence[str]) -> None:
         """Cancel the reservations of a task that will not use them."""
