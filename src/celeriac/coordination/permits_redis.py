@@ -80,6 +80,7 @@ class RedisPermitStore:
         self._key = key
         self._clock = clock
         self._cached_keys = lru_cache(maxsize=1000)(self._redis_keys_for_script)
+        self._keys_of = lru_cache(maxsize=1000)(self._name_limit_keys)
         self._shared_keys = tuple(key("permits", name) for name in SHARED_KEYS)
 
     def build_gate(self, limits: Sequence[GateLimit], record_ending: bytes) -> Gate:
@@ -191,11 +192,15 @@ class RedisPermitStore:
     ) -> list[ParkedMessage]:
         handoffs: list[ParkedMessage] = []
         for chunk in _split_into_chunks(permits):
-            limits = [permit.limit for permit in chunk]
+            by_limit: dict[str, list[Permit]] = defaultdict(list)
+            for permit in chunk:
+                by_limit[permit.limit].append(permit)
+            arguments: list[Any] = [_to_ms_or_zero(reserve_for), len(by_limit)]
+            for limit, held in by_limit.items():
+                _, tickets, runs = zip(*held, strict=True)
+                arguments += (limit, len(held), *tickets, *runs)
             handoffs += _parse_parked_messages(
-                self._run_permit_script(
-                    "release", limits, _to_ms_or_zero(reserve_for), *_flatten(chunk), lists=ready_lists
-                )
+                self._run_permit_script("release", list(by_limit), *arguments, lists=ready_lists)
             )
         return handoffs
 
@@ -444,7 +449,7 @@ class RedisPermitStore:
     def _redis_keys_for_script(self, lists: tuple[str, ...], *limits: str) -> EncodedScriptKeys:
         return EncodedScriptKeys([*self._shared_keys, *_flatten(map(self._keys_of, limits)), *lists])
 
-    def _keys_of(self, limit: str) -> tuple[str, ...]:
+    def _name_limit_keys(self, limit: str) -> tuple[str, ...]:
         return tuple(self._key(f"permits:{kind}", limit) for kind in LIMIT_KEYS)
 
 

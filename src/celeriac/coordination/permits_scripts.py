@@ -66,10 +66,12 @@ local function first_of(key)
   return first[1], tonumber(first[2])
 end
 
--- Return the size of a sorted set and its lowest score. For a small set, that takes one command.
+-- Return the size of a sorted set and its lowest score. For a small set, that takes one command, and the third
+-- value lists its members and scores.
 local function survey(key)
   local first = redis.call('ZRANGE', key, 0, 15, 'WITHSCORES')
-  return #first < 32 and #first / 2 or redis.call('ZCARD', key), tonumber(first[2]) or math.huge
+  local all = #first < 32 and first
+  return all and #all / 2 or redis.call('ZCARD', key), tonumber(first[2]) or math.huge, all
 end
 
 -- A full server checks only a script's first write, and accepts one that cannot allocate memory.
@@ -80,13 +82,16 @@ local function is_first(waiting, place)
   return not first_place or tonumber(place) <= first_place
 end
 
-local function unindex(ticket)
-  local member = redis.call('HGET', indexed, ticket)
-  if member then
-    redis.call('ZREM', index, member)
-    redis.call('HDEL', indexed, ticket)
+local function unindex(...)
+  local members = {}
+  for _, member in ipairs(redis.call('HMGET', indexed, ...)) do members[#members + 1] = member or nil end
+  if members[1] then
+    redis.call('ZREM', index, unpack(members))
+    redis.call('HDEL', indexed, ...)
   end
-  if string.find(ticket, ALIAS, 1, true) then redis.call('ZREM', aliases, ticket) end
+  for _, ticket in ipairs({...}) do
+    if string.find(ticket, ALIAS, 1, true) then redis.call('ZREM', aliases, ticket) end
+  end
 end
 
 local function add_to_index(ticket, member)
@@ -133,10 +138,10 @@ local function drop_permit(ticket, running, runs)
   redis.call('HDEL', runs, ticket, '?' .. ticket)
 end
 
--- Return the number of permits that remain, and when the first of them expires.
+-- Return the survey of the permits that remain.
 local function expire_leases(running, runs)
-  local count, first_end = survey(running)
-  if first_end > now then return count, first_end end
+  local count, first_end, all = survey(running)
+  if first_end > now then return count, first_end, all end
   for _, ticket in ipairs(redis.call('ZRANGEBYSCORE', running, '-inf', now)) do
     local grace = redis.call('HGET', runs, '?' .. ticket)
     if grace then
@@ -149,12 +154,13 @@ end
 
 local function sweep_by(name, time) redis.call('ZADD', limits, 'LT', time, name) end
 
+-- After a refusal, the second value is true if the ticket is known to have no reservation.
 local function reserve(name, number, capacity, ticket, place, ttl, confirm_within)
   local running, runs, called, waiting, messages = keys_of(number)
   local is_reserved = redis.call('ZSCORE', called, ticket)
   local is_provisional = is_reserved and redis.call('HGET', runs, ticket) == PROVISIONAL
   if is_provisional or not is_reserved then
-    if not is_first(waiting, place) then return false end
+    if not is_first(waiting, place) then return false, not is_reserved end
     local used = redis.call('ZCARD', running) + redis.call('ZCARD', called) - (is_provisional and 1 or 0)
     if used >= tonumber(capacity) then return false end
   end
@@ -169,7 +175,7 @@ local function reserve(name, number, capacity, ticket, place, ttl, confirm_withi
 end
 
 -- Return false if another message has this ticket.
-local function park(name, number, capacity, ticket, place, member, message, delay)
+local function park(name, number, capacity, ticket, place, member, message, delay, is_unreserved)
   local _, runs, called, waiting, messages = keys_of(number)
   if redis.call('HSETNX', places, ticket, name) == 0 then
     if not redis.call('ZSCORE', waiting, ticket) or redis.call('HGET', indexed, ticket) ~= member then return false end
@@ -180,7 +186,7 @@ local function park(name, number, capacity, ticket, place, member, message, dela
   end
   redis.call('ZADD', waiting, place, ticket)
   redis.call('HSET', runs, '', capacity)
-  if redis.call('ZREM', called, ticket) == 1 then clear_provisional(ticket, runs) end
+  if not is_unreserved and redis.call('ZREM', called, ticket) == 1 then clear_provisional(ticket, runs) end
   add_to_index(ticket, member)
   sweep_by(name, now + delay)
   return true
@@ -197,25 +203,21 @@ end
 local function route_of(name, list) return redis.sha1hex(name .. '\0' .. list) end
 
 -- Queue a parked task if this is its last limit and its list is among `lists`. Return the end of its reservation.
-local function publish(name, number, ticket, record, lists)
+local function publish(name, record, lists)
   local route, ttl, length, from = string.match(record, '^%[{"push":"(%x+) (%d+) (%d+)","envelope":{"delivery_tag":"()')
   for _, list in ipairs(route and lists or {}) do
     if route == route_of(name, list) then
-      local _, _, called, _, messages = keys_of(number)
       -- A queue's TTL counts from the time in the tag. It is formatted in halves, which fit a 32-bit server.
       local start = string.format('{"properties":{"delivery_tag":"%x%06x', math.floor(now / 2 ^ 24), now % 2 ^ 24)
       -- After an error, the task must still become a hand-off.
-      if type(redis.pcall('LPUSH', list, start .. string.sub(record, from, from + length - 1) .. '}}')) ~= 'number' then
-        return
-      end
-      redis.call('HDEL', messages, ticket)
-      redis.call('ZADD', called, now + ttl, ticket)
-      return now + ttl
+      local reply = redis.pcall('LPUSH', list, start .. string.sub(record, from, from + length - 1) .. '}}')
+      return type(reply) == 'number' and now + ttl
     end
   end
 end
 
-local function dispatch(name, number, out, expire, lists)
+-- A caller that has read the capacity and the number of stored messages passes them.
+local function dispatch(name, number, out, expire, lists, capacity, stored)
   local running, runs, called, waiting, messages = keys_of(number)
   local holders, lease_end = expire_leases(running, runs)
   local reserved, reservation_end = survey(called)
@@ -238,22 +240,34 @@ local function dispatch(name, number, out, expire, lists)
     end
     reserved, reservation_end = survey(called)
   end
-  local capacity = tonumber(redis.call('HGET', runs, '') or nil) or 0
-  while holders + reserved < capacity and room > 0 do
-    local ticket = redis.call('ZPOPMIN', waiting)[1]
-    if not ticket then break end
-    redis.call('HDEL', places, ticket)
-    unindex(ticket)
-    local message = redis.call('HGET', messages, ticket)
-    if message then
-      -- The last task of a full round is handed off, because its confirmation starts the next round.
-      local reserved_until = room > 1 and publish(name, number, ticket, message, lists)
-      if reserved_until then room = room - 1 else hand_off(ticket, message) end
-      reserved, reservation_end = reserved + 1, math.min(reservation_end, reserved_until or now + RESEND_AFTER)
+  capacity = tonumber(capacity or redis.call('HGET', runs, '') or 0)
+  stored = stored or redis.call('HLEN', messages)
+  local published, reservations = {}, {}
+  while holders + reserved < capacity and room > 0 and stored > #published do
+    local popped, tickets = redis.call('ZPOPMIN', waiting, math.min(capacity - holders - reserved, room)), {}
+    if not popped[1] then break end
+    for at = 1, #popped, 2 do tickets[#tickets + 1] = popped[at] end
+    redis.call('HDEL', places, unpack(tickets))
+    unindex(unpack(tickets))
+    for at, message in ipairs(redis.call('HMGET', messages, unpack(tickets))) do
+      if message then
+        -- The last task of a full round is handed off, because its confirmation starts the next round.
+        local reserved_until = room > 1 and publish(name, message, lists)
+        if reserved_until then
+          room, published[#published + 1] = room - 1, tickets[at]
+          table.insert(reservations, reserved_until)
+          table.insert(reservations, tickets[at])
+        else hand_off(tickets[at], message) end
+        reserved, reservation_end = reserved + 1, math.min(reservation_end, reserved_until or now + RESEND_AFTER)
+      end
     end
   end
+  if published[1] then
+    redis.call('HDEL', messages, unpack(published))
+    redis.call('ZADD', called, unpack(reservations))
+  end
   if holders + reserved == 0 then delete_if_unused(name, number)
-  elseif redis.call('EXISTS', messages) == 0 then redis.call('ZADD', limits, now + IDLE_SWEEP_AFTER, name)
+  elseif stored == #published then redis.call('ZADD', limits, now + IDLE_SWEEP_AFTER, name)
   else redis.call('ZADD', limits, math.min(lease_end, reservation_end), name) end
 end
 
@@ -295,12 +309,14 @@ function push(list, envelope, number)
   local final = gate + 3 + 7 * (ARGV[gate + 2] - 1)
   for each = gate + 3, final, 7 do
     local keys, name, capacity, ticket, place, member, ttl = unpack(ARGV, each, each + 6)
-    if not reserve(name, keys, capacity, ticket, place, ttl) then
+    local has_passed, is_unreserved = reserve(name, keys, capacity, ticket, place, ttl)
+    if not has_passed then
       local shared = string.sub(envelope, string.find(envelope, '.', 1, true), -3)
       local start = '[{"push":"' .. route_of(ARGV[final + 1], list) .. ' ' .. ARGV[final + 6] .. ' '
       while true do
         local record = start .. #shared .. '","envelope":{"delivery_tag":"' .. shared .. ARGV[gate + 1]
-        if park(name, keys, capacity, ticket, place, member, record, RESEND_AFTER) then return end
+        if park(name, keys, capacity, ticket, place, member, record, RESEND_AFTER, is_unreserved) then return end
+        is_unreserved = false
         -- Another message with this task id is stored, so this one gets an alias. Its ticket is its last header.
         local old = string.match(ticket, ALIAS .. string.rep('[0-9a-f]', 12) .. '$') or ''
         local new = ALIAS .. string.sub(redis.sha1hex(ticket .. ARGV[gate + 1]), 1, 12)
@@ -411,10 +427,11 @@ _ACQUIRE = """
 local name, capacity, ticket, place, run, ttl, dead_run, alias = unpack(ARGV)
 local running, runs, called, waiting = keys_of(1)
 local was_reserved = unreserve(name, 1, ticket, place)
-local holders = expire_leases(running, runs)
-local rival = redis.call('HGET', runs, ticket)
-if was_reserved and rival == PROVISIONAL then redis.call('HDEL', runs, ticket) end
-rival = rival and redis.call('ZSCORE', running, ticket) and rival
+local holders, _, all = expire_leases(running, runs)
+local is_running = not all and redis.call('ZSCORE', running, ticket)
+for at = 1, all and #all or 0, 2 do is_running = is_running or all[at] == ticket end
+-- Otherwise the field can only mark the reservation as provisional, and both outcomes overwrite it.
+local rival = is_running and redis.call('HGET', runs, ticket)
 local takes_over = rival == dead_run
 if takes_over then
   drop_permit(ticket, running, runs)
@@ -452,28 +469,31 @@ end
 return renewed
 """
 
-#: ARGV: reservation time, then name, ticket and run of each permit. Returns hand-offs.
-#: KEYS ends with the broker's lists to which it may publish.
+#: ARGV: reservation time, number of limits, then for each: name, number of permits, their tickets, their runs.
+#: KEYS ends with the broker's lists to which it may publish. Returns hand-offs.
 _RELEASE = """
-limit_count = (#ARGV - 1) / 3
-local ttl, out, numbers, lists = ARGV[1], {}, {}, {unpack(KEYS, 7 + limit_count * 5)}
-for number = 1, limit_count do
-  local name, ticket, run = unpack(ARGV, number * 3 - 1, number * 3 + 1)
+local ttl, out, at, lists = ARGV[1], {}, 3, {unpack(KEYS, 7 + ARGV[2] * 5)}
+for number = 1, ARGV[2] do
+  local name, count = ARGV[at], ARGV[at + 1]
   local running, runs, called, _, messages = keys_of(number)
-  if redis.call('HGET', runs, ticket) == run then
-    drop_permit(ticket, running, runs)
-    if ttl ~= '0' and redis.call('HEXISTS', messages, ticket) == 0 then
-      redis.call('ZADD', called, now + ttl, ticket)
+  local found, tickets, fields = redis.call('HMGET', runs, '', unpack(ARGV, at + 2, at + 1 + count)), {}, {}
+  for each = 2, #found do
+    if found[each] == ARGV[at + count + each] then
+      table.insert(tickets, ARGV[at + each])
+      table.insert(fields, ARGV[at + each])
+      table.insert(fields, '?' .. ARGV[at + each])
     end
-  else write_even_if_full() end
-  numbers[name] = number
-end
-for number = 1, limit_count do
-  local name, _, _, _, _, messages = ARGV[number * 3 - 1], keys_of(number)
-  if numbers[name] == number then
-    if redis.call('EXISTS', messages) == 1 then dispatch(name, number, out, false, lists)
-    else delete_if_unused(name, number) end
   end
+  if tickets[1] then
+    redis.call('ZREM', running, unpack(tickets))
+    redis.call('HDEL', runs, unpack(fields))
+  else write_even_if_full() end
+  for _, ticket in ipairs(ttl ~= '0' and tickets or {}) do
+    if redis.call('HEXISTS', messages, ticket) == 0 then redis.call('ZADD', called, now + ttl, ticket) end
+  end
+  local stored = redis.call('HLEN', messages)
+  if stored > 0 then dispatch(name, number, out, false, lists, found[1], stored) else delete_if_unused(name, number) end
+  at = at + 2 + 2 * count
 end
 return out
 """
