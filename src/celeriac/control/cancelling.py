@@ -331,6 +331,10 @@ def purge(
         ):
             gaps.remove(broker_gap)  # `purge_queue` has deleted everything that it can.
         entry.outcome = f"removed {format_count(len(removal.ids) + deleted, 'task')}"
+        held = before.unacked
+        if held is not None and broker_gap is None:
+            # A worker may have received a task during the purge.
+            held = max(held, pending.count(["reserved"]).known_task_count(queue, "reserved"))
     unseen = [f"The {gap.store} may still hold tasks of this queue: {gap.message}." for gap in gaps]
     warning = None
     if _SQS_PURGE_WARNING in before.unseen:
@@ -347,7 +351,7 @@ def purge(
         queue=queue,
         revoked=len(removal.ids),
         deleted=deleted,
-        held=before.unacked,
+        held=held,
         unseen=tuple(unseen),
         is_complete=all(gap.is_unsupported for gap in gaps),
         warning=warning,
