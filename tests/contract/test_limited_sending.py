@@ -112,6 +112,18 @@ def test_only_as_many_tasks_are_queued_as_may_run(make_shop: MakeShop, route: st
     assert hand_off.call_count == (1 if route == "direct" else 5)
 
 
+def test_one_release_frees_several_permits_of_several_keys(make_shop: MakeShop) -> None:
+    shop = make_shop(Policy(key="key", concurrency=2))
+    send_many([shop.a.s(f"{key}{number}", key=key) for number in range(7) for key in "xy"])
+    for numbers in ("01", "23", "45", "6"):
+        with patch("celeriac.flow.releases.BUFFER", is_flushed_after_task=False) as buffer:
+            ran = step(shop)
+        assert sorted(ran, key=lambda name: name[0]) == [key + number for key in "xy" for number in numbers]
+        (flush,) = buffer.defer_write.call_args.args
+        flush()
+    assert (steps(shop), shop.flow.store.permits.groups_with_parked_tasks()) == ([], [])
+
+
 def test_one_send_mixes_plain_tasks_and_several_limits(make_shop: MakeShop) -> None:
     shop = make_shop(
         Policy(key="key", concurrency=1, limit="api"), limits={"api": SharedLimit(concurrency=2)}

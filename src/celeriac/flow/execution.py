@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import time
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from dataclasses import dataclass, field
@@ -44,6 +45,7 @@ class _RunAttempt:
     message: TaskMessage
     expires_in: timedelta | None
     costs: Mapping[str, int]
+    started_at: float
     charges: list[Charge] = field(default_factory=list)
     permits: list[tuple[PermitQueueSpec, Permit]] = field(default_factory=list)
     #: The reservations of the message that have not been turned into permits.
@@ -96,7 +98,7 @@ class TaskRunLimitEnforcer:
             Superseded: Before the block, if a newer call replaces this one.
             Unmet: Before the block, if a dependency has failed or an event has timed out.
         """
-        run = _RunAttempt(policy, message, expires_in, costs, unused=message.reserved)
+        run = _RunAttempt(policy, message, expires_in, costs, time.monotonic(), unused=message.reserved)
         # A task that was suspended has started. If that ended its claim, a newer call does not replace it.
         is_unique = message.identity is not None and not (
             message.resume and message.resume.suspensions and duplicate_rule_from_policy(policy).ends_at_start
@@ -266,7 +268,7 @@ class TaskRunLimitEnforcer:
         may_wait = refusal is None and all(limit.capacity > 1 for limit, _ in permits)
         for reserve_for, released in by_reservation.items():
             if may_wait:
-                self._releaser.release_with_results(released)
+                self._releaser.release_with_results(released, time.monotonic() - run.started_at)
             else:
                 self._releaser.release(released, reserve_for)
         if unused:

@@ -24,6 +24,7 @@ from celeriac.flow.late_requests import LateRequests
 from celeriac.flow.leases import validity_s
 from celeriac.message import TaskMessage
 from celeriac.system.forks import ProcessLocal
+from celeriac.transports.unacked import ACK_BATCH_WINDOW_S
 
 #: By then a permit or a reservation has expired, and the sweeper removes it.
 _GIVE_UP_S = 120.0
@@ -67,8 +68,12 @@ class PermitReleaser:
             emit("flow", "limit.blind", task=message.name, error=error.message)
             self.retry_later(partial(cancel, is_late=True))
 
-    def release_with_results(self, permits: Sequence[Permit]) -> None:
-        """Release permits before this process next writes its results, or now if it does not batch them."""
+    def release_with_results(self, permits: Sequence[Permit], ran_for_s: float) -> None:
+        """Release permits before this process next writes its results, or now if no other task would join them."""
+        if BUFFER.is_flushed_after_task and ran_for_s >= ACK_BATCH_WINDOW_S:
+            # A deferred write would wake a thread, and keep the result from sharing the acknowledgement's request.
+            self.release(permits)
+            return
         self._batch.get().extend(permits)
         BUFFER.defer_write(self.flush)
 

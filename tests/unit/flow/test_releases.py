@@ -169,6 +169,17 @@ def test_tasks_that_finish_together_share_one_release_and_one_confirmation(
     assert calls == {"release": 1, "confirm_released_tasks_published": 1}
 
 
+@pytest.mark.parametrize(("window_s", "running"), [(0, 0), (3600, 1)], ids=["long", "short"])
+def test_a_slot_batches_only_the_permits_of_short_tasks(
+    make: Make, buffer: ResultBuffer, monkeypatch: pytest.MonkeyPatch, window_s: int, running: int
+) -> None:
+    monkeypatch.setattr("celeriac.flow.releases.ACK_BATCH_WINDOW_S", window_s)
+    limited, buffer.is_flushed_after_task = make(Policy(concurrency=2)), True
+    limited.send(1)
+    limited.run(*limited.take())
+    assert limited.usage() == (running, 0, 0)
+
+
 def test_a_task_is_not_refused_because_of_finished_ones(make: Make, buffer: ResultBuffer) -> None:
     limited = make(Policy(concurrency=2))
     for number in range(5):
