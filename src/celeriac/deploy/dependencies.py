@@ -222,7 +222,10 @@ def find_unlisted_imports(plan: Plan) -> list[UnlistedImport]:
 
     A module counts only if it is installed here, or if an extra or a dependency group lists it under its own name.
     """
+    imported = follow_imports(plan.folder, entry_modules(plan)).packages
     pyproject, declared = read_pyproject(find_project_root(plan.folder)), declared_dependencies(plan.folder)
+    if not imported:
+        return []
     own_name = pyproject.get("project", {}).get("name", "")
     installed_anyway = _names_with_dependencies(
         [
@@ -234,11 +237,13 @@ def find_unlisted_imports(plan: Plan) -> list[UnlistedImport]:
     optional: dict[str, str] = {}
     for requirement in _parse_requirements(_optional_requirements(pyproject)):
         optional.setdefault(canonicalize_name(requirement.name), str(requirement))
-    distributions = metadata.packages_distributions()
+    modules = [module for module in imported if canonicalize_name(module) not in installed_anyway]
+    # This reads the file list of every installed package, which takes longer than all the rest of a rendering.
+    distributions = metadata.packages_distributions() if modules else {}
     found: dict[str, UnlistedImport] = {}
-    for module in follow_imports(plan.folder, entry_modules(plan)).packages:
+    for module in modules:
         names = {canonicalize_name(name) for name in distributions.get(module, ())}
-        if installed_anyway & {*names, canonicalize_name(module)}:
+        if installed_anyway & names:
             continue
         if listed := optional.keys() & {*names, canonicalize_name(module)}:
             found |= {
