@@ -12,6 +12,7 @@ import click
 from celeriac.cli.context import Project, pass_project
 from celeriac.cli.output import echo
 from celeriac.errors import CommandError
+from celeriac.system.collector import long_lived_objects
 
 if TYPE_CHECKING:
     from celeriac.plan import Flower, Plan
@@ -32,19 +33,20 @@ def recorder_command(project: Project) -> None:
     """
     import os
 
-    from celeriac.app.pending.monitor import count_ready_tasks
-    from celeriac.app.retention import chores_of
-    from celeriac.deadletters import DeadLetterRecorder, LostChordMonitor
-    from celeriac.deadletters.chord_retention import chord_renewal_chore
-    from celeriac.history.background import record_task_history_in_background
-    from celeriac.observe.logs import set_up_logs
-    from celeriac.publish.shared import SharedPublisher
-    from celeriac.records import AuditLog, DeadLetterStore
-    from celeriac.runtime import make_dead_letter_callback
-    from celeriac.supervise.parent_link import notify_ready
-    from celeriac.system.janitor import get_janitor
-    from celeriac.transports.registry import driver_of
-    from celeriac.transports.settings import management_url_of
+    with long_lived_objects():
+        from celeriac.app.pending.monitor import count_ready_tasks
+        from celeriac.app.retention import chores_of
+        from celeriac.deadletters import DeadLetterRecorder, LostChordMonitor
+        from celeriac.deadletters.chord_retention import chord_renewal_chore
+        from celeriac.history.background import record_task_history_in_background
+        from celeriac.observe.logs import set_up_logs
+        from celeriac.publish.shared import SharedPublisher
+        from celeriac.records import AuditLog, DeadLetterStore
+        from celeriac.runtime import make_dead_letter_callback
+        from celeriac.supervise.parent_link import notify_ready
+        from celeriac.system.janitor import get_janitor
+        from celeriac.transports.registry import driver_of
+        from celeriac.transports.settings import management_url_of
 
     set_up_logs(project.declared_plan, (os.environ.get("CELERY_LOGLEVEL") or "").upper() or None)
     plan = project.lock_broker_choice()

@@ -17,6 +17,7 @@ from celeriac.cli.completion import complete_pool_names
 from celeriac.cli.context import Project, app_error_from_import_exception, pass_project
 from celeriac.errors import AppError, CeleriacError
 from celeriac.system import private_files
+from celeriac.system.collector import long_lived_objects
 from celeriac.system.locks import lock_file_for_this_process
 from celeriac_probe.termination import exit_on_sigterm
 
@@ -62,7 +63,9 @@ def worker_command(project: Project, pool: str, replica: int | None, purge_once:
         patch_for_green_executor(pool, celery_arguments(project.declared_plan, pool))
         os.environ.update(celery_environ(project.declared_plan, pool))
 
-    from celeriac.observe.heartbeat import heartbeats_folder
+    with long_lived_objects():
+        from celeriac.app.loading import run_worker
+        from celeriac.observe.heartbeat import heartbeats_folder
 
     # The app is imported later, when the services that it needs are ready.
     plan = project.select_listed_broker(hold=True)
@@ -74,7 +77,6 @@ def worker_command(project: Project, pool: str, replica: int | None, purge_once:
         wait_for_services(plan)
     app = project.load_pool_app(pool)
     plan = apply_app_urls(plan, AppUrls.from_settings(app.conf))
-    from celeriac.app.loading import run_worker
     from celeriac.executors.executor_choice import install_executor_selection_bootstep
 
     install_executor_selection_bootstep(app, plan, pool)

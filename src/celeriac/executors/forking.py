@@ -8,6 +8,8 @@ import signal
 import sys
 import threading
 import time
+from contextlib import suppress
+from importlib import import_module
 from typing import Any
 
 from billiard import set_start_method  # type: ignore[attr-defined]
@@ -28,6 +30,10 @@ def configure_fork_start_method() -> None:
     # copy of the app without its plan, and would share no memory with the parent.
     set_start_method("fork", force=True)
     signals.worker_process_init.connect(_allow_tasks_to_start_subprocesses, weak=False, dispatch_uid=__name__)
+    if sys.platform == "linux" and "cffi" in sys.modules:
+        # billiard then calls prctl through cffi, so every child would import its own copy of a C parser.
+        with suppress(ImportError):
+            import_module("cffi.cparser")
 
 
 def share_redis_connections() -> None:
