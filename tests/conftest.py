@@ -72,7 +72,15 @@ def keep_temporary_files_in_memory() -> None:
         os.environ["TMPDIR"] = tempfile.tempdir = memory
 
 
+def use_same_hypothesis_examples_in_ci() -> None:
+    """Keep Hypothesis from parsing whichever modules happen to be imported, to draw constants from them."""
+    providers = sys.modules.get("hypothesis.internal.conjecture.providers")
+    if os.environ.get("CI") == "true" and hasattr(providers, "is_local_module_file"):
+        providers.is_local_module_file = lambda _: False
+
+
 def pytest_configure(config: pytest.Config) -> None:
+    use_same_hypothesis_examples_in_ci()
     config.pluginmanager.register(Watchdog())
     if not is_soak(config):
         keep_temporary_files_in_memory()
@@ -95,20 +103,16 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     items[:] = selected
 
 
-def pytest_collection_finish() -> None:
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Generator[None, object, object]:
     """Exclude the imported modules from garbage collection, which would otherwise scan them repeatedly."""
-    gc.collect()
-    gc.freeze()
-
-
-@pytest.fixture(scope="session", autouse=True)
-def same_hypothesis_examples_in_ci() -> Iterator[None]:
-    """Keep Hypothesis from drawing constants from the modules that earlier tests happen to have imported."""
-    providers = sys.modules.get("hypothesis.internal.conjecture.providers")
-    with pytest.MonkeyPatch.context() as patch:
-        if os.environ.get("CI") == "true" and hasattr(providers, "is_local_module_file"):
-            patch.setattr(providers, "is_local_module_file", lambda _: False)
-        yield
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.collect()
+        gc.freeze()
+        gc.enable()
 
 
 def check_variants_exist(items: list[pytest.Item]) -> None:

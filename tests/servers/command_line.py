@@ -43,6 +43,7 @@ LIBRARIES = (
         "celery.loaders.app",
     ),
     *(
+        "jinja2",
         "kombu.transport.virtual",
         "rich.console",
         "sqlalchemy.dialects.sqlite",
@@ -173,6 +174,7 @@ def _apply_command_environment(
 
 def preload() -> None:
     """Import the modules that commands use."""
+    gc.disable()
     for package in PACKAGES:
         found = importlib.import_module(package)
         for module in pkgutil.walk_packages(found.__path__, f"{package}."):
@@ -183,6 +185,7 @@ def preload() -> None:
         importlib.import_module(name)
     # Otherwise the garbage collector would scan, and thereby copy, all of these objects in each fork.
     gc.freeze()
+    gc.enable()
 
 
 def run_celeriac_command() -> int:

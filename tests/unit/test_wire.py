@@ -41,6 +41,8 @@ SPELLED_OUT = re.compile(rf"(?<![\w-])({'|'.join(HEADERS.values())})(?![\w:-]| h
 
 def named_headers(source: str) -> Iterator[str]:
     """Yield the constants and the strings with which a module names a header. Docstrings do not count."""
+    if not any(word in source for word in ("wire", *wire.PREFIXES)):
+        return
     nodes = list(ast.walk(ast.parse(source)))
     docstrings = {node.value for node in nodes if isinstance(node, ast.Expr)}
     aliases = {"wire"} | {

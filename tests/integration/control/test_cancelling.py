@@ -224,6 +224,7 @@ def test_cancelling_a_part_ends_its_chord_or_chain(shop, app):
     eventually(lambda: ran(shop) == ["part"])
 
 
+@pytest.mark.full(except_for=["redis"])
 def test_bulk_cancel_filters_by_name_queue_and_age_and_asks_first(shop, app):
     old = [send(app, number, queue="slow") for number in range(450)]
     here, other = send(app, "here"), app.send_task("shop.sleep", [0], queue="slow")

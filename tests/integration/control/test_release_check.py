@@ -73,6 +73,7 @@ def broker(request: pytest.FixtureRequest) -> str:
     return SQLITE if request.param == "sqlite" else request.getfixturevalue("postgres_url")
 
 
+@pytest.mark.full(except_for=["sqlite"])
 def test_renames_signatures_and_queues_are_reported_wherever_the_tasks_are(project, broker):
     plan = PLAN.format(broker=broker)
     shop = project(plan=plan, tasks=TASKS)

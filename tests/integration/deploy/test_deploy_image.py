@@ -48,7 +48,8 @@ ORIGINS = {
 
 
 @pytest.fixture(
-    params=[("bare", each) for each in ORIGINS] + [(each, "index") for each in PROJECTS], ids="-".join
+    params=[("bare", each) for each in ORIGINS] + [(each, "index") for each in PROJECTS if each != "bare"],
+    ids="-".join,
 )
 def shop(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """A project with its image rendered."""

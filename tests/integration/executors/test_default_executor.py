@@ -170,6 +170,7 @@ def test_worker_logs_its_choice_and_starts_slots_like_prefork(shop):
 
 
 @pytest.mark.parametrize("block", ["sleep", "gil"])
+@pytest.mark.full(except_for=["sqlite-sleep", "redis-gil"])
 def test_short_tasks_overtake_an_unexpectedly_slow_one_without_being_redelivered(shop, block):
     other, slow, short = shop.blocker(), shop.blocker(), uuid4().hex
     # Occupy both slots, so that the backlog is complete when one of them starts to fetch it in growing batches.

@@ -140,7 +140,14 @@ class Shop:
         return taken
 
 
-@pytest.fixture(scope="module", params=["prefork on sqlite", "threads on sqlite", "prefork on redis"])
+@pytest.fixture(
+    scope="module",
+    params=[
+        "prefork on sqlite",
+        pytest.param("threads on sqlite", marks=pytest.mark.full),
+        "prefork on redis",
+    ],
+)
 def shop(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shop]:
     executor, _, broker = request.param.partition(" on ")
     places = ""
