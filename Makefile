@@ -3,6 +3,7 @@
 #   make test JOBS=0               run one test at a time, in one process
 #   make bench ARGS="--rounds 5"   run more benchmark rounds
 #   make PYTHON=python3.13 test    use another Python (3.11 or newer)
+#   make UV=uv test                install the development dependencies with uv
 
 PYTHON ?= python3
 ARGS ?=
@@ -30,6 +31,7 @@ FORMATTED := src tests benchmarks scripts $(wildcard examples)
 space := $(subst ,, )
 export PIP_CONSTRAINT := file://$(subst $(space),%20,$(CURDIR))/constraints.txt
 export PIP_DISABLE_PIP_VERSION_CHECK := 1
+UV_INSTALL = $(UV) pip install --python $(VENV) --compile-bytecode --constraints constraints.txt --build-constraints constraints.txt
 
 # If this were set, every process that a test starts would have to compile Celeriac again.
 export PYTHONDONTWRITEBYTECODE :=
@@ -55,9 +57,10 @@ test: ## run the unit and contract tests
 test-all: test-integration ## run all other tests, as CI does
 	$(if $(ARGS),,$(MAKE) oldest-celery slow-paths examples)
 
+# The directories with the longest tests come first, so that no long test runs alone at the end.
 test-integration: $(DEV) ## run the tests that use real workers, and the combination and network tests
 	scripts/install-servers
-	$(PYTEST) -o "testpaths=tests/network tests/combination tests/soak tests/integration tests/acceptance" $(ARGS)
+	$(PYTEST) -o "testpaths=tests/network tests/combination tests/soak tests/acceptance tests/integration" $(ARGS)
 
 test-full: export CELERIAC_TEST_FULL := 1
 test-full: export VERSIONS_TESTS := tests/unit tests/contract
@@ -81,7 +84,7 @@ slow-paths: $(DEV) ## run the executor contract with all fast paths disabled
 	scripts/install-servers quick
 	CELERIAC_SLOW_PATHS=all $(BIN)/python -m pytest tests/contract/executors $(SLOW_PATHS_TESTS) $(ARGS)
 
-versions: $(DEV) ## run the storage tests with the oldest and newest Python, Redis, Valkey, SQLite and PostgreSQL
+versions: $(DEV) ## run the storage tests with other versions of Python, Redis, Valkey, SQLite and PostgreSQL
 	scripts/install-servers quick
 	scripts/test-versions oldest $(VERSIONS_TESTS)
 	scripts/test-versions newest $(VERSIONS_TESTS)
@@ -150,7 +153,7 @@ $(INSTALLED): pyproject.toml constraints.txt scripts/make-venv
 $(DEV): $(INSTALLED)
 	@echo "Installing the development dependencies into $(VENV). This takes a minute or two."
 	@$(BIN)/python -m pip install --quiet --upgrade 'pip>=25.1'
-	@$(BIN)/python -m pip install --quiet --group dev
+	@$(if $(UV),$(UV_INSTALL),$(BIN)/python -m pip install) --quiet --group dev
 	@touch $@
 
 # This environment only holds the older packages. It takes everything else from $(VENV).
