@@ -224,7 +224,8 @@ def find_unlisted_imports(plan: Plan) -> list[UnlistedImport]:
     """
     imported = follow_imports(plan.folder, entry_modules(plan)).packages
     pyproject, declared = read_pyproject(find_project_root(plan.folder)), declared_dependencies(plan.folder)
-    if not imported:
+    declared_names = {canonicalize_name(item.name) for item in _parse_requirements(declared.requirements)}
+    if declared_names.issuperset(map(canonicalize_name, imported)):
         return []
     own_name = pyproject.get("project", {}).get("name", "")
     installed_anyway = _names_with_dependencies(

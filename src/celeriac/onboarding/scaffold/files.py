@@ -62,7 +62,10 @@ def render_project_files(answers: TemplateOptions, folder: Path = Path()) -> dic
 def _render_dockerfile(files: dict[str, str], install_source: InstallSource) -> dict[str, str]:
     """Return what `celeriac render dockerfile` writes for a project with these files."""
     with tempfile.TemporaryDirectory() as scratch:
-        # The renderer needs no source files, because a template declares every package that it imports.
+        # The source files can be empty, because a template declares every package that it imports.
+        for path in (Path(scratch, name) for name in files if name.endswith(".py")):
+            path.parent.mkdir(parents=True, exist_ok=True)
+            path.touch()
         for name in ("celeriac.toml", "pyproject.toml", "requirements.txt"):
             Path(scratch, name).write_text(files[name])
         plan = read_plan_with_variable_defaults(Path(scratch, "celeriac.toml"))

@@ -148,6 +148,12 @@ def test_stopping_make_stops_its_command(template, tmp_path):
     assert said.splitlines()[-1].endswith(f"celeriac up: {make.pid}")
 
 
+@pytest.mark.parametrize("template", TEMPLATES)
+def test_own_modules_are_not_looked_up_among_the_installed_packages(template, monkeypatch):
+    monkeypatch.delattr("importlib.metadata.packages_distributions")
+    assert "The app imports these too" not in render_project_files(answers(template))["Dockerfile"]
+
+
 def test_an_image_has_git_where_celeriac_comes_from_a_repository():
     of_a_repository = render_project_files(answers(celeriac="celeriac @ git+https://git.example/c@ab12"))[
         "Dockerfile"
