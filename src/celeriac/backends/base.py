@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Callable, Generator, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterator
 from contextlib import closing, contextmanager
 from datetime import timedelta
 from typing import Any, NamedTuple, TypeVar
@@ -82,12 +82,6 @@ class ResultBackend(Backend):
     def sync_before_outcome(self, sync: Callable[[], None]) -> None:
         """Call `sync` before the running task's outcome is stored and its message is acknowledged."""
         BUFFER.register_disk_sync_before_flush(sync)
-
-    def write_in_background(
-        self, outcomes: Sequence[PendingResultWrite], on_written: Callable[[], object]
-    ) -> None:
-        """Store outcomes in the buffer's thread, which retries until it succeeds."""
-        BUFFER.adopt(self, outcomes, on_written)
 
     def apply_retry_defaults(self) -> None:
         """Apply Celeriac's retry and expiry defaults. Subclasses call this from their constructor."""
@@ -201,7 +195,7 @@ class ResultBackend(Backend):
         """Return whether `func` writes an outcome and the app does not limit retries."""
         is_outcome = func in (
             self._store_result,
-            self._write_results_in_one_batch,
+            self.write_or_substitute,
             self.check_write_allowed,
             BUFFER.flush,
         )
@@ -381,9 +375,10 @@ class ResultBackend(Backend):
         for call_id in calls:
             payload, keep_s = self.encode_outcome(call_id, value, state, traceback, request)
             outcomes.append(PendingResultWrite(call_id, state, payload, run, keep_s))
-        self.call_with_retries(self._write_results_in_one_batch, outcomes)
+        self.call_with_retries(self.write_or_substitute, outcomes)
 
-    def _write_results_in_one_batch(self, outcomes: list[PendingResultWrite]) -> None:
+    def write_or_substitute(self, outcomes: list[PendingResultWrite]) -> None:
+        """Store outcomes in one request, replacing any that the store rejects permanently."""
         write_batch(self, outcomes)
 
     def _store_result(
@@ -411,7 +406,7 @@ class ResultBackend(Backend):
             task_id = str(bytes_to_str(task_id))
         payload, keep_s = self.encode_outcome(task_id, result, state, traceback, request)
         # `update_state` accepts any object as a state. The payload keeps the original value.
-        state_name = state if isinstance(state, str) else repr(state)
+        state_name = str.__str__(state) if isinstance(state, str) else repr(state)
         return PendingResultWrite(task_id, state_name, payload, attempt_of_request(task_id, request), keep_s)
 
     def encode_outcome(

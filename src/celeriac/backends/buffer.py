@@ -176,15 +176,6 @@ class ResultBuffer:
                 return None
             return self._buffered.pop()[1]
 
-    def adopt(
-        self, store: ResultStore, outcomes: Sequence[PendingResultWrite], on_written: Callable[[], object]
-    ) -> None:
-        """Leave results to the background thread, without ever blocking. `begin` must have been called once."""
-        with self._lock:
-            self._buffered += [(store, outcome) for outcome in outcomes]
-            self._after_write.append(on_written)
-        self._not_empty.set()
-
     def register_disk_sync_before_flush(self, sync: Callable[[], None]) -> None:
         """Call `sync` once before the next results are written and acknowledged, or now if buffering is off."""
         reset_if_forked()

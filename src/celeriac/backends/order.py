@@ -96,4 +96,4 @@ def _dict_or_empty(value: object) -> dict[str, Any]:
 
 
 def _clamp_count(value: object) -> int:
-    return min(value, _MAX_COUNT) if isinstance(value, int) and value > 0 else 0
+    return min(int(value), _MAX_COUNT) if isinstance(value, int) and value > 0 else 0

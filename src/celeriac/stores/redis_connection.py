@@ -110,21 +110,18 @@ class DeadlineMixin:
         silence.record_reply(self._server_id)
         return reply
 
-    def request(self, packed: bytes, *, unread: int = 0) -> Any:
-        """Send encoded commands, return the first reply, and discard `unread` further ones.
+    def request(self, packed: bytes, count: int = 1) -> list[Any]:
+        """Send `count` encoded commands, and return their replies.
 
-        After any error but `NoScriptError`, those may be outstanding.
+        After any error but a `NoScriptError` of the first command, some replies may be outstanding.
         """
         self.send_packed_command([packed])
         try:
-            reply = self.read_response()
-        except exceptions.NoScriptError as error:
-            reply = error
-        for _ in range(unread):
-            self.read_response()
-        if isinstance(reply, Exception):
-            raise reply
-        return reply
+            return [self.read_response() for _ in range(count)]
+        except exceptions.NoScriptError:
+            for _ in range(count - 1):
+                self.read_response()
+            raise
 
     def call_within_deadline(self, call: Callable[..., T], *args: Any, **kwargs: Any) -> T:
         """Call a function that waits on this connection's socket."""

@@ -5,7 +5,6 @@ from __future__ import annotations
 import threading
 from abc import abstractmethod
 from collections.abc import Callable, Collection, Sequence
-from contextlib import suppress
 from typing import Any
 
 from celeriac.compat.python import cached_property
@@ -35,7 +34,7 @@ class LeasingChannel(AckingChannel, DispatchingChannel, Channel):
     _delivery: Any
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
-        self.attached_results = AttachedResults(self.wake)
+        self.attached_results = AttachedResults()
         super().__init__(*args, **kwargs)
         self._no_ack_queues: set[str] = set()
         self._last_consumer_id = ""
@@ -243,13 +242,7 @@ class LeasingChannel(AckingChannel, DispatchingChannel, Channel):
         self.qos.write_acks()
 
     def can_carry_results_of(self, backend: object) -> bool:
-        results = self.attached_results
-        if (
-            self.lease is None
-            or results.is_refused
-            or results.is_retrying
-            or not self.connection.reaches_server
-        ):
+        if self.lease is None or not (self.attached_results.is_healthy and self.connection.reaches_server):
             return False
         if self._shares_server is None:
             pool = self.server_pool
@@ -259,16 +252,9 @@ class LeasingChannel(AckingChannel, DispatchingChannel, Channel):
         return self._shares_server
 
     def ack_with_result(self, delivery_tag: str, backend: JointResultStore, outcome: Any) -> None:
-        results, qos = self.attached_results, self.qos
-        results.store = backend
-        if self.closed or not qos.holds(delivery_tag):
-            # If the server has lost the message, no other run will store a result.
-            results.detach([outcome])
-            return
-        results.by_message[qos.get(delivery_tag)] = outcome
-        qos.ack(delivery_tag)
-        if not self.is_fetching:
-            qos.write_acks()
+        self.attached_results.acknowledge(self.qos, delivery_tag, backend, outcome)
+        if not (self.closed or self.is_fetching):
+            self.qos.write_acks()
 
     def urgency(self, message: Any) -> int:
         priority: int = message.delivery_info.get("priority") or 0
@@ -307,23 +293,12 @@ class LeasingChannel(AckingChannel, DispatchingChannel, Channel):
         self.qos.unmark_started(delivery_tag)
 
     def flush_results_before_acks(self) -> None:
-        if self.attached_results.is_retrying:
-            # Neither the event loop nor the lease thread may wait for the result backend's timeouts.
-            raise ConnectionError("their first write has failed, and is being retried")
         self.connection.before_acks.flush()
-
-    def _write_attached_results(self) -> None:
-        """Leave no result to an acknowledgement that may never be sent."""
-        results = self.attached_results
-        results.detach(results.take(list(results.by_message)))
-        if results.is_retrying:
-            with suppress(Exception):  # The acknowledgements report it.
-                self.connection.before_acks.flush()
 
     def close(self) -> None:
         """Cancel the consumers, write the acknowledgements and requeue the remaining messages."""
         if not self.closed:
-            self._write_attached_results()
+            self.attached_results.close()
             try:
                 self._delivery.requeue_all_prefetched()
                 for consumer in self.consumer_tags:

@@ -32,8 +32,9 @@ concurrency = 1
 [pools.stopped]
 queues = ["unread"]
 """
+ACKS_WAIT = "delaying acknowledgements until the task results can be stored"
 TASKS = """
-import os, time
+import os, signal, time
 from celery import shared_task
 
 @shared_task(name="gated")
@@ -44,6 +45,8 @@ def gated(name):
     while not os.path.exists(name):
         time.sleep(0.01)
     return name
+
+signal.signal(signal.SIGWINCH, lambda *_: gated.run("unblocked"))
 """
 
 
@@ -108,20 +111,30 @@ def refusing_results(url):
             database.execute("ALTER TABLE celeriac_results DROP CONSTRAINT never")
 
 
-def test_rejected_result_holds_its_message_and_leaves_the_worker_responsive(system):
+def test_rejected_result_holds_its_message_and_stops_no_other_task(system):
     system.run_until_results_are_handed_over()
     result = system.start("rejected")
     with refusing_results(system.url) as count_held:
         system.finish("rejected")
-        system.worker.wait_for_log("is being retried")
+        system.worker.wait_for_log(ACKS_WAIT)
         assert system.app.control.ping(timeout=30, limit=1)
         assert count_held() == 1
+        later = system.start("later")
     assert result.get(timeout=60) == "rejected"
 
-    later = system.start("later")
     system.finish("later")
     assert later.get(timeout=60) == "later"
     assert system.runs()[-2:] == ["rejected", "later"]
+
+
+@pytest.mark.parametrize("system", ["redis"], indirect=True)
+def test_slot_stores_its_result_while_the_main_process_is_blocked(system):
+    system.run_until_results_are_handed_over()
+    result = system.start("task")
+    system.worker.signal(signal.SIGWINCH)
+    eventually(lambda: "unblocked" in system.runs())
+    system.finish("task")
+    assert result.get(timeout=60) == "task"
 
 
 @pytest.mark.full(except_for=["redis-replies"])
@@ -131,7 +144,7 @@ def test_result_is_stored_after_its_request_has_timed_out(system, lost):
     result = system.start("cut")
     system.link.cut(requests=lost == "requests", replies=lost == "replies")
     system.finish("cut")
-    system.worker.wait_for_log("is being retried", within=90)
+    system.worker.wait_for_log(ACKS_WAIT, within=90)
     system.link.heal()
     assert result.get(timeout=60) == "cut"
     system.start("later")

@@ -27,7 +27,7 @@ class Channel:
 
     will_next_fetch_send_acks = False
     demand = None
-    attached_results = AttachedResults(bool)
+    attached_results = AttachedResults()
 
     def __init__(self, *, has_loop: bool) -> None:
         self.has_event_loop = has_loop

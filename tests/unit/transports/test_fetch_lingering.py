@@ -46,7 +46,7 @@ class Arrivals(delivery.MessageDeliverer[int]):
                 wake=bool,
                 demand=None,
                 lease=lease,
-                attached_results=AttachedResults(bool),
+                attached_results=AttachedResults(),
             ),
             SYSTEM,
         )

@@ -70,6 +70,7 @@ class Channel(AckingChannel, base.StdChannel):
         self._call_soon: Callable[[Callable[[], None]], None] = options["call_soon"]
         self._before_acks = load_pre_ack_buffer(options)
         self._backend = options["backend"]
+        self._reported_result: tuple[int, PendingResultWrite] | None = None
         self._discarded: set[int] = set()
         self._started: set[int] = set()
         #: The messages whose start the broker must know of, so that their loss raises their delivery number.
@@ -152,7 +153,14 @@ class Channel(AckingChannel, base.StdChannel):
             if isinstance(error, BrokerUnavailable | UnicodeError):
                 return False
             raise
+        self._reported_result = number, outcome
         return True
+
+    def store_reported_result(self, numbers: Sequence[int]) -> None:
+        """Store the last result after all, if it belongs to one of these offers, because the parent is blocked."""
+        reported, self._reported_result = self._reported_result, None
+        if reported is not None and reported[0] in numbers:
+            BUFFER.put(self._backend, reported[1])
 
     def _report_progress(self, acked: Sequence[int], result: PendingResultWrite | None = None) -> None:
         is_free, self._is_becoming_free = self._is_becoming_free, False

@@ -13,12 +13,13 @@ from itertools import chain, count, groupby
 from operator import attrgetter
 from typing import Any
 
-from celeriac.backends.buffer import BUFFER, PendingResultWrite
+from celeriac.backends.buffer import PendingResultWrite
 from celeriac.events import emit
 from celeriac.executors.processes.message_copy import copy_message, restore_message
 from celeriac.executors.processes.offers import Delivery, OfferQueue, sort_by_urgency
 from celeriac.executors.processes.rate_limits import RateLimitQueues, SharedRateLimitFile
 from celeriac.executors.processes.slot import SlotProcessHandle
+from celeriac.executors.processes.slot_memory import UNWATCHED_S
 from celeriac.executors.processes.task_socket import Report
 from celeriac.system.worker_locks import ISOLATION_LOCK
 from celeriac.transports.dispatching import DispatchingChannel
@@ -34,6 +35,8 @@ STALLED_S = 0.25
 _UNANSWERED_S = 0.05
 #: Nothing is batched for this long after a slot has had to wait for the broker.
 _UNBATCHED_S = 0.1
+#: The event loop calls `maintain` more often than this, unless it is blocked.
+_BLOCKED_S = UNWATCHED_S * 1.5
 
 
 class Dispatcher:
@@ -74,7 +77,7 @@ class Dispatcher:
         self._multiplier, self._may_read_ahead = 1, True
         #: Whether messages have had to wait, and no task has been quick since.
         self._is_slow = False
-        self._receipt_at = -math.inf
+        self._receipt_at = self._maintained_at = -math.inf
         self._lowest_urgency, self._is_unsorted = math.inf, False
 
     def attach(self, consumer: Any, hub: Any) -> None:
@@ -245,8 +248,9 @@ class Dispatcher:
         result = report.result
         for delivery in (acked := self._remove(report.acked)):
             self._acknowledge(delivery, result)
-        if result is not None and not acked:
-            BUFFER.adopt(self._backend, [result], lambda: None)
+        if result is not None and not acked and self._channel is not None:
+            # The message came from a `no_ack` queue.
+            self._channel.ack_with_result("", self._backend, result)
         if report.finished:
             self._is_slow = report.busy_s / report.finished * (self._multiplier - 1) > STALLED_S / 2
             if self._may_read_ahead:
@@ -308,6 +312,7 @@ class Dispatcher:
         channel, now = self._channel, time.monotonic()
         if channel is None or self.is_stopping:
             return
+        self._maintained_at = now
         self.socket.takes_results[0] = channel.can_carry_results_of(self._backend)
         is_isolating = ISOLATION_LOCK.is_held()
         if channel.is_pushed:
@@ -364,6 +369,17 @@ class Dispatcher:
         if self.socket.takes_results[0]:
             self.socket.takes_results[0] = False
             self.read_reports()
+
+    def give_up_results_if_stalled(self, now: float) -> list[int]:
+        """Stop taking results if the event loop is blocked. Any thread may call this.
+
+        Returns:
+            The offers whose results, if a slot has reported any, that slot must now store itself.
+        """
+        if not self.socket.takes_results[0] or now - self._maintained_at < _BLOCKED_S:
+            return []
+        self.socket.takes_results[0] = False
+        return list(self._offers.offered)
 
     def drain(self) -> None:
         """Settle the reported messages and give back all others, after the consumer has been cancelled."""

@@ -41,11 +41,12 @@ class EncodedPushTransaction(NamedTuple):
 class KeyTrackingCommands:
     """Encoded commands that ask Redis to report changes to some keys. They are sent right after a script call.
 
-    They are skipped if client tracking is off, and their replies are discarded.
+    They are skipped if client tracking is off. `last_reply` receives the reply to the last one.
     """
 
     def __init__(self, commands: Sequence[Sequence[Argument]]) -> None:
         self.count = len(commands)
+        self.last_reply: int | None = None
         self.wire = b"".join(map(encode_command, commands))
 
 
@@ -196,8 +197,10 @@ class Client:
             try:
                 connection = self._ensure_connection()
                 if tracking is None or not self.supports_client_tracking:
-                    return connection.request(packed)
-                return connection.request(packed + tracking.wire, unread=tracking.count)
+                    return connection.request(packed)[0]
+                reply, *_, tracking.last_reply = connection.request(
+                    packed + tracking.wire, 1 + tracking.count
+                )
             except exceptions.NoScriptError:
                 raise
             except CONNECTION_ERRORS as error:
@@ -213,6 +216,7 @@ class Client:
             except BaseException:
                 self._close_connection()
                 raise
+            return reply
 
     def _ensure_connection(self) -> Any:
         used_at, self._used_at = self._used_at, time.monotonic()

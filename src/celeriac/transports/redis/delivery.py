@@ -31,8 +31,6 @@ _TRACKED_POLL_INTERVAL_S = 10.0
 _MAX_CACHED_KEY_SETS = 200
 #: The maximum number of acknowledgements in one fetch, which is limited by Lua's stack.
 ACKS_MAX = 1000
-#: The size at which fetch.lua stops taking messages.
-_FETCH_BYTES = 1024 * 1024
 #: How long the server refuses a late fetch, which is far longer than TCP retransmits one.
 _FENCE_TTL_S = 86_400
 #: How many calls a fetch may spend on making due messages ready, 500 at a time, before it takes any.
@@ -79,6 +77,8 @@ class RedisDeliverer(delivery.MessageDeliverer[FetchedMessage]):
         #: The number of consecutive fetches that have filled the consumer. They need no notifications.
         self._full_fetches = 0
         self._is_tracking = False
+        #: Whether messages were ready when the server began to track their lists after the last fetch.
+        self._has_leftovers = False
         #: The server's time at the last fetch, in seconds since the epoch.
         self._server_time = 0.0
 
@@ -152,21 +152,19 @@ class RedisDeliverer(delivery.MessageDeliverer[FetchedMessage]):
             # The messages of a lost fetch are recovered without a new one.
             is_recovering = bool(self._queues_with_unconfirmed_fetch)
             found = self.fetch_messages_and_send_acks(acking, no_ack_queues, room, tracks=True)
+            if self._has_leftovers and not found:
+                found = self.fetch_messages_and_send_acks(acking, no_ack_queues, room, tracks=True)
             self._is_tracking = not (is_recovering or self._queues_with_unconfirmed_fetch)
             self._idle_poll_s = self._choose_poll_interval_s()
-        self._is_caught_up = self._is_tracking and self._has_emptied_queues(found, room, acking)
+        self._is_caught_up = (
+            self._is_tracking
+            and not self._has_leftovers
+            and not self._channel.keys.spans_multiple_servers
+            and lease.server.supports_client_tracking
+        )
         self._full_fetches = self._full_fetches + 1 if len(found) >= room else 0
         return self._channel.queue_order.sort_into_delivery_order(
             found, self._queue_of_message, attrgetter("priority")
-        )
-
-    def _has_emptied_queues(self, found: list[FetchedMessage], room: int, acking: list[str]) -> bool:
-        channel = self._channel
-        return (
-            len(found) < min(room, channel.queue_order.fetch_limit_per_queue(room, acking), BATCH_MAX)
-            and not channel.keys.spans_multiple_servers
-            and channel.lease.server.supports_client_tracking
-            and sum(len(item.raw) for item in found) < _FETCH_BYTES
         )
 
     def fetch_messages_and_send_acks(
@@ -195,7 +193,7 @@ class RedisDeliverer(delivery.MessageDeliverer[FetchedMessage]):
             self._write_acks_separately(
                 [held for held in acked[:ACKS_MAX] if held not in included_acks], included_acks
             )
-        self.next_due_time = None
+        self.next_due_time, self._has_leftovers = None, False
         queues = (*acking, *unacked_only)
         if not channel.keys.spans_multiple_servers:
             return self._fetch_from_server(queues, acking, included_acks, room, tracks=tracks)
@@ -284,7 +282,9 @@ class RedisDeliverer(delivery.MessageDeliverer[FetchedMessage]):
             self._queues_with_unconfirmed_fetch.update(queue for queue in queues if queue in acking)
             raise
         *counts, runs, notes = summary.split(b"|")
-        removed, holds_lease, wait_ms, now_ms = map(int, counts)
+        removed, holds_lease, wait_ms, delayed_sets, now_ms = map(int, counts)
+        if tracks and tracking.last_reply is not None:
+            self._has_leftovers |= tracking.last_reply != delayed_sets
         channel.qos.log_acks_refused_by_broker(len(included_acks) - removed)
         self._server_time = now_ms / 1000
         if not holds_lease:

@@ -1,8 +1,7 @@
 """Notifications from Redis when the keys of a queue change.
 
 Each fetch is followed, in the same write, by an EXISTS of the queue keys under CLIENT TRACKING. The server then reports
-any later change. It runs commands that arrive together without interruption. If the network separates them, the next
-lease renewal finds a message that was sent in between. Alternatives that were rejected:
+any later change, and the reply reveals a message that has arrived in between. Alternatives that were rejected:
 
 - BRPOP moves the message into a socket, where a killed worker loses it.
 - BLMOVE blocks on one list, so a worker with three queues would need thirty connections.

@@ -10,6 +10,7 @@ import pytest
 from kombu import Connection, Queue
 from kombu.asynchronous import Hub
 
+from celeriac.stores.redis_connection import DeadlineMixin
 from celeriac.system.polling import wait_until_readable
 from celeriac.transports.location import to_kombu_url_and_transport
 from celeriac.transports.redis.scripts import FETCH
@@ -52,6 +53,37 @@ def test_a_consumer_is_notified_of_its_queue_and_not_of_the_leases_of_others(con
         said = notifier._connection._sock.recv(65536)
         assert said.count(b"invalidate") == 1
         assert said.endswith(b"$4\r\njobs\r\n")
+
+
+@pytest.mark.parametrize("earlier", [[], ["first"]])
+def test_message_that_arrives_between_a_fetch_and_its_tracking_is_not_missed(
+    connection, monkeypatch, earlier
+):
+    got, late = [], ["late"]
+    send = DeadlineMixin.send_packed_command
+
+    def send_in_two_parts(self, command, check_health=True):
+        fetch, start, rest = command[0].partition(b"*3\r\n$6\r\nCLIENT\r\n$7\r\nCACHING")
+        if not (late and fetch and start):
+            return send(self, command, check_health)
+        send(self, [fetch])
+        assert wait_until_readable([self._sock.fileno()], 60)
+        sending.Producer().publish(late.pop(), routing_key="jobs")
+        return self._sock.sendall(start + rest)
+
+    with (
+        connection.Consumer([JOBS], callbacks=[lambda body, _: got.append(body)]),
+        connection.clone() as sending,
+    ):
+        _drained(connection)
+        for body in earlier:
+            sending.Producer().publish(body, routing_key="jobs")
+        monkeypatch.setattr(DeadlineMixin, "send_packed_command", send_in_two_parts)
+        channel = connection.default_channel
+        channel.request_fetch()
+        while channel.deliver_available_messages():
+            pass
+    assert got == [*earlier, "late"]
 
 
 def test_single_message_costs_at_most_two_fetches(connection: Connection) -> None:

@@ -7,8 +7,8 @@
 --   number of delivery numbers to delete, and their hashes.
 -- Returns {a summary, the concatenated messages in chunks…}, because each element is slow to parse. The summary has
 --   these fields, separated by "|": the number of acked messages that were still held, 1 if the lease is valid, the ms
---   until the next delayed message is due or -1, the server's time in epoch ms, the layout as "queue priority
---   first-number length length …;…", and "position:number …" for redelivered messages.
+--   until the next delayed message is due or -1, the number of queues with delayed messages, the server's time in epoch
+--   ms, the layout as "queue priority first-number length length …;…", and "position:number …" for redelivered messages.
 -- When its memory is full, Redis checks only a script's first write, and rejects it if it may allocate memory. The
 -- first write here only removes data, or is a no-op, so that workers can still drain the queues.
 local time = redis.call('TIME')
@@ -68,7 +68,7 @@ local function pop(list, limit)
   return got
 end
 
-local wait = -1
+local wait, delayed_sets = -1, 0
 local runs, bodies, small, notes = {}, { '' }, {}, {}
 local function join()
   if #small > 0 then
@@ -97,6 +97,7 @@ for q = 0, queues - 1 do
     end
   end
   if first[1] then
+    delayed_sets = delayed_sets + 1
     local left = math.min(math.max(tonumber(first[2]) - now, 0), 86400000)
     wait = wait < 0 and left or math.min(wait, left)
   end
@@ -178,6 +179,6 @@ else
   end
 end
 join()
-local counts = string.format('%d|%d|%d|%.0f|', removed, ours, math.ceil(wait), now)
+local counts = string.format('%d|%d|%d|%d|%.0f|', removed, ours, math.ceil(wait), delayed_sets, now)
 bodies[1] = counts .. table.concat(runs, ';') .. '|' .. table.concat(notes, ' ')
 return bodies
