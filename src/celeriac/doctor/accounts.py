@@ -236,6 +236,7 @@ def _facts_of(explained: ExplainedChange, now: float, waiting: Sequence[PendingT
         "release": change.release,
         "error": (explained.error or change.signal == "failures") and change.recent.error,
         "cpus": change.signal == "slower" and round(change.recent.cpu_s / max(now - change.since, 1), 1),
+        "former queues": ", ".join(explained.former_queues),
         "sender": explained.sender,
         "schedule": explained.schedule,
         "example": explained.example,
@@ -474,7 +475,8 @@ def _account_of_volume(explained: ExplainedChange) -> _Account:
             f"{change.task} has started {rate}" + (f"; {sender} used to send it" if sender else ""),
             f"unless it is paused or its work is done, check {sender or 'the process that sends it'}",
         )
-    message = f"{change.task} has been sent {rate}"
+    # Calls that are still in the queue have not been recorded yet.
+    message = f"{change.task} has been sent at least {rate}"
     if explained.is_loop:
         route = "" if sender == change.task else f" through {sender}"
         return _Account(

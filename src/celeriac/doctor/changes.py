@@ -64,6 +64,7 @@ class ExplainedChange(NamedTuple):
         trait: What the arguments of the affected calls have in common.
         example: The id of an affected call.
         occupant: The task with the most calls that have run on its queues for `LONG_RUN_S`, and their number.
+        occupied_workers: The workers that started those calls.
         is_hanging: Whether the calls of the occupant usually end within a tenth of that time.
         failing_ids: The recent calls that have had a failed attempt.
         rate_limit: Celery's `rate_limit` on its workers, if the task is running at that rate.
@@ -91,6 +92,7 @@ class ExplainedChange(NamedTuple):
     fate: Fate | None = None
     is_total: bool = False
     schedule: str = ""
+    occupied_workers: frozenset[str | None] = frozenset()
 
 
 def read_activity(plan: Plan, now: float) -> list[ActivityRow]:
@@ -169,16 +171,19 @@ def _with_long_runs(
             return explained
         return explained._replace(forerunner=_find_forerunner(running, rows, change.since + FINE.interval_s))
     starts: defaultdict[str, list[float]] = defaultdict(list)
+    workers: defaultdict[str, set[str | None]] = defaultdict(set)
     for record in running:
         call, started_at = record.run.description, record.outcome.started_at
         if call.task and call.queue in change.queues and started_at:
             starts[call.task].append(started_at)
+            workers[call.task].add(record.outcome.worker)
     if not starts:
         return explained
     hanging = {task for task in starts if _is_usually_short(_activity_of(task, rows))}
     task = max(starts, key=lambda it: (len(starts[it]), it in hanging))
     return explained._replace(
         occupant=(task, len(starts[task])),
+        occupied_workers=frozenset(workers[task]),
         is_hanging=task in hanging,
         forerunner=_find_forerunner(running, rows, min(starts[task])) if task in hanging else None,
     )

@@ -108,6 +108,7 @@ _SHARED_SYMPTOMS = ("queue-late", "wait", "expiries", "drop")
 _CONTENTION = (*_HANGS, *_SHARED_SYMPTOMS, "slower", "failures", "slots", "queue-flooded")
 #: Changes of one kind that begin this close together probably have one cause.
 _SAME_ONSET_S = 60.0
+_HARMFUL_WAIT_S = 15.0
 #: A task that occupies a smaller share of one worker's slots does not explain the delays of other tasks.
 _MIN_SLOT_SHARE = 0.25
 #: A surge can overload a service that other tasks use if it keeps this many slots busy, and does not begin later.
@@ -468,7 +469,17 @@ def _with_victim(cause: Finding, related: Sequence[Finding]) -> Finding:
     )
 
 
+def _delays_its_new_queue(cause: Finding, related: list[Finding]) -> bool:
+    """Whether a task with a new route makes others wait. Unlike a burst, that does not end by itself."""
+    waits = (each.facts.get("now") for each in related if each.signal == "wait" and each.task != cause.task)
+    return "former queues" in cause.facts and any(
+        isinstance(wait_s, int | float) and wait_s >= _HARMFUL_WAIT_S for wait_s in waits
+    )
+
+
 def _build_incident(cause: Finding, related: list[Finding], mutes: Mapping[str, Mute]) -> Incident:
+    if _delays_its_new_queue(cause, related):
+        cause = replace(cause, level="trouble")
     findings = [cause, *related]
     level: Level = "trouble" if any(each.level == "trouble" for each in findings) else "advice"
     identity = (cause.code, cause.kind, cause.task or cause.at, cause.facts.get("workers"), level)

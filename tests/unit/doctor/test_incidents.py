@@ -207,3 +207,14 @@ def test_cause_comes_before_its_victim(cause, victim):
 @pytest.mark.parametrize("rule", ["beat-none", "tasks-paused"])
 def test_stopped_task_is_not_joined_to_a_fault_elsewhere(rule):
     assert len(joined(finding(rule, "a", queues=("a",)), change("drop", "x"))) == 2
+
+
+@pytest.mark.parametrize(
+    ("facts", "wait_s", "level"),
+    [({"former queues": "c"}, 25, "trouble"), ({"former queues": "c"}, 3, "advice"), ({}, 25, "advice")],
+)
+def test_new_route_is_trouble_if_it_delays_other_tasks(facts, wait_s, level):
+    common = {"queues": ("a",), "since": 0, "level": "advice"}
+    moved = finding("task-changed", "encode", task="encode", signal="surge", facts=facts, **common)
+    delayed = finding("task-changed", "post", task="post", signal="wait", facts={"now": wait_s}, **common)
+    assert [each.level for each in join_findings(PLAN, [moved, delayed], {})] == [level]

@@ -144,10 +144,21 @@ def check_redis_memory(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """
     server = snapshot.server.result()
     if server is not None and server.is_nearly_full:
+        is_refusing = server.used_bytes >= server.max_bytes and server.policy == "noeviction"
+        largest = server.contents[0].kind if server.contents else ""
+        if largest.startswith("other keys in database"):
+            fix = f"raise its maxmemory; then find what writes the {largest}, and move them to another Redis"
+        elif largest == "task results":
+            fix = "raise its maxmemory; then let results expire sooner, or ignore those that nothing reads"
+        else:
+            fix = "raise its maxmemory, let workers drain the queues, or let results expire sooner"
         yield Finding(
             at=format_url_without_secrets(snapshot.plan.broker),
+            title="Redis is full and refuses new tasks"
+            if is_refusing
+            else "Redis is close to its memory limit",
             message=server.describe_memory(),
-            fix="raise its maxmemory, let workers drain the queues, or let results expire sooner",
+            fix=fix,
             facts={"used_memory": server.used_bytes, "maxmemory": server.max_bytes},
         )
 

@@ -69,7 +69,7 @@ def _require_recorder(plan: Plan, changes: Sequence[ExplainedChange], queues: Se
 def _with_live_evidence(snapshot: SystemSnapshot) -> Iterator[ExplainedChange]:
     """Yield the changes, with the evidence that only the workers and the broker have."""
     throttled = set()
-    for recorded in snapshot.changes.result():
+    for recorded in _without_dead_occupants(snapshot):
         explained, change = recorded, recorded.change
         with suppress(ReadingUnavailable):
             if change.signal in ("wait", "drop") and change.task not in throttled:
@@ -86,6 +86,17 @@ def _with_live_evidence(snapshot: SystemSnapshot) -> Iterator[ExplainedChange]:
         if explained.rate_limit and not change.is_lead:
             throttled.add(change.task)
         yield explained
+
+
+def _without_dead_occupants(snapshot: SystemSnapshot) -> Iterator[ExplainedChange]:
+    """Yield the changes. The calls of a killed worker stay recorded as running, but they hold no slot."""
+    changes = snapshot.changes.result()
+    gone: set[str] = set()
+    for each in changes:
+        gone |= set(each.change.silent_workers) - _connected_workers(snapshot, each.change).keys()
+    for each in changes:
+        is_dead = each.occupied_workers and each.occupied_workers <= gone
+        yield each._replace(occupant=None, is_hanging=False, forerunner=None) if is_dead else each
 
 
 def _binding_rate_limit(snapshot: SystemSnapshot, change: Change) -> str:

@@ -126,11 +126,11 @@ def check_calls_match_signatures(snapshot: SystemSnapshot) -> Iterator[Finding]:
             fix="the code on this host takes them, so make sure that the workers run that code, "
             f"then replay the calls: {replay}"
             if is_fixed
-            else "make the task accept the old arguments too, for example with a default, deploy it, "
+            else "the senders' code is older or newer than the workers', so deploy a task that accepts both forms, "
             f"then replay the calls: {replay}; or edit them as you replay them: {edit}. "
             "celeriac check --pending lists the waiting calls that will fail too",
             facts={"letters": group.letters, "last": format_local_time(group.last_died_at)},
-            title=f"{task.name} no longer takes the arguments of its calls",
+            title=f"{task.name} does not take the arguments of its calls",
             task=task.name,
             affected=group.letters,
             subject=Subject("failure", group.id),

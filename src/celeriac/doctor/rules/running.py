@@ -76,6 +76,7 @@ def check_stuck_tasks(snapshot: SystemSnapshot) -> Iterator[Finding]:
             f"has been running for {format_elapsed_seconds(stuck.run.running_s)} on {stuck.worker}, {normally}",
             "trouble" if usual and not is_tolerated else "advice",
             {"usual_s": round_to_ms(usual.median_s if usual else None)},
+            _count_companions(stuck, snapshot.stuck.result()),
         )
 
 
@@ -107,8 +108,23 @@ def _group_by_task(calls: Iterable[StuckTask]) -> Iterable[list[StuckTask]]:
     return by_task.values()
 
 
+def _count_companions(stuck: StuckTask, calls: Iterable[StuckTask]) -> int:
+    """Count the calls of the other tasks that are stuck at the same line."""
+    return sum(
+        call.run.calls
+        for group in _group_by_task(calls)
+        if stuck.where.text and group[0].where == stuck.where and group[0].run.task != stuck.run.task
+        for call in group
+    )
+
+
 def _stuck_task_finding(
-    plan: Plan, calls: list[StuckTask], problem: str, level: Level, facts: Mapping[str, float | None]
+    plan: Plan,
+    calls: list[StuckTask],
+    problem: str,
+    level: Level,
+    facts: Mapping[str, float | None],
+    companions: int = 0,
 ) -> Finding:
     """Describe the first of a task's stuck calls."""
     run, worker, where = calls[0].run, calls[0].worker, calls[0].where
@@ -122,8 +138,9 @@ def _stuck_task_finding(
     if can_interrupt and calls[0].position:
         stop = f"restart worker {worker}, so that the task continues from its last checkpoint, or {stop}"
     count = sum(call.run.calls for call in calls)
-    if count > 1 and not where.awaits_task:
-        stop = f"check the service or lock that these {count} calls are waiting for; if a call cannot continue, {stop}"
+    if count + companions > 1 and not where.awaits_task:
+        waiting = f"{count + companions} calls of several tasks" if companions else f"these {count} calls"
+        stop = f"check the service or lock that {waiting} are waiting for; if a call cannot continue, {stop}"
     return Finding(
         title=f"{run.task} is stuck" if level == "trouble" else f"{run.task} is running for unusually long",
         task=run.task,
