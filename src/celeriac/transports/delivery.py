@@ -113,6 +113,8 @@ class MessageDeliverer(ABC, Generic[Item]):
         """Whether the consumer takes another message."""
         channel = self._channel
         if channel.demand is not None:
+            if not self._prefetched and channel.demand.is_stocked and not channel.qos.should_flush_acks:
+                return False  # A fetch for each report of a slot would bring only a few messages.
             return bool(channel.demand.room() > 0)
         return bool(channel.qos.can_consume() or channel.has_only_no_ack_queues())
 

@@ -19,6 +19,10 @@ class Demand(Protocol):
     def prefers_batches(self) -> bool:
         """Whether a fetch or an acknowledgement may wait a few milliseconds for others."""
 
+    @property
+    def is_stocked(self) -> bool:
+        """Whether every slot is busy, and over half of the messages that were read ahead are left."""
+
 
 class DispatchingChannel(ChannelExtensions):
     """A channel that receives for free slots, and takes back the messages that no slot has started.

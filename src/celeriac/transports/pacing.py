@@ -9,8 +9,8 @@ from __future__ import annotations
 #: The most messages that are read ahead for one slot.
 BATCH_MAX = 256
 _WORK_S = 0.050
-#: A lower count per slot saves too little.
-_MIN_COUNT = 4
+#: A lower count per slot saves too little to start. Stopping gives messages back, so its threshold is lower.
+_MIN_COUNT, _MIN_KEPT_COUNT = 4, 2
 #: Tasks per second, below which the acknowledgements cause no noticeable delay.
 _MIN_RATE = 16
 #: The number of tasks from which a count is computed.
@@ -44,7 +44,9 @@ class ReadAheadSize:
         if self._count < max(self._sample_size, self.per_slot):
             return
         size = read_ahead_size(self.per_slot, self._busy_s / self._count)
-        if self._count < (now - self._started_at) * _MIN_RATE or size < _MIN_COUNT:
+        if self._count < (now - self._started_at) * _MIN_RATE or size < (
+            _MIN_KEPT_COUNT if self.per_slot else _MIN_COUNT
+        ):
             size = 0
         elif self.per_slot:
             self._sample_size = max(self._sample_size // 2, _MIN_SAMPLE)

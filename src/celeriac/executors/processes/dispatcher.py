@@ -113,6 +113,12 @@ class Dispatcher:
         """Whether tasks are short and frequent, and no slot is likely to be waiting for the broker."""
         return bool(self._size.per_slot) and time.monotonic() - self._receipt_at > _UNBATCHED_S
 
+    @property
+    def is_stocked(self) -> bool:
+        """Whether every slot is busy, and over half of the messages that were read ahead are left."""
+        offers = self._offers
+        return not offers.free and 0 < self._size.per_slot * offers.slot_count < 2 * len(offers)
+
     # Messages from the broker.
 
     def add(self, message: Any) -> None:
