@@ -17,8 +17,8 @@ import pytest
 from servers.redis_server import running_redis
 from servers.waiting import eventually
 
-#: The last commit of 0.1, and the oldest build that can run beside this code.
-PREVIOUS_RELEASE, OLDEST_BUILD = "3abea960", "e689fc88"
+#: The last commits of 0.2 and 0.1, and the oldest build that can run beside this code.
+PREVIOUS_RELEASE, FIRST_RELEASE, OLDEST_BUILD = "793cd117", "3abea960", "e689fc88"
 REPOSITORY = Path(__file__).resolve().parents[2]
 
 PLAN = """
@@ -187,7 +187,7 @@ class Installation:
 @pytest.mark.parametrize(
     ("previous_source", "broker"),
     [
-        *((PREVIOUS_RELEASE, broker) for broker in ("redis", "sqlite", "postgres", "rabbitmq")),
+        *itertools.product((PREVIOUS_RELEASE, FIRST_RELEASE), ("redis", "sqlite", "postgres", "rabbitmq")),
         *((OLDEST_BUILD, broker) for broker in ("redis", "sqlite")),
     ],
     indirect=["previous_source"],
