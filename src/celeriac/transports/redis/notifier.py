@@ -70,7 +70,9 @@ class KeyChangeListener:
             listening.send_command("SUBSCRIBE", _INVALIDATIONS)
             listening.read_response()
             # Without OPTIN the server would track every key that a script reads, including all leases.
-            for command in (("TRACKING", "ON", "REDIRECT", number, "OPTIN"), ("CACHING", "YES")):
+            enable = ("TRACKING", "ON", "REDIRECT", number, "OPTIN")
+            # A server may refuse CACHING alone. Turning tracking off keeps this test from applying to the first script.
+            for command in (enable, ("CACHING", "YES"), ("TRACKING", "OFF"), enable):
                 connection.send_command("CLIENT", *command)
                 connection.read_response()
             socket_of_connection(listening).setblocking(False)

@@ -25,6 +25,7 @@ def connection(redis_server: RedisServer) -> Iterator[Connection]:
     located = to_kombu_url_and_transport(redis_server.url)
     assert located is not None
     with Connection(located.url, transport=located.transport) as connection:
+        connection.default_channel.client.script_load(FETCH.text)
         yield connection
 
 
