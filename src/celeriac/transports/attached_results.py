@@ -126,8 +126,9 @@ class AttachedResults:
 
     def _write(self, held: Hashable, outcome: Any) -> None:
         self._store.write_or_substitute([outcome])
-        self._detached.pop(held, None)
+        # Release first, so that a closing channel finds either the result or its acknowledgement.
         self._acks.release_withheld(held)
+        self._detached.pop(held, None)
 
 
 def _report_error(error: Exception) -> None:
