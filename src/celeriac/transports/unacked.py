@@ -73,6 +73,7 @@ def acks_blocked_by(error: Exception) -> AcksBlockedByResults:
     return AcksBlockedByResults(
         "BROKER-018",
         f"acks wait until the results of their tasks can be stored: {error}",
+        at="[celeriac].results",
         fix="check that the result backend is available",
     )
 
