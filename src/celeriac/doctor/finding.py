@@ -95,7 +95,7 @@ class Finding(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def kind(self) -> str:
-        """Its signal, or else the name of its rule."""
+        """The finding's signal, or the name of its rule if it has no signal."""
         return self.signal or self.rule
 
 

@@ -141,7 +141,8 @@ class Channel(AckingChannel, base.StdChannel):
             self._report_progress([])
 
     def _report_with_result(self, number: int) -> bool:
-        """Leave a task's result to the parent, which saves a request. Short tasks share their requests anyway."""
+        """Send a task's result to the parent with its acknowledgement, and return whether it was sent."""
+        # The results of short tasks are already written in batches.
         if self._busy_s < ACK_BATCH_WINDOW_S or self._discarded or not self._socket.takes_results[0]:
             return False
         if (outcome := BUFFER.take_only_result(self._backend, REPORTED_RESULT_BYTES)) is None:

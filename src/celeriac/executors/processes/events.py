@@ -62,7 +62,7 @@ class SlotEventDispatcher(TaskEventDispatcher):
         self.set_task_events(is_enabled=task_events)
 
     def set_task_events(self, *, is_enabled: bool) -> None:
-        """Turn task events on or off. While they are off, a task sends no signal on their behalf."""
+        """Enable or disable task events, and the `task_received` handler that collects their details."""
         (self.groups.add if is_enabled else self.groups.discard)("task")
         received: Any = signals.task_received
         (received.connect if is_enabled and self._is_batching else received.disconnect)(
