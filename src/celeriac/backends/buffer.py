@@ -13,13 +13,14 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from typing import Any, NamedTuple, Protocol
 
 import msgspec
 from celery import states
 
 from celeriac.backends.order import TaskAttempt
-from celeriac.errors import ResultsUnavailable
+from celeriac.errors import ResultsError, ResultsUnavailable
 from celeriac.events import emit
 from celeriac.system.forks import delay_forks, reset_after_fork, reset_if_forked
 from celeriac.system.running_tasks import RUNNING
@@ -39,6 +40,10 @@ _MAX_BUFFERED_RESULTS = 1000
 _TRANSIENT_ERRORS = (ResultsUnavailable, OSError)
 #: The delay after a failed background flush.
 _PAUSE_S = 0.2
+
+
+class UnstorableTaskId(ResultsError):
+    """The store can keep nothing under a task's id."""
 
 
 class PendingResultWrite(NamedTuple):
@@ -373,8 +378,8 @@ def write_batch(store: ResultStore, outcomes: list[PendingResultWrite]) -> None:
 def _write_individually(store: ResultStore, outcomes: list[PendingResultWrite]) -> None:
     """Write a rejected batch one by one, so that a single bad result does not block the others.
 
-    A rejected result is replaced by an error for its caller. If the store rejects that too, the store itself is
-    failing, and the exception is propagated.
+    A rejected result is replaced by an error for its caller. If the store rejects that too, and not because of the
+    task's id, the store itself is failing, and the exception is propagated.
     """
     for outcome in outcomes:
         try:
@@ -382,7 +387,8 @@ def _write_individually(store: ResultStore, outcomes: list[PendingResultWrite]) 
         except _TRANSIENT_ERRORS:
             raise
         except Exception as rejection:
-            store.write([store.substitute_for_unstorable(outcome, rejection)])
+            with suppress(UnstorableTaskId):
+                store.write([store.substitute_for_unstorable(outcome, rejection)])
             emit(
                 "backends",
                 "results.refused",

@@ -12,7 +12,7 @@ from typing import Any
 
 import msgspec
 
-from celeriac.backends.buffer import PendingResultWrite
+from celeriac.backends.buffer import PendingResultWrite, UnstorableTaskId
 from celeriac.backends.sql_tables import (
     VERSION,
     Execute,
@@ -269,12 +269,24 @@ class PostgresDatabase:
                     at=self.at,
                     fix="check that the server is running, accepts this user, and has free connections and disk space",
                 ) from error
+            if _is_key_too_long(error):
+                raise UnstorableTaskId(
+                    "RESULT-037",
+                    f"PostgreSQL cannot index the id of a task or group: {reason}.",
+                    at=self.at,
+                    fix="use ids of at most 2,000 bytes",
+                ) from error
             raise ResultsError(
                 "RESULT-034",
                 f"PostgreSQL rejected a statement of the result backend: {reason}.",
                 at=self.at,
                 fix="allow this user to create and use tables, or use a separate database for results",
             ) from error
+
+
+def _is_key_too_long(error: psycopg.Error) -> bool:
+    # A server that is close to transaction id wraparound uses the same state, but names no constraint.
+    return isinstance(error, psycopg.errors.ProgramLimitExceeded) and bool(error.diag.constraint_name)
 
 
 def _is_transient(error: psycopg.Error) -> bool:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import random
 import signal
 from contextlib import closing, contextmanager, suppress
 from types import SimpleNamespace
@@ -166,3 +167,14 @@ def test_result_shares_a_commit_with_the_next_claim_and_with_the_next_step(syste
             system.finish(name)
             assert result.get(timeout=60) == name
             assert database.execute(shared, (result.id, following.id)).rowcount == 1
+
+
+@pytest.mark.parametrize("system", ["postgres"], indirect=True)
+def test_id_that_cannot_be_indexed_is_reported_and_stops_no_other_task(system):
+    system.shop.write("long", "")
+    # PostgreSQL would compress a repetitive id.
+    task_id = "".join(map(chr, random.Random(0).sample(range(0x4E00, 0x9FFF), 1024)))
+    for _ in range(2):
+        system.app.send_task("gated", ["long"], task_id=task_id)
+        system.worker.wait_for_log("RESULT-037")
+    assert system.app.send_task("gated", ["long"]).get(timeout=60) == "long"

@@ -48,6 +48,7 @@ class Transport(LeasingTransport, stock.Transport):
             raise BrokerError(
                 "BROKER-035",
                 f"kombu cannot use the installed package redis: {error}.",
+                at=self.at,
                 fix="pip install 'redis>=6.4,<9'",
                 is_permanent=True,
             ) from error
