@@ -136,9 +136,12 @@ class FlowControl:
 
     def release_dependents_of_succeeded_task(self, message: TaskMessage) -> None:
         """Release the dependents of a task whose result is stored. This happens in the background."""
-        has_result = not message.headers.get("ignore_result")
+        is_ignored = message.headers.get("ignore_result")
         for task_id in (message.id, *(message.calls or ())):
-            self.outcomes.add_finished_task(str(task_id), states.SUCCESS, has_result=has_result)
+            if is_ignored is False:
+                self.outcomes.add_success_with_result(str(task_id))
+            else:
+                self.outcomes.add_finished_task(str(task_id), states.SUCCESS, has_result=not is_ignored)
 
     def release_waiters_of_unsuccessful_task(
         self,

@@ -8,7 +8,11 @@ from collections import deque
 from functools import partial
 from typing import NamedTuple
 
+from celery import states
+
+from celeriac.backends.base import ResultBackend
 from celeriac.backends.buffer import BUFFER
+from celeriac.compat.python import cached_property
 from celeriac.events import emit
 from celeriac.flow.context import FlowContext
 from celeriac.flow.dependencies import TaskDependencyTracker
@@ -36,6 +40,7 @@ class TaskOutcomeRecorder:
     def __init__(
         self, context: FlowContext, dependencies: TaskDependencyTracker, dispatcher: PermitDispatcher
     ) -> None:
+        self._context = context
         self._overrides = context.steering
         self._dependencies = dependencies
         self._dispatcher = dispatcher
@@ -58,6 +63,16 @@ class TaskOutcomeRecorder:
             BUFFER.call_after_write(partial(self._add, task_id, state, has_result=has_result))
         else:
             self._add(task_id, state, has_result=has_result)
+
+    def add_success_with_result(self, task_id: str) -> None:
+        """Buffer the success of a task that is known to store its result. This never blocks."""
+        # Until outcomes are tracked, the main process may have yet to write the result. Only the backend can tell.
+        is_known = self._overrides.outcomes_are_tracked or not self._buffers_results
+        self.add_finished_task(task_id, states.SUCCESS if is_known else None, has_result=True)
+
+    @cached_property
+    def _buffers_results(self) -> bool:
+        return isinstance(self._context.app.backend, ResultBackend)
 
     def _add(self, task_id: str, state: str | None, *, has_result: bool) -> None:
         self._stages[0].append(_TaskOutcome(task_id, state, has_result, time.monotonic()))

@@ -17,6 +17,7 @@ from celeriac.flow import pauses
 from celeriac.flow.overrides import PauseAndOverrideStore
 from celeriac.flow.sweep_step import SweepStep
 from celeriac.flow.worker_limits import is_any_worker_sweeping_store
+from celeriac.message import TaskMessage
 from celeriac.plan import Batch
 
 
@@ -85,3 +86,17 @@ def test_outcomes_loop_sleeps_until_the_next_task_ends(virtual_time, make_shop, 
         asked.reset_mock()
         virtual_time.advance(3600)
         assert not asked.called
+
+
+def test_first_dependent_waits_for_a_result_that_is_still_being_written(virtual_time, make_shop):
+    shop = make_shop()
+    start_sweeping(shop)
+    shop.flow.release_dependents_of_succeeded_task(
+        TaskMessage(headers={"id": "first", "ignore_result": False})
+    )
+    shop.a.apply_async((1,), after=["first"])
+    virtual_time.advance(10)
+    assert shop.blocked()
+    shop.app.backend.mark_as_done("first", 1)
+    virtual_time.advance(30)
+    assert not shop.blocked()
