@@ -17,7 +17,8 @@ from celeriac.tasks.former_names import former_names_of
 def describe_missing_tasks(app: Celery, plan: Plan, pool: str) -> str:
     """Return which tasks a worker of `pool` lacks, or "". The app's task modules must already be imported."""
     registered = {*app.tasks, *former_names_of(app)}
-    if not application_task_names(registered):
+    # Modules that the plan lists have been loaded, so the worker has whatever they define.
+    if not (plan.imports or application_task_names(registered)):
         return "its app has no tasks"
     missing = [
         pattern

@@ -106,3 +106,11 @@ def test_worker_lacks_only_tasks_of_its_own_queues(
     pools = {"web": {"queues": ["default"]}, "mail": {"queues": ["mail"]}}
     plan = plan_from_mapping({"queues": {"default": {}, "mail": {}}, "pools": pools, **entries}, tmp_path, {})
     assert describe_missing_tasks(app, plan, "web") == (missing and f"its app lacks the plan's {missing}")
+
+
+def test_worker_lacks_nothing_if_the_imported_modules_define_no_task_yet(tmp_path: Path) -> None:
+    tables = {"queues": {"default": {}}, "pools": {"web": {"queues": ["default"]}}}
+    plan = plan_from_mapping({"imports": ["tasks"], **tables}, tmp_path, {})
+    app = Celery(set_as_current=False)
+    app.tasks.clear()  # Other tests have defined shared tasks.
+    assert describe_missing_tasks(app, plan, "web") == ""
