@@ -214,6 +214,17 @@ def test_a_lease_that_expired_unnoticed_can_still_be_renewed(queue: Queue, event
     assert not queue.acquire("b")
 
 
+def test_dead_holder_is_removed_although_no_task_is_waiting(queue: Queue, eventually: Eventually) -> None:
+    assert queue.acquire("a", ttl=SHORT)
+
+    def is_swept() -> bool:
+        for due in queue.permits.limits_due_for_sweep([queue.name], 10):
+            queue.permits.release_next_parked_tasks(due.limit, expire=True)
+        return queue.read_limit_usage() == (0, 0, 0)
+
+    eventually(is_swept, within=60)
+
+
 def test_parked_task_is_released_when_the_permit_holder_dies(queue: Queue, eventually: Eventually) -> None:
     assert queue.acquire("a", ttl=timedelta(milliseconds=300))
     handoffs = queue.park("b")

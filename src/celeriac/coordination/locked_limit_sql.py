@@ -161,7 +161,8 @@ class LockedLimit:
         elif any(row.has_message for row in active) or self.first_parked_task_position() is not None:
             self.schedule_sweep_at(min(row.expires_at for row in active))
         else:
-            self.schedule_sweep_at(self.now + IDLE_SWEEP_AFTER.total_seconds())
+            lease_ends = (row.expires_at for row in self.running.values())
+            self.schedule_sweep_at(min(lease_ends, default=self.now + IDLE_SWEEP_AFTER.total_seconds()))
         return handoffs
 
     def schedule_sweep_at(self, sweep_at: float) -> None:

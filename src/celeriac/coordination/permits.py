@@ -27,7 +27,7 @@ from typing import NamedTuple, Protocol
 
 #: How long an unconfirmed hand-off waits before it is repeated, and a refused task keeps its reservation.
 RESEND_AFTER = timedelta(seconds=5)
-#: When a limit without parked tasks is swept. That only collects garbage.
+#: When a limit without parked or running tasks is swept. That only collects garbage.
 IDLE_SWEEP_AFTER = timedelta(hours=1)
 #: Stored in place of a run id for a provisional reservation: its task is being sent, or has found no free permit.
 PROVISIONAL = "refused"

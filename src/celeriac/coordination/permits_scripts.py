@@ -267,7 +267,7 @@ local function dispatch(name, number, out, expire, lists, capacity, stored)
     redis.call('ZADD', called, unpack(reservations))
   end
   if holders + reserved == 0 then delete_if_unused(name, number)
-  elseif stored == #published then redis.call('ZADD', limits, now + IDLE_SWEEP_AFTER, name)
+  elseif stored == #published then redis.call('ZADD', limits, math.min(lease_end, now + IDLE_SWEEP_AFTER), name)
   else redis.call('ZADD', limits, math.min(lease_end, reservation_end), name) end
 end
 

@@ -76,7 +76,7 @@ class TaskRunLimitEnforcer:
         self._unique = unique
         self._guard_with = guard_with
         self._pauses = LimitPauses(context)
-        self.leases = HeldPermitLeases(context)
+        self.leases = HeldPermitLeases(context, releaser.release)
 
     @contextmanager
     def run_within_limits(

@@ -18,6 +18,7 @@ from kombu.utils import json as kombu_json
 
 from celeriac.errors import AppError
 from celeriac.events import emit
+from celeriac.flow.key_names import fits_in_key
 from celeriac.message import wire
 from celeriac.plan import Policy
 from celeriac.protocols import BoundTask
@@ -107,7 +108,7 @@ def canonical_limit_key(task: BoundTask, value: object) -> str:
     else:
         text = str(value)
     # Headers are not encrypted, so they must not reveal an argument that is.
-    is_readable = len(text) <= _MAX_KEY_LENGTH and "\0" not in text and message_guard_of(task.app) is None
+    is_readable = fits_in_key(text, _MAX_KEY_LENGTH) and message_guard_of(task.app) is None
     return text if is_readable else short_sha256_digest(text)
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import re
 from datetime import timedelta
 from typing import Literal, NamedTuple
 
@@ -23,6 +24,7 @@ Kind = Literal[
     "until",  # the timer for a task that waits with a timeout or an expiry
     "sent",  # messages that left one of the other queues out of turn, until they are published
 ]
+_NUL_OR_SURROGATE = re.compile(r"[\0\ud800-\udfff]")
 #: The kinds whose permits are released as soon as the task starts.
 RATE_KINDS = frozenset({"task_rate", "limit_rate"})
 #: The kinds whose tasks acquire a permit before they run. The others only hold tasks back.
@@ -66,9 +68,14 @@ class ParkedTaskGroup(NamedTuple):
     queue: str
 
 
+def fits_in_key(text: str, max_length: int) -> bool:
+    """Return whether every store accepts the text in a key. A lone surrogate can come from a file name."""
+    return len(text) <= max_length and not _NUL_OR_SURROGATE.search(text)
+
+
 def digest_if_too_long(text: str, max_length: int = 150) -> str:
     """Return the text, or its 64-character digest if it is too long to be part of a key."""
-    if len(text) <= max_length and "\0" not in text:
+    if fits_in_key(text, max_length):
         return text
     return hashlib.sha256(text.encode(errors="surrogatepass")).hexdigest()
 

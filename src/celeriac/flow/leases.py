@@ -11,6 +11,7 @@ import os
 import socket
 import threading
 import time
+from collections.abc import Callable
 from datetime import timedelta
 from uuid import uuid4
 
@@ -40,10 +41,13 @@ class _Permits:
 
 
 class HeldPermitLeases:
-    """The permits of this process and, in a worker's main process, those of its pool processes."""
+    """The permits of this process and, in a worker's main process, those of its pool processes.
 
-    def __init__(self, context: FlowContext) -> None:
-        self._context = context
+    `release` frees the permits of dead runs, and publishes the tasks that are next.
+    """
+
+    def __init__(self, context: FlowContext, release: Callable[[list[Permit]], None]) -> None:
+        self._context, self._release = context, release
         self._permits = ProcessLocal(_Permits)
         self._table: SharedPermitTable | None = None
         # After an outage, a renewal must arrive within the grace period.
@@ -64,10 +68,14 @@ class HeldPermitLeases:
         requested_at = time.monotonic()
         permit, rival = store.acquire(applicant, run, LEASE)
         # A redelivery does not prove that the earlier run has ended. The death of its process does.
-        if permit is None and rival and not lease_holder_may_be_alive(rival):
+        has_dead_permit = bool(rival) and not lease_holder_may_be_alive(rival)
+        if permit is None and has_dead_permit:
             permit, _ = store.acquire(applicant, run, LEASE, dead_run=rival)
+            has_dead_permit = False
         if permit is not None:
             self._record(permit, HeldPermit(permit, task_id, os.getpid(), requested_at))
+        if has_dead_permit:
+            self._release([Permit(applicant.limit, applicant.ticket, rival)])
         return permit
 
     def stop_renewing(self, permit: Permit) -> None:

@@ -38,7 +38,7 @@ def test_slow_renewal_does_not_extend_the_time_for_which_a_permit_is_trusted(
     monkeypatch.setattr(leases, "time", SimpleNamespace(monotonic=lambda: clock.now))
     monkeypatch.setattr(leases.BackgroundLoop, "start", lambda _: None)
     store = SimpleNamespace(acquire=context.permits.acquire)
-    held = leases.HeldPermitLeases(SimpleNamespace(permits=store))
+    held = leases.HeldPermitLeases(SimpleNamespace(permits=store), pytest.fail)
 
     def renew_with_late_reply(*args):
         renewed = context.permits.renew(*args)
@@ -67,3 +67,30 @@ def test_task_that_must_wait_gives_up_the_reservation_that_it_has_not_used(make_
     shop.a.delay("second")
     assert shop.blocked() == []
     assert shop.work() == ["second"]
+
+
+@pytest.mark.parametrize("capacity", [1, 2])
+def test_redelivered_task_frees_the_permit_of_its_dead_run(
+    make_shop: MakeShop, monkeypatch, capacity: int
+) -> None:
+    flow = make_shop().flow
+    monkeypatch.setattr(leases.BackgroundLoop, "start", lambda _: None)
+    monkeypatch.setattr(leases, "lease_holder_may_be_alive", lambda run: run != "dead")
+    limit = flow.context.names.permit_queue_name("task", "a")
+    applicant = ConcurrencyPermitRequest(limit, capacity, "task", 1)
+    dead = flow.context.permits.acquire(applicant, "dead", leases.LEASE).permit
+    again = flow.leases.acquire(applicant, "task", "again")
+    assert flow.context.permits.renew([dead, again], leases.LEASE) == [False, True]
+
+
+def test_key_that_is_not_valid_unicode_is_limited_like_any_other(make_shop: MakeShop) -> None:
+    shop = make_shop(tasks={"convert": Policy(concurrency=1, key="path")})
+
+    def convert(path: str) -> None:
+        shop.ran.append(path)
+
+    task, paths = shop.task(convert), ["caf\udce9", "caf\udce8", "caf\udce9"]
+    for path in paths:
+        task.delay(path)
+    assert len(shop.blocked()) == 1
+    assert shop.work() == paths

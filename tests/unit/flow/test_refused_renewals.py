@@ -29,7 +29,7 @@ def test_refusal_before_expiry_means_that_the_store_lost_its_data(
 
     store = Mock(renew=Mock(side_effect=refuse))
     store.acquire.return_value = Permit("limit", "ticket", "run"), ""
-    held = leases.HeldPermitLeases(Mock(permits=store))
+    held = leases.HeldPermitLeases(Mock(permits=store), Mock())
     held.acquire(Mock(), "task", "run")
     for pause_s in (asked_after_s, 3600):
         clock.now += pause_s
