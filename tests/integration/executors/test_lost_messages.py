@@ -8,7 +8,6 @@ import time
 from contextlib import ExitStack, closing, contextmanager
 
 import psutil
-import psycopg
 import pytest
 import redis
 from kombu import Connection
@@ -17,6 +16,8 @@ from celeriac import create_app
 from celeriac.message.wire import DEATHS
 from celeriac.plan import read_plan
 from celeriac.transports.location import to_kombu_url_and_transport
+from celeriac.transports.registry import driver_of
+from celeriac.worker.runs import Runs
 from servers.network_proxy import NetworkLink
 from servers.redis_faults import Proxy
 from servers.waiting import eventually
@@ -150,13 +151,12 @@ def broker(request, tmp_path):
     return server.url
 
 
-def crash_counts(broker):
-    if broker.startswith("redis"):
-        with redis.Redis.from_url(broker) as client:
-            return [int(count) for count in client.hvals("celeriac:{default}:returned")]
-    with psycopg.connect(broker) as database:
-        query = "SELECT deliveries FROM celeriac.celeriac_messages WHERE queue = 'default'"
-        return [count for (count,) in database.execute(query)]
+def count_unended_runs(broker):
+    """Return how many runs would count as crashes, including the one that is going on."""
+    url, transport = to_kombu_url_and_transport(broker)
+    with Connection(url, transport=transport) as connection:
+        run_ids = driver_of(connection).run_id_store(connection).read("default", "first")
+    return Runs(earlier=frozenset(run_ids)).crashes
 
 
 def full(*values):
@@ -271,7 +271,7 @@ def test_repeated_partitions_do_not_make_a_dead_letter(project, broker, executor
                 eventually(lambda: len(shop.notes("stopped")) == partitions)  # noqa: B023
                 message.reject(requeue=True)
             eventually(lambda: len(shop.notes("started")) == partitions + 1)  # noqa: B023
-            eventually(lambda: crash_counts(broker) == [0])
+            eventually(lambda: count_unended_runs(broker) == 1)
         shop.finish()
 
 
@@ -282,7 +282,7 @@ def test_expired_lease_is_no_crash_for_a_task_that_crashed_before_it_was_deferre
     shop = Shop(project, broker, executor, headers={DEATHS: [0, 0, 1]})
     with shop.message_taken():
         eventually(lambda: shop.notes("stopped"))
-        eventually(lambda: crash_counts(broker) == [0])
+        eventually(lambda: count_unended_runs(broker) == 0)
     shop.finish()
 
 
