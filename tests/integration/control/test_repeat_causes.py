@@ -17,7 +17,6 @@ imports = ["shop_tasks"]
 queues = ["default"]
 executor = "{executor}"
 concurrency = 1
-grace = "1s"
 mingle = false
 [records]
 """
