@@ -43,7 +43,7 @@ _PAUSE_S = 0.2
 
 
 class UnstorableTaskId(ResultsError):
-    """The store can keep nothing under a task's id."""
+    """The result backend rejects the task id itself, so no result can be stored for the task."""
 
 
 class PendingResultWrite(NamedTuple):

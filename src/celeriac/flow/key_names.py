@@ -69,7 +69,7 @@ class ParkedTaskGroup(NamedTuple):
 
 
 def fits_in_key(text: str, max_length: int) -> bool:
-    """Return whether every store accepts the text in a key. A lone surrogate can come from a file name."""
+    """Return whether the text is short enough for a key, and contains no NUL or lone surrogate."""
     return len(text) <= max_length and not _NUL_OR_SURROGATE.search(text)
 
 
