@@ -36,16 +36,16 @@ def _on_worker_ready(sender: Any, **_: Any) -> None:
     executor = executor_of_pool_class(get_implementation(worker.pool_cls))
     if executor in ("asyncio", "gevent", "eventlet"):
         COMMANDS.track_shared_process()
-    if executor == "gevent":
-        _run_cold_shutdown_in_greenlet()
+    if executor in ("gevent", "eventlet"):
+        _run_cold_shutdown_in_greenlet(executor)
     _warn_of_unenforced_time_limits(worker, executor)
 
 
-def _run_cold_shutdown_in_greenlet() -> None:
-    """Move Celery's handler of SIGQUIT out of gevent's hub, where its wait for the running tasks would raise."""
+def _run_cold_shutdown_in_greenlet(library: str) -> None:
+    """Move Celery's handler of SIGQUIT out of the library's hub, where its wait for the running tasks would raise."""
     handler = signal.getsignal(signal.SIGQUIT)
     if callable(handler):
-        spawn = import_module("gevent").spawn
+        spawn = import_module(library).spawn
         signal.signal(signal.SIGQUIT, lambda number, _frame: spawn(handler, number, None))
 
 

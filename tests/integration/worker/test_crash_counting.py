@@ -63,7 +63,7 @@ def test_nothing_starts_beside_a_last_attempt(project, request, broker, executor
     assert [unlucky.get(60), shop.send("work", "afterwards").get(60)] == ["unlucky", "afterwards"]
 
 
-@pytest.mark.full(except_for=["rabbitmq-processes", "sqlite-gevent"])
+@pytest.mark.full(except_for=["rabbitmq-processes", "rabbitmq-eventlet"])
 @pytest.mark.parametrize("executor", ["processes", "prefork", "threads", "gevent", "eventlet"])
 @pytest.mark.parametrize("broker", ["sqlite", "redis", "postgres", "rabbitmq"])
 def test_deploys_never_make_a_long_task_a_suspect(project, request, broker, executor):

@@ -8,7 +8,7 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass, field
 from itertools import count
 from typing import TYPE_CHECKING, Any
@@ -313,8 +313,10 @@ class Channel(AckingChannel, DispatchingChannel, ReopenableChannel):
             return
         tags = [*subscription.cancelled_tags, *filter(None, [subscription.server_tag])]
         subscription.server_tag = None
+        # With gevent and eventlet, a cold shutdown calls this while the worker's loop is still running.
+        only_reader = nullcontext() if self.owner is None else self.owner.block_loop_reads()
         try:
-            with self._suppress_recoverable_disconnect():
+            with only_reader, self._suppress_recoverable_disconnect():
                 for tag in tags:
                     super().basic_cancel(tag, *args, **kwargs)
         finally:

@@ -55,6 +55,7 @@ _RECOVERY_RETRY_S = 1.0
 _CONSUMER_CHECK_S = 15.0
 #: How long another thread waits for the event loop to stop reading.
 _READ_LOCK_TIMEOUT_S = 1.0
+_HAND_OVER_POLL_S = 0.005
 #: The AMQP frame type that carries a message's properties.
 _HEADER_FRAME = 2
 
@@ -161,6 +162,8 @@ class Transport(EventLoopTransport, ReconnectableTransport):
         self._pid = os.getpid()
         #: Held by the thread that reads the socket. A second reader would consume its replies.
         self._read_lock = threading.RLock()
+        #: The depth of `block_loop_reads`, and the thread that is waiting for the socket in `drain_events`.
+        self._blocking_depth = self._waiting_thread = 0
         self._is_restoring = False
         self._stop_ack_flushing: threading.Event | None = None
         self._delivering_thread = 0
@@ -346,6 +349,16 @@ class Transport(EventLoopTransport, ReconnectableTransport):
             sources[self.link.sock.fileno()] = _noop_readable_callback
         return sources
 
+    def _wait_until_readable(self, timeout_s: float) -> None:
+        if self._blocking_depth:
+            time.sleep(min(timeout_s, _HAND_OVER_POLL_S))
+            return
+        try:
+            self._waiting_thread = threading.get_ident()
+            super()._wait_until_readable(timeout_s)
+        finally:
+            self._waiting_thread = 0
+
     def _request_immediate_iteration(self) -> None:
         self.wake()
 
@@ -523,9 +536,15 @@ class Transport(EventLoopTransport, ReconnectableTransport):
         """
         if not self._read_lock.acquire(timeout=_READ_LOCK_TIMEOUT_S):
             raise RecoverableConnectionError("the connection is in use by the worker's loop")
+        self._blocking_depth += 1
         try:
+            # eventlet raises an error if two green threads wait for one socket.
+            while self._waiting_thread not in (0, threading.get_ident()):
+                self.wake()
+                time.sleep(_HAND_OVER_POLL_S)
             yield
         finally:
+            self._blocking_depth -= 1
             self._read_lock.release()
             if threading.get_ident() != self.loop_thread:
                 self.wake()
