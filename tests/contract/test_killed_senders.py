@@ -29,7 +29,8 @@ def shop(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Shop]:
     """An app whose queue is not empty, so that the sweeper cannot conclude that a message is lost."""
     plan = {"limits": {"api": SharedLimit(concurrency=1)}}
     if request.param == "postgres":
-        plan["broker"] = request.getfixturevalue("postgres_server").new_database()
+        # A broker in the same database would need no provisional reservations.
+        plan["coordination"] = request.getfixturevalue("postgres_server").new_database()
     shop = Shop(
         tmp_path, Policy(key="key", concurrency=1), Policy(key="key", concurrency=1, limit="api"), **plan
     )

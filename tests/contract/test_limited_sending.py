@@ -1,4 +1,4 @@
-"""Limited tasks behave alike whether the Redis broker parks and releases them itself, or processes hand them off."""
+"""Limited tasks behave alike whether the broker parks and releases them itself, or processes hand them off."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 from unittest.mock import patch
 
+import psycopg
 import pytest
 from redis import Redis
 
@@ -17,11 +18,12 @@ from celeriac import NotSent, Policy, Queue, send_many
 from celeriac.errors import BrokerUnavailable, QueueFull
 from celeriac.flow.messages import decode_stored_message, encode_stored_message
 from celeriac.flow.overrides import PauseAndOverrideStore
-from celeriac.message import TaskMessage
+from celeriac.message import TaskMessage, wire
 from celeriac.plan import Sending, SharedLimit, Spool
 from celeriac.publish import publisher
 from celeriac.publish.amqp import open_spool
 from celeriac.publish.draining import drain_spool, make_stored_message_sender
+from celeriac.transports.postgres.parking import GatedSender
 from celeriac.transports.redis.envelope import sent_time_from_tag
 from celeriac.transports.redis.sending import MessageInserter
 from celeriac.transports.sending import Unroutable
@@ -31,8 +33,11 @@ from servers.messages import take_all
 from servers.redis_server import RedisServer, running_redis
 
 ONE = Policy(concurrency=1)
-BROKER_DOWN = (MessageInserter, "insert_messages", BrokerUnavailable("BROKER-030", "the broker is down"))
-direct_only = pytest.mark.parametrize("route", ["direct"])
+OUTAGE = BrokerUnavailable("BROKER-030", "the broker is down")
+redis_only = pytest.mark.parametrize("route", ["script", "hand-off"])
+script_only = pytest.mark.parametrize("route", ["script"])
+transaction_only = pytest.mark.parametrize("route", ["transaction"])
+direct_only = pytest.mark.parametrize("route", ["script", "transaction"])
 
 
 @pytest.fixture(scope="module")
@@ -48,23 +53,34 @@ def client(server: RedisServer) -> Iterator[Redis]:
         opened.config_set("maxmemory", 0)
 
 
-@pytest.fixture(params=["direct", "hand-off"])
+@pytest.fixture(params=["script", "transaction", "hand-off"])
 def route(request: pytest.FixtureRequest) -> str:
     return str(request.param)
 
 
 @pytest.fixture
-def make_shop(route: str, server: RedisServer, tmp_path: Path) -> Iterator[MakeShop]:
-    def make(*policies: Policy | None, prefix: str = "broker:", replicas: int = 0, **plan: Any) -> Shop:
-        shop = Shop(
-            tmp_path,
-            *policies,
-            broker=server.url,
-            results=server.url,
-            coordination=f"{server.database(int(route != 'direct'))}?global_keyprefix=store:",
-            celery={"broker_transport_options": {"global_keyprefix": prefix, "wait_replicas": replicas}},
-            **plan,
-        )
+def broker_write(route: str) -> tuple[type, str]:
+    return (GatedSender, "send") if route == "transaction" else (MessageInserter, "insert_messages")
+
+
+@pytest.fixture
+def make_shop(
+    request: pytest.FixtureRequest, route: str, server: RedisServer, tmp_path: Path
+) -> Iterator[MakeShop]:
+    def make(*policies: Policy | None, prefix: str = "broker", replicas: int = 0, **plan: Any) -> Shop:
+        if route == "transaction":
+            url = request.getfixturevalue("postgres_url")
+            plan |= {"broker": f"{url}?schema={prefix}", "coordination": f"{url}?schema=store"}
+        else:
+            plan |= {
+                "broker": server.url,
+                "coordination": f"{server.database(int(route == 'hand-off'))}?global_keyprefix=store:",
+                "celery": {
+                    "broker_transport_options": {"global_keyprefix": f"{prefix}:", "wait_replicas": replicas}
+                },
+            }
+        shop = Shop(tmp_path, *policies, results=server.url, **plan)
+        apps.callback(shop.flow.context.close)
         apps.enter_context(shop.app)
         return shop
 
@@ -109,7 +125,7 @@ def test_only_as_many_tasks_are_queued_as_may_run(make_shop: MakeShop, route: st
     assert shop.blocked() == ids[2:]
     with patch.object(shop.flow.context, "publish", wraps=shop.flow.context.publish) as hand_off:
         assert steps(shop) == [[0, 1], [2, 3], [4, 5], [6]]
-    assert hand_off.call_count == (1 if route == "direct" else 5)
+    assert hand_off.call_count == {"script": 1, "transaction": 0, "hand-off": 5}[route]
 
 
 def test_one_release_frees_several_permits_of_several_keys(make_shop: MakeShop) -> None:
@@ -134,6 +150,7 @@ def test_one_send_mixes_plain_tasks_and_several_limits(make_shop: MakeShop) -> N
 
 
 @pytest.mark.parametrize("note", ['é"}},"body":\0', datetime(2030, 1, 1, tzinfo=UTC)], ids=["text", "date"])
+@redis_only
 def test_a_released_task_is_unchanged_and_its_ttl_starts_then(
     make_shop: MakeShop, client: Redis, note: Any
 ) -> None:
@@ -180,9 +197,9 @@ def test_a_pause_holds_back_tasks_that_were_parked_before_it(make_shop: MakeShop
 
 
 @pytest.mark.usefixtures("no_retries")
-def test_a_send_that_raised_leaves_nothing_behind(make_shop: MakeShop) -> None:
+def test_a_send_that_raised_leaves_nothing_behind(make_shop: MakeShop, broker_write: Any) -> None:
     shop = make_shop(ONE, queues={"default": Queue(max_length=3, when_full="reject")})
-    with failing(*BROKER_DOWN), pytest.raises(NotSent):
+    with failing(*broker_write, OUTAGE), pytest.raises(NotSent):
         send_many([shop.a.s(1), shop.a.s(2)])
     with pytest.raises((Unroutable, NotSent), match="no queue is bound"):
         shop.a.apply_async((1,), exchange="nowhere", routing_key="nothing")
@@ -194,6 +211,7 @@ def test_a_send_that_raised_leaves_nothing_behind(make_shop: MakeShop) -> None:
 
 
 @pytest.mark.usefixtures("no_retries")
+@redis_only
 def test_a_full_server_refuses_new_tasks_and_drains(make_shop: MakeShop, client: Redis) -> None:
     shop = make_shop(ONE)
     send(shop, 3)
@@ -205,9 +223,11 @@ def test_a_full_server_refuses_new_tasks_and_drains(make_shop: MakeShop, client:
 
 @direct_only
 @pytest.mark.parametrize("is_stored", [False, True])
-def test_a_sender_that_exits_does_not_block_the_key(make_shop: MakeShop, is_stored: bool) -> None:
+def test_a_sender_that_exits_does_not_block_the_key(
+    make_shop: MakeShop, broker_write: Any, is_stored: bool
+) -> None:
     shop = make_shop(ONE)
-    with failing(*BROKER_DOWN[:2], SystemExit(), loses_reply=is_stored), pytest.raises(SystemExit):
+    with failing(*broker_write, SystemExit(), loses_reply=is_stored), pytest.raises(SystemExit):
         shop.a.delay("last")
     shop.a.delay("next")
     assert steps(shop) == [["last"]] * is_stored + [["next"]]
@@ -216,16 +236,18 @@ def test_a_sender_that_exits_does_not_block_the_key(make_shop: MakeShop, is_stor
 @direct_only
 @pytest.mark.usefixtures("no_retries")
 @pytest.mark.parametrize("is_stored", [False, True])
-def test_an_unconfirmed_send_runs_once_although_it_is_repeated(make_shop: MakeShop, is_stored: bool) -> None:
+def test_an_unconfirmed_send_runs_once_although_it_is_repeated(
+    make_shop: MakeShop, broker_write: Any, is_stored: bool
+) -> None:
     shop = make_shop(ONE, sending=Sending(spool=Spool()))
-    with failing(*BROKER_DOWN, loses_reply=is_stored):
+    with failing(*broker_write, OUTAGE, loses_reply=is_stored):
         send_many([shop.a.s(number) for number in range(3)])
     before = steps(shop)
     assert drain_spool(open_spool(shop.plan), make_stored_message_sender(shop.app)) == 3
     assert before + steps(shop) == [[0], [1], [2]]
 
 
-@direct_only
+@script_only
 def test_parking_waits_for_replicas(make_shop: MakeShop) -> None:
     make_shop(ONE).a.delay(0)
     shop = make_shop(ONE, replicas=1)
@@ -234,7 +256,7 @@ def test_parking_waits_for_replicas(make_shop: MakeShop) -> None:
     assert waiting.call_count == 1
 
 
-@direct_only
+@script_only
 def test_a_record_that_was_rewritten_is_published_in_its_new_form(make_shop: MakeShop, client: Redis) -> None:
     shop = make_shop(ONE)
     (limit, ticket, record), _ = shop.flow.store.permits.find_parked_task(send(shop, 3)[2])
@@ -244,7 +266,7 @@ def test_a_record_that_was_rewritten_is_published_in_its_new_form(make_shop: Mak
 
 
 def test_tasks_are_released_to_the_broker_of_the_worker(make_shop: MakeShop) -> None:
-    old, new = make_shop(ONE), make_shop(ONE, prefix="new:")
+    old, new = make_shop(ONE), make_shop(ONE, prefix="new")
     send(old, 4)
     run(new, take_all(old.app))
     assert steps(new) == [[1], [2], [3]]
@@ -258,3 +280,79 @@ def test_a_raised_capacity_releases_more_than_one_round(make_shop: MakeShop) -> 
     send_many([before.a.s(number) for number in range(120)])
     step(after)
     assert [message.payload[0][0] for message in take_all(after.app)] == list(range(120))
+
+
+@direct_only
+def test_a_repeated_idempotency_key_neither_runs_nor_holds_up_its_limit(make_shop: MakeShop) -> None:
+    shop = make_shop(ONE)
+    for name in ("queued", "parked", "queued", "parked"):
+        shop.a.apply_async((name,), headers={wire.ONCE: wire.SEND_ONCE + name})
+    assert steps(shop) == [["queued"], ["parked"]]
+    shop.a.apply_async(("parked",), headers={wire.ONCE: wire.SEND_ONCE + "parked"})
+    assert steps(shop) == []
+
+
+@direct_only
+def test_a_released_task_keeps_its_headers_and_priority(make_shop: MakeShop) -> None:
+    shop, note = make_shop(ONE), {"text": "é\0", "date": datetime(2030, 1, 1, tzinfo=UTC)}
+    for number, task_id in enumerate(send(shop, 3, priority=7, headers={"note": note}, compression="gzip")):
+        (message,) = take_all(shop.app)
+        assert (message.headers["note"], message.properties["correlation_id"]) == (note, task_id)
+        assert (message.properties["priority"], run(shop, [message])) == (7, [number])
+
+
+@transaction_only
+def test_a_queued_task_shares_the_commit_of_its_reservation(make_shop: MakeShop, postgres_url: str) -> None:
+    shop = make_shop(ONE)
+    send(shop, 2)
+    query = "SELECT m.xmin = p.xmin FROM broker.celeriac_messages m JOIN store.celeriac_permits p ON who = task_id"
+    with psycopg.connect(postgres_url, autocommit=True) as session:
+        for number in range(2):
+            assert session.execute(query).fetchall() == [(True,)]
+            assert step(shop) == [number]
+
+
+@transaction_only
+@pytest.mark.parametrize("is_committed", [False, True])
+def test_an_unconfirmed_commit_is_repeated_once(make_shop: MakeShop, is_committed: bool) -> None:
+    shop = make_shop(Policy(concurrency=2))
+    shop.a.delay(0)
+    lost = psycopg.OperationalError("the connection is lost")
+    with failing(psycopg.Connection, "commit", lost, spared=range(1, 99), loses_reply=is_committed):
+        send_many([shop.a.s(1), shop.a.s(2)])
+    assert steps(shop) == [[0, 1], [2]]
+
+
+@transaction_only
+def test_a_send_that_the_broker_finds_too_long_parks_nothing(make_shop: MakeShop) -> None:
+    shop = make_shop(ONE, queues={"default": Queue(max_length=2, when_full="reject")})
+    with patch.object(shop.flow.admission, "_count_tasks", return_value=-9), pytest.raises(QueueFull):
+        send_many([shop.a.s(number) for number in range(3)])
+    assert (shop.blocked(), steps(shop)) == ([], [])
+
+
+@transaction_only
+def test_a_task_is_queued_while_a_stalled_process_locks_its_limit(
+    make_shop: MakeShop, postgres_url: str
+) -> None:
+    shop = make_shop(ONE)
+    ids = send(shop, 1)
+    with psycopg.connect(postgres_url) as stalled:
+        stalled.execute("SELECT FROM store.celeriac_limits FOR UPDATE")
+        ids += send(shop, 1)
+    assert (shop.take_queued(), shop.blocked()) == (ids, [])
+
+
+@transaction_only
+@pytest.mark.usefixtures("no_retries")
+def test_a_permit_is_released_while_the_broker_refuses_the_next_task(
+    make_shop: MakeShop, postgres_url: str
+) -> None:
+    shop = make_shop(ONE)
+    _, second = send(shop, 2)
+    running = take_all(shop.app)
+    with psycopg.connect(postgres_url) as session:
+        session.execute("ALTER TABLE broker.celeriac_messages ADD CHECK (false)")
+    run(shop, running)
+    (handoff,) = shop.flow.store.permits.released_unconfirmed_tasks(shop.flow.context.names.prefix)
+    assert shop.flow.store.permits.running_and_reserved_tickets(handoff.limit) == [second]

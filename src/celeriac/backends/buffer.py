@@ -166,6 +166,9 @@ class ResultBuffer:
             self.try_flush(waits=True)
         elif waiting > 1 and now - self._oldest_added_at >= _MAX_AGE_S and not self._has_failed:
             self.try_flush()
+        self._schedule_flush()
+
+    def _schedule_flush(self) -> None:
         is_left_to_transport = self.is_flushed_after_task and not (self._has_failed or RUNNING.has_own)
         if not (is_left_to_transport or self._not_empty.is_set()):
             self._not_empty.set()
@@ -202,6 +205,8 @@ class ResultBuffer:
                 self._has_deferred_write, self._newest_added_at = True, now
         if not is_buffering:
             write()
+        elif isinstance(write, JointWrite):
+            self._schedule_flush()
         elif not self._not_empty.is_set():
             self._not_empty.set()
 

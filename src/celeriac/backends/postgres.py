@@ -9,7 +9,8 @@ from collections.abc import Callable, Iterable, Sequence
 from contextlib import AbstractContextManager
 from typing import TYPE_CHECKING, Any
 
-from celeriac.backends.buffer import BUFFER, JointWrite, PendingResultWrite
+from celeriac.backends.buffer import PendingResultWrite
+from celeriac.backends.joint import JointWriteMixin
 from celeriac.backends.postgres_chords import PostgresChordStore
 from celeriac.backends.postgres_notifier import get_notifier
 from celeriac.backends.sql import SqlBackend
@@ -21,7 +22,7 @@ if TYPE_CHECKING:
     from celery import Celery
 
 
-class PostgresBackend(SqlBackend):
+class PostgresBackend(JointWriteMixin, SqlBackend):
     """Stores results, groups and chords in PostgreSQL. Expiry uses the server's clock."""
 
     stores_result_with_part = True
@@ -41,20 +42,6 @@ class PostgresBackend(SqlBackend):
             keep_s=self.keep_idle_chords_s,
             keep_fired_s=self.keep_fired_s,
         )
-
-    def can_defer_writes_to(self, pool: object) -> bool:
-        """Return whether results are being buffered for this pool's database, so that both share any outage."""
-        return self.shares_server_with(pool) and BUFFER.has_room
-
-    def write_with_outcome(
-        self, write: Callable[[PostgresBackend, Sequence[PendingResultWrite]], bool]
-    ) -> None:
-        """Call `write` soon, and before the running task's message is acknowledged.
-
-        It receives this backend and the buffered results, and returns whether it has passed them to `write_along`.
-        Otherwise, they are stored after it. It is repeated for as long as it raises `ResultsUnavailable`.
-        """
-        BUFFER.defer_write(JointWrite(self, write))
 
     def shares_server_with(self, pool: object) -> bool:
         """Return whether the broker's connection pool reaches the same database, as the same user."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from datetime import timedelta
 from typing import Any
 
@@ -87,6 +87,9 @@ class LockedLimit:
     def free_permit_count(self) -> int:
         return int(self.capacity) - len(self.running) - len(self.reserved)
 
+    def has_room_for(self, ticket: str) -> bool:
+        return self.free_permit_count > 0 or ticket in self.reserved
+
     def first_parked_task_position(self) -> int | None:
         place: int | None = self._execute(_FIRST_PLACE, {"name": self.name}).scalar()
         return place
@@ -135,7 +138,13 @@ class LockedLimit:
             else:
                 self.write_permit_lease(row.ticket, row.run, row.place / 1000, None)
 
-    def release_tasks_for_free_permits(self, *, expire: bool = False) -> list[ParkedMessage]:
+    def release_tasks_for_free_permits(
+        self,
+        *,
+        expire: bool = False,
+        publish: Callable[[Sequence[ParkedMessage]], Mapping[ParkedMessage, timedelta]] | None = None,
+    ) -> list[ParkedMessage]:
+        """Return the next hand-offs. A task that `publish` queues in this transaction gets a reservation instead."""
         self.expire_leases()
         handoffs: list[ParkedMessage] = []
         for row in [row for row in self.reserved.values() if row.expires_at <= self.now]:
@@ -151,6 +160,12 @@ class LockedLimit:
             handoffs += parse_parked_messages(
                 self._execute(FIRST_PARKED, {"name": self.name, "count": available})
             )
+        # The confirmation of a full round starts the next one.
+        if publish is not None and 0 < len(handoffs) < MAX_HANDOFFS:
+            published = publish(handoffs)
+            for ttl in set(published.values()):
+                self.add_reservations((item.ticket for item in published if published[item] == ttl), ttl)
+            handoffs = [item for item in handoffs if item not in published]
         if handoffs:
             until, tickets = self.now + RESEND_AFTER.total_seconds(), [item.ticket for item in handoffs]
             self._execute(_UPDATE_WAITING, {"name": self.name, "tickets": tickets, "lapses_at": until})

@@ -21,9 +21,10 @@ from __future__ import annotations
 
 import hashlib
 import re
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager
 from datetime import timedelta
-from typing import NamedTuple, Protocol
+from typing import Any, NamedTuple, Protocol
 
 #: How long an unconfirmed hand-off waits before it is repeated, and a refused task keeps its reservation.
 RESEND_AFTER = timedelta(seconds=5)
@@ -158,6 +159,8 @@ class ParkedGroupSummary(NamedTuple):
 
 #: Returns the group and place of a task that an earlier release parked without them.
 Classify = Callable[[ParkedMessage], tuple[str, int]]
+#: Takes a database session and released tasks. Returns those that it has queued, with their reservations' durations.
+PublishInTransaction = Callable[[Any, Sequence[ParkedMessage]], Mapping[ParkedMessage, timedelta]]
 
 
 class PermitStore(Protocol):
@@ -328,7 +331,7 @@ class Gate(NamedTuple):
 
 
 class BrokerPermitStore(PermitStore, Protocol):
-    """A store that can share a database with the broker."""
+    """A store whose scripts can share a database with the broker."""
 
     def build_gate(self, limits: Sequence[GateLimit], record_ending: bytes) -> Gate:
         """Return the gate for a message. This makes no request."""
@@ -347,6 +350,46 @@ class BrokerPermitStore(PermitStore, Protocol):
         Returns:
             The other released tasks, which the caller must publish and confirm.
         """
+
+
+class TransactionGate(NamedTuple):
+    """What a database broker needs to apply a message's limits in the transaction that stores the message.
+
+    Attributes:
+        headers: The message's headers once it has passed them.
+        encode: Returns the message's stored form with a given ticket.
+    """
+
+    store: TransactionalPermitStore
+    limits: Sequence[GateLimit]
+    headers: Mapping[str, Any]
+    encode: Callable[[str], bytes]
+
+
+class GateTransaction(Protocol):
+    """A transaction that has locked the limits of some gates."""
+
+    @property
+    def session(self) -> Any:
+        """The database driver's connection, on which the broker adds its own statements."""
+
+    def reserve_or_park(self, gates: Mapping[int, TransactionGate]) -> set[int]:
+        """Reserve each task's permits, or park it at its first full limit. Return the keys of the parked ones."""
+
+    def roll_back(self) -> None:
+        """Undo the whole transaction."""
+
+
+class TransactionalPermitStore(PermitStore, Protocol):
+    """A store whose transactions can include statements of the broker."""
+
+    def lock_gates(self, gates: Iterable[TransactionGate]) -> AbstractContextManager[GateTransaction]:
+        """Open a transaction, which commits when the block ends."""
+
+    def release_and_publish(
+        self, permits: Sequence[Permit], reserve_for: timedelta, publish: PublishInTransaction
+    ) -> list[ParkedMessage]:
+        """Release permits and call `publish`, in one transaction. Return the released tasks that it has left."""
 
 
 def summarize_parked_positions(places: Mapping[str, Sequence[int]], reached: int) -> list[ParkedGroupSummary]:

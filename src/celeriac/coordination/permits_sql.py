@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-from collections import defaultdict
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from datetime import timedelta
-from typing import Any
+from functools import partial
 
 from sqlalchemy import Connection, bindparam, select
 
 from celeriac.coordination.access_sql import TimedStatement
+from celeriac.coordination.admission_sql import FIND_STORED, PermitAdmission
 from celeriac.coordination.locked_limit_sql import LockedLimit, lock_existing_limits
 from celeriac.coordination.permit_reader_sql import SqlPermitReader
 from celeriac.coordination.permit_rows_sql import (
@@ -30,7 +30,9 @@ from celeriac.coordination.permits import (
     ParkTaskRequest,
     ParkTasksResult,
     Permit,
+    PublishInTransaction,
     Reservation,
+    TransactionGate,
     make_second_ticket_for_task,
 )
 from celeriac.coordination.tables import limits, permits
@@ -38,9 +40,6 @@ from celeriac.errors import CoordinationUnavailable
 from celeriac.system.deadlines import time_left_s
 
 _row = permits.c
-_FIND_STORED = select(_row.who, _row.limit_name, _row.place, _row.task_group, _row.lapses_at).where(
-    _row.who.in_(bindparam("tickets")), _row.message.is_not(None)
-)
 _CONFIRM = TimedStatement("""
 UPDATE celeriac_permits SET run = NULL, lapses_at = :now + :ttl_s
 WHERE limit_name = :limit AND who = :ticket AND is_running = false AND run = :mark
@@ -48,7 +47,7 @@ WHERE limit_name = :limit AND who = :ticket AND is_running = false AND run = :ma
 
 
 class SqlPermitStore(SqlPermitReader):
-    """The `PermitStore` protocol on SQLite and PostgreSQL."""
+    """The `TransactionalPermitStore` protocol on SQLite and PostgreSQL."""
 
     def reserve_permits(
         self,
@@ -62,25 +61,8 @@ class SqlPermitStore(SqlPermitReader):
                 connection,
                 locked,
             ):
-                stored = connection.execute(_FIND_STORED, {"tickets": [request.ticket for request in chunk]})
-                taken = {(name, ticket) for ticket, name, *_ in stored}
-                first_places = {name: limit.first_parked_task_position() for name, limit in locked.items()}
-                tickets: dict[tuple[str, str | None], list[str]] = defaultdict(list)
-                for name, _, ticket, place in chunk:
-                    limit, first_place = locked[name], first_places[name]
-                    row = limit.reserved.get(ticket)
-                    is_next = limit.free_permit_count + (row is not None) > 0 and (
-                        first_place is None or place <= first_place
-                    )
-                    is_reserved = row is not None and row.run != PROVISIONAL
-                    granted.append((is_reserved or is_next) and (name, ticket) not in taken)
-                    if granted[-1]:
-                        mark = PROVISIONAL if confirm_within and not is_reserved else None
-                        tickets[name, mark].append(ticket)
-                        limit.reserved[ticket] = ActiveRow(ticket, False, mark, None, limit.now, False)
-                for name, limit in locked.items():
-                    limit.add_reservations(tickets[name, None], ttl)
-                    limit.add_reservations(tickets[name, PROVISIONAL], confirm_within, PROVISIONAL)
+                granted += PermitAdmission(connection, locked).reserve(chunk, ttl, confirm_within)
+                for limit in locked.values():
                     limit.delete_if_unused()
                 _raise_if_caller_gave_up(connection)
         return granted
@@ -101,33 +83,20 @@ class SqlPermitStore(SqlPermitReader):
         for number, chunk in enumerate(split_into_chunks(entries)):
             capacities = {entry.applicant.limit: entry.applicant.capacity for entry in chunk}
             with self._transaction_locking_limits(capacities, is_durable=True) as (connection, locked):
-                tickets = [entry.applicant.ticket for entry in chunk]
-                stored_rows: dict[str, list[tuple[Any, ...]]] = defaultdict(list)
-                for ticket, *occupant in connection.execute(_FIND_STORED, {"tickets": tickets}):
-                    stored_rows[ticket].append(tuple(occupant))
-                rows: dict[str, dict[str, dict[str, Any]]] = defaultdict(dict)
-                for index, ((name, _, ticket, place), group, message, sweep_after) in enumerate(chunk):
-                    same = (name, place, group, None)
-                    if any(row != same and (row[0] == name or row[3] is None) for row in stored_rows[ticket]):
-                        result.conflicts.append(number * CHUNK + index)
-                        continue
-                    stored_rows[ticket].append(same)
-                    rows[name][ticket] = {
-                        "who": ticket,
-                        "place": place,
-                        "message": message,
-                        "task_group": group,
-                    }
-                    limit = locked[name]
-                    if len(rows[name]) == 1 and limit.is_unused():
-                        limit.schedule_sweep_at(limit.now + sweep_after.total_seconds())
-                    limit.schedule_sweep_within(sweep_after)
-                    limit.reserved.pop(ticket, None)
-                for name, limit in locked.items():
-                    limit.upsert_rows(list(rows[name].values()))
+                conflicts = PermitAdmission(connection, locked).park(chunk)
+                result.conflicts.extend(number * CHUNK + index for index in conflicts)
+                for limit in locked.values():
                     result.handoffs.extend(limit.release_tasks_for_free_permits())
                 _raise_if_caller_gave_up(connection)
         return result
+
+    @contextmanager
+    def lock_gates(self, gates: Iterable[TransactionGate]) -> Iterator[PermitAdmission]:
+        capacities = {item.applicant.limit: item.applicant.capacity for gate in gates for item in gate.limits}
+        with self._transaction_locking_limits(capacities, is_durable=True) as (connection, locked):
+            yield PermitAdmission(connection, locked)
+            for limit in locked.values() if connection.in_transaction() else ():
+                limit.delete_if_unused()
 
     def transfer_parked_tasks(
         self, transfers: Sequence[ParkedTaskTransfer], sweep_after: timedelta
@@ -223,6 +192,11 @@ class SqlPermitStore(SqlPermitReader):
         return renewed
 
     def release(self, *held: Permit, reserve_for: timedelta = timedelta()) -> list[ParkedMessage]:
+        return self.release_and_publish(held, reserve_for, lambda *_: {})
+
+    def release_and_publish(
+        self, held: Sequence[Permit], reserve_for: timedelta, publish: PublishInTransaction
+    ) -> list[ParkedMessage]:
         names = dict.fromkeys(permit.limit for permit in held)
         with self._transaction_locking_limits(names) as (connection, locked):
             for name, ticket, run in held:
@@ -233,12 +207,14 @@ class SqlPermitStore(SqlPermitReader):
                 limit.delete_row(row)
                 if reserve_for and not any(
                     stored.limit_name == name
-                    for stored in connection.execute(_FIND_STORED, {"tickets": [ticket]}).all()
+                    for stored in connection.execute(FIND_STORED, {"tickets": [ticket]}).all()
                 ):
                     limit.add_reservations([ticket], reserve_for)
-            return [
-                handoff for limit in locked.values() for handoff in limit.release_tasks_for_free_permits()
-            ]
+            left: list[ParkedMessage] = []
+            publish_here = partial(publish, connection.connection.driver_connection)
+            for limit in locked.values():
+                left += limit.release_tasks_for_free_permits(publish=publish_here)
+            return left
 
     def cancel_reservation(self, limit: str, ticket: str, place: int | None) -> list[ParkedMessage]:
         with self._transaction_locking_limits({limit: None}) as (_, locked):

@@ -1,49 +1,53 @@
-"""The route of limited tasks if the broker and the coordination store are one Redis database.
+"""The route of limited tasks if the broker and the coordination store are one Redis or PostgreSQL database.
 
-The sender attaches a `Gate` to its message, and the broker's send script either reserves its permits and queues it,
-or parks it. The script that releases a permit queues the next task. Neither leaves anything for a process to finish.
+The sender attaches a gate to its message, and the broker's send either reserves its permits and queues it, or parks
+it. The script or transaction that releases a permit queues the next task. Neither leaves anything for a process to
+finish.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Sequence
+from contextlib import suppress
 from datetime import timedelta
-from typing import cast
+from typing import Any, cast
 
-from celeriac.compat.python import cached_property
-from celeriac.coordination.permits import BrokerPermitStore, GateLimit, ParkedMessage, Permit
+from celeriac.coordination.permits import (
+    BrokerPermitStore,
+    GateLimit,
+    ParkedMessage,
+    Permit,
+    TransactionalPermitStore,
+    TransactionGate,
+)
+from celeriac.errors import BrokerError
 from celeriac.flow.context import FlowContext
-from celeriac.flow.messages import with_deduplication_key
+from celeriac.flow.messages import decode_stored_message, encode_stored_message, with_deduplication_key
 from celeriac.message import TaskMessage
-from celeriac.message.codec import encode_record_ending
+from celeriac.message.codec import ATTEMPT, encode_record_ending
+from celeriac.transports.driver import DatabaseDriver
 from celeriac.transports.registry import driver_of
 
 #: Every release names the lists, so their number is bounded. Tasks of other lists are handed off.
 _MAX_READY_LISTS = 16
+#: A transaction makes several requests for each limit, and must fit into one send's deadline.
+_MAX_TRANSACTION_LIMITS = 50
+
+#: Takes a released task and the limit that it has passed. Returns how long it stays reserved there if it can be
+#: queued now, and otherwise None.
+FinalReservation = Callable[[TaskMessage, str], timedelta | None]
 
 
-class DirectRoute:
-    """Lets the server move an app's limited tasks between its permit queues and its ready lists."""
+class DirectRoute(ABC):
+    """Lets the server move an app's limited tasks between its permit queues and the broker's queues."""
 
     def __init__(self, context: FlowContext) -> None:
         self._context = context
-        self._ready_lists: tuple[str, ...] = ()
 
-    @cached_property
-    def _is_available(self) -> bool:
-        app = self._context.app
-        connection = app.connection_for_write()
-        return driver_of(connection).can_park(
-            connection, str(app.conf.broker_write_url), self._context.plan.coordination
-        )
-
-    @property
-    def _permits(self) -> BrokerPermitStore:
-        return cast("BrokerPermitStore", self._context.permits)
-
-    def accepts(self, message: TaskMessage) -> bool:
-        """Return whether a message can have a gate."""
-        return self._is_available and not (
+    def accepts(self, message: TaskMessage, limit_count: int) -> bool:
+        """Return whether a message can have a gate, in a send that involves this many limits."""
+        return not (
             message.exchange  # Its queues depend on the bindings at the time of its release.
             or message.due_at  # A stored ETA is on another clock.
             or message.deferrals  # It may give up a reservation, which releases another task.
@@ -51,8 +55,37 @@ class DirectRoute:
             or message.is_hand_off
         )
 
+    @abstractmethod
     def attach_gate(self, message: TaskMessage, limits: Sequence[GateLimit]) -> None:
         """Leave a message's limits to the broker."""
+
+    @abstractmethod
+    def release(self, permits: Sequence[Permit], reserve_for: timedelta) -> list[ParkedMessage]:
+        """Release permits, and return the next tasks that the store has not published itself."""
+
+    def note_handed_off(self, messages: Sequence[TaskMessage]) -> None:  # noqa: B027
+        """Take note of released tasks that this process has just published itself."""
+
+
+def find_direct_route(context: FlowContext, final_reservation: FinalReservation) -> DirectRoute | None:
+    """Return the route of an app's broker without connecting, or None if the store is in another database."""
+    connection = context.app.connection_for_write()
+    driver = driver_of(connection)
+    if not driver.can_park(connection, str(context.app.conf.broker_write_url), context.plan.coordination):
+        return None
+    if isinstance(driver, DatabaseDriver):
+        return _TransactionRoute(context, driver, connection, final_reservation)
+    return _ScriptRoute(context)
+
+
+class _ScriptRoute(DirectRoute):
+    _ready_lists: tuple[str, ...] = ()
+
+    @property
+    def _permits(self) -> BrokerPermitStore:
+        return cast("BrokerPermitStore", self._context.permits)
+
+    def attach_gate(self, message: TaskMessage, limits: Sequence[GateLimit]) -> None:
         message.gate = self._permits.build_gate(limits, encode_record_ending(with_deduplication_key(message)))
 
     def note_handed_off(self, messages: Sequence[TaskMessage]) -> None:
@@ -61,13 +94,70 @@ class DirectRoute:
         A Redis script may only write to keys that its caller names, and a worker does not know the queue and priority
         of the next task. It therefore publishes the first task of each list itself, and names that list from then on.
         """
-        if messages and self._is_available:
-            lists = self._context.ready_lists_of([message for message in messages if not message.exchange])
-            self._ready_lists = tuple(dict.fromkeys([*lists, *self._ready_lists]))[:_MAX_READY_LISTS]
+        lists = self._context.ready_lists_of([message for message in messages if not message.exchange])
+        self._ready_lists = tuple(dict.fromkeys([*lists, *self._ready_lists]))[:_MAX_READY_LISTS]
 
     def release(self, permits: Sequence[Permit], reserve_for: timedelta) -> list[ParkedMessage]:
-        """Release permits, and return the next tasks that the store has not published itself."""
         # Only a hand-off checks whether its task is paused.
         if self._ready_lists and not self._context.steering.has_pauses():
             return self._permits.release_and_publish(permits, reserve_for, self._ready_lists)
-        return self._context.permits.release(*permits, reserve_for=reserve_for)
+        return self._permits.release(*permits, reserve_for=reserve_for)
+
+
+class _TransactionRoute(DirectRoute):
+    def __init__(
+        self,
+        context: FlowContext,
+        driver: DatabaseDriver,
+        connection: Any,
+        final_reservation: FinalReservation,
+    ) -> None:
+        super().__init__(context)
+        self._driver, self._connection = driver, connection
+        self._final_reservation = final_reservation
+
+    @property
+    def _permits(self) -> TransactionalPermitStore:
+        return cast("TransactionalPermitStore", self._context.permits)
+
+    def accepts(self, message: TaskMessage, limit_count: int) -> bool:
+        return limit_count <= _MAX_TRANSACTION_LIMITS and super().accepts(message, limit_count)
+
+    def attach_gate(self, message: TaskMessage, limits: Sequence[GateLimit]) -> None:
+        def encode(ticket: str) -> bytes:
+            # The send uses up its attempt, so the broker would take the released task for a duplicate.
+            properties = {name: value for name, value in parked.properties.items() if name != ATTEMPT}
+            stored = parked.copy(properties=properties)
+            stored.ticket = ticket
+            return encode_stored_message(stored)
+
+        parked = message.copy()
+        parked.add_reservations(*(limit.applicant.limit for limit in limits))
+        message.gate = TransactionGate(self._permits, limits, parked.headers, encode)
+
+    def release(self, permits: Sequence[Permit], reserve_for: timedelta) -> list[ParkedMessage]:
+        def publish(session: Any, released: Sequence[ParkedMessage]) -> dict[ParkedMessage, timedelta]:
+            messages, reservations = [], {}
+            for handoff in released:
+                with suppress(ValueError):  # The hand-off reports an unreadable message.
+                    message = decode_stored_message(handoff.message)
+                    needs_publisher = message.exchange or message.due_at or ATTEMPT in message.properties
+                    if not needs_publisher and (ttl := self._final_reservation(message, handoff.limit)):
+                        message.add_reservations(handoff.limit)
+                        messages.append(message)
+                        reservations[handoff] = ttl
+            if messages:
+                self._driver.insert_in_transaction(self._connection, session, messages)
+                queues.update(message.queue for message in messages)
+            return reservations
+
+        queues: set[str] = set()
+        try:
+            # Reading the pauses during the transaction would need a second connection.
+            with self._context.steering.frozen():
+                handoffs = self._permits.release_and_publish(permits, reserve_for, publish)
+        except BrokerError:
+            # The permits must not stay held while a queue refuses its messages.
+            return self._permits.release(*permits, reserve_for=reserve_for)
+        self._driver.notify_consumers(self._connection, queues)
+        return handoffs

@@ -14,12 +14,14 @@ from dataclasses import dataclass, field
 from datetime import timedelta
 from typing import NamedTuple
 
+from celeriac.compat.python import cached_property
 from celeriac.coordination.permits import (
     UNLIMITED,
     ConcurrencyPermitRequest,
     GateLimit,
     ParkedMessage,
     ParkTaskRequest,
+    Permit,
     Reservation,
     make_second_ticket_for_task,
 )
@@ -27,7 +29,7 @@ from celeriac.events import emit
 from celeriac.flow.batches import BatchCollector
 from celeriac.flow.context import FlowContext
 from celeriac.flow.dependencies import TaskDependencyTracker
-from celeriac.flow.direct import DirectRoute
+from celeriac.flow.direct import DirectRoute, find_direct_route
 from celeriac.flow.key_names import PERMIT_KINDS, RATE_KINDS, ParkedTaskGroup, PermitQueueSpec
 from celeriac.flow.messages import (
     decode_stored_message,
@@ -88,7 +90,18 @@ class PermitDispatcher:
         self._rules = rules
         self._batches = batches
         self._dependencies = dependencies
-        self.direct = DirectRoute(context)
+
+    @cached_property
+    def _direct(self) -> DirectRoute | None:
+        return find_direct_route(self._context, self._final_reservation)
+
+    def release_permits(self, permits: Sequence[Permit], reserve_for: timedelta) -> None:
+        """Release permits, and publish the tasks that are next. Raises `CoordinationError` during an outage."""
+        if self._direct is None:
+            handoffs = self._context.permits.release(*permits, reserve_for=reserve_for)
+        else:
+            handoffs = self._direct.release(permits, reserve_for)
+        self.publish_released_tasks(handoffs)
 
     def reserve_permits_and_route(
         self,
@@ -112,10 +125,8 @@ class PermitDispatcher:
         """
         pairs = zip(messages, sources or [""] * len(messages), strict=True)
         remaining = [self._limits_left_to_pass(message, source) for message, source in pairs]
-        for message, limits in zip(messages, remaining, strict=True):
-            if uses_gates and limits and limits[0].kind in PERMIT_KINDS and self.direct.accepts(message):
-                self.direct.attach_gate(message, [self._to_gate_limit(message, limit) for limit in limits])
-                limits.clear()
+        if uses_gates and any(remaining) and self._direct is not None:
+            self._attach_gates(self._direct, messages, remaining)
         blocked_at: dict[int, PermitQueueSpec] = {}
         provisional: dict[str, list[Reservation]] = {}
         while any(remaining):
@@ -136,7 +147,7 @@ class PermitDispatcher:
                 )
                 for (index, limit), is_granted in zip(indexed_limits, granted, strict=True):
                     if is_granted:
-                        _add_reservation_to_headers(messages[index], limit.name)
+                        messages[index].add_reservations(limit.name)
                         if within:
                             reservation = Reservation(limit.name, ticket_of(messages[index]))
                             provisional.setdefault(messages[index].id, []).append(reservation)
@@ -148,12 +159,22 @@ class PermitDispatcher:
             provisional,
         )
 
+    def _attach_gates(
+        self, route: DirectRoute, messages: Sequence[TaskMessage], remaining: Sequence[list[PermitQueueSpec]]
+    ) -> None:
+        """Move the remaining limits of each message into a gate, if the route accepts the message."""
+        limit_count = len({limit.name for limits in remaining for limit in limits})
+        for message, limits in zip(messages, remaining, strict=True):
+            if limits and limits[0].kind in PERMIT_KINDS and route.accepts(message, limit_count):
+                route.attach_gate(message, [self._to_gate_limit(message, limit) for limit in limits])
+                limits.clear()
+
     def assume_reserved(self, message: TaskMessage) -> None:
         """Name every concurrency limit of a message as one in which it may have a reservation."""
         if message.key is not None:
             policy = self._context.policy_for_task(message.name)
             for limit in self._rules.concurrency_limits_for(policy, message.name, message.key):
-                _add_reservation_to_headers(message, limit.name)
+                message.add_reservations(limit.name)
 
     def park_blocked_messages(
         self, blocked: Sequence[BlockedMessage], *, is_new: bool
@@ -284,14 +305,15 @@ class PermitDispatcher:
                 next_handoffs += self._dependencies.release_timed_out_task(message)
                 continue
             if kind in PERMIT_KINDS:
-                _add_reservation_to_headers(message, handoff.limit)
+                message.add_reservations(handoff.limit)
             self._dependencies.remove_finished_dependency_from_headers(message, handoff.limit)
             moving.append((handoff, message))
         routing = self.reserve_permits_and_route(
             [message for _, message in moving], [handoff.limit for handoff, _ in moving]
         )
         self._context.publish(routing.ready)
-        self.direct.note_handed_off(routing.ready)
+        if routing.ready and self._direct is not None:
+            self._direct.note_handed_off(routing.ready)
         next_handoffs += self.park_blocked_messages(routing.blocked, is_new=False)
         halted = {
             ticket_of(blocked.message)
@@ -332,6 +354,11 @@ class PermitDispatcher:
         pause = self._rules.pause_blocking_task(policy, task, key, message.queue)
         return [pause] if pause is not None and pause.name != source else limits
 
+    def _final_reservation(self, message: TaskMessage, source: str) -> timedelta | None:
+        if self._limits_left_to_pass(message, source):
+            return None
+        return reservation_ttl(self._kind_of_limit(source))
+
     def _to_gate_limit(self, message: TaskMessage, limit: PermitQueueSpec) -> GateLimit:
         group = self._names.parked_group_label(ParkedTaskGroup(limit.kind, limit.family, message.queue))
         return GateLimit(_build_permit_request(message, limit), group, reservation_ttl(limit.kind))
@@ -366,7 +393,3 @@ class PermitDispatcher:
 
 def _build_permit_request(message: TaskMessage, limit: PermitQueueSpec) -> ConcurrencyPermitRequest:
     return ConcurrencyPermitRequest(limit.name, limit.capacity, ticket_of(message), message.position_us)
-
-
-def _add_reservation_to_headers(message: TaskMessage, limit: str) -> None:
-    message.reserved = list(dict.fromkeys([*message.reserved, limit]))

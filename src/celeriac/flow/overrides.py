@@ -8,7 +8,9 @@ from __future__ import annotations
 import math
 import threading
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from contextvars import ContextVar
 from fnmatch import fnmatchcase
 from functools import partial
 from typing import Literal, TypeVar
@@ -29,6 +31,7 @@ _MAX_WRITE_ATTEMPTS = 20
 READ_EVERY_S = 1.0
 #: How long a process does not look for revocations after a read has failed.
 _OUTAGE_PAUSE_S = 15.0
+_IS_FROZEN = ContextVar("celeriac-steering-frozen", default=False)
 Kind = Literal["queue", "task", "key"]
 KINDS: tuple[Kind, ...] = ("queue", "task", "key")
 
@@ -302,11 +305,23 @@ class PauseAndOverrideCache:
         self.outcomes_are_tracked = self.outcomes_are_tracked or after == b"after"
         self._revocations_expire_at = int(expires_at) if expires_at and expires_at.isdigit() else 0
 
+    @contextmanager
+    def frozen(self) -> Iterator[None]:
+        """Bring the view up to date, and keep the caller from reading the store again during the block."""
+        self._refresh_if_stale()
+        token = _IS_FROZEN.set(True)
+        try:
+            yield
+        finally:
+            _IS_FROZEN.reset(token)
+
     def _refresh_if_stale(self) -> None:
         if (fresh_s := self._next_read - time.monotonic()) > 0:
-            if (ended := self._read_ended) is not None and not ended.is_set():
+            if (ended := self._read_ended) is not None and not (ended.is_set() or _IS_FROZEN.get()):
                 # Until another thread has finished its read, the view can be arbitrarily old.
                 ended.wait(fresh_s)
+            return
+        if _IS_FROZEN.get():
             return
         ended = threading.Event()
         self._read_ended = ended if self._has_last_read_succeeded else None

@@ -44,15 +44,15 @@ class PermitReleaser:
     def release(self, permits: Sequence[Permit], reserve_for: timedelta = timedelta()) -> None:
         """Release permits now, and keep them reserved for their tasks for `reserve_for`."""
         try:
-            self._release(permits, reserve_for)
+            self._dispatcher.release_permits(permits, reserve_for)
         except CoordinationError as error:
             for limit in dict.fromkeys(permit.limit for permit in permits):
                 emit("flow", "limit.unleft", limit=limit, lease_s=validity_s(), error=error.message)
-            self.retry_later(partial(self._release, permits, reserve_for))
+            self.retry_later(partial(self._dispatcher.release_permits, permits, reserve_for))
 
     def release_if_granted(self, permit: Permit, reserve_for: timedelta) -> None:
         """Release a permit that was requested without a reply, once the store is available."""
-        self.settle_later(partial(self._release, [permit], reserve_for))
+        self.settle_later(partial(self._dispatcher.release_permits, [permit], reserve_for))
 
     def settle_later(self, settle: Callable[[], None]) -> None:
         """Like `retry_later`, for the follow-up of a request that may not have reached the store."""
@@ -85,10 +85,6 @@ class PermitReleaser:
                 permits.append(batch.popleft())
         if permits:
             self.release(permits)
-
-    def _release(self, permits: Sequence[Permit], reserve_for: timedelta) -> None:
-        handoffs = self._dispatcher.direct.release(permits, reserve_for)
-        self._dispatcher.publish_released_tasks(handoffs)
 
     def retry_later(self, release: Callable[[], None]) -> None:
         """Call `release` in the background until it no longer raises `CoordinationError`, or is too late."""

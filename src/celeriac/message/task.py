@@ -65,7 +65,7 @@ class TaskMessage(msgspec.Struct):
         chord: The chord's body, if this is a task of its header.
         done: Called after the message has been published.
         held_call: The `publish.admission.HeldCall` of a duplicate that has yet to be stored in its claim.
-        gate: The `coordination.permits.Gate` of a task whose limits the broker applies. It is never stored.
+        gate: The `Gate` or `TransactionGate` of a task whose limits the broker applies. It is never stored.
     """
 
     body: Any = b""
@@ -243,6 +243,10 @@ class TaskMessage(msgspec.Struct):
     def copy(self, **fields: Any) -> TaskMessage:
         """Return a message with its own headers, and with other values for the given fields."""
         return msgspec.structs.replace(self, **{"headers": dict(self.headers), **fields})
+
+    def add_reservations(self, *limits: str) -> None:
+        """Name further limits in which the task may have a reservation."""
+        self.reserved = list(dict.fromkeys([*self.reserved, *limits]))
 
     def change_id(self, task_id: str) -> None:
         """Give an unencoded message another task id. Signal receivers keep the headers that they have seen."""

@@ -32,10 +32,12 @@ class LuaScript:
 class EncodedScriptKeys:
     """A script's keys, encoded once for use in many calls. `rest` are further keys that are already encoded."""
 
-    def __init__(self, keys: Sequence[str], rest: EncodedScriptKeys | None = None) -> None:
-        self.first = keys[0]
-        self.count: int = len(keys) + (rest.count if rest else 0)
-        self.names: bytes = encode_arguments_as_bytes(keys) + (rest.names if rest else b"")
+    def __init__(self, keys: Sequence[str], *rest: EncodedScriptKeys) -> None:
+        self.first: str = keys[0] if keys else rest[0].first
+        self.count: int = len(keys)
+        self.names: bytes = encode_arguments_as_bytes(keys)
+        for more in rest:
+            self.count, self.names = self.count + more.count, self.names + more.names
         self.wire = encode_arguments_as_bytes((self.count,)) + self.names
 
 
@@ -46,12 +48,12 @@ class ScriptCall(NamedTuple):
     keys: EncodedScriptKeys
     arguments: Sequence[Argument]
 
-    def after(self, script: LuaScript, keys: Sequence[str], arguments: Sequence[Argument]) -> ScriptCall:
-        """Return a call that runs another script first, and this one only if that succeeds. It has both replies."""
+    def then(self, second: ScriptCall) -> ScriptCall:
+        """Return a call that runs this script, and a second one if that succeeds. It has both replies."""
         return ScriptCall(
-            _join_scripts(script, self.script),
-            EncodedScriptKeys(keys, self.keys),
-            (len(keys), len(arguments), *arguments, *self.arguments),
+            _join_scripts(self.script, second.script),
+            EncodedScriptKeys((), self.keys, second.keys),
+            (self.keys.count, len(self.arguments), *self.arguments, *second.arguments),
         )
 
 

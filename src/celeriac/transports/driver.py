@@ -67,7 +67,10 @@ class Driver(ABC):
         return None
 
     def can_park(self, connection: Any, broker_url: str, coordination_url: str) -> bool:
-        """Return whether the connection's channels apply a payload's `GATE`, and have `ready_list_of`."""
+        """Return whether the connection's channels apply a payload's `GATE`.
+
+        That of a `DatabaseDriver` is a `TransactionGate`. Other channels take a `Gate`, and have `ready_list_of`.
+        """
         return False
 
     def create_detour(self, app: Any) -> Detour | None:
@@ -104,6 +107,14 @@ class DatabaseDriver(Driver):
     @abstractmethod
     def schema_sql(self, url: PostgresUrl) -> str:
         """Return the statements that create the broker's tables and functions in an existing schema."""
+
+    @abstractmethod
+    def insert_in_transaction(self, connection: Any, session: Any, messages: Sequence[TaskMessage]) -> None:
+        """Queue accepted tasks for a kombu connection's broker, in the open transaction of a database session."""
+
+    @abstractmethod
+    def notify_consumers(self, connection: Any, queues: Iterable[str]) -> None:
+        """Wake the consumers of queues once that transaction has committed. A failure is ignored."""
 
     @abstractmethod
     def build_insert(self, schema: str, queue: str, payload: Mapping[str, Any]) -> tuple[str, dict[str, Any]]:

@@ -9,7 +9,7 @@ import msgspec
 from kombu.utils.json import dumps
 
 from celeriac.compat import json
-from celeriac.message import wire
+from celeriac.message import TaskMessage, wire
 from celeriac.transports.payload import (
     Body,
     MalformedEnvelope,
@@ -48,6 +48,17 @@ class StoredMessageRow(msgspec.Struct, frozen=True):
     task: str | None
     envelope: bytes
     body: Body
+
+
+def to_payload(message: TaskMessage) -> dict[str, Any]:
+    """Return the kombu payload of an encoded message, for a caller that has no channel."""
+    return {
+        "body": message.body,
+        "content-type": message.content_type,
+        "content-encoding": message.content_encoding,
+        "headers": message.headers,
+        "properties": {**message.properties, "priority": message.priority or 0},
+    }
 
 
 def payload_to_message_row(

@@ -17,6 +17,7 @@ from redis import ConnectionPool, Redis
 from celeriac.backends.base import Payload, observing_timeout
 from celeriac.backends.buffer import BUFFER, PendingResultWrite
 from celeriac.backends.chords import ChordBackend
+from celeriac.backends.joint import JointWriteMixin
 from celeriac.backends.order import ResultWriteDecision, TaskAttempt
 from celeriac.backends.redis.chords import RedisChordStore
 from celeriac.backends.redis.consumer import ResultConsumer
@@ -41,7 +42,7 @@ from celeriac.stores.redis_connection import configure_pool
 from celeriac.stores.redis_errors import error_message
 from celeriac.stores.redis_pools import load_credential_provider
 from celeriac.stores.redis_sharing import is_same_session
-from celeriac.stores.scripts import ScriptCall
+from celeriac.stores.scripts import EncodedScriptKeys, ScriptCall
 from celeriac.system.deadlines import time_left_s
 
 #: The connect and read timeout, unless Celery's settings specify one.
@@ -54,7 +55,7 @@ _CREDENTIALS = ("username", "password", "credential_provider")
 _green_clients: weakref.WeakKeyDictionary[Any, dict[str, Redis]] = weakref.WeakKeyDictionary()
 
 
-class RedisBackend(ChordBackend, redis_results.RedisBackend):
+class RedisBackend(JointWriteMixin, ChordBackend, redis_results.RedisBackend):
     """Stores results, groups and chords in Redis.
 
     Results expire after `result_expires`, and failures after `result_failure_expires`. On a cluster all keys are on
@@ -177,10 +178,23 @@ class RedisBackend(ChordBackend, redis_results.RedisBackend):
         return is_single_server and is_same_session(pool, self.client.connection_pool)
 
     def write_along(
-        self, outcomes: Sequence[PendingResultWrite], call: ScriptCall, run: Callable[..., Any]
+        self,
+        outcomes: Sequence[PendingResultWrite],
+        call: ScriptCall,
+        run: Callable[..., Any],
+        *,
+        is_call_first: bool = False,
     ) -> Any:
-        """Store outcomes and then run a script of the broker, in one call of `run`. Return the script's reply."""
-        late, reply = run(*call.after(WRITE, *self._encode_writes(outcomes)))
+        """Store outcomes and run a script of the broker, in one call of `run`. Return the script's reply.
+
+        Redis does not undo a failed script. The outcomes are stored first, unless `is_call_first` is set.
+        """
+        keys, arguments = self._encode_writes(outcomes)
+        write = ScriptCall(WRITE, EncodedScriptKeys(keys), arguments)
+        if is_call_first:
+            reply, late = run(*call.then(write))
+        else:
+            late, reply = run(*write.then(call))
         _report_late_writes(outcomes, late)
         return reply
 

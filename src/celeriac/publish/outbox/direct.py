@@ -21,6 +21,7 @@ from celeriac.plan.postgres import DEFAULT_SCHEMA, parse_broker_url, store_url_i
 from celeriac.publish.outbox.destination import BackgroundQuery, CallerConnection
 from celeriac.publish.outbox.table import SchemaTablesAndPrivileges, query_schema_tables_and_privileges
 from celeriac.publish.shared import create_publishing_connection
+from celeriac.transports.message_rows import to_payload
 from celeriac.transports.registry import load_database_driver
 
 _TABLES = frozenset({"celeriac_messages", "celeriac_payloads"})
@@ -70,14 +71,7 @@ class DirectBrokerInserter:
             return None
         if message.queue in self._bounded_queues or any(map(_has_max_length_or_message_ttl, message.declare)):
             return None
-        payload = {
-            "body": message.body,
-            "content-type": message.content_type,
-            "content-encoding": message.content_encoding,
-            "headers": message.headers,
-            "properties": {**message.properties, "priority": message.priority or 0},
-        }
-        statement, values = self._driver.build_insert(self._schema, message.queue, payload)
+        statement, values = self._driver.build_insert(self._schema, message.queue, to_payload(message))
         return InsertStatement(_to_colon_style_parameters(statement), values)
 
     def can_insert_directly(self, caller: CallerConnection) -> bool:

@@ -118,9 +118,20 @@ class BrokerDatabase:
             with self.pool.borrow_connection(self, self._limits) as session:
                 yield session
         except psycopg.Error as error:
-            if error.sqlstate in _MISSING:
-                self.pool.broker_schemas.discard(self.url.schema)
-            raise errors.to_broker_error(error, self.url) from error
+            raise self._translate(error) from error
+
+    @contextmanager
+    def translating_errors(self) -> Iterator[None]:
+        """Translate psycopg's exceptions from a connection that another store has borrowed."""
+        try:
+            yield
+        except psycopg.Error as error:
+            raise self._translate(error) from error
+
+    def _translate(self, error: psycopg.Error) -> BrokerError:
+        if error.sqlstate in _MISSING:
+            self.pool.broker_schemas.discard(self.url.schema)
+        return errors.to_broker_error(error, self.url)
 
     def _execute(
         self, session: AutocommitConnection, statement: str, values: Params | None, timeout_s: float

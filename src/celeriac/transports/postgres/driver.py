@@ -4,11 +4,12 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, ClassVar
 
 from celeriac.plan import Plan
-from celeriac.plan.postgres import DEFAULT_SCHEMA, PostgresUrl, parse_broker_url
+from celeriac.plan.brokers import POSTGRES, connection_capabilities, is_postgres_url
+from celeriac.plan.postgres import DEFAULT_SCHEMA, PostgresUrl, parse_broker_url, parse_url
 from celeriac.transports.admin import BrokerAdmin
 from celeriac.transports.driver import DatabaseDriver, RunIdStore
 from celeriac.transports.host_clock import ServerTime
@@ -17,6 +18,7 @@ from celeriac.transports.postgres.run_ids import PostgresRunIds
 from celeriac.transports.settings import BrokerSettings
 
 if TYPE_CHECKING:
+    from celeriac.message import TaskMessage
     from celeriac.transports.postgres.database import BrokerDatabase
 
 _MISSING_PRIVILEGE = """
@@ -60,6 +62,19 @@ class PostgresDriver(DatabaseDriver):
 
     def run_id_store(self, connection: Any) -> RunIdStore:
         return PostgresRunIds(connection)
+
+    def can_park(self, connection: Any, broker_url: str, coordination_url: str) -> bool:
+        from celeriac.stores.postgres_pool import get_shared_connection_pool
+
+        if not is_postgres_url(coordination_url) or connection_capabilities(connection) is not POSTGRES:
+            return False
+        return get_shared_connection_pool(parse_url(coordination_url)) is connection.transport.database.pool
+
+    def insert_in_transaction(self, connection: Any, session: Any, messages: Sequence[TaskMessage]) -> None:
+        connection.transport.writer.insert_in_transaction(session, messages)
+
+    def notify_consumers(self, connection: Any, queues: Iterable[str]) -> None:
+        connection.transport.notify_queue_consumers(queues)
 
     def backlog_sources(self, plan: Plan, queues: Sequence[str]) -> list[str]:
         return [sql.build_backlog_count_query(parse_broker_url(plan.broker).schema or DEFAULT_SCHEMA, queues)]

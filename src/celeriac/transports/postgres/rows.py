@@ -45,6 +45,12 @@ class MessageColumns(msgspec.Struct, omit_defaults=True, kw_only=True):
     once_s: int | None = None
 
 
+#: A message's columns, envelope and body.
+EncodedMessage = tuple[MessageColumns, bytes, bytes | None]
+#: A statement that calls `celeriac_send`, and its two parameters.
+SendRequest = tuple[str, str, bytes]
+
+
 class UnackedMessageRef(NamedTuple):
     """A reference to a fetched message. `claim` is the id of the fetch, or 0 if no acknowledgement is needed."""
 

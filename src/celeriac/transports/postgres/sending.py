@@ -3,23 +3,29 @@
 from __future__ import annotations
 
 import os
-import threading
 import time
-from collections import Counter, deque
-from collections.abc import Callable, Sequence
+from collections import Counter
+from collections.abc import Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import msgspec
 
-from celeriac.errors import BrokerError, ResultsError, ResultsUnavailable
 from celeriac.system.forks import ProcessLocal
-from celeriac.transports.attached_results import JointResultStore
-from celeriac.transports.follow_ups import find_continued_task
+from celeriac.transports.deferred import (
+    MAX_DEFERRED_BYTES,
+    DeferredFollowUps,
+    DeferredSend,
+    find_deferring_backend,
+)
+from celeriac.transports.driver import GATE
+from celeriac.transports.message_rows import to_payload
 from celeriac.transports.postgres.pacing import BurstDetector
+from celeriac.transports.postgres.parking import GatedSender
 from celeriac.transports.postgres.rows import (
     ATTEMPT,
-    MessageColumns,
+    EncodedMessage,
+    SendRequest,
     encode_message_columns_and_content,
     hash_to_uuid,
     to_json,
@@ -34,6 +40,9 @@ from celeriac.transports.sending import (
 )
 
 if TYPE_CHECKING:
+    from celeriac.coordination.permits import TransactionGate
+    from celeriac.message import TaskMessage
+    from celeriac.stores.postgres_connection import AutocommitConnection
     from celeriac.transports.postgres.transport import Transport
 
 #: Counting a queue is slow if it is long. After a count, a sender may therefore fill this share of the free room
@@ -41,8 +50,8 @@ if TYPE_CHECKING:
 _UNCOUNTED_SHARE, _UNCOUNTED_S = 0.01, 1.0
 #: How long a count's position is used to start the next count.
 _POSITION_KEPT_S = 60.0
-#: The limits within which the server cannot reject a deferred follow-up for its content.
-_MAX_DEFERRED_BYTES, _MAX_DEFERRED_QUEUE_NAME = 65_536, 255
+#: The server cannot reject a deferred follow-up for a queue name of this length.
+_MAX_DEFERRED_QUEUE_NAME = 255
 #: How long a worker drops its heartbeat events, without asking the server, after finding no monitor for one.
 _UNMONITORED_S = 7.0
 
@@ -63,10 +72,6 @@ _WAIT_FOR_STANDBY = "WITH filler AS (INSERT INTO {schema}.celeriac_receipts VALU
 
 #: The queues of a message, each with its TTL. A reply must expire even if its queue is deleted during the send.
 Route = dict[str, float | None]
-#: A message's columns, envelope and body.
-EncodedMessage = tuple[MessageColumns, bytes, bytes | None]
-#: Runs a query with its parameters, and stores results in the same statement.
-_Along = Callable[[str, Sequence[object]], object]
 
 
 class _BoundedQueueCount(NamedTuple):
@@ -75,19 +80,6 @@ class _BoundedQueueCount(NamedTuple):
     counted_at: float
     allowance: int
     position: object
-
-
-class _FollowUps:
-    """The retries and chain steps of one process that have not been stored yet.
-
-    Attributes:
-        unconfirmed: The receipt and the messages of the send that is in progress or has failed.
-    """
-
-    def __init__(self) -> None:
-        self.waiting: deque[EncodedMessage] = deque()
-        self.unconfirmed: tuple[str, list[EncodedMessage]] | None = None
-        self.lock = threading.RLock()
 
 
 class MessageWriter:
@@ -106,7 +98,10 @@ class MessageWriter:
         self._confirmed: str | None = None
         self._unmonitored_until = 0.0
         self._bursts = BurstDetector()
-        self._follow_ups = ProcessLocal(_FollowUps)
+        self._follow_ups = ProcessLocal(
+            lambda: DeferredFollowUps(self._store_follow_ups, transport.database.url.at)
+        )
+        self._gated = GatedSender(transport.database)
 
     def send(self, outgoing: Sequence[OutgoingMessage]) -> None:
         """Store all messages or none, waiting if a blocking queue is full.
@@ -122,10 +117,9 @@ class MessageWriter:
         if is_heartbeat and time.monotonic() < self._unmonitored_until:
             return
         routes = self._find_destination_queues(outgoing)
-        queues = {queue for route in routes for queue in route}
-        if queues:
+        if any(routes):
             started_at = time.monotonic()
-            retry_while_queue_full(
+            queues = retry_while_queue_full(
                 lambda: self._insert_messages(outgoing, routes), self._transport.room_patience_s
             )
             is_burst = self._bursts.record_send(started_at, time.monotonic(), time.process_time())
@@ -134,14 +128,11 @@ class MessageWriter:
             self._unmonitored_until = time.monotonic() + _UNMONITORED_S
 
     def _defer_if_follow_up(self, outgoing: Sequence[OutgoingMessage]) -> bool:
-        task = find_continued_task(outgoing)
-        can_defer = None if task is None else getattr(task.backend, "can_defer_writes_to", None)
-        if can_defer is None or not can_defer(self._transport.database.pool):
+        if (backend := find_deferring_backend(outgoing, self._transport.database.pool)) is None:
             return False
         message, queue = outgoing[0], outgoing[0].routing_key
         if (
-            message.exchange
-            or ATTEMPT in message.message["properties"]
+            ATTEMPT in message.message["properties"]
             or (
                 message.is_subject_to_max_length
                 and self._transport.queue_bounds.get(queue, {}).get("max_length")
@@ -152,58 +143,37 @@ class MessageWriter:
         columns, *_ = encoded = encode_message_columns_and_content(
             message.message, queue, self._transport.clock.wall()
         )
-        if columns.envelope_size + (columns.body_size or 0) > _MAX_DEFERRED_BYTES:
+        if columns.envelope_size + (columns.body_size or 0) > MAX_DEFERRED_BYTES:
             return False
-        self._follow_ups.get().waiting.append(encoded)
-        task.backend.write_with_outcome(self._store_follow_ups)
+        self._follow_ups.get().add(encoded, backend)
         return True
 
-    def _store_follow_ups(self, store: JointResultStore, outcomes: Sequence[Any]) -> bool:
-        """Store the waiting follow-ups, and return whether the outcomes were stored with them."""
-        follow_ups = self._follow_ups.get()
-        with follow_ups.lock:
-            if follow_ups.unconfirmed is not None:
-                self._store_unconfirmed(follow_ups, *follow_ups.unconfirmed, is_retry=True)
-            if batch := list(follow_ups.waiting.copy()):
-                # Remove them last. A signal in between can then repeat a message, but cannot lose it.
-                follow_ups.unconfirmed = os.urandom(16).hex(), batch
-                for _ in batch:
-                    follow_ups.waiting.popleft()
-                along = partial(store.write_along, outcomes) if outcomes else None
-                self._store_unconfirmed(follow_ups, *follow_ups.unconfirmed, is_retry=False, along=along)
-            return bool(batch and outcomes)
-
-    def _store_unconfirmed(
-        self,
-        follow_ups: _FollowUps,
-        receipt: str,
-        batch: Sequence[EncodedMessage],
-        *,
-        is_retry: bool,
-        along: _Along | None = None,
-    ) -> None:
-        try:
-            self._call_send(receipt, batch, {}, is_retry=is_retry, along=along)
-        except (BrokerError, ResultsError) as error:
-            raise ResultsUnavailable(
-                "RESULT-036",
-                f"results wait until the retries and chain steps of their tasks can be stored: {error.message}",
-                at=self._transport.database.url.at,
-                fix="check that the server is running, and that this user may write to the broker's tables",
-            ) from error
-        follow_ups.unconfirmed = None
+    def _store_follow_ups(self, batch: Sequence[EncodedMessage], attempt: DeferredSend) -> None:
+        receipt = hash_to_uuid(f"send {attempt.sender} {attempt.number}")
+        request = self._build_request(receipt, batch, {}, is_retry=attempt.is_retry)
+        if attempt.along is None:
+            self._transport.database.fetch_value_creating_tables(*request)
+        else:
+            attempt.along(request[0], request[1:])
+        self._confirm(receipt, is_retry=attempt.is_retry)
         self._transport.notify_queue_consumers({columns.queue for columns, _, _ in batch})
 
-    def _call_send(
-        self,
-        receipt: str,
-        batch: Sequence[EncodedMessage],
-        options: dict[str, Any],
-        *,
-        is_retry: bool,
-        along: _Along | None = None,
-    ) -> bytes:
-        """Run `celeriac_send`. Return its reply, unless it runs `along` with results."""
+    def insert_in_transaction(self, session: AutocommitConnection, messages: Sequence[TaskMessage]) -> None:
+        """Add accepted tasks to their queues in the caller's transaction, without a notification.
+
+        Raises:
+            BrokerError: If the statement fails.
+        """
+        now, receipt = self._transport.clock.wall(), os.urandom(16).hex()
+        batch = [encode_message_columns_and_content(to_payload(item), item.queue, now) for item in messages]
+        # A transaction is never repeated, so the statement deletes its own receipt.
+        request = self._build_request(receipt, batch, {"confirmed": receipt}, is_retry=False)
+        with self._transport.database.translating_errors():
+            session.fetch_value(*request)
+
+    def _build_request(
+        self, receipt: str, batch: Sequence[EncodedMessage], options: dict[str, Any], *, is_retry: bool
+    ) -> SendRequest:
         messages = [columns for columns, _, _ in batch]
         request = {
             "receipt": receipt,
@@ -214,15 +184,12 @@ class MessageWriter:
         }
         is_delayed = any(columns.due is not None for columns in messages)
         query = (_WAIT_FOR_STANDBY if is_retry else "") + (_SEND_DELAYED if is_delayed else _SEND)
-        values = to_json(request), b"".join(part or b"" for _, *content in batch for part in content)
-        database, reply = self._transport.database, b""
-        if along is None:
-            reply = database.fetch_value_creating_tables(query, *values)
-        else:
-            along(database.qualify(query), values)
+        contents = b"".join(part or b"" for _, *content in batch for part in content)
+        return self._transport.database.qualify(query), to_json(request), contents
+
+    def _confirm(self, receipt: str, *, is_retry: bool) -> None:
         # The receipt of a retried send stays until it expires, because the first attempt may still be on its way.
         self._confirmed = None if is_retry else receipt
-        return reply
 
     def _find_destination_queues(self, outgoing: Sequence[OutgoingMessage]) -> list[Route]:
         bindings = {
@@ -248,18 +215,21 @@ class MessageWriter:
             routes.append({queue: next(row[3] for row in rows if row[1] == queue) for queue in queues})
         return routes
 
-    def _insert_messages(self, outgoing: Sequence[OutgoingMessage], routes: Sequence[Route]) -> None:
+    def _insert_messages(self, outgoing: Sequence[OutgoingMessage], routes: Sequence[Route]) -> set[str]:
+        """Store the messages, and return the queues that have received any."""
         earlier = _find_unconfirmed_send(outgoing)
         attempt = earlier or (os.urandom(16).hex(), 1, len(outgoing))
         receipt = hash_to_uuid(f"send {attempt[0]} {attempt[1]}")
         now, bounds = self._transport.clock.wall(), self._transport.queue_bounds
         batch: list[EncodedMessage] = []
+        gates: dict[int, TransactionGate] = {}
         adds: Counter[str] = Counter()
         for message, route in zip(outgoing, routes, strict=True):
+            payload = message.message
+            if (gate := payload.get(GATE)) is not None:
+                gates[len(batch)], payload = gate, {**payload, "headers": gate.headers}
             for copy, queue in enumerate(route):
-                columns, envelope, body = encode_message_columns_and_content(
-                    message.message, queue, now, copy
-                )
+                columns, envelope, body = encode_message_columns_and_content(payload, queue, now, copy)
                 if columns.ttl_s is None:
                     columns.ttl_s = route[queue]
                 batch.append((columns, envelope, body))
@@ -270,12 +240,18 @@ class MessageWriter:
             options["limits"] = limits
         if not any(message.is_persistent for message in outgoing):
             options["transient"] = True
+        build = partial(self._build_request, receipt, options=options, is_retry=bool(earlier))
         try:
-            encoded_reply = self._call_send(receipt, batch, options, is_retry=bool(earlier))
+            sent = self._gated.send(batch, gates, build, receipt if earlier else None) if gates else None
+            encoded_reply, batch = sent or (
+                self._transport.database.fetch_value_creating_tables(*build(batch)),
+                batch,
+            )
         except BaseException:
             for message in outgoing:
                 message.message["properties"][ATTEMPT] = attempt
             raise
+        self._confirm(receipt, is_retry=bool(earlier))
         reply = msgspec.json.decode(encoded_reply)
         for queue, count in reply["lengths"].items():
             room = bounds[queue]["max_length"] - count["length"] - adds[queue]
@@ -283,9 +259,9 @@ class MessageWriter:
         if queue := reply.get("full"):
             full = queue_full_error(queue, reply["lengths"][queue]["length"], bounds[queue]["max_length"])
             raise BlockingQueueFull(full) if bounds[queue].get("when_full", "block") == "block" else full
-        if earlier:
-            for message in outgoing:
-                message.message["properties"].pop(ATTEMPT, None)
+        for message in outgoing if earlier else ():
+            message.message["properties"].pop(ATTEMPT, None)
+        return {columns.queue for columns, _, _ in batch}
 
     def _queue_length_limits_to_check(self, adds: Counter[str]) -> dict[str, Any]:
         limits = {}

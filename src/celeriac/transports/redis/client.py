@@ -99,6 +99,11 @@ class Client:
         return self._turn if self._is_sharing else self._process_lock
 
     @property
+    def pool(self) -> object:
+        """The pool whose settings the connection has."""
+        return self._pool
+
+    @property
     def _is_sharing(self) -> bool:
         return self.may_share_connection and is_shared(self._pool)
 

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
+import os
 import threading
 import time
 from collections.abc import Callable, Sequence
 from enum import Enum
 from functools import partial
 from typing import Any, NamedTuple, cast
-from uuid import uuid4
 
 import msgspec
 
@@ -16,9 +16,10 @@ from celeriac.coordination.permits import Gate
 from celeriac.errors import BrokerOutOfMemory, BrokerUnavailable
 from celeriac.message import wire
 from celeriac.stores.resp import Argument
-from celeriac.stores.scripts import EncodedScriptKeys, LuaScript
+from celeriac.stores.scripts import EncodedScriptKeys, LuaScript, ScriptCall
 from celeriac.system.clock import Clock
 from celeriac.system.forks import reset_after_fork, reset_if_forked
+from celeriac.transports.deferred import DeferredSend
 from celeriac.transports.driver import GATE
 from celeriac.transports.follow_ups import is_sent_by_task
 from celeriac.transports.payload import effective_ttl_s, eta_if_in_future
@@ -149,6 +150,19 @@ class MessageInserter:
             script = GATED_SEND
             append_gates(request.keys, request.arguments, gates)
         return cast("Sequence[Any]", self._run(script, request.keys, request.arguments))
+
+    def insert_follow_ups(self, messages: Sequence[EncodedMessage], attempt: DeferredSend) -> None:
+        """Store deferred follow-ups. A full server accepts them, because each replaces the message of its task."""
+        sender_key = self._keys.sender_sequence_key(messages[0].queue, attempt.sender)
+        request = _SendScriptArguments(self._keys, sender_key, attempt.number, _WhenFull.ACCEPT)
+        for message in messages:
+            request.add_message(message)
+        call = ScriptCall(SEND, EncodedScriptKeys(request.keys), request.arguments)
+        if attempt.along is None:
+            self._run(*call)
+        else:
+            # A redelivered task is skipped if its success is stored, and would then never send its next step.
+            attempt.along(call, self._run, is_call_first=True)
 
     def read_server_time(self, queue: str) -> float:
         """Return the time on a queue's server, in seconds since the epoch."""
@@ -321,6 +335,15 @@ class DeduplicatingPublisher:
                 lambda: self._encode_and_insert_messages(outgoing, routed), self._timeout_s
             )
 
+    def encode_follow_up(self, outgoing: OutgoingMessage) -> EncodedMessage | None:
+        """Encode a message for a later send, or return None if it needs the server's time or was sent before."""
+        queue, now = outgoing.routing_key, self._clock.wall()
+        if ATTEMPT in outgoing.message["properties"] or self._find_queue_with_ttl([(outgoing, queue)]):
+            return None
+        return self._encode_message_for_queue(
+            outgoing, queue, f"{round(now * 1000):x}.{_new_sender_id()}.0.0", now
+        )
+
     def _encode_and_insert_messages(
         self, outgoing: Sequence[OutgoingMessage], routed: Sequence[tuple[OutgoingMessage, str]]
     ) -> None:
@@ -428,4 +451,4 @@ def _find_unconfirmed_send(outgoing: Sequence[OutgoingMessage]) -> UnconfirmedSe
 
 
 def _new_sender_id() -> str:
-    return uuid4().hex[:16]
+    return os.urandom(8).hex()

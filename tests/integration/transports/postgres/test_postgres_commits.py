@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import threading
 from collections.abc import Iterator
 from contextlib import closing
 from typing import Any
@@ -12,13 +11,13 @@ from uuid import uuid4
 import psycopg
 import pytest
 from celery import Celery
-from celery.app.trace import build_tracer
 
 import celeriac
-from celeriac.backends import base, chords, postgres, sql
+from celeriac.backends import joint
 from celeriac.backends.buffer import ResultBuffer
 from celeriac.errors import ResultsUnavailable
 from celeriac.tasks.policy import apply_policies_to_all_tasks
+from servers.buffered_runs import install_manual_buffer, next_step, run_in_worker
 from servers.redis_faults import Proxy
 from servers.waiting import eventually
 
@@ -73,13 +72,7 @@ def proxy(database: str) -> Iterator[Proxy]:
 
 @pytest.fixture
 def buffer(monkeypatch: pytest.MonkeyPatch) -> ResultBuffer:
-    """A result buffer that only the test flushes."""
-    buffer = ResultBuffer(clock=lambda: 0.0)
-    buffer._flusher = threading.current_thread()
-    for module in (base, chords, postgres, sql):
-        monkeypatch.setattr(module, "BUFFER", buffer)
-    buffer.begin()
-    return buffer
+    return install_manual_buffer(monkeypatch)
 
 
 @pytest.fixture
@@ -106,23 +99,6 @@ def app(request, tmp_path, database: str, tables: Tables, proxy: Proxy, buffer) 
     tables.session.execute("DELETE FROM celeriac_messages")
     yield app
     app.close()
-
-
-def run_in_worker(app: Celery, name: str, task_id: str, **request: object) -> object:
-    """Run a task through Celery's tracer, as a worker does, and return its value."""
-    request = {
-        "id": task_id,
-        "called_directly": False,
-        "delivery_info": {"routing_key": "default"},
-        **request,
-    }
-    return build_tracer(name, app.tasks[name], app=app)(task_id, (), {}, request).retval
-
-
-def next_step(app: Celery, *args: object, **options: object) -> list[dict]:
-    step = app.tasks["echo"].si(*args).set(**options)
-    step.freeze()
-    return [dict(step)]
 
 
 def test_retries_and_chain_steps_share_one_commit_with_their_results(app, tables, buffer):
@@ -189,7 +165,7 @@ def test_result_waits_for_its_follow_up_even_after_buffering_has_ended(app, tabl
 
 def test_follow_up_without_a_result_does_not_wait_for_the_next_task(app, tables, monkeypatch):
     buffer = ResultBuffer()
-    monkeypatch.setattr(postgres, "BUFFER", buffer)
+    monkeypatch.setattr(joint, "BUFFER", buffer)
     buffer.begin()
 
     run_in_worker(app, "echo", "step", chain=next_step(app), ignore_result=True)

@@ -1,0 +1,132 @@
+"""How tasks enter permit queues in SQL: they reserve a permit, or are parked."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
+from datetime import timedelta
+from itertools import groupby
+from typing import Any
+from uuid import uuid4
+
+from sqlalchemy import Connection, bindparam, select
+
+from celeriac.coordination.locked_limit_sql import LockedLimit
+from celeriac.coordination.permit_rows_sql import ActiveRow
+from celeriac.coordination.permits import (
+    PROVISIONAL,
+    ConcurrencyPermitRequest,
+    GateLimit,
+    ParkTaskRequest,
+    TransactionGate,
+    make_second_ticket_for_task,
+)
+from celeriac.coordination.tables import permits
+
+_row = permits.c
+FIND_STORED = select(_row.who, _row.limit_name, _row.place, _row.task_group, _row.lapses_at).where(
+    _row.who.in_(bindparam("tickets")), _row.message.is_not(None)
+)
+
+
+class PermitAdmission:
+    """Adds tasks to the limits that a transaction has locked. It implements `GateTransaction`."""
+
+    def __init__(self, connection: Connection, locked: Mapping[str, LockedLimit]) -> None:
+        self._connection, self._locked = connection, locked
+
+    @property
+    def session(self) -> Any:
+        return self._connection.connection.driver_connection
+
+    def roll_back(self) -> None:
+        self._connection.rollback()
+
+    def reserve(
+        self,
+        requests: Sequence[ConcurrencyPermitRequest],
+        ttl: timedelta,
+        confirm_within: timedelta = timedelta(),
+    ) -> list[bool]:
+        """Do the work of `PermitStore.reserve_permits`."""
+        locked = {request.limit: self._locked[request.limit] for request in requests}
+        if not any(locked[name].has_room_for(ticket) for name, _, ticket, _ in requests):
+            return [False] * len(requests)
+        stored = self._connection.execute(FIND_STORED, {"tickets": [request.ticket for request in requests]})
+        taken = {(name, ticket) for ticket, name, *_ in stored}
+        first_places = {name: limit.first_parked_task_position() for name, limit in locked.items()}
+        granted: list[bool] = []
+        tickets: dict[tuple[str, str | None], list[str]] = defaultdict(list)
+        for name, _, ticket, place in requests:
+            limit, first_place = locked[name], first_places[name]
+            row = limit.reserved.get(ticket)
+            is_next = limit.free_permit_count + (row is not None) > 0 and (
+                first_place is None or place <= first_place
+            )
+            is_reserved = row is not None and row.run != PROVISIONAL
+            granted.append((is_reserved or is_next) and (name, ticket) not in taken)
+            if granted[-1]:
+                mark = PROVISIONAL if confirm_within and not is_reserved else None
+                tickets[name, mark].append(ticket)
+                limit.reserved[ticket] = ActiveRow(ticket, False, mark, None, limit.now, False)
+        for name, limit in locked.items():
+            limit.add_reservations(tickets[name, None], ttl)
+            limit.add_reservations(tickets[name, PROVISIONAL], confirm_within, PROVISIONAL)
+        return granted
+
+    def park(self, entries: Sequence[ParkTaskRequest]) -> list[int]:
+        """Store tasks, and return the indexes of those whose ticket belongs to another message."""
+        tickets = [entry.applicant.ticket for entry in entries]
+        stored_rows: dict[str, list[tuple[Any, ...]]] = defaultdict(list)
+        for ticket, *occupant in self._connection.execute(FIND_STORED, {"tickets": tickets}):
+            stored_rows[ticket].append(tuple(occupant))
+        conflicts = []
+        rows: dict[str, dict[str, dict[str, Any]]] = defaultdict(dict)
+        for index, ((name, _, ticket, place), group, message, sweep_after) in enumerate(entries):
+            same = (name, place, group, None)
+            if any(row != same and (row[0] == name or row[3] is None) for row in stored_rows[ticket]):
+                conflicts.append(index)
+                continue
+            stored_rows[ticket].append(same)
+            rows[name][ticket] = {"who": ticket, "place": place, "message": message, "task_group": group}
+            limit = self._locked[name]
+            if len(rows[name]) == 1 and limit.is_unused():
+                limit.schedule_sweep_at(limit.now + sweep_after.total_seconds())
+            limit.schedule_sweep_within(sweep_after)
+            limit.reserved.pop(ticket, None)
+        for name, by_ticket in rows.items():
+            self._locked[name].upsert_rows(list(by_ticket.values()))
+        return conflicts
+
+    def reserve_or_park(self, gates: Mapping[int, TransactionGate]) -> set[int]:
+        blocked: dict[int, GateLimit] = {}
+        for step in range(max((len(gate.limits) for gate in gates.values()), default=0)):
+            moving = [
+                (key, gate.limits[step])
+                for key, gate in gates.items()
+                if key not in blocked and step < len(gate.limits)
+            ]
+            for ttl, group in groupby(moving, key=lambda item: item[1].reserve_for):
+                limits = dict(group)
+                granted = self.reserve([limit.applicant for limit in limits.values()], ttl)
+                blocked.update(
+                    item for item, has_passed in zip(limits.items(), granted, strict=True) if not has_passed
+                )
+        unparked = [(gates[key], limit.applicant, limit.group) for key, limit in sorted(blocked.items())]
+        while unparked:
+            conflicts = self.park(
+                [
+                    ParkTaskRequest(request, label, gate.encode(request.ticket))
+                    for gate, request, label in unparked
+                ]
+            )
+            # Another message with this task id is stored. Both must run.
+            unparked = [
+                (
+                    gate,
+                    request._replace(ticket=make_second_ticket_for_task(request.ticket, uuid4().hex)),
+                    label,
+                )
+                for gate, request, label in (unparked[index] for index in conflicts)
+            ]
+        return set(blocked)

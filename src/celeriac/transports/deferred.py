@@ -1,0 +1,97 @@
+"""Retries and chain steps that are stored in the same request as the results of their tasks. See `follow_ups`."""
+
+from __future__ import annotations
+
+import os
+import threading
+from collections import deque
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Any, Generic, NamedTuple, Protocol, TypeVar
+
+from celeriac.errors import BrokerError, ResultsError, ResultsUnavailable
+from celeriac.transports.attached_results import JointResultStore
+from celeriac.transports.follow_ups import find_continued_task
+from celeriac.transports.sending import OutgoingMessage
+
+Message = TypeVar("Message")
+
+#: A larger follow-up is stored at once, because a server might reject it.
+MAX_DEFERRED_BYTES = 65_536
+
+
+class DeferringBackend(Protocol):
+    """A result backend that buffers its writes."""
+
+    def write_with_outcome(self, write: Callable[[Any, Sequence[Any]], bool]) -> None:
+        """Call `write` with this backend and its buffered results, before their messages are acknowledged."""
+
+
+class DeferredSend(NamedTuple):
+    """One attempt to store a batch of follow-ups.
+
+    Attributes:
+        sender: Identifies the batch together with `number`, which grows with each batch.
+        along: If set, the send must be made with this `write_along`, which also stores results.
+    """
+
+    sender: str
+    number: int
+    is_retry: bool
+    along: Callable[..., Any] | None = None
+
+
+def find_deferring_backend(outgoing: Sequence[OutgoingMessage], pool: object) -> DeferringBackend | None:
+    """Return the running task's backend, if this send continues the task and its result goes to the pool's server."""
+    task = find_continued_task(outgoing)
+    can_defer = None if task is None else getattr(task.backend, "can_defer_writes_to", None)
+    return task.backend if can_defer is not None and not outgoing[0].exchange and can_defer(pool) else None
+
+
+class DeferredFollowUps(Generic[Message]):
+    """The encoded follow-ups of one process that have not been stored yet.
+
+    Args:
+        send: Stores a batch atomically, and only once however often it is repeated.
+        at: The broker's address, for errors.
+    """
+
+    def __init__(self, send: Callable[[Sequence[Message], DeferredSend], None], at: str) -> None:
+        self._send, self._at = send, at
+        self._sender, self._number = os.urandom(8).hex(), 0
+        self._waiting: deque[Message] = deque()
+        #: The batch whose send is in progress or has failed.
+        self._unconfirmed: list[Message] = []
+        self._lock = threading.RLock()
+
+    def add(self, message: Message, backend: DeferringBackend) -> None:
+        """Store a message no later than the running task's result."""
+        self._waiting.append(message)
+        backend.write_with_outcome(self._store)
+
+    def _store(self, store: JointResultStore, outcomes: Sequence[Any]) -> bool:
+        """Store the waiting messages, and return whether the outcomes were stored with them."""
+        with self._lock:
+            if self._unconfirmed:
+                self._send_unconfirmed(DeferredSend(self._sender, self._number, is_retry=True))
+            if batch := list(self._waiting.copy()):
+                # Remove them last. A signal in between can then repeat a message, but cannot lose it.
+                self._number += 1
+                self._unconfirmed = batch
+                for _ in batch:
+                    self._waiting.popleft()
+                along = partial(store.write_along, outcomes) if outcomes else None
+                self._send_unconfirmed(DeferredSend(self._sender, self._number, is_retry=False, along=along))
+            return bool(batch and outcomes)
+
+    def _send_unconfirmed(self, attempt: DeferredSend) -> None:
+        try:
+            self._send(self._unconfirmed, attempt)
+        except (BrokerError, ResultsError) as error:
+            raise ResultsUnavailable(
+                "RESULT-036",
+                f"results wait until the retries and chain steps of their tasks can be stored: {error.message}",
+                at=self._at,
+                fix="check that the server is running, and that this user may write to the broker's queues",
+            ) from error
+        self._unconfirmed = []

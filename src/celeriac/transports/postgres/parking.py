@@ -1,0 +1,117 @@
+"""Sends in which a message has a `TransactionGate`: one transaction queues it if its limits have room, or parks it."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Mapping, Sequence
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from celeriac.errors import BrokerError, CoordinationError
+from celeriac.events import emit
+from celeriac.system.deadlines import deadline, size_allowance_s, time_left_s
+from celeriac.transports.postgres.errors import unavailable_error
+from celeriac.transports.postgres.rows import EncodedMessage, SendRequest, to_json
+from celeriac.transports.postgres.schema import NOW
+
+if TYPE_CHECKING:
+    from celeriac.coordination.permits import TransactionGate
+    from celeriac.stores.postgres_connection import AutocommitConnection
+    from celeriac.transports.postgres.database import BrokerDatabase
+
+#: After a timeout, sends leave their limits to the workers for this long.
+_SKIP_S = 2.0
+_COUNT_RECEIPTS = "SELECT count(*) FROM {schema}.celeriac_receipts WHERE key = $1::uuid"
+_USE_KEYS = f"""
+WITH used AS (
+    INSERT INTO {{schema}}.celeriac_receipts SELECT key::uuid, {NOW} + value::float8 FROM jsonb_each_text($1::jsonb)
+    ON CONFLICT DO NOTHING RETURNING key
+)
+SELECT coalesce(jsonb_agg(replace(key::text, '-', '')), '[]') FROM used
+"""
+
+
+class GatedSender:
+    """Stores messages in a transaction of the permit store, which shares the broker's database."""
+
+    def __init__(self, database: BrokerDatabase) -> None:
+        self._database = database
+        self._skip_until = 0.0
+
+    def send(
+        self,
+        batch: list[EncodedMessage],
+        gates: Mapping[int, TransactionGate],
+        build: Callable[[Sequence[EncodedMessage]], SendRequest],
+        earlier_receipt: str | None,
+    ) -> tuple[bytes, list[EncodedMessage]] | None:
+        """Queue or park all messages, or none.
+
+        Args:
+            gates: The gates, by the index of their message in `batch`.
+            build: Returns the request that queues some of the messages.
+            earlier_receipt: The receipt of this send, if it has been attempted before.
+
+        Returns:
+            The request's reply and the queued messages, or None if nothing was stored because of an error. The caller
+            must then queue all messages, and the workers apply their limits.
+
+        Raises:
+            BrokerUnavailable: If the commit was not confirmed.
+        """
+        if time.monotonic() < self._skip_until:
+            return None
+        database, sent = self._database, None
+        if database.url.schema not in database.pool.broker_schemas:
+            database.has_tables(create=True)
+        index, gate = next(iter(gates.items()))
+        task = batch[index][0].task
+        # A stalled process can keep a limit locked, and the plain send then needs the rest of the time.
+        timeout_s = (time_left_s(3 * database.options.socket_timeout) + size_allowance_s()) / 2
+        ends_at = time.monotonic() + timeout_s
+        try:
+            with (
+                deadline(timeout_s),
+                gate.store.lock_gates(gates.values()) as transaction,
+                database.translating_errors(),
+            ):
+                session = transaction.session
+                if earlier_receipt is None or not self._is_stored(session, earlier_receipt):
+                    new = self._drop_duplicates(session, batch, gates)
+                    parked = transaction.reserve_or_park({at: gates[at] for at in gates if at in new})
+                    batch = [message for at, message in new.items() if at not in parked]
+                reply = session.fetch_value(*build(batch))
+                if "full" in msgspec.json.decode(reply):
+                    transaction.roll_back()
+                sent = reply, batch
+        except (CoordinationError, BrokerError) as error:
+            if sent is not None:
+                raise unavailable_error("it has not confirmed a commit", database.url) from error
+            if time.monotonic() >= ends_at:
+                self._skip_until = time.monotonic() + _SKIP_S
+            emit("flow", "limit.blind", task=task, error=error.message)
+        return sent
+
+    def _is_stored(self, session: AutocommitConnection, receipt: str) -> bool:
+        # An earlier attempt has ended by now, because it has locked the same limits.
+        return session.fetch_value(self._database.qualify(_COUNT_RECEIPTS), receipt) != b"0"
+
+    def _drop_duplicates(
+        self, session: AutocommitConnection, batch: list[EncodedMessage], gates: Mapping[int, TransactionGate]
+    ) -> dict[int, EncodedMessage]:
+        """Use up the idempotency keys of the gated messages, and return by index all messages that are new."""
+        messages = dict(enumerate(batch))
+        keyed = {index: batch[index][0] for index in gates if batch[index][0].once}
+        if keyed:
+            lifetimes_s = to_json({columns.once: columns.once_s for columns in keyed.values()})
+            unused = set(
+                msgspec.json.decode(session.fetch_value(self._database.qualify(_USE_KEYS), lifetimes_s))
+            )
+            for index, columns in keyed.items():
+                if columns.once in unused:
+                    unused.remove(columns.once)
+                    messages[index] = (msgspec.structs.replace(columns, once=None), *batch[index][1:])
+                else:
+                    del messages[index]
+        return messages
