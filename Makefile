@@ -48,19 +48,21 @@ demo: $(INSTALLED) ## load real data with several workers, kill one, and replay 
 up: $(INSTALLED) ## run the demo's workers in the foreground until Ctrl-C
 	cd examples/first-run && ../../$(BIN)/celeriac up $(ARGS)
 
-test: ## run the unit and contract tests
+test: ## run the quick unit and contract tests
 	@echo "These tests start their own Redis, PostgreSQL and RabbitMQ. Missing ones are installed with apt-get, if possible."
 	@scripts/install-servers quick
 	@$(MAKE) --no-print-directory --silent $(DEV)
-	$(PYTEST) -o "testpaths=tests/unit tests/contract" $(ARGS)
+	$(PYTEST) --stage quick -o "testpaths=tests/unit tests/contract" $(ARGS)
 
 test-all: test-integration ## run all other tests, as CI does
 	$(if $(ARGS),,$(MAKE) oldest-celery slow-paths examples)
 
 # The directories with the longest tests come first, so that no long test runs alone at the end.
-test-integration: $(DEV) ## run the tests that use real workers, and the combination and network tests
+# These tests wait more than the quick ones, so it takes four to fill two cores.
+test-integration: JOBS = 4
+test-integration: $(DEV) ## run the tests that use real workers or take seconds, and the combination and network tests
 	scripts/install-servers
-	$(PYTEST) -o "testpaths=tests/network tests/combination tests/soak tests/acceptance tests/integration" $(ARGS)
+	$(PYTEST) --stage long -o "testpaths=$(addprefix tests/,network combination soak acceptance integration contract unit)" $(ARGS)
 
 test-full: export CELERIAC_TEST_FULL := 1
 test-full: export VERSIONS_TESTS := tests/unit tests/contract

@@ -40,6 +40,9 @@ settings.register_profile(
 )
 settings.load_profile("untimed")
 
+#: These take long to start, and the integration tests start them anyway.
+SLOW_SERVERS = ("rabbitmq", "sqs", "cluster")
+
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption(
@@ -50,6 +53,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         action="store_true",
         help="also run the variants that CI leaves out (or CELERIAC_TEST_FULL=1)",
     )
+    parser.addoption("--stage", choices=("quick", "long"), help="run only this part, unless paths are given")
     parser.addoption(
         "--timing", action="store_true", help="run the tests that have a time budget, and enforce it"
     )
@@ -127,7 +131,20 @@ def check_variants_exist(items: list[pytest.Item]) -> None:
                 raise pytest.UsageError(f"{item.nodeid}: except_for names an unknown variant, {variant!r}")
 
 
+def stage_of(item: pytest.Item) -> str:
+    """Return "quick" for a test of `make test`, and "long" for one of `make test-integration`."""
+    test, _, variant = item.nodeid.partition("[")
+    if test.startswith("tests/contract/"):
+        is_quick = "/executors/" not in test and not any(server in variant for server in SLOW_SERVERS)
+    else:
+        is_quick = test.startswith("tests/unit/")
+    return "quick" if is_quick and not item.get_closest_marker("slow") else "long"
+
+
 def is_selected(config: pytest.Config, item: pytest.Item) -> bool:
+    stage = config.getoption("--stage")
+    if stage and config.args_source is not pytest.Config.ArgsSource.ARGS and stage_of(item) != stage:
+        return False
     if is_soak(config):
         return True
     if item.get_closest_marker("soak"):

@@ -98,6 +98,7 @@ def test_withdrawn_call_cannot_be_batched(permits: PermitStore, limit: str) -> N
 
 
 @pytest.mark.full(except_for=["redis"])
+@pytest.mark.slow
 def test_batch_is_handed_off_until_it_is_confirmed(
     permits: PermitStore, limit: str, eventually: Eventually
 ) -> None:

@@ -511,6 +511,7 @@ def frozen_client(request: pytest.FixtureRequest) -> str:
     return str(request.getfixturevalue("postgres_server").new_database())
 
 
+@pytest.mark.slow
 def test_client_frozen_in_a_transaction_does_not_block_others(frozen_client: str, name: str) -> None:
     """Not so on SQLite, where a frozen process keeps the lock of the file: docs/reference/beat.md."""
     code = (

@@ -332,6 +332,7 @@ def test_a_send_that_the_broker_finds_too_long_parks_nothing(make_shop: MakeShop
 
 
 @transaction_only
+@pytest.mark.slow
 def test_a_task_is_queued_while_a_stalled_process_locks_its_limit(
     make_shop: MakeShop, postgres_url: str
 ) -> None:

@@ -193,6 +193,7 @@ def test_id_prefix_search_treats_no_character_as_a_wildcard(runs):
     assert runs.ids_with_prefix("_") == []
 
 
+@pytest.mark.slow
 def test_pruning_shrinks_the_sqlite_file(tmp_path):
     runs = RunStore(f"sqlite:///{tmp_path}/records.db")
     for first in range(0, 10_000, 2_000):

@@ -292,6 +292,7 @@ def test_waiting_costs_little_processor_time(app: Celery, time_budget) -> None:
 
 
 @pytest.mark.full(except_for=["sqlite", "redis", "postgres"])
+@pytest.mark.slow
 def test_a_group_is_joined_in_order_as_results_come_in(app: Celery, backend: Any) -> None:
     ids = [f"t{index}" for index in range(1200)]
     result = app.GroupResult("g", [app.AsyncResult(task_id) for task_id in ids])

@@ -48,6 +48,7 @@ def _writer(name: str, path: Path, count: int) -> subprocess.Popen[str]:
     )
 
 
+@pytest.mark.slow
 def test_four_processes_that_start_at_once_make_one_file_and_lose_nothing(tmp_path: Path) -> None:
     path = tmp_path / "new" / "results.db"
     writers = [_writer(f"w{number}", path, 200) for number in range(4)]
@@ -59,6 +60,7 @@ def test_four_processes_that_start_at_once_make_one_file_and_lose_nothing(tmp_pa
     assert len(list(backend.read_finished_results(ids))) == 800
 
 
+@pytest.mark.slow
 def test_stored_results_survive_sigkill_at_any_point(tmp_path: Path) -> None:
     path = tmp_path / "results.db"
     for number in range(3):

@@ -122,6 +122,7 @@ def open_workload(tmp_path):
         yield open_
 
 
+@pytest.mark.slow
 def test_sqlite_statements_do_not_read_the_backlog(tmp_path, monkeypatch, open_workload):
     most_steps, initialize = {}, sqlite.Connection.__init__
 
@@ -177,6 +178,7 @@ def counting_postgres():
         yield server.new_database()
 
 
+@pytest.mark.slow
 def test_postgres_statements_do_not_read_the_backlog(counting_postgres, open_workload, monkeypatch):
     url = f"{counting_postgres}?schema=public"
     run = open_workload(broker=url, results=url, coordination=url)

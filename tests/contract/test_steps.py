@@ -1322,6 +1322,7 @@ def test_a_step_that_has_timed_out_does_so_again_and_can_be_repeated(shop, inter
 
 
 @on_one_store
+@pytest.mark.slow
 def test_a_timeout_around_several_steps_expires_again_although_the_earlier_ones_are_skipped(shop):
     async def work(what, seconds):
         await asyncio.sleep(seconds if what not in shop.ran else 0)
@@ -1596,6 +1597,7 @@ def test_a_redelivery_that_finds_no_checkpoints_is_logged(shop, caplog):
 
 @on_one_store
 @pytest.mark.parametrize("is_killed", [False, True])
+@pytest.mark.slow
 def test_a_loop_counts_the_finished_items_that_its_reader_leaves_out(shop, monkeypatch, is_killed):
     def rows(after=None):
         return [row for row in range(1, 61) if row > (after or 0) and row not in shop.ran]

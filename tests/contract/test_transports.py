@@ -153,6 +153,7 @@ def test_large_and_small_messages_arrive_intact_and_in_order(broker: Broker) -> 
 
 
 @leasing_only
+@pytest.mark.slow
 def test_a_batch_of_many_queues_priorities_and_sizes_arrives_whole(broker: Broker) -> None:
     connection = broker.connect()
     queues = [Queue(name, routing_key=name) for name in ("red", "blue")]

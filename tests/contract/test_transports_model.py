@@ -383,14 +383,17 @@ def run(make_world: Callable[[], World], examples: int) -> None:
     )
 
 
+@pytest.mark.slow
 def test_sqlite_transport_matches_the_model() -> None:
     run(SQLiteWorld, 15)
 
 
+@pytest.mark.slow
 def test_redis_transport_matches_the_model(redis_server: RedisServer) -> None:
     run(lambda: RedisWorld(redis_server), 15)
 
 
+@pytest.mark.slow
 def test_the_postgres_transport_does_what_the_model_does(postgres_broker_database: str) -> None:
     run(lambda: PostgresWorld(postgres_broker_database), 15)
 

@@ -58,6 +58,7 @@ def test_each_way_of_branching_is_detected(source: str) -> None:
     assert len(branching_lines(source)) == 1
 
 
+@pytest.mark.slow
 def test_no_module_branches_on_an_error_code() -> None:
     root = Path(celeriac.__file__).parent
     found = {

@@ -38,6 +38,7 @@ def test_a_copied_example_installs_the_wheel_it_has_kept(tmp_path):
 
 
 @pytest.mark.skipif(shutil.which("docker-compose") is None, reason="docker-compose is not installed")
+@pytest.mark.slow
 def test_the_showcases_compose_file_starts_the_servers_that_its_env_names():
     folder = EXAMPLES / "showcase"
     done = subprocess.run(

@@ -27,6 +27,7 @@ def hidden_names(source: str) -> list[str]:
     return [f"{each.id}, line {each.lineno}" for each in names if each.id in defined]
 
 
+@pytest.mark.slow
 def test_no_comprehension_hides_a_function_of_its_module():
     hidden = {
         str(path.relative_to(SOURCES)): found

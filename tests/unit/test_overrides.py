@@ -11,6 +11,8 @@ from collections.abc import Iterator
 from inspect import Parameter
 from typing import Any
 
+import pytest
+
 import celeriac
 
 THEIRS = ("amqp", "billiard", "botocore", "celery", "django", "flower", "kombu", "logging", "redis")
@@ -95,6 +97,7 @@ def main() -> None:
     print(len(found) > 100)
 
 
+@pytest.mark.slow
 def test_no_override_accepts_fewer_arguments_than_its_base_method() -> None:
     said = subprocess.run([sys.executable, __file__], capture_output=True, text=True, check=False)
     assert said.stdout.split("\n") == ["", "True", ""], said.stdout + said.stderr[-2000:]

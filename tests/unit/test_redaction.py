@@ -94,6 +94,7 @@ def test_a_password_that_is_a_word_hides_no_such_word_elsewhere() -> None:
     )
 
 
+@pytest.mark.slow
 def test_long_repetitive_text_does_not_cause_quadratic_matching() -> None:
     # Quadratic matching at this length would exceed the test's timeout.
     for part in ("://a:", "password='", 'token="x \\', "authorization: basic ", ",a://"):

@@ -212,6 +212,7 @@ def test_every_old_name_resolves(module_name):
         assert hasattr(getattr(module, owner) if owner else module, name), old
 
 
+@pytest.mark.slow
 def test_old_names_import_nothing_in_advance():
     program = """
 import sys, celeriac
@@ -224,6 +225,7 @@ assert Records is DeadLetterStore
     subprocess.run([sys.executable, "-c", program], check=True)
 
 
+@pytest.mark.slow
 def test_old_names_work_when_pytest_starts_after_celeriac(tmp_path):
     (tmp_path / "test_old.py").write_text("def test_old():\n    from celeriac.testing import Bench\n")
     # An installed wheel makes pytest rewrite the package's modules, as this call does.

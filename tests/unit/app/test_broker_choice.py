@@ -122,6 +122,7 @@ def test_broker_from_the_environment_is_shared_with_other_processes(tmp_path, re
     other.communicate("")
 
 
+@pytest.mark.slow
 def test_environment_cannot_override_the_broker_in_use(tmp_path, redis_server):
     holder = another_process(tmp_path, redis_server.url, FILE, hold=True)
     holder.stdout.readline()
@@ -152,6 +153,7 @@ def test_process_keeps_the_broker_that_it_selected(tmp_path):
     )
 
 
+@pytest.mark.slow
 def test_others_follow_the_choice_while_its_holder_lives(tmp_path, redis_server, nobody):
     folder = tmp_path / ".celeriac"
     holder = another_process(tmp_path, nobody, redis_server.url, hold=True)
@@ -164,6 +166,7 @@ def test_others_follow_the_choice_while_its_holder_lives(tmp_path, redis_server,
     assert brokers.select_broker(plan_of(tmp_path, FILE, redis_server.url)).broker == FILE
 
 
+@pytest.mark.slow
 def test_processes_that_start_together_hold_one_choice(tmp_path, redis_server, nobody):
     together = [another_process(tmp_path, nobody, redis_server.url, FILE, hold=True) for _ in range(3)]
     assert {it.stdout.readline().strip() for it in together} == {redis_server.url}

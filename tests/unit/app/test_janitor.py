@@ -74,6 +74,7 @@ def test_chores_do_not_create_unused_stores(tmp_path):
     assert not list(tmp_path.rglob("*.db"))
 
 
+@pytest.mark.slow
 def test_chores_delete_expired_rows_without_a_further_write(tmp_path, eventually):
     def count(file, table):
         with closing(sqlite3.connect(tmp_path / file)) as db:

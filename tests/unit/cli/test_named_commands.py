@@ -92,6 +92,7 @@ def wrong_in(text: str) -> list[str]:
     return wrong
 
 
+@pytest.mark.slow
 def test_every_command_in_a_message_exists():
     texts = [(at, text) for at, text in sentences() if "celeriac " in text]
     assert sum(len(list(commands_in(text))) for _, text in texts) > 100

@@ -35,6 +35,7 @@ def worker(tmp_path):
         process.join()
 
 
+@pytest.mark.slow
 def test_each_worker_takes_the_first_number_that_is_free(worker):
     first, number = worker()
     assert number == 1
@@ -45,6 +46,7 @@ def test_each_worker_takes_the_first_number_that_is_free(worker):
     assert [worker()[1], worker()[1]] == [1, 3]
 
 
+@pytest.mark.slow
 def test_explicit_number_is_used_even_if_taken(worker):
     worker()
     assert worker(1)[1] == 1

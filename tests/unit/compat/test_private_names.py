@@ -114,6 +114,7 @@ def touched(path: Path) -> Iterator[str]:
     return visit(tree, frozenset())
 
 
+@pytest.mark.slow
 def test_private_names_are_touched_in_one_package_only():
     modules = [
         path

@@ -71,6 +71,7 @@ def plant_secret(client):
 
 @pytest.mark.parametrize("hiding", HIDING_PLANS)
 @pytest.mark.full(except_for=["redacted", "encrypted"])
+@pytest.mark.slow
 def test_no_page_shows_hidden_data_to_a_viewer(console, hiding):
     tasks = {"shop.import_row": Policy(key="source", concurrency=1)}
     client = console(console=USERS, tasks=tasks, **HIDING_PLANS[hiding]())

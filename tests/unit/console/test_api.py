@@ -1,5 +1,6 @@
 """The console's addresses do what their description says, whatever programs send them."""
 
+import pytest
 import schemathesis
 from hypothesis import HealthCheck, Phase, given, settings
 from schemathesis.specs.openapi.checks import positive_data_acceptance
@@ -9,6 +10,7 @@ from celeriac.plan import Console
 from servers.console import app_of, keep, letter, made_in, relax_timeouts
 
 
+@pytest.mark.slow
 def test_every_route_responds_as_documented(tmp_path, monkeypatch):
     relax_timeouts(monkeypatch)
     plan = made_in(tmp_path, console=Console(auth="ci:token-of-ci"))

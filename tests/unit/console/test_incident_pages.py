@@ -88,6 +88,7 @@ def test_change_that_is_only_advice_is_in_both_summaries(console, capsys):
     assert capsys.readouterr().out.splitlines()[-1].startswith("1 change to review (")
 
 
+@pytest.mark.slow
 def test_incident_has_a_chart_that_leads_to_its_runs_and_can_be_muted(console):
     client = console(records=Records())
     record(client.plan, *outage())

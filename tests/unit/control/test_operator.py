@@ -45,6 +45,7 @@ def test_invalid_argument_is_refused(app, call):
         call(app)
 
 
+@pytest.mark.slow
 def test_failed_tasks_are_in_the_history_and_can_be_replayed_or_discarded(project, eventually):
     shop = project(plan=PLAN + "[records]\n")
     app = create_app(str(shop.folder / "celeriac.toml"))

@@ -57,6 +57,7 @@ def records(tmp_path_factory):
     properties=st.dictionaries(st.text(max_size=8), JSON, max_size=3) | st.none(),
     content_type=st.sampled_from(["application/json", "application/x-python-serialize", None, 7]),
 )
+@pytest.mark.slow
 def test_any_message_becomes_a_letter_that_the_records_take(
     records, body, headers, death, properties, content_type
 ):

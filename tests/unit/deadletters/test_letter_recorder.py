@@ -140,6 +140,7 @@ def test_a_letter_that_the_database_refuses_is_kept_bare_and_does_not_hold_up_th
     assert bare.body == bench.records.get(ids[0]).body.replace(b"[0]", b"[1]")
 
 
+@pytest.mark.slow
 def test_settled_letters_are_pruned_by_the_plan_and_others_kept(bench, running, eventually):
     first, second = dead(bench, 2)
     bench.recorder.record_queued_letters()
@@ -148,6 +149,7 @@ def test_settled_letters_are_pruned_by_the_plan_and_others_kept(bench, running, 
     assert eventually(lambda: [letter.id for letter in bench.all()] == [second])
 
 
+@pytest.mark.slow
 def test_recorder_deletes_the_audit_entries_that_the_plan_does_not_keep(project, eventually):
     shop = project(plan='[celeriac]\nname = "shop"\nstate = "sqlite:///records.db"\nkeep_audit = "30d"\n')
     with closing(AuditLog("sqlite:///records.db", shop.folder)) as audit:

@@ -103,6 +103,7 @@ def test_concurrent_replays_publish_once(bench):
 
 
 @pytest.mark.parametrize("moment", ["before the publish", "after the publish"])
+@pytest.mark.slow
 def test_a_replay_that_died_in_the_middle_is_finished_by_the_next_and_sent_once(bench, moment):
     letter = bench.letter(1)
     die(bench, letter, moment)
@@ -123,6 +124,7 @@ def test_live_replay_can_only_be_taken_over_after_its_timeout(bench):
     assert bench.take() is not None
 
 
+@pytest.mark.slow
 def test_a_key_too_old_to_be_trusted_is_not_relied_on(bench):
     letter = bench.letter(1)
     die(bench, letter, "after the publish")

@@ -101,6 +101,7 @@ def dockerfile(plan: Plan) -> list[str]:
     return render(plan, "dockerfile")["Dockerfile"].splitlines()
 
 
+@pytest.mark.slow
 def test_image_installs_imported_packages_from_dependency_groups(tmp_path):
     files = {
         "pyproject.toml": '[project]\nname = "shop"\ndependencies = []\n'
@@ -115,6 +116,7 @@ def test_image_installs_imported_packages_from_dependency_groups(tmp_path):
     assert warn_of_undeclared_imports(plan) == []
 
 
+@pytest.mark.slow
 def test_image_pins_imported_packages_that_are_not_declared(tmp_path):
     files = {
         "manage.py": MANAGE,
@@ -166,6 +168,7 @@ def test_image_installs_declared_dependencies(tmp_path, files, expected):
         ),
     ],
 )
+@pytest.mark.slow
 def test_image_installs_dependencies_that_are_declared_above_the_plan(tmp_path, folder, files):
     plan = plan_of(tmp_path / folder, {**files, "tasks.py": "import yaml"}, head='imports = ["tasks"]')
     assert "RUN pip install \\\n    'PyYAML>=6' \\\n    gunicorn\n" in "\n".join(dockerfile(plan))

@@ -119,6 +119,7 @@ def test_file_header_names_the_render_command(shop, tmp_path, target):
     assert all(f"celeriac --env staging render {target}`" in text for text in heads)
 
 
+@pytest.mark.slow
 def test_a_diff_shows_the_variables_of_passwords(shop, tmp_path):
     shop(deploy="")
     (tmp_path / "celeriac.toml").write_text(PLAN.replace("redis.example", "localhost"))
@@ -165,6 +166,7 @@ def test_a_shared_folder_is_one_claim_that_every_pod_mounts(shop):
         assert {"name": volume["name"], "mountPath": "/app/data/in"} in spec["containers"][0]["volumeMounts"]
 
 
+@pytest.mark.slow
 def test_check_and_render_warn_of_variables_that_are_not_forwarded(shop, tmp_path):
     shop(deploy='image = "a:1"', env_example="MODEL_URL=x\n")
     plan = ["--plan", str(tmp_path / "celeriac.toml")]

@@ -77,6 +77,7 @@ def test_strings_stay_strings(text, version):
 
 @settings(deadline=None, max_examples=50)
 @given(tree=st.dictionaries(st.text("abc", min_size=1, max_size=3), TREES, max_size=4))
+@pytest.mark.slow
 def test_yaml_round_trips(tree):
     for version in ("1.1", "1.2"):
         assert read(dump(tree), version) == tree

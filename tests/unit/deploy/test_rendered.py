@@ -52,6 +52,7 @@ def test_unknown_target_is_rejected_with_the_known_ones(assistant):
 
 @pytest.mark.full(except_for=["kubernetes"])
 @pytest.mark.parametrize("target", ["kubernetes", "prometheus"])
+@pytest.mark.slow
 def test_many_pools_are_rendered_in_seconds(target, time_budget):
     names = [f"p{number}" for number in range(500)]
     plan = Plan(

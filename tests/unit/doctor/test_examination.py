@@ -74,6 +74,7 @@ def test_each_rule_has_a_unique_code_and_name():
     assert all(rule.about for rule in RULES)
 
 
+@pytest.mark.slow
 def test_doctor_reference_is_current():
     root = Path(__file__).resolve().parents[3]
     subprocess.run([sys.executable, "scripts/doctor_reference.py", "--check"], cwd=root, check=True)
@@ -86,6 +87,7 @@ def test_rabbitmq_rules_are_not_counted_as_checked_without_the_management_api(tm
     assert (examined.judged, ["broker_api" in rule.why for rule in examined.unjudged]) == (0, [True] * 3)
 
 
+@pytest.mark.slow
 def test_broker_client_is_imported_before_the_readings_start():
     program = """
 import sys

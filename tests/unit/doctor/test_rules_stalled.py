@@ -47,6 +47,7 @@ def running(tmp_path):
     file.remove()
 
 
+@pytest.mark.slow
 def test_younger_stalled_call_is_found_behind_one_that_makes_progress(system, running):
     shop = system(**ONE, tasks={"shop.load": Policy(stall_after=timedelta(minutes=1))})
     running(shop, busy=(5000, 2), stalled=(3000, 90), woken=(20, 4000))
@@ -65,6 +66,7 @@ def test_task_that_never_reaches_a_step_stalls(system, running):
 
 
 @pytest.mark.parametrize(("quiet_s", "levels"), [(2, []), (1000, ["advice"]), (None, ["advice"])])
+@pytest.mark.slow
 def test_long_task_is_not_stuck_while_it_reaches_checkpoints(system, running, quiet_s, levels):
     shop = system(**ONE)
     running(shop, long=(5000, quiet_s))

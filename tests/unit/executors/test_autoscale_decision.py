@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from itertools import pairwise
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -220,6 +221,7 @@ def test_scaler_never_reverses_direction_within_the_cool_down(
 
 @given(bounds_, st.floats(0.1, 2000), st.floats(0.5, 20))
 @settings(deadline=None, max_examples=40)
+@pytest.mark.slow
 def test_overload_scales_to_the_maximum_and_idleness_to_the_minimum(
     bounds: ScalingBounds, max_wait_s: float, step_s: float
 ) -> None:

@@ -58,6 +58,7 @@ def outcome(waits: tuple[int, ...], ended: dict[int, str]) -> str | None:
     suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow],
 )
 @given(steps=st.lists(st.one_of(_CALLS, _ENDS), max_size=12))
+@pytest.mark.slow
 def test_each_task_is_sent_once_and_only_after_its_dependencies(
     app: Any, steps: list[tuple[str, Any]]
 ) -> None:

@@ -159,6 +159,7 @@ def test_a_batch_that_cannot_be_sent_now_is_left_to_a_worker(
     assert lists(app) == [[3]]
 
 
+@pytest.mark.slow
 def test_a_parked_call_is_not_also_published_if_building_its_batch_times_out(
     tmp_path: Path, postgres_url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -595,6 +595,7 @@ def test_a_repeated_move_does_not_restore_an_override_that_was_reset(make_pair) 
     assert new_steering.limit_overrides() == {}
 
 
+@pytest.mark.slow
 def test_move_preserves_order_with_a_concurrency_of_one(make_pair) -> None:
     old, new = make_pair(ONE_AT_A_TIME)
     for numbers in (range(3), range(3, 6)):
@@ -780,6 +781,7 @@ def test_a_dependent_keeps_waiting_for_an_id_that_is_sent_later(
 
 @pytest.mark.usefixtures("search_at_once")
 @pytest.mark.parametrize("broker", ["sqlite", "redis"])
+@pytest.mark.slow
 def test_a_predecessor_is_not_gone_while_any_message_leads_to_it(
     make: MakeShop, broker: str, request: pytest.FixtureRequest
 ) -> None:

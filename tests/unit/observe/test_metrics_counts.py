@@ -38,6 +38,7 @@ def in_child(act: Callable[[], object], *, then_kill: bool = False) -> int:
     return pid
 
 
+@pytest.mark.slow
 def test_counts_of_several_processes_are_summed(tmp_path: Path) -> None:
     def count() -> None:
         book = MappedCounterFile(tmp_path)

@@ -195,6 +195,7 @@ def test_a_handler_that_the_app_has_set_up_stays(as_before: None, tmp_path: Path
     theirs.close()
 
 
+@pytest.mark.slow
 def test_no_line_is_lost_or_torn_when_many_processes_write_and_rotate(tmp_path: Path) -> None:
     processes, lines = 4, 400
 

@@ -111,6 +111,7 @@ def test_recorder_survives_an_unexpected_error(tell, runs, said, monkeypatch, ev
     assert eventually(lambda: dropped in said, within=60)
 
 
+@pytest.mark.slow
 def test_old_runs_are_pruned_while_new_ones_come(tmp_path, monkeypatch, eventually, request):
     old = RunStore("sqlite:///records.db", tmp_path)
     old.store_runs([Run(task_id=f"old-{n}", history=(RunEvent(1.0 + n, "received"),)) for n in range(1500)])

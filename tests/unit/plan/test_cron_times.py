@@ -65,6 +65,7 @@ COLUMNS = st.lists(
 
 @settings(max_examples=100, deadline=None)
 @given(st.lists(COLUMNS, min_size=5, max_size=5))
+@pytest.mark.slow
 def test_valid_cron_expression_is_accepted_by_celery(columns):
     if cron_validation_error(" ".join(columns)) is None:
         parse_cron(" ".join(columns))

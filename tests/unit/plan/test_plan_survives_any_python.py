@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
@@ -60,6 +61,7 @@ PLANS = built(
 
 @settings(max_examples=100, deadline=None, suppress_health_check=[HealthCheck.too_slow])
 @given(PLANS)
+@pytest.mark.slow
 def test_any_plan_is_judged_and_a_sound_one_runs(plan):
     problems = check(plan, ["x"])
     assert all(str(problem) and problem.at.startswith("Plan") for problem in problems)

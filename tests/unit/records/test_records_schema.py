@@ -26,6 +26,7 @@ print("alembic" if "alembic" in sys.modules else "quick")
 """
 
 
+@pytest.mark.slow
 def test_processes_that_open_a_fresh_file_together_all_succeed(tmp_path):
     openers = [
         subprocess.Popen(
@@ -45,6 +46,7 @@ def test_processes_that_open_a_fresh_file_together_all_succeed(tmp_path):
     assert all(out.strip() in ("alembic", "quick") for out, _ in said)
 
 
+@pytest.mark.slow
 def test_alembic_is_not_even_imported_when_there_is_nothing_to_migrate(tmp_path):
     for expected in ("alembic", "quick"):
         done = subprocess.run(
@@ -132,6 +134,7 @@ def test_reading_older_records_does_not_migrate_them(tmp_path, request, kind):
 
 
 @pytest.mark.parametrize("kind", ["sqlite", "postgres"])
+@pytest.mark.slow
 def test_letters_survive_the_upgrade_from_the_first_schema_by_several_processes_at_once(
     tmp_path, request, kind
 ):

@@ -86,6 +86,7 @@ def slots_sent(app: Celery) -> list[str]:
     return sorted(message.headers["celeriac-schedule"] for message in take_all(app))
 
 
+@pytest.mark.slow
 def test_schedules_that_are_due_together_are_sent_together(beat: Callable[..., Any]) -> None:
     declared = {
         f"{number:04}": {

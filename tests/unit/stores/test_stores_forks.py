@@ -7,6 +7,8 @@ import signal
 import threading
 from pathlib import Path
 
+import pytest
+
 from celeriac.backends.sqlite_file import SQLiteResultsDatabase
 
 FORKS = 20
@@ -17,6 +19,7 @@ BUSY = """
 """
 
 
+@pytest.mark.slow
 def test_a_child_forked_while_other_threads_are_inside_sqlite_can_use_the_file(tmp_path: Path) -> None:
     results = SQLiteResultsDatabase(tmp_path / "results.db")
     over = threading.Event()

@@ -180,6 +180,7 @@ def patch():
 """
 
 
+@pytest.mark.slow
 def test_locks_are_replaced_if_gevent_patches_a_child_before_their_first_use(run):
     pytest.importorskip("gevent")
     script = """

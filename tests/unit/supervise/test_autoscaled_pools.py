@@ -119,6 +119,7 @@ def test_workers_are_added_and_the_newest_is_drained_first(
     eventually(lambda: sorted(re.findall(r"(web-\d) +\| finished", web.up.log)) == ["web-2", "web-3"])
 
 
+@pytest.mark.slow
 def test_worker_count_stays_within_the_maximum_while_one_drains(
     pool: Callable[..., Web], eventually: Eventually
 ) -> None:
@@ -152,6 +153,7 @@ def test_stop_signals_each_worker_once_and_leaves_no_process(
     assert not [it for it in family if it.is_running() and it.status() != psutil.STATUS_ZOMBIE]
 
 
+@pytest.mark.slow
 def test_edit_restarts_all_autoscaled_workers(pool: Callable[..., Web], eventually: Eventually) -> None:
     web = pool("--reload")
     web.project.write("done", "")

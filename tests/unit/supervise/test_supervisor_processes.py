@@ -209,6 +209,7 @@ def test_slots_of_a_killed_worker_die_with_it(supervise, eventually):
     eventually(lambda: is_gone(near))
 
 
+@pytest.mark.slow
 def test_repeated_startup_failure_is_reported(supervise):
     up = supervise([("web-1", "worker", FAILING)])
     log = up.wait_for_log("failed 5 times in a row at startup")
@@ -227,6 +228,7 @@ def test_a_process_that_can_never_start_is_not_tried_again(supervise, eventually
     assert up.log.count("no such package") == 1
 
 
+@pytest.mark.slow
 def test_worker_that_exceeds_its_grace_period_is_killed_with_a_nonzero_exit_code(supervise, eventually):
     up = supervise([("web-1", "worker", STUBBORN)], grace=0.3)
     wait_until_ready(up, 1)

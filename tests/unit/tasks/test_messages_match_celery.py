@@ -138,6 +138,7 @@ def _sent_by(app: Celery, args: Any, kwargs: Any, said: dict[str, Any]) -> Any:
     deadline=None,
     suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow],
 )
+@pytest.mark.slow
 def test_any_call_produces_the_same_message_as_stock_celery(
     apps: tuple[Celery, Celery], args: list[Any], kwargs: dict[str, Any], said: dict[str, Any]
 ) -> None:
@@ -152,6 +153,7 @@ def test_any_call_produces_the_same_message_as_stock_celery(
     st.dictionaries(st.text(max_size=5), values, max_size=10),
 )
 @settings(max_examples=80, deadline=None)
+@pytest.mark.slow
 def test_arguments_are_written_in_headers_as_celery_writes_them(args: Any, kwargs: dict[str, Any]) -> None:
     amqp = _REPRS.amqp
     ours = wrap_message_factory_with_fast_reprs(amqp.as_task_v2, lambda: 3)("id", "name", args, kwargs)

@@ -104,6 +104,7 @@ def test_a_message_without_a_request_is_settled_only_once(outcome: Outcome, call
     assert (name, options.get("requeue", True)) == (call, True)
 
 
+@pytest.mark.slow
 def test_a_task_whose_dead_letter_is_refused_keeps_its_claim_and_its_message_until_it_is_accepted() -> None:
     steps = steps_of(Failed("failed"), refusals=2)
     eventually(lambda: steps == ["store", "refused", "refused", "dead letter", "release failed", "ack"])

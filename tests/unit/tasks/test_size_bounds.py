@@ -81,6 +81,7 @@ def test_follow_up_message_may_slightly_exceed_the_size_limit(app: Celery) -> No
     replayed(app, LARGE * 20, **{wire.DEATH: {}})
 
 
+@pytest.mark.slow
 def test_message_too_large_to_decompress_is_rejected(app: Celery) -> None:
     with pytest.raises(Unsendable, match="when decompressed"):
         app.send_task("shop.add", ("x" * (128 * 1024 * 1024),), compression="gzip")

@@ -130,6 +130,7 @@ NAMES = [
     payload=anything | st.tuples(anything, anything, anything),
     headers=st.dictionaries(st.sampled_from(NAMES), anything),
 )
+@pytest.mark.slow
 def test_validation_raises_only_malformed_task(payload, headers):
     try:
         validate_task_message(message(payload, **headers))

@@ -65,6 +65,7 @@ follow_imports = silent
 
 
 @pytest.mark.parametrize("checker", CHECKERS)
+@pytest.mark.slow
 def test_exactly_the_wrong_calls_are_reported(checker, tmp_path):
     if find_spec(checker) is None:
         pytest.skip(f"{checker} is not installed")

@@ -8,6 +8,8 @@ import threading
 from collections.abc import Callable
 from pathlib import Path
 
+import pytest
+
 from celeriac.transports.sqlite.consumers import (
     RunningMessageIdsFile,
     has_consumer_process_exited,
@@ -19,6 +21,7 @@ from celeriac.transports.sqlite.store import BrokerFileConnection
 FORKS = 20
 
 
+@pytest.mark.slow
 def test_a_child_forked_in_the_middle_of_a_write_can_use_the_file(tmp_path: Path) -> None:
     store = BrokerFileConnection(ParsedBrokerUrl(tmp_path / "broker.db", "relaxed"))
     over = threading.Event()
@@ -39,6 +42,7 @@ def test_a_child_forked_in_the_middle_of_a_write_can_use_the_file(tmp_path: Path
     assert ends == [0] * FORKS
 
 
+@pytest.mark.slow
 def test_inspecting_the_broker_keeps_the_lease_of_the_same_process(tmp_path: Path) -> None:
     page = RunningMessageIdsFile(tmp_path, 7)
     assert _fork_and_ask(lambda: has_consumer_process_exited(tmp_path, 7)) is False
