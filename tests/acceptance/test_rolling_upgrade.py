@@ -14,6 +14,7 @@ from pathlib import Path
 
 import pytest
 
+from servers.archives import extract
 from servers.redis_server import running_redis
 from servers.waiting import eventually
 
@@ -125,7 +126,7 @@ def previous_source(request, tmp_path_factory) -> Path:
         pytest.skip(f"this checkout's history does not include {request.param}")
     directory = tmp_path_factory.mktemp(f"{request.param}-")
     with tarfile.open(fileobj=io.BytesIO(archive.stdout)) as files:
-        files.extractall(directory, filter="data")
+        extract(files, directory)
     return directory / "src"
 
 

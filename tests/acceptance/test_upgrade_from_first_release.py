@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from servers.archives import extract
 from servers.redis_server import running_redis
 from servers.waiting import eventually
 
@@ -80,7 +81,7 @@ def test_upgrade_and_rollback(project, tmp_path):
     if archive.returncode:
         pytest.skip(f"this checkout's history does not include {FIRST_RELEASE}")
     with tarfile.open(fileobj=io.BytesIO(archive.stdout)) as files:
-        files.extractall(tmp_path / "old", filter="data")
+        extract(files, tmp_path / "old")
 
     with running_redis(tmp_path) as redis:
         shop = project(plan=PLAN, tasks=TASKS, environ={"SHOP_BROKER": redis.url})

@@ -10,6 +10,8 @@ import tempfile
 from importlib.metadata import version
 from pathlib import Path
 
+from servers.archives import extract
+
 DOWNLOADS_WITHIN_S = 300
 
 
@@ -62,4 +64,4 @@ def unpack_tests(folder: Path) -> None:
             if path == "pyproject.toml" or is_package or path.startswith("t/integration/"):
                 member.name = path
                 wanted.append(member)
-        archive.extractall(folder, wanted, filter="data")
+        extract(archive, folder, wanted)
