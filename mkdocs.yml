@@ -137,6 +137,7 @@ nav:
       - docs/reference/cli.md
       - docs/reference/api.md
       - docs/reference/renamed.md
+      - docs/reference/upgrading-from-git.md
       - docs/reference/settings.md
       - docs/reference/sending.md
       - docs/reference/delivery.md
