@@ -19,8 +19,8 @@ BENCH := build/bench
 PEERS := $(BENCH)/.installed
 LOWEST := build/lowest
 LOWEST_VERSIONS := celery==5.5.0 kombu==5.5.2 redis==5.2.0 sqlalchemy==2.0.0 amqp==5.3.1 billiard==4.2.1
-LOWEST_TESTS := tests/contract/test_queue_order.py tests/contract/test_records_letters.py \
-	tests/unit/app tests/unit/flow tests/unit/tasks/test_tasks_retry.py tests/unit/schedule/test_schedule_slots.py \
+LOWEST_TESTS = tests/contract/test_queue_order.py tests/contract/test_records_letters.py \
+	tests/unit/app $(if $(CELERIAC_TEST_FULL),tests/unit/flow) tests/unit/tasks/test_tasks_retry.py tests/unit/schedule/test_schedule_slots.py \
 	$(addprefix tests/integration/,tasks/test_typed_tasks.py tasks/test_permanent_failures.py) \
 	$(addprefix tests/integration/,publish/test_sending_many.py backends/test_results_worker.py) \
 	tests/integration/transports/sqs/test_sqs_transport.py::test_unreadable_message_is_dead_lettered_and_the_next_is_delivered \

@@ -97,11 +97,15 @@ def rules(folder: Path) -> list[dict[str, object]]:
     return [rule for group in groups for rule in group["rules"]]
 
 
-@pytest.mark.timeout(900)
 @pytest.mark.full(except_for=["full"])
-def test_promtool_accepts_the_rules_and_their_tests_pass(rendered: Path) -> None:
+def test_promtool_accepts_the_rules(rendered: Path) -> None:
     checked = promtool(rendered, "check", "rules", "rules.yaml")
     assert checked.returncode == 0, checked.stdout + checked.stderr
+
+
+@pytest.mark.timeout(900)
+@pytest.mark.full
+def test_rules_pass_their_own_tests(rendered: Path) -> None:
     tested = promtool(rendered, "test", "rules", "rules-test.yaml")
     assert tested.returncode == 0, tested.stdout + tested.stderr
 
