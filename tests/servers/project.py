@@ -139,7 +139,11 @@ class Project:
         self.folder = folder
         self.mark = uuid.uuid4().hex
         self.environ = {
-            **{name: value for name, value in os.environ.items() if not name.startswith(NOT_INHERITED)},
+            **{
+                name: value
+                for name, value in os.environ.items()
+                if not name.startswith(NOT_INHERITED) and name != "PYTHON"
+            },
             "PATH": os.pathsep.join([str(PROGRAMS), os.environ.get("PATH", os.defpath)]),
             "PYTHONPATH": os.pathsep.join([str(folder), str(SOURCE)]),
             "PYTHONUNBUFFERED": "1",
