@@ -46,7 +46,7 @@ def app(request, tmp_path, server, client, buffer):
     def retries(self):
         raise self.retry(countdown=0)
 
-    queues = {"default": Queue(), "bounded": Queue(max_length=1000)}
+    queues = {"default": Queue(), "other": Queue(), "bounded": Queue(max_length=1000)}
     results = server.database(getattr(request, "param", 0))
     shop = Shop(tmp_path, broker=server.url, results=results, queues=queues)
     shop.task(echo)
@@ -120,3 +120,15 @@ def test_result_is_not_stored_while_its_next_step_is_rejected(app, client, buffe
     assert count_stored(client) == (0, 0)
     buffer.flush()
     assert count_stored(client) == (1, 1)
+
+
+def test_a_rejected_step_does_not_repeat_the_others_of_its_batch(app, client, buffer):
+    client.set("other", "not a list")
+    for queue in ("default", "other"):
+        run_in_worker(app, "echo", queue, chain=next_step(app, queue=queue))
+    for _ in range(2):
+        with pytest.raises(ResultsUnavailable, match="RESULT-036"):
+            buffer.flush()
+    client.delete("other")
+    buffer.flush()
+    assert (count_stored(client), client.llen("other")) == ((1, 2), 1)

@@ -32,6 +32,13 @@ local function push(list, message)
   redis.call('LPUSH', list, message)
 end
 -- parking.py replaces `last` and `push` here.
+-- Redis does not undo a script, so a key of the wrong type must fail before any message is stored.
+local checked = {}
+for i = 13, last, 9 do
+  local is_delayed = ARGV[i + 1] ~= '0'
+  local key = KEYS[tonumber(ARGV[is_delayed and i + 1 or i])]
+  checked[key] = checked[key] or redis.call(is_delayed and 'ZCARD' or 'LLEN', key)
+end
 local added = {}
 for i = 4, last, 9 do
   local bound = tonumber(ARGV[i + 5])
