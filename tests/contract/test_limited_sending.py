@@ -357,3 +357,20 @@ def test_a_permit_is_released_while_the_broker_refuses_the_next_task(
     run(shop, running)
     (handoff,) = shop.flow.store.permits.released_unconfirmed_tasks(shop.flow.context.names.prefix)
     assert shop.flow.store.permits.running_and_reserved_tickets(handoff.limit) == [second]
+
+
+@transaction_only
+def test_a_long_batch_is_not_bound_by_the_timeout_of_one_transaction(make_shop: MakeShop) -> None:
+    shop = make_shop(ONE)
+    with patch.object(GatedSender, "send", return_value=None):
+        send_many([shop.a.s(number) for number in range(60)])
+    assert (step(shop), step(shop), len(shop.blocked())) == ([0], [1], 57)
+
+
+@transaction_only
+def test_a_large_task_is_published_outside_the_release(make_shop: MakeShop) -> None:
+    shop, values = make_shop(ONE), ["first", "x" * 600_000, "last"]
+    send_many([shop.a.s(value) for value in values])
+    with patch.object(shop.flow.context, "publish", wraps=shop.flow.context.publish) as hand_off:
+        assert steps(shop) == [[value] for value in values]
+    assert hand_off.call_count == 1

@@ -26,13 +26,14 @@ from celeriac.flow.context import FlowContext
 from celeriac.flow.messages import decode_stored_message, encode_stored_message, with_deduplication_key
 from celeriac.message import TaskMessage
 from celeriac.message.codec import ATTEMPT, encode_record_ending
+from celeriac.system.deadlines import LARGE_BYTES
 from celeriac.transports.driver import DatabaseDriver
 from celeriac.transports.registry import driver_of
 
 #: Every release names the lists, so their number is bounded. Tasks of other lists are handed off.
 _MAX_READY_LISTS = 16
-#: A transaction makes several requests for each limit, and must fit into one send's deadline.
-_MAX_TRANSACTION_LIMITS = 50
+#: A transaction can make several requests for each permit, and its timeout does not grow with the batch.
+_MAX_TRANSACTION_PERMITS = 50
 
 #: Takes a released task and the limit that it has passed. Returns how long it stays reserved there if it can be
 #: queued now, and otherwise None.
@@ -45,8 +46,8 @@ class DirectRoute(ABC):
     def __init__(self, context: FlowContext) -> None:
         self._context = context
 
-    def accepts(self, message: TaskMessage, limit_count: int) -> bool:
-        """Return whether a message can have a gate, in a send that involves this many limits."""
+    def accepts(self, message: TaskMessage, permit_count: int) -> bool:
+        """Return whether a message can have a gate. `permit_count` is the number of permits that its send needs."""
         return not (
             message.exchange  # Its queues depend on the bindings at the time of its release.
             or message.due_at  # A stored ETA is on another clock.
@@ -120,8 +121,8 @@ class _TransactionRoute(DirectRoute):
     def _permits(self) -> TransactionalPermitStore:
         return cast("TransactionalPermitStore", self._context.permits)
 
-    def accepts(self, message: TaskMessage, limit_count: int) -> bool:
-        return limit_count <= _MAX_TRANSACTION_LIMITS and super().accepts(message, limit_count)
+    def accepts(self, message: TaskMessage, permit_count: int) -> bool:
+        return permit_count <= _MAX_TRANSACTION_PERMITS and super().accepts(message, permit_count)
 
     def attach_gate(self, message: TaskMessage, limits: Sequence[GateLimit]) -> None:
         def encode(ticket: str) -> bytes:
@@ -137,6 +138,8 @@ class _TransactionRoute(DirectRoute):
 
     def release(self, permits: Sequence[Permit], reserve_for: timedelta) -> list[ParkedMessage]:
         def publish(session: Any, released: Sequence[ParkedMessage]) -> dict[ParkedMessage, timedelta]:
+            if sum(len(handoff.message) for handoff in released) > LARGE_BYTES:
+                return {}  # A publisher splits them into batches, and allows time for their size.
             messages, reservations = [], {}
             for handoff in released:
                 with suppress(ValueError):  # The hand-off reports an unreadable message.

@@ -163,9 +163,9 @@ class PermitDispatcher:
         self, route: DirectRoute, messages: Sequence[TaskMessage], remaining: Sequence[list[PermitQueueSpec]]
     ) -> None:
         """Move the remaining limits of each message into a gate, if the route accepts the message."""
-        limit_count = len({limit.name for limits in remaining for limit in limits})
+        permit_count = sum(map(len, remaining))
         for message, limits in zip(messages, remaining, strict=True):
-            if limits and limits[0].kind in PERMIT_KINDS and route.accepts(message, limit_count):
+            if limits and limits[0].kind in PERMIT_KINDS and route.accepts(message, permit_count):
                 route.attach_gate(message, [self._to_gate_limit(message, limit) for limit in limits])
                 limits.clear()
 
