@@ -48,7 +48,7 @@ class PermitAdmission:
         ttl: timedelta,
         confirm_within: timedelta = timedelta(),
     ) -> list[bool]:
-        """Do the work of `PermitStore.reserve_permits`."""
+        """Reserve free permits for the tasks that are next in line, and return whether each task has one."""
         locked = {request.limit: self._locked[request.limit] for request in requests}
         if not any(locked[name].has_room_for(ticket) for name, _, ticket, _ in requests):
             return [False] * len(requests)

@@ -539,9 +539,8 @@ class Transport(EventLoopTransport, ReconnectableTransport):
         self._blocking_depth += 1
         try:
             # eventlet raises an error if two green threads wait for one socket.
-            give_up_at = (
-                time.monotonic() + _READ_LOCK_TIMEOUT_S
-            )  # A signal handler may be holding up the loop.
+            # The wait is bounded, because a signal handler may be holding up the loop.
+            give_up_at = time.monotonic() + _READ_LOCK_TIMEOUT_S
             while self._waiting_thread not in (0, threading.get_ident()) and time.monotonic() < give_up_at:
                 self.wake()
                 time.sleep(_HAND_OVER_POLL_S)
