@@ -37,10 +37,12 @@ UV_INSTALL = $(UV) pip install --python $(VENV) --compile-bytecode --constraints
 export PYTHONDONTWRITEBYTECODE :=
 
 .DEFAULT_GOAL := help
-.PHONY: help demo up test test-all test-integration test-full examples oldest-celery slow-paths versions cluster containers timing coverage check newest bench soak docs
+.PHONY: help dev demo up test test-all test-integration test-full examples oldest-celery slow-paths versions cluster containers timing coverage check check-macos newest bench soak docs
 
 help: ## list the targets
 	@sed -n 's/^\([a-z-]*\):.*## \(.*\)/  make \1|\2/p' $(MAKEFILE_LIST) | awk -F'|' '{printf "%-24s %s\n", $$1, $$2}'
+
+dev: $(DEV) ## install the development dependencies into .venv
 
 demo: $(INSTALLED) ## load real data with several workers, kill one, and replay the failed tasks
 	$(BIN)/python examples/first-run/run.py $(ARGS)
@@ -67,7 +69,7 @@ test-integration: $(DEV) ## run the tests that use real workers or take seconds,
 test-full: export CELERIAC_TEST_FULL := 1
 test-full: export VERSIONS_TESTS := tests/unit tests/contract
 test-full: export SLOW_PATHS_TESTS := -n $(JOBS) --dist worksteal
-test-full: test test-all versions cluster containers ## run every variant of every test, on every supported version
+test-full: check-macos test test-all versions cluster containers ## run every variant of every test, on every supported version
 
 # Each example starts a whole system, so run one per core. pip skips compiling, because few of the modules are imported.
 examples: JOBS = 2
@@ -123,8 +125,11 @@ coverage: $(DEV) ## measure the branch coverage of the send path, the run path a
 check: $(DEV) ## check formatting, lint, types and import layers
 	$(BIN)/ruff format --check $(FORMATTED)
 	$(BIN)/ruff check $(FORMATTED)
-	$(BIN)/mypy --platform darwin --cache-dir .mypy_cache/darwin & $(BIN)/mypy; status=$$?; wait $$! && exit $$status
+	$(BIN)/mypy
 	$(BIN)/lint-imports
+
+check-macos: $(DEV) ## check the types as they are on macOS
+	$(BIN)/mypy --platform darwin --cache-dir .mypy_cache/darwin
 
 newest: $(DEV) ## update constraints.txt to the newest versions, and test them
 	PIP_CONSTRAINT= $(BIN)/python scripts/lock.py

@@ -190,6 +190,7 @@ def test_adopted_project_runs_with_the_printed_commands(shape: str, broker: str,
     assert up.wait() == 0
 
 
+@pytest.mark.full
 def test_options_that_a_plan_cannot_express_are_listed(place: Project) -> None:
     for name, text in SHAPES["fastapi"].files.items():
         with_literal_url = text.replace('os.environ["SHOP_URL"]', '"redis://127.0.0.1:1/0"')

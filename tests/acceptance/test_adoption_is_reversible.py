@@ -140,7 +140,8 @@ def test_workload_behaves_the_same_before_during_and_after_adoption(request, set
             assert runs == stock_runs
 
 
-@pytest.mark.parametrize("setup", ["redis", pytest.param("rabbitmq", marks=pytest.mark.full)])
+@pytest.mark.parametrize("setup", ["redis", "rabbitmq"])
+@pytest.mark.full
 def test_one_line_and_the_recorder_give_celery_worker_dead_letters_and_history(request, setup):
     shop = make_shop(request, setup)
     source = (shop.folder / "shop.py").read_text()
@@ -162,6 +163,7 @@ def test_one_line_and_the_recorder_give_celery_worker_dead_letters_and_history(r
     )
 
 
+@pytest.mark.full
 def test_stock_senders_can_use_a_rabbitmq_queue_that_an_adopted_worker_created(request):
     shop = make_shop(request, "rabbitmq")
     shop.write("shop.py", APP.format(settings={}))

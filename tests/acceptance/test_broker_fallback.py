@@ -45,6 +45,7 @@ def test_up_reports_its_fallback_and_commands_follow_it(fallen_back):
     assert [it["task"] for it in json.loads(dead.stdout)] == ["shop.fail"]
 
 
+@pytest.mark.full
 def test_an_app_in_python_follows_the_running_workers(project, redis_server, eventually):
     redis_server.flush()
     shop = project(plan=PLAN.format(port=redis_server.port, database=3))

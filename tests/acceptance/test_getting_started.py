@@ -35,6 +35,7 @@ def shop(project):
     return made
 
 
+@pytest.mark.full
 def test_every_command_on_the_page_works_as_documented(shop, eventually):
     typed = commands()
     assert typed.index("celeriac up") == 1

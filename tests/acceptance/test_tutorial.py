@@ -41,6 +41,7 @@ def leftovers(place) -> list[psutil.Process]:
     return found
 
 
+@pytest.mark.full
 def test_all_steps_pass_and_leave_nothing_behind(place):
     done = place.celeriac("tutorial", "--no-input", within=WITHIN_S)
     assert done.returncode == 0, done.stdout + done.stderr

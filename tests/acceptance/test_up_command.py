@@ -85,7 +85,7 @@ def test_pickle_as_root_is_refused_once(project):
 
 
 @pytest.mark.parametrize("broker", ["sqlite", "rabbitmq"])
-@pytest.mark.full(except_for=["sqlite"])
+@pytest.mark.full
 def test_standalone_worker_warns_when_no_recorder_is_running(project, broker, eventually, request):
     url = (
         f'broker = "{request.getfixturevalue("rabbitmq_server").new_vhost()}"\n' if broker != "sqlite" else ""

@@ -313,7 +313,7 @@ def celery_batches(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.mark.parametrize("results", ["sqlite", "redis", "postgres"])
-@pytest.mark.full(except_for=["postgres"])
+@pytest.mark.full
 def test_tasks_of_celery_batches_give_their_results(
     results: str, project: Callable[..., Any], celery_batches: Path, request: pytest.FixtureRequest
 ) -> None:

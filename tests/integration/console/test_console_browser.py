@@ -168,6 +168,7 @@ def test_dead_task_is_edited_and_replayed(site: Site, browser: Browser) -> None:
         assert view.search_messages('{"sku": 5}')
 
 
+@pytest.mark.full
 def test_discarding_asks_first(site: Site, browser: Browser) -> None:
     keep(site.plan, letter(1), letter(2))
     page = open_page(browser, f"{site.url}/failures")
@@ -181,6 +182,7 @@ def test_discarding_asks_first(site: Site, browser: Browser) -> None:
 
 
 @pytest.mark.parametrize("script", ["htmx.min.js", "console.js"])
+@pytest.mark.full
 def test_page_becomes_live_when_a_script_loads_late(site: Site, browser: Browser, script: str) -> None:
     held: list[Route] = []
     page = browser.open()
@@ -222,6 +224,7 @@ def test_page_reports_a_lost_connection_and_recovers(site: Site, browser: Browse
     assert page.get_by_role("alert").count() == 0
 
 
+@pytest.mark.full
 def test_open_confirmation_keeps_its_queue_when_the_rows_are_reordered(site: Site, browser: Browser) -> None:
     app = app_of(site.plan)
     app.send_task("shop.import_row", [{}], queue="low")
@@ -316,6 +319,7 @@ def test_axe_finds_no_accessibility_violations(site: Site, browser: Browser, pag
         assert [(violation["id"], violation["nodes"][0]["html"]) for violation in violations] == [], path
 
 
+@pytest.mark.full
 def test_clicking_a_chart_lists_the_tasks_of_that_interval(site: Site, browser: Browser) -> None:
     now = time.time()
     # One task in each minute, so that any point of the chart has exactly one.

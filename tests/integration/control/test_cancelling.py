@@ -110,7 +110,7 @@ def test_revoked_pending_tasks_stay_revoked_for_later_workers(shop, app):
     )
 
 
-@pytest.mark.full(except_for=["sqlite"])
+@pytest.mark.full
 def test_next_worker_completes_an_interrupted_revocation(shop, app, monkeypatch):
     monkeypatch.setattr(revoking, "_HIDE_FOR_S", 0.5)
     lost = send(app, "lost", countdown=60)

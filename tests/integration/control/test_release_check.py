@@ -169,6 +169,7 @@ def test_encrypted_arguments_are_inspected_only_with_the_key(project):
     assert report["not_inspected"][0].startswith("the arguments of 1 task named shop.total")
 
 
+@pytest.mark.full
 def test_rabbitmq_is_judged_by_the_release_that_a_worker_recorded(project, rabbitmq_server):
     plan = PLAN.format(broker=rabbitmq_server.new_vhost())
     shop = project(plan=plan, tasks=TASKS)

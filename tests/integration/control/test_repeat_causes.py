@@ -67,7 +67,7 @@ def cause_of_second_attempt(shop, task_id):
 
 
 @pytest.mark.parametrize("executor", ["processes", "prefork"])
-@pytest.mark.full(except_for=["processes"])
+@pytest.mark.full
 def test_killed_process_is_named_with_its_signal(project, executor):
     shop, worker, task_id = start_charging(project, executor)
     pid = int(eventually((shop.folder / "pid").read_text))

@@ -63,6 +63,7 @@ def shop(request, project, monkeypatch):
     return project(plan=PLAN, tasks=TASKS, environ=environ)
 
 
+@pytest.mark.full
 def test_why_explains_ids_of_chains_chords_groups_and_dead_letters(shop):
     app = create_app(shop.folder / "celeriac.toml")
     plan = app.celeriac.plan

@@ -96,6 +96,7 @@ def test_fixture_renders_every_kind_of_object(rendered: dict[str, Any]) -> None:
     assert {each["kind"] for each in rendered.values()} == KINDS
 
 
+@pytest.mark.full
 def test_every_object_matches_its_controllers_types(rendered: dict[str, Any], tmp_path: Path) -> None:
     where = list(rendered)
     found = schema_violations(list(rendered.values()), tmp_path)

@@ -140,6 +140,7 @@ def test_environment_can_change_the_time_limit_of_an_autoscaled_pool(tmp_path: P
     assert templated(chart, plan, "--values", chart / "values-production.yaml") == rendered(production)
 
 
+@pytest.mark.full
 def test_each_profile_has_its_own_template(four_kinds: Plan) -> None:
     assert four_kinds.source is not None
     chart = chart_of(four_kinds)

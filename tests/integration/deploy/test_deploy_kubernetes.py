@@ -94,6 +94,7 @@ def test_overlay_matches_the_plan_with_that_environment(plan: Plan, project: Pat
     ],
     ids=["without-beat", "namespace", "renamed", "history"],
 )
+@pytest.mark.full
 def test_overlay_can_remove_and_move_objects(plan: Plan, tmp_path: Path, overrides: str) -> None:
     assert plan.source is not None
     plan.source.write_text(f"{plan.source.read_text()}\n{overrides}\n")

@@ -193,6 +193,7 @@ def test_documented_commands_install_upgrade_and_roll_back(walk: Walk) -> None:
     assert sum("celeriac render" in line for line in walk.walked) >= 4
 
 
+@pytest.mark.full
 def test_documented_secret_has_every_variable_that_pods_need(project: Callable[..., Project]) -> None:
     walk = Walk("Kubernetes", project())
     folder = walk.project.folder
@@ -229,6 +230,7 @@ def test_documented_helm_options_exist() -> None:
                 assert word.partition("=")[0] in told, line
 
 
+@pytest.mark.full
 def test_the_keda_page_renders_the_files_that_it_names(project: Callable[..., Project]) -> None:
     walk = Walk("keda", project())
     walk.project.write("celeriac.toml", re.findall(r"```toml\n(.*?)```", walk.text, re.DOTALL)[0])

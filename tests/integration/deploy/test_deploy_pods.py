@@ -145,7 +145,7 @@ def cluster(request: pytest.FixtureRequest, project: Callable[..., Project], pos
 
 
 @pytest.mark.timeout(480)
-@pytest.mark.full(except_for=["redis"])
+@pytest.mark.full
 def test_pods_start_update_stop_and_scale_without_losing_a_task(cluster: Cluster) -> None:
     # The first task wakes the pool.
     cluster.wait_for_demand("web", 0)

@@ -118,6 +118,7 @@ def test_rabbitmq_triggers_count_every_message_once(shop, rabbitmq_server):
     assert summed(spec, numbers) == 5
 
 
+@pytest.mark.full
 def test_metrics_api_trigger_reads_the_scale_endpoint(shop, redis_server):
     redis_server.flush()
     made = shop("metrics-api", redis_server.url)

@@ -98,7 +98,7 @@ def test_scale_follows_pending_and_running_tasks(shop):
     assert ask(shop, "wbe")[0] == 404
 
 
-@pytest.mark.full(except_for=["redis"])
+@pytest.mark.full
 def test_task_of_a_lost_worker_asks_for_a_new_one(shop):
     plan = (shop.folder / "celeriac.toml").read_text()
     if not shop.environ["SHOP_BROKER"].startswith("amqp"):

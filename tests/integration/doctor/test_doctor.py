@@ -218,6 +218,7 @@ def test_a_worker_that_was_stopped_by_a_signal_is_found(project) -> None:
     assert f"process {worker.pid} is suspended" in found["message"]
 
 
+@pytest.mark.full
 def test_a_worker_that_runs_older_code_is_found_before_a_task_is_sent(project) -> None:
     shop = project(plan=plan_text(), tasks=TASKS)
     worker = start_worker(shop, "web")
@@ -230,6 +231,7 @@ def test_a_worker_that_runs_older_code_is_found_before_a_task_is_sent(project) -
     assert "worker-outdated" not in names(asked(shop))
 
 
+@pytest.mark.full
 def test_unknown_task_is_reported_from_its_dead_letter(project) -> None:
     shop = project(plan=plan_text(), tasks=TASKS)
     start_worker(shop, "web")
@@ -241,6 +243,7 @@ def test_unknown_task_is_reported_from_its_dead_letter(project) -> None:
     assert "no worker knew shop.gone, which was sent once" in found[0]["message"]
 
 
+@pytest.mark.full
 def test_schedules_without_a_beat_are_reported_until_one_starts(project) -> None:
     shop = project(plan=plan_text() + SCHEDULED, tasks=TASKS)
     start_worker(shop, "web")
@@ -253,6 +256,7 @@ def test_schedules_without_a_beat_are_reported_until_one_starts(project) -> None
     finding(shop, "beat-none")
 
 
+@pytest.mark.full
 def test_second_scheduler_is_reported_with_its_process(project) -> None:
     shop = project(plan=plan_text() + SCHEDULED, tasks=TASKS)
     shop.write("proj.py", PROJ)
@@ -276,6 +280,7 @@ def test_an_import_that_fails_is_found_with_its_line(project) -> None:
     eventually(lambda: "queue-unread" not in [it["rule"] for it in asked(shop)["unjudged"]])
 
 
+@pytest.mark.full
 def test_hanging_import_times_out_and_names_its_line(project) -> None:
     shop = project(plan=plan_text(), tasks="import time\ntime.sleep(3600)\n")
     imports = "import celeriac.app, celeriac.cli.doctor as doctor"

@@ -108,7 +108,7 @@ def wait_until_recorded(shop: Project, attempts: int) -> dict[str, Any]:
     return eventually(look, within=120, every=0.5)
 
 
-@pytest.mark.full(except_for=["processes"])
+@pytest.mark.full
 @pytest.mark.parametrize("executor", ["processes", "prefork", "threads", "solo"])
 def test_stuck_task_is_reported_until_it_ends(project, executor):
     shop = start(project, f'executor = "{executor}"\n')

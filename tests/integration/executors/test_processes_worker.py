@@ -225,7 +225,7 @@ def test_a_terminated_task_is_revoked_and_a_waiting_one_never_runs(shop: Shop) -
     assert not shop.runs("never")
 
 
-@pytest.mark.full(except_for=["sqlite"])
+@pytest.mark.full
 def test_limits_and_rates_can_be_changed_while_it_runs(shop: Shop) -> None:
     out = shop.ask(
         "reply = dict(reply=True, timeout=60, limit=1)\n"

@@ -69,6 +69,7 @@ get_task_logger("jobs").warning("line 4")
 
 
 @pytest.mark.parametrize("logs", ["", "[logs]\n"], ids=["celery", "planned"])
+@pytest.mark.full
 def test_line_that_the_sites_own_handler_prints_is_not_printed_again(project, logs):
     site = DjangoSite(project(plan=PLAN + logs), OWN_HANDLER)
     said = site.project.run(sys.executable, "-c", LOG_AS_A_WORKER)

@@ -69,6 +69,7 @@ def test_two_plans_are_refused(site):
     assert "(celeriac.WEB-002)" in checked.stderr
 
 
+@pytest.mark.full
 def test_the_problems_of_a_plan_are_django_checks(site):
     plan = PLAN.replace('queues = ["default", "low"]', 'queues = ["default", "lou"]')
     plan += '\n[tasks."shop.gone"]\nqueue = "nowhere"\n'

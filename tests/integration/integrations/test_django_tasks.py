@@ -5,6 +5,7 @@ from __future__ import annotations
 import sys
 
 import django
+import pytest
 
 from servers.django_site import PLAN, DjangoSite
 
@@ -155,6 +156,7 @@ answer["deferred"] = deferred.started_at >= began + timedelta(seconds=1)
     assert worker.stop() == 0
 
 
+@pytest.mark.full
 def test_unsupported_queues_and_priorities_are_rejected(project):
     site = make(project, SETTINGS.replace('"low"', '"low", "nowhere"'))
     checked = site.manage("check")

@@ -186,7 +186,7 @@ def test_tutorial_refuses_a_queue_with_messages(site_on):
         "missing-arguments",
     ],
 )
-@pytest.mark.full(except_for=["unknown-setting", "unknown-task"])
+@pytest.mark.full
 def test_invalid_tutorial_settings_are_explained(site_on, roles, options, code, fix):
     site = site_on(roles=roles)
     done = site.manage("celery_tutorial", "--no-input", *options)

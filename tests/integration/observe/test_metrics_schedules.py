@@ -8,6 +8,8 @@ import signal
 import urllib.request
 from collections.abc import Callable
 
+import pytest
+
 from servers.project import Project
 from servers.redis_server import free_port
 
@@ -31,6 +33,7 @@ address = "127.0.0.1:{port}"
 """
 
 
+@pytest.mark.full
 def test_lag_and_overdue_metrics_follow_a_frozen_beat(
     project: Callable[..., Project], eventually: Callable[..., object]
 ) -> None:

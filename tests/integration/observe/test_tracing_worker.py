@@ -237,6 +237,7 @@ def test_sentry_celery_integration_names_the_failed_task(
         ('[sentry]\ndsn = "http://public@127.0.0.1:1/7"', "APP-041", "sentry_sdk"),
     ],
 )
+@pytest.mark.full
 def test_missing_extra_error_includes_a_fix(
     project: Callable[..., Project], table: str, code: str, module: str
 ) -> None:

@@ -65,6 +65,7 @@ def test_stock_worker_with_its_own_separator_and_content_type_is_found(project, 
         assert not any(b"|" in binding for binding in client.smembers("_kombu.binding.reply.celery.pidbox"))
 
 
+@pytest.mark.full
 def test_queues_are_listed_although_workers_reply_with_pickle(project, redis_server, tmp_path):
     redis_server.flush()
     shop = project(

@@ -176,6 +176,7 @@ def test_rabbitmq_queues_keep_their_type_and_exchange(place):
     assert plan.celery["worker_send_task_events"] is True
 
 
+@pytest.mark.full
 def test_connections_during_the_import_can_be_allowed(place, redis_server):
     place.write("tasks.py", f"import redis\nredis.Redis.from_url({redis_server.url!r}).ping()\n{MINIMAL}")
     refused = place.celeriac("adopt", within=90)
@@ -191,6 +192,7 @@ def test_connections_during_the_import_can_be_allowed(place, redis_server):
     assert (place.folder / "celeriac.toml").read_text() == "# mine\n"
 
 
+@pytest.mark.full
 def test_a_django_namespace_is_read_through_its_own_settings(place):
     place.write("site_of_test/__init__.py", "from site_of_test.celery import app as celery_app\n")
     place.write("site_of_test/settings.py", DJANGO_SETTINGS)
@@ -412,6 +414,7 @@ def test_deployment_is_not_called_the_same_if_the_plan_lacks_part_of_it(place):
     assert (plan.broker, plan.pools["default"].grace.total_seconds()) == ("redis://127.0.0.1:1/5", 600)
 
 
+@pytest.mark.full
 def test_settings_module_of_the_workers_service_is_used_and_kept(place):
     place.write("production.py", DJANGO_SETTINGS)
     place.write("site_app.py", DJANGO_CELERY.format(settings="missing", name="site"))

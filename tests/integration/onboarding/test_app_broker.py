@@ -63,6 +63,7 @@ def make_shop(project, redis_server):
     return make
 
 
+@pytest.mark.full
 def test_project_adopted_on_one_server_runs_and_reverts_on_another(make_shop, redis_server):
     shop, url = make_shop(None), redis_server.database(4)
     shop.write("Procfile", "worker: celery -A shop worker -P solo --without-mingle\n")

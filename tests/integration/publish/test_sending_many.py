@@ -153,6 +153,7 @@ def test_a_group_sent_by_the_callers_own_producer_is_sent_when_it_returns(
         assert redis.llen("celery") == 4
 
 
+@pytest.mark.full
 def test_a_group_keeps_few_objects_for_each_of_its_tasks(
     redis_app: Celery, redis: Redis, monkeypatch
 ) -> None:

@@ -300,6 +300,7 @@ def test_it_works_beside_celerys_own_plugin(shop):
     run(shop, *WITHOUT_SLOW_PLUGINS, "-p", "celery.contrib.pytest").assert_outcomes(passed=3)
 
 
+@pytest.mark.full
 def test_setup_failures_are_coded_errors(shop):
     shop.makepyfile(shop=SHOP + "\nif 'CELERIAC_TESTING' in os.environ:\n    import nonsense_module\n")
     shop.makepyfile(

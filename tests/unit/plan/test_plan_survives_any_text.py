@@ -124,5 +124,6 @@ HOSTILE = {
 
 @pytest.mark.parametrize("text", HOSTILE.values(), ids=HOSTILE.keys())
 @pytest.mark.slow
+@pytest.mark.full
 def test_hostile_plan_is_validated_promptly(read, text):
     read(text)

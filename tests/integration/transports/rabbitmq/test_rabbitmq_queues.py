@@ -163,6 +163,7 @@ def test_remote_control_works_without_transient_non_exclusive_queues(
         assert "pong" in said.stdout, said.stdout + said.stderr
 
 
+@pytest.mark.full
 def test_management_api_provides_the_age_of_the_oldest_task(
     rabbitmq_server: RabbitMQServer, project: Callable[..., Project], eventually: Callable[..., Any]
 ) -> None:

@@ -94,7 +94,7 @@ def connect(cluster: RedisCluster, **options: Any) -> Connection:
 
 
 @pytest.mark.parametrize("executor", ["processes", "threads"])
-@pytest.mark.full(except_for=["processes"])
+@pytest.mark.full
 def test_a_plan_runs_on_a_cluster_as_on_one_server(
     executor: str, redis_cluster: RedisCluster, project: Callable[..., Project]
 ) -> None:

@@ -111,6 +111,7 @@ def test_a_folder_that_was_not_generated_is_not_updated(tmp_path, content):
 
 
 @pytest.mark.slow
+@pytest.mark.full
 def test_copier_renders_the_same_files_and_can_update_them(project, templates):
     copier = pytest.importorskip("copier")
     committed(templates)
