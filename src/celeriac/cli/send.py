@@ -115,7 +115,8 @@ def send_command(
 ) -> int:
     """Send TASK with ARGS. Each argument is parsed as JSON if possible, and is otherwise a string.
 
-    Text that is not JSON is refused for a parameter whose annotation is a number, a collection or a model.
+    For a parameter whose annotation is a boolean, a number, a collection or a model, text that is not JSON is
+    converted if possible, as False and 007 are, and is otherwise refused.
 
     With --from, a JSON object or CSV row supplies keyword arguments, and a JSON array positional ones. ARGS and
     --kwarg apply to every call. The whole file is checked before anything is sent.
@@ -171,14 +172,14 @@ def parse_argument(parameter: Parameter, text: str) -> Any:
     """Parse the text as JSON, or return it unchanged if it is not JSON and the parameter may take a string.
 
     Raises:
-        CommandError: UP-026 if the parameter's annotation rules a string out.
+        CommandError: UP-026 if the text is not JSON, and the parameter's annotation rules a string out.
     """
     from celeriac.cli.call_files import wrong_value_error
 
     value = parse_json_or_text(text)
-    if not isinstance(value, str):
+    if value != text:
         return value
-    looks_like_json = value == text and text.lstrip("\ufeff \t\r\n").startswith(("{", "[", "```"))
+    looks_like_json = text.lstrip("\ufeff \t\r\n").startswith(("{", "[", "```"))
     if parameter.takes_only_json or (parameter.rejects_text and looks_like_json):
         try:
             return parameter.parse(text)

@@ -161,6 +161,12 @@ def test_broken_json_is_not_passed_as_a_string_to_another_type(name, text):
         parse_argument(parameters_of(typed).find(name), text)
 
 
+@pytest.mark.parametrize("name", ["order", "tags", "size", "paid", "day"])
+@pytest.mark.parametrize("value", ["5", "many", "[1,", "", 1.5, None])
+def test_valid_json_is_sent_as_written_whatever_the_annotation(name, value):
+    assert parse_argument(parameters_of(typed).find(name), json.dumps(value)) == value
+
+
 def test_arguments_that_may_be_text_stay_text(capsys):
     find = parameters_of(typed).find
     assert parse_argument(find("order"), '\ufeff{"id": 1}') == {"id": 1}
