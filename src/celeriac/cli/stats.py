@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 from contextlib import closing, redirect_stdout
-from functools import partial
+from functools import cache, partial
 from typing import TYPE_CHECKING
 
 import click
@@ -15,8 +15,6 @@ from celeriac.cli.output import echo, json_option, print_json, print_table
 from celeriac.units import format_count, format_latency
 
 if TYPE_CHECKING:
-    from celery import Celery
-
     from celeriac.observe.task_stats import Percentiles
 
 
@@ -48,9 +46,11 @@ def stats_command(
     plan = project.declared_plan
     with closing(StatsStore(plan.state, plan.folder)) as stats:
         tasks = compute_task_statistics(stats.totals_by_task(PERIODS[period], task=task, queue=queue))
-        pools = read_pool_advice(
-            project.plan_with_reachable_broker(), partial(_load_app, project), stats, PERIODS[period]
-        )
+        load_app = cache(partial(project.app, with_tasks=True))
+        # The app's own output must not become part of the JSON. Several threads ask for the app, and redirections
+        # of their own would overlap and never restore the stream.
+        with redirect_stdout(sys.stderr):
+            pools = read_pool_advice(project.plan_with_reachable_broker(), load_app, stats, PERIODS[period])
     if as_json:
         print_json({"period": period, "tasks": tasks, "pools": pools})
         return
@@ -79,12 +79,6 @@ def stats_command(
     )
     for advice in pools:
         echo(f"\n# From {format_count(advice.attempts, 'attempt')} in the last {period}\n{advice.toml}")
-
-
-def _load_app(project: Project) -> Celery:
-    # The app's own output must not become part of the JSON.
-    with redirect_stdout(sys.stderr):
-        return project.app(with_tasks=True)
 
 
 def _format_percentiles(percentiles: Percentiles) -> str:

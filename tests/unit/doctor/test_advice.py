@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import json
 import time
 from contextlib import closing
 from datetime import timedelta
+from types import SimpleNamespace
 
 import pytest
 
 from celeriac.doctor.advice import read_pool_advice
 from celeriac.plan import Policy, Pool, Queue
+from celeriac.plan.reading import read_plan
 from celeriac.records import Description, Run, RunEvent
 from celeriac.records.runs import RunStore
 from celeriac.records.stats import PERIODS, StatsStore
@@ -86,3 +89,27 @@ def test_waiting_tasks_count_before_any_of_them_has_run(system):
         shop.send("shop.call", "default")
 
     assert advised_slots(shop) >= 30
+
+
+NOISY_TASKS = """\
+import time
+from celery import signals
+
+print("importing")
+
+@signals.import_modules.connect
+def check_like_django(**_):
+    print("checking")
+    time.sleep(0.3)
+"""
+
+
+@pytest.mark.slow
+def test_stats_loads_a_noisy_app_once_and_prints_only_its_json(project):
+    shop = project(tasks=NOISY_TASKS)
+    record(SimpleNamespace(plan=read_plan(shop.folder)), [(0, 0)], run_s=1.0)
+
+    ended = shop.celeriac("stats", "--json")
+
+    assert [row["task"] for row in json.loads(ended.stdout)["tasks"]] == ["shop.call"]
+    assert ended.stderr == "importing\n"
