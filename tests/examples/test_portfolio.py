@@ -458,6 +458,7 @@ def test_deployed_redis_requires_a_password_and_keeps_tasks_after_a_kill(tmp_pat
     )
     services = YAML(typ="safe").load((site.folder / "deploy/compose/compose.yaml").read_text())["services"]
     shell = services["redis"]["command"][2].replace("$$", "$")
+    shell = shell.replace("docker-entrypoint.sh ", "")  # The image's script, which changes the user.
     here = f" --port {port} --bind 127.0.0.1 --dir {data}"
 
     def start_redis() -> Running:
