@@ -403,8 +403,11 @@ def test_load_test_compares_pool_figures_with_the_plan(production):
     output = production.done("load_test", ARGS="--count 10 --detail 2")
     assert "10 chains sent" in output
     for task, pool in ((HEAVY, "heavy"), (LIGHT, "light")):
-        assert int(re.search(rf"^{task} +(\d+) +[\d.]+%", output, re.M)[1]) >= 10, output
+        row = re.search(rf"^{task} +(\d+) +[\d.]+%", output, re.M)
+        assert row, output
+        assert int(row[1]) >= 10, output
         assert f"[pools.{pool}]" in output
+    assert "thread rule broken" not in production.up.log
 
 
 def test_metrics_that_alerts_use_are_exported(production):

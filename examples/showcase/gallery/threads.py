@@ -9,6 +9,8 @@ from typing import Any
 from celeriac import Hooks, Run
 
 logger = logging.getLogger(__name__)
+#: Celeriac uses the second to put a timeout on some requests. It then sleeps, and exits after a minute.
+_ALLOWED = ("MainThread", "celeriac-call")
 
 
 class OneThread(Hooks):
@@ -24,6 +26,6 @@ class OneThread(Hooks):
         self._look(run)
 
     def _look(self, run: Run) -> None:
-        more = [each.name for each in threading.enumerate() if each is not threading.main_thread()]
+        more = [each.name for each in threading.enumerate() if each.name not in _ALLOWED]
         if more:
             logger.error("thread rule broken by %s[%s]: %s", run.task, run.task_id, ", ".join(more))

@@ -33,3 +33,9 @@ def running_job_of(pool: Any, pid: int) -> Any:
     return next(
         (job for job in tuple(pool._cache.values()) if pid in job.worker_pids() and not job.ready()), None
     )
+
+
+def job_pipe_of(child: Any) -> int:
+    """Return the descriptor from which a child of a billiard pool reads its jobs."""
+    descriptor: int = child.inq._reader.fileno()
+    return descriptor

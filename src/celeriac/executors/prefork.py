@@ -8,23 +8,26 @@ import signal
 import socket
 import struct
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import partial
 from typing import Any
 
 from billiard import pool as billiard_pool
 from celery import signals
 from celery.concurrency import asynpool, prefork
 
-from celeriac.compat.prefork import JobTrackingPool, accepted_at, running_job_of
+from celeriac.compat.prefork import JobTrackingPool, accepted_at, job_pipe_of, running_job_of
 from celeriac.executors.forking import (
     configure_fork_start_method,
     raise_soft_time_limit,
     share_redis_connections,
 )
+from celeriac.stores.idle import MAIN_THREAD_TIMERS
 from celeriac.system.alive import process_may_be_alive
 from celeriac.system.descriptors import DESCRIPTORS
 from celeriac.system.loops import BackgroundLoop, describe_dead_or_stalled_loops
+from celeriac.system.polling import wait_until_readable
 from celeriac.system.pool_process import SLOT
 from celeriac.system.task_commands import COMMANDS, TaskCommands
 from celeriac.worker.request import Request
@@ -71,17 +74,23 @@ class _BlockingChild(billiard_pool.Worker):
         signal.signal(signal.SIGUSR1, raise_soft_time_limit)
         share_redis_connections()
         DESCRIPTORS.fill()
-        wait_for_job = self.wait_for_job
-        self.wait_for_job = lambda: (
-            sys.exit(billiard_pool.EX_RECYCLE)
-            if COMMANDS.has_ended_commands or DESCRIPTORS.is_spent
-            else wait_for_job()
-        )
+        self.wait_for_job: Callable[[], Any] = partial(self._next_job, self.wait_for_job)
         super().on_loop_start(pid)
+
+    def _next_job(self, receive: Callable[[], Any]) -> Any:
+        if COMMANDS.has_ended_commands or DESCRIPTORS.is_spent:
+            sys.exit(billiard_pool.EX_RECYCLE)
+        MAIN_THREAD_TIMERS.get().run(partial(wait_until_readable, [job_pipe_of(self)]))
+        return receive()
 
 
 class _Child(_BlockingChild, asynpool.Worker):
     """The same for a worker that has an event loop."""
+
+    def after_fork(self) -> None:
+        # The children of a blocking pool share one pipe, so they cannot tell whether a job is theirs.
+        MAIN_THREAD_TIMERS.get().is_enabled = True
+        super().after_fork()
 
 
 class BlockingPool(billiard_pool.Pool):

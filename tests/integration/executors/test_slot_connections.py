@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import sys
 
 import psutil
@@ -78,16 +79,16 @@ def sockets_of(process: psutil.Process) -> set[str]:
     return {str(connection.laddr) for connection in process.net_connections("tcp") if connection.raddr}
 
 
-@pytest.mark.parametrize("server", ["redis", "postgres"])
-def test_slot_keeps_at_most_one_connection(server, project, request):
-    is_redis = server == "redis"
-    broker = (
-        request.getfixturevalue("redis_server").database(9)
-        if is_redis
-        else request.getfixturevalue("postgres_url")
-    )
-    if is_redis:
-        request.getfixturevalue("redis_server").flush()
+@pytest.fixture(params=["redis", "postgres"])
+def broker(request) -> str:
+    if request.param == "postgres":
+        return request.getfixturevalue("postgres_url")
+    server = request.getfixturevalue("redis_server")
+    server.flush()
+    return server.database(9)
+
+
+def test_slot_keeps_at_most_one_connection(broker, project):
     shop = project(plan=PLAN, tasks=TASKS, environ={"BROKER": broker})
     worker = shop.start_celeriac("worker", "web")
     worker.wait_for_log("using the processes executor")
@@ -104,3 +105,31 @@ def test_slot_keeps_at_most_one_connection(server, project, request):
         return True
 
     eventually(are_counts_documented)
+
+
+PREFORK_PLAN = PLAN.partition("concurrency = 2")[0] + 'concurrency = 1\nexecutor = "prefork"\n'
+THREAD_TASKS = """\
+import threading
+
+import psutil
+from celery import shared_task
+
+from celeriac.stores import idle
+
+idle.IDLE_S = 0.5
+
+@shared_task(name="shop.look", bind=True)
+def look(self):
+    self.update_state(state="PROGRESS")
+    sockets = [str(each.laddr) for each in psutil.Process().net_connections("tcp") if each.raddr]
+    return [thread.name for thread in threading.enumerate()], sockets
+"""
+
+
+def test_prefork_child_closes_its_idle_connection_without_a_thread(broker, project):
+    shop = project(plan=PREFORK_PLAN, tasks=THREAD_TASKS, environ={"BROKER": broker})
+    worker = shop.start_celeriac("worker", "web")
+    for _ in range(2):
+        threads, sockets = json.loads(shop.celeriac("send", "shop.look", "--wait", "60").stdout)
+        assert threads == ["MainThread"]
+        eventually(lambda during=frozenset(sockets): during - sockets_of(worker.family()[-1]))
