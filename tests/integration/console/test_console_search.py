@@ -122,7 +122,7 @@ def test_every_case_is_found_and_explained(project, browser):
 
     def search(text):
         page.goto(f"http://127.0.0.1:{port}/tasks")
-        page.get_by_role("searchbox").fill(text)
+        page.get_by_role("main").get_by_label("Search tasks").fill(text)
         page.keyboard.press("Enter")
         page.wait_for_url(re.compile("search="))
 
