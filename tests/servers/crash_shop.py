@@ -7,6 +7,7 @@ from contextlib import suppress
 
 import psutil
 import pytest
+from amqp.exceptions import InternalError
 
 from celeriac import create_app, read_plan
 from celeriac.message import TaskMessage
@@ -20,7 +21,7 @@ PLAN = """\
 name = "shop"
 imports = ["shop_tasks"]
 broker = "{broker}"
-results = "sqlite:///results.db"
+results = "{results}"
 
 [queues.default]
 {queue}
@@ -105,8 +106,9 @@ class CrashShop:
         concurrency: int = 4,
         pool: str = "",
         queue: str = "",
+        results: str = "sqlite:///results.db",
     ) -> None:
-        plan = PLAN.format(broker=broker, concurrency=concurrency, pool=pool, queue=queue)
+        plan = PLAN.format(broker=broker, concurrency=concurrency, pool=pool, queue=queue, results=results)
         self.project = project(plan=plan, tasks=TASKS)
         self.app = create_app(read_plan(self.project.folder / "celeriac.toml"))
         self._letters: dict[str, str] = {}
@@ -138,7 +140,11 @@ class CrashShop:
 
     def dead_letters(self) -> dict[str, str]:
         """Return the reason of each dead letter so far, by task id."""
-        with self.app.connection_for_read() as connection, suppress(*connection.channel_errors):
+        # RabbitMQ responds with an internal error while a worker is creating the quorum queue.
+        with (
+            self.app.connection_for_read() as connection,
+            suppress(InternalError, *connection.channel_errors),
+        ):
             while (message := connection.default_channel.basic_get("celeriac.dead", no_ack=True)) is not None:
                 letter = TaskMessage(headers=message.headers)
                 self._letters[letter.id] = letter.death["reason"]

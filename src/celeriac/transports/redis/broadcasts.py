@@ -16,7 +16,7 @@ from redis import exceptions
 from celeriac.compat.transports import consumer_callback_for_queue
 from celeriac.errors import BrokerError
 from celeriac.events import emit
-from celeriac.stores.redis_errors import classify_error
+from celeriac.stores.redis_errors import RedisErrorKind, classify_error
 from celeriac.stores.redis_subscriber import Publication, Subscriber
 from celeriac.system.forks import reset_after_fork
 from celeriac.transports.redis.errors import to_broker_error
@@ -56,13 +56,18 @@ class BroadcastReceiver:
     def subscribe_to_fanout_queues(self) -> None:
         """Subscribe to the channel's fanout queues, and wait for the server's confirmation.
 
+        If the server refuses because it is full, the subscription is retried later, so that a worker can drain it.
+
         Raises:
-            BrokerError: If the subscription fails.
+            BrokerError: If the subscription fails for another reason.
         """
         try:
             self._subscribe_by_pattern_or_name()
         except _FAILURES as error:
-            raise to_broker_error(error, self._channel.connection.at) from error
+            coded = to_broker_error(error, self._channel.connection.at)
+            if classify_error(error) is not RedisErrorKind.FULL:
+                raise coded from error
+            self._report_lost_connection(coded)
 
     def _subscribe_by_pattern_or_name(self) -> None:
         channel, self.read_at = self._channel, 0.0

@@ -13,8 +13,10 @@ any later change, and the reply reveals a message that has arrived in between. A
 
 from __future__ import annotations
 
+import math
 import ssl
 import threading
+import time
 from collections.abc import Sequence
 from typing import Any
 
@@ -25,7 +27,7 @@ from celeriac.compat.redis_connection import (
     socket_of_connection,
 )
 from celeriac.events import emit
-from celeriac.stores.redis_errors import classify_error
+from celeriac.stores.redis_errors import RedisErrorKind, classify_error
 from celeriac.system.forks import reset_after_fork
 from celeriac.transports.redis.client import Client, KeyTrackingCommands
 
@@ -33,6 +35,8 @@ from celeriac.transports.redis.client import Client, KeyTrackingCommands
 _INVALIDATIONS = "__redis__:invalidate"
 #: The polling interval on a server without client tracking.
 UNTRACKED_POLL_INTERVAL_S = 0.05
+#: The delay before tracking is tried again on a server that was full.
+_RETRY_WHEN_FULL_S = 5.0
 
 
 class KeyChangeListener:
@@ -40,6 +44,7 @@ class KeyChangeListener:
 
     Attributes:
         is_tracking_supported: False if the server refuses tracking, in which case the consumer must poll.
+        retry_at: The monotonic time at which a temporary refusal is worth another attempt.
     """
 
     def __init__(self, pool: Any) -> None:
@@ -48,6 +53,7 @@ class KeyChangeListener:
         self._connection: Any = None
         self._retired_connections: list[Any] = []
         self.is_tracking_supported = True
+        self.retry_at = math.inf
         reset_after_fork(self, KeyChangeListener._close_inherited_connections)
 
     def _close_inherited_connections(self) -> None:
@@ -62,6 +68,7 @@ class KeyChangeListener:
         Raises:
             RedisError: If the server is unavailable.
         """
+        self.retry_at = math.inf
         listening = create_unpooled_connection(self._pool)
         listening.connect()
         try:
@@ -78,8 +85,12 @@ class KeyChangeListener:
             socket_of_connection(listening).setblocking(False)
         except exceptions.ResponseError as error:
             listening.disconnect()
-            if classify_error(error).is_transient:
+            kind = classify_error(error)
+            if kind is RedisErrorKind.AWAY:
                 raise
+            if kind is RedisErrorKind.FULL:
+                # Redis 8.8 refuses subscriptions while it is full, and only consuming makes room.
+                self.retry_at = time.monotonic() + _RETRY_WHEN_FULL_S
             if self.is_tracking_supported:
                 emit(
                     "broker",
@@ -154,6 +165,12 @@ class KeyTrackingClient(Client):
 
     def _initialize_connection(self, connection: Any) -> None:
         self.notifier.enable_tracking(connection)
+
+    def _send_and_read_reply(self, packed: bytes, tracking: KeyTrackingCommands | None = None) -> Any:
+        # Polling may end only with a request that tracks the queues' keys.
+        if tracking is not None and time.monotonic() >= self.notifier.retry_at:
+            self.disconnect()
+        return super()._send_and_read_reply(packed, tracking)
 
     def close(self) -> None:
         """Close both connections. Only the thread that watches their descriptors may call this."""
