@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 import signal
-from contextlib import suppress
 
 import pytest
 from celery import chord
@@ -108,9 +107,12 @@ def test_reconnections_in_quick_succession_make_no_suspect(project, rabbitmq_ser
             )
             proxy = proxies[workers.index(latest)]
             proxy.cut()
-            # The message may also return to a worker that is still running it.
-            with suppress(AssertionError):
+            try:
                 eventually(lambda runs=runs: shop.count("started")["long"] > runs, within=12)
+            except AssertionError:
+                # The message has returned to a worker that is still running it, which logs nothing.
+                for other in set(proxies) - {proxy}:
+                    other.cut()
         eventually(
             lambda: (
                 shop.count("started")["long"] - shop.count("left")["long"] == 1 < shop.count("left")["long"]
@@ -123,3 +125,20 @@ def test_reconnections_in_quick_succession_make_no_suspect(project, rabbitmq_ser
     finally:
         for proxy in proxies:
             proxy.close()
+
+
+@pytest.mark.full(except_for=["processes"])
+@pytest.mark.parametrize("executor", ["processes", "prefork"])
+def test_copy_of_a_message_near_the_delivery_limit_records_its_run(project, rabbitmq_server, executor):
+    shop = CrashShop(project, rabbitmq_server.new_vhost(), 1, pool=f'executor = "{executor}"')
+    result = shop.send("work", "long", gate="open")
+    for _ in range(10):
+        with shop.app.connection_for_read() as connection:
+            eventually(lambda: connection.default_channel.basic_get("default"))
+            connection.collect()
+    shop.start_worker()
+    eventually(lambda: shop.count("started"))
+    # An earlier run that is still going on needs this id to learn that it must stop.
+    eventually(lambda: shop.run_ids("long"), within=20)
+    shop.project.write("open", "")
+    assert result.get(60) == "long"

@@ -37,6 +37,8 @@ DELIVERY_COUNT = "x-delivery-count"
 ACQUIRED_COUNT = "x-acquired-count"
 #: A task is republished at this delivery count, which is half of RabbitMQ 4's default delivery limit.
 _RENEW_AT_COUNT = 10
+#: Marks the message id of such a copy. A header might invalidate the task's signature.
+_RENEWED_PREFIX = "renewed-"
 #: After a slow failure, the worker keeps early tasks for a while, so that timeouts do not stall its event loop.
 _SLOW_FAILURE_S, _FAILURE_BACKOFF_S = 2.0, 30.0
 #: How often a pool marks the delay queues as used: with delayed tasks, without any, and if there never were any.
@@ -47,6 +49,11 @@ def is_near_delivery_limit(message: Any) -> bool:
     """Return whether a quorum queue has requeued a message so often that it must be replaced with a copy."""
     count = message.headers.get(DELIVERY_COUNT)
     return isinstance(count, int) and count >= _RENEW_AT_COUNT
+
+
+def is_renewed(message: Any) -> bool:
+    """Return whether a message has replaced one that was near the delivery limit, whose task may have run."""
+    return str(message.properties.get("message_id")).startswith(_RENEWED_PREFIX)
 
 
 def copy_received_message(
@@ -173,7 +180,8 @@ class RabbitMQTaskDelayer:
             if delay_s >= 1:
                 self._publish_to_delay_queue(message, queue, delay_s)
             else:
-                self._publish([copy_received_message(message, queue)])
+                marked = {"message_id": f"{_RENEWED_PREFIX}{uuid4()}"}
+                self._publish([copy_received_message(message, queue, properties=marked)])
         except Exception as error:
             emit(
                 "broker",

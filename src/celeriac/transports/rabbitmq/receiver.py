@@ -19,6 +19,7 @@ from celeriac.transports.rabbitmq.delays import (
     RabbitMQTaskDelayer,
     copy_received_message,
     is_near_delivery_limit,
+    is_renewed,
 )
 from celeriac.transports.rabbitmq.priorities import copy_ahead_of_equals, restore_priority
 
@@ -70,7 +71,7 @@ class RabbitMQReceiver(Receiver):
         is_given_back = (
             not headers.get(DELIVERY_COUNT) and headers.get(ACQUIRED_COUNT) in _UNSUSPICIOUS_RETURNS
         )
-        return bool(message.delivery_info.get("redelivered")) and not is_given_back
+        return (bool(message.delivery_info.get("redelivered")) and not is_given_back) or is_renewed(message)
 
     def requeue_read_ahead(self, messages: Sequence[Any]) -> Sequence[Any]:
         # A copy would hide that its task may have run, and would double a message that RabbitMQ has taken back.
