@@ -69,11 +69,11 @@ class IdleTimer:
 
     @property
     def left_s(self) -> float:
-        """The time until the timer is due, which is negative afterwards."""
+        """The seconds until the timer is due. The value is negative if it is overdue."""
         return self._used_at + IDLE_S - time.monotonic()
 
     def fire(self) -> None:
-        """Call the method now, and log its error."""
+        """Call `on_idle` now, and log any exception that it raises."""
         try:
             if on_idle := self._on_idle():
                 on_idle()

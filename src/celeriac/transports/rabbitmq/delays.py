@@ -52,7 +52,7 @@ def is_near_delivery_limit(message: Any) -> bool:
 
 
 def is_renewed(message: Any) -> bool:
-    """Return whether a message has replaced one that was near the delivery limit, whose task may have run."""
+    """Return whether a message is a copy that was published to avoid the delivery limit."""
     return str(message.properties.get("message_id")).startswith(_RENEWED_PREFIX)
 
 
