@@ -16,17 +16,35 @@ pytestmark = pytest.mark.full
 PAGES = Path(__file__).resolve().parents[2] / "docs" / "how-to"
 PLAN = '[celeriac]\nimports = ["shop_tasks"]\n[queues.default]\n[pools.web]\nqueues = ["default"]\nconcurrency = 1\n'
 NESTED_TASKS = """
+import asyncio
 import celeriac
 
 @celeriac.task(bind=True)
 def outer(self):
     if not self.request.retries:
         raise self.retry(countdown=0)
-    inner.delay()
+    report("called")
+    report.apply(["applied"])
+    report.delay("sent")
+    coroutine.delay()
+    fail.apply_async(link_error=errback.s())
 
 @celeriac.task
-def inner():
-    logging.getLogger("shop").warning("reached")
+async def coroutine():
+    await asyncio.to_thread(report, "in a thread")
+    await report.adelay("sent by a coroutine")
+
+@celeriac.task
+def fail():
+    raise ValueError
+
+@celeriac.task
+def errback(request, error, traceback):
+    report("in an errback")
+
+@celeriac.task
+def report(how):
+    logging.getLogger("shop").warning("reached: %s", how)
 """
 
 
@@ -57,17 +75,26 @@ def test_remote_debugger_stops_in_the_task(project):
         worker.wait_for_log("succeeded")
 
 
-def test_request_id_survives_a_retry_and_reaches_a_subtask(project):
-    shop = project(
-        plan=PLAN + '[logs]\nformat = "json"', tasks=shown("request-id.md", "python") + NESTED_TASKS
-    )
+@pytest.mark.parametrize("executor", ["processes", "prefork", "threads", "asyncio", "gevent", "solo"])
+def test_request_id_follows_its_task_and_reaches_no_other(project, eventually, executor):
+    plan = PLAN + f'executor = "{executor}"\n[logs]\nformat = "json"'
+    shop = project(plan=plan, tasks=shown("request-id.md", "python") + NESTED_TASKS)
     worker = shop.start_celeriac("worker", "web")
+
+    def logged_ids() -> dict[str, str | None]:
+        records = [json.loads(line) for line in worker.log.splitlines() if '"reached: ' in line]
+        return {
+            record["message"].removeprefix("reached: "): record["extra"]["request_id"] for record in records
+        }
+
     shop.run(
         sys.executable, "-c", "import shop_tasks as shop; shop.request_id.set('r-7'); shop.outer.delay()"
     )
-    worker.wait_for_log("reached")
-    [record] = [json.loads(line) for line in worker.log.splitlines() if "reached" in line]
-    assert record["extra"]["request_id"] == "r-7"
+    ways = ["called", "applied", "sent", "in a thread", "sent by a coroutine", "in an errback"]
+    eventually(lambda: len(logged_ids()) == len(ways), within=60)
+    shop.celeriac("send", "shop_tasks.report", "unrelated")
+    worker.wait_for_log("reached: unrelated")
+    assert logged_ids() == {**dict.fromkeys(ways, "r-7"), "unrelated": None}
 
 
 def test_task_is_sent_over_http(project):
