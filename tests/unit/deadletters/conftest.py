@@ -22,7 +22,7 @@ class Bench:
         self.folder = folder
         self.app = Celery("bench", broker=self.url)
         self.app.conf.task_default_queue = "default"
-        self.app.task(name="shop.add")(add)
+        self.app.task(name="shop.add", shared=False)(add)
         self.records = DeadLetterStore("sqlite:///records.db", folder)
         self.post = LetterPublisher(self.app, LETTERS, timeout_s=60.0)
         self.recorder = DeadLetterRecorder(self.app, self.records, queue=LETTERS)

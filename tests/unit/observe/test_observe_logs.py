@@ -109,7 +109,7 @@ def test_every_record_inside_a_task_identifies_its_run(heard: Callable[..., logg
     app = Celery("shop", set_as_current=False)
     seen: list[logging.LogRecord] = []
 
-    @app.task(name="shop.noted")
+    @app.task(name="shop.noted", shared=False)
     def noted() -> None:
         # An extra of the same words must not make logging refuse the record.
         seen.append(heard("inside", extra={"task_id": "mine", "queue": "mine"}))

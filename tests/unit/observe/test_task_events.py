@@ -166,7 +166,7 @@ def test_sender_event_is_sent_immediately_and_messages_have_a_send_time(app, hea
 
 
 def test_task_can_send_custom_events(app, heard):
-    @app.task(name="shop.count", bind=True)
+    @app.task(name="shop.count", bind=True, shared=False)
     def count(self):
         self.send_event("task-progress", done=1)
 
