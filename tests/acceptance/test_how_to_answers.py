@@ -18,6 +18,7 @@ PLAN = '[celeriac]\nimports = ["shop_tasks"]\n[queues.default]\n[pools.web]\nque
 NESTED_TASKS = """
 import asyncio
 import celeriac
+from celery import chord
 
 @celeriac.task(bind=True)
 def outer(self):
@@ -28,6 +29,23 @@ def outer(self):
     report.delay("sent")
     coroutine.delay()
     fail.apply_async(link_error=errback.s())
+    chord([report.si("in a chord")], report.si("after a chord")).delay()
+    limited.delay()
+    resumable.delay()
+    replaced.delay()
+
+@celeriac.task(policy=celeriac.Policy(concurrency=1, pickle=True))
+def limited():
+    report("under a limit")
+
+@celeriac.task
+def resumable():
+    celeriac.sleep("wait", "1s")
+    report("after a sleep")
+
+@celeriac.task(bind=True)
+def replaced(self):
+    return self.replace(report.si("in a replacement"))
 
 @celeriac.task
 async def coroutine():
@@ -91,8 +109,11 @@ def test_request_id_follows_its_task_and_reaches_no_other(project, eventually, e
         sys.executable, "-c", "import shop_tasks as shop; shop.request_id.set('r-7'); shop.outer.delay()"
     )
     ways = ["called", "applied", "sent", "in a thread", "sent by a coroutine", "in an errback"]
+    ways += ["in a chord", "after a chord", "under a limit", "after a sleep", "in a replacement"]
     eventually(lambda: len(logged_ids()) == len(ways), within=60)
-    shop.celeriac("send", "shop_tasks.report", "unrelated")
+    # This sender does not import the recipe, so its message has no header that could replace a leaked id.
+    send = "import celeriac; celeriac.create_app().send_task('shop_tasks.report', ['unrelated'])"
+    shop.run(sys.executable, "-c", send)
     worker.wait_for_log("reached: unrelated")
     assert logged_ids() == {**dict.fromkeys(ways, "r-7"), "unrelated": None}
 
