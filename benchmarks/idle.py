@@ -29,8 +29,8 @@ from tests.servers.waiting import eventually
 import celeriac
 from celeriac.coordination.permits import ConcurrencyPermitRequest, ParkTaskRequest
 from celeriac.flow import FlowControl, get_flow_control
-from celeriac.flow.legacy import group_and_position_of_legacy_message
-from celeriac.flow.overrides import PauseAndOverrideStore
+from celeriac.flow.interventions.overrides import PauseAndOverrideStore
+from celeriac.flow.permits.legacy import group_and_position_of_legacy_message
 
 KEYS, IDLE_S, ROUNDS = 100_000, 20.0, 3
 #: Stands for the key in the entries that are copied.

@@ -16,8 +16,8 @@ if TYPE_CHECKING:
     from celeriac.app.decorator import TypedTask, task
     from celeriac.app.streams import aread_stream, read_stream
     from celeriac.control.operator import Operator
-    from celeriac.flow.charges import correct_cost, pause_limit
-    from celeriac.flow.waiting import tell, wait_for
+    from celeriac.flow.throttling.charges import correct_cost, pause_limit
+    from celeriac.flow.waits.waiting import tell, wait_for
     from celeriac.hooks import Run
     from celeriac.plan import (
         Batch,
@@ -188,11 +188,11 @@ _EXPORT_MODULES = {
     **dict.fromkeys(("for_each", "afor_each", "for_each_page", "afor_each_page"), "celeriac.steps"),
     **dict.fromkeys(("each", "aeach", "sleep", "asleep", "receive", "areceive"), "celeriac.steps"),
     "EventTimeout": "celeriac.errors",
-    **dict.fromkeys(("correct_cost", "pause_limit"), "celeriac.flow.charges"),
+    **dict.fromkeys(("correct_cost", "pause_limit"), "celeriac.flow.throttling.charges"),
     **dict.fromkeys(("read_stream", "aread_stream"), "celeriac.app.streams"),
     **dict.fromkeys(("StreamEvent", "StreamReader"), "celeriac.streams.reading"),
     **dict.fromkeys(("write_stream", "awrite_stream"), "celeriac.streams.writing"),
-    **dict.fromkeys(("tell", "wait_for"), "celeriac.flow.waiting"),
+    **dict.fromkeys(("tell", "wait_for"), "celeriac.flow.waits.waiting"),
     **dict.fromkeys(("TypedTask", "task"), "celeriac.app.decorator"),
     **dict.fromkeys(("outbox", "outbox_table"), "celeriac.publish.outbox"),
     **dict.fromkeys(("add_hooks", "adopt", "breaker", "create_app"), "celeriac.app"),

@@ -245,7 +245,7 @@ def test_releases_replace_each_other_with_tasks_in_flight(
 
 MOVE = """
 import sys, celeriac
-from celeriac.control import moving
+from celeriac.control.storage import moving
 from celeriac.errors import CommandError
 moving._RUNS_TIMEOUT_S = 0
 try:

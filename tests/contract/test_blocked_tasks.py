@@ -13,12 +13,12 @@ from uuid import uuid4
 import pytest
 
 from celeriac import Batch, Plan, Policy, Unique, create_app, tell, wait_for
-from celeriac.control.limits import read_limit_usage_reports
+from celeriac.control.policies.limits import read_limit_usage_reports
 from celeriac.coordination.redis import RedisCoordination
 from celeriac.coordination.tables import permits
 from celeriac.flow import get_flow_control
-from celeriac.flow.overrides import PauseAndOverrideStore
-from celeriac.flow.pending import BlockedTaskStore
+from celeriac.flow.blocked.pending import BlockedTaskStore
+from celeriac.flow.interventions.overrides import PauseAndOverrideStore
 from celeriac.pending import TaskFilter
 from celeriac.pending.search_limits import limit_searches
 from servers.messages import take_all
@@ -168,7 +168,7 @@ def test_listing_a_queue_reads_no_tasks_of_other_queues(scene: Scene) -> None:
 
 def test_key_with_waiting_tasks_is_reported_among_too_many_keys(scene: Scene, monkeypatch) -> None:
     assert not read_limit_usage_reports(scene.plan)[0].may_omit_keys
-    monkeypatch.setattr("celeriac.control.limits._MAX_LIMITS_READ", 2)
+    monkeypatch.setattr("celeriac.control.policies.limits._MAX_LIMITS_READ", 2)
     for key in "abc":
         scene.app.tasks["import"].delay(key)
     first = read_limit_usage_reports(scene.plan)[0]

@@ -15,7 +15,7 @@ import pytest
 from celeriac.coordination import open_coordination
 from celeriac.errors import BreakerOpen
 from celeriac.flow import FlowControl, SharedBreaker
-from celeriac.flow.breaker import AdmittedCall
+from celeriac.flow.throttling.breaker import AdmittedCall
 from celeriac.message import TaskMessage
 from celeriac.plan import Breaker, Plan, Policy
 from servers.loops import stopping_endless_loops

@@ -12,7 +12,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from celeriac.coordination import Coordination
-from celeriac.flow.claims import (
+from celeriac.flow.merging.claims import (
     DuplicateCallDecision,
     DuplicateCallRule,
     NewUniqueCall,
@@ -259,7 +259,7 @@ def test_released_call_is_left_to_the_process_that_is_publishing_it(
             one.take(released)
         return claim
 
-    monkeypatch.setattr("celeriac.flow.claims._PUBLISH_GRACE_S", 600.0)
+    monkeypatch.setattr("celeriac.flow.merging.claims._PUBLISH_GRACE_S", 600.0)
     one = tasks(AGAIN)
     claims, load_claim = one.claims, one.claims.load_claim
     first = one.call(1)

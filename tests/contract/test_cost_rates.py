@@ -15,12 +15,12 @@ import pytest
 
 import celeriac
 from celeriac import Batch, Policy
-from celeriac.control.limits import read_limit_usage_reports
-from celeriac.control.why import explain
+from celeriac.control.explaining.why import explain
+from celeriac.control.policies.limits import read_limit_usage_reports
 from celeriac.coordination.clock import StoreClock
 from celeriac.errors import CeleriacError, FlowError, WrongCall
-from celeriac.flow.charges import Charge
-from celeriac.flow.ledger import Applicant, Ledger, SharedLedger
+from celeriac.flow.throttling.charges import Charge
+from celeriac.flow.throttling.ledger import Applicant, Ledger, SharedLedger
 from celeriac.plan import SharedLimit
 from celeriac.units import parse_rate
 from servers.inline_shop import Shop

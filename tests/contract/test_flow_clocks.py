@@ -16,11 +16,11 @@ from celeriac import Batch, Breaker, Debounce, Plan, Policy, Unique, create_app,
 from celeriac.coordination import Coordination
 from celeriac.errors import BreakerOpen
 from celeriac.flow import get_flow_control
-from celeriac.flow.breaker import SharedBreaker
+from celeriac.flow.blocked.pending import BlockedTaskStore
+from celeriac.flow.interventions.overrides import PauseAndOverrideStore, read_pauses_in_force
 from celeriac.flow.messages import decode_stored_message
-from celeriac.flow.overrides import PauseAndOverrideStore, read_pauses_in_force
-from celeriac.flow.pending import BlockedTaskStore
-from celeriac.flow.worker_limits import announce_worker_limits
+from celeriac.flow.permits.worker_limits import announce_worker_limits
+from celeriac.flow.throttling.breaker import SharedBreaker
 from celeriac.message import TaskMessage
 from celeriac.plan import Sending
 from celeriac.tasks.policy import apply_policies_to_all_tasks

@@ -15,7 +15,7 @@ from celeriac import Policy
 from celeriac.coordination.permits_sql import SqlPermitStore
 from celeriac.errors import CoordinationUnavailable
 from celeriac.plan import SharedLimit
-from celeriac.publish.admission import Delivery
+from celeriac.publish.admission import Publication
 from servers.failing import failing
 from servers.inline_shop import Shop
 from servers.messages import take_all
@@ -60,7 +60,7 @@ def test_a_killed_sender_does_not_block_its_key(shop: Shop) -> None:
         setattr(owner, step, lambda *_: os.kill(os.getpid(), signal.SIGKILL))
         shop.a.delay(f"killed at {step}", key=step)
 
-    for owner, step in ((Delivery, "publish"), (SqlPermitStore, "confirm_reservations")):
+    for owner, step in ((Publication, "publish"), (SqlPermitStore, "confirm_reservations")):
         sender = multiprocessing.get_context("fork").Process(target=send_until, args=(owner, step))
         sender.start()
         sender.join()

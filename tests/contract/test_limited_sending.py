@@ -16,8 +16,8 @@ from redis import Redis
 
 from celeriac import NotSent, Policy, Queue, send_many
 from celeriac.errors import BrokerUnavailable, QueueFull
+from celeriac.flow.interventions.overrides import PauseAndOverrideStore
 from celeriac.flow.messages import decode_stored_message, encode_stored_message
-from celeriac.flow.overrides import PauseAndOverrideStore
 from celeriac.message import TaskMessage, wire
 from celeriac.plan import Sending, SharedLimit, Spool
 from celeriac.publish import publisher
@@ -132,7 +132,7 @@ def test_one_release_frees_several_permits_of_several_keys(make_shop: MakeShop) 
     shop = make_shop(Policy(key="key", concurrency=2))
     send_many([shop.a.s(f"{key}{number}", key=key) for number in range(7) for key in "xy"])
     for numbers in ("01", "23", "45", "6"):
-        with patch("celeriac.flow.releases.BUFFER", is_flushed_after_task=False) as buffer:
+        with patch("celeriac.flow.permits.releases.BUFFER", is_flushed_after_task=False) as buffer:
             ran = step(shop)
         assert sorted(ran, key=lambda name: name[0]) == [key + number for key in "xy" for number in numbers]
         (flush,) = buffer.defer_write.call_args.args

@@ -17,7 +17,7 @@ from redis import Redis
 from celeriac.app.pending import PendingTasks
 from celeriac.console.context import ConsoleContext
 from celeriac.control.broker import QueueReader, open_searchable_admin, queues, read_full_server
-from celeriac.control.chords import find_chords_with_lost_tasks
+from celeriac.control.listing.chords import find_chords_with_lost_tasks
 from celeriac.coordination import Coordination
 from celeriac.coordination.permits import ConcurrencyPermitRequest, ParkTaskRequest
 from celeriac.flow import get_flow_control

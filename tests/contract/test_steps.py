@@ -37,13 +37,13 @@ import celeriac
 from celeriac import Plan, Policy, Retry, Unique
 from celeriac.app.pending import PendingTasks
 from celeriac.control import cancelling
+from celeriac.control.explaining.why import explain
 from celeriac.control.letters import DeadLetterService
-from celeriac.control.why import explain
 from celeriac.deadletters.edit import CallEdit
 from celeriac.errors import CoordinationUnavailable, StepError
 from celeriac.flow import get_flow_control
 from celeriac.flow.context import FlowContext
-from celeriac.flow.overrides import PauseAndOverrideStore
+from celeriac.flow.interventions.overrides import PauseAndOverrideStore
 from celeriac.message import TaskMessage
 from celeriac.message.codec import republishable
 from celeriac.plan import Security

@@ -9,7 +9,7 @@ from typing import Any
 
 from celeriac import Plan, Policy, create_app
 from celeriac.flow import get_flow_control
-from celeriac.flow.pending import BlockedTaskStore
+from celeriac.flow.blocked.pending import BlockedTaskStore
 from celeriac.message import TaskMessage
 from celeriac.pending import TaskFilter
 from celeriac.tasks.policy import apply_policies_to_all_tasks

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from celeriac.app.factory import adopt, create_app
 from celeriac.app.loading import load_app
-from celeriac.flow.breaker_context import breaker
+from celeriac.flow.throttling.breaker_context import breaker
 from celeriac.runtime import add_hooks
 
 __all__ = ["add_hooks", "adopt", "breaker", "create_app", "load_app"]

@@ -35,8 +35,8 @@ from celeriac.deadletters import LetterPublisher
 from celeriac.errors import AppError, SecurityError
 from celeriac.events import emit
 from celeriac.flow import FlowControl
-from celeriac.flow.pauses import install_pause_watcher
-from celeriac.flow.sweep_step import install_sweeper
+from celeriac.flow.blocked.sweep_step import install_sweeper
+from celeriac.flow.interventions.pauses import install_pause_watcher
 from celeriac.message.validation import install_size_limited_decompressors
 from celeriac.observe import observe
 from celeriac.observe.task_events import enable_task_events

@@ -27,7 +27,7 @@ def audit_command(project: Project, who: str | None, limit: int, as_json: bool) 
     It lists replays, cancellations, purges and other changes made from the command line, the console or the Django
     admin.
     """
-    from celeriac.control.audit import read_audit_log
+    from celeriac.control.access.audit import read_audit_log
 
     lines = read_audit_log(project.plan, limit, who)
     if as_json:

@@ -114,7 +114,7 @@ def cancel_command(
 
 def _expand_task_id_prefixes(project: Project, task_ids: Sequence[str]) -> list[str]:
     """Replace each prefix of a UUID with the id of the one task that it matches, and remove duplicates."""
-    from celeriac.control.why import explain
+    from celeriac.control.explaining.why import explain
 
     full_ids = (
         explain(project.plan, project.app(), task_id).facts.get("task id", task_id)
@@ -223,7 +223,7 @@ def reschedule_command(
     This applies to a task that is waiting for a countdown, an ETA or a retry. Its message is replaced atomically, so it
     keeps its id, its chain and its callbacks. RabbitMQ and SQS do not support this.
     """
-    from celeriac.control.rescheduling import reschedule
+    from celeriac.control.actions.rescheduling import reschedule
     from celeriac.units import format_local_time
 
     change = call_edit_from_options(args_json, kwargs_json, values)

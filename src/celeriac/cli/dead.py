@@ -240,7 +240,7 @@ def replay_dead_letters(
     A resumable task continues after its last checkpoint, also after an edit, unless you pass --from-step or
     --from-start. `celeriac why` lists its steps.
     """
-    from celeriac.control.steps import choose_replay_start
+    from celeriac.control.actions.steps import choose_replay_start
     from celeriac.deadletters import CallEdit, parse_moves, parse_path_value_pairs
 
     is_edited = bool(as_task or renamed or removed or values)

@@ -32,7 +32,7 @@ def drain_command(project: Project, worker: str | None, within: str | None, fold
     and its exit code is 1 if the timeout expires first. Kubernetes runs it before stopping a pod. It does not affect
     workers of other hosts or containers. If `celeriac up` is running the workers, stop that command instead.
     """
-    from celeriac.control.drain import drain_local_workers
+    from celeriac.control.fleet.drain import drain_local_workers
 
     timeout = None
     if within is not None:
@@ -63,7 +63,7 @@ def _find_project_folder(project: Project) -> Path:
 
 def _require_no_supervisor(folder: Path) -> None:
     """Raise `AlreadyRunning` if `celeriac up` is running, because it would restart the drained workers."""
-    from celeriac.control.processes import is_supervisor_running
+    from celeriac.control.fleet.processes import is_supervisor_running
 
     if is_supervisor_running(folder / ".celeriac"):
         raise AlreadyRunning(

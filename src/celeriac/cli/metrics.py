@@ -39,8 +39,8 @@ def metrics_command(project: Project, address: str | None, counts_only: bool) ->
 
     from celeriac.app.pending.monitor import PendingTaskCounter
     from celeriac.control.broker import count_dead_letters, read_paused_queues
-    from celeriac.control.dead_parts import count_chords_with_dead_parts
-    from celeriac.control.work import BrokerQueueStateReader, RunnableAndRunningTaskCounter
+    from celeriac.control.fleet.work import BrokerQueueStateReader, RunnableAndRunningTaskCounter
+    from celeriac.control.listing.dead_parts import count_chords_with_dead_parts
     from celeriac.events import emit
     from celeriac.observe.logs import set_up_logs
     from celeriac.observe.metrics.counts import CounterFileDirectory, counter_files_folder
@@ -89,7 +89,7 @@ def make_spool_reader(plan: Plan) -> SpoolSource | None:
     """Return the reader for this host's spool, or None if the plan has no spool."""
     if plan.sending.spool is None:
         return None
-    from celeriac.control.spool import read_spool_report
+    from celeriac.control.storage.spool import read_spool_report
 
     return lambda: read_spool_report(plan)
 
@@ -98,14 +98,14 @@ def make_outbox_reader(project: Project, plan: Plan) -> OutboxSource | None:
     """Return the reader for the outbox, or None if the plan has no outbox."""
     if plan.outbox_url is None:
         return None
-    from celeriac.control.outbox import read_outbox_report
+    from celeriac.control.storage.outbox import read_outbox_report
 
     return lambda: read_outbox_report(plan, project.app)
 
 
 def read_schedule_states(project: Project) -> dict[str, ScheduleReading]:
     """Read the state of each schedule from the ledger."""
-    from celeriac.control.schedules import open_schedule_service
+    from celeriac.control.policies.schedules import open_schedule_service
     from celeriac.observe.metrics.sources import ScheduleReading
 
     with open_schedule_service(project.app(with_tasks=True)) as schedules:

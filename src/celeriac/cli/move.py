@@ -28,7 +28,7 @@ def move_command(project: Project, source: str | None, target: str, *, as_json: 
     If the coordination store changes too, the old workers run no limited tasks during the move. The command waits up
     to a minute for those that are running.
     """
-    from celeriac.control.moving import move_between_brokers
+    from celeriac.control.storage.moving import move_between_brokers
 
     plan = project.plan
     with progress_reporter("moving") as advance:
@@ -73,7 +73,7 @@ def rebuild_command(project: Project, queue: str, *, as_json: bool) -> None:
     RabbitMQ cannot change these in place. QUEUE is paused, its tasks move to a temporary queue, and it is deleted and
     declared again. Publishers and workers keep running. If the command is interrupted, run it again.
     """
-    from celeriac.control import rebuilding
+    from celeriac.control.storage import rebuilding
 
     def report_waiting_for_idle_queue(held: int) -> None:
         echo(f"waiting for workers to finish {format_count(held, 'task')} from this queue", err=True)

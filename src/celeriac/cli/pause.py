@@ -42,7 +42,7 @@ def pause_command(project: Project, what: Sequence[str], until: float | None, as
     sent. A task name may contain the wildcard *. A key is a value of the argument that a policy's limits count by.
     To pause a schedule, use celeriac schedule pause.
     """
-    from celeriac.control import pausing
+    from celeriac.control.policies import pausing
 
     changed = pausing.pause(project.plan, project.app, what, until)
     _print_pause_changes("paused", "paused already", what, changed, as_json=as_json)
@@ -54,7 +54,7 @@ def pause_command(project: Project, what: Sequence[str], until: float | None, as
 @pass_project
 def resume_command(project: Project, what: Sequence[str], as_json: bool) -> None:
     """Resume paused queues, tasks or keys."""
-    from celeriac.control import pausing
+    from celeriac.control.policies import pausing
 
     changed = pausing.resume(project.plan, project.app, what)
     _print_pause_changes("resumed", "not paused", what, changed, as_json=as_json)
@@ -85,7 +85,7 @@ def tell_command(project: Project, event: str, key: str, value: str | None, as_j
 
     Tasks that start waiting for it within the next 24 hours run immediately. A value is kept for 30 days.
     """
-    from celeriac.control.steps import parse_event_value, tell_event
+    from celeriac.control.actions.steps import parse_event_value, tell_event
 
     sent = tell_event(project.plan, project.app(), event, key, parse_event_value(value))
     if as_json:

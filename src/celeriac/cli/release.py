@@ -16,7 +16,7 @@ def release_command(project: Project) -> None:
     A version consists of the plan, the project's Python and SQL files, and the installed packages. If another host
     is running the command, this waits for it. Rendered Kubernetes pods run this before they start.
     """
-    from celeriac.control.releasing import run_release_command_once
+    from celeriac.control.fleet.releasing import run_release_command_once
 
     plan = project.plan
     has_run = run_release_command_once(plan)

@@ -241,7 +241,7 @@ def print_run_table(runs: Iterable[RunRecord]) -> None:
 
 def print_run_details(record: RunRecord) -> None:
     """Print one run with all its states."""
-    from celeriac.control.repeats import explain_repeats
+    from celeriac.control.explaining.repeats import explain_repeats
 
     description, outcome = record.run.description, record.outcome
     facts: dict[str, Any] = {
@@ -291,7 +291,7 @@ def _format_local_time_with_ms(at: float) -> str:
 
 
 def _print_steps(progress: Progress) -> None:
-    from celeriac.control.steps import step_rows
+    from celeriac.control.actions.steps import step_rows
 
     rows = step_rows(progress)
     echo("")
@@ -315,8 +315,8 @@ def why_command(project: Project, task_id: str, *, live: bool, as_json: bool) ->
     TASK_ID can be the first 6 or more characters of an id, or the id of a dead letter, a group, or an unfinished chord
     or chain. The exit code is 1 if nothing is known about it.
     """
-    from celeriac.control.progress import inspect_running_task
-    from celeriac.control.why import explain
+    from celeriac.control.explaining.progress import inspect_running_task
+    from celeriac.control.explaining.why import explain
 
     app = project.app()
     explanation = explain(project.plan, app, task_id)

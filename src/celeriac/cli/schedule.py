@@ -16,7 +16,7 @@ from celeriac.cli.output import echo, format_elapsed_seconds, json_option, print
 from celeriac.units import parse_future_time
 
 if TYPE_CHECKING:
-    from celeriac.control.schedules import ScheduleService
+    from celeriac.control.policies.schedules import ScheduleService
 
 
 _NAMES_ARGUMENT = click.argument("names", nargs=-1, metavar="[NAME]…", shell_complete=complete_schedule_names)
@@ -203,7 +203,7 @@ def resume_schedules(project: Project, names: Sequence[str], as_json: bool) -> N
 
 
 def _open_schedule_service(project: Project) -> AbstractContextManager[ScheduleService]:
-    from celeriac.control.schedules import open_schedule_service
+    from celeriac.control.policies.schedules import open_schedule_service
 
     return open_schedule_service(project.app(with_tasks=True))
 

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from celery import Celery
 
     from celeriac.cli.parameters import Parameter, TaskParameters
-    from celeriac.control.submitting import TaskCall
+    from celeriac.control.actions.submitting import TaskCall
     from celeriac.plan import Plan
 
 
@@ -128,7 +128,7 @@ def send_command(
     """
     from celeriac.cli.parameters import TaskParameters
     from celeriac.cli.send_file import print_calls, read_calls, send_calls
-    from celeriac.control.submitting import TaskCall
+    from celeriac.control.actions.submitting import TaskCall
 
     if source is None and any(file_options.values()):
         raise click.UsageError("--format, --as, --ignore, --encoding, --decimal and --start-line need --from")
@@ -218,7 +218,7 @@ def send_task(plan: Plan, app: Celery, call: TaskCall, *, unchecked: bool, wait:
     """
     from kombu.exceptions import OperationalError
 
-    from celeriac.control.submitting import submit
+    from celeriac.control.actions.submitting import submit
 
     task = call.task
     try:
@@ -243,7 +243,7 @@ def send_task(plan: Plan, app: Celery, call: TaskCall, *, unchecked: bool, wait:
 
 def require_registered_task(app: Celery, task: str) -> None:
     """Raise `CommandError` (UP-021) if the app has no task with this name."""
-    from celeriac.control.submitting import app_task_names
+    from celeriac.control.actions.submitting import app_task_names
     from celeriac.plan.report import closest_match
 
     if task in app.tasks:
@@ -346,7 +346,7 @@ def wait_for_dead_letter_id(project: Project, task_id: str) -> str | None:
 
 def print_timeout_explanation(project: Project, task_id: str, *, as_json: bool) -> int:
     """Print where a task is after waiting for it has timed out, and return the exit code."""
-    from celeriac.control.why import explain
+    from celeriac.control.explaining.why import explain
 
     explanation = explain(project.plan, project.app(), task_id)
     if as_json:

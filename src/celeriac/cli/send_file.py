@@ -11,7 +11,7 @@ from celeriac import redaction
 from celeriac.cli.call_files import CallFile, Record
 from celeriac.cli.output import echo, echo_unredacted, print_json, progress_reporter
 from celeriac.compat.sending import describe_argument_mismatch
-from celeriac.control.submitting import BATCH_SIZE, TaskCall, submit_many
+from celeriac.control.actions.submitting import BATCH_SIZE, TaskCall, submit_many
 from celeriac.errors import CeleriacError, CommandError, SuperviseError
 from celeriac.units import format_count
 

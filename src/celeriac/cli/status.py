@@ -22,11 +22,11 @@ from celeriac.errors import CeleriacError
 from celeriac.units import format_count
 
 if TYPE_CHECKING:
-    from celeriac.control.backlog import Backlog
     from celeriac.control.broker import QueueReport
-    from celeriac.control.outbox import OutboxReport
-    from celeriac.control.processes import SupervisorState
-    from celeriac.control.spool import SpoolReport
+    from celeriac.control.fleet.processes import SupervisorState
+    from celeriac.control.listing.backlog import Backlog
+    from celeriac.control.storage.outbox import OutboxReport
+    from celeriac.control.storage.spool import SpoolReport
     from celeriac.pending import PendingCounts
     from celeriac.plan import Plan
     from celeriac.transports.admin import ConsumerState
@@ -42,7 +42,9 @@ def status_command(project: Project, as_json: bool) -> None:
 
     A store that is unavailable is reported, and the other stores are still shown.
     """
-    from celeriac.control import broker, outbox, processes, spool
+    from celeriac.control import broker
+    from celeriac.control.fleet import processes
+    from celeriac.control.storage import outbox, spool
 
     plan = project.plan
     supervisor = processes.read_supervisor_state(plan)
@@ -180,7 +182,8 @@ def queues_command(project: Project, queue: str | None, as_json: bool, strict: b
 
     With QUEUE, show who fills that queue: its waiting tasks by name, key, tag and argument.
     """
-    from celeriac.control import backlog, broker
+    from celeriac.control import broker
+    from celeriac.control.listing import backlog
 
     plan = project.plan
     if queue is not None:
@@ -310,7 +313,7 @@ def limits_command(
     NAME is a table under [limits] or an entry under [tasks]. All workers apply an override within two seconds. It
     lasts until it is reset, or until the limit is changed in the plan.
     """
-    from celeriac.control import limits
+    from celeriac.control.policies import limits
 
     plan = project.plan
     is_changing = reset or concurrency is not None or rate is not None
@@ -358,7 +361,7 @@ def limits_command(
 @pass_project
 def breakers_command(project: Project, name: str | None, as_json: bool) -> None:
     """Show the circuit breakers of the plan, or close one."""
-    from celeriac.control import breakers
+    from celeriac.control.policies import breakers
 
     plan = project.plan
     if name is not None:
@@ -395,7 +398,7 @@ def breakers_command(project: Project, name: str | None, as_json: bool) -> None:
 @pass_project
 def spool_command(project: Project, send: bool, aside: bool, as_json: bool) -> None:
     """Show or publish the tasks that this host stored while the broker was unavailable."""
-    from celeriac.control import spool
+    from celeriac.control.storage import spool
 
     plan = project.plan
     sent = spool.flush_spool(plan, project.app(), aside=aside) if send else None
@@ -433,7 +436,7 @@ def describe_spool(report: SpoolReport) -> str:
 @pass_project
 def outbox_command(project: Project, send: bool, aside: bool, as_json: bool) -> None:
     """Show or publish the tasks that were committed with a database transaction."""
-    from celeriac.control import outbox
+    from celeriac.control.storage import outbox
 
     plan = project.plan
     sent = outbox.flush_outbox(plan, project.app(), aside=aside) if send else None

@@ -161,7 +161,7 @@ def restart_command(project: Project, pool: str | None, timeout: float, delay: f
     """
     import math
 
-    from celeriac.control.processes import read_supervisor_state
+    from celeriac.control.fleet.processes import read_supervisor_state
     from celeriac.supervise.restart import RestartRequest, RestartRequestAndStatusFiles
 
     if math.isnan(timeout + delay):

@@ -130,7 +130,7 @@ def purge_queues_once_per_deployment(plan: Plan, app: Celery) -> None:
     import logging
 
     from celeriac.control.cancelling import purge_queues_at_start
-    from celeriac.control.deployments import run_once_per_deployment
+    from celeriac.control.fleet.deployments import run_once_per_deployment
     from celeriac.events import emit
     from celeriac.observe.logs import HumanFormatter, JsonFormatter
 

@@ -50,15 +50,39 @@ MODULES = {
     "celeriac.stores.loops": "celeriac.system.loops",
     "celeriac.stores.pool_process": "celeriac.system.pool_process",
     "celeriac.stores.silence": "celeriac.system.silence",
-    "celeriac.tasks.after": "celeriac.flow.waiting",
+    "celeriac.tasks.after": "celeriac.flow.waits.waiting",
     "celeriac.tasks.hooks": "celeriac.hooks",
     "celeriac.tasks.retry": "celeriac.tasks.backoff",
     "celeriac.testing.bench": "celeriac.testing.harness",
     "celeriac.tutorial": "celeriac.onboarding.tutorial",
     "celeriac.wire": "celeriac.message.wire",
-    "celeriac.worker.delayed": "celeriac.control.rescheduling",
+    "celeriac.worker.delayed": "celeriac.control.actions.rescheduling",
     "celeriac.worker.renaming": "celeriac.tasks.former_names",
     "celeriac.worker.validation": "celeriac.message.validation",
+}
+
+#: The modules of each package that 0.3 had directly in its parent package.
+_GROUPED = {
+    "celeriac.control.access": "arguments audit privacy",
+    "celeriac.control.actions": "bulk operations rerunning rescheduling steps submitting",
+    "celeriac.control.explaining": (
+        "delay_reasons last_recorded output progress relatives repeats results tracebacks verdict why"
+    ),
+    "celeriac.control.fleet": "deployments drain processes releasing work worker_queries workers",
+    "celeriac.control.listing": "backlog chords dead_parts failures search workflows",
+    "celeriac.control.policies": "breakers limits pausing schedules",
+    "celeriac.control.storage": "moving outbox rebuilding spool",
+    "celeriac.flow.blocked": "export pending sweep_step sweeper",
+    "celeriac.flow.interventions": "overrides pauses revocations",
+    "celeriac.flow.merging": "batches claims unique",
+    "celeriac.flow.permits": "direct dispatcher held_permits leases legacy releases worker_limits",
+    "celeriac.flow.throttling": "breaker breaker_context charges costs ledger rates",
+    "celeriac.flow.waits": "dependencies mailboxes outcomes value_types values waiting",
+}
+MODULES |= {
+    f"{package.rpartition('.')[0]}.{module}": f"{package}.{module}"
+    for package, modules in _GROUPED.items()
+    for module in modules.split()
 }
 
 #: The current name for each old name of a module. "Class.old" is a member, and "module:name" is defined elsewhere.
@@ -135,7 +159,7 @@ NAMES = {
         "History.is_kept": "is_recording_enabled",
         "History.follow": "follow_run_updates",
     },
-    "celeriac.flow.waiting": {"dependency_headers": "celeriac.message.dependencies:dependency_headers"},
+    "celeriac.flow.waits.waiting": {"dependency_headers": "celeriac.message.dependencies:dependency_headers"},
     "celeriac.hooks": {
         "follow": "connect_hooks",
         "guarded": "call_hook_safely",

@@ -16,14 +16,14 @@ from celery import Celery
 from celeriac.compat.python import cached_property
 from celeriac.console.health import HealthMonitor
 from celeriac.console.trends import QueueDrainEstimator
+from celeriac.control.access.privacy import PrivacyRules
 from celeriac.control.acting import Actor
+from celeriac.control.actions.operations import BulkOperationService
 from celeriac.control.broker import QueueReader
 from celeriac.control.letters import DeadLetterService
-from celeriac.control.operations import BulkOperationService
-from celeriac.control.privacy import PrivacyRules
+from celeriac.control.listing.search import TaskSearch
+from celeriac.control.policies.schedules import ScheduleService
 from celeriac.control.runs import History
-from celeriac.control.schedules import ScheduleService
-from celeriac.control.search import TaskSearch
 from celeriac.errors import AppError, CeleriacError, ConsoleUnavailable
 from celeriac.pending.search_limits import limit_searches
 from celeriac.plan import Plan

@@ -8,19 +8,19 @@ import msgspec
 
 from celeriac.console.context import ConsoleContext, ReadResult
 from celeriac.console.health import WATCHED_INTERVAL_S
-from celeriac.control.breakers import BreakerReport
-from celeriac.control.breakers import list_breaker_reports as read_breakers
 from celeriac.control.broker import (
     QueueOverview,
     QueueReport,
     read_full_server,
 )
-from celeriac.control.failures import FailureGroup, group_failed_runs_by_error
+from celeriac.control.fleet.workers import live_workers
 from celeriac.control.letters import OPEN
-from celeriac.control.schedules import ScheduleReport
-from celeriac.control.workers import live_workers
+from celeriac.control.listing.failures import FailureGroup, group_failed_runs_by_error
+from celeriac.control.policies.breakers import BreakerReport
+from celeriac.control.policies.breakers import list_breaker_reports as read_breakers
+from celeriac.control.policies.schedules import ScheduleReport
 from celeriac.doctor import DoctorReport, run_rules
-from celeriac.flow.overrides import Pause, read_pauses_in_force
+from celeriac.flow.interventions.overrides import Pause, read_pauses_in_force
 from celeriac.pending import PendingCounts
 from celeriac.plan import check
 from celeriac.records import FailureSummary, LetterFilter

@@ -7,8 +7,8 @@ from typing import Literal
 
 import msgspec
 
-from celeriac.control.repeats import describe_interruption, explain_repeats
-from celeriac.control.steps import SUSPENSION_CAUSES
+from celeriac.control.actions.steps import SUSPENSION_CAUSES
+from celeriac.control.explaining.repeats import describe_interruption, explain_repeats
 from celeriac.records import Letter, RunEvent, RunRecord, without_blocked_starts
 from celeriac.units import format_elapsed_seconds
 

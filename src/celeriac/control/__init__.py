@@ -2,4 +2,6 @@
 
 Functions take the plan, and also the app if they publish a task or read a result. They return typed reports for
 both people and programs. If a store is unreachable, the error of the package that owns it propagates to the caller.
+
+The modules directly in this package have public names. Each subpackage is one subject, and is private.
 """

@@ -17,7 +17,7 @@ from celeriac.app.pending.broker import BrokerPendingStore
 from celeriac.app.pending.demand import read_paused_queues
 from celeriac.app.pending.siblings import create_app_without_tasks
 from celeriac.compat.python import cached_property
-from celeriac.control.worker_queries import (
+from celeriac.control.fleet.worker_queries import (
     UnreadableReplies,
     find_workers_without_celeriac,
     query_consumed_queues,
@@ -45,7 +45,7 @@ from celeriac.transports.settings import BrokerSettings, management_url_of
 if TYPE_CHECKING:
     from celery import Celery
 
-    from celeriac.flow.overrides import Pause
+    from celeriac.flow.interventions.overrides import Pause
 
 __all__ = [
     "NO_VIEW",

@@ -20,8 +20,8 @@ from celeriac.control.broker import (
     queue_reports_without_dead_letter_counts,
     unknown_queue_error,
 )
-from celeriac.control.results import read_backend_result
-from celeriac.control.worker_queries import open_remote_control, query_running_and_reserved_tasks
+from celeriac.control.explaining.results import read_backend_result
+from celeriac.control.fleet.worker_queries import open_remote_control, query_running_and_reserved_tasks
 from celeriac.errors import BrokerError, CoordinationError
 from celeriac.events import emit
 from celeriac.flow import get_flow_control

@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from celeriac.control.worker_queries import pool_of_worker
+from celeriac.control.fleet.worker_queries import pool_of_worker
 from celeriac.doctor.changes import LONG_RUN_S, ExplainedChange
 from celeriac.doctor.detector import Change
 from celeriac.doctor.error_kinds import CONTENTION, CRASH, STORAGE, classify_error

@@ -20,7 +20,7 @@ from typing import NamedTuple, TypeVar
 import msgspec
 from msgspec.structs import replace
 
-from celeriac.control.worker_queries import pool_of_worker
+from celeriac.control.fleet.worker_queries import pool_of_worker
 from celeriac.doctor.signals import (
     DROP,
     FAILURES,

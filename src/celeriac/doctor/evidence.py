@@ -14,11 +14,11 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from celeriac.control.audit import read_audit_log
-from celeriac.control.privacy import redact_audit_entry
-from celeriac.control.progress import inspect_running_task
-from celeriac.control.worker_queries import pool_of_worker
-from celeriac.control.workers import list_running_and_reserved_tasks
+from celeriac.control.access.audit import read_audit_log
+from celeriac.control.access.privacy import redact_audit_entry
+from celeriac.control.explaining.progress import inspect_running_task
+from celeriac.control.fleet.worker_queries import pool_of_worker
+from celeriac.control.fleet.workers import list_running_and_reserved_tasks
 from celeriac.doctor.error_kinds import classify_error, most_common_error
 from celeriac.doctor.finding import RuleDisabled, format_short_name_list, queues_of_pool
 from celeriac.doctor.incidents import Evidence, Incident

@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
-from celeriac.control.repeats import describe_interruption
+from celeriac.control.explaining.repeats import describe_interruption
 from celeriac.records import RunRecord
 
 

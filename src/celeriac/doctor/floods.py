@@ -11,8 +11,8 @@ from itertools import islice
 from typing import TYPE_CHECKING, Literal, NamedTuple
 
 from celeriac.app.pending import PendingTasks
-from celeriac.control.backlog import SCAN_MAX, Share, read_backlog
 from celeriac.control.broker import QueueReport
+from celeriac.control.listing.backlog import SCAN_MAX, Share, read_backlog
 from celeriac.deadletters import UnreadableTaskCall, decode_call
 from celeriac.doctor.calls import as_letter
 from celeriac.plan import Plan

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from celeriac.control.tracebacks import Frame, parse_traceback_frames
+from celeriac.control.explaining.tracebacks import Frame, parse_traceback_frames
 from celeriac.redaction import sanitize_line
 from celeriac.units import truncate
 

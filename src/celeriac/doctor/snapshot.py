@@ -11,17 +11,21 @@ from contextlib import closing, suppress
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 from celeriac.app.pending import PendingTasks
-from celeriac.control import breakers, broker, chords, dead_parts, outbox, processes, spool
-from celeriac.control.repeats import Repeat, find_unplanned_repeats
+from celeriac.control import broker
+from celeriac.control.explaining.repeats import Repeat, find_unplanned_repeats
+from celeriac.control.fleet import processes
+from celeriac.control.listing import chords, dead_parts
+from celeriac.control.policies import breakers
+from celeriac.control.policies.schedules import ScheduleReport, open_schedule_service
 from celeriac.control.runs import History
-from celeriac.control.schedules import ScheduleReport, open_schedule_service
+from celeriac.control.storage import outbox, spool
 from celeriac.coordination import LeaseTerm, open_document_reader, tables_exist
 from celeriac.doctor import changes, floods, host, servers, stalls, stuck, workers
 from celeriac.doctor.finding import RuleDisabled
 from celeriac.doctor.muting import read_mutes
 from celeriac.errors import CeleriacError
-from celeriac.flow.overrides import Pause, read_pauses_in_force
-from celeriac.flow.waiting import TELL_TASK
+from celeriac.flow.interventions.overrides import Pause, read_pauses_in_force
+from celeriac.flow.waits.waiting import TELL_TASK
 from celeriac.observe.heartbeat import heartbeats_folder
 from celeriac.pending import PendingCounts, PendingState, PendingTask, TaskFilter
 from celeriac.plan import Plan

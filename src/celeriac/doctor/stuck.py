@@ -14,11 +14,11 @@ from celery.states import ALL_STATES
 
 from celeriac.app.brokers import supports_remote_control
 from celeriac.app.pending import PendingTasks
-from celeriac.control.progress import inspect_running_task
+from celeriac.control.actions.steps import describe_position, read_checkpoints, seconds_without_checkpoint
+from celeriac.control.explaining.progress import inspect_running_task
+from celeriac.control.fleet.worker_queries import find_task_on_workers
+from celeriac.control.policies.schedules import ScheduleReport
 from celeriac.control.runs import History
-from celeriac.control.schedules import ScheduleReport
-from celeriac.control.steps import describe_position, read_checkpoints, seconds_without_checkpoint
-from celeriac.control.worker_queries import find_task_on_workers
 from celeriac.doctor.locations import Location, locate
 from celeriac.errors import CoordinationError
 from celeriac.observe.vitals import LongRun, Vitals

@@ -24,8 +24,8 @@ from celeriac.compat.worker import snapshot_request_set
 from celeriac.events import emit
 from celeriac.executors.executor_choice import executor_of_pool_class
 from celeriac.executors.interruptible import can_interrupt
-from celeriac.flow.held_permits import HeldPermit
-from celeriac.flow.leases import validity_s
+from celeriac.flow.permits.held_permits import HeldPermit
+from celeriac.flow.permits.leases import validity_s
 from celeriac.runtime import flow_of
 from celeriac.system.loops import BackgroundLoop
 from celeriac.system.running_tasks import RUNNING

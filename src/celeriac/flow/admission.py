@@ -21,23 +21,28 @@ from typing import TypeVar
 from celeriac.coordination.permits import ParkedMessage, Reservation
 from celeriac.errors import CeleriacError, CoordinationError, QueueFull
 from celeriac.events import emit
-from celeriac.flow.claims import DuplicateCallDecision, StoredDuplicate
 from celeriac.flow.context import FlowContext
-from celeriac.flow.dependencies import TaskDependencyTracker
-from celeriac.flow.dispatcher import RESERVATION, BlockedMessage, PermitDispatcher, ReadyAndBlockedMessages
 from celeriac.flow.key_names import PERMIT_KINDS, REASONS
+from celeriac.flow.merging.claims import DuplicateCallDecision, StoredDuplicate
+from celeriac.flow.merging.unique import UniqueTaskCoordinator
 from celeriac.flow.messages import (
     has_foreign_ticket,
     permit_ticket_of_task_id,
     ticket_of,
     with_deduplication_key,
 )
-from celeriac.flow.releases import PermitReleaser
+from celeriac.flow.permits.dispatcher import (
+    RESERVATION,
+    BlockedMessage,
+    PermitDispatcher,
+    ReadyAndBlockedMessages,
+)
+from celeriac.flow.permits.releases import PermitReleaser
+from celeriac.flow.permits.worker_limits import is_any_worker_sweeping_store
 from celeriac.flow.store_timeout import StoreTimeoutRunner
-from celeriac.flow.unique import UniqueTaskCoordinator
-from celeriac.flow.worker_limits import is_any_worker_sweeping_store
+from celeriac.flow.waits.dependencies import TaskDependencyTracker
 from celeriac.message import TaskMessage
-from celeriac.publish.admission import ATTEMPTS_PER_DEADLINE, CallMerged, Delivery, HeldCall
+from celeriac.publish.admission import ATTEMPTS_PER_DEADLINE, CallMerged, HeldCall, Publication
 from celeriac.publish.batching import body_bytes
 from celeriac.stores import REDIS_SCHEMES
 from celeriac.system.deadlines import allow_for_size
@@ -170,51 +175,51 @@ class FlowAdmission:
             self._next_blocked_check = time.monotonic() + pause_s
         return not queues.isdisjoint(self._queues_with_blocked)
 
-    def admit(self, messages: Sequence[TaskMessage], delivery: Delivery) -> None:
+    def admit(self, messages: Sequence[TaskMessage], publication: Publication) -> None:
         """Publish the messages that have their permits, park the others, and store held duplicates in their claims."""
         held = [message for message in messages if message.held_call is not None]
         if not (held or self._is_store_visible_to_workers(messages)):
-            delivery.publish(messages)
+            publication.publish(messages)
             return
         try:
-            self._route([message for message in messages if message.held_call is None], delivery)
+            self._route([message for message in messages if message.held_call is None], publication)
             for message in held:
-                self._hold(message, delivery)
+                self._hold(message, publication)
         except Exception as error:
-            self._confirm_claims(delivery)
-            unsent = delivery.unsent(messages)
-            self.release(unsent, delivery.give_up_at)
-            if (partly_sent := delivery.partial_error(error, unsent)) is not None:
+            self._confirm_claims(publication)
+            unsent = publication.unsent(messages)
+            self.release(unsent, publication.give_up_at)
+            if (partly_sent := publication.partial_error(error, unsent)) is not None:
                 raise partly_sent from error
             raise
 
-    def _route(self, messages: Sequence[TaskMessage], delivery: Delivery) -> None:
-        routing = self._reserve(self._fit_queues(messages, delivery), delivery)
+    def _route(self, messages: Sequence[TaskMessage], publication: Publication) -> None:
+        routing = self._reserve(self._fit_queues(messages, publication), publication)
         try:
-            delivery.publish(routing.ready)
+            publication.publish(routing.ready)
         finally:
-            self._confirm_stored(routing, routing.ready, delivery)
+            self._confirm_stored(routing, routing.ready, publication)
         self._queues_with_blocked.update(item.queue for item in routing.ready if item.gate is not None)
         if routing.blocked:
             try:
-                self._park(routing, delivery)
+                self._park(routing, publication)
             finally:
-                self._confirm_stored(routing, [message for message, _ in routing.blocked], delivery)
-        self._confirm_claims(delivery)
+                self._confirm_stored(routing, [message for message, _ in routing.blocked], publication)
+        self._confirm_claims(publication)
 
     def _confirm_stored(
-        self, routing: ReadyAndBlockedMessages, messages: Sequence[TaskMessage], delivery: Delivery
+        self, routing: ReadyAndBlockedMessages, messages: Sequence[TaskMessage], publication: Publication
     ) -> None:
         """Confirm the provisional reservations of those messages that were published, parked or spooled."""
         if not routing.provisional:
             return
         stored = Counter(item.id for item in messages) - Counter(
-            item.id for item in delivery.unsent(messages)
+            item.id for item in publication.unsent(messages)
         )
         if reservations := [item for task_id in stored for item in routing.provisional.pop(task_id, ())]:
             confirm = partial(self._confirm_reservations, reservations)
             try:
-                self._run_before_publishing(confirm, delivery.give_up_at, len(reservations))
+                self._run_before_publishing(confirm, publication.give_up_at, len(reservations))
             except CoordinationError as error:
                 emit("flow", "limit.blind", task=messages[0].name, error=error.message)
                 self._releaser.retry_later(confirm)
@@ -222,10 +227,10 @@ class FlowAdmission:
     def _confirm_reservations(self, reservations: Sequence[Reservation]) -> None:
         self._context.permits.confirm_reservations(reservations, RESERVATION)
 
-    def _reserve(self, messages: Sequence[TaskMessage], delivery: Delivery) -> ReadyAndBlockedMessages:
+    def _reserve(self, messages: Sequence[TaskMessage], publication: Publication) -> ReadyAndBlockedMessages:
         def reserve_in_store() -> ReadyAndBlockedMessages:
             self._dependencies.register_awaited_tasks(copies)
-            left_s = max(delivery.give_up_at - time.monotonic(), 0.0) + _CONFIRM_MARGIN_S
+            left_s = max(publication.give_up_at - time.monotonic(), 0.0) + _CONFIRM_MARGIN_S
             return self._dispatcher.reserve_permits_and_route(
                 copies, full=full, uses_gates=True, confirm_within=min(timedelta(seconds=left_s), RESERVATION)
             )
@@ -237,23 +242,23 @@ class FlowAdmission:
         full = self._full_limits if time.monotonic() < self._full_until else ()
         was_skipping = self._runner.is_skipping
         try:
-            routing = self._run_before_publishing(reserve_in_store, delivery.give_up_at, len(messages))
+            routing = self._run_before_publishing(reserve_in_store, publication.give_up_at, len(messages))
         except CoordinationError as error:
             _report_outage(messages, error)
-            self._publish_without_reservations(messages, delivery, is_in_doubt=not was_skipping)
+            self._publish_without_reservations(messages, publication, is_in_doubt=not was_skipping)
             return ReadyAndBlockedMessages()
         for message, copy in zip(messages, copies, strict=True):
             message.headers.update(copy.headers)
         return routing
 
     def _publish_without_reservations(
-        self, messages: Sequence[TaskMessage], delivery: Delivery, *, is_in_doubt: bool
+        self, messages: Sequence[TaskMessage], publication: Publication, *, is_in_doubt: bool
     ) -> None:
         try:
-            delivery.publish(messages)
+            publication.publish(messages)
         except Exception:
             # Perhaps only the store's reply was lost. No worker will use those reservations, so `release` cancels them.
-            for message in delivery.unsent(messages) if is_in_doubt else ():
+            for message in publication.unsent(messages) if is_in_doubt else ():
                 self._dispatcher.assume_reserved(message)
             raise
         # If the store has made reservations, these tasks keep their turn.
@@ -265,7 +270,7 @@ class FlowAdmission:
         ]:
             self._releaser.settle_later(partial(self._confirm_reservations, reservations))
 
-    def _park(self, routing: ReadyAndBlockedMessages, delivery: Delivery) -> None:
+    def _park(self, routing: ReadyAndBlockedMessages, publication: Publication) -> None:
         messages = [message for message, _ in routing.blocked]
         blocked = [item._replace(message=with_deduplication_key(item.message)) for item in routing.blocked]
         is_new = not any(message.is_repeat for message in messages)
@@ -274,27 +279,27 @@ class FlowAdmission:
         was_skipping = self._runner.is_skipping
         try:
             with allow_for_size(body_bytes(messages)):
-                handoffs = self._run_before_publishing(park, delivery.give_up_at, len(blocked))
+                handoffs = self._run_before_publishing(park, publication.give_up_at, len(blocked))
         except CoordinationError as error:
             _report_outage(messages, error)
             if was_skipping or "maxmemory" in error.message:
-                delivery.publish(messages)
+                publication.publish(messages)
             else:
                 # The store may have them after all. With the same keys, the broker accepts only one copy.
-                delivery.publish([message for message, _ in blocked], in_doubt=True)
+                publication.publish([message for message, _ in blocked], in_doubt=True)
             return
-        delivery.accept(messages)
+        publication.accept(messages)
         self._queues_with_blocked.update(message.queue for message in messages)
         self._remember_full_limits(blocked, handoffs)
         # Parking at a concurrency limit releases nothing further.
         if any(limit.kind not in PERMIT_KINDS for _, limit in blocked):
             with suppress(CoordinationError):  # The sweeper repeats this.
                 release = partial(self._dispatcher.release_after_parking, blocked)
-                handoffs += self._run(release, delivery.give_up_at, len(blocked))
+                handoffs += self._run(release, publication.give_up_at, len(blocked))
         if handoffs:
             with suppress(CoordinationError):  # The sweeper completes them.
                 publish = partial(self._dispatcher.publish_released_tasks, handoffs)
-                self._run(publish, delivery.give_up_at, len(handoffs))
+                self._run(publish, publication.give_up_at, len(handoffs))
 
     def _remember_full_limits(
         self, parked: Sequence[BlockedMessage], handoffs: Sequence[ParkedMessage]
@@ -305,25 +310,27 @@ class FlowAdmission:
         self._full_limits.update(item.limit.name for item in parked)
         self._full_limits.difference_update(item.limit for item in handoffs)
 
-    def _hold(self, message: TaskMessage, delivery: Delivery) -> None:
+    def _hold(self, message: TaskMessage, publication: Publication) -> None:
         """Store a duplicate call in its claim. If that fails, the call leaves the task whose id it was given."""
         while message.merge == "held":
             store = partial(self._unique.store_duplicate_call_in_claim, message.copy())
             try:
                 with allow_for_size(len(message.body)):
-                    stored = self._run_before_publishing(store, delivery.give_up_at)
+                    stored = self._run_before_publishing(store, publication.give_up_at)
             except CoordinationError as error:
                 _report_outage([message], error)
-                with delivery.doubting(message):
-                    self._claim_again(message, delivery.give_up_at, may_merge=False)
-                delivery.publish([message], in_doubt=True)
-                delivery.take_accepted()  # It has no claim to confirm.
+                with publication.doubting(message):
+                    self._claim_again(message, publication.give_up_at, may_merge=False)
+                publication.publish([message], in_doubt=True)
+                publication.take_accepted()  # It has no claim to confirm.
                 return
             if stored is not None:
-                self._accept_stored_duplicate(message, stored, delivery)
+                self._accept_stored_duplicate(message, stored, publication)
                 return
-            self._claim_again(message, delivery.give_up_at, may_merge=time.monotonic() < delivery.give_up_at)
-        self._route([message], delivery)
+            self._claim_again(
+                message, publication.give_up_at, may_merge=time.monotonic() < publication.give_up_at
+            )
+        self._route([message], publication)
 
     def _claim_again(self, message: TaskMessage, give_up_at: float, *, may_merge: bool) -> None:
         call: HeldCall = message.held_call
@@ -335,32 +342,32 @@ class FlowAdmission:
             self._claim_again(message, give_up_at, may_merge=False)
 
     def _accept_stored_duplicate(
-        self, message: TaskMessage, stored: StoredDuplicate, delivery: Delivery
+        self, message: TaskMessage, stored: StoredDuplicate, publication: Publication
     ) -> None:
-        delivery.accept([message])
-        delivery.take_accepted()  # Only a message that has been published is confirmed.
+        publication.accept([message])
+        publication.take_accepted()  # Only a message that has been published is confirmed.
         self._queues_with_blocked.add(message.queue)
         if stored.needs_marker:
             announce = partial(self._unique.announce_stored_duplicate, message, stored)
             try:
                 with allow_for_size(len(message.body)):
-                    self._run(announce, delivery.give_up_at, 1)
+                    self._run(announce, publication.give_up_at, 1)
             except Exception as error:  # The broker may be involved too. The call is safe in its claim.
                 emit("flow", "limit.unsent", task_id=message.id, limit=message.claim, error=str(error))
 
-    def _confirm_claims(self, delivery: Delivery) -> None:
+    def _confirm_claims(self, publication: Publication) -> None:
         def confirm_in_store() -> None:
             for message in unique:
                 self._unique.confirm_published(message)
 
-        unique = [message for message in delivery.take_accepted() if message.identity is not None]
+        unique = [message for message in publication.take_accepted() if message.identity is not None]
         if unique:
             try:
-                self._run(confirm_in_store, delivery.give_up_at, len(unique))
+                self._run(confirm_in_store, publication.give_up_at, len(unique))
             except CoordinationError as error:
                 emit("flow", "limit.blind", task=unique[0].name, error=error.message)
 
-    def _fit_queues(self, messages: Sequence[TaskMessage], delivery: Delivery) -> Sequence[TaskMessage]:
+    def _fit_queues(self, messages: Sequence[TaskMessage], publication: Publication) -> Sequence[TaskMessage]:
         """Count blocked tasks against their queue's `max_length`. Return the messages that were not spooled."""
         counts = Counter(
             item.queue for item in messages if item.queue in self.bounded_queues and _is_new(item)
@@ -368,7 +375,7 @@ class FlowAdmission:
         for name, count in counts.items():
             queue = self._context.plan.queues[name]
             max_length = queue.max_length or 0
-            give_up_at = min(delivery.give_up_at, time.monotonic() + self._deadline_s)
+            give_up_at = min(publication.give_up_at, time.monotonic() + self._deadline_s)
             while (length := self._count_tasks(name, give_up_at)) + count > max_length:
                 if queue.when_full == "block" and time.monotonic() < give_up_at:
                     time.sleep(_FULL_POLL_S)
@@ -380,7 +387,7 @@ class FlowAdmission:
                     queue=name,
                     fix="send again later, raise the tasks' limits, or raise max_length",
                 )
-                messages = delivery.handle_full_queue(full, messages)
+                messages = publication.handle_full_queue(full, messages)
                 break
         return messages
 

@@ -17,9 +17,9 @@ from celeriac.coordination import Coordination, open_coordination
 from celeriac.coordination.clock import StoreClock
 from celeriac.coordination.permits import PermitStore
 from celeriac.flow.identity import CustomHeaderFingerprinter
+from celeriac.flow.interventions.overrides import PauseAndOverrideCache
 from celeriac.flow.key_names import StoreKeyNames
 from celeriac.flow.late_requests import LateRequests
-from celeriac.flow.overrides import PauseAndOverrideCache
 from celeriac.message import TaskMessage
 from celeriac.plan import Plan, Policy, policy_for
 from celeriac.plan.brokers import capabilities_of

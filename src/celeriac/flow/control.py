@@ -14,22 +14,22 @@ from celeriac.coordination import Coordination, tables_exist
 from celeriac.coordination.permits import UNLIMITED
 from celeriac.errors import CeleriacError, NotNow
 from celeriac.flow.admission import FlowAdmission
-from celeriac.flow.batches import BatchCollector
-from celeriac.flow.breaker import SharedBreaker, import_failure_classes
+from celeriac.flow.blocked.sweeper import BlockedTaskSweeper
 from celeriac.flow.context import FlowContext
-from celeriac.flow.dependencies import TaskDependencyTracker
-from celeriac.flow.dispatcher import PermitDispatcher
 from celeriac.flow.execution import TaskRunLimitEnforcer
 from celeriac.flow.identity import is_unique_or_debounced, policy_has_flow_control
 from celeriac.flow.key_names import RATE_KINDS
-from celeriac.flow.ledger import SharedLedger
+from celeriac.flow.merging.batches import BatchCollector
+from celeriac.flow.merging.unique import UniqueTaskCoordinator
 from celeriac.flow.messages import decode_stored_message, permit_ticket_of_task_id
-from celeriac.flow.outcomes import TaskOutcomeRecorder
-from celeriac.flow.rates import SharedRateLimiter
-from celeriac.flow.releases import PermitReleaser
+from celeriac.flow.permits.dispatcher import PermitDispatcher
+from celeriac.flow.permits.releases import PermitReleaser
 from celeriac.flow.rules import TaskLimitResolver
-from celeriac.flow.sweeper import BlockedTaskSweeper
-from celeriac.flow.unique import UniqueTaskCoordinator
+from celeriac.flow.throttling.breaker import SharedBreaker, import_failure_classes
+from celeriac.flow.throttling.ledger import SharedLedger
+from celeriac.flow.throttling.rates import SharedRateLimiter
+from celeriac.flow.waits.dependencies import TaskDependencyTracker
+from celeriac.flow.waits.outcomes import TaskOutcomeRecorder
 from celeriac.message import TaskMessage
 from celeriac.plan import Breaker, Plan, Policy
 from celeriac.runtime import runtime_of

@@ -14,25 +14,25 @@ from celery.exceptions import Ignore
 from celeriac.coordination.permits import ConcurrencyPermitRequest, Permit
 from celeriac.errors import CoordinationError, NotNow, Unmet
 from celeriac.events import emit
-from celeriac.flow.charges import LIMITED_RUN, Charge, LimitedRun, LimitPauses, paused_error
 from celeriac.flow.context import FlowContext
-from celeriac.flow.dependencies import (
+from celeriac.flow.exceptions import OUTAGE_WAIT, Blocked, Superseded, Suspension
+from celeriac.flow.key_names import REASONS, PermitQueueSpec, digest_if_too_long
+from celeriac.flow.merging.unique import UniqueTaskCoordinator, duplicate_rule_from_policy
+from celeriac.flow.messages import (
+    ticket_of,
+)
+from celeriac.flow.permits.dispatcher import reservation_ttl
+from celeriac.flow.permits.leases import HeldPermitLeases, new_run_id
+from celeriac.flow.permits.releases import PermitReleaser
+from celeriac.flow.rules import TaskLimitResolver
+from celeriac.flow.throttling.charges import LIMITED_RUN, Charge, LimitedRun, LimitPauses, paused_error
+from celeriac.flow.throttling.ledger import Applicant, SharedLedger
+from celeriac.flow.throttling.rates import SharedRateLimiter, deferral_error, outage_error
+from celeriac.flow.waits.dependencies import (
     TaskDependencyTracker,
     describe_dependency,
     parse_dependency_header_item,
 )
-from celeriac.flow.dispatcher import reservation_ttl
-from celeriac.flow.exceptions import OUTAGE_WAIT, Blocked, Superseded, Suspension
-from celeriac.flow.key_names import REASONS, PermitQueueSpec, digest_if_too_long
-from celeriac.flow.leases import HeldPermitLeases, new_run_id
-from celeriac.flow.ledger import Applicant, SharedLedger
-from celeriac.flow.messages import (
-    ticket_of,
-)
-from celeriac.flow.rates import SharedRateLimiter, deferral_error, outage_error
-from celeriac.flow.releases import PermitReleaser
-from celeriac.flow.rules import TaskLimitResolver
-from celeriac.flow.unique import UniqueTaskCoordinator, duplicate_rule_from_policy
 from celeriac.message import TaskMessage
 from celeriac.plan import Breaker, Policy
 

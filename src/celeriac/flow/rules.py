@@ -8,8 +8,8 @@ from functools import lru_cache
 from celeriac.errors import FlowError
 from celeriac.flow.context import FlowContext
 from celeriac.flow.key_names import PermitQueueSpec
-from celeriac.flow.ledger import LINE_LENGTH, SharedLedger
-from celeriac.flow.rates import SharedRateLimiter
+from celeriac.flow.throttling.ledger import LINE_LENGTH, SharedLedger
+from celeriac.flow.throttling.rates import SharedRateLimiter
 from celeriac.message import TaskMessage
 from celeriac.plan import Policy, matching_task_pattern
 

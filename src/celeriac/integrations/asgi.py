@@ -30,7 +30,7 @@ from celery.result import AsyncResult
 from kombu.exceptions import OperationalError
 
 from celeriac.app.brokers import prove_sending, supports_remote_control
-from celeriac.control.worker_queries import live_local_worker_heartbeats
+from celeriac.control.fleet.worker_queries import live_local_worker_heartbeats
 from celeriac.errors import CeleriacError, IntegrationError
 from celeriac.events import emit
 from celeriac.integrations.sse import HEADERS, EventStream

@@ -95,14 +95,14 @@ class Admission(Protocol):
     def has_blocked_tasks(self, messages: Sequence[TaskMessage], give_up_at: float) -> bool:
         """Return whether the messages' bounded queue has blocked tasks. If so, even plain ones must be admitted."""
 
-    def admit(self, messages: Sequence[TaskMessage], delivery: Delivery) -> None:
+    def admit(self, messages: Sequence[TaskMessage], publication: Publication) -> None:
         """Publish the messages that may run, and store the others. After an error, nothing unsent is left behind."""
 
     def release(self, messages: Sequence[TaskMessage], give_up_at: float) -> None:
         """Undo `claim` for calls that will not be sent."""
 
 
-class Delivery:
+class Publication:
     """Publishes the messages of one send, and tracks which of them the broker, the spool or the store has accepted.
 
     Args:

@@ -25,7 +25,7 @@ from celeriac.message import TaskMessage, wire
 from celeriac.message.codec import ForwardedBody
 from celeriac.payloads import payload_store_of
 from celeriac.plan.brokers import connection_capabilities
-from celeriac.publish.admission import ATTEMPTS_PER_DEADLINE, Admission, CallMerged, Delivery, HeldCall
+from celeriac.publish.admission import ATTEMPTS_PER_DEADLINE, Admission, CallMerged, HeldCall, Publication
 from celeriac.publish.batching import OnPublished, body_bytes, publish_batch, split_into_batches
 from celeriac.publish.continuations import Continuation, find_continued_request
 from celeriac.publish.fallback import (
@@ -298,18 +298,18 @@ class Publisher(ValidatingProducer):
             if any(message.key is not None for message in messages) or (
                 admission.bounded_queues and admission.has_blocked_tasks(messages, give_up_at)
             ):
-                admission.admit(messages, self._delivery(len(messages), retry, policy, give_up_at))
+                admission.admit(messages, self._publication(len(messages), retry, policy, give_up_at))
                 return
         batches = [messages] if is_one_batch and messages else split_into_batches(messages)
         self.publish_batches_with_retries(batches, retry, policy, give_up_at)
 
-    def _delivery(self, count: int, retry: bool, policy: dict[str, Any], give_up_at: float) -> Delivery:
+    def _publication(self, count: int, retry: bool, policy: dict[str, Any], give_up_at: float) -> Publication:
         def publish(messages: Sequence[TaskMessage], in_doubt: bool) -> None:
             ends_at = min(give_up_at, time.monotonic() + self.deadline_s)
             self.publish_batches_with_retries(split_into_batches(messages), retry, policy, ends_at, in_doubt)
 
         give_up_at += self.deadline_s * (count // 100)
-        return Delivery(publish, self.fallback, give_up_at)
+        return Publication(publish, self.fallback, give_up_at)
 
     @contextmanager
     def collect_batch(self, policy: dict[str, Any] | None = None) -> Iterator[None]:

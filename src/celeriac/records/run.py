@@ -70,7 +70,8 @@ class EventDetail(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True,
         memory_bytes: The peak memory that a fresh process needs for the attempt.
         retained_bytes: How much larger its process was afterwards. It can be negative.
         call: The exact call that a worker received, in the format of `celeriac.history.calls`.
-        cause: Why a started task went back to its queue, as "KIND" or "KIND:DETAIL". See `celeriac.control.repeats`.
+        cause: Why a started task went back to its queue, as "KIND" or "KIND:DETAIL".
+            See `celeriac.control.explaining.repeats`.
         crashes: How many earlier deliveries of a received message ended without an outcome.
         draining: The event is no receipt. It marks the next start as an attempt during which its worker shut down.
         retried_on: The class of the exception that caused a retry.

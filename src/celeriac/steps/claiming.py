@@ -24,7 +24,7 @@ from celeriac.steps.journal import START, Attempt, Entry, Head, JournalStore, Sl
 Verdict = Literal["run", "replay", "resend", "outdated", "cancelled", "missing"]
 
 
-class Delivery(NamedTuple):
+class DeliveredCall(NamedTuple):
     """A delivered message.
 
     Attributes:
@@ -68,7 +68,7 @@ class Claim(NamedTuple):
     finished: list[Entry]
 
 
-def find_journal(slots: list[Slot], delivery: Delivery) -> Slot | None:
+def find_journal(slots: list[Slot], delivery: DeliveredCall) -> Slot | None:
     """Return the slot with the journal of a message. If several match, the latest with its arguments is chosen."""
     matching = [
         ((slot.head.fingerprint in delivery.fingerprints, slot.head.started_at), slot)
@@ -78,7 +78,7 @@ def find_journal(slots: list[Slot], delivery: Delivery) -> Slot | None:
     return max(matching, key=lambda pair: pair[0])[1] if matching else None
 
 
-def claim(store: JournalStore, delivery: Delivery, owner: str) -> Claim:
+def claim(store: JournalStore, delivery: DeliveredCall, owner: str) -> Claim:
     """Claim a message's journal for the run `owner`, or start one. After an error, it can be called again."""
     while True:
         slots = store.slots(delivery.message.id)
@@ -95,7 +95,7 @@ def claim(store: JournalStore, delivery: Delivery, owner: str) -> Claim:
             return claimed
 
 
-def _start(store: JournalStore, slots: list[Slot], delivery: Delivery, owner: str) -> Claim | None:
+def _start(store: JournalStore, slots: list[Slot], delivery: DeliveredCall, owner: str) -> Claim | None:
     message, now = delivery.message, store.now()
     named = message.resume.journal if message.resume else None
     if named is not None and message.rewind != START:
@@ -135,7 +135,7 @@ def _start(store: JournalStore, slots: list[Slot], delivery: Delivery, owner: st
     return Claim("run", written, [])
 
 
-def _continue(store: JournalStore, slot: Slot, delivery: Delivery, owner: str) -> Claim | None:
+def _continue(store: JournalStore, slot: Slot, delivery: DeliveredCall, owner: str) -> Claim | None:
     head, attempt = slot.head, Attempt.of(delivery.message)
     assert head is not None
     is_new_replay = attempt.generation > head.attempt.generation

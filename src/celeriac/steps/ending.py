@@ -12,12 +12,12 @@ from celeriac.coordination import ABSENT, tables_exist
 from celeriac.errors import CoordinationError
 from celeriac.events import emit
 from celeriac.flow import FlowControl
+from celeriac.flow.blocked.export import is_same_store
 from celeriac.flow.context import FlowContext
-from celeriac.flow.export import is_same_store
 from celeriac.flow.identity import short_sha256_digest
-from celeriac.flow.mailboxes import Mailboxes
+from celeriac.flow.waits.mailboxes import Mailboxes
 from celeriac.message import TaskMessage
-from celeriac.steps.claiming import Delivery, find_journal
+from celeriac.steps.claiming import DeliveredCall, find_journal
 from celeriac.steps.journal import Attempt, Head, JournalStore, Slot
 from celeriac.steps.progress import progress_of
 
@@ -29,7 +29,7 @@ def journal_of(flow: FlowControl, message: TaskMessage) -> Slot | None:
     if not flow.coordination_store_exists():
         return None
     slots = [slot for slot in JournalStore(flow.context).slots(message.id) if _is_live(slot.head)]
-    return find_journal(slots, Delivery(message, is_redelivered=True))
+    return find_journal(slots, DeliveredCall(message, is_redelivered=True))
 
 
 def has_started(flow: FlowControl, message: TaskMessage) -> bool:
@@ -69,7 +69,7 @@ def delete_checkpoints_of_letters(context: FlowContext, messages: Sequence[TaskM
     store = JournalStore(context)
     for message, slots in zip(messages, store.slots_of_each([item.id for item in messages]), strict=True):
         slot = find_journal(
-            [item for item in slots if _is_live(item.head)], Delivery(message, is_redelivered=True)
+            [item for item in slots if _is_live(item.head)], DeliveredCall(message, is_redelivered=True)
         )
         if slot is not None and slot.head is not None and slot.head.attempt <= Attempt.of(message):
             store.delete(slot)

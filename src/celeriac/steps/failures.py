@@ -11,8 +11,8 @@ from types import SimpleNamespace
 from typing import Any
 
 from celeriac.errors import StepError
-from celeriac.flow.value_types import find_class, reference_to, subclasses_named
-from celeriac.flow.values import StoredValue, ValueCodec
+from celeriac.flow.waits.value_types import find_class, reference_to, subclasses_named
+from celeriac.flow.waits.values import StoredValue, ValueCodec
 
 _HANDLED = "celeriac_is_handled"
 _MAX_TEXT_CHARS = 10_000

@@ -16,7 +16,7 @@ from dataclasses import dataclass
 
 from msgspec.structs import replace
 
-from celeriac.flow.values import ValueCodec
+from celeriac.flow.waits.values import ValueCodec
 from celeriac.steps.failures import encode_failure, mark_as_handled, rebuild_failure, related_errors
 from celeriac.steps.journal import Entry
 from celeriac.steps.stored import ClaimedJournal

@@ -20,7 +20,7 @@ from msgspec.structs import replace
 from celeriac.coordination import ABSENT, ConditionalWrite, Coordination, VersionedValue
 from celeriac.flow.context import FlowContext
 from celeriac.flow.key_names import digest_if_too_long
-from celeriac.flow.values import StoredValue
+from celeriac.flow.waits.values import StoredValue
 from celeriac.message import TaskMessage
 
 #: In place of a step's name: the start of the task.

@@ -18,7 +18,7 @@ from celeriac.errors import CoordinationUnavailable, NotNow, StepError
 from celeriac.events import emit
 from celeriac.flow import FlowControl
 from celeriac.flow.exceptions import OUTAGE_WAIT, Blocked, Cancelled, Suspension
-from celeriac.flow.values import ValueCodec
+from celeriac.flow.waits.values import ValueCodec
 from celeriac.protocols import BoundTask
 from celeriac.steps.handling import FailureLedger
 from celeriac.steps.interruptions import (

@@ -14,10 +14,10 @@ from celeriac.errors import CoordinationError, NotNow, StepError
 from celeriac.events import emit
 from celeriac.flow import FlowControl
 from celeriac.flow.exceptions import Cancelled, Superseded, Suspension
-from celeriac.flow.values import ValueCodec
+from celeriac.flow.waits.values import ValueCodec
 from celeriac.message import TaskMessage, wire
 from celeriac.plan.brokers import BrokerCapabilities, capabilities_of
-from celeriac.steps.claiming import Delivery, claim
+from celeriac.steps.claiming import DeliveredCall, claim
 from celeriac.steps.handling import FailureLedger
 from celeriac.steps.interruptions import (
     Cancellation,
@@ -44,7 +44,7 @@ class Session:
     codec: ValueCodec
     failures: FailureLedger
 
-    def __init__(self, run: TaskRun, flow: FlowControl, delivery: Delivery) -> None:
+    def __init__(self, run: TaskRun, flow: FlowControl, delivery: DeliveredCall) -> None:
         self.run, self.flow = run, flow
         self.delivery, self.message = delivery, delivery.message
         self.store = JournalStore(flow.context)

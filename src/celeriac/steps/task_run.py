@@ -16,7 +16,7 @@ from celeriac.flow.identity import digest_of_arguments
 from celeriac.message import TaskMessage
 from celeriac.plan import Policy
 from celeriac.protocols import Args, BoundTask, Kwargs, TaskRequest
-from celeriac.steps.claiming import Delivery
+from celeriac.steps.claiming import DeliveredCall
 
 if TYPE_CHECKING:
     from celeriac.steps.run import ResumableRun
@@ -28,7 +28,7 @@ CURRENT_RUN: ContextVar[TaskRun | None] = ContextVar("celeriac-run", default=Non
 
 
 class TaskRun(Protocol):
-    """The parts of `tasks.running.Run` that steps use."""
+    """The parts of `tasks.running.RunContext` that steps use."""
 
     steps: ResumableRun | None
     body: EncodedBody | None
@@ -57,7 +57,7 @@ def delivered_arguments(run: TaskRun) -> tuple[Args, Kwargs]:
     return payload[0], payload[1]
 
 
-def delivery_of(run: TaskRun, arguments: tuple[Args, Kwargs]) -> Delivery:
+def delivery_of(run: TaskRun, arguments: tuple[Args, Kwargs]) -> DeliveredCall:
     """Return the message of a run, with what identifies its call."""
     request, info = run.request, run.request.delivery_info or {}
     headers = {**(request.headers or {}), "task": run.task.name, "id": request.id, "retries": request.retries}
@@ -66,4 +66,4 @@ def delivery_of(run: TaskRun, arguments: tuple[Args, Kwargs]) -> Delivery:
     names = (run.task.name, *(run.policy.former_names or ()))
     fingerprints = [digest_of_arguments([name, *call]) for name in names]
     crashes = info.get("deliveries") or 0
-    return Delivery(message, fingerprints, crashes, bool(crashes or info.get("redelivered")))
+    return DeliveredCall(message, fingerprints, crashes, bool(crashes or info.get("redelivered")))

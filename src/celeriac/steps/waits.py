@@ -16,8 +16,8 @@ from msgspec.structs import replace
 from celeriac.errors import EventTimeout, NotNow
 from celeriac.events import emit
 from celeriac.flow.key_names import digest_if_too_long
-from celeriac.flow.mailboxes import Mailboxes, Receiver
-from celeriac.flow.waiting import event_codec, validated_event
+from celeriac.flow.waits.mailboxes import Mailboxes, Receiver
+from celeriac.flow.waits.waiting import event_codec, validated_event
 from celeriac.steps.arguments import current_steps, is_eager, misuse, require_function, seconds_of
 from celeriac.steps.failures import is_final
 from celeriac.steps.journal import Entry

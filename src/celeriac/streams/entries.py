@@ -15,7 +15,7 @@ from celeriac.coordination import ABSENT
 from celeriac.errors import CoordinationError, StepError, StreamError
 from celeriac.flow.context import FlowContext
 from celeriac.flow.identity import short_sha256_digest
-from celeriac.flow.values import StoredValue, ValueCodec
+from celeriac.flow.waits.values import StoredValue, ValueCodec
 from celeriac.security import message_guard_of
 from celeriac.units import format_size
 

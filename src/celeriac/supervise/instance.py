@@ -9,7 +9,7 @@ from typing import Self
 
 import msgspec
 
-from celeriac.control.processes import LOCK, STATE, SupervisorState
+from celeriac.control.fleet.processes import LOCK, STATE, SupervisorState
 from celeriac.errors import AlreadyRunning, SuperviseError
 from celeriac.system import locks, private_files
 

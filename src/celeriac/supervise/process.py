@@ -11,7 +11,7 @@ from collections.abc import Callable, Mapping
 from datetime import timedelta
 from pathlib import Path
 
-from celeriac.control.processes import ProcessState
+from celeriac.control.fleet.processes import ProcessState
 from celeriac.errors import CANNOT_START
 from celeriac.events import emit
 from celeriac.plan import Process

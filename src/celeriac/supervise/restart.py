@@ -14,7 +14,7 @@ from uuid import uuid4
 
 import msgspec
 
-from celeriac.control.processes import is_supervisor_running
+from celeriac.control.fleet.processes import is_supervisor_running
 from celeriac.errors import SuperviseError
 from celeriac.system import private_files
 from celeriac.system.locks import hold_file_lock

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from itertools import count
 from pathlib import Path
 
-from celeriac.control.processes import SupervisorState
+from celeriac.control.fleet.processes import SupervisorState
 from celeriac.errors import CeleriacError, SuperviseError, redacted
 from celeriac.events import emit
 from celeriac.plan import Process

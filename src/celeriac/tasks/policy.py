@@ -13,9 +13,9 @@ import msgspec
 
 from celeriac.compat.celery import clear_cached_send_options, tasks_bound_so_far
 from celeriac.errors import AppError, SecurityError
-from celeriac.flow.costs import validate_costs
 from celeriac.flow.identity import require_key_argument
-from celeriac.flow.waiting import TELL_TASK, register_emit_event_task
+from celeriac.flow.throttling.costs import validate_costs
+from celeriac.flow.waits.waiting import TELL_TASK, register_emit_event_task
 from celeriac.plan import Plan, Policy, TaskResults, policy_for
 from celeriac.runtime import find_runtime, plan_with_app_policies
 from celeriac.security import message_guard_of

@@ -1,7 +1,7 @@
 """The run path: what happens to a task in its worker slot.
 
 1. The worker's main process has verified and validated the message (`worker.consumer`).
-2. The stages of `RUN_PATH` prepare the run. A stage refuses it by raising, and wraps it with `Run.hold`.
+2. The stages of `RUN_PATH` prepare the run. A stage refuses it by raising, and wraps it with `RunContext.hold`.
 3. The function runs, and then whatever the stages hold is released.
 4. `_conclude` sends the task back for a retry or a deferral if it needs one. Celery's tracer stores the result.
 5. The main process turns that into an `Outcome`, and `worker.finishing.finish` ends the delivery.
@@ -28,9 +28,9 @@ from celeriac.compat.celery import BODY_FIELD, EncodedBody
 from celeriac.errors import AppError, NotNow, PayloadsUnavailable, Unmet
 from celeriac.events import emit
 from celeriac.flow import FlowControl
-from celeriac.flow.costs import costs_of_call
 from celeriac.flow.exceptions import Blocked, Superseded
 from celeriac.flow.identity import deduplication_key, key_from_task_arguments, policy_has_flow_control
+from celeriac.flow.throttling.costs import costs_of_call
 from celeriac.hooks import run_from_request
 from celeriac.message import TaskMessage, wire
 from celeriac.message.task import epoch_seconds
@@ -67,7 +67,7 @@ _INLINE_POLL_S = 0.05
 _OWN_ENDINGS = (type(None), Exception, Interruption)
 
 
-class Run(msgspec.Struct):
+class RunContext(msgspec.Struct):
     """One run of a task.
 
     Attributes:
@@ -135,17 +135,17 @@ class Run(msgspec.Struct):
         return message
 
 
-def _require_arguments(run: Run) -> None:
+def _require_arguments(run: RunContext) -> None:
     """Defer or fail a task whose arguments could not be loaded from the payload store."""
     if run.request.callbacks and is_unloaded(run.request):
         error = load_error(run.task)
         if isinstance(error, PayloadsUnavailable):
-            # `Run.message` would take the task's key from the stub.
+            # `RunContext.message` would take the task's key from the stub.
             defer(run.task, _message_of(run.task, run.request), NotNow(error.code, error.message))
         raise error
 
 
-def _mark_unique(run: Run) -> None:
+def _mark_unique(run: RunContext) -> None:
     """Let the calls that the task makes, even from coroutines, recognize it as the holder of its claim."""
     if run.is_in_worker:
         marked = ExitStack()
@@ -153,20 +153,20 @@ def _mark_unique(run: Run) -> None:
         run.hold(marked)
 
 
-def _take_turn(run: Run) -> None:
+def _take_turn(run: RunContext) -> None:
     """Defer a task that may have killed a worker, while this worker is running another one."""
     delivery = run.request.delivery_info
     if delivery and delivery.get(IS_SUSPECT):
         run.hold(taking_turns(_message_of(run.task, run.request).deferrals or 0))
 
 
-def _ask_hooks(run: Run) -> None:
+def _ask_hooks(run: RunContext) -> None:
     """Let the application's hooks defer or fail the task."""
     if run.runtime is not None and run.runtime.hooks:
         run.runtime.hooks.admit(run_from_request(run.task, run.request))
 
 
-def _decode(run: Run) -> None:
+def _decode(run: RunContext) -> None:
     """Unpack pickled arguments if the policy allows them, whatever the sender's policy was."""
     task, request = run.task, run.request
     remember_serializer(task, request)
@@ -179,12 +179,12 @@ def _decode(run: Run) -> None:
         raise pickle_not_allowed_error(task.name)
 
 
-def _open_batch(run: Run) -> None:
+def _open_batch(run: RunContext) -> None:
     """Pass a batch's list to the function, or defer a single call until its batch is complete."""
     run.batch = resolve_batch_task_arguments(run.task, run.args, run.kwargs)
 
 
-def _check_for_limits(run: Run) -> None:
+def _check_for_limits(run: RunContext) -> None:
     """Acquire limits for a task whose policy has none, if it is paused or its sender has given it some."""
     headers = run.request.headers
     if (headers and TaskMessage(headers=headers).has_flow_control) or (
@@ -193,7 +193,7 @@ def _check_for_limits(run: Run) -> None:
         _acquire_limits(run)
 
 
-def _acquire_limits(run: Run) -> None:
+def _acquire_limits(run: RunContext) -> None:
     """Check dependencies, pauses, permits, the breaker, rates and the claim. See `flow.execution`."""
     request, flow = run.request, run.flow
     if request.called_directly:
@@ -213,7 +213,7 @@ def _acquire_limits(run: Run) -> None:
     run.hold(flow.apply_limits_to_task_run(run.policy, message, expires_in, costs=run.costs()))
 
 
-def _offer_steps(run: Run) -> None:
+def _offer_steps(run: RunContext) -> None:
     """Let the function use checkpoints. They are read at its first step, or now if the message names some."""
     request, outer = run.request, CURRENT_RUN.get()
     # The steps of a task that is called as a function belong to its caller.
@@ -225,7 +225,7 @@ def _offer_steps(run: Run) -> None:
         steps.open_or_defer()
 
 
-RUN_PATH = Path[Run](
+RUN_PATH = Path[RunContext](
     (_require_arguments, always),
     (_mark_unique, lambda policy: policy.unique),
     (_take_turn, always),
@@ -253,7 +253,7 @@ def wrap_task_run(task: BoundTask) -> None:
         policy, request = task.policy or NO_POLICY, task.request
         runtime = None if request.called_directly else find_runtime(task.app)
         flow = None if runtime is None else runtime.gate
-        run = Run(task, request, policy, runtime, flow, args, kwargs)
+        run = RunContext(task, request, policy, runtime, flow, args, kwargs)
         # A worker's `Request` has the same object, which identifies this delivery.
         key = id(request.delivery_info)
         try:
@@ -303,7 +303,7 @@ def _discard_outcome() -> None:
         raise SystemExit(1) if SLOT.is_pool_process else Reject("interrupted", requeue=True)
 
 
-def _conclude(run: Run, error: Exception | SystemExit) -> None:
+def _conclude(run: RunContext, error: Exception | SystemExit) -> None:
     """Raise the exception that stands for a deferral, a retry or a crash. Return if `error` is the run's end."""
     if isinstance(error, SystemExit):
         # Celery's shutdown exceptions are subclasses, and a terminated pool process or a task's own fork must exit.
@@ -324,7 +324,7 @@ def _conclude(run: Run, error: Exception | SystemExit) -> None:
             raise ProcessDied(repr(error), requeue=True) from error  # type: ignore[no-untyped-call]
 
 
-def _record_success(run: Run, flow: FlowControl) -> None:
+def _record_success(run: RunContext, flow: FlowControl) -> None:
     """Record the success of a task that stores no result, in case another task depends on it."""
     request = run.request
     stores_no_result = request.ignore_result or run.task.ignore_result or not flow.context.has_result_backend
@@ -333,7 +333,7 @@ def _record_success(run: Run, flow: FlowControl) -> None:
         flow.outcomes.record_outcomes_now([request.id, *calls], states.SUCCESS)
 
 
-def _record_superseded(run: Run, newer_id: str) -> None:
+def _record_superseded(run: RunContext, newer_id: str) -> None:
     """Store REVOKED for a retried or redelivered call that must not overwrite the work of a newer call."""
     task, request, flow = run.task, run.request, run.flow
     if flow is None or newer_id == request.id:
@@ -345,7 +345,7 @@ def _record_superseded(run: Run, newer_id: str) -> None:
         flow.outcomes.record_outcomes_now([request.id], states.REVOKED)
 
 
-def _limits_of_callers(run: Run, flow: FlowControl) -> list[str] | None:
+def _limits_of_callers(run: RunContext, flow: FlowControl) -> list[str] | None:
     """Return the limits held by the tasks that are calling this one inline, or None outside a worker."""
     running = [
         (task, request)
@@ -364,7 +364,7 @@ def _limits_of_callers(run: Run, flow: FlowControl) -> list[str] | None:
     ]
 
 
-def _wait_for_limits(run: Run, flow: FlowControl, message: TaskMessage, held: list[str]) -> None:
+def _wait_for_limits(run: RunContext, flow: FlowControl, message: TaskMessage, held: list[str]) -> None:
     """Wait in place for the rate and the permits of a task that another task has called with `apply()`."""
     # Place 0 skips the queue: the tasks that are parked there may be waiting for the caller's slot.
     message.place = 0

@@ -18,7 +18,6 @@ from functools import wraps
 from celery import Task, states
 from celery.result import AsyncResult, EagerResult
 
-from celeriac.flow.costs import costs_of_call
 from celeriac.flow.identity import (
     canonical_limit_key,
     deduplication_key,
@@ -26,6 +25,7 @@ from celeriac.flow.identity import (
     key_from_task_arguments,
     policy_has_flow_control,
 )
+from celeriac.flow.throttling.costs import costs_of_call
 from celeriac.message import TaskMessage, wire
 from celeriac.message.dependencies import dependency_headers, remove_inherited_after_option
 from celeriac.plan import Policy

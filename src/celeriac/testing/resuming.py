@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from celeriac.errors import EventTimeout, TestingError
 from celeriac.flow import get_flow_control
-from celeriac.flow.waiting import tell
+from celeriac.flow.waits.waiting import tell
 from celeriac.message.dependencies import split_event
 from celeriac.steps import CHECKPOINT_LISTENERS, Checkpoint
 from celeriac.steps.journal import JournalStore

@@ -23,8 +23,8 @@ from kombu.serialization import prepare_accept_content
 
 from celeriac.errors import CeleriacError
 from celeriac.events import emit
-from celeriac.flow.pending import BlockedTaskStore
-from celeriac.flow.revocations import has_stored_revocation, store_revocations
+from celeriac.flow.blocked.pending import BlockedTaskStore
+from celeriac.flow.interventions.revocations import has_stored_revocation, store_revocations
 from celeriac.message import TaskMessage, wire
 from celeriac.message.codec import to_kombu
 from celeriac.message.validation import request_fields_for_result_backend, validate_task_message

@@ -61,7 +61,7 @@ BUGS = {
         "celeriac.publish.publisher:Publisher.encode_message", _encode_as_json, "altered", ("400",)
     ),
     "delete-before-copy": Bug(
-        "celeriac.flow.dispatcher:PermitDispatcher._publish_released_task_batch",
+        "celeriac.flow.permits.dispatcher:PermitDispatcher._publish_released_task_batch",
         _confirm_before_publishing,
         "unfinished",
         tuple(f"concurrency+limit/crash after/{hand_off}" for hand_off in range(18, 45)),
@@ -82,6 +82,6 @@ BUGS = {
         ("119", "43", "5"),
     ),
     "blocked-not-counted": Bug(
-        "celeriac.flow.pending:BlockedTaskStore.count", lambda *_: [], "count", ("1-29",)
+        "celeriac.flow.blocked.pending:BlockedTaskStore.count", lambda *_: [], "count", ("1-29",)
     ),
 }

@@ -30,7 +30,10 @@ from celeriac.app.pending import PendingTasks
 from celeriac.backends import postgres_notifier
 from celeriac.backends.buffer import BUFFER
 from celeriac.cli.send import send_task
-from celeriac.control import broker, cancelling, letters, moving, pausing, rescheduling, submitting
+from celeriac.control import broker, cancelling, letters
+from celeriac.control.actions import rescheduling, submitting
+from celeriac.control.policies import pausing
+from celeriac.control.storage import moving
 from celeriac.coordination import tables
 from celeriac.errors import CeleriacError
 from celeriac.executors import stopping

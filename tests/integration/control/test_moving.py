@@ -63,7 +63,7 @@ send_many([limited.s(f"limited-{n}") for n in range(10)])
 """
 KILLED_MOVE = """\
 import os, signal, sys
-from celeriac.control.moving import move_between_brokers
+from celeriac.control.storage.moving import move_between_brokers
 from celeriac.plan import read_plan
 
 plan = read_plan("celeriac.toml")

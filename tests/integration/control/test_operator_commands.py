@@ -18,10 +18,11 @@ from celeriac.app.pending import PendingTasks
 from celeriac.app.pending.forwarding import move_tasks_from_fallback_brokers
 from celeriac.app.pending.monitor import PendingTaskCounter
 from celeriac.app.pending.siblings import copy_plan_with_single_broker, create_app_for_other_broker
-from celeriac.control import broker, cancelling, pausing
-from celeriac.control.moving import move_between_brokers
-from celeriac.control.why import explain
-from celeriac.control.work import RunnableAndRunningTaskCounter
+from celeriac.control import broker, cancelling
+from celeriac.control.explaining.why import explain
+from celeriac.control.fleet.work import RunnableAndRunningTaskCounter
+from celeriac.control.policies import pausing
+from celeriac.control.storage.moving import move_between_brokers
 from celeriac.errors import BrokerError, CommandError
 from celeriac.observe.metrics import names
 from celeriac.observe.metrics.exposition import LiveMetricSources
@@ -34,7 +35,7 @@ FIRST, SECOND = "sqlite:///first/broker.db", "sqlite:///second/broker.db"
 
 @pytest.fixture
 def make_app(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
-    monkeypatch.setattr("celeriac.control.work._STORE_TIMEOUT_S", 60.0)
+    monkeypatch.setattr("celeriac.control.fleet.work._STORE_TIMEOUT_S", 60.0)
     apps = []
 
     def make(settings: str, tables: str = "", **conf: Any) -> tuple[Plan, Celery]:

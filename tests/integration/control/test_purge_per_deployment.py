@@ -7,7 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from celeriac.control.deployments import compute_deployment_id, run_once_per_deployment
+from celeriac.control.fleet.deployments import compute_deployment_id, run_once_per_deployment
 from celeriac.deploy.targets import read_plan_with_variable_defaults, render
 from celeriac.plan import read_plan
 

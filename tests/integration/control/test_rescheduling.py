@@ -10,7 +10,7 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 from celeriac import create_app
-from celeriac.control.rescheduling import reschedule
+from celeriac.control.actions.rescheduling import reschedule
 from celeriac.deadletters import CallEdit
 from celeriac.errors import BrokerError
 from servers.waiting import eventually

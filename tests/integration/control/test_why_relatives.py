@@ -7,8 +7,8 @@ from celery import Celery, chain, chord, group, signals
 
 from celeriac import create_app
 from celeriac.control.broker import queues
+from celeriac.control.explaining.why import explain
 from celeriac.control.letters import DeadLetterService, letter_filter
-from celeriac.control.why import explain
 from celeriac.plan import Plan, Queue
 from servers.waiting import eventually
 

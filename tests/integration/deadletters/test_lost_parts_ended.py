@@ -8,7 +8,7 @@ import pytest
 from celery import chord
 
 from celeriac import create_app
-from celeriac.control.workflows import Node, Workflow, add_queued_and_lost_tasks
+from celeriac.control.listing.workflows import Node, Workflow, add_queued_and_lost_tasks
 from servers.waiting import eventually
 
 PLAN = """\

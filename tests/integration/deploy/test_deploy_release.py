@@ -11,7 +11,7 @@ import pytest
 from celery import Celery
 
 from celeriac.app.missing_tasks import describe_missing_tasks
-from celeriac.control import deployments
+from celeriac.control.fleet import deployments
 from celeriac.plan import Plan
 from celeriac.plan.reading import plan_from_mapping
 from servers.project import Project

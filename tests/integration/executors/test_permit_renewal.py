@@ -34,7 +34,7 @@ import asyncio, ctypes, os, time
 from datetime import timedelta
 
 from celery import shared_task
-from celeriac.flow import leases
+from celeriac.flow.permits import leases
 
 leases.LEASE = timedelta(seconds={LEASE_S})
 

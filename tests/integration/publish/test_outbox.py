@@ -24,8 +24,8 @@ from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
 import celeriac
 from celeriac import Plan, Queue, create_app, send_many
-from celeriac.control.outbox import flush_outbox, read_outbox_report
-from celeriac.control.why import explain
+from celeriac.control.explaining.why import explain
+from celeriac.control.storage.outbox import flush_outbox, read_outbox_report
 from celeriac.errors import SendingError
 from celeriac.integrations.asgi import Sender
 from celeriac.plan import Outbox, Policy, Sending

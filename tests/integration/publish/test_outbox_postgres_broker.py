@@ -21,8 +21,8 @@ from sqlalchemy.orm import Session
 import celeriac
 from celeriac import Plan, create_app
 from celeriac.app.pending import PendingTasks
-from celeriac.control.moving import move_between_brokers
-from celeriac.control.outbox import flush_outbox, read_outbox_report
+from celeriac.control.storage.moving import move_between_brokers
+from celeriac.control.storage.outbox import flush_outbox, read_outbox_report
 from celeriac.errors import CommandError, SendingError
 from celeriac.pending import TaskFilter
 from celeriac.plan.reading import plan_from_mapping

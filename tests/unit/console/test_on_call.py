@@ -7,7 +7,7 @@ from datetime import timedelta
 import pytest
 
 from celeriac.control.cancelling import find_cancellable_task_ids, narrow_filter_to_key, task_filter
-from celeriac.control.worker_queries import TaskOnWorker
+from celeriac.control.fleet.worker_queries import TaskOnWorker
 from celeriac.doctor import DoctorReport, Finding, Remedy, Subject
 from celeriac.doctor.incidents import join_findings
 from celeriac.plan import Console, Debounce, Plan, Policy, Records
@@ -78,7 +78,9 @@ def test_task_that_was_acknowledged_early_is_looked_for_on_the_workers(console, 
     client = console(records=FULL)
     record(client.plan, run("early", "running"), run("killed", "running"))
     held = {"early": TaskOnWorker(id="early", task="shop.import_row", worker="web-1@host", is_running=True)}
-    monkeypatch.setattr("celeriac.control.why.find_task_on_workers", lambda _plan, _app, name: held.get(name))
+    monkeypatch.setattr(
+        "celeriac.control.explaining.why.find_task_on_workers", lambda _plan, _app, name: held.get(name)
+    )
     assert [get(client, f"/tasks/{name}")["verdict"] for name in ("early", "killed")] == [
         "running",
         "lost-sight",

@@ -8,7 +8,7 @@ from urllib.parse import quote
 
 from celeriac.console.pages import SECTIONS
 from celeriac.control.broker import open_searchable_admin
-from celeriac.control.tracebacks import parse_traceback_frames
+from celeriac.control.explaining.tracebacks import parse_traceback_frames
 from celeriac.plan import Records as RecordsTable
 from celeriac.plan import Schedule
 from celeriac.records import DeadLetterStore, Description, LetterFilter, Run, RunEvent, RunStore

@@ -46,7 +46,7 @@ def test_only_workers_are_listed_as_workers(console, monkeypatch):
             ("web-1@host", ("default",)),
         )
     ]
-    monkeypatch.setattr("celeriac.control.workers.list_live_consumers", lambda *_: consumers)
+    monkeypatch.setattr("celeriac.control.fleet.workers.list_live_consumers", lambda *_: consumers)
     workers = console().get("/workers", headers=JSON).json()["workers"]
     assert [worker["name"] for worker in workers] == ["paused-1@host", "web-1@host"]
 
@@ -56,7 +56,7 @@ def test_a_frozen_store_causes_an_error_response_and_the_route_recovers(console,
     with monkeypatch.context() as frozen:
         frozen.setattr("celeriac.console.deadline.REQUEST_TIMEOUT_S", 0.05)
         frozen.setattr("celeriac.records.Audit.find", lambda *_: thawed.wait(60) and [])
-        frozen.setattr("celeriac.control.pausing.pause", lambda *_: thawed.wait(60))
+        frozen.setattr("celeriac.control.policies.pausing.pause", lambda *_: thawed.wait(60))
         responses = [client.get("/audit", headers=JSON) for _ in range(10)]
         action = client.post("/queues/low/pause", json={})
         thawed.set()

@@ -5,7 +5,7 @@ import time
 import pytest
 
 from celeriac.app.pending.broker import BrokerPendingStore
-from celeriac.control.why import explain
+from celeriac.control.explaining.why import explain
 from celeriac.pending import UnsupportedOperation
 from celeriac.plan import Policy, Records, Retry
 from celeriac.records import Description, EventDetail, PlannedStep, Run, RunEvent, Tag
@@ -73,7 +73,7 @@ def test_tag_selects_the_same_tasks_for_the_list_and_for_a_bulk_action(console):
 
 
 def test_search_by_tag_reports_when_it_stopped_early(console, monkeypatch):
-    monkeypatch.setattr("celeriac.control.search._CONTENT_SCAN_MAX", 2)
+    monkeypatch.setattr("celeriac.control.listing.search._CONTENT_SCAN_MAX", 2)
     client = console()
     app = app_of(client.plan)
     for _ in range(3):
@@ -85,7 +85,7 @@ def test_search_by_tag_reports_when_it_stopped_early(console, monkeypatch):
 
 
 def test_bulk_confirmation_counts_a_queue_that_is_too_long_to_list(console, monkeypatch):
-    monkeypatch.setattr("celeriac.control.search._SCAN_MAX", 1)
+    monkeypatch.setattr("celeriac.control.listing.search._SCAN_MAX", 1)
     client = console()
     app = app_of(client.plan)
     for queue in ("low", "low", "low", "default"):

@@ -2,7 +2,7 @@
 
 import pytest
 
-from celeriac.control.arguments import mask_arguments, restore_masked_values
+from celeriac.control.access.arguments import mask_arguments, restore_masked_values
 from celeriac.errors import ConsoleError
 
 ROWS = [{"n": 1, "password": "one"}, {"n": 2, "password": "two"}]

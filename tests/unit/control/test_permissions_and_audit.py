@@ -4,8 +4,8 @@ from contextlib import closing
 
 import pytest
 
-from celeriac.control import breakers
 from celeriac.control.acting import ROLES, VERBS, Actor, acting_as, audited_action
+from celeriac.control.policies import breakers
 from celeriac.errors import FlowError, NotAllowed
 from celeriac.plan import Breaker, Plan, Policy
 from celeriac.plan.rules import console as plan_rules

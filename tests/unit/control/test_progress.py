@@ -2,7 +2,7 @@
 
 import pytest
 
-from celeriac.control.progress import Progress, parse_progress
+from celeriac.control.explaining.progress import Progress, parse_progress
 
 
 @pytest.mark.parametrize(

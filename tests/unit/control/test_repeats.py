@@ -6,8 +6,8 @@ from contextlib import closing
 import pytest
 
 from celeriac.console.timeline import build_timeline
-from celeriac.control.last_recorded import explanation_facts_from_history
-from celeriac.control.repeats import explain_repeats, find_unplanned_repeats
+from celeriac.control.explaining.last_recorded import explanation_facts_from_history
+from celeriac.control.explaining.repeats import explain_repeats, find_unplanned_repeats
 from celeriac.control.runs import History
 from celeriac.history.runs import run_from_event
 from celeriac.plan import Records

@@ -6,7 +6,7 @@ from datetime import UTC, datetime
 import pytest
 from celery.worker.request import Request
 
-from celeriac.control.rerunning import rerun_task
+from celeriac.control.actions.rerunning import rerun_task
 from celeriac.errors import ConsoleError
 from celeriac.history.calls import encode_call
 from celeriac.history.runs import run_from_event

@@ -8,8 +8,8 @@ import sys
 import pytest
 
 from celeriac.control.broker import called, is_consumer_alive, is_control_or_event_queue, queue_consumer_count
-from celeriac.control.results import BackendResult
-from celeriac.control.verdict import (
+from celeriac.control.explaining.results import BackendResult
+from celeriac.control.explaining.verdict import (
     describe_blocked_task,
     describe_dead_task,
     describe_finished_task,

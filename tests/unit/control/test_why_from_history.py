@@ -11,9 +11,9 @@ import pytest
 from msgspec.structs import replace
 
 from celeriac.app import create_app
-from celeriac.control.last_recorded import describe_recorded_state
+from celeriac.control.explaining.last_recorded import describe_recorded_state
+from celeriac.control.explaining.why import explain
 from celeriac.control.runs import History, run_filter
-from celeriac.control.why import explain
 from celeriac.errors import RecordsError
 from celeriac.message.wire import letter_id
 from celeriac.plan import Plan, Queue, Sending, Spool

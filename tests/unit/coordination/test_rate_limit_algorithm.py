@@ -20,7 +20,7 @@ from celeriac.coordination.rate_limit import (
     decide_rate_request,
     to_microseconds,
 )
-from celeriac.flow.rates import rate_to_spec
+from celeriac.flow.throttling.rates import rate_to_spec
 from celeriac.units import parse_rate
 
 SECOND = 1_000_000

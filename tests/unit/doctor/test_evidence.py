@@ -12,15 +12,15 @@ from msgspec.structs import replace
 
 from celeriac.console.pages.doctor import redact_incidents
 from celeriac.control import broker
+from celeriac.control.access.privacy import PrivacyRules
 from celeriac.control.acting import ROLES, Actor
-from celeriac.control.privacy import PrivacyRules
-from celeriac.control.progress import LiveTaskInfo
+from celeriac.control.explaining.progress import LiveTaskInfo
 from celeriac.doctor.detector import detect_changes
 from celeriac.doctor.snapshot import SystemSnapshot
 from celeriac.doctor.traits import find_shared_tenant, find_trait, parse_call
 from celeriac.doctor.workers import WorkerReadings
 from celeriac.errors import BrokerError
-from celeriac.flow.overrides import Pause
+from celeriac.flow.interventions.overrides import Pause
 from celeriac.history.runs import redacted_arguments
 from celeriac.observe.vitals import Vitals
 from celeriac.observe.worker_errors import LoggedError, latest_errors, remember_error

@@ -12,7 +12,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from celeriac.control.processes import LOCK, STATE, ProcessState, SupervisorState
+from celeriac.control.fleet.processes import LOCK, STATE, ProcessState, SupervisorState
 from celeriac.doctor.rules import broker
 from celeriac.doctor.rules.plan import check_plan_changed_since_start
 from celeriac.doctor.snapshot import SystemSnapshot

@@ -14,10 +14,10 @@ from celery import chain, chord, group
 
 from celeriac import Batch, Debounce, Plan, Policy, create_app, send_many
 from celeriac.control.cancelling import cancel
-from celeriac.control.why import explain
+from celeriac.control.explaining.why import explain
 from celeriac.coordination.permits_sql import SqlPermitStore
 from celeriac.errors import AppError, CoordinationUnavailable, WrongCall
-from celeriac.flow.batches import BatchCollector
+from celeriac.flow.merging.batches import BatchCollector
 from celeriac.plan import Security, Sending
 from celeriac.security import message_guard_of
 from celeriac.security.encryption import new_key

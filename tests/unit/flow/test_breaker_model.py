@@ -15,7 +15,7 @@ from hypothesis.stateful import Bundle, RuleBasedStateMachine, consumes, rule
 from celeriac.coordination.sql import SqlCoordination
 from celeriac.errors import BreakerOpen
 from celeriac.flow import SharedBreaker
-from celeriac.flow.breaker import AdmittedCall
+from celeriac.flow.throttling.breaker import AdmittedCall
 from celeriac.plan import Breaker
 from celeriac.system.clock import Clock
 

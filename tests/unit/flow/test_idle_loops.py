@@ -13,10 +13,10 @@ from sqlalchemy import event
 
 import celeriac
 from celeriac import Policy
-from celeriac.flow import pauses
-from celeriac.flow.overrides import PauseAndOverrideStore
-from celeriac.flow.sweep_step import SweepStep
-from celeriac.flow.worker_limits import is_any_worker_sweeping_store
+from celeriac.flow.blocked.sweep_step import SweepStep
+from celeriac.flow.interventions import pauses
+from celeriac.flow.interventions.overrides import PauseAndOverrideStore
+from celeriac.flow.permits.worker_limits import is_any_worker_sweeping_store
 from celeriac.message import TaskMessage
 from celeriac.plan import Batch
 

@@ -26,20 +26,20 @@ from kombu.exceptions import EncodeError
 
 from celeriac import Batch, Breaker, Debounce, Policy, Unique, send_many, tell, wait_for
 from celeriac.app.pending import PendingTasks, predecessors
+from celeriac.control.actions.rescheduling import reschedule, rewrite_delayed_task
 from celeriac.control.broker import queue_reports_without_dead_letter_counts
-from celeriac.control.rescheduling import reschedule, rewrite_delayed_task
-from celeriac.control.why import explain
+from celeriac.control.explaining.why import explain
 from celeriac.coordination.permits import LimitDueForSweep
 from celeriac.errors import CommandError, CoordinationUnavailable, QueueFull
-from celeriac.flow import export, sweeper
-from celeriac.flow.overrides import LimitOverride, PauseAndOverrideStore
+from celeriac.flow.blocked import export, sweeper
+from celeriac.flow.interventions.overrides import LimitOverride, PauseAndOverrideStore
 from celeriac.flow.store_timeout import StoreTimeoutRunner
 from celeriac.message import TaskMessage, wire
 from celeriac.observe.metrics.counting import TaskMetrics
 from celeriac.pending import TaskFilter
 from celeriac.plan import Queue, Security, Sending, SharedLimit, Spool
 from celeriac.publish import NotSent
-from celeriac.publish.admission import Delivery
+from celeriac.publish.admission import Publication
 from celeriac.publish.errors import PartlySent
 from celeriac.publish.fallback import SpoolOrRaiseFallback
 from celeriac.publish.publisher import Publisher
@@ -133,7 +133,7 @@ def test_a_refused_send_leaves_neither_claims_nor_blocked_tasks(
     shop = make(ONE_AT_A_TIME, Policy(unique=Unique()))
     calls = [*(shop.a.s(number) for number in range(3)), shop.b.s("unique")]
     with monkeypatch.context() as patched:
-        patched.setattr(Delivery, "publish", refuse)
+        patched.setattr(Publication, "publish", refuse)
         with pytest.raises(NotSent):
             send_many(calls)
     with pytest.raises(EncodeError):
@@ -609,7 +609,7 @@ def test_a_move_waits_for_limited_tasks_and_keeps_old_workers_from_starting_more
     make_pair, monkeypatch
 ) -> None:
     monkeypatch.setattr(export, "_PAUSE_PROPAGATION_S", 0)
-    monkeypatch.setattr("celeriac.flow.worker_limits._TTL_S", 3600)
+    monkeypatch.setattr("celeriac.flow.permits.worker_limits._TTL_S", 3600)
     old, new = make_pair(ONE_AT_A_TIME)
     stopped = partial(
         export.pause_limited_tasks_during_export, old.flow.context, new.flow.context, timeout_s=0

@@ -13,7 +13,7 @@ from kombu.exceptions import OperationalError
 
 from celeriac import Debounce, NotSent, Policy, Unique, send_many
 from celeriac.errors import CoordinationUnavailable
-from celeriac.flow.claims import UniquenessClaimStore
+from celeriac.flow.merging.claims import UniquenessClaimStore
 from celeriac.plan import Security, Sending, Spool
 from celeriac.publish import publisher
 from celeriac.publish.amqp import open_spool
@@ -118,7 +118,7 @@ def test_encrypted_calls_of_one_send_move_to_another_task_together(make_shop: Ma
 def test_a_message_that_was_presumed_lost_does_not_answer_for_its_replacement(
     make_shop: MakeShop, monkeypatch: pytest.MonkeyPatch, policy: str
 ) -> None:
-    monkeypatch.setattr("celeriac.flow.claims._PUBLISH_GRACE_S", 0.0)
+    monkeypatch.setattr("celeriac.flow.merging.claims._PUBLISH_GRACE_S", 0.0)
     shop, echo = open_shop(make_shop, policy, sending=Sending(spool=Spool()))
     echo.delay(1)
     with (

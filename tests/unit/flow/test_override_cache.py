@@ -8,8 +8,8 @@ from contextlib import closing
 
 from celeriac import Plan, Policy
 from celeriac.coordination import open_coordination
-from celeriac.flow import overrides
-from celeriac.flow.overrides import LimitOverride, PauseAndOverrideCache, PauseAndOverrideStore
+from celeriac.flow.interventions import overrides
+from celeriac.flow.interventions.overrides import LimitOverride, PauseAndOverrideCache, PauseAndOverrideStore
 
 
 def test_no_thread_uses_an_old_view_while_another_is_reading_the_new_one(tmp_path, monkeypatch):

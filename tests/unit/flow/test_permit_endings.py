@@ -9,7 +9,7 @@ import pytest
 from celeriac import Policy
 from celeriac.coordination.permits import ConcurrencyPermitRequest
 from celeriac.errors import NotNow
-from celeriac.flow import leases
+from celeriac.flow.permits import leases
 from celeriac.message import TaskMessage
 from servers.inline_shop import MakeShop
 from servers.messages import take_all

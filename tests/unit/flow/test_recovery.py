@@ -13,9 +13,9 @@ from kombu.exceptions import OperationalError
 from celeriac import Batch, Policy, Queue, Unique
 from celeriac.coordination.permits_sql import SqlPermitStore
 from celeriac.errors import CoordinationUnavailable, NotNow
-from celeriac.flow.claims import UniquenessClaimStore
-from celeriac.flow.overrides import PauseAndOverrideStore
-from celeriac.flow.unique import duplicate_rule_from_policy, iter_claims
+from celeriac.flow.interventions.overrides import PauseAndOverrideStore
+from celeriac.flow.merging.claims import UniquenessClaimStore
+from celeriac.flow.merging.unique import duplicate_rule_from_policy, iter_claims
 from celeriac.publish import publisher
 from servers.failing import failing
 from servers.inline_shop import MakeShop, Shop
@@ -106,7 +106,7 @@ def test_a_bounded_queue_takes_tasks_while_its_blocked_ones_cannot_be_counted(ma
 def test_a_task_whose_uniqueness_cannot_be_checked_is_deferred(
     make_shop: MakeShop, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("celeriac.flow.unique.OUTAGE_WAIT", timedelta(milliseconds=50))
+    monkeypatch.setattr("celeriac.flow.merging.unique.OUTAGE_WAIT", timedelta(milliseconds=50))
     shop = make_shop(UNIQUE)
     result = shop.a.delay("only")
     with failing(UniquenessClaimStore, "decide_whether_message_runs", OUTAGE, spared=range(1, 99)):
@@ -132,8 +132,8 @@ def test_a_task_whose_deferral_cannot_be_sent_is_requeued(make_shop: MakeShop) -
 def test_a_held_call_runs_although_the_task_ahead_could_not_hand_over(
     make_shop: MakeShop, monkeypatch: pytest.MonkeyPatch, step: str, fails: bool
 ) -> None:
-    monkeypatch.setattr("celeriac.flow.unique._END_TIMEOUT_S", 0.0)
-    monkeypatch.setattr("celeriac.flow.claims._PUBLISH_GRACE_S", 0.1)
+    monkeypatch.setattr("celeriac.flow.merging.unique._END_TIMEOUT_S", 0.0)
+    monkeypatch.setattr("celeriac.flow.merging.claims._PUBLISH_GRACE_S", 0.1)
     shop = make_shop(AGAIN)
     shop.a.delay("first", fails=fails)
     held = shop.a.delay("held")
@@ -198,7 +198,7 @@ def test_a_new_call_completes_an_abandoned_hand_over(make_shop: MakeShop, skip_m
 def test_a_claim_that_could_not_be_ended_does_not_swallow_later_calls(
     make_shop: MakeShop, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("celeriac.flow.unique._END_TIMEOUT_S", 0.01)
+    monkeypatch.setattr("celeriac.flow.merging.unique._END_TIMEOUT_S", 0.01)
     shop = make_shop(UNIQUE)
     first = shop.a.apply_async(("first",), ignore_result=True)
     with failing(UniquenessClaimStore, "end_claim", OUTAGE):
@@ -286,7 +286,7 @@ def test_a_dependent_learns_of_a_failure_that_could_not_be_recorded_at_once(make
 def test_an_outage_of_the_results_delays_only_the_dependents(
     make_shop: MakeShop, skip_minutes: SkipMinutes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("celeriac.flow.sweeper._RESULTS_RETRY_S", 0.0)
+    monkeypatch.setattr("celeriac.flow.blocked.sweeper._RESULTS_RETRY_S", 0.0)
     shop = make_shop(None, Policy(batch=Batch(size=10, wait=timedelta(minutes=1))))
     shop.app.backend.mark_as_done("earlier", None)
     with failing(shop.flow.context, "read_result_state", RESULTS_OUTAGE):

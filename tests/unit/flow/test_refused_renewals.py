@@ -9,7 +9,7 @@ from unittest.mock import Mock
 import pytest
 
 from celeriac.coordination.permits import Permit
-from celeriac.flow import leases
+from celeriac.flow.permits import leases
 
 
 @pytest.mark.parametrize(

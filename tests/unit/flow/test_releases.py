@@ -21,7 +21,7 @@ from celeriac.flow import get_flow_control
 from celeriac.flow.store_timeout import StoreTimeoutRunner
 from celeriac.message import TaskMessage
 from celeriac.publish import NotSent
-from celeriac.publish.admission import Delivery
+from celeriac.publish.admission import Publication
 from servers.messages import take_all
 from servers.waiting import eventually
 
@@ -73,7 +73,7 @@ def make(tmp_path: Path) -> Iterator[Make]:
 def buffer(monkeypatch: pytest.MonkeyPatch) -> ResultBuffer:
     """A worker's buffer of results, which only the test flushes."""
     monkeypatch.setattr(ResultBuffer, "_flush_forever", lambda self: None)
-    monkeypatch.setattr("celeriac.flow.releases.BUFFER", buffer := ResultBuffer())
+    monkeypatch.setattr("celeriac.flow.permits.releases.BUFFER", buffer := ResultBuffer())
     buffer.begin()
     return buffer
 
@@ -131,7 +131,7 @@ def test_the_reservation_of_a_refused_send_is_cancelled_after_the_outage(
 ) -> None:
     limited = make(Policy(concurrency=1))
     with monkeypatch.context() as patched:
-        patched.setattr(Delivery, "publish", Mock(side_effect=NotSent("SEND-001", "the broker is down")))
+        patched.setattr(Publication, "publish", Mock(side_effect=NotSent("SEND-001", "the broker is down")))
         patched.setattr(SqlPermitStore, "cancel_reservation", Mock(side_effect=OUTAGE))
         with pytest.raises(NotSent):
             limited.send(1)
@@ -149,7 +149,7 @@ def test_a_refused_send_cancels_a_reservation_whose_reply_was_lost(
         raise OUTAGE
 
     monkeypatch.setattr(SqlPermitStore, "reserve_permits", lose_reply)
-    monkeypatch.setattr(Delivery, "publish", Mock(side_effect=NotSent("SEND-001", "the broker is down")))
+    monkeypatch.setattr(Publication, "publish", Mock(side_effect=NotSent("SEND-001", "the broker is down")))
     with pytest.raises(NotSent):
         limited.send(1)
     eventually(lambda: limited.usage() == (0, 0, 0))
@@ -173,7 +173,7 @@ def test_tasks_that_finish_together_share_one_release_and_one_confirmation(
 def test_a_slot_batches_only_the_permits_of_short_tasks(
     make: Make, buffer: ResultBuffer, monkeypatch: pytest.MonkeyPatch, window_s: int, running: int
 ) -> None:
-    monkeypatch.setattr("celeriac.flow.releases.ACK_BATCH_WINDOW_S", window_s)
+    monkeypatch.setattr("celeriac.flow.permits.releases.ACK_BATCH_WINDOW_S", window_s)
     limited, buffer.is_flushed_after_task = make(Policy(concurrency=2)), True
     limited.send(1)
     limited.run(*limited.take())

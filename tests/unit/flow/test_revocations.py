@@ -9,7 +9,7 @@ import pytest
 from celery.worker.state import REVOKE_EXPIRES
 
 from celeriac.errors import CoordinationUnavailable
-from celeriac.flow.revocations import has_stored_revocation
+from celeriac.flow.interventions.revocations import has_stored_revocation
 from celeriac.message import TaskMessage
 from servers.inline_shop import MakeShop
 
@@ -66,8 +66,8 @@ def test_unavailable_store_is_not_asked_for_every_retry(
         reads.append(key)
         raise CoordinationUnavailable("COORD-006", "the coordination store is unavailable.")
 
-    monkeypatch.setattr("celeriac.flow.overrides.READ_EVERY_S", 0)
-    monkeypatch.setattr("celeriac.flow.overrides._OUTAGE_PAUSE_S", 3600)
+    monkeypatch.setattr("celeriac.flow.interventions.overrides.READ_EVERY_S", 0)
+    monkeypatch.setattr("celeriac.flow.interventions.overrides._OUTAGE_PAUSE_S", 3600)
     monkeypatch.setattr(context.steering.reader.get(), "read_many", refuse)
     assert not any(has_stored_revocation(context, retry_of("nightly", 0)) for _ in range(3))
     assert len(reads) == 1

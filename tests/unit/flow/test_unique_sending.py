@@ -14,7 +14,7 @@ from celery import group
 
 from celeriac import Debounce, Plan, Policy, Unique, create_app, send_many
 from celeriac.control.cancelling import cancel
-from celeriac.control.why import explain
+from celeriac.control.explaining.why import explain
 from celeriac.deadletters import DeadLetterRecorder, DeadLetterReplayer
 from celeriac.errors import LetterError
 from celeriac.message import TaskMessage

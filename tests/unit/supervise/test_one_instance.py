@@ -4,7 +4,7 @@ import os
 
 import pytest
 
-from celeriac.control.processes import LOCK, STATE, ProcessState, SupervisorState, read_supervisor_state
+from celeriac.control.fleet.processes import LOCK, STATE, ProcessState, SupervisorState, read_supervisor_state
 from celeriac.errors import SuperviseError
 from celeriac.plan import Plan
 from celeriac.supervise.instance import SupervisorLock

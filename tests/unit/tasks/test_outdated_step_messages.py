@@ -5,17 +5,19 @@ from __future__ import annotations
 import pytest
 
 from celeriac.message import TaskMessage, wire
-from celeriac.steps.claiming import Delivery, claim
+from celeriac.steps.claiming import DeliveredCall, claim
 from celeriac.steps.journal import JournalStore
 from servers.inline_shop import MakeShop
 
 
-def delivery(journal: str | None, retries: int = 0, suspensions: int = 0, deferrals: int = 0) -> Delivery:
+def delivery(
+    journal: str | None, retries: int = 0, suspensions: int = 0, deferrals: int = 0
+) -> DeliveredCall:
     message = TaskMessage(headers={"task": "a", "id": "order", "retries": retries})
     message.deferrals = deferrals
     if journal is not None:
         message.resume = wire.Resume(journal, suspensions, "")
-    return Delivery(message, "arguments")
+    return DeliveredCall(message, "arguments")
 
 
 @pytest.mark.parametrize("counter", ["retries", "suspensions", "deferrals"])

@@ -7,7 +7,7 @@ from contextlib import closing
 
 from celeriac.coordination import DocumentReader, open_document_reader
 from celeriac.errors import CeleriacError
-from celeriac.flow.overrides import Pause, pauses_by_queue, read_pauses_in_force
+from celeriac.flow.interventions.overrides import Pause, pauses_by_queue, read_pauses_in_force
 from celeriac.pending import PendingCounts
 from celeriac.plan import Plan
 

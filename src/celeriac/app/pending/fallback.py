@@ -17,7 +17,7 @@ from celeriac.app.pending.siblings import (
     create_app_for_other_broker,
 )
 from celeriac.errors import BrokerUnavailable
-from celeriac.flow.pending import BlockedTaskStore
+from celeriac.flow.blocked.pending import BlockedTaskStore
 from celeriac.pending import (
     PendingCount,
     PendingState,

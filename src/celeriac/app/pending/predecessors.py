@@ -18,9 +18,9 @@ from celery import bootsteps
 from celeriac.app.pending.registry import PendingTasks
 from celeriac.errors import CeleriacError
 from celeriac.flow import get_flow_control
-from celeriac.flow.batches import find_batch_id_of_call
-from celeriac.flow.dependencies import OUTCOME_TTL
+from celeriac.flow.merging.batches import find_batch_id_of_call
 from celeriac.flow.messages import decode_stored_message
+from celeriac.flow.waits.dependencies import OUTCOME_TTL
 from celeriac.message import TaskMessage, wire
 from celeriac.runtime import runtime_of
 

@@ -13,7 +13,7 @@ from celeriac.app.pending.fallback import InactiveBrokerStore
 from celeriac.app.pending.revoking import make_revoke_callback
 from celeriac.app.pending.staged import OutboxPendingStore, SpoolPendingStore
 from celeriac.errors import CeleriacError
-from celeriac.flow.pending import BlockedTaskStore
+from celeriac.flow.blocked.pending import BlockedTaskStore
 from celeriac.pending import (
     PendingCount,
     PendingCounts,

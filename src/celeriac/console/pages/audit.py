@@ -6,8 +6,8 @@ import msgspec
 
 from celeriac.console.context import ConsoleContext
 from celeriac.console.page import ConsoleSection, PageContent, PageRequest, PageRoute
-from celeriac.control.audit import read_audit_log
-from celeriac.control.privacy import redact_audit_entry
+from celeriac.control.access.audit import read_audit_log
+from celeriac.control.access.privacy import redact_audit_entry
 from celeriac.records import AuditEntry
 
 _DEFAULT_LIMIT, _MAX_LIMIT = 100, 1000

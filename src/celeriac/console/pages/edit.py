@@ -17,10 +17,10 @@ from celeriac.console.page import (
     PageRoute,
 )
 from celeriac.console.pages.task import authorize_and_audit_reveal, find_task_dead_letters, task_page_path
+from celeriac.control.access.arguments import is_same_json_value, mask_arguments, restore_masked_values
 from celeriac.control.acting import audited_action
-from celeriac.control.arguments import is_same_json_value, mask_arguments, restore_masked_values
+from celeriac.control.actions.steps import choose_replay_start
 from celeriac.control.letters import OPEN, LetterOperationResult
-from celeriac.control.steps import choose_replay_start
 from celeriac.deadletters import CallEdit
 from celeriac.errors import ConsoleError, LetterError
 from celeriac.plan.tables.tasks import Arguments

@@ -21,12 +21,12 @@ from celeriac.console.page import (
 )
 from celeriac.console.reads import Faults
 from celeriac.console.rendering import format_failure_title, quote_path_segment
-from celeriac.control.arguments import join_formatted_arguments
-from celeriac.control.bulk import LetterVerb, make_letter_replay_or_discard_job
-from celeriac.control.failures import RECENT_FAILURES, FailureGroup
+from celeriac.control.access.arguments import join_formatted_arguments
+from celeriac.control.access.privacy import PrivacyRules
+from celeriac.control.actions.bulk import LetterVerb, make_letter_replay_or_discard_job
+from celeriac.control.explaining.tracebacks import Frame, parse_traceback_frames
 from celeriac.control.letters import OPEN
-from celeriac.control.privacy import PrivacyRules
-from celeriac.control.tracebacks import Frame, parse_traceback_frames
+from celeriac.control.listing.failures import RECENT_FAILURES, FailureGroup
 from celeriac.deadletters import CallEdit
 from celeriac.records import FailureSummary, Letter, LetterFilter
 from celeriac.units import format_count

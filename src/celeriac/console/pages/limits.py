@@ -18,10 +18,10 @@ from celeriac.console.page import (
     PageRoute,
 )
 from celeriac.console.problems import pause_id
-from celeriac.control import limits, pausing
-from celeriac.control.breakers import BreakerReport, reset_breaker
-from celeriac.control.limits import LimitReport
-from celeriac.control.privacy import HIDDEN
+from celeriac.control.access.privacy import HIDDEN
+from celeriac.control.policies import limits, pausing
+from celeriac.control.policies.breakers import BreakerReport, reset_breaker
+from celeriac.control.policies.limits import LimitReport
 from celeriac.plan import matching_task_pattern
 
 _MAX_LIMITS = 100

@@ -14,8 +14,8 @@ from celeriac.console.page import (
     PageRequest,
     PageRoute,
 )
-from celeriac.control.operations import Operation
-from celeriac.control.privacy import HIDDEN, redact_search_text
+from celeriac.control.access.privacy import HIDDEN, redact_search_text
+from celeriac.control.actions.operations import Operation
 
 
 class OperationList(msgspec.Struct, frozen=True, kw_only=True):

@@ -25,7 +25,7 @@ from celeriac.console.problems import (
 from celeriac.console.reads import Faults
 from celeriac.console.rendering import format_failure_title
 from celeriac.control.broker import QueueReport
-from celeriac.control.schedules import ScheduleReport
+from celeriac.control.policies.schedules import ScheduleReport
 from celeriac.doctor import Finding, Incident, Remedy, Subject
 from celeriac.transports.admin import DELAYED
 from celeriac.units import format_count

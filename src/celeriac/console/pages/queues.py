@@ -21,11 +21,12 @@ from celeriac.console.page import (
 )
 from celeriac.console.pages.doctor import redact_findings
 from celeriac.console.problems import buttons_for, problems_from_findings
-from celeriac.control import cancelling, pausing
-from celeriac.control.backlog import Backlog, read_backlog
+from celeriac.control import cancelling
+from celeriac.control.actions.operations import OperationProgress
 from celeriac.control.broker import QueueReport
-from celeriac.control.operations import OperationProgress
-from celeriac.control.search import WAITING
+from celeriac.control.listing.backlog import Backlog, read_backlog
+from celeriac.control.listing.search import WAITING
+from celeriac.control.policies import pausing
 from celeriac.doctor import Remedy, Subject
 from celeriac.units import format_count
 

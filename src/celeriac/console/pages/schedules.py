@@ -19,8 +19,8 @@ from celeriac.console.page import (
     PageRoute,
 )
 from celeriac.console.pages.task import task_page_path
-from celeriac.control.schedules import ScheduleReport, open_schedule_service
-from celeriac.control.search import lifecycle_state
+from celeriac.control.listing.search import lifecycle_state
+from celeriac.control.policies.schedules import ScheduleReport, open_schedule_service
 from celeriac.records import FINAL, RunFilter
 
 _UPCOMING, _RECENT_RUNS = 3, 10

@@ -16,7 +16,7 @@ from celeriac.console.page import (
     PageRoute,
 )
 from celeriac.console.pages.task import task_page_path
-from celeriac.control.submitting import TaskCall, app_task_names, send_new_task
+from celeriac.control.actions.submitting import TaskCall, app_task_names, send_new_task
 
 
 class SendForm(msgspec.Struct, frozen=True, kw_only=True):

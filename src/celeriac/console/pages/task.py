@@ -25,23 +25,24 @@ from celeriac.console.problems import Button, buttons_for, link_to
 from celeriac.console.rendering import quote_path_segment
 from celeriac.console.timeline import TimelineEvent, build_timeline
 from celeriac.console.values import name_arguments
-from celeriac.control import cancelling, rerunning, rescheduling
+from celeriac.control import cancelling
+from celeriac.control.access.arguments import format_argument_values
+from celeriac.control.access.privacy import PrivacyRules
 from celeriac.control.acting import audited_action
-from celeriac.control.arguments import format_argument_values
-from celeriac.control.delay_reasons import find_open_breaker_of_task
+from celeriac.control.actions import rerunning, rescheduling
+from celeriac.control.actions.steps import parse_event_value, step_rows, tell_event
+from celeriac.control.explaining.delay_reasons import find_open_breaker_of_task
+from celeriac.control.explaining.output import TaskOutput, read_output
+from celeriac.control.explaining.progress import LiveTaskInfo, Progress, inspect_running_task
+from celeriac.control.explaining.repeats import UNPLANNED, explain_repeats
+from celeriac.control.explaining.tracebacks import Frame, parse_traceback_frames
+from celeriac.control.explaining.why import Explanation, explain
 from celeriac.control.letters import OPEN
-from celeriac.control.output import TaskOutput, read_output
-from celeriac.control.privacy import PrivacyRules
-from celeriac.control.progress import LiveTaskInfo, Progress, inspect_running_task
-from celeriac.control.repeats import UNPLANNED, explain_repeats
-from celeriac.control.search import UNFINISHED, lifecycle_state, tags_of_task
-from celeriac.control.steps import parse_event_value, step_rows, tell_event
-from celeriac.control.tracebacks import Frame, parse_traceback_frames
-from celeriac.control.why import Explanation, explain
+from celeriac.control.listing.search import UNFINISHED, lifecycle_state, tags_of_task
 from celeriac.deadletters import CallEdit, DecodedCall
 from celeriac.doctor import Remedy, Subject
 from celeriac.errors import ConsoleError
-from celeriac.flow.ledger import describe_rates
+from celeriac.flow.throttling.ledger import describe_rates
 from celeriac.message.wire import task_preview_from_headers
 from celeriac.observe.task_lines import LogLine
 from celeriac.pending import PendingTask

@@ -20,16 +20,17 @@ from celeriac.console.page import (
     PageRoute,
 )
 from celeriac.console.search_box import format_search, format_term, parse_search
+from celeriac.control.access.arguments import join_formatted_arguments
+from celeriac.control.access.privacy import HIDDEN, PrivacyRules
 from celeriac.control.acting import require_permission
-from celeriac.control.arguments import join_formatted_arguments
-from celeriac.control.bulk import (
+from celeriac.control.actions.bulk import (
     BulkJob,
     TaskIdSelector,
     make_task_cancellation_job,
     make_task_replay_or_discard_job,
 )
-from celeriac.control.privacy import HIDDEN, PrivacyRules
-from celeriac.control.search import (
+from celeriac.control.actions.submitting import app_task_names
+from celeriac.control.listing.search import (
     HELD_UNTIL_DUE,
     LIFECYCLE,
     STATES,
@@ -38,7 +39,6 @@ from celeriac.control.search import (
     TaskMatch,
     TaskQuery,
 )
-from celeriac.control.submitting import app_task_names
 from celeriac.errors import ConsoleError
 from celeriac.plan.brokers import capabilities_of
 from celeriac.records import COUNTED_MAX

@@ -24,10 +24,10 @@ from celeriac.console.page import (
 from celeriac.console.pages.doctor import redact_findings
 from celeriac.console.problems import problems_from_findings
 from celeriac.console.rendering import quote_path_segment
-from celeriac.control.processes import ProcessState, read_supervisor_state
-from celeriac.control.work import pool_of_worker
-from celeriac.control.worker_queries import live_local_worker_heartbeats
-from celeriac.control.workers import (
+from celeriac.control.fleet.processes import ProcessState, read_supervisor_state
+from celeriac.control.fleet.work import pool_of_worker
+from celeriac.control.fleet.worker_queries import live_local_worker_heartbeats
+from celeriac.control.fleet.workers import (
     WorkerDetails,
     drain_worker,
     enable_task_events_on_workers,

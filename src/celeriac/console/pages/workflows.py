@@ -11,8 +11,8 @@ import msgspec
 
 from celeriac.console.context import ConsoleContext
 from celeriac.console.page import ConsoleSection, PageContent, PageRequest, PageRoute
-from celeriac.control.search import UNFINISHED, lifecycle_state
-from celeriac.control.workflows import (
+from celeriac.control.listing.search import UNFINISHED, lifecycle_state
+from celeriac.control.listing.workflows import (
     Node,
     Workflow,
     add_queued_and_lost_tasks,

@@ -6,7 +6,7 @@ import re
 from collections.abc import Iterator
 from datetime import timedelta
 
-from celeriac.control.worker_queries import UnreadableReplies
+from celeriac.control.fleet.worker_queries import UnreadableReplies
 from celeriac.doctor.finding import (
     Fact,
     Finding,

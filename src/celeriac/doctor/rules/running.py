@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
 
-from celeriac.control.repeats import Repeat, RepeatKind
-from celeriac.control.worker_queries import pool_of_worker
+from celeriac.control.explaining.repeats import Repeat, RepeatKind
+from celeriac.control.fleet.worker_queries import pool_of_worker
 from celeriac.doctor.finding import (
     Finding,
     Level,

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 from celeriac.app.pending.fallback import inactive_broker_store_name
-from celeriac.control.dead_parts import ChordWithDeadParts
+from celeriac.control.listing.dead_parts import ChordWithDeadParts
 from celeriac.doctor.finding import (
     Fact,
     Finding,

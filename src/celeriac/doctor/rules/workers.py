@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterator
 
-from celeriac.control.worker_queries import pool_of_worker
+from celeriac.control.fleet.worker_queries import pool_of_worker
 from celeriac.doctor.error_kinds import classify_error
 from celeriac.doctor.finding import (
     Finding,

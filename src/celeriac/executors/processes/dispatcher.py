@@ -16,7 +16,7 @@ from typing import Any
 from celeriac.backends.buffer import PendingResultWrite
 from celeriac.events import emit
 from celeriac.executors.processes.message_copy import copy_message, restore_message
-from celeriac.executors.processes.offers import Delivery, OfferQueue, sort_by_urgency
+from celeriac.executors.processes.offers import FetchedMessage, OfferQueue, sort_by_urgency
 from celeriac.executors.processes.rate_limits import RateLimitQueues, SharedRateLimitFile
 from celeriac.executors.processes.slot import SlotProcessHandle
 from celeriac.executors.processes.slot_memory import UNWATCHED_S
@@ -65,8 +65,8 @@ class Dispatcher:
         self._consuming: dict[int, SlotProcessHandle] = {}
         self._slot_prefetch_counts: dict[int, int] = {}
         #: The messages that are not due yet. In a slot, one could end up behind a slow task.
-        self._scheduled: dict[int, Delivery] = {}
-        self._limited: RateLimitQueues[Delivery] = RateLimitQueues(rate_limits)
+        self._scheduled: dict[int, FetchedMessage] = {}
+        self._limited: RateLimitQueues[FetchedMessage] = RateLimitQueues(rate_limits)
         self._limit_timer: Any = None
         self._numbers = count(1)
         self._size = ReadAheadSize()
@@ -132,7 +132,7 @@ class Dispatcher:
         self._limited.mark_if_limited(message, self._consumer)
         # A message that cannot be copied must fail now, so that it becomes a dead letter and blocks no other.
         content, is_held = copy_message(message), channel.can_requeue(message)
-        delivery = Delivery(message, content, time.monotonic(), is_held, is_redelivered)
+        delivery = FetchedMessage(message, content, time.monotonic(), is_held, is_redelivered)
         if not is_held:
             message.ack()
         if due_in_s > 0:
@@ -147,7 +147,7 @@ class Dispatcher:
             delivery.received_at = time.monotonic()
             self._add_due(delivery)
 
-    def _add_due(self, delivery: Delivery) -> None:
+    def _add_due(self, delivery: FetchedMessage) -> None:
         message = delivery.message
         if self._limited.add_if_marked(message, delivery):
             self._release_limited()
@@ -276,7 +276,7 @@ class Dispatcher:
         if report.prefetch_count is not None:
             self._slot_prefetch_counts[report.slot] = report.prefetch_count
 
-    def _acknowledge(self, delivery: Delivery, result: PendingResultWrite | None) -> None:
+    def _acknowledge(self, delivery: FetchedMessage, result: PendingResultWrite | None) -> None:
         message = delivery.message
         if delivery.is_redelivered:
             run_log_of(self._consumer.app).take_back(message, has_crashed=False)
@@ -288,7 +288,7 @@ class Dispatcher:
             # As with prefork, the slot's next task can read the result.
             message.channel.flush_buffered_acks()
 
-    def _remove(self, numbers: Sequence[int]) -> Sequence[Delivery]:
+    def _remove(self, numbers: Sequence[int]) -> Sequence[FetchedMessage]:
         if not numbers:
             return ()
         deliveries = [self._offers.offered.pop(number, None) for number in numbers]
@@ -344,7 +344,7 @@ class Dispatcher:
         if not self._size.per_slot:
             self.stop_reading_ahead()
 
-    def _end_stall(self, channel: DispatchingChannel, waiting: list[Delivery], now: float) -> None:
+    def _end_stall(self, channel: DispatchingChannel, waiting: list[FetchedMessage], now: float) -> None:
         self._is_slow = True
         if channel.read_ahead_count:
             self._size.record_stall(now)
@@ -394,12 +394,12 @@ class Dispatcher:
         self._give_back(self._withdraw(lambda _: True, with_scheduled=True))
 
     def _withdraw(
-        self, is_selected: Callable[[Delivery], bool], *, with_scheduled: bool = False
+        self, is_selected: Callable[[FetchedMessage], bool], *, with_scheduled: bool = False
     ) -> Sequence[Any]:
         """Remove and return the selected messages that no slot has taken, as far as they can be requeued."""
         messages = []
 
-        def take(delivery: Delivery) -> bool:
+        def take(delivery: FetchedMessage) -> bool:
             if is_taken := delivery.is_held and is_selected(delivery):
                 messages.append(delivery.message)
             return is_taken
@@ -415,7 +415,7 @@ class Dispatcher:
             channel.give_back(list(group))
 
 
-def _is_requeued(delivery: Delivery) -> bool:
+def _is_requeued(delivery: FetchedMessage) -> bool:
     return delivery.is_held and bool(delivery.message.channel.is_requeued(delivery.message))
 
 

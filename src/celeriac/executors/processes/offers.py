@@ -13,7 +13,7 @@ from celeriac.executors.processes.task_socket import TaskSocket
 from celeriac.system.waker import EventLoopWaker
 
 
-class Delivery(msgspec.Struct):
+class FetchedMessage(msgspec.Struct):
     """A message from the broker, and its copy for a slot.
 
     Attributes:
@@ -47,12 +47,12 @@ class OfferQueue:
 
     def __init__(self, may_offer: Callable[[], bool]) -> None:
         self.socket = TaskSocket()
-        self.offered: dict[int, Delivery] = {}
+        self.offered: dict[int, FetchedMessage] = {}
         self.free: dict[int, EventLoopWaker] = {}
         self.slot_count = 0
         self._may_offer = may_offer
         #: The messages that are not in the socket yet.
-        self._waiting: deque[Delivery] = deque()
+        self._waiting: deque[FetchedMessage] = deque()
         self._numbers = count(1)
 
     def __len__(self) -> int:
@@ -63,7 +63,7 @@ class OfferQueue:
         """The number of free slots for which there is no message."""
         return len(self.free) - len(self._waiting)
 
-    def append(self, delivery: Delivery) -> None:
+    def append(self, delivery: FetchedMessage) -> None:
         """Offer a message after all others."""
         self._waiting.append(delivery)
         if len(self._waiting) == 1:
@@ -99,14 +99,14 @@ class OfferQueue:
         for delivery in islice(self.offered.values(), self.slot_count):
             _mark_running(delivery)
 
-    def unclaimed(self) -> list[Delivery]:
+    def unclaimed(self) -> list[FetchedMessage]:
         """Return the messages that no slot has taken, in order."""
         oldest = self.offered and self.socket.oldest_offer()
         in_socket = [item for number, item in self.offered.items() if number >= oldest] if oldest else []
         return [*in_socket, *self._waiting]
 
     def rearrange(
-        self, arrange: Callable[[list[Delivery]], list[Delivery]], returned: Sequence[int] = ()
+        self, arrange: Callable[[list[FetchedMessage]], list[FetchedMessage]], returned: Sequence[int] = ()
     ) -> None:
         """Replace the unclaimed messages with what `arrange` makes of them. The `returned` ones go first."""
         withdrawn = [self.offered.pop(number) for number in (*returned, *self.socket.withdraw_offers())]
@@ -118,15 +118,15 @@ class OfferQueue:
         self.fill_socket()
 
 
-def _mark_running(delivery: Delivery) -> None:
+def _mark_running(delivery: FetchedMessage) -> None:
     if delivery.is_held and not (delivery.is_marked or delivery.is_redelivered):
         delivery.is_marked = True
         delivery.message.channel.mark_started(delivery.message.delivery_tag)
 
 
-def sort_by_urgency(deliveries: list[Delivery]) -> list[Delivery]:
+def sort_by_urgency(deliveries: list[FetchedMessage]) -> list[FetchedMessage]:
     """Sort the messages of each queue as the broker would have, and keep the order in which the queues take turns."""
-    by_queue: dict[str, deque[Delivery]] = {}
+    by_queue: dict[str, deque[FetchedMessage]] = {}
     for delivery in sorted(deliveries, key=lambda item: -item.message.channel.urgency(item.message)):
         by_queue.setdefault(delivery.queue, deque()).append(delivery)
     return [by_queue[delivery.queue].popleft() for delivery in deliveries]

@@ -15,7 +15,7 @@ from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
 from django.utils.text import Truncator
 from django.utils.timesince import timesince
 
-from celeriac.control.arguments import mask_arguments
+from celeriac.control.access.arguments import mask_arguments
 from celeriac.control.letters import OPEN
 from celeriac.errors import BrokerError, CeleriacError, LetterError
 from celeriac.integrations.django.admin_pages import (

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
+from celeriac.control.access.privacy import PrivacyRules
 from celeriac.control.acting import Actor
-from celeriac.control.privacy import PrivacyRules
 from celeriac.integrations.django.project import project_app, project_plan
 
 _VERBS = {"celeriac.replay_letter": ("replay", "edit"), "celeriac.discard_letter": ("discard",)}

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import time
 
-from celeriac.control.processes import read_supervisor_state
+from celeriac.control.fleet.processes import read_supervisor_state
 from celeriac.errors import TutorialError
 from celeriac.onboarding.tutorial.session import TutorialSession
 from celeriac.plan.brokers import capabilities_of

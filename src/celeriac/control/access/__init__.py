@@ -1,0 +1,1 @@
+"""What a user may see, and the audit log of what users have done."""

@@ -1,0 +1,1 @@
+"""Operator actions on tasks, singly and in bulk."""

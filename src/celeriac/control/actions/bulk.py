@@ -1,0 +1,139 @@
+"""Actions on many dead letters or tasks. They run in batches, so that they can be watched and stopped."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, nullcontext
+from typing import TYPE_CHECKING, Literal
+
+from celeriac.control import cancelling
+from celeriac.control.acting import audited_action
+from celeriac.control.actions.operations import OperationProgress, OperationStopped
+from celeriac.control.letters import DeadLetterService, LetterOperationResult
+from celeriac.deadletters import CallEdit
+from celeriac.plan import Plan
+from celeriac.records import LetterFilter
+from celeriac.units import format_count
+
+if TYPE_CHECKING:
+    from celery import Celery
+
+_BATCH = 100
+
+LetterVerb = Literal["replay", "discard"]
+BulkJob = Callable[[OperationProgress], None]
+#: Returns the ids of the selected tasks, and a sentence for each store that could not be searched.
+TaskIdSelector = Callable[[], tuple[list[str], list[str]]]
+
+
+def make_letter_replay_or_discard_job(
+    plan: Plan,
+    letters: DeadLetterService,
+    verb: LetterVerb,
+    wanted: LetterFilter,
+    *,
+    dry_run: bool = False,
+    queue: str | None = None,
+    change: CallEdit | None = None,
+) -> BulkJob:
+    """Return an operation that replays or discards the matching dead letters, oldest first.
+
+    Args:
+        plan: The plan.
+        letters: The dead letters.
+        verb: The action.
+        wanted: The filter, which is evaluated once when the operation starts.
+        dry_run: Only check whether the action is possible.
+        queue: Replay to this queue instead of the original one.
+        change: Edit each letter before replaying it. The caller must check the permission to edit.
+    """
+
+    def replay_or_discard_in_batches(progress: OperationProgress) -> None:
+        with nullcontext() if dry_run else _audit_bulk_operation(plan, progress):
+            for batch in _batches_until_stopped(letters.matching(wanted), progress):
+                if verb == "replay":
+                    _add_outcome_to_progress(
+                        letters.replay(batch, queue=queue, dry_run=dry_run, change=change), progress
+                    )
+                else:
+                    _add_outcome_to_progress(letters.discard(batch, dry_run=dry_run), progress)
+
+    return replay_or_discard_in_batches
+
+
+def make_task_replay_or_discard_job(
+    plan: Plan, letters: DeadLetterService, verb: LetterVerb, select: TaskIdSelector
+) -> BulkJob:
+    """Return an operation that replays or discards the unresolved dead letters of the selected tasks."""
+
+    def replay_or_discard_in_batches(progress: OperationProgress) -> None:
+        with _audit_bulk_operation(plan, progress):
+            task_ids = _select_ids_and_record_store_errors(select, progress)
+            ids = [
+                letter_id
+                for start in range(0, len(task_ids), _BATCH)
+                for letter_id in letters.waiting_letter_ids_of_tasks(task_ids[start : start + _BATCH])
+            ]
+            for batch in _batches_until_stopped(ids, progress):
+                _add_outcome_to_progress(
+                    letters.replay(batch) if verb == "replay" else letters.discard(batch), progress
+                )
+
+    return replay_or_discard_in_batches
+
+
+def make_task_cancellation_job(plan: Plan, load: Callable[[], Celery], select: TaskIdSelector) -> BulkJob:
+    """Return an operation that cancels the selected tasks."""
+
+    def cancel_in_batches(progress: OperationProgress) -> None:
+        with _audit_bulk_operation(plan, progress):
+            for batch in _batches_until_stopped(
+                _select_ids_and_record_store_errors(select, progress), progress
+            ):
+                cancelled = cancelling.cancel(plan, load(), batch)
+                progress.advance(cancelled.count - len(cancelled.told))
+                for task_id in cancelled.told:
+                    progress.record_failure(
+                        f"Task {task_id} was revoked, but has not been confirmed as stopped."
+                    )
+
+    return cancel_in_batches
+
+
+@contextmanager
+def _audit_bulk_operation(plan: Plan, progress: OperationProgress) -> Iterator[None]:
+    """Write one audit entry for an operation, with its target and how far it got."""
+    is_stopped = False
+    with audited_action(plan, progress.operation.verb, progress.operation.about) as entry:
+        try:
+            yield
+        except OperationStopped:
+            is_stopped = True
+        operation = progress.operation
+        entry.outcome = (
+            f"{'stopped after ' if is_stopped else ''}{operation.done:,} of "
+            f"{format_count(operation.total or 0, 'task')}, "
+            f"{format_count(operation.failed, 'failure')}"
+        )
+    if is_stopped:
+        raise OperationStopped
+
+
+def _select_ids_and_record_store_errors(select: TaskIdSelector, progress: OperationProgress) -> list[str]:
+    ids, gaps = select()
+    for gap in gaps:
+        progress.record_failure(gap)
+    return ids
+
+
+def _batches_until_stopped(ids: Sequence[str], progress: OperationProgress) -> Iterator[Sequence[str]]:
+    progress.set_total(len(ids))
+    for start in range(0, len(ids), _BATCH):
+        progress.raise_if_stop_requested()
+        yield ids[start : start + _BATCH]
+
+
+def _add_outcome_to_progress(outcome: LetterOperationResult, progress: OperationProgress) -> None:
+    progress.advance(len(outcome.done))
+    for failure in outcome.failed:
+        progress.record_failure(failure.error)

@@ -1,0 +1,65 @@
+"""Sends a finished task again, with exactly the call that its worker received."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from celeriac.control.acting import audited_action
+from celeriac.control.actions.submitting import TaskCall, send_new_task
+from celeriac.errors import ConsoleError
+from celeriac.history.calls import ExactCall, decode_call
+from celeriac.plan import Plan
+from celeriac.records import FINAL, RunEvent, RunRecord, latest_generation
+from celeriac.security import message_guard_of
+
+if TYPE_CHECKING:
+    from celery import Celery
+
+_OPTIONS = frozenset(
+    {"headers", "priority", "time_limit", "soft_time_limit", "shadow", "ignore_result", "key"}
+)
+
+
+def find_original_call(app: Celery, run: RunRecord | None) -> TaskCall | None:
+    """Return the call with which a finished task can be run again, or None if its exact call is not on record."""
+    # Events are not signed, so this process must not sign a call that it has read from one.
+    if run is None or run.outcome.state not in FINAL or message_guard_of(app) is not None:
+        return None
+    description = run.run.description
+    receipts = [
+        event
+        for event in latest_generation(run.run.history)
+        if event.state == "received" and not event.is_draining_marker
+    ]
+    # A newer message of a debounced task replaces an older one, so the last one with this number is the original.
+    first_attempts = [event for event in receipts if event.attempt == 1]
+    if not first_attempts or description.task not in app.tasks:
+        return None
+    original, latest = _call_of(first_attempts[-1]), _call_of(receipts[-1])
+    # A retry can change the arguments. The task's page shows those of the last attempt.
+    if original is None or latest is None or original[:2] != latest[:2] or original.options.keys() - _OPTIONS:
+        return None
+    options = {**original.options, "serializer": "json"}
+    return TaskCall(description.task or "", original.args, original.kwargs, description.queue, options)
+
+
+def rerun_task(plan: Plan, app: Celery, task_id: str, run: RunRecord | None) -> str:
+    """Send a copy of a finished task under a new id, without its workflow, and return that id.
+
+    Raises:
+        ConsoleError: If the exact call is not on record, or the task no longer accepts it.
+    """
+    with audited_action(plan, "rerun", f"task {task_id}"):
+        call = find_original_call(app, run)
+        if call is None:
+            raise ConsoleError(
+                "CONSOLE-048",
+                "This task has not finished, or its exact call was not recorded. Nothing was sent.",
+                fix='send it from the "Send task" page; to record calls that have text arguments or headers, '
+                'set [records].arguments = "full"',
+            )
+        return send_new_task(plan, app, call)
+
+
+def _call_of(receipt: RunEvent) -> ExactCall | None:
+    return decode_call(receipt.detail.call) if receipt.detail and receipt.detail.call else None

@@ -1,0 +1,1 @@
+"""`celeriac why`: everything that is known about one task."""

@@ -1,0 +1,89 @@
+"""Finding out why a task is held back: a rate limit, a circuit breaker, debouncing or batching."""
+
+from __future__ import annotations
+
+import time
+from contextlib import closing
+from typing import TYPE_CHECKING, NamedTuple
+
+from celeriac.coordination import open_coordination, tables_exist
+from celeriac.errors import CeleriacError
+from celeriac.flow import FlowControl, SharedBreaker
+from celeriac.flow.merging.batches import find_batch_id_of_call
+from celeriac.plan import Plan
+from celeriac.runtime import effective_task_policy
+from celeriac.units import format_duration
+
+if TYPE_CHECKING:
+    from celery import Celery
+
+
+class RateReservation(NamedTuple):
+    """A task's reservation under a rate limit.
+
+    Attributes:
+        rate: The rate, as written in the plan.
+        due_at: When the task may run, in epoch seconds. None if it is waiting for something else.
+        unseen: The error message, if the coordination store was unavailable.
+    """
+
+    rate: str
+    due_at: float | None = None
+    unseen: str | None = None
+
+
+def find_rate_limit_reservation(
+    plan: Plan, app: Celery, task: str | None, task_id: str, key: str = ""
+) -> RateReservation | None:
+    """Return a task's reservation, or None if it has no rate limit. `key` is the value of its limit key."""
+    policy = effective_task_policy(plan, app, task)
+    if not task:
+        return None
+    rate_text = policy.rate
+    try:
+        with closing(open_coordination(plan.coordination, plan.folder)) as store:
+            rates = FlowControl(plan, store).task_rate_limits(policy, task, key)
+            waits = [(rate.time_until_reservation(task_id), rate.rate_text) for rate in rates]
+    except CeleriacError as error:
+        return None if rate_text is None else RateReservation(rate_text, unseen=error.message)
+    known = [(wait, rate_text) for wait, rate_text in waits if wait is not None]
+    if known:
+        wait, rate_text = max(known)
+        return RateReservation(rate_text, time.time() + wait.total_seconds())
+    return RateReservation(waits[0][1]) if waits else None
+
+
+def find_open_breaker_of_task(plan: Plan, app: Celery, task: str | None) -> str | None:
+    """Return the name of the circuit breaker that is blocking a task, or None."""
+    breaker = effective_task_policy(plan, app, task).breaker
+    if breaker is None:
+        return None
+    try:
+        with closing(open_coordination(plan.coordination, plan.folder)) as store:
+            return None if SharedBreaker(breaker, store).read_state().state == "closed" else breaker.name
+    except CeleriacError:
+        return None
+
+
+def describe_debounce(plan: Plan, app: Celery, task: str | None) -> str | None:
+    """Describe how long a task waits for newer calls, or return None if it is not debounced."""
+    debounce = effective_task_policy(plan, app, task).debounce
+    if debounce is None:
+        return None
+    upper_bound = (
+        f", and {format_duration(debounce.at_most)} after the first call at the latest"
+        if debounce.at_most
+        else ""
+    )
+    return f"runs when no other call came for {format_duration(debounce.quiet)}{upper_bound}"
+
+
+def find_batch_of_call(plan: Plan, call_id: str) -> str | None:
+    """Return the id of the batch that contains a call, or None if there is none or the store is unavailable."""
+    try:
+        if not tables_exist(plan.coordination, plan.folder):
+            return None
+        with closing(open_coordination(plan.coordination, plan.folder)) as store:
+            return find_batch_id_of_call(store, call_id)
+    except CeleriacError:
+        return None

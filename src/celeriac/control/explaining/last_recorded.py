@@ -1,0 +1,109 @@
+"""The explanations of `celeriac why` for a task that is found only in the recorded history."""
+
+from __future__ import annotations
+
+from celeriac.control.explaining.repeats import explain_repeats
+from celeriac.control.explaining.verdict import VerdictText, strip_final_punctuation
+from celeriac.control.runs import current_state_start_time, workers_that_ran_task
+from celeriac.records import RunRecord, RunState
+from celeriac.units import format_local_time
+
+_NO_END_EVENT = "it is no longer pending, and no event reported its end"
+_LOST_EVENTS_HINT = "the worker may have been killed at that moment, or its events were lost; check its log"
+
+
+def describe_recorded_state(record: RunRecord, *, is_broker_seen: bool) -> VerdictText:
+    """Describe the last recorded state of a task.
+
+    Args:
+        record: The task's history.
+        is_broker_seen: Every store of pending tasks was searched, and none has the task.
+    """
+    name = record.run.description.task or "The task"
+    outcome = record.outcome
+    when = format_local_time(outcome.ended_at)
+    error = (
+        f": {strip_final_punctuation(record.run.mishap.error)}"
+        if record.run.mishap and record.run.mishap.error
+        else ""
+    )
+    match outcome.state:
+        case "succeeded":
+            result = "" if record.detail("result") else "; its result is not kept"
+            return (
+                "succeeded",
+                f"{name} succeeded at {when}, {describe_attempts_and_workers(record)}{result}.",
+                None,
+            )
+        case "failed" | "rejected":
+            return (
+                "failed",
+                f"{name} failed at {when}, {describe_attempts_and_workers(record)}{error}. It has no dead letter.",
+                None,
+            )
+        case "dead":
+            return (
+                "failed",
+                f"{name} died at {when}, {describe_attempts_and_workers(record)}{error}. "
+                "Its dead letter has been handled.",
+                None,
+            )
+        case "revoked":
+            return "revoked", f"{name} was revoked at {when}.", None
+        case "expired":
+            return "expired", f"{name} expired at {when}: no worker had started it in time.", None
+        case _:
+            return _describe_unfinished_run(name, record, is_broker_seen=is_broker_seen)
+
+
+def _describe_unfinished_run(name: str, record: RunRecord, *, is_broker_seen: bool) -> VerdictText:
+    since = format_local_time(current_state_start_time(record))
+    worker = record.outcome.worker or "a worker"
+    state: RunState = record.outcome.state
+    descriptions = {
+        "running": f"{name} started on {worker} at {since}",
+        "retrying": f"{name} has been retrying since {since}, after it ran {describe_attempts_and_workers(record)}",
+        "received": f"{name} was received by {worker} at {since}",
+        "returned": f"{name} was requeued at {since}",
+    }.get(state, f"{name} was sent at {since}")
+    if state == "returned" and (reason := record.run.history[-1].blocked) and not is_broker_seen:
+        return "waiting", f"{name} was blocked ({reason}) at {since}, and has not started since.", None
+    if is_broker_seen:
+        return "lost-sight", f"{descriptions}; {_NO_END_EVENT}.", _LOST_EVENTS_HINT
+    if state == "running":
+        return "running", f"{descriptions}, and has not been seen to end.", None
+    if state == "retrying":
+        return "retrying", f"{descriptions}.", None
+    return "waiting", f"{descriptions}, and has not been seen to start.", None
+
+
+def describe_attempts_and_workers(record: RunRecord) -> str:
+    """Describe how often and where a task ran, such as "3 times, on web-1@host and web-2@host"."""
+    attempts = record.outcome.attempts
+    workers = workers_that_ran_task(record)
+    times = {0: "without having been seen to run", 1: "once"}.get(attempts, f"{attempts} times")
+    if attempts and record.outcome.generation:
+        times += " since its replay"
+    if not workers or attempts == 0:
+        return times
+    listed = " and ".join(part for part in (", ".join(workers[:-1]), workers[-1]) if part)
+    return f"{times}, on {listed}"
+
+
+def explanation_facts_from_history(record: RunRecord) -> dict[str, str]:
+    """Return the facts that the history adds to an explanation, in reading order."""
+    outcome = record.outcome
+    facts = {"history": f"{outcome.state} since {format_local_time(current_state_start_time(record))}"}
+    if outcome.attempts:
+        facts["ran"] = describe_attempts_and_workers(record)
+    facts |= {
+        f"attempt {repeat.number}": f"started because {repeat.cause}" for repeat in explain_repeats(record)
+    }
+    if outcome.wait_s is not None:
+        facts["waited"] = f"{outcome.wait_s:.3f}s before its last run"
+    if outcome.run_s is not None:
+        facts["run time"] = f"{outcome.run_s:.3f}s"
+    retries = [event.at for event in record.run.history if event.state == "retrying"]
+    if retries and outcome.state not in ("succeeded",):
+        facts["retrying since"] = format_local_time(min(retries))
+    return facts

@@ -1,0 +1,271 @@
+"""The sentences of `celeriac why`: where a task is waiting, or how it ended."""
+
+from __future__ import annotations
+
+import time
+from typing import TYPE_CHECKING, Any, Literal
+
+from celeriac.control.explaining.results import BackendResult
+from celeriac.pending import PendingTask
+from celeriac.redaction import shell_quote
+from celeriac.system.alive import process_may_be_alive
+from celeriac.units import format_count, format_local_time, format_names, parse_timestamp
+
+if TYPE_CHECKING:
+    from celeriac.control.explaining.delay_reasons import RateReservation
+    from celeriac.flow.interventions.overrides import Pause
+    from celeriac.records import Letter
+
+Verdict = Literal[
+    "waiting", "delayed", "retrying", "fetched", "running", "succeeded", "failed", "dead", "discarded",
+    "revoked", "expired", "lost-sight", "unknown",
+]  # fmt: skip
+
+#: A verdict, the sentence that explains it, and a suggested next step.
+VerdictText = tuple[Verdict, str, str | None]
+
+_MAX_LISTED_HOLDERS = 3
+
+
+def describe_unpublished_task(task: PendingTask) -> VerdictText:
+    """Describe a task that has not reached the broker."""
+    name = task.task or "The task"
+    if task.error is not None:
+        sentence = (
+            f"{name} could not be published and is quarantined in the {task.store}: "
+            f"{strip_final_punctuation(task.error)}."
+        )
+        return "waiting", sentence, f"fix the cause, then retry it: celeriac {task.store} --send --aside"
+    since = f" since {format_local_time(task.sent_at)}" if task.sent_at is not None else ""
+    return (
+        "waiting",
+        f"{name} has been waiting in the {task.store}{since}, and has not reached the broker.",
+        "if it stays there, `celeriac doctor` shows how to publish it",
+    )
+
+
+def describe_blocked_task(task: PendingTask) -> VerdictText:
+    """Describe a task that is waiting for flow control, with its position and the tasks that it is waiting for."""
+    name, subject = task.task or "The task", task.blocked_by or ""
+    key = f" for key {task.key}" if task.key else ""
+    until = f" until {format_local_time(task.due_at)}" if task.due_at is not None else ""
+    timeout = f" It times out at {format_local_time(task.due_at)}." if task.due_at is not None else ""
+    position = "" if task.position is None else f" It is {_describe_queue_position(task.position)}."
+    first_holder = f"celeriac why {shell_quote(task.holders[0])}" if task.holders else None
+    next_step: str | None
+    match task.reason:
+        case "concurrency":
+            limit = f'the concurrency limit "{subject}"{key}'
+            sentence = f"{name} is waiting for {limit}.{position}{_describe_permit_holders(task)}"
+            next_step = f"to run more at once: celeriac limits {shell_quote(subject)} --concurrency N"
+        case "rate":
+            sentence = f'{name} is waiting for the rate limit "{subject}"{key}{until}.{position}'
+            next_step = f"to raise the rate: celeriac limits {shell_quote(subject)} --rate RATE"
+            if task.capacity:  # Only named rates have a permit queue, and they cannot be overridden.
+                next_step = "to let more tasks start, raise its rates in the plan"
+        case "breaker":
+            sentence = f'{name} is waiting{until}, because the circuit breaker "{subject}" is open.'
+            next_step = f"once the service works again: celeriac breakers --reset {shell_quote(subject)}"
+        case "pause":
+            sentence = f"{name} is waiting, because {subject} is paused{until}."
+            next_step = f"celeriac resume {shell_quote(subject)}"
+        case "duplicate":
+            earlier = f" ({', '.join(task.holders)})" if task.holders else ""
+            sentence = f"{name} is waiting for an earlier call of the same unique task{earlier} to finish."
+            next_step = first_holder
+        case "batch":
+            sentence, next_step = (
+                f"{name} is waiting for its batch{key}.{_describe_batch_progress(task)}",
+                None,
+            )
+        case "dependency":
+            sentence = f"{name} is waiting for the task {subject} to succeed.{timeout}"
+            next_step = f"celeriac why {shell_quote(subject)}"
+        case _:
+            sentence = f'{name} is waiting for the event "{subject}"{key}.{timeout}'
+            option = f" --key {shell_quote(task.key)}" if task.key else ""
+            next_step = f"to let it run: celeriac tell {shell_quote(subject)}{option}"
+    return "waiting", sentence, next_step
+
+
+def _describe_queue_position(ahead: int) -> str:
+    return f"behind {format_count(ahead, 'other')}" if ahead else "next in line"
+
+
+def _describe_permit_holders(task: PendingTask) -> str:
+    if not task.holders:
+        return " No task holds a permit at the moment."
+    names = format_names(task.holders, _MAX_LISTED_HOLDERS)
+    in_use = f"{len(task.holders)} of {task.capacity}" if task.capacity else str(len(task.holders))
+    return f" Permits in use: {in_use}, held by {names}."
+
+
+def _describe_batch_progress(task: PendingTask) -> str:
+    of_size = f" of {task.capacity}" if task.capacity else ""
+    progress = "" if task.backlog is None else f" Calls collected: {task.backlog}{of_size}."
+    return progress + ("" if task.due_at is None else f" The batch runs by {format_local_time(task.due_at)}.")
+
+
+def describe_queued_task(
+    task: PendingTask,
+    outcome: BackendResult,
+    *,
+    has_consumer: bool = True,
+    place: RateReservation | None = None,
+    pause: Pause | None = None,
+) -> VerdictText:
+    """Describe a task that is at the broker.
+
+    Args:
+        task: A scheduled, ready, reserved or running task.
+        outcome: Its entry in the result backend.
+        has_consumer: False if no worker consumes from its queue.
+        place: Its reservation under a rate limit.
+        pause: The pause of its queue.
+    """
+    name, queue = task.task or "The task", task.queue
+    if outcome.state == "REVOKED" and task.state in ("ready", "scheduled"):
+        return (
+            "revoked",
+            f"{name} was revoked. Its message is still in queue {queue}, and will be discarded.",
+            None,
+        )
+    expires_at = parse_timestamp(task.preview.expires) if task.preview else None
+    if expires_at is not None and expires_at <= time.time() and task.state in ("ready", "scheduled"):
+        return (
+            "expired",
+            f"{name} expired at {format_local_time(expires_at)}. Its message is still in queue {queue}, "
+            "and will be discarded.",
+            None,
+        )
+    next_step, obstacle = None, ""
+    if pause is not None:
+        until = f"until {format_local_time(pause.until)}" if pause.until else "until it is resumed"
+        obstacle = f" That queue is paused {until}."
+        next_step = f"to resume the queue: celeriac resume {shell_quote(f'queue:{queue}')}"
+    elif not has_consumer:
+        obstacle = " No worker consumes from that queue."
+        next_step = f"start a worker of a pool that consumes from {queue}"
+    if task.state in ("reserved", "running"):
+        if task.worker_host is not None and not process_may_be_alive(task.worker_host, task.worker_pid or 0):
+            requeued = f"The next worker that runs will return it to queue {queue}."
+            return "waiting", f"{name} was held by {task.worker}, which has died. {requeued}", next_step
+        return describe_task_on_worker(name, task.worker or "a worker", is_running=task.state == "running")
+    verdict: Verdict = "waiting" if task.state == "ready" else "delayed"
+    due = f"until {format_local_time(task.due_at)}" if task.due_at else "for its time"
+    if task.state == "ready":
+        sentence = f"{name} is waiting in queue {queue}, {_describe_queue_position(task.position or 0)}."
+    elif place is not None and place.due_at is not None:
+        sentence = (
+            f"{name} is waiting until {format_local_time(place.due_at)} for the rate limit of {place.rate}."
+        )
+        return verdict, sentence + obstacle, next_step
+    elif outcome.state == "RETRY":
+        sentence = f"{name} failed and is waiting {due} to be retried."
+    else:
+        sentence = f"{name} is waiting {due} in queue {queue}."
+    return "retrying" if outcome.state == "RETRY" else verdict, sentence + obstacle, next_step
+
+
+def describe_task_on_worker(name: str, worker: str, *, is_running: bool) -> VerdictText:
+    """Describe a task that a live worker is holding."""
+    if is_running:
+        return "running", f"{name} is running on {worker}.", None
+    return "fetched", f"{name} is reserved by {worker} and has not started yet.", None
+
+
+def describe_dead_task(letter: Letter) -> VerdictText:
+    """Describe why a task became a dead letter."""
+    name = letter.task or "The task"
+    cause = {
+        "failed": f"it failed{_format_n_times_suffix(letter.attempts)}",
+        "timeout": "it ran past its hard time limit",
+        "poison": f"it crashed its worker{_format_n_times_suffix(letter.deliveries)}",
+        "malformed": "its message cannot be read as a task",
+        "unknown-task": "no worker knows a task of that name",
+        "rejected": "it rejected itself",
+        "incomplete": "results that it needs are missing",
+        "forged": "its message failed the signature or encryption check",
+        "forbidden": "its sender is not allowed to send it",
+        "unreadable": "it is encrypted with a key that the worker does not have",
+    }.get(letter.reason, letter.reason)
+    error = ""
+    if letter.exception:
+        error = ": " + strip_final_punctuation(
+            f"{letter.exception.removeprefix('builtins.')}: {letter.message}"
+        )
+    if letter.state == "discarded":
+        return "discarded", f"{name} is dead because {cause}{error}. Its dead letter was discarded.", None
+    return "dead", f"{name} is dead because {cause}{error}.", dead_letter_replay_hint(letter.id)
+
+
+def dead_letter_replay_hint(letter_id: str) -> str:
+    """Return the next step for a dead letter."""
+    letter = shell_quote(letter_id)
+    return f"see celeriac dead show {letter}, then replay it: celeriac dead replay {letter}"
+
+
+def describe_finished_task(
+    outcome: BackendResult, letters: list[Letter], *, is_search_complete: bool
+) -> VerdictText:
+    """Describe a task that is neither pending nor dead.
+
+    Args:
+        outcome: Its entry in the result backend.
+        letters: Its dead letters, all of which were replayed.
+        is_search_complete: Whether every store of pending tasks could be searched.
+    """
+    when = f" at {_format_finish_time(outcome.done)}" if outcome.done else ""
+    if outcome.state == "SUCCESS":
+        return "succeeded", f"It succeeded{when}{', after it was replayed' if letters else ''}.", None
+    if outcome.state == "FAILURE":
+        return (
+            "failed",
+            f"It failed{when}: {strip_final_punctuation(format_error(outcome.result))}. It has no dead letter.",
+            None,
+        )
+    if outcome.state == "REVOKED":
+        if "expired" in str(outcome.result):
+            return "expired", f"It expired{when}, because no worker had started it in time.", None
+        return "revoked", f"It was revoked{when}.", None
+    return _describe_unknown_task(outcome, letters, is_search_complete=is_search_complete)
+
+
+def _describe_unknown_task(
+    outcome: BackendResult, letters: list[Letter], *, is_search_complete: bool
+) -> VerdictText:
+    if not is_search_complete or outcome.unseen is not None:
+        last = f"was last seen {outcome.state.lower()}" if outcome.state != "PENDING" else "was not found"
+        return "unknown", f"It {last}, but not every store could be searched.", None
+    if outcome.state in ("STARTED", "RETRY") or letters:
+        return (
+            "lost-sight",
+            f"It was last seen {'replayed' if letters else outcome.state.lower()}. It is no longer pending, and it "
+            "has no stored result.",
+            "if the task ignores its result, it has probably succeeded",
+        )
+    return (
+        "unknown",
+        "Nothing is known about this task. It is not pending, and it has no result and no dead letter.",
+        "results expire, and a task that ignores its result leaves no trace unless the plan has [records]",
+    )
+
+
+def format_error(result: Any) -> str:
+    """Format an error as "Class: message"."""
+    return f"{type(result).__name__}: {result}" if isinstance(result, BaseException) else str(result)
+
+
+def strip_final_punctuation(error: str) -> str:
+    """Remove the final punctuation of an error message, so that it can be part of a sentence."""
+    return error.rstrip().removesuffix(".").rstrip(" :")
+
+
+def _format_finish_time(done: object) -> str:
+    # Backends return text or a datetime, with or without a time zone.
+    at = parse_timestamp(str(done))
+    return str(done) if at is None else format_local_time(at)
+
+
+def _format_n_times_suffix(count: int) -> str:
+    return f" {count} times" if count > 1 else ""

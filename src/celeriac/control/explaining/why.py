@@ -1,0 +1,556 @@
+"""`explain`, which combines the pending stores, the result, the dead letters and the history of a task."""
+
+from __future__ import annotations
+
+import time
+from contextlib import closing, suppress
+from typing import TYPE_CHECKING
+
+import msgspec
+from celery.states import READY_STATES
+from msgspec.structs import replace
+
+from celeriac.app.brokers import supports_remote_control
+from celeriac.app.pending import PendingTasks
+from celeriac.control.actions.steps import (
+    SUSPENSION_CAUSES,
+    describe_position,
+    read_checkpoints,
+    seconds_without_checkpoint,
+)
+from celeriac.control.broker import queue_states_with_consumer_counts, read_paused_queues
+from celeriac.control.explaining.delay_reasons import (
+    describe_debounce,
+    find_batch_of_call,
+    find_open_breaker_of_task,
+    find_rate_limit_reservation,
+)
+from celeriac.control.explaining.last_recorded import describe_recorded_state, explanation_facts_from_history
+from celeriac.control.explaining.progress import Progress, parse_progress
+from celeriac.control.explaining.relatives import (
+    GroupMembersAndPredecessors,
+    describe_group_progress,
+    find_group_members_and_predecessors,
+    find_letter_by_id_prefix,
+)
+from celeriac.control.explaining.results import BackendResult, has_result_backend, read_backend_result
+from celeriac.control.explaining.verdict import (
+    Verdict,
+    VerdictText,
+    describe_blocked_task,
+    describe_dead_task,
+    describe_finished_task,
+    describe_queued_task,
+    describe_task_on_worker,
+    describe_unpublished_task,
+    format_error,
+)
+from celeriac.control.fleet.worker_queries import find_task_on_workers
+from celeriac.control.listing.chords import explain_lost_chord
+from celeriac.errors import BrokerError, CommandError, CoordinationError, RecordsError, ResultsError
+from celeriac.message.wire import UNAUTHENTICATED_REASONS
+from celeriac.pending import PendingTask, TaskFilter, TaskLookupResult
+from celeriac.plan import Plan
+from celeriac.records import AuditLog, DeadLetterStore, Letter, LetterFilter, RunRecord, RunStore
+from celeriac.redaction import shell_quote
+from celeriac.runtime import effective_task_policy
+from celeriac.steps import Progress as Checkpoints
+from celeriac.transports.admin import MessageLocation
+from celeriac.units import format_count, format_duration, format_elapsed_seconds, format_local_time
+
+if TYPE_CHECKING:
+    from celery import Celery
+
+_MAX_LETTERS = 100
+#: A shorter prefix is likely to match several tasks, and a full UUID is never a prefix.
+_PREFIX_LENGTHS = range(6, 36)
+#: A task with one of these verdicts has no checkpoints any more.
+_ENDED: tuple[Verdict, ...] = ("succeeded", "failed", "discarded", "revoked", "expired", "unknown")
+_QUEUES, _WORKERS = "the broker's queues", "the workers"
+_ENABLE_HISTORY = (
+    "to track queued tasks, add [records] to the plan and set task_send_sent_event = true in [celery]"
+)
+
+
+class Explanation(msgspec.Struct, frozen=True, kw_only=True):
+    """The explanation of a task's state.
+
+    Attributes:
+        sentence: The explanation in plain language.
+        facts: The evidence, in reading order. It includes each store that could not be searched.
+        next_step: A suggested action.
+        looked_at: The places that were searched.
+        worker: The worker that is holding the task.
+        progress: What the task reports about itself while it runs.
+        pending: The task's entry in a store of pending tasks.
+        checkpoints: The steps of a resumable task that is unfinished or dead.
+        is_stalled: Whether it has been running without a checkpoint for longer than its `stall_after`.
+    """
+
+    task_id: str
+    verdict: Verdict
+    sentence: str
+    facts: dict[str, str]
+    next_step: str | None
+    looked_at: tuple[str, ...]
+    worker: str | None = None
+    progress: Progress | None = None
+    pending: PendingTask | None = None
+    checkpoints: Checkpoints | None = None
+    is_stalled: bool = False
+
+
+def explain(plan: Plan, app: Celery, task_id: str, *, with_preview: bool = False) -> Explanation:
+    """Explain where a task is, or how it ended. Stores that are unavailable are listed in the answer's facts.
+
+    Args:
+        plan: The plan.
+        app: The plan's app.
+        task_id: A task id or a dead letter's id, or at least 6 of their first characters. It can also be the id of
+            a group, of a chord, or of a later step of a chain.
+        with_preview: Include `pending.preview`. It has the task's arguments, which the caller must mask.
+
+    Raises:
+        CommandError: If a prefix matches several tasks.
+    """
+    with PendingTasks(plan, lambda: app) as pending:
+        explanation = _TaskExplainer(plan, app, pending).explain(task_id)
+    explanation = _add_checkpoints(plan, app, explanation)
+    if explanation.pending is None or with_preview:
+        return explanation
+    return replace(explanation, pending=replace(explanation.pending, preview=None))
+
+
+class _TaskExplainer:
+    def __init__(self, plan: Plan, app: Celery, pending: PendingTasks) -> None:
+        self._plan = plan
+        self._app = app
+        self._pending = pending
+
+    def explain(self, task_id: str) -> Explanation:
+        explanation = self._explain_task(task_id)
+        has_letter = any(fact.startswith("letter ") for fact in explanation.facts)
+        if explanation.verdict not in ("unknown", "lost-sight", "failed") or has_letter:
+            return explanation
+        if (batch_id := find_batch_of_call(self._plan, task_id)) is not None:
+            return _explain_batched_call(explanation, self._explain_task(batch_id))
+        # The unavailable store is already among the facts.
+        with suppress(RecordsError, ResultsError):
+            if (related := self._explain_chord_letter_or_id_prefix(explanation)) is not None:
+                return related
+        return self._search_workers_for_task(explanation)
+
+    def _explain_chord_letter_or_id_prefix(self, explanation: Explanation) -> Explanation | None:
+        """Explain an id that belongs to a lost chord, a dead letter, a group or an unsent step, or is an id prefix."""
+        plan, app, name = self._plan, self._app, explanation.task_id
+        may_be_chord = explanation.verdict != "failed" and "result backend" not in explanation.facts
+        if may_be_chord and (chord := explain_lost_chord(plan, app, name)) is not None:
+            return _explanation_with_verdict(explanation, chord)
+        if explanation.verdict == "lost-sight":
+            return self._search_workers_for_task(explanation)
+        if (letter := find_letter_by_id_prefix(plan, name)) is not None:
+            return self._explain_dead_letter(letter)
+        if (task_id := self._expand_id_prefix(name)) is not None:
+            completed = self.explain(task_id)
+            return replace(completed, facts={"task id": task_id, **completed.facts})
+        return self._explain_group_or_unsent_step(explanation)
+
+    def _explain_group_or_unsent_step(self, explanation: Explanation) -> Explanation | None:
+        relatives = find_group_members_and_predecessors(self._plan, explanation.task_id)
+        if relatives.members:
+            return _explanation_with_verdict(
+                explanation, describe_group_progress(self._plan, self._app, relatives.members)
+            )
+        if relatives.before:
+            return _explain_unsent_workflow_step(
+                explanation, self._search_workers_for_task(self._explain_task(relatives.before[0])), relatives
+            )
+        return None
+
+    def _explain_task(self, task_id: str) -> Explanation:
+        lookup = self._pending.find(task_id)
+        outcome = read_backend_result(self._app, task_id)
+        facts = _facts_about_pending_task(lookup) | _facts_about_task_result(outcome)
+        looked_at = [
+            _QUEUES if name == self._pending.broker.name else f"the {name}" for name in lookup.searched
+        ]
+        if outcome.unseen is None and has_result_backend(self._app):
+            looked_at.append("the result backend")
+        try:
+            letters, run = self._read_dead_letters_and_run(task_id)
+        except RecordsError as error:
+            letters, run = [], None
+            facts["records"] = f"could not be searched: {error.message}"
+        else:
+            looked_at += [
+                "the dead letters",
+                *(["the history of runs"] if self._plan.records is not None else []),
+            ]
+        facts |= explanation_facts_from_history(run) if run is not None else {}
+        facts |= dict(map(_fact_about_dead_letter, letters))
+        facts |= self._operator_facts(task_id, outcome, letters, run)
+
+        task = lookup.task
+        if task is not None and task.state == "reserved" and task.worker is None:
+            task = self._add_worker_that_reserved_task(task)
+        due_at = (task.due_at if task else None) or (run.run.description.eta if run else None)
+        if task is not None and task.state == "reserved" and (due_at or 0) > time.time():
+            # A stock worker holds a task in memory until it is due.
+            task = replace(task, state="scheduled", due_at=due_at)
+        if task is not None:
+            verdict, sentence, next_step = self._describe_pending_task_and_delays(task, outcome, facts)
+        else:
+            verdict, sentence, next_step = self._describe_finished_task(
+                task_id, lookup, outcome, letters, run
+            )
+        # Reported progress outlives a killed worker, so only show it for a running task.
+        progress = parse_progress(outcome.state, outcome.result) if verdict == "running" else None
+        if progress is not None:
+            facts["progress"] = progress.said
+        if verdict == "running" and run is not None and run.outcome.state == "running":
+            facts |= _running_time_fact(run.outcome.started_at)
+        last_worker = run.outcome.worker if run is not None and verdict == "running" else None
+        return Explanation(
+            task_id=task_id,
+            verdict=verdict,
+            sentence=sentence,
+            facts=facts,
+            next_step=next_step,
+            looked_at=tuple(looked_at),
+            worker=(task.worker if task is not None else None) or last_worker,
+            progress=progress,
+            pending=task,
+        )
+
+    def _operator_facts(
+        self, task_id: str, outcome: BackendResult, letters: list[Letter], run: RunRecord | None
+    ) -> dict[str, str]:
+        """Name the users who cancelled or replayed a task. The audit entry of a bulk action names no tasks."""
+        replayed = [letter.id for letter in letters if letter.replayed_at is not None]
+        actions = {"replayed by": ("replay", replayed[-1])} if replayed else {}
+        if outcome.state == "REVOKED" or (run is not None and run.outcome.state == "revoked"):
+            actions["cancelled by"] = ("cancel", task_id)
+        facts = {}
+        if actions:
+            with suppress(RecordsError), closing(AuditLog(self._plan.state, self._plan.folder)) as audit:
+                for name, action in actions.items():
+                    if (entry := audit.latest_successful_action(*action)) is not None:
+                        facts[name] = f"{entry.who} ({entry.via})"
+        return facts
+
+    def _read_dead_letters_and_run(self, task_id: str) -> tuple[list[Letter], RunRecord | None]:
+        plan = self._plan
+        with (
+            closing(DeadLetterStore(plan.state, plan.folder)) as records,
+            closing(RunStore(plan.state, plan.folder)) as runs,
+        ):
+            letters = records.find(LetterFilter(task_id=task_id), limit=_MAX_LETTERS)
+            return sorted(letters, key=lambda letter: (letter.generation, letter.died_at)), runs.get(task_id)
+
+    def _describe_pending_task_and_delays(
+        self, task: PendingTask, outcome: BackendResult, facts: dict[str, str]
+    ) -> VerdictText:
+        """Describe a pending task, and add the policies that delay it to `facts`."""
+        if task.state == "staged":
+            return describe_unpublished_task(task)
+        if task.state == "blocked":
+            if task.store != self._pending.broker.name:
+                return describe_blocked_task(task)
+            # A rate or a breaker has deferred it, so it also waits for a time and for a consumer.
+            task = replace(task, state="scheduled")
+        plan, app = self._plan, self._app
+        reservation = (
+            find_rate_limit_reservation(plan, app, task.task, task.id, task.key)
+            if task.state == "scheduled"
+            else None
+        )
+        verdict, sentence, next_step = describe_queued_task(
+            task,
+            outcome,
+            has_consumer=self._queue_has_consumer(task.queue),
+            place=reservation,
+            pause=(read_paused_queues(plan) or {}).get(task.queue),
+        )
+        if task.state != "scheduled":
+            return verdict, sentence, next_step
+        if task.reason == "breaker" and verdict != "revoked":
+            sentence = f"{sentence} It is blocked by a circuit breaker."
+        if (breaker := find_open_breaker_of_task(plan, app, task.task)) is not None:
+            facts["breaker"] = f"{breaker} is open, so the tasks that it guards do not run"
+            next_step = (
+                next_step or f"once the service works again: celeriac breakers --reset {shell_quote(breaker)}"
+            )
+        if (debounce := describe_debounce(plan, app, task.task)) is not None:
+            facts["debounce"] = debounce
+            sentence = f"{sentence} It {debounce}."
+        if reservation is not None:
+            facts["rate"] = reservation.rate + (
+                f", but it could not be checked: {reservation.unseen}" if reservation.unseen else ""
+            )
+        return verdict, sentence, next_step
+
+    def _describe_finished_task(
+        self,
+        task_id: str,
+        lookup: TaskLookupResult,
+        outcome: BackendResult,
+        letters: list[Letter],
+        run: RunRecord | None,
+    ) -> VerdictText:
+        if self._pending.broker.name in lookup.searched and (
+            dead := self._find_task_in_dead_letter_queue(task_id)
+        ):
+            sentence = f"{dead.task or 'The task'} is dead, and its letter is waiting for the recorder."
+            return "dead", sentence, "start it: celeriac recorder"
+        # Anyone can put a task id on a message, so an unauthenticated letter does not override a real result.
+        authenticated = [letter for letter in letters if letter.reason not in UNAUTHENTICATED_REASONS]
+        relevant_letters = authenticated if authenticated or outcome.state in READY_STATES else letters
+        if relevant_letters and relevant_letters[-1].state in ("waiting", "discarded"):
+            return describe_dead_task(relevant_letters[-1])
+        verdict_text = describe_finished_task(outcome, relevant_letters, is_search_complete=not lookup.gaps)
+        if (
+            run is None
+            or verdict_text[0] not in ("unknown", "lost-sight")
+            or (relevant_letters and run.outcome.state == "dead")
+        ):
+            return verdict_text
+        return describe_recorded_state(run, is_broker_seen=not lookup.gaps)
+
+    def _find_task_in_dead_letter_queue(self, task_id: str) -> MessageLocation | None:
+        try:
+            return self._pending.broker.admin.find(task_id, self._plan.letters.queue)
+        except BrokerError:
+            return None
+
+    def _queue_has_consumer(self, queue: str) -> bool:
+        """Return False only if the queue is known to have no consumer."""
+        try:
+            self._pending.broker.count()
+            states = queue_states_with_consumer_counts(self._plan, self._pending.broker, lambda: self._app)
+        except BrokerError:
+            return True
+        return all(state.consumers != 0 for state in states if state.name == queue)
+
+    def _add_worker_that_reserved_task(self, task: PendingTask) -> PendingTask:
+        """Add the worker to a task that a stock Celery worker holds. The broker does not record it."""
+        with suppress(BrokerError):
+            if (held := find_task_on_workers(self._plan, self._app, task.id)) is not None:
+                return replace(task, worker=held.worker, state="running" if held.is_running else "reserved")
+        return task
+
+    def _search_workers_for_task(self, explanation: Explanation) -> Explanation:
+        """Ask the workers about a task that the broker cannot show, or that was acknowledged before it ended."""
+        is_unsearched = explanation.verdict == "unknown" and _QUEUES not in explanation.looked_at
+        if not (is_unsearched or explanation.verdict == "lost-sight") or not supports_remote_control(
+            self._app
+        ):
+            return explanation
+        try:
+            held = find_task_on_workers(self._plan, self._app, explanation.task_id)
+        except BrokerError as error:
+            return replace(
+                explanation, facts={**explanation.facts, "broker": f"could not be searched: {error.message}"}
+            )
+        explanation = replace(explanation, looked_at=(*explanation.looked_at, _WORKERS))
+        if held is None and not is_unsearched:
+            return explanation
+        if held is None:
+            has_history = self._plan.records is not None and self._plan.celery.get("task_send_sent_event")
+            return replace(explanation, next_step=None if has_history else _ENABLE_HISTORY)
+        outcome = read_backend_result(self._app, explanation.task_id)
+        progress = parse_progress(outcome.state, outcome.result) if held.is_running else None
+        return replace(
+            _explanation_with_verdict(
+                explanation, describe_task_on_worker(held.task, held.worker, is_running=held.is_running)
+            ),
+            facts={
+                **explanation.facts,
+                **_running_time_fact(held.started_at if held.is_running else None),
+                **({"progress": progress.said} if progress else {}),
+            },
+            worker=held.worker,
+            progress=progress,
+        )
+
+    def _explain_dead_letter(self, letter: Letter) -> Explanation:
+        if letter.task_id is not None and letter.reason not in UNAUTHENTICATED_REASONS:
+            explanation = self._explain_task(letter.task_id)
+            return replace(explanation, facts={"task id": letter.task_id, **explanation.facts})
+        verdict, sentence, next_step = describe_dead_task(letter)
+        return Explanation(
+            task_id="",
+            verdict=verdict,
+            sentence=sentence,
+            facts=dict([_fact_about_dead_letter(letter)]),
+            next_step=next_step,
+            looked_at=("the dead letters",),
+        )
+
+    def _expand_id_prefix(self, prefix: str) -> str | None:
+        """Return the id of the pending, dead or recorded task that starts with `prefix`."""
+        if len(prefix) not in _PREFIX_LENGTHS:
+            return None
+        plan = self._plan
+        candidates = {
+            task.id for task in self._pending.scan(TaskFilter(), states=["staged", "blocked"]).tasks
+        }
+        with suppress(BrokerError):
+            candidates |= {mention.task_id for mention in self._pending.broker.admin.search_messages(prefix)}
+        with (
+            closing(DeadLetterStore(plan.state, plan.folder)) as records,
+            closing(RunStore(plan.state, plan.folder)) as runs,
+        ):
+            candidates |= {letter.task_id or "" for letter in records.find(LetterFilter(mentions=prefix))}
+            candidates |= set(runs.ids_with_prefix(prefix))
+        matches = sorted(
+            task_id for task_id in candidates if task_id.startswith(prefix) and task_id != prefix
+        )
+        if len(matches) > 1:
+            raise CommandError(
+                "UP-080",
+                f'several task ids start with "{prefix}".',
+                known=matches[:10],
+                fix="pass more characters",
+            )
+        return matches[0] if matches else None
+
+
+def _add_checkpoints(plan: Plan, app: Celery, explanation: Explanation) -> Explanation:
+    facts = explanation.facts
+    task_id = facts.get("batch") or facts.get("task id") or explanation.task_id
+    if explanation.verdict in _ENDED or "comes after" in facts:
+        return explanation
+    try:
+        progress = read_checkpoints(plan, [task_id]).get(task_id)
+    except (CoordinationError, RecordsError) as error:
+        return replace(explanation, facts={**facts, "checkpoints": f"could not be searched: {error.message}"})
+    return (
+        explanation if progress is None else _describe_checkpoints(plan, app, explanation, task_id, progress)
+    )
+
+
+def _describe_checkpoints(
+    plan: Plan, app: Celery, explanation: Explanation, task_id: str, progress: Checkpoints
+) -> Explanation:
+    explanation = replace(explanation, checkpoints=progress)
+    position = describe_position(progress)
+    pending = explanation.pending
+    # A task that can compensate sleeps in the coordination store.
+    due_at = pending and (pending.state == "scheduled" or pending.reason == "event") and pending.due_at
+    if progress.is_cancelling:
+        said = "It has been cancelled, and ends once it has compensated. To end it now, cancel it again."
+        return replace(explanation, sentence=f"{explanation.sentence} {said}")
+    if pending and pending.reason == "event" and progress.cause == "receive":
+        return _describe_receive(explanation, pending, progress)
+    if due_at and (progress.state, progress.cause) == ("suspended", "sleep"):
+        sentence = f"{progress.task} is sleeping {position} until {format_local_time(due_at)}."
+        next_step = None if pending and pending.reason == "event" else explanation.next_step
+        return replace(explanation, verdict="delayed", sentence=sentence, next_step=next_step)
+    if explanation.verdict != "running":
+        cause = SUSPENSION_CAUSES.get(progress.cause) if progress.state == "suspended" else None
+        because = f", because {cause}" if cause else ""
+        said = f"It stopped {position}{because}, and will continue from there."
+        if explanation.verdict == "dead":
+            said = f"It stopped {position}, and a replay continues from there."
+        elif progress.state == "running":
+            said = f"It was last seen {position}."
+        return replace(explanation, sentence=f"{explanation.sentence} {said}")
+    quiet_s = seconds_without_checkpoint(progress, time.time())
+    limit = effective_task_policy(plan, app, progress.task).stall_after
+    facts = {**explanation.facts, "no checkpoint for": format_elapsed_seconds(quiet_s)}
+    # A task that has just been delivered again has not opened its checkpoints yet.
+    if limit is None or progress.state != "running" or quiet_s <= limit.total_seconds():
+        return replace(explanation, facts=facts)
+    quoted_id = shell_quote(task_id)
+    return replace(
+        explanation,
+        facts=facts,
+        is_stalled=True,
+        sentence=f"{explanation.sentence} It has stalled {position}: it has reached no checkpoint for "
+        f"{format_elapsed_seconds(quiet_s)}, and its stall_after is {format_duration(limit)}.",
+        next_step=f"see which line it is at: celeriac why --live {quoted_id}",
+    )
+
+
+def _describe_receive(explanation: Explanation, pending: PendingTask, progress: Checkpoints) -> Explanation:
+    """Describe a task that waits in `receive`. It is parked for a limited time even if it has no timeout."""
+    waits = (step for step in progress.steps if step.event and step.finished_at is None)
+    pending = replace(pending, due_at=min((step.wake_at for step in waits if step.wake_at), default=None))
+    verdict, sentence, next_step = describe_blocked_task(pending)
+    return replace(
+        explanation,
+        verdict=verdict,
+        sentence=sentence,
+        next_step=f"{next_step} --value JSON",
+        pending=pending,
+    )
+
+
+def _explanation_with_verdict(explanation: Explanation, verdict_text: VerdictText) -> Explanation:
+    verdict, sentence, next_step = verdict_text
+    return replace(explanation, verdict=verdict, sentence=sentence, next_step=next_step)
+
+
+def _explain_batched_call(call: Explanation, batch: Explanation) -> Explanation:
+    return replace(
+        batch,
+        task_id=call.task_id,
+        sentence=f"It is part of the batch {batch.task_id}. {batch.sentence}",
+        facts={**call.facts, "batch": batch.task_id, **batch.facts},
+    )
+
+
+def _explain_unsent_workflow_step(
+    explanation: Explanation, first: Explanation, relatives: GroupMembersAndPredecessors
+) -> Explanation:
+    """Explain a task that will be sent by another task, which is unfinished or dead."""
+    others = len(relatives.before) - 1
+    also = f" and {format_count(others, 'other')}" if others else ""
+    when = "fails" if relatives.if_failed else "has succeeded" if not others else "have succeeded"
+    own = {"result": explanation.facts["result"]} if "result" in explanation.facts else {}
+    return replace(
+        explanation,
+        verdict=first.verdict,
+        sentence=f"It is sent once {first.task_id}{also} {when}. {first.sentence}",
+        facts={**own, "comes after": ", ".join(relatives.before), **first.facts, **own},
+        next_step=first.next_step,
+    )
+
+
+def _facts_about_pending_task(lookup: TaskLookupResult) -> dict[str, str]:
+    facts: dict[str, str] = {}
+    if (task := lookup.task) is not None:
+        facts["queue"] = task.queue
+        facts["sent"] = "unknown, because the sender did not record the time"
+        if task.sent_at is not None:
+            facts["sent"] = (
+                f"{format_local_time(task.sent_at)}, {max(time.time() - task.sent_at, 0):.0f}s ago"
+            )
+        if task.reason is not None:
+            facts["blocked"] = task.reason
+        if task.crashes:
+            facts["deliveries"] = f"{task.crashes} ended in a worker crash"
+        if task.worker_host is not None:
+            facts["worker"] = f"{task.worker}, process {task.worker_pid} on {task.worker_host}"
+    return facts | {gap.store: f"could not be searched: {gap.message}" for gap in lookup.gaps}
+
+
+def _facts_about_task_result(outcome: BackendResult) -> dict[str, str]:
+    if outcome.unseen is not None:
+        return {"result backend": f"could not be searched: {outcome.unseen}"}
+    facts = {} if outcome.state == "PENDING" else {"result": outcome.state}
+    if outcome.state in ("FAILURE", "RETRY"):
+        facts["error"] = format_error(outcome.result)
+    return facts
+
+
+def _running_time_fact(started_at: float | None) -> dict[str, str]:
+    return (
+        {}
+        if started_at is None
+        else {"running for": format_elapsed_seconds(max(time.time() - started_at, 0))}
+    )
+
+
+def _fact_about_dead_letter(letter: Letter) -> tuple[str, str]:
+    return f"letter {letter.id}", f"{letter.reason}, {letter.state}, died {format_local_time(letter.died_at)}"

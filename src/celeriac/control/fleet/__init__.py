@@ -1,0 +1,1 @@
+"""Workers and deployments: inspecting, draining and releasing them."""

@@ -1,0 +1,1 @@
+"""Queries over many tasks: search, backlogs, failures and workflows."""

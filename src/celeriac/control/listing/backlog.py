@@ -1,0 +1,100 @@
+"""Breaks a queue's waiting tasks down by task, key, tag and argument, to show who fills it."""
+
+from __future__ import annotations
+
+import re
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Sequence
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from celeriac.app.pending import PendingTasks
+from celeriac.control.access.privacy import searchable_arguments
+from celeriac.control.broker import unknown_queue_error
+from celeriac.pending import PendingTask, TaskFilter
+from celeriac.plan import Plan
+
+if TYPE_CHECKING:
+    from celery import Celery
+
+#: The most tasks that are read. They are those at the front of the queue.
+SCAN_MAX = 10_000
+_LISTED_MAX = 10
+#: A short string or a whole number, with the name that it belongs to if it has one.
+_ARGUMENT = re.compile(r"(?<![^\s(\[{])(?:'\w+': )?(?:'[^'\\…*]{1,80}'|-?\d+)(?=[,)\]}]|$)")
+_ARGUMENTS_PER_TASK = 8
+
+
+class Share(msgspec.Struct, frozen=True, kw_only=True):
+    """The waiting tasks that have one name, key, tag or argument. `oldest_sent_at` is in epoch seconds."""
+
+    name: str
+    count: int
+    oldest_sent_at: float | None
+
+
+class Backlog(msgspec.Struct, frozen=True, kw_only=True):
+    """The tasks of one queue that no worker is holding. Each breakdown lists the ten largest shares.
+
+    Attributes:
+        total: The number of tasks that were read.
+        is_truncated: The queue has more tasks than were read.
+        keys: By the key of the tasks' limits. Keys are task data, which not every user may see.
+        arguments: By the argument values that several tasks share and that the plan does not mask.
+        gaps: A sentence for each store that could not be read.
+    """
+
+    queue: str
+    total: int
+    is_truncated: bool
+    tasks: tuple[Share, ...]
+    keys: tuple[Share, ...]
+    tags: tuple[Share, ...]
+    arguments: tuple[Share, ...]
+    gaps: tuple[str, ...]
+
+
+def read_backlog(plan: Plan, load: Callable[[], Celery], queue: str) -> Backlog:
+    """Read up to `SCAN_MAX` waiting tasks of a queue, without changing them.
+
+    Raises:
+        BrokerError: If there is no such queue.
+    """
+    with PendingTasks(plan, load) as pending:
+        if queue not in plan.queues:
+            counts = pending.count()
+            if queue not in counts.queues and not counts.gaps:
+                raise unknown_queue_error(queue, sorted({*plan.queues, *counts.queues}))
+        listing = pending.scan(TaskFilter(), queue, limit=SCAN_MAX)
+    tasks, arguments_of = listing.tasks, searchable_arguments(plan, load)
+    by_argument = _largest_shares(
+        tasks, lambda task: _ARGUMENT.findall(arguments_of(task.task, task.preview))[:_ARGUMENTS_PER_TASK]
+    )
+    return Backlog(
+        queue=queue,
+        total=len(tasks),
+        is_truncated=listing.is_truncated,
+        tasks=_largest_shares(tasks, lambda task: [task.task or ""]),
+        keys=_largest_shares(tasks, lambda task: [task.key]),
+        tags=_largest_shares(tasks, lambda task: task.preview.tags if task.preview else ()),
+        # A value that few tasks share is an id or a coincidence.
+        arguments=tuple(share for share in by_argument if share.count >= max(len(tasks) / 20, 3)),
+        gaps=tuple(map(str, listing.gaps)),
+    )
+
+
+def _largest_shares(
+    tasks: Sequence[PendingTask], names_of: Callable[[PendingTask], Iterable[str]]
+) -> tuple[Share, ...]:
+    groups: defaultdict[str, list[float | None]] = defaultdict(list)
+    for task in tasks:
+        for name in filter(None, set(names_of(task))):
+            groups[name].append(task.sent_at)
+    largest = sorted(groups, key=lambda name: (-len(groups[name]), name))[:_LISTED_MAX]
+    return tuple(
+        Share(
+            name=name, count=len(groups[name]), oldest_sent_at=min(filter(None, groups[name]), default=None)
+        )
+        for name in largest
+    )

@@ -1,0 +1,534 @@
+"""Finds tasks in every state, by combining the pending stores, the history and the dead letters.
+
+`TaskSearch.search_page` lists the matches and `TaskSearch.matching_ids` selects them for a bulk action. Both use the
+same sources and conditions, so an action applies to the tasks that the list showed.
+"""
+
+from __future__ import annotations
+
+import glob
+import time
+from collections.abc import Callable, Collection, Iterable, Iterator
+from fnmatch import fnmatchcase
+from itertools import islice
+from typing import TYPE_CHECKING, get_args
+
+import msgspec
+from msgspec.structs import replace
+
+from celeriac.app.pending import PendingTasks
+from celeriac.control.access.privacy import searchable_arguments
+from celeriac.control.fleet.workers import list_running_and_reserved_tasks
+from celeriac.control.letters import OPEN, DeadLetterService
+from celeriac.control.runs import History
+from celeriac.message import TaskMessage, wire
+from celeriac.pending import FinishedState, PendingState, PendingTask, TaskFilter
+from celeriac.plan import Plan
+from celeriac.records import (
+    COUNTED_MAX,
+    RUN_STATES,
+    Letter,
+    LetterFilter,
+    RunFilter,
+    RunRecord,
+    RunState,
+)
+from celeriac.system.deadlines import start_call
+
+if TYPE_CHECKING:
+    from celery import Celery
+
+UNFINISHED: tuple[str, ...] = get_args(PendingState)
+LIFECYCLE: tuple[str, ...] = (*UNFINISHED, *get_args(FinishedState))
+#: Filters accept the lifecycle states, and the states that the history records.
+STATES: tuple[str, ...] = tuple(dict.fromkeys([*LIFECYCLE, *RUN_STATES]))
+#: The states in which a store, and not a worker, holds the task.
+WAITING: tuple[PendingState, ...] = ("staged", "scheduled", "blocked", "ready")
+
+#: The recorded states that a lifecycle state can come from.
+_RECORDED_AS: dict[str, tuple[RunState, ...]] = {
+    "staged": (),
+    "scheduled": ("retrying",),
+    "blocked": ("returned",),
+    "ready": ("sent",),
+    "reserved": ("received",),
+    "failed": ("failed", "rejected", "dead"),
+    "merged": ("revoked",),
+}
+_LIFECYCLE_OF = {
+    "sent": "ready",
+    "returned": "ready",
+    "received": "reserved",
+    "retrying": "scheduled",
+    "rejected": "failed",
+}
+#: A page reads at most this many pending tasks or dead letters beyond those that it skips.
+_SCAN_MAX = 500
+#: A list of all states has no action on all matches, so it can stop counting sooner.
+_ALL_STATES_SCAN_MAX = 150
+#: Stores cannot filter by tag, key or argument, so such a search reads this many pending tasks, on every page and for
+#: bulk actions.
+_CONTENT_SCAN_MAX = 10_000
+_BATCH = 500
+_MIN_PREFIX_CHARS = 6
+_ARGUMENTS_HIDDEN = 'Masked arguments were not searched. To search them, set [records].arguments = "full".'
+#: The tasks that stock workers hold in memory until they are due. Brokers report them as reserved.
+HELD_UNTIL_DUE = RunFilter(states=("received",), has_future_eta=True)
+
+
+class TaskQuery(msgspec.Struct, frozen=True, kw_only=True):
+    """Selects tasks. All given conditions must match.
+
+    Attributes:
+        text: A task id, the beginning of a recorded id, or text in the name, arguments or error.
+        task: A glob over task names.
+        states: Values from `STATES`. "failed" includes dead tasks.
+        queue: A queue name.
+        worker: A glob over worker names.
+        since: The earliest time of the task's last event, in epoch seconds.
+        until: The exclusive upper bound of that time.
+        min_run_s: The minimum run time, which a running task may have reached already.
+        tag: A tag, in lower case.
+        key: The key of a task's limits. Only waiting tasks have one.
+        was_interrupted: Only tasks with an attempt that a crash or a shutdown ended.
+        has_error: Only tasks with a failed attempt. `since` and `until` then select those that were failing.
+        ids: Only these tasks.
+        searches_errors: Whether `text` is matched against error messages.
+    """
+
+    text: str | None = None
+    task: str | None = None
+    states: tuple[str, ...] | None = None
+    queue: str | None = None
+    worker: str | None = None
+    since: float | None = None
+    until: float | None = None
+    min_run_s: float | None = None
+    tag: str | None = None
+    key: str | None = None
+    was_interrupted: bool = False
+    has_error: bool = False
+    ids: tuple[str, ...] | None = None
+    searches_errors: bool = True
+
+
+class TaskMatch(msgspec.Struct, frozen=True, kw_only=True):
+    """A task that a search found, with what each source has about it. `state` is a lifecycle state."""
+
+    id: str
+    task: str | None
+    state: str
+    queue: str | None
+    at: float | None
+    recorded: RunRecord | None = None
+    pending: PendingTask | None = None
+    letter: Letter | None = None
+
+    @property
+    def tags(self) -> tuple[str, ...]:
+        """The task's tags."""
+        return tags_of_task(self.pending, self.letter, self.recorded)
+
+    @property
+    def elapsed_s(self) -> float | None:
+        """The run time of the task's last attempt, or how long it has been running."""
+        if self.recorded is not None and self.recorded.outcome.state == "running":
+            return self.recorded.elapsed_s if self.state == "running" else None
+        if self.state == "running" and self.pending is not None and self.pending.store == "worker":
+            return None if self.at is None else max(time.time() - self.at, 0.0)
+        return self.recorded.elapsed_s if self.recorded else None
+
+
+class TaskSearchPage(msgspec.Struct, frozen=True, kw_only=True):
+    """One page of a search.
+
+    Attributes:
+        count: The number of matches on all pages. It is a lower bound unless `is_exact`.
+        window: If set, only this many of the newest runs were searched.
+        after: The cursor for the next page of the history.
+        skip: The offset of the next page of tasks that are not listed from the history.
+        gaps: A sentence for each store that could not be searched.
+    """
+
+    tasks: tuple[TaskMatch, ...]
+    count: int
+    is_exact: bool
+    window: int | None = None
+    after: str | None = None
+    skip: int | None = None
+    gaps: tuple[str, ...] = ()
+
+
+class _MatchesOutsideHistory(msgspec.Struct):
+    """The matches from sources other than the history."""
+
+    matches: dict[str, TaskMatch] = {}
+    is_truncated: bool = False
+    gaps: list[str] = []
+    #: The states for which these sources are complete, so that the history is not needed.
+    covered: set[str] = set()
+    #: No waiting task has the text, but some have arguments that the plan masks.
+    hides_arguments: bool = False
+
+
+def lifecycle_state(run: RunRecord) -> str:
+    """Return the lifecycle state that a task's history implies."""
+    state = run.outcome.state
+    if state == "revoked" and run.detail("merged_into"):
+        return "merged"
+    if state == "returned" and run.run.history[-1].blocked:
+        return "blocked"
+    if state in ("sent", "received") and (run.run.description.eta or 0) > time.time():
+        return "scheduled"
+    return _LIFECYCLE_OF.get(state, state)
+
+
+def tags_of_task(
+    pending: PendingTask | None, letter: Letter | None, run: RunRecord | None
+) -> tuple[str, ...]:
+    """Return a task's tags from its message, or from its history if the message is gone."""
+    if pending is not None and pending.preview is not None:
+        return pending.preview.tags
+    if letter is not None:
+        return TaskMessage(headers=letter.headers).tags
+    return tuple(stored.tag for stored in (run.detail("tags") if run else None) or ())
+
+
+class TaskSearch:
+    """Searches the tasks of one plan. Methods raise RecordsError if the records are unavailable."""
+
+    def __init__(
+        self, plan: Plan, load: Callable[[], Celery], history: History, letters: DeadLetterService
+    ) -> None:
+        self._plan = plan
+        self._load = load
+        self._history = history
+        self._letters = letters
+        self._arguments_of = searchable_arguments(plan, load)
+
+    def search_page(
+        self, query: TaskQuery, limit: int, *, after: str | None = None, skip: int = 0
+    ) -> TaskSearchPage:
+        """Return a page of matches. Pass the previous page's `after` or `skip` to get the next one."""
+        query = self._resolve_text_to_task_ids(query)
+        if query.ids is not None:
+            matches, gaps = self._search_by_id(query)
+            return TaskSearchPage(
+                tasks=tuple(matches[:limit]), count=len(matches), is_exact=True, gaps=tuple(gaps)
+            )
+        cursor = self._history.get(after) if after else None
+        # A search for text reads many rows of both sources, and neither covers a state of the other.
+        history_search = (
+            start_call(
+                lambda: self._history.search(_task_query_to_run_filter(query, ()), limit + 1, cursor),
+                own_thread=True,
+            )
+            if query.text is not None
+            else None
+        )
+        others = self._search_outside_history(
+            query, skip + (_SCAN_MAX if query.states else _ALL_STATES_SCAN_MAX)
+        )
+        run_filter = _task_query_to_run_filter(query, others.covered)
+        found = (
+            history_search.result() if history_search else self._history.search(run_filter, limit + 1, cursor)
+        )
+        runs = found.runs[:limit]
+        unlisted = list(others.matches.values())
+        # On the first page, these are merged with the history. Their own later pages contain no history.
+        shown = [] if after else self._attach_run_records(unlisted[skip : skip + limit])
+        if not skip:
+            shown += self._matches_from_runs([run for run in runs if run.run.task_id not in others.matches])
+        if runs:
+            shown.sort(key=lambda match: match.at or 0.0, reverse=True)
+        duplicates = (
+            self._history.count(replace(run_filter, task_ids=tuple(others.matches)))
+            if runs and unlisted
+            else 0
+        )
+        return TaskSearchPage(
+            tasks=tuple(shown),
+            count=(COUNTED_MAX if found.count is None else found.count) + len(unlisted) - duplicates,
+            is_exact=found.count is not None and not others.is_truncated,
+            window=found.looked_through,
+            after=runs[-1].run.task_id if len(found.runs) > limit and not skip else None,
+            skip=skip + limit if len(unlisted) > skip + limit and not after else None,
+            gaps=(*others.gaps, *([_ARGUMENTS_HIDDEN] if others.hides_arguments and not shown else [])),
+        )
+
+    def matching_ids(
+        self, query: TaskQuery, states: Collection[str], sent_before: float | None = None
+    ) -> tuple[list[str], list[str]]:
+        """Return the ids of all matches that are in one of `states`, and the stores that could not be searched.
+
+        Args:
+            query: The search.
+            states: The lifecycle states that the action applies to.
+            sent_before: Exclude tasks that were sent after this time, when the user saw the list.
+        """
+        query = self._resolve_text_to_task_ids(query)
+        if query.ids is not None:
+            matches, gaps = self._search_by_id(query)
+        elif {*states} == {"dead"}:
+            matches, gaps = list(self._dead_letter_matches(query)), []
+        else:
+            others = (
+                self._search_outside_history(query, None)
+                if {*states} & {*WAITING} or not self._history.is_recording_enabled
+                else _MatchesOutsideHistory()
+            )
+            run_filter = _task_query_to_run_filter(query, others.covered)
+            relevant = _lifecycle_states_to_run_states(states)
+            narrowed = tuple(
+                state for state in RUN_STATES if state in relevant and state in (run_filter.states or ())
+            )
+            # Narrowing a search that reads only the newest runs would move its window further back.
+            if self._history.search(run_filter, 1).looked_through is None:
+                run_filter = replace(
+                    run_filter, states=tuple(relevant) if run_filter.states is None else narrowed
+                )
+            recorded = {
+                run.run.task_id: _task_match_from_run(run) for run in self._read_all_matching_runs(run_filter)
+            }
+            matches, gaps = list((recorded | others.matches).values()), others.gaps
+        selected = [
+            match.id
+            for match in matches
+            if match.state in states
+            and (sent_before is None or _first_event_time_of_task(match) <= sent_before)
+        ]
+        return selected, gaps
+
+    def _resolve_text_to_task_ids(self, query: TaskQuery) -> TaskQuery:
+        """Turn the search text into ids if it identifies any tasks."""
+        text = query.text
+        if text is None or query.ids is not None:
+            return query
+        runs = self._history.runs_with_id_prefix(text) if len(text) >= _MIN_PREFIX_CHARS else []
+        ids = [run.run.task_id for run in runs]
+        if text in ids or self._history.get(text) or self._letters.count(LetterFilter(task_id=text)):
+            ids = [text]
+        elif not ids:
+            with PendingTasks(self._plan, self._load) as pending:
+                ids = [text] if pending.find(text).task else []
+        return replace(query, text=None, ids=tuple(ids)) if ids else query
+
+    def _search_by_id(self, query: TaskQuery) -> tuple[list[TaskMatch], list[str]]:
+        matches: list[TaskMatch] = []
+        gaps: dict[str, str] = {}
+        with PendingTasks(self._plan, self._load) as pending:
+            for task_id in query.ids or ():
+                run = self._history.get(task_id)
+                lookup = pending.find(task_id)
+                gaps |= {gap.store: str(gap) for gap in lookup.gaps if not (gap.is_unsupported and run)}
+                letters = self._letters.page(LetterFilter(task_id=task_id, states=OPEN), 1)
+                if lookup.task is not None:
+                    matches.append(replace(_task_match_from_pending_task(lookup.task), recorded=run))
+                elif letters:
+                    matches.append(replace(_task_match_from_dead_letter(letters[0]), recorded=run))
+                elif run is not None:
+                    matches += self._matches_from_runs([run])
+        return [match for match in matches if self._satisfies(match, query)], list(gaps.values())
+
+    def _search_outside_history(self, query: TaskQuery, limit: int | None) -> _MatchesOutsideHistory:
+        found = _MatchesOutsideHistory()
+        wanted = set(query.states or LIFECYCLE)
+        # Only a task that has run can match these conditions.
+        has_run = (
+            query.worker is not None
+            or query.min_run_s is not None
+            or query.was_interrupted
+            or query.has_error
+        )
+        if not has_run and wanted & set(WAITING):
+            self._add_pending_matches(found, query, [state for state in WAITING if state in wanted], limit)
+        is_recording = self._history.is_recording_enabled
+        held: Iterable[TaskMatch] = ()
+        if not is_recording and wanted & {"reserved", "running"}:
+            held = map(
+                _task_match_from_pending_task, list_running_and_reserved_tasks(self._plan, self._load())
+            )
+        elif self._plan.observing and "scheduled" in (query.states or ()):
+            held = map(_task_match_from_run, self._read_all_matching_runs(HELD_UNTIL_DUE))
+        found.matches |= {match.id: match for match in held if self._satisfies(match, query)}
+        # The history does not know which dead letters are unresolved, so it lists dead tasks only among others.
+        if "dead" in (query.states or ()) or (not is_recording and wanted & {"dead", "failed"}):
+            dead = list(islice(self._dead_letter_matches(query), limit))
+            found.is_truncated |= len(dead) == limit
+            found.matches |= {match.id: match for match in dead}
+        return found
+
+    def _add_pending_matches(
+        self, found: _MatchesOutsideHistory, query: TaskQuery, states: list[PendingState], limit: int | None
+    ) -> None:
+        selection = TaskFilter(task=query.task, sent_after=query.since, sent_before=query.until)
+        sought = "the tag" if query.tag else "the key" if query.key else "arguments" if query.text else None
+        with PendingTasks(self._plan, self._load) as pending:
+            counts = pending.count(states)
+            # Scanning for a state that has no tasks would read every message.
+            occupied = [state for state in states if counts.total(query.queue, state) != 0]
+            listing = pending.scan(
+                selection, query.queue, limit=_CONTENT_SCAN_MAX if sought else limit, states=occupied
+            )
+            tasks = listing.tasks
+            if listing.is_truncated and query.text and not query.task:
+                # The stores can search all their tasks by name.
+                by_name = selection._replace(task=f"*{glob.escape(query.text)}*")
+                tasks += pending.scan(by_name, query.queue, limit=limit, states=occupied).tasks
+        matches = map(_task_match_from_pending_task, tasks)
+        found.matches |= {match.id: match for match in matches if self._satisfies(match, query)}
+        found.is_truncated = listing.is_truncated
+        found.gaps += map(str, listing.gaps)
+        if listing.is_truncated and sought:
+            found.gaps.append(
+                f"Only {_CONTENT_SCAN_MAX:,} pending tasks were searched for {sought}. Add a task name or a queue."
+            )
+        if query.text is None:
+            found.covered = set[str](states).difference(*(gap.states for gap in listing.gaps))
+        elif not found.matches and any("…" in self._arguments_of(task.task, task.preview) for task in tasks):
+            found.hides_arguments = True
+
+    def _dead_letter_matches(self, query: TaskQuery) -> Iterator[TaskMatch]:
+        wanted = LetterFilter(
+            states=OPEN, task=query.task, queue=query.queue, died_after=query.since, died_before=query.until
+        )
+        needs_history = query.text is not None or query.min_run_s is not None or query.was_interrupted
+        page = self._letters.page_for_list(wanted, _BATCH)
+        while page:
+            matches = [_task_match_from_dead_letter(letter) for letter in page]
+            matches = self._attach_run_records(matches) if needs_history else matches
+            yield from (match for match in matches if self._satisfies(match, query))
+            page = self._letters.page_for_list(wanted, _BATCH, page[-1])
+
+    def _matches_from_runs(self, runs: list[RunRecord]) -> list[TaskMatch]:
+        """Convert runs to matches. A task whose dead letter has been discarded or replayed is only "failed"."""
+        matches = [_task_match_from_run(run) for run in runs]
+        dead = tuple(match.id for match in matches if match.state == "dead")
+        letters = (
+            self._letters.page_for_list(LetterFilter(task_ids=dead, states=OPEN), 2 * len(dead))
+            if dead
+            else []
+        )
+        resolved = set(dead) - {letter.task_id for letter in letters}
+        return [replace(match, state="failed") if match.id in resolved else match for match in matches]
+
+    def _satisfies(self, match: TaskMatch, query: TaskQuery) -> bool:
+        """Return whether a task meets all conditions of a query. This is for tasks that SQL has not filtered."""
+        if not _has_wanted_properties(match, query):
+            return False
+        if query.text is None:
+            return True
+        letter, run = match.letter, match.recorded
+        call = match.pending.preview if match.pending else None
+        texts = [match.task, self._arguments_of(match.task, run.run.description if run else None)]
+        if letter is not None:
+            call = wire.task_preview_from_headers(letter.headers)
+            texts += (
+                [f"{letter.exception}: {letter.message}", letter.traceback] if query.searches_errors else []
+            )
+        texts.append(self._arguments_of(match.task, call))
+        return query.text.lower() in "\n".join(filter(None, texts)).lower()
+
+    def _read_all_matching_runs(self, run_filter: RunFilter) -> Iterator[RunRecord]:
+        page = self._history.search(run_filter, _BATCH).runs
+        while page:
+            yield from page
+            page = self._history.search(run_filter, _BATCH, page[-1]).runs
+
+    def _attach_run_records(self, matches: list[TaskMatch]) -> list[TaskMatch]:
+        ids = tuple(match.id for match in matches)
+        runs = (
+            {run.run.task_id: run for run in self._history.page(RunFilter(task_ids=ids), len(ids))}
+            if ids
+            else {}
+        )
+        return [replace(match, recorded=runs.get(match.id)) for match in matches]
+
+
+def _lifecycle_states_to_run_states(states: Iterable[str]) -> list[RunState]:
+    wanted = {recorded for state in states for recorded in _RECORDED_AS.get(state, (state,))}
+    return [state for state in RUN_STATES if state in wanted]
+
+
+def _task_query_to_run_filter(query: TaskQuery, covered: Collection[str]) -> RunFilter:
+    states = query.states
+    is_merged = None
+    if states is not None and ("merged" in states) != ("revoked" in states):
+        is_merged = True if set(states) == {"merged"} else False if "revoked" in states else None
+    recorded = (
+        None if states is None else tuple(_lifecycle_states_to_run_states({*states} - {*covered, "dead"}))
+    )
+    return RunFilter(
+        text=query.text,
+        task=query.task,
+        states=recorded if query.key is None else (),
+        has_error=query.has_error or None,
+        was_interrupted=query.was_interrupted or None,
+        has_future_eta=False if states == ("reserved",) else None,
+        queue=query.queue,
+        worker=query.worker,
+        seen_after=query.since,
+        seen_before=query.until,
+        ran_s=query.min_run_s,
+        tag=query.tag,
+        searches_errors=query.searches_errors,
+        is_merged=is_merged,
+    )
+
+
+def _has_wanted_properties(match: TaskMatch, query: TaskQuery) -> bool:
+    outcome = match.recorded.outcome if match.recorded else None
+    source = match.pending or match.letter or outcome
+    states = {match.state, match.state == "dead" and "failed"}
+    if outcome is not None and outcome.state != "dead":
+        states.add(outcome.state)
+    return all(
+        (
+            query.states is None or not states.isdisjoint(query.states),
+            query.queue in (None, match.queue),
+            query.tag is None or query.tag in match.tags,
+            query.task is None or fnmatchcase(match.task or "", query.task),
+            query.worker is None or fnmatchcase((source and source.worker) or "", query.worker),
+            query.key is None or (match.pending is not None and match.pending.key == query.key),
+            not query.was_interrupted or (match.recorded is not None and match.recorded.was_interrupted),
+            not query.has_error or bool(match.letter or (match.recorded and match.recorded.run.mishap)),
+            query.since is None or (match.at is not None and match.at >= query.since),
+            query.until is None or (match.at is not None and match.at < query.until),
+            query.min_run_s is None or (match.elapsed_s or 0.0) >= query.min_run_s,
+        )
+    )
+
+
+def _first_event_time_of_task(match: TaskMatch) -> float:
+    if match.recorded is not None and match.state != "dead":
+        return match.recorded.outcome.began_at
+    return match.at or 0.0
+
+
+def _task_match_from_run(run: RunRecord) -> TaskMatch:
+    description = run.run.description
+    return TaskMatch(
+        id=run.run.task_id,
+        task=description.task,
+        state=lifecycle_state(run),
+        queue=description.queue,
+        at=run.outcome.seen_at,
+        recorded=run,
+    )
+
+
+def _task_match_from_pending_task(task: PendingTask) -> TaskMatch:
+    return TaskMatch(
+        id=task.id, task=task.task, state=task.state, queue=task.queue, at=task.sent_at, pending=task
+    )
+
+
+def _task_match_from_dead_letter(letter: Letter) -> TaskMatch:
+    return TaskMatch(
+        id=letter.task_id or letter.id,
+        task=letter.task,
+        state="dead",
+        queue=letter.queue,
+        at=letter.died_at,
+        letter=letter,
+    )

@@ -1,0 +1,310 @@
+"""Builds the graph of a chain, group or chord from the history, including the steps that have not been sent yet."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
+
+import msgspec
+from msgspec.structs import replace
+
+from celeriac.app.pending import PendingTasks
+from celeriac.control.listing.chords import find_lost_chord
+from celeriac.control.runs import History
+from celeriac.errors import RecordsError
+from celeriac.pending import TaskFilter
+from celeriac.plan import Plan
+from celeriac.records import FINAL, PlannedStep, RunFilter, RunRecord
+from celeriac.records.run import without_blocked_starts
+
+if TYPE_CHECKING:
+    from celery import Celery
+
+#: The state of a step that has no history and is in no queue.
+NOT_SENT = "not sent"
+#: The state of a step that should have been sent, if the broker's queues cannot be searched.
+NOT_RECEIVED = "not received"
+_MAX_RUNS = 5000
+_MAX_GROUPS = 20
+_MAX_LOOKUPS = 50
+
+
+class StepTiming(msgspec.Struct, frozen=True):
+    """When the first task of a step was sent and started, and when its last one ended, in epoch seconds.
+
+    Attributes:
+        slowest_id, slowest_s: The task whose last attempt took longest.
+    """
+
+    sent_at: float
+    started_at: float | None
+    ended_at: float | None
+    slowest_id: str
+    slowest_s: float | None
+
+
+class Node(msgspec.Struct, frozen=True, kw_only=True):
+    """One step: a task, or all tasks with the same name in a group.
+
+    Attributes:
+        task_id: The least advanced of its tasks. It is empty if no id has been assigned yet.
+        states: The number of its tasks in each state.
+        after: The numbers of the steps that it follows.
+        depth: The length of the longest path to it.
+        is_over: Whether all of its tasks have finished.
+        has_failed: Whether any of them finished without succeeding.
+    """
+
+    number: int
+    task: str
+    task_id: str
+    group_id: str | None
+    count: int
+    states: dict[str, int]
+    after: tuple[int, ...]
+    depth: int
+    is_over: bool
+    has_failed: bool
+    timing: StepTiming | None = None
+
+
+class Workflow(msgspec.Struct, frozen=True, kw_only=True):
+    """A workflow. Times are epoch seconds.
+
+    Attributes:
+        count: The number of its tasks that have a history.
+        is_cut: Whether it has more tasks than were read.
+        waiting_for: The number of the earliest step that has failed or is unfinished.
+        lost: For each chord whose header tasks are lost, a sentence that names them.
+    """
+
+    root_id: str
+    nodes: tuple[Node, ...]
+    count: int
+    is_cut: bool
+    began_at: float
+    seen_at: float
+    waiting_for: int | None = None
+    lost: tuple[str, ...] = ()
+
+
+@dataclass
+class _WorkflowStep:
+    task: str
+    group_id: str | None
+    #: The state of each task by id.
+    states: dict[str, str] = field(default_factory=dict)
+    after: set[int] = field(default_factory=set)
+    planned: int = 0
+    runs: list[RunRecord] = field(default_factory=list)
+
+
+def build_workflow(history: History, member_id: str) -> Workflow:
+    """Return the workflow that contains a task, a group, or a step that has not been sent yet.
+
+    Raises:
+        RecordsError: If no part of it has been recorded.
+    """
+    start = history.get(member_id) or next(
+        iter(history.search(RunFilter(planned_id=member_id), 1).runs), None
+    )
+    root_id = (start.run.description.root_id or start.run.task_id) if start else member_id
+    runs = {run.run.task_id: run for run in history.page(RunFilter(root_id=root_id), _MAX_RUNS)}
+    if start is not None:
+        runs[start.run.task_id] = start
+    # The tasks of a group that was sent from outside a task may share only the group id.
+    for group_id in list({run.run.description.group_id for run in runs.values()} - {None} or {member_id})[
+        :_MAX_GROUPS
+    ]:
+        runs |= {run.run.task_id: run for run in history.search(RunFilter(group_id=group_id), _MAX_RUNS).runs}
+    for task_id in {
+        step.task_id for run in runs.values() for step in _upcoming_steps_of_run(run)
+    } - runs.keys():
+        if task_id is not None and (later := history.get(task_id)) is not None:
+            runs[task_id] = later
+    if not runs:
+        raise RecordsError(
+            "RECORD-012",
+            f'no part of workflow "{member_id}" has been recorded.',
+            fix="use the id of one of its tasks or groups, after a worker has received its first task",
+            is_not_found=True,
+        )
+    ordered = sorted(runs.values(), key=lambda run: run.outcome.began_at)[:_MAX_RUNS]
+    nodes = _build_graph_nodes(_group_runs_into_steps(ordered))
+    return Workflow(
+        root_id=root_id,
+        nodes=nodes,
+        count=len(ordered),
+        is_cut=len(runs) >= _MAX_RUNS,
+        began_at=ordered[0].outcome.began_at,
+        seen_at=max(run.outcome.seen_at for run in ordered),
+        waiting_for=_first_failed_or_unfinished_step(nodes),
+    )
+
+
+def has_unreceived_later_steps(history: History, run: RunRecord) -> bool:
+    """Return whether a task has succeeded and the last step of its workflow has not been received yet."""
+    steps = _upcoming_steps_of_run(run)
+    last_id = max(steps, key=lambda step: step.stage).task_id if steps else None
+    return run.outcome.state == "succeeded" and last_id is not None and history.get(last_id) is None
+
+
+def add_queued_and_lost_tasks(plan: Plan, app: Celery, recorded: Workflow) -> Workflow:
+    """Add the tasks that are waiting in a queue, and the chords whose header tasks are lost.
+
+    Raises:
+        ResultsError: If the result backend is unavailable.
+    """
+    groups = list(dict.fromkeys(node.group_id for node in recorded.nodes if node.group_id))[:_MAX_GROUPS]
+    nodes = list(recorded.nodes)
+    with PendingTasks(plan, lambda: app) as pending:
+        for node in recorded.nodes:
+            if NOT_SENT not in node.states or not node.task_id:
+                continue
+            lookup = pending.find(node.task_id)
+            is_due = all(nodes[before].is_over and not nodes[before].has_failed for before in node.after)
+            live = lookup.task.state if lookup.task else NOT_RECEIVED if lookup.gaps and is_due else None
+            if live is not None:
+                states = {live if state == NOT_SENT else state: count for state, count in node.states.items()}
+                nodes[node.number] = replace(node, states=states)
+        for group_id in groups if pending.broker.admin.is_searchable else ():
+            _add_queued_group_members(pending, group_id, nodes)
+    chords = [] if plan.observing else [find_lost_chord(plan, app, group_id) for group_id in groups]
+    return replace(
+        recorded,
+        nodes=tuple(nodes),
+        waiting_for=_first_failed_or_unfinished_step(nodes),
+        lost=tuple(chord.sentence for chord in chords if chord is not None),
+    )
+
+
+def _add_queued_group_members(pending: PendingTasks, group_id: str, nodes: list[Node]) -> None:
+    """Add the members of a group that no worker has received, and that therefore have no history."""
+    siblings = [node for node in nodes if node.group_id == group_id]
+    messages = pending.broker.admin.search_messages(group_id, _MAX_LOOKUPS)
+    ids = frozenset(message.task_id for message in messages if message.group == group_id)
+    queued = pending.scan(TaskFilter(ids=ids), states=["ready"]).tasks if ids else ()
+    for name in dict.fromkeys(task.task or "?" for task in queued):
+        tasks = [task for task in queued if (task.task or "?") == name]
+        ids = frozenset(task.id for task in tasks)
+        # A step that an earlier task announced has an id, but no group yet.
+        same = (
+            node for node in nodes if node.task == name and (node.group_id == group_id or node.task_id in ids)
+        )
+        node = next(same, None)
+        if node is None:
+            node = replace(
+                siblings[0], number=len(nodes), task=name, states={}, has_failed=False, timing=None
+            )
+            nodes[:] = [
+                replace(later, after=(*later.after, node.number))
+                if siblings[0].number in later.after
+                else later
+                for later in nodes
+            ]
+            nodes.append(node)
+        states = {
+            state: count for state, count in node.states.items() if state not in ("sent", "ready", NOT_SENT)
+        }
+        states["ready"] = max(
+            len(tasks),
+            node.states.get("sent", 0) + node.states.get("ready", 0) + node.states.get(NOT_SENT, 0),
+        )
+        nodes[node.number] = replace(
+            node, task_id=tasks[0].id, states=states, count=sum(states.values()), is_over=False
+        )
+
+
+def _upcoming_steps_of_run(run: RunRecord) -> tuple[PlannedStep, ...]:
+    return run.detail("steps") or ()
+
+
+def _group_runs_into_steps(runs: list[RunRecord]) -> list[_WorkflowStep]:
+    steps: list[_WorkflowStep] = []
+    by_key: dict[tuple[str, str], int] = {}
+    by_id: dict[str, int] = {}
+    for run in runs:
+        description, task_id = run.run.description, run.run.task_id
+        key = (description.task or "?", description.group_id or task_id)
+        if key not in by_key:
+            by_key[key] = len(steps)
+            steps.append(_WorkflowStep(key[0], description.group_id))
+        by_id[task_id] = by_key[key]
+        steps[by_key[key]].states[task_id] = run.outcome.state
+        steps[by_key[key]].runs.append(run)
+    for run in runs:
+        number = by_id[run.run.task_id]
+        if run.run.description.parent_id in by_id:
+            steps[number].after.add(by_id[run.run.description.parent_id])
+        previous = {number}
+        for stage in sorted({planned.stage for planned in _upcoming_steps_of_run(run)}):
+            current = set()
+            for planned in (planned for planned in _upcoming_steps_of_run(run) if planned.stage == stage):
+                planned_id = planned.task_id or f"\0{planned.task}"
+                if planned_id not in by_id:
+                    started = [
+                        index
+                        for index, step in enumerate(steps)
+                        if step.task == planned.task and step.after & previous
+                    ]
+                    by_id[planned_id] = started[0] if started else len(steps)
+                    if not started:
+                        steps.append(_WorkflowStep(planned.task, None, {planned.task_id or "": NOT_SENT}))
+                step = steps[by_id[planned_id]]
+                step.planned = max(step.planned, planned.count)
+                step.after |= previous
+                current.add(by_id[planned_id])
+            previous = current
+    return steps
+
+
+def _build_graph_nodes(steps: list[_WorkflowStep]) -> tuple[Node, ...]:
+    depths = [0] * len(steps)
+    # Bounded by the number of steps, because reused task ids can form a cycle.
+    for _ in range(min(len(steps), 100)):
+        before = list(depths)
+        for number, step in enumerate(steps):
+            depths[number] = max((depths[earlier] + 1 for earlier in step.after - {number}), default=0)
+        if depths == before:
+            break
+    return tuple(_build_graph_node(number, step, depths[number]) for number, step in enumerate(steps))
+
+
+def _build_graph_node(number: int, step: _WorkflowStep, depth: int) -> Node:
+    states = Counter(step.states.values()) + Counter({NOT_SENT: step.planned - len(step.states)})
+    return Node(
+        number=number,
+        task=step.task,
+        task_id=min(
+            step.states,
+            key=lambda task_id: (step.states[task_id] in FINAL, step.states[task_id] == "succeeded"),
+        ),
+        group_id=step.group_id,
+        count=states.total(),
+        states=dict(states),
+        after=tuple(sorted(step.after - {number})),
+        depth=depth,
+        timing=_time_step(step.runs) if step.runs else None,
+        is_over=all(state in FINAL for state in states),
+        has_failed=any(state in FINAL and state != "succeeded" for state in states),
+    )
+
+
+def _time_step(runs: list[RunRecord]) -> StepTiming:
+    events = [event for run in runs for event in without_blocked_starts(run.run.history)]
+    ends = [run.outcome.ended_at for run in runs if run.outcome.ended_at is not None]
+    slowest = max(runs, key=lambda run: run.elapsed_s or 0.0)
+    return StepTiming(
+        sent_at=min(min(event.sent_at or event.at, event.at) for event in events),
+        started_at=min((event.at for event in events if event.state == "running"), default=None),
+        ended_at=max(ends) if len(ends) == len(runs) else None,
+        slowest_id=slowest.run.task_id,
+        slowest_s=slowest.elapsed_s,
+    )
+
+
+def _first_failed_or_unfinished_step(nodes: Iterable[Node]) -> int | None:
+    blocking = [node for node in nodes if node.has_failed or not node.is_over]
+    return min(blocking, key=lambda node: (node.depth, not node.has_failed)).number if blocking else None

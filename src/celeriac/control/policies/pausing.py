@@ -1,0 +1,148 @@
+"""Pausing and resuming queues, tasks and keys.
+
+Workers start no paused tasks until they are resumed. Publishing continues, and running tasks finish.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import closing, contextmanager, suppress
+from datetime import datetime
+from typing import TYPE_CHECKING
+
+from celeriac.app.brokers import supports_remote_control
+from celeriac.control.acting import audited_action
+from celeriac.control.broker import (
+    is_control_or_event_queue,
+    queue_reports_without_dead_letter_counts,
+    read_paused_queues,
+    require_celeriac_workers,
+    unknown_queue_error,
+)
+from celeriac.control.fleet.worker_queries import open_remote_control
+from celeriac.coordination import open_coordination
+from celeriac.errors import BrokerError, FlowError
+from celeriac.flow import get_flow_control
+from celeriac.flow.interventions.overrides import KINDS, PauseAndOverrideStore
+from celeriac.flow.interventions.pauses import announce_changed_pauses
+from celeriac.plan import Plan
+
+if TYPE_CHECKING:
+    from celery import Celery
+
+
+def validate_pause_targets(targets: Sequence[str]) -> list[str]:
+    """Validate targets and remove duplicates.
+
+    Raises:
+        FlowError: If a target is not of the form "queue:NAME", "task:GLOB" or "key:TEXT".
+    """
+    for target in targets:
+        kind, _, name = target.partition(":")
+        if kind not in KINDS or not name:
+            raise FlowError(
+                "FLOW-011",
+                f'"{target}" cannot be paused.',
+                known=["queue:NAME", "task:NAME", "key:VALUE"],
+                fix=f'write "queue:{target.rpartition(":")[2] or "NAME"}" for a queue; '
+                "a schedule is paused by celeriac schedule pause",
+            )
+    return list(dict.fromkeys(targets))
+
+
+def pause(
+    plan: Plan, load: Callable[[], Celery], targets: Sequence[str], until: float | None = None
+) -> list[str]:
+    """Pause queues, tasks or keys on all workers. Return the targets whose pause is new or has changed.
+
+    Args:
+        plan: The plan.
+        load: Returns the app, which is needed to find undeclared queues on a broker that is not searchable.
+        targets: What to pause, in the format that `validate_pause_targets` accepts.
+        until: When to resume automatically, in epoch seconds. None pauses until `resume` is called.
+
+    Raises:
+        FlowError: If a target is invalid.
+        BrokerError: If a queue does not exist or holds dead letters.
+        CoordinationError: If the coordination store is unavailable.
+    """
+    targets = validate_pause_targets(targets)
+    _require_pausable_queues(plan, load, _queue_names_in_targets(targets))
+    for target in targets:
+        require_celeriac_workers(plan, load, "pause", next(iter(_queue_names_in_targets([target])), None))
+    with (
+        audited_action(plan, "pause", ", ".join(map(_describe_pause_target, targets))) as entry,
+        _open_override_store(plan) as overrides,
+    ):
+        changed = [target for target in targets if overrides.pause(target, until)]
+        when = f" until {datetime.fromtimestamp(until).astimezone():%Y-%m-%d %H:%M %Z}" if until else ""
+        entry.outcome = f"paused {_format_target_names(changed)}{when}" if changed else "paused already"
+    _announce(plan, load, changed)
+    return changed
+
+
+def resume(plan: Plan, load: Callable[[], Celery], targets: Sequence[str]) -> list[str]:
+    """Resume targets, and return those that were paused. It raises the same errors as `pause`."""
+    targets = validate_pause_targets(targets)
+    known = read_paused_queues(plan) or {}
+    _require_pausable_queues(
+        plan, load, [queue for queue in _queue_names_in_targets(targets) if queue not in known]
+    )
+    with (
+        audited_action(plan, "resume", ", ".join(map(_describe_pause_target, targets))) as entry,
+        _open_override_store(plan) as overrides,
+    ):
+        changed = [target for target in targets if overrides.resume(target)]
+        entry.outcome = f"resumed {_format_target_names(changed)}" if changed else "not paused"
+    _announce(plan, load, changed)
+    for target in targets:
+        if not target.startswith("queue:"):
+            # Release the tasks even if the target was no longer paused, because its pause may have expired.
+            get_flow_control(load()).release_paused_tasks(target)
+    return changed
+
+
+def _announce(plan: Plan, load: Callable[[], Celery], changed: Sequence[str]) -> None:
+    """Tell idle workers about changed queues. Each task checks the other pauses before it starts."""
+    # Workers also poll, and a pause must remain possible while the app or the broker is broken.
+    with suppress(Exception):
+        if _queue_names_in_targets(changed) and supports_remote_control(app := load()):
+            with open_remote_control(plan, app) as control:
+                announce_changed_pauses(control)
+
+
+def _queue_names_in_targets(targets: Sequence[str]) -> list[str]:
+    return [target.removeprefix("queue:") for target in targets if target.startswith("queue:")]
+
+
+def _describe_pause_target(target: str) -> str:
+    return " ".join(target.split(":", 1))
+
+
+def _format_target_names(targets: Sequence[str]) -> str:
+    return ", ".join(target.partition(":")[2] for target in targets)
+
+
+def _require_pausable_queues(plan: Plan, load: Callable[[], Celery], queues: Sequence[str]) -> None:
+    if plan.letters.queue in queues:
+        raise BrokerError(
+            "BROKER-017",
+            f'"{plan.letters.queue}" cannot be paused, because it is the dead-letter queue.',
+            fix="stop the recorder instead; letters wait safely in their queue",
+        )
+    if all(queue in plan.queues for queue in queues):
+        return
+    found = [
+        queue.name
+        for queue in queue_reports_without_dead_letter_counts(plan, load)
+        if queue.name != plan.letters.queue
+    ]
+    for queue in queues:
+        if queue not in found or is_control_or_event_queue(queue):
+            raise unknown_queue_error(queue, found)
+
+
+@contextmanager
+def _open_override_store(plan: Plan) -> Iterator[PauseAndOverrideStore]:
+    with closing(open_coordination(plan.coordination, plan.folder)) as store:
+        yield PauseAndOverrideStore(plan.name, store)

@@ -1,0 +1,1 @@
+"""The places that hold pending tasks: flushing, rebuilding and moving them."""

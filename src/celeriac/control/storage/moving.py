@@ -1,0 +1,201 @@
+"""Moving a plan's pending tasks, unrecorded dead letters and schedule positions to another broker.
+
+Senders and workers of both brokers can keep running. If the coordination store changes, the old workers run no limited
+tasks during the move. An interrupted move loses nothing and can be repeated.
+"""
+
+from __future__ import annotations
+
+import time
+from collections import Counter
+from collections.abc import Callable
+from contextlib import closing
+
+import msgspec
+
+from celeriac.app.pending import PendingTasks
+from celeriac.app.pending.siblings import (
+    copy_plan_with_single_broker,
+    count_unfinished_chords,
+    get_or_create_app_for_plan_broker,
+)
+from celeriac.control.acting import audited_action
+from celeriac.control.broker import LoadApp, queue_reports_without_dead_letter_counts
+from celeriac.control.fleet.worker_queries import require_reachable_broker
+from celeriac.coordination import ABSENT, open_coordination
+from celeriac.errors import CommandError, redacted
+from celeriac.flow import get_flow_control
+from celeriac.flow.blocked.export import pause_limited_tasks_during_export
+from celeriac.flow.context import FlowContext
+from celeriac.pending import TaskExportResult
+from celeriac.plan import Plan
+from celeriac.plan.brokers import find_broker_scheme
+from celeriac.plan.postgres import parse_broker_url
+from celeriac.schedule.ledger import LedgerEntry, ScheduleLedger
+from celeriac.steps.ending import copy_journals
+from celeriac.transports.settings import BrokerSettings
+from celeriac.units import format_count
+
+#: How long a move waits for the limited tasks that the old workers are running.
+_RUNS_TIMEOUT_S = 60.0
+
+
+class MoveResult(msgspec.Struct, frozen=True, kw_only=True):
+    """The outcome of a move.
+
+    Attributes:
+        queues: The number of moved messages, by queue.
+        held: Tasks that workers of the old broker are still holding, or None if it does not report that.
+        schedules: The schedules whose position was moved.
+        scheduled: Scheduled tasks that the old broker only gives up when they are due.
+        chords: Unfinished chords that are counted in the old result backend, if the move changes the backend.
+        unseen: One sentence for each store whose tasks could not all be moved.
+    """
+
+    queues: dict[str, int]
+    held: int | None
+    schedules: tuple[str, ...]
+    scheduled: int = 0
+    chords: int = 0
+    unseen: tuple[str, ...] = ()
+
+
+def move_between_brokers(
+    plan: Plan,
+    source: str,
+    target: str,
+    on_progress: Callable[[int], object] = lambda count: None,
+    load: LoadApp | None = None,
+) -> MoveResult:
+    """Move everything that no worker is holding from the broker `source` to the broker `target`.
+
+    Args:
+        plan: The plan.
+        source: The URL of the old broker.
+        target: The URL of the new broker.
+        on_progress: Called with the size of each batch of moved messages.
+        load: Returns the plan's app, whose connection options then apply to both brokers.
+
+    Raises:
+        CommandError: If both URLs are the same, if one of them is not a supported broker, or if limited tasks keep
+            running under a coordination store that is being left.
+        BrokerError: If a broker is unreachable.
+    """
+    _require_distinct_supported_brokers(plan, source, target)
+    # Leaving the broker in use also collects the tasks that were sent to the plan's fallback brokers.
+    old = plan if source == plan.broker else copy_plan_with_single_broker(plan, source)
+    new = copy_plan_with_single_broker(plan, target)
+    app = load() if load is not None and plan.app is not None else None
+    old_app, new_app = (
+        get_or_create_app_for_plan_broker(old, app),
+        get_or_create_app_for_plan_broker(new, app),
+    )
+    for side in (old, new):
+        if BrokerSettings(side.broker).capabilities.has_server:
+            require_reachable_broker(side)
+    if _is_same_database_broker(old, new):
+        raise _same_broker_error(target)
+    with (
+        audited_action(plan, "move", f"{redacted(source)} to {redacted(target)}") as entry,
+        PendingTasks(old, lambda: old_app) as pending,
+        closing(FlowContext(old, app=app)) as old_flow,
+        pause_limited_tasks_during_export(
+            old_flow,
+            get_flow_control(new_app).context,
+            _RUNS_TIMEOUT_S,
+            lambda: _has_consumers(old, lambda: old_app),
+        ) as has_workers,
+    ):
+        schedules = _move_schedule_state(old, new)
+        new_flow = get_flow_control(new_app).context
+        copy_journals(old_flow, new_flow)
+        export = pending.export(new_app, on_progress)
+        if has_workers:
+            # They have parked the limited tasks that they received in the meantime.
+            late = pending.export(new_app, on_progress)
+            export = TaskExportResult(dict(Counter(export.queues) + Counter(late.queues)), late.gaps)
+        # Workers of the old broker may have stored more checkpoints in the meantime.
+        copy_journals(old_flow, new_flow)
+        entry.outcome = (
+            f"{format_count(sum(export.queues.values()), 'message')}, "
+            f"{format_count(len(schedules), 'schedule')}"
+        )
+        remaining = pending.count(["reserved", "scheduled"])
+    return MoveResult(
+        queues=dict(export.queues),
+        held=remaining.total(state="reserved"),
+        schedules=schedules,
+        scheduled=remaining.known_task_count(state="scheduled"),
+        chords=count_unfinished_chords(old_app) if export.queues and old.results != new.results else 0,
+        unseen=tuple(f"The {gap.store} may still hold tasks: {gap.message}." for gap in export.gaps),
+    )
+
+
+def _has_consumers(plan: Plan, load: LoadApp) -> bool:
+    """Return whether a worker is consuming tasks. SQS reports only the messages that are in flight."""
+    return any(
+        queue.unacked if queue.consumers is None else queue.consumers
+        for queue in queue_reports_without_dead_letter_counts(plan, load)
+        if queue.name != plan.letters.queue
+    )
+
+
+def _same_broker_error(target: str) -> CommandError:
+    return CommandError(
+        "UP-070", "both brokers are the same.", at=redacted(target), fix="pass a different broker with --to"
+    )
+
+
+def _is_same_database_broker(old: Plan, new: Plan) -> bool:
+    """Compare brokers by querying them, because two URLs can refer to the same tables."""
+    if not all(BrokerSettings(plan.broker).capabilities.shares_database for plan in (old, new)):
+        return False
+    if parse_broker_url(old.broker).schema != parse_broker_url(new.broker).schema:
+        return False
+    from celeriac.stores.sql import close_engine, open_connection, open_engine  # noqa: PLC0415 - slow to import
+
+    identities = set()
+    for plan in (old, new):
+        engine = open_engine(plan.broker, plan.folder)
+        try:
+            with open_connection(engine) as connection:
+                query = "SELECT current_database(), pg_postmaster_start_time()"
+                identities.add(tuple(connection.exec_driver_sql(query).one()))
+        finally:
+            close_engine(engine)
+    return len(identities) == 1
+
+
+def _require_distinct_supported_brokers(plan: Plan, source: str, target: str) -> None:
+    if len({BrokerSettings(url, plan.folder).url_with_absolute_path for url in (source, target)}) == 1:
+        raise _same_broker_error(target)
+    for url in (source, target):
+        scheme = find_broker_scheme(url)
+        if scheme is None or not scheme.capabilities.transfers:
+            raise CommandError(
+                "UP-071",
+                f'tasks cannot be moved from or to "{redacted(url)}".',
+                known=["sqlite", "postgresql", "redis", "redis+cluster", "amqp", "sqs"],
+                fix="use a URL with one of these schemes",
+            )
+
+
+def _move_schedule_state(old: Plan, new: Plan) -> tuple[str, ...]:
+    """Copy the position of each schedule and pause the original, so that a beat on the old broker stops."""
+    if old.coordination == new.coordination or not old.schedules:
+        return ()
+    moved = []
+    with (
+        closing(open_coordination(old.coordination, old.folder)) as old_store,
+        closing(open_coordination(new.coordination, new.folder)) as new_store,
+    ):
+        old_ledger, new_ledger = ScheduleLedger(old_store, old.name), ScheduleLedger(new_store, new.name)
+        for name in old.schedules:
+            while (page := old_ledger.read(name)) is not None and new_ledger.read(name) is None:
+                paused = msgspec.structs.replace(page.entry, paused_at=time.time(), paused_until=None)
+                # The write is conditional, so an occurrence that is being sent now is included.
+                if old_ledger.write(page, paused) is not None:
+                    new_ledger.write(LedgerEntry(name, page.entry, ABSENT), page.entry)
+                    moved.append(name)
+                    break
+    return tuple(moved)

@@ -1,0 +1,327 @@
+"""Moves blocked tasks to an app with another coordination store. Everything is copied before it is deleted."""
+
+from __future__ import annotations
+
+import glob
+import time
+from collections import Counter
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from datetime import timedelta
+from itertools import islice
+from uuid import uuid4
+
+from celery import Celery
+from msgspec.structs import replace
+
+from celeriac.coordination import ABSENT
+from celeriac.coordination.permits import (
+    RESEND_AFTER,
+    UNLIMITED,
+    ConcurrencyPermitRequest,
+    LimitUsage,
+    ParkedMessage,
+    ParkedTaskTransfer,
+)
+from celeriac.errors import CommandError
+from celeriac.flow.context import FlowContext
+from celeriac.flow.control import FlowControl, get_flow_control
+from celeriac.flow.identity import short_sha256_digest
+from celeriac.flow.interventions.overrides import READ_EVERY_S, LimitOverride, Pause, PauseAndOverrideStore
+from celeriac.flow.key_names import PERMIT_KINDS
+from celeriac.flow.merging.claims import DeferredDuplicateCall, UniquenessClaim, UniquenessClaimStore
+from celeriac.flow.merging.unique import iter_claims, waiting_duplicate_marker
+from celeriac.flow.messages import decode_stored_message, encode_stored_message
+from celeriac.flow.permits.dispatcher import reservation_ttl
+from celeriac.flow.permits.worker_limits import is_any_worker_sweeping_store
+from celeriac.flow.waits.dependencies import (
+    OUTCOME_TTL,
+    TaskDependencyTracker,
+    parse_dependency_header_item,
+    task_outcome_document_key,
+)
+from celeriac.message import TaskMessage
+
+#: A chunk must be moved before the old store's sweeper resends it.
+_CHUNK = 50
+#: Matches no stored message, so that `PermitStore.cancel_reservation` leaves hand-offs alone.
+_UNMATCHED_POSITION = 2**62
+#: How long it takes for all workers to notice a pause.
+_PAUSE_PROPAGATION_S = 2 * READ_EVERY_S
+#: If the export is killed, the old workers resume after this long.
+_MAX_PAUSE_S = 600.0
+_POLL_S = 0.2
+
+
+def export_blocked_tasks(source: FlowContext, app: Celery) -> Iterator[Mapping[str, int]]:
+    """Move the pauses, overrides, parked tasks and held calls of `source`. Yield each batch's size by queue."""
+    target = get_flow_control(app)
+    if is_same_store(source, target.context):
+        return
+    _copy_pauses_and_overrides(source, target)
+    permits, prefix = source.permits, source.names.prefix
+    limits_in_use = _copy_permit_reservations(source, target.context)
+    for entries, is_parked in (
+        (permits.released_unconfirmed_tasks(prefix), False),
+        (permits.iter_parked_messages(prefix), True),
+    ):
+        tasks = (
+            entry
+            for entry in entries
+            if source.names.parse_permit_queue_name(entry.limit)[0] not in ("until", "held")
+        )
+        while chunk := list(islice(tasks, _CHUNK)):
+            yield _move_parked_tasks(source, target, chunk, is_parked=is_parked)
+    for limit in limits_in_use:
+        for ticket in permits.running_and_reserved_tickets(limit):
+            permits.cancel_reservation(limit, ticket, _UNMATCHED_POSITION)
+    # Replaced messages move with the broker's queues, and must stay outdated.
+    for key in source.store.document_keys("edition:"):
+        if found := source.store.load_document(key):
+            target.store.compare_and_swap(key, ABSENT, found.value, OUTCOME_TTL)
+    for name, claim in iter_claims(source.store, source.names):
+        if claim.edition > target.unique.claims.oldest_runnable_revision(claim.task_id):
+            target.unique.claims.supersede_older_revisions(claim.task_id, claim.edition, claim.latest_due)
+        if (claim.held or claim.to_send or claim.ends_at) and (
+            moved := _move_uniqueness_claim(source, target, name, claim)
+        ):
+            yield moved
+    _release_tasks_with_finished_waits(source, target)
+
+
+@contextmanager
+def pause_limited_tasks_during_export(
+    source: FlowContext, target: FlowContext, timeout_s: float, has_consumers: Callable[[], bool] = bool
+) -> Iterator[bool]:
+    """Keep the workers of `source` from running limited tasks during a block that exports them.
+
+    Each store only knows its own permits, so a task that runs under the old one would not count in the new one.
+
+    Args:
+        timeout_s: How long to wait for the running tasks to finish.
+        has_consumers: Returns whether the old broker has workers. Those of e689fc88 leave no trace in the store.
+
+    Yields:
+        Whether there were workers to stop.
+
+    Raises:
+        CommandError: If limited tasks are still running after the timeout.
+    """
+    policies = {
+        **{glob.escape(name): item for name, item in source.registered_task_policies().items()},
+        **source.plan.tasks,
+    }
+    limited = [
+        f"task:{name}"
+        for name, item in policies.items()
+        if item.concurrency or item.limit or item.rate or item.rates or item.unique
+    ]
+
+    def has_workers() -> bool:
+        return is_any_worker_sweeping_store(source) or has_consumers()
+
+    if not limited or not has_workers() or is_same_store(source, target):
+        yield False
+        return
+    source.steering.refresh()
+    overrides = PauseAndOverrideStore(source.plan.name, source.store)
+    paused = [name for name in limited if name not in source.steering.active_pauses()]
+    try:
+        for name in paused:
+            overrides.pause(name, time.time() + timeout_s + _MAX_PAUSE_S)
+        source.steering.refresh()
+        for name, pause in source.steering.active_pauses().items():
+            if name in paused:
+                _mark_override_as_copied(source, target, name, pause)
+        time.sleep(_PAUSE_PROPAGATION_S)
+        _wait_for_limited_tasks_to_finish(source, timeout_s, has_workers)
+        yield True
+    finally:
+        for name in paused:
+            overrides.resume(name)
+
+
+def _wait_for_limited_tasks_to_finish(
+    source: FlowContext, timeout_s: float, has_workers: Callable[[], bool]
+) -> None:
+    give_up_at = time.monotonic() + timeout_s
+    while (
+        busy := [item.limit for item in _limits_with_permits_in_use(source) if item.running]
+    ) and has_workers():
+        if time.monotonic() >= give_up_at:
+            raise CommandError(
+                "UP-081",
+                f"workers of the old broker are still running limited tasks after {timeout_s:g}s, and the new "
+                "coordination store would not count them. Nothing was moved.",
+                at=", ".join(source.names.parse_permit_queue_name(limit)[1] for limit in busy[:3]),
+                fix="stop the old workers, then repeat the command",
+            )
+        time.sleep(_POLL_S)
+
+
+def _limits_with_permits_in_use(source: FlowContext) -> list[LimitUsage]:
+    names = source.names
+    limits = [
+        item
+        for item in source.permits.active_limit_names(names.prefix, UNLIMITED)
+        if names.parse_permit_queue_name(item)[0] in PERMIT_KINDS
+    ]
+    return [item for item in source.permits.read_limit_usage(limits) if item.running or item.reserved]
+
+
+def _copy_permit_reservations(source: FlowContext, target: FlowContext) -> list[str]:
+    """Copy the permit reservations, so that queued tasks stay ahead of parked ones. Return the limits' names."""
+    occupied = _limits_with_permits_in_use(source)
+    for limit, capacity, *_ in occupied:
+        kind = source.names.parse_permit_queue_name(limit)[0]
+        name = target.names.prefix + limit.removeprefix(source.names.prefix)
+        requests = [
+            ConcurrencyPermitRequest(name, capacity, ticket, 0)
+            for ticket in source.permits.running_and_reserved_tickets(limit)
+        ]
+        if kind != "equal":
+            target.permits.reserve_permits(requests, reservation_ttl(kind))
+    return [item.limit for item in occupied]
+
+
+def _override_copied_marker_key(source: FlowContext, name: str, item: Pause | LimitOverride) -> str:
+    return f"moved:{short_sha256_digest(repr((source.plan.name, name, item)))}"
+
+
+def _mark_override_as_copied(
+    source: FlowContext, target: FlowContext, name: str, item: Pause | LimitOverride
+) -> None:
+    target.store.compare_and_swap(_override_copied_marker_key(source, name, item), ABSENT, b"1")
+
+
+def is_same_store(source: FlowContext, target: FlowContext) -> bool:
+    """Return whether both use the same store. This writes a test document, because their URLs may differ."""
+    if (
+        target.store_is_sqlite_file != source.store_is_sqlite_file
+        or source.names.prefix != target.names.prefix
+    ):
+        return False
+    key = f"probe:{uuid4().hex}"
+    source.store.compare_and_swap(key, ABSENT, b"", timedelta(minutes=1))
+    return target.store.load_document(key) is not None
+
+
+def _copy_pauses_and_overrides(source: FlowContext, target: FlowControl) -> None:
+    old, new = (
+        PauseAndOverrideStore(source.plan.name, source.store),
+        PauseAndOverrideStore(target.context.plan.name, target.store),
+    )
+    source.steering.refresh()
+    # A repeated move must not undo a `resume` or a `limits --reset` in the new store.
+    for name, pause in source.steering.active_pauses().items():
+        if target.store.load_document(_override_copied_marker_key(source, name, pause)) is None:
+            new.pause(name, pause.until and pause.until - source.clock.offset_s())
+            _mark_override_as_copied(source, target.context, name, pause)
+    for name, change in old.limit_overrides().items():
+        if target.store.load_document(_override_copied_marker_key(source, name, change)) is None:
+            if name not in new.limit_overrides():
+                new.override_limit(name, change)
+            _mark_override_as_copied(source, target.context, name, change)
+    target.steering.refresh()
+
+
+def _release_tasks_with_finished_waits(source: FlowContext, target: FlowControl) -> None:
+    """Release moved tasks whose predecessor or event has since been recorded in the old store."""
+    names, dependencies = target.context.names, TaskDependencyTracker(source)
+    for key in source.store.document_keys(task_outcome_document_key("")):
+        found, known = source.store.load_document(key), target.store.load_document(key)
+        if found and found.value and not (known and known.value):
+            target.store.compare_and_swap(key, known.version if known else ABSENT, found.value, OUTCOME_TTL)
+            target.dispatcher.release_all_parked_tasks(
+                names.permit_queue_name("after", key.removeprefix(task_outcome_document_key("")))
+            )
+    for limit in target.context.permits.active_limit_names(names.permit_queue_name("event", ""), UNLIMITED):
+        event = names.parse_permit_queue_name(limit)[1]
+        if dependencies.has_event_happened(source.names.permit_queue_name("event", event)):
+            target.emit_event(event)
+
+
+def _move_parked_tasks(
+    source: FlowContext, target: FlowControl, entries: Sequence[ParkedMessage], *, is_parked: bool
+) -> Mapping[str, int]:
+    if is_parked:
+        # As hand-offs, they cannot be released by a worker of the old broker while they are being copied.
+        leaving = source.names.permit_queue_name("sent", f"moving {uuid4().hex}")
+        transfers = [
+            ParkedTaskTransfer(entry.limit, [entry.ticket], entry._replace(limit=leaving))
+            for entry in entries
+        ]
+        applied = source.permits.transfer_parked_tasks(transfers, RESEND_AFTER)
+        entries = [entry.handoff for entry, is_applied in zip(transfers, applied, strict=True) if is_applied]
+    messages = [source.with_host_eta(_decode_for_target_broker(target, entry.message)) for entry in entries]
+    dependencies = TaskDependencyTracker(source)
+    for message in messages:
+        for kind, subject in map(parse_dependency_header_item, message.after):
+            if kind == "event" and dependencies.has_event_happened(
+                source.names.permit_queue_name(kind, subject)
+            ):
+                target.dependencies.record_event(subject)
+            elif kind == "after" and (
+                found := source.store.load_document(task_outcome_document_key(subject))
+            ):
+                target.store.compare_and_swap(
+                    task_outcome_document_key(subject), ABSENT, found.value, OUTCOME_TTL
+                )
+    target.dependencies.register_awaited_tasks(messages)
+    target.dispatcher.publish_or_park(messages)
+    for entry, message in zip(entries, messages, strict=True):
+        if is_parked:
+            source.permits.confirm_released_tasks_published([(entry, timedelta())])
+        else:
+            # Any hand-offs that this starts are picked up by the next export, or by a worker of the old broker.
+            source.permits.confirm_released_tasks_published([(entry, timedelta(seconds=1))])
+        if message.after:
+            dependencies.cancel_timeout_timer(message)
+    return Counter(message.queue for message in messages)
+
+
+def _move_uniqueness_claim(
+    source: FlowContext, target: FlowControl, name: str, claim: UniquenessClaim
+) -> Mapping[str, int]:
+    """Move a claim. The newest message of its own task is published, which outdates the one at the old broker."""
+    old, new = UniquenessClaimStore(lambda: source.store), target.unique.claims
+    own_call = claim.held.get(claim.task_id) or (
+        DeferredDuplicateCall(claim.edition, claim.to_send) if claim.to_send else None
+    )
+    later_messages = {
+        task_id: _decode_for_target_broker(target, call.message)
+        for task_id, call in claim.held.items()
+        if task_id != claim.task_id
+    }
+    held = {
+        task_id: DeferredDuplicateCall(claim.held[task_id].edition, encode_stored_message(message))
+        for task_id, message in later_messages.items()
+    }
+    publish = [] if own_call is None else [_decode_for_target_broker(target, own_call.message)]
+    if new.import_claim(name, replace(claim, held=held, to_send=b"")):
+        for call in held.values():
+            target.unique.park_duplicate_marker(name, call.message)
+    else:
+        publish += later_messages.values()
+    publish = [source.with_host_eta(message) for message in publish]
+    target.dispatcher.publish_or_park(publish)
+    if own_call is not None:
+        target.unique.confirm_published(publish[0])
+        for claims in (old, new):
+            claims.supersede_older_revisions(claim.task_id, own_call.edition, claim.latest_due)
+    if old.delete_exported_claim(name, claim):
+        for task_id in {claim.task_id, *later_messages}:
+            source.permits.remove_parked_task(*waiting_duplicate_marker(source.names, name, task_id)[:2])
+    return Counter(
+        message.queue for message in {call.id: call for call in (*publish, *later_messages.values())}.values()
+    )
+
+
+def _decode_for_target_broker(target: FlowControl, payload: bytes) -> TaskMessage:
+    """Decode a message, without its old reservations and the old broker's definition of its queue."""
+    message = decode_stored_message(payload)
+    message.reserved = []
+    queues = target.context.app.amqp.queues
+    if message.exchange or not (message.queue in queues or queues.create_missing):
+        return message
+    return message.copy(declare=[queues[message.queue]])

@@ -1,0 +1,331 @@
+"""Periodically releases blocked tasks that are not released by the end of another task.
+
+That covers due batches and timeouts, ended pauses, limits that the plan no longer has, and everything that a dead
+process left half done. A sweep reads only the queues whose sweep time has come, and the longer a queue has been
+waiting, the less often it is visited. With very many queues, the visits that only check for a lost notification or
+message are spread out further, so that their total rate stays constant.
+"""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Callable
+from datetime import timedelta
+from functools import cache, partial
+from random import random
+from typing import NamedTuple
+
+from celeriac.coordination import ABSENT
+from celeriac.coordination.permits import (
+    MAX_HANDOFFS,
+    RESEND_AFTER,
+    UNLIMITED,
+    LimitDueForSweep,
+    ParkedMessage,
+)
+from celeriac.flow.context import FlowContext
+from celeriac.flow.identity import policy_has_flow_control
+from celeriac.flow.interventions.overrides import PauseAndOverrideStore
+from celeriac.flow.key_names import PERMIT_KINDS
+from celeriac.flow.merging.batches import BatchCollector
+from celeriac.flow.merging.unique import UniqueTaskCoordinator
+from celeriac.flow.messages import decode_stored_message
+from celeriac.flow.permits.dispatcher import PermitDispatcher
+from celeriac.flow.permits.legacy import CLAIMS_MARKED, group_and_position_of_legacy_message
+from celeriac.flow.permits.worker_limits import announce_worker_limits
+from celeriac.flow.rules import TaskLimitResolver
+from celeriac.flow.waits.dependencies import TaskDependencyTracker, dependency_wait_deadline
+from celeriac.message import TaskMessage
+
+_LIMITS_PER_SWEEP = 500
+_HOUSEKEEPING_EVERY_S = 5.0
+#: The same without any permit queue, when it only removes ended pauses and marks claims.
+_EMPTY_HOUSEKEEPING_EVERY_S = 300.0
+_MARK_CLAIMS_EVERY_S = 3600.0
+#: A reservation that is this late is given up, even though its queue still has messages.
+_LOST_AFTER_S = 900.0
+_MAX_DELAY = timedelta(minutes=30)
+#: Waits are normally ended by a notification. Polling is the fallback.
+_MAX_POLL_DELAY = timedelta(minutes=10)
+#: The average rate of such checks across all queues and workers.
+_CHECKS_PER_S = 25
+#: Below this number of queues, each is checked at its own pace.
+_FEW_QUEUES = 500
+_RESULTS_RETRY_S = 10.0
+#: By this time, workers have reported every task that ended shortly before its dependent was sent.
+_SEARCH_AFTER = timedelta(seconds=30)
+
+
+class _SweepResult(NamedTuple):
+    """The tasks that sweeping a queue has released, and the delay before it is swept again."""
+
+    handoffs: list[ParkedMessage]
+    delay: timedelta = RESEND_AFTER
+
+
+class BlockedTaskSweeper:
+    """Sweeps the permit queues of one plan. Any number of workers can do so at once.
+
+    Attributes:
+        is_gone: Returns whether a task that has been awaited since a given time is no longer pending anywhere.
+    """
+
+    def __init__(
+        self,
+        context: FlowContext,
+        rules: TaskLimitResolver,
+        dispatcher: PermitDispatcher,
+        batches: BatchCollector,
+        dependencies: TaskDependencyTracker,
+        unique: UniqueTaskCoordinator,
+    ) -> None:
+        self._context = context
+        self._names = context.names
+        self._rules = rules
+        self._dispatcher = dispatcher
+        self._batches = batches
+        self._dependencies = dependencies
+        self._unique = unique
+        self.is_gone: Callable[[str, float, bool], bool] = lambda task_id, awaited_since, was_sent: False
+        self._is_store_used = False
+        self._declared: set[str] = set()
+        self._undeclared_groups: list[str] = []
+        self._next_housekeeping = self._next_announcement = self._skip_results_until = -math.inf
+        self._has_marked_claims = False
+        self._queue_count = 0
+        self._next_count = 0.0
+
+    def sweep_if_due(self) -> float | None:
+        """Do the work that is due, which takes one request if there is none. Errors are those of `sweep_due_limits`.
+
+        Returns:
+            The seconds until the first queue is due, or None if the sweep has left work that is due already.
+        """
+        if not self.may_have_blocked_tasks():
+            return math.inf
+        due_in_s = self._context.permits.seconds_until_sweep(self._names.prefix)
+        now = time.monotonic()
+        must_announce = now >= self._next_announcement
+        if (
+            due_in_s <= 0
+            or self._undeclared_groups
+            or (must_announce and due_in_s < math.inf)
+            or now >= self._next_housekeeping + _EMPTY_HOUSEKEEPING_EVERY_S
+        ):
+            return None if self.sweep_due_limits() else due_in_s
+        if must_announce:
+            self.announce_own_limits_and_read_others()
+        return due_in_s if self._next_announcement > time.monotonic() else 0.0
+
+    def sweep_due_limits(self) -> bool:
+        """Visit the due queues, and return whether more work is waiting.
+
+        Raises:
+            Exception: The first error of any store, after the other queues have been visited.
+        """
+        if not self.may_have_blocked_tasks():
+            return False
+        if time.monotonic() >= self._next_housekeeping:
+            self._run_periodic_housekeeping()
+        has_orphans = self._release_tasks_of_undeclared_limits()
+        due = self._context.permits.limits_due_for_sweep([self._names.prefix], _LIMITS_PER_SWEEP)
+        queue_length = cache(self._context.queue_length)
+        delays: dict[str, timedelta] = {}
+        errors: list[Exception] = []
+        for limit in due:
+            try:
+                handoffs, delays[limit.limit] = self._sweep_limit(limit, queue_length)
+                self._dispatcher.publish_released_tasks(handoffs)
+            except Exception as error:
+                delays[limit.limit] = RESEND_AFTER
+                errors.append(error)
+                self._context.store.load_document(
+                    CLAIMS_MARKED
+                )  # Give up at once if the store itself is unavailable.
+        self._context.permits.postpone_sweeps(delays)
+        if errors:
+            raise errors[0]
+        return has_orphans or len(due) == _LIMITS_PER_SWEEP
+
+    def may_have_blocked_tasks(self) -> bool:
+        """Return whether tasks may be blocked. Otherwise a worker neither creates the store nor imports its driver."""
+        context = self._context
+        self._is_store_used = (
+            self._is_store_used
+            or any(map(policy_has_flow_control, context.registered_task_policies().values()))
+            or context.steering.reader.get().may_have_permit_queues()
+        )
+        return self._is_store_used
+
+    def announce_own_limits_and_read_others(self) -> None:
+        """Announce this worker's limits, and learn those of the others."""
+        self._declared, valid_s = announce_worker_limits(
+            self._context, self._rules.limit_names_of_registered_tasks()
+        )
+        self._next_announcement = time.monotonic() + valid_s
+
+    def _run_periodic_housekeeping(self) -> None:
+        context, names = self._context, self._names
+        self.announce_own_limits_and_read_others()
+        context.permits.rebuild_parked_group_index(
+            names.prefix, partial(group_and_position_of_legacy_message, names)
+        )
+        labels = [
+            label for label in context.permits.groups_with_parked_tasks() if label.startswith(names.prefix)
+        ]
+        self._undeclared_groups = [
+            label for label in labels if self._is_undeclared_limit(*names.parse_group_label(label)[:2])
+        ]
+        context.steering.refresh()
+        for target in context.steering.ended_pause_targets():
+            self._dispatcher.release_all_parked_tasks(names.permit_queue_name("paused", target))
+            PauseAndOverrideStore(context.plan.name, context.store).remove_ended_pause(target)
+        self._index_unlisted_duplicate_calls()
+        self._next_housekeeping = time.monotonic() + _HOUSEKEEPING_EVERY_S
+
+    def _index_unlisted_duplicate_calls(self) -> None:
+        """Add markers for stored duplicate calls that lack one. This runs at worker start-up, and then hourly."""
+        context = self._context
+        policies = (*context.registered_task_policies().values(), *context.plan.tasks.values())
+        if not any(
+            policy.debounce or (policy.unique and policy.unique.on_conflict in ("again", "replace"))
+            for policy in policies
+        ):
+            return
+        key = self._names.document_key(CLAIMS_MARKED)
+        found = context.store.load_document(key)
+        now = context.clock.now()
+        if found is None or now - float(found.value) > (
+            _MARK_CLAIMS_EVERY_S if self._has_marked_claims else 60
+        ):
+            self._unique.add_missing_duplicate_markers()
+            context.store.compare_and_swap(key, found.version if found else ABSENT, str(now).encode())
+        self._has_marked_claims = True
+
+    def _is_undeclared_limit(self, kind: str, family: str) -> bool:
+        if kind not in ("task", "limit", "batch"):
+            return False
+        return f"{kind}/{family}" not in self._declared and not self._rules.is_limit_declared_in_plan(
+            kind, family
+        )
+
+    def _release_tasks_of_undeclared_limits(self) -> bool:
+        """Release tasks of limits that no live worker declares. Return whether more may be left."""
+        for label in list(self._undeclared_groups):
+            limits = self._context.permits.limits_of_parked_group(label, MAX_HANDOFFS)
+            if not sum(map(self._dispatcher.release_all_parked_tasks, limits)):
+                self._undeclared_groups.remove(label)
+        return bool(self._undeclared_groups)
+
+    def _sweep_limit(self, due: LimitDueForSweep, queue_length: Callable[[str], int | None]) -> _SweepResult:  # noqa: PLR0911
+        kind = self._names.parse_permit_queue_name(due.limit)[0]
+        permits = self._context.permits
+        if kind in PERMIT_KINDS:
+            return self._expire_stale_permits(due, kind, queue_length)
+        if due.has_work or due.overdue_s is not None or due.first_place is None:
+            return _SweepResult(permits.release_next_parked_tasks(due.limit, expire=True))
+        if kind == "batch":
+            family = self._names.parse_group_label(due.group).family if due.group else ""
+            if f"batch/{family}" in self._declared and not self._rules.is_limit_declared_in_plan(
+                kind, family
+            ):
+                return _SweepResult([], timedelta(seconds=1))  # Only another worker has imported the task.
+            return _SweepResult(self._batches.build_due_batches(due.limit))
+        if kind == "paused":
+            self._context.steering.refresh()
+            in_force = {
+                self._names.permit_queue_name("paused", target)
+                for target in self._context.steering.active_pauses()
+            }
+            return _SweepResult(
+                [] if due.limit in in_force else permits.release_next_parked_tasks(due.limit, UNLIMITED)
+            )
+        delay = min(max(self._oldest_parked_task_age(due) / 4, timedelta(seconds=2)), _MAX_POLL_DELAY)
+        if kind == "event":
+            is_over = self._dependencies.has_event_happened(due.limit)
+            return (
+                _SweepResult(permits.release_next_parked_tasks(due.limit, UNLIMITED))
+                if is_over
+                else self._result_with_postponed_sweep(delay)
+            )
+        return self._sweep_by_first_parked_message(due, kind, delay)
+
+    def _expire_stale_permits(
+        self, due: LimitDueForSweep, kind: str, queue_length: Callable[[str], int | None]
+    ) -> _SweepResult:
+        """Expire leases and lost reservations. A reservation is not lost just because its queue is long or paused."""
+        dispatch = partial(self._context.permits.release_next_parked_tasks, due.limit)
+        if due.first_place is None or kind == "limit":
+            return _SweepResult(dispatch(expire=True))
+        if due.has_work:
+            return _SweepResult(dispatch())
+        if due.overdue_s is None:
+            delay = min(max(self._oldest_parked_task_age(due) / 4, RESEND_AFTER), _MAX_DELAY)
+            return self._result_with_postponed_sweep(delay)._replace(handoffs=dispatch())
+        queue = self._names.parse_group_label(due.group).queue if due.group else ""
+        is_paused = f"queue:{queue}" in self._context.steering.active_pauses()
+        if is_paused or (queue and due.overdue_s < _LOST_AFTER_S and queue_length(queue) != 0):
+            return self._result_with_postponed_sweep(
+                min(max(timedelta(seconds=due.overdue_s), RESEND_AFTER), _MAX_DELAY)
+            )
+        return _SweepResult(dispatch(expire=True))
+
+    def _sweep_by_first_parked_message(
+        self, due: LimitDueForSweep, kind: str, delay: timedelta
+    ) -> _SweepResult:
+        permits = self._context.permits
+        first = permits.first_parked_messages(due.limit, 2 if kind == "held" else 1)
+        if not first:
+            return _SweepResult([])
+        message = decode_stored_message(first[0].message)
+        if kind == "until":
+            remaining_s = dependency_wait_deadline(message) - self._context.clock.now()
+            if remaining_s > 0:
+                return _SweepResult([], timedelta(seconds=remaining_s))
+            return _SweepResult(permits.release_next_parked_tasks(due.limit, UNLIMITED))
+        if time.monotonic() < self._skip_results_until:
+            return _SweepResult([])
+        try:
+            if kind == "held":
+                for marker in first:
+                    self._unique.publish_or_unlist_waiting_duplicate(marker)
+            elif self._dependencies.is_dependency_finished(due.limit, message):
+                return _SweepResult(permits.release_next_parked_tasks(due.limit, UNLIMITED))
+        except Exception:
+            # Both ask the result backend, whose timeouts must not hold up the other queues.
+            self._skip_results_until = time.monotonic() + _RESULTS_RETRY_S
+            raise
+        return (
+            self._result_with_postponed_sweep(delay)
+            if kind == "held"
+            else self._fail_orphaned_dependents(due, message, delay)
+        )
+
+    def _fail_orphaned_dependents(
+        self, due: LimitDueForSweep, message: TaskMessage, delay: timedelta
+    ) -> _SweepResult:
+        """Fail the dependents of a task that has no outcome and is no longer pending."""
+        task_id = self._dependencies.awaited_task_id(due.limit, message)
+        was_sent = task_id in message.after_ignored
+        if (
+            task_id
+            and self._oldest_parked_task_age(due) > _SEARCH_AFTER
+            and self.is_gone(task_id, message.position_us / 1e6 - self._context.clock.offset_s(), was_sent)
+        ):
+            return _SweepResult(self._dependencies.release_orphaned_dependents(due.limit, task_id))
+        return self._result_with_postponed_sweep(delay)
+
+    def _result_with_postponed_sweep(self, delay: timedelta) -> _SweepResult:
+        """Return an empty result that delays the next sweep by `delay`, or by more if there are many queues."""
+        if time.monotonic() >= self._next_count:
+            self._queue_count = self._context.permits.count_active_limits()
+            self._next_count = time.monotonic() + _HOUSEKEEPING_EVERY_S
+        if self._queue_count <= _FEW_QUEUES:
+            return _SweepResult([], delay)
+        average_s = (self._queue_count - _FEW_QUEUES) / _CHECKS_PER_S
+        # The jitter keeps queues that were filled together from being due together.
+        return _SweepResult([], delay + timedelta(seconds=2 * average_s * random()))  # noqa: S311
+
+    def _oldest_parked_task_age(self, due: LimitDueForSweep) -> timedelta:
+        return timedelta(seconds=self._context.clock.now() - (due.first_place or 0) / 1e6)

@@ -1,0 +1,56 @@
+"""Stored revocations, for the messages that a revoking process cannot remove from the broker.
+
+A running task may yet send a retry, a deferral or a suspension, and RabbitMQ cannot remove one that is waiting. The
+worker that receives such a message may have started after the revocation was broadcast.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Sequence
+from contextlib import suppress
+from datetime import timedelta
+
+from celery.worker.state import REVOKE_EXPIRES
+
+from celeriac.coordination import ABSENT, ConditionalWrite
+from celeriac.errors import CeleriacError
+from celeriac.flow.context import FlowContext
+from celeriac.flow.interventions.overrides import revocations_document_key
+from celeriac.flow.key_names import digest_if_too_long
+from celeriac.message import TaskMessage
+
+#: The longest delay of a retry for which a revocation holds.
+_KEPT_FOR = timedelta(days=7)
+_CHUNK = 500
+
+
+def store_revocations(context: FlowContext, task_ids: Sequence[str]) -> None:
+    """Store that tasks have been revoked now. Raises `CeleriacError` if the store is unusable."""
+    now, store = time.time(), context.store
+    documents = [(key, now) for key in dict.fromkeys(map(_key_of, task_ids))]
+    documents.append((revocations_document_key(context.plan.name), now + _KEPT_FOR.total_seconds()))
+    for start in range(0, len(documents), _CHUNK):
+        chunk = dict(documents[start : start + _CHUNK])
+        # A write that loses a race has lost it to an equally recent revocation.
+        writes = [
+            ConditionalWrite(key, found.version if found else ABSENT, b"%d" % chunk[key])
+            for key, found in zip(chunk, store.load_documents(list(chunk)), strict=True)
+        ]
+        store.compare_and_swap_many(writes, _KEPT_FOR)
+
+
+def has_stored_revocation(context: FlowContext, message: TaskMessage) -> bool:
+    """Return whether a message's task has been revoked. During an outage, assume that it has not.
+
+    The id may be used again once Celery's workers would have forgotten its revocation.
+    """
+    if context.steering.has_stored_revocations():
+        with suppress(CeleriacError, ValueError):
+            revoked_at = context.steering.reader.get().read(_key_of(message.id))
+            return revoked_at is not None and (message.sent or time.time()) < int(revoked_at) + REVOKE_EXPIRES
+    return False
+
+
+def _key_of(task_id: str) -> str:
+    return f"revoked-at:{digest_if_too_long(task_id, 180)}"

@@ -1,0 +1,1 @@
+"""Calls that run as one: unique tasks, debounced tasks and batches."""

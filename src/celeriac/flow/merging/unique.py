@@ -1,0 +1,403 @@
+"""Unique and debounced tasks: applies `UniquenessClaimStore` to messages, on the sender and on the worker."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterator, Sequence
+from datetime import timedelta
+
+from celery import states
+from celery.exceptions import Reject
+
+from celeriac.coordination import ABSENT, ConditionalWrite, Coordination
+from celeriac.coordination.permits import (
+    ConcurrencyPermitRequest,
+    ParkedMessage,
+    ParkTaskRequest,
+    make_second_ticket_for_task,
+)
+from celeriac.errors import CoordinationError
+from celeriac.events import emit
+from celeriac.flow.context import FlowContext
+from celeriac.flow.exceptions import OUTAGE_WAIT, Blocked, Superseded
+from celeriac.flow.key_names import ParkedTaskGroup, StoreKeyNames, digest_if_too_long
+from celeriac.flow.merging.claims import (
+    DuplicateCallDecision,
+    DuplicateCallRule,
+    Ending,
+    NewUniqueCall,
+    PublishedMessageInfo,
+    StoredDuplicate,
+    UniquenessClaim,
+    UniquenessClaimStore,
+    claim_document_key,
+    decode_claim,
+)
+from celeriac.flow.messages import (
+    decode_stored_message,
+    encode_stored_message,
+    permit_ticket_of_task_id,
+)
+from celeriac.flow.permits.dispatcher import PermitDispatcher
+from celeriac.flow.rules import TaskLimitResolver
+from celeriac.message import TaskMessage
+from celeriac.plan import Policy
+from celeriac.system.loops import BackgroundLoop
+from celeriac.units import parse_duration
+
+#: A task that is this late while its queue is empty may be lost.
+_LOST_IF_EMPTY_S = 60.0
+#: The same, however long the queue is.
+_LOST_S = 3600.0
+#: How long a task waits for the store in order to end its claim.
+_END_TIMEOUT_S = 5.0
+_REVOKED_TTL = timedelta(days=1)
+_CHUNK = 500
+
+
+def duplicate_rule_from_policy(policy: Policy) -> DuplicateCallRule:
+    """Return how a policy treats duplicate calls."""
+    if policy.debounce is not None:
+        at_most = policy.debounce.at_most
+        at_most_s = float("inf") if at_most is None else at_most.total_seconds()
+        return DuplicateCallRule(
+            "replace", True, quiet_s=policy.debounce.quiet.total_seconds(), at_most_s=at_most_s
+        )
+    if policy.unique is None:
+        # The plan has changed since the task was sent. The calls that its claim holds must still run.
+        return DuplicateCallRule("again")
+    until = policy.unique.until
+    lasts_s = 0.0 if until in ("start", "done") else parse_duration(until).total_seconds()
+    return DuplicateCallRule(policy.unique.on_conflict, ends_at_start=until == "start", lasts_s=lasts_s)
+
+
+def iter_claims(store: Coordination, names: StoreKeyNames) -> Iterator[tuple[str, UniquenessClaim]]:
+    """Yield every claim of a plan with its name. This may read every key of the store."""
+    keys = store.document_keys(claim_document_key(names.permit_queue_name("equal", "")))
+    for start in range(0, len(keys), _CHUNK):
+        chunk = keys[start : start + _CHUNK]
+        for key, found in zip(chunk, store.load_documents(chunk), strict=True):
+            if found is not None and found.value:
+                yield key.removeprefix(claim_document_key("")), decode_claim(found.value)
+
+
+def waiting_duplicate_marker(
+    names: StoreKeyNames, claim_name: str, task_id: str, message: bytes = b""
+) -> ParkedMessage:
+    """Return the permit queue entry for a stored duplicate call, by which commands and the sweeper find it."""
+    limit = names.permit_queue_name("held", names.parse_permit_queue_name(claim_name)[1])
+    return ParkedMessage(
+        limit, make_second_ticket_for_task(permit_ticket_of_task_id(task_id), "held"), message
+    )
+
+
+def claim_name_of_marker(names: StoreKeyNames, marker: ParkedMessage) -> str:
+    """Return the name of the claim that a marker refers to."""
+    return names.permit_queue_name("equal", names.parse_permit_queue_name(marker.limit)[1])
+
+
+class UniqueTaskCoordinator:
+    """Manages the claims of an app's unique and debounced tasks. Store errors propagate unless noted otherwise."""
+
+    def __init__(self, context: FlowContext, rules: TaskLimitResolver, dispatcher: PermitDispatcher) -> None:
+        self._context = context
+        self._rules = rules
+        self._dispatcher = dispatcher
+        self.claims = UniquenessClaimStore(lambda: context.store)
+        self._claims_to_end: dict[tuple[str, str], tuple[DuplicateCallRule, Ending]] = {}
+        self._end_loop = BackgroundLoop(
+            "claims", self._retry_ending_claims, _END_TIMEOUT_S, first_delay_s=1.0
+        )
+
+    # -- sending
+
+    def name_claim(self, message: TaskMessage) -> None:
+        """Complete a call's identity with the application's headers, and name the claim that follows from it."""
+        task, identity = message.name, message.identity or ""
+        message.identity = identity + self._context.application_headers.dedup_key_suffix(
+            task, identity, message.headers
+        )
+        message.claim = self._claim_name_and_rule(message)[0]
+
+    def request_claim(
+        self, message: TaskMessage, is_unsent: Callable[[str], bool], timeout_s: float
+    ) -> DuplicateCallDecision:
+        """Decide what to do with a new call. The decision's time is on this host's clock.
+
+        Args:
+            is_unsent: Whether the caller itself is about to publish a task id.
+            timeout_s: How long to wait for another sender to publish.
+        """
+        name, rule = self._claim_name_and_rule(message)
+        offset_s = self._context.clock.offset_s()
+        call = NewUniqueCall(
+            message.id,
+            message.merge is None,
+            message.headers.get("parent_id"),
+            message.due_at and message.due_at + offset_s,
+        )
+        while True:
+            decision = self.claims.request_claim(
+                name,
+                rule,
+                call,
+                has_ended=lambda claim: self._has_claiming_task_ended(name, claim),
+                may_be_lost=lambda claim: self._may_claiming_task_be_lost(name, claim),
+                is_own=lambda claim: is_unsent(claim.task_id),
+                timeout_s=timeout_s,
+            )
+            if decision.action != "recover":
+                return decision._replace(not_after=decision.not_after - offset_s)
+            self._end_claim_of_lost_task(name, rule, decision.task_id)
+
+    def store_duplicate_call_in_claim(self, message: TaskMessage) -> StoredDuplicate | None:
+        """Store a call in its claim. Return None if it is too late for the task whose id the message has."""
+        name, rule = self._claim_name_and_rule(message)
+
+        def encode_with_revision(revision: int) -> bytes:
+            stored = self._context.with_store_eta(message).copy()
+            stored.revision, stored.merge = revision, "claimed"
+            return encode_stored_message(stored)
+
+        return self.claims.store_newest_duplicate_message(name, rule, message.id, encode_with_revision)
+
+    def announce_stored_duplicate(self, message: TaskMessage, stored: StoredDuplicate) -> None:
+        """Park a stored call's marker, and publish the call if it is due. After a failure, the sweeper does both."""
+        name = self._claim_name_and_rule(message)[0]
+        self.park_duplicate_marker(name, encode_stored_message(message))
+        self._publish_waiting_duplicate(name, stored.to_send)
+
+    def park_duplicate_marker(self, name: str, held: bytes) -> None:
+        """Park a marker for a call that is waiting behind a duplicate, so that commands can find it."""
+        message, names = decode_stored_message(held), self._context.names
+        limit, ticket, _ = waiting_duplicate_marker(names, name, message.id)
+        request = ConcurrencyPermitRequest(limit, 0, ticket, message.position_us)
+        entry = ParkTaskRequest(
+            request, names.parked_group_label(ParkedTaskGroup("held", "", message.queue)), held
+        )
+        self._context.permits.park_tasks([entry], is_new=False)
+
+    def confirm_published(self, message: TaskMessage) -> None:
+        """Record that a call, or a retry, has been published or parked."""
+        eta, offset_s = message.due_at, self._context.clock.offset_s()
+        published = PublishedMessageInfo(
+            message.id,
+            message.revision or 0,
+            message.queue,
+            due=max(eta, time.time()) + offset_s,
+            expires_at=message.expires_at and message.expires_at + offset_s,
+            has_countdown=bool(eta) and not message.deferrals,
+        )
+        self.claims.confirm_published(self._claim_name_and_rule(message)[0], published)
+
+    def remove_unsent_claim(self, message: TaskMessage) -> None:
+        """Remove the claim of a call that was not sent."""
+        self.claims.remove_unsent_claim(self._claim_name_and_rule(message)[0], message.id)
+
+    # -- running
+
+    def raise_if_superseded(self, message: TaskMessage, *, starts: bool) -> None:
+        """Let a delivered message continue, unless a newer call replaces it.
+
+        Args:
+            starts: True immediately before the task runs. False before it acquires its permits.
+
+        Raises:
+            Superseded: If the message must not run.
+            NotNow: If the store or the broker is unavailable.
+        """
+        name, rule = self._claim_name_and_rule(message)
+        task_id, newer_id = message.id, None
+        try:
+            decision = self.claims.decide_whether_message_runs(
+                name, rule, task_id, _message_revision(message), starts=starts
+            )
+            self._publish_waiting_duplicate(name, decision.to_send)
+            # An operator who replays a dead letter wants it to run.
+            may_be_superseded = message.merge is not None and not message.generation
+            if decision.runs and starts and may_be_superseded and rule.newest_wins:
+                newer_id = self.claims.record_newest_started_call(
+                    name, task_id, self._context.place_of(message), is_holder=decision.is_holder
+                )
+        except Exception as error:  # The task itself has not failed.
+            raise Blocked(
+                "FLOW-030",
+                f"{message.name} is deferred because its uniqueness cannot be checked: {error}",
+                wait=OUTAGE_WAIT,
+            ).because("duplicate") from error
+        if newer_id is not None or not decision.runs:
+            raise Superseded(newer_id or task_id)
+
+    def end_claim_on_success(self, message: TaskMessage) -> None:
+        """End the claim of a task before its result becomes visible.
+
+        Raises:
+            Reject: If a held call may exist and cannot be published. The redelivered message publishes it.
+        """
+        name, rule = self._claim_name_and_rule(message)
+        give_up_at = time.monotonic() + _END_TIMEOUT_S
+        while not self._try_to_end_claim(name, rule, message.id, "succeeded"):
+            if time.monotonic() < give_up_at:
+                time.sleep(0.2)
+            elif rule.newest_wins and not rule.ends_at_start:
+                raise Reject("the call that runs after it could not be sent", requeue=True)
+            else:
+                self._end_claim_in_background(name, rule, message.id, "succeeded")
+                return
+
+    def release_claim(self, message: TaskMessage, ending: Ending) -> None:
+        """End the claim of a task that will not run again. After a failure, this is retried in the background."""
+        if _is_unique_task_message(message):
+            name, rule = self._claim_name_and_rule(message)
+            if not self._try_to_end_claim(name, rule, message.id, ending):
+                self._end_claim_in_background(name, rule, message.id, ending)
+
+    def has_newer_message(self, message: TaskMessage) -> bool:
+        """Return whether a newer message with the same task id exists. During an outage, assume that it does."""
+        revision = _message_revision(message)
+        if not _is_unique_task_message(message) or revision is None:
+            return False
+        try:
+            return self.claims.has_newer_message(self._claim_name_and_rule(message)[0], message.id, revision)
+        except CoordinationError:
+            return True
+
+    # -- operating
+
+    def find_active_duplicate_task_id(self, message: TaskMessage) -> str | None:
+        """Return the id of a pending or running duplicate of a task, or None."""
+        if not _is_unique_task_message(message):
+            return None
+        name = self._claim_name_and_rule(message)[0]
+        claim = self.claims.load_claim(name)
+        if claim is None or claim.ends_at or claim.task_id == message.id:
+            return None
+        return (
+            None
+            if self._has_claiming_task_ended(name, claim) or self._may_claiming_task_be_lost(name, claim)
+            else claim.task_id
+        )
+
+    def claim_for_replayed_task(self, message: TaskMessage) -> None:
+        """Claim the unique key for a task that is being replayed, unless another task holds it."""
+        if _is_unique_task_message(message):
+            self.claims.claim_for_replayed_task(
+                self._claim_name_and_rule(message)[0], message.id, message.revision or 0, message.queue
+            )
+
+    def record_revoked(self, task_ids: Sequence[str]) -> None:
+        """Keep new calls from joining revoked tasks that no worker has discarded yet."""
+        for start in range(0, len(task_ids), _CHUNK):
+            chunk = dict.fromkeys(task_ids[start : start + _CHUNK])
+            self._context.store.compare_and_swap_many(
+                [ConditionalWrite(_revoked_marker_key(task_id), ABSENT, b"") for task_id in chunk],
+                _REVOKED_TTL,
+            )
+
+    def publish_or_unlist_waiting_duplicate(self, marker: ParkedMessage) -> None:
+        """Publish a stored duplicate if the task ahead of it has ended or is lost, or remove its marker if stale."""
+        name = claim_name_of_marker(self._context.names, marker)
+        message = decode_stored_message(marker.message)
+        claim = self.claims.load_claim(name)
+        if claim is not None and claim.to_send:
+            self._publish_waiting_duplicate(name, self.claims.await_hand_over(name))
+        elif claim is None or message.id not in claim.held or claim.task_id == message.id:
+            self._context.permits.remove_parked_task(marker.limit, marker.ticket)
+        elif self._has_claiming_task_ended(name, claim) or self._may_claiming_task_be_lost(name, claim):
+            self._end_claim_of_lost_task(name, self._claim_name_and_rule(message)[1], claim.task_id)
+
+    def add_missing_duplicate_markers(self) -> None:
+        """Add the markers that are missing, because release e689fc88 held the call or its sender died."""
+        for name, claim in iter_claims(self._context.store, self._context.names):
+            if claim.to_send:
+                self.park_duplicate_marker(name, claim.to_send)
+            for task_id, call in claim.held.items():
+                if task_id != claim.task_id:
+                    self.park_duplicate_marker(name, call.message)
+
+    def _end_claim_of_lost_task(self, name: str, rule: DuplicateCallRule, task_id: str) -> None:
+        if never_published := self.claims.await_hand_over(name):
+            self._publish_waiting_duplicate(name, never_published)
+            return
+        ending: Ending = "revoked" if self._is_revoked(task_id) else "failed"
+        self._publish_waiting_duplicate(name, self.claims.end_claim(name, rule, task_id, ending))
+
+    def _try_to_end_claim(self, name: str, rule: DuplicateCallRule, task_id: str, ending: Ending) -> bool:
+        try:
+            self._publish_waiting_duplicate(name, self.claims.end_claim(name, rule, task_id, ending))
+        except Exception as error:
+            emit("flow", "unique.unended", task_id=task_id, error=str(error))
+            return False
+        return True
+
+    def _end_claim_in_background(
+        self, name: str, rule: DuplicateCallRule, task_id: str, ending: Ending
+    ) -> None:
+        self._claims_to_end[name, task_id] = rule, ending
+        self._end_loop.start()
+
+    def _retry_ending_claims(self) -> None:
+        for (name, task_id), (rule, ending) in list(self._claims_to_end.items()):
+            if not self._try_to_end_claim(name, rule, task_id, ending):
+                return
+            self._claims_to_end.pop((name, task_id), None)
+        self._end_loop.stop()
+        if self._claims_to_end:  # Another thread has added one, and found the loop running.
+            self._end_loop.start()
+
+    def _publish_waiting_duplicate(self, name: str, held: bytes) -> None:
+        """Publish the duplicate call that a claim has released. If that fails, it stays in the claim."""
+        if held:
+            message = self._context.with_host_eta(decode_stored_message(held))
+            self._dispatcher.publish_or_park([message])
+            message.claim = name
+            self.confirm_published(message)
+            self._context.permits.remove_parked_task(
+                *waiting_duplicate_marker(self._context.names, name, message.id)[:2]
+            )
+
+    def _claim_name_and_rule(self, message: TaskMessage) -> tuple[str, DuplicateCallRule]:
+        policy = self._context.policy_for_task(message.name)
+        return self._rules.uniqueness_claim_name(policy, message), duplicate_rule_from_policy(policy)
+
+    def _has_claiming_task_ended(self, name: str, claim: UniquenessClaim) -> bool:
+        if 0 < claim.expires_at < self._context.clock.now() and not self._is_claim_holder_running(name):
+            return True
+        if claim.ran_before:
+            return False
+        return (
+            self._is_revoked(claim.task_id)
+            or self._context.read_result_state(claim.task_id) in states.READY_STATES
+        )
+
+    def _is_revoked(self, task_id: str) -> bool:
+        return self._context.store.load_document(_revoked_marker_key(task_id)) is not None
+
+    def _is_claim_holder_running(self, name: str) -> bool:
+        return self._context.permits.read_limit_usage([name])[0].running > 0
+
+    def _may_claiming_task_be_lost(self, name: str, claim: UniquenessClaim) -> bool:
+        late_s = self._context.clock.now() - claim.due
+        if late_s < _LOST_IF_EMPTY_S or self._is_claim_holder_running(name):
+            return False
+        if (
+            self._context.permits.find_parked_task(permit_ticket_of_task_id(claim.task_id)) is not None
+            and claim.is_sent
+        ):
+            return False
+        if f"queue:{claim.queue}" in self._context.steering.active_pauses() and claim.is_sent:
+            return False
+        return late_s > _LOST_S or not claim.queue or self._context.queue_length(claim.queue) == 0
+
+
+def _is_unique_task_message(message: TaskMessage) -> bool:
+    return message.identity is not None and bool(message.name and message.id)
+
+
+def _message_revision(message: TaskMessage) -> int | None:
+    """Return a message's revision, or None for an exclusive call. Release e689fc88 does not tell them apart."""
+    return None if message.claim is not None and message.merge is None else message.revision or 0
+
+
+def _revoked_marker_key(task_id: str) -> str:
+    return f"revoked:{digest_if_too_long(task_id)}"

@@ -1,0 +1,395 @@
+"""Moves messages between the broker and the permit queues of the coordination store.
+
+A *hand-off* is a task that a permit queue has released. It is published, or parked in its next queue, before its old
+entry is confirmed. If the process dies in between, the sweeper repeats the hand-off, and the broker recognizes the
+duplicate by its key.
+"""
+
+from __future__ import annotations
+
+import time
+from collections import defaultdict
+from collections.abc import Container, Sequence
+from dataclasses import dataclass, field
+from datetime import timedelta
+from typing import NamedTuple
+
+from celeriac.compat.python import cached_property
+from celeriac.coordination.permits import (
+    UNLIMITED,
+    ConcurrencyPermitRequest,
+    GateLimit,
+    ParkedMessage,
+    ParkTaskRequest,
+    Permit,
+    Reservation,
+    make_second_ticket_for_task,
+)
+from celeriac.events import emit
+from celeriac.flow.context import FlowContext
+from celeriac.flow.key_names import PERMIT_KINDS, RATE_KINDS, ParkedTaskGroup, PermitQueueSpec
+from celeriac.flow.merging.batches import BatchCollector
+from celeriac.flow.messages import (
+    decode_stored_message,
+    encode_stored_message,
+    ticket_of,
+    with_deduplication_key,
+)
+from celeriac.flow.permits.direct import DirectRoute, find_direct_route
+from celeriac.flow.rules import TaskLimitResolver
+from celeriac.flow.waits.dependencies import TaskDependencyTracker
+from celeriac.message import TaskMessage
+
+#: How long a reservation lasts before the sweeper asks whether its message was lost.
+RESERVATION = timedelta(seconds=60)
+#: Shorter for shared limits, where a task in a slow queue would hold up the tasks of other queues.
+SHARED_RESERVATION = timedelta(seconds=10)
+#: Each round of hand-offs can make more of them possible. Senders and tasks leave later rounds to the sweeper.
+_INLINE_ROUNDS = 200
+
+
+class BlockedMessage(NamedTuple):
+    """A message and the limit at which it must be parked."""
+
+    message: TaskMessage
+    limit: PermitQueueSpec
+
+
+@dataclass
+class ReadyAndBlockedMessages:
+    """Where messages must go: to the broker, or into a permit queue.
+
+    Attributes:
+        provisional: The reservations that the sender must confirm, by task id.
+    """
+
+    ready: list[TaskMessage] = field(default_factory=list)
+    blocked: list[BlockedMessage] = field(default_factory=list)
+    provisional: dict[str, list[Reservation]] = field(default_factory=dict)
+
+
+def reservation_ttl(kind: str) -> timedelta:
+    """Return how long a task stays reserved in a limit of this kind after it was published."""
+    if kind not in PERMIT_KINDS:
+        return timedelta()
+    return SHARED_RESERVATION if kind == "limit" else RESERVATION
+
+
+class PermitDispatcher:
+    """Reserves permits for an app's messages, parks the blocked ones, and publishes them once they are released."""
+
+    def __init__(
+        self,
+        context: FlowContext,
+        rules: TaskLimitResolver,
+        batches: BatchCollector,
+        dependencies: TaskDependencyTracker,
+    ) -> None:
+        self._context = context
+        self._names = context.names
+        self._rules = rules
+        self._batches = batches
+        self._dependencies = dependencies
+
+    @cached_property
+    def _direct(self) -> DirectRoute | None:
+        return find_direct_route(self._context, self._final_reservation)
+
+    def release_permits(self, permits: Sequence[Permit], reserve_for: timedelta) -> None:
+        """Release permits, and publish the tasks that are next. Raises `CoordinationError` during an outage."""
+        if self._direct is None:
+            handoffs = self._context.permits.release(*permits, reserve_for=reserve_for)
+        else:
+            handoffs = self._direct.release(permits, reserve_for)
+        self.publish_released_tasks(handoffs)
+
+    def reserve_permits_and_route(
+        self,
+        messages: Sequence[TaskMessage],
+        sources: Sequence[str] = (),
+        full: Container[str] = (),
+        *,
+        uses_gates: bool = False,
+        confirm_within: timedelta = timedelta(),
+    ) -> ReadyAndBlockedMessages:
+        """Reserve permits for messages, and find the limit that blocks each of the others. Nothing is parked yet.
+
+        Args:
+            sources: For messages that are being handed off, the limit that each has just passed.
+            full: The limits that are assumed to have no free permit.
+            uses_gates: Whether to leave limits to the broker where it can apply them. Such messages count as ready.
+            confirm_within: If not zero, the reservations are provisional for this long.
+
+        Raises:
+            CoordinationError: If the store is unavailable.
+        """
+        pairs = zip(messages, sources or [""] * len(messages), strict=True)
+        remaining = [self._limits_left_to_pass(message, source) for message, source in pairs]
+        if uses_gates and any(remaining) and self._direct is not None:
+            self._attach_gates(self._direct, messages, remaining)
+        blocked_at: dict[int, PermitQueueSpec] = {}
+        provisional: dict[str, list[Reservation]] = {}
+        while any(remaining):
+            requests_by_ttl: dict[timedelta, list[tuple[int, PermitQueueSpec]]] = defaultdict(list)
+            for index, limits in enumerate(remaining):
+                if limits:
+                    limit = limits.pop(0)
+                    ttl = timedelta() if limit.name in full else reservation_ttl(limit.kind)
+                    requests_by_ttl[ttl].append((index, limit))
+            for ttl, indexed_limits in requests_by_ttl.items():
+                requests = [_build_permit_request(messages[index], limit) for index, limit in indexed_limits]
+                # A reservation in a shared limit ends within seconds anyway.
+                within = confirm_within if ttl == RESERVATION else timedelta()
+                granted = (
+                    self._context.permits.reserve_permits(requests, ttl, within)
+                    if ttl
+                    else [False] * len(indexed_limits)
+                )
+                for (index, limit), is_granted in zip(indexed_limits, granted, strict=True):
+                    if is_granted:
+                        messages[index].add_reservations(limit.name)
+                        if within:
+                            reservation = Reservation(limit.name, ticket_of(messages[index]))
+                            provisional.setdefault(messages[index].id, []).append(reservation)
+                    else:
+                        blocked_at[index], remaining[index] = limit, []
+        return ReadyAndBlockedMessages(
+            [message for index, message in enumerate(messages) if index not in blocked_at],
+            [BlockedMessage(messages[index], blocked_at[index]) for index in sorted(blocked_at)],
+            provisional,
+        )
+
+    def _attach_gates(
+        self, route: DirectRoute, messages: Sequence[TaskMessage], remaining: Sequence[list[PermitQueueSpec]]
+    ) -> None:
+        """Move the remaining limits of each message into a gate, if the route accepts the message."""
+        permit_count = sum(map(len, remaining))
+        for message, limits in zip(messages, remaining, strict=True):
+            if limits and limits[0].kind in PERMIT_KINDS and route.accepts(message, permit_count):
+                route.attach_gate(message, [self._to_gate_limit(message, limit) for limit in limits])
+                limits.clear()
+
+    def assume_reserved(self, message: TaskMessage) -> None:
+        """Name every concurrency limit of a message as one in which it may have a reservation."""
+        if message.key is not None:
+            policy = self._context.policy_for_task(message.name)
+            for limit in self._rules.concurrency_limits_for(policy, message.name, message.key):
+                message.add_reservations(limit.name)
+
+    def park_blocked_messages(
+        self, blocked: Sequence[BlockedMessage], *, is_new: bool
+    ) -> list[ParkedMessage]:
+        """Store blocked messages, and return the hand-offs that the caller must complete.
+
+        Raises:
+            CoordinationError: If the store is unavailable. The messages may still have been parked.
+        """
+        return self.store_blocked_messages(blocked, is_new=is_new) + self.release_after_parking(blocked)
+
+    def store_blocked_messages(
+        self, blocked: Sequence[BlockedMessage], *, is_new: bool
+    ) -> list[ParkedMessage]:
+        """Do the first half of `park_blocked_messages`, after which the messages are safe."""
+        handoffs: list[ParkedMessage] = []
+        unparked = [
+            BlockedMessage(self._context.with_store_eta(with_deduplication_key(message)), limit)
+            for message, limit in blocked
+        ]
+        timers = [
+            timer
+            for blocked_message in unparked
+            if (timer := self._dependencies.build_timeout_timer_entry(*blocked_message))
+        ]
+        while unparked:
+            result = self._context.permits.park_tasks(
+                [*map(self._to_park_request, unparked), *timers], is_new=is_new
+            )
+            handoffs += result.handoffs
+            unparked, timers = [unparked[index] for index in result.conflicts if index < len(unparked)], []
+            for message, _ in unparked:
+                # Another message with this task id is stored. Both must run.
+                ticket = ticket_of(message)
+                message.ticket = make_second_ticket_for_task(ticket, f"{ticket} {message.once}")
+        return handoffs
+
+    def release_after_parking(self, blocked: Sequence[BlockedMessage]) -> list[ParkedMessage]:
+        """Do the second half of `park_blocked_messages`. Failures are logged and left to the sweeper."""
+        try:
+            return self._release_full_batches_and_finished_waits(blocked)
+        except Exception as error:
+            emit("flow", "flow.sweep_failed", error=str(error))
+            return []
+
+    def publish_or_park(self, messages: Sequence[TaskMessage]) -> None:
+        """Publish or park messages that were already accepted. Store and broker errors propagate."""
+        routing = self.reserve_permits_and_route(messages)
+        self._context.publish([with_deduplication_key(message) for message in routing.ready])
+        self.publish_released_tasks(self.park_blocked_messages(routing.blocked, is_new=False))
+
+    def publish_released_tasks(
+        self, handoffs: Sequence[ParkedMessage], rounds: int = _INLINE_ROUNDS
+    ) -> list[ParkedMessage]:
+        """Publish released tasks, and any further tasks that this releases. Return the ones that were published.
+
+        Failures are logged and left to the sweeper.
+        """
+        completed: list[ParkedMessage] = []
+        for _ in range(rounds):
+            if not handoffs:
+                break
+            by_queue: dict[str, list[tuple[ParkedMessage, TaskMessage]]] = defaultdict(list)
+            for handoff in handoffs:
+                try:
+                    message = self._context.with_host_eta(decode_stored_message(handoff.message))
+                except ValueError as error:
+                    emit(
+                        "flow", "limit.unsent", task_id=handoff.ticket, limit=handoff.limit, error=str(error)
+                    )
+                else:
+                    by_queue[message.queue].append((handoff, message))
+            handoffs = []
+            # A queue that refuses its messages must not hold up the others.
+            for batch in by_queue.values():
+                try:
+                    handoffs += self._publish_released_task_batch(batch)
+                except Exception as error:
+                    first = batch[0][0]
+                    emit("flow", "limit.unsent", task_id=first.ticket, limit=first.limit, error=str(error))
+                else:
+                    completed += (handoff for handoff, _ in batch)
+        return completed
+
+    def release_all_parked_tasks(self, limit: str) -> int:
+        """Release every task of a limit, and return how many were handed off.
+
+        Raises:
+            CoordinationError: If the store is unavailable.
+        """
+        completed = self.publish_released_tasks(
+            self._context.permits.release_next_parked_tasks(limit, UNLIMITED), rounds=UNLIMITED
+        )
+        return sum(handoff.limit == limit for handoff in completed)
+
+    def cancel_reservations(
+        self, message: TaskMessage, limits: Sequence[str], *, is_late: bool = False
+    ) -> None:
+        """Cancel a task's unused permit reservations, and publish the tasks that are next in those queues.
+
+        Args:
+            is_late: Whether the task may have been parked again since. Its hand-off may then be the only copy.
+
+        Raises:
+            CoordinationError: If the store is unavailable.
+        """
+        place = None if is_late else message.position_us
+        self.publish_released_tasks(self._cancel_stored_reservations(message, limits, place))
+
+    def _cancel_stored_reservations(
+        self, message: TaskMessage, limits: Sequence[str], place: int | None
+    ) -> list[ParkedMessage]:
+        own_limits = [limit for limit in limits if limit.startswith(self._names.prefix)]
+        return [
+            handoff
+            for limit in own_limits
+            for handoff in self._context.permits.cancel_reservation(limit, ticket_of(message), place)
+        ]
+
+    def _publish_released_task_batch(
+        self, batch: Sequence[tuple[ParkedMessage, TaskMessage]]
+    ) -> list[ParkedMessage]:
+        next_handoffs: list[ParkedMessage] = []
+        moving: list[tuple[ParkedMessage, TaskMessage]] = []
+        for handoff, message in batch:
+            kind = self._kind_of_limit(handoff.limit)
+            if kind == "until":
+                next_handoffs += self._dependencies.release_timed_out_task(message)
+                continue
+            if kind in PERMIT_KINDS:
+                message.add_reservations(handoff.limit)
+            self._dependencies.remove_finished_dependency_from_headers(message, handoff.limit)
+            moving.append((handoff, message))
+        routing = self.reserve_permits_and_route(
+            [message for _, message in moving], [handoff.limit for handoff, _ in moving]
+        )
+        self._context.publish(routing.ready)
+        if routing.ready and self._direct is not None:
+            self._direct.note_handed_off(routing.ready)
+        next_handoffs += self.park_blocked_messages(routing.blocked, is_new=False)
+        halted = {
+            ticket_of(blocked.message)
+            for blocked in routing.blocked
+            if blocked.limit.kind not in PERMIT_KINDS
+        }
+        confirmations = [
+            (
+                handoff,
+                timedelta()
+                if handoff.ticket in halted
+                else reservation_ttl(self._kind_of_limit(handoff.limit)),
+            )
+            for handoff, _ in batch
+        ]
+        return next_handoffs + self._context.permits.confirm_released_tasks_published(confirmations)
+
+    def _limits_left_to_pass(self, message: TaskMessage, source: str) -> list[PermitQueueSpec]:
+        """Return the limits that a message has yet to pass, in order."""
+        task, key = message.name, message.key
+        # A task that is due later waits at the broker, and its limits apply when it is due.
+        if key is None or message.unmet is not None or message.due_at > time.time() or message.has_expired:
+            return []
+        policy = self._context.policy_for_task(task)
+        if wait_queue := self._dependencies.queue_of_next_dependency(
+            message
+        ) or self._batches.batch_queue_for_message(policy, message):
+            return [wait_queue]
+        # A claim already keeps duplicate calls apart. Only a call that a worker has deferred must queue.
+        limits = self._rules.uniqueness_limit_for(policy, message) if message.deferrals else []
+        limits += self._rules.concurrency_limits_for(policy, task, key)
+        if not message.deferrals:
+            # While its rates have room, a backlog stays at the broker, where priorities and autoscaling apply.
+            limits = [limit for limit in limits if limit.kind not in RATE_KINDS]
+        names = [limit.name for limit in limits]
+        if source in names:
+            limits = limits[names.index(source) + 1 :]
+        pause = self._rules.pause_blocking_task(policy, task, key, message.queue)
+        return [pause] if pause is not None and pause.name != source else limits
+
+    def _final_reservation(self, message: TaskMessage, source: str) -> timedelta | None:
+        if self._limits_left_to_pass(message, source):
+            return None
+        return reservation_ttl(self._kind_of_limit(source))
+
+    def _to_gate_limit(self, message: TaskMessage, limit: PermitQueueSpec) -> GateLimit:
+        group = self._names.parked_group_label(ParkedTaskGroup(limit.kind, limit.family, message.queue))
+        return GateLimit(_build_permit_request(message, limit), group, reservation_ttl(limit.kind))
+
+    def _to_park_request(self, blocked: BlockedMessage) -> ParkTaskRequest:
+        request, group, _ = self._to_gate_limit(*blocked)
+        return ParkTaskRequest(
+            request, group, encode_stored_message(blocked.message), blocked.limit.sweep_after
+        )
+
+    def _release_full_batches_and_finished_waits(
+        self, blocked: Sequence[BlockedMessage]
+    ) -> list[ParkedMessage]:
+        """Return the hand-offs for batches that are now full, and for waits that ended in the meantime."""
+        handoffs: list[ParkedMessage] = []
+        for message, limit in blocked:
+            # A resumable task that waits has kept only the permits of limits that promise order.
+            if limit.kind not in PERMIT_KINDS and not (limit.kind == "event" and message.resume):
+                handoffs += self._cancel_stored_reservations(message, message.reserved, message.position_us)
+        for limit, message in {limit: message for message, limit in blocked}.items():
+            if limit.kind == "batch":
+                handoffs += self._batches.build_full_batches(limit)
+            elif limit.kind in ("after", "event") and self._dependencies.is_dependency_finished(
+                limit.name, message
+            ):
+                handoffs += self._context.permits.release_next_parked_tasks(limit.name, UNLIMITED)
+        return handoffs
+
+    def _kind_of_limit(self, limit: str) -> str:
+        return self._names.parse_permit_queue_name(limit)[0]
+
+
+def _build_permit_request(message: TaskMessage, limit: PermitQueueSpec) -> ConcurrencyPermitRequest:
+    return ConcurrencyPermitRequest(limit.name, limit.capacity, ticket_of(message), message.position_us)

@@ -1,0 +1,140 @@
+"""Acquires and renews permits.
+
+A pool process only acquires and releases. The worker's main process renews its permits, because a task that holds the
+GIL would stop a thread in the same process from doing so.
+"""
+
+from __future__ import annotations
+
+import math
+import os
+import socket
+import threading
+import time
+from collections.abc import Callable
+from datetime import timedelta
+from uuid import uuid4
+
+from celeriac.coordination.permits import ConcurrencyPermitRequest, Permit
+from celeriac.events import emit
+from celeriac.flow.context import FlowContext
+from celeriac.flow.permits.held_permits import HeldPermit, SharedPermitTable
+from celeriac.system.alive import lease_holder_may_be_alive
+from celeriac.system.forks import ProcessLocal
+from celeriac.system.loops import BackgroundLoop
+
+#: With the store's grace period of half a lease, a dead process's permit is free after 30 seconds.
+LEASE = timedelta(seconds=20)
+
+
+class _Permits:
+    """The permits that one process holds or renews."""
+
+    def __init__(self) -> None:
+        self.lock = threading.Lock()
+        self.own: dict[Permit, HeldPermit] = {}
+        #: Whether the main process renews `own`.
+        self.are_shared = False
+        #: The monotonic time before the latest successful renewal. After a refused one, it is None if the permit may
+        #: have expired, and infinite if the store has lost it.
+        self.renewed_at: dict[Permit, float | None] = {}
+
+
+class HeldPermitLeases:
+    """The permits of this process and, in a worker's main process, those of its pool processes.
+
+    `release` frees the permits of dead runs, and publishes the tasks that are next.
+    """
+
+    def __init__(self, context: FlowContext, release: Callable[[list[Permit]], None]) -> None:
+        self._context, self._release = context, release
+        self._permits = ProcessLocal(_Permits)
+        self._table: SharedPermitTable | None = None
+        # After an outage, a renewal must arrive within the grace period.
+        self._loop = BackgroundLoop("permits", self._renew_permits, LEASE.total_seconds() / 20)
+
+    def share_with_children(self) -> None:
+        """Take over the permits of the pool processes that are forked from now on. `start` begins renewing them."""
+        self._table = SharedPermitTable()
+
+    def start(self) -> None:
+        """Start renewing permits."""
+        self._loop.start()
+
+    def acquire(self, applicant: ConcurrencyPermitRequest, task_id: str, run: str) -> Permit | None:
+        """Return a permit, or None if the task must wait. Raises `CoordinationError` during an outage."""
+        store = self._context.permits
+        # Measure from before the request, so that a slow reply cannot extend the lease.
+        requested_at = time.monotonic()
+        permit, rival = store.acquire(applicant, run, LEASE)
+        # A redelivery does not prove that the earlier run has ended. The death of its process does.
+        has_dead_permit = bool(rival) and not lease_holder_may_be_alive(rival)
+        if permit is None and has_dead_permit:
+            permit, _ = store.acquire(applicant, run, LEASE, dead_run=rival)
+            has_dead_permit = False
+        if permit is not None:
+            self._record(permit, HeldPermit(permit, task_id, os.getpid(), requested_at))
+        if has_dead_permit:
+            self._release([Permit(applicant.limit, applicant.ticket, rival)])
+        return permit
+
+    def stop_renewing(self, permit: Permit) -> None:
+        """Stop renewing the permit of a task that has ended."""
+        self._record(permit, None)
+
+    def seconds_left(self) -> dict[HeldPermit, float | None]:
+        """Return how long each permit is certain to last, or None for one that the store has already taken away.
+
+        A permit that was lost with the store's data lasts forever. The task's message may have been lost with it, and
+        then nothing would run the task again.
+        """
+        now, renewed_at = time.monotonic(), self._permits.get().renewed_at
+        times = ((held, renewed_at.get(held.permit, held.acquired_at)) for held in self._renewed_here())
+        return {held: None if at is None else at + validity_s() - now for held, at in times}
+
+    def _record(self, permit: Permit, held: HeldPermit | None) -> None:
+        permits = self._permits.get()
+        with permits.lock:
+            if held is None:
+                permits.own.pop(permit, None)
+            else:
+                permits.own[permit] = held
+            permits.are_shared = self._table is not None and self._table.publish(list(permits.own.values()))
+        if held is not None and not permits.are_shared:
+            self._loop.start()
+
+    def _renewed_here(self) -> list[HeldPermit]:
+        permits = self._permits.get()
+        own = [] if permits.are_shared else list(permits.own.copy().values())
+        return own if self._table is None else [*own, *self._table.permits_of_children()]
+
+    def _renew_permits(self) -> None:
+        permits, requested_at = self._permits.get(), time.monotonic()
+        renewed_at = permits.renewed_at = {
+            held.permit: permits.renewed_at.get(held.permit, held.acquired_at)
+            for held in self._renewed_here()
+        }
+        valid = {permit: at for permit, at in renewed_at.items() if at is not None and at < math.inf}
+        if not valid or requested_at - min(valid.values()) < LEASE.total_seconds() / 5:
+            return
+        results = self._context.permits.renew(list(valid), LEASE)
+        # A task may have ended and released its permit in the meantime.
+        still_held = {held.permit: held for held in self._renewed_here()}
+        for permit, is_renewed in zip(valid, results, strict=True):
+            if is_renewed:
+                renewed_at[permit] = requested_at
+                continue
+            may_have_expired = time.monotonic() >= valid[permit] + validity_s()
+            renewed_at[permit] = None if may_have_expired else math.inf
+            if permit in still_held:
+                emit("flow", "limit.lapsed", limit=permit.limit, task_id=still_held[permit].task_id)
+
+
+def new_run_id() -> str:
+    """Return a unique name for a run, from which a process on the same host can tell whether it has died."""
+    return f"{socket.gethostname()[:100]}:{os.getpid()}:{uuid4().hex}"
+
+
+def validity_s() -> float:
+    """Return how long after a renewal no other task can get the permit. It includes the store's grace period."""
+    return LEASE.total_seconds() * 1.5

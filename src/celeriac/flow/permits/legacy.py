@@ -1,0 +1,29 @@
+"""Support for tasks that release e689fc88 has parked, which have no group label."""
+
+from __future__ import annotations
+
+from celeriac.coordination.permits import ParkedMessage
+from celeriac.flow.key_names import ParkedTaskGroup, StoreKeyNames
+from celeriac.flow.messages import decode_stored_message
+from celeriac.flow.waits.dependencies import dependency_wait_deadline
+
+#: The plan's document that records when every held call was last given a marker.
+CLAIMS_MARKED = "claims-marked"
+
+
+def group_and_position_of_legacy_message(names: StoreKeyNames, stored: ParkedMessage) -> tuple[str, int]:
+    """Return the group label and queue position for a message that was parked without them."""
+    kind, subject = names.parse_permit_queue_name(stored.limit)
+    try:
+        message = decode_stored_message(stored.message)
+    except ValueError:
+        return names.parked_group_label(ParkedTaskGroup(kind, "", "")), 0
+    name, separator, _ = subject.partition("=")
+    families = {
+        "task": name + separator,
+        "limit": subject,
+        "paused": subject,
+        "batch": message.name,
+    }
+    position = int(dependency_wait_deadline(message) * 1e6) if kind == "until" else message.position_us
+    return names.parked_group_label(ParkedTaskGroup(kind, families.get(kind, ""), message.queue)), position

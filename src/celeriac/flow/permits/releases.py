@@ -1,0 +1,91 @@
+"""Releases the permits of finished tasks, and publishes the tasks that are next.
+
+A worker that batches its results releases permits with the same batch, before the results and the acknowledgements.
+If it dies first, the tasks are redelivered, as if they had still been running.
+
+A release names its run, so one that is repeated or arrives late cannot free the permit of another.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from datetime import timedelta
+from functools import partial
+
+from celeriac.backends.buffer import BUFFER
+from celeriac.coordination.permits import Permit
+from celeriac.errors import CoordinationError
+from celeriac.events import emit
+from celeriac.flow.context import FlowContext
+from celeriac.flow.late_requests import LateRequests
+from celeriac.flow.permits.dispatcher import PermitDispatcher
+from celeriac.flow.permits.leases import validity_s
+from celeriac.message import TaskMessage
+from celeriac.system.forks import ProcessLocal
+from celeriac.transports.unacked import ACK_BATCH_WINDOW_S
+
+#: By then a permit or a reservation has expired, and the sweeper removes it.
+_GIVE_UP_S = 120.0
+#: Only the first requests of an outage are likely to have reached the store.
+_MAX_IN_DOUBT = 100
+
+
+class PermitReleaser:
+    """Releases permits and reservations, and keeps trying in the background while the store is unavailable."""
+
+    def __init__(self, context: FlowContext, dispatcher: PermitDispatcher) -> None:
+        self._context = context
+        self._dispatcher = dispatcher
+        self._batch: ProcessLocal[deque[Permit]] = ProcessLocal(deque)
+        self._failed = LateRequests("releases", _GIVE_UP_S)
+
+    def release(self, permits: Sequence[Permit], reserve_for: timedelta = timedelta()) -> None:
+        """Release permits now, and keep them reserved for their tasks for `reserve_for`."""
+        try:
+            self._dispatcher.release_permits(permits, reserve_for)
+        except CoordinationError as error:
+            for limit in dict.fromkeys(permit.limit for permit in permits):
+                emit("flow", "limit.unleft", limit=limit, lease_s=validity_s(), error=error.message)
+            self.retry_later(partial(self._dispatcher.release_permits, permits, reserve_for))
+
+    def release_if_granted(self, permit: Permit, reserve_for: timedelta) -> None:
+        """Release a permit that was requested without a reply, once the store is available."""
+        self.settle_later(partial(self._dispatcher.release_permits, [permit], reserve_for))
+
+    def settle_later(self, settle: Callable[[], None]) -> None:
+        """Like `retry_later`, for the follow-up of a request that may not have reached the store."""
+        if len(self._failed) < _MAX_IN_DOUBT:
+            self.retry_later(settle)
+
+    def cancel_reservations(self, message: TaskMessage, limits: Sequence[str]) -> None:
+        """Cancel the reservations of a task that will not use them."""
+        cancel = partial(self._dispatcher.cancel_reservations, message, limits)
+        try:
+            cancel()
+        except CoordinationError as error:
+            emit("flow", "limit.blind", task=message.name, error=error.message)
+            self.retry_later(partial(cancel, is_late=True))
+
+    def release_with_results(self, permits: Sequence[Permit], ran_for_s: float) -> None:
+        """Release permits before this process next writes its results, or now if no other task would join them."""
+        if BUFFER.is_flushed_after_task and ran_for_s >= ACK_BATCH_WINDOW_S:
+            # A deferred write would wake a thread, and keep the result from sharing the acknowledgement's request.
+            self.release(permits)
+            return
+        self._batch.get().extend(permits)
+        BUFFER.defer_write(self.flush)
+
+    def flush(self) -> None:
+        """Release the permits that are waiting for the next batch of results."""
+        batch, permits = self._batch.get(), []
+        with suppress(IndexError):  # Another thread may take the last one.
+            while batch:
+                permits.append(batch.popleft())
+        if permits:
+            self.release(permits)
+
+    def retry_later(self, release: Callable[[], None]) -> None:
+        """Call `release` in the background until it no longer raises `CoordinationError`, or is too late."""
+        self._failed.add(release)

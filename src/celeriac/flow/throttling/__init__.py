@@ -1,0 +1,1 @@
+"""Rates, costs and circuit breakers, which defer a task until it may start."""

@@ -1,0 +1,194 @@
+"""The reports of events, which `tell` stores and `receive` takes.
+
+An event with a key has one *mailbox*, a document that lists its reports. A task that finds none for itself joins the
+mailbox's open *round*, and is parked until the event of that round. The next report ends the round, so a task can wait
+for the same event again although it has happened before.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection
+from datetime import timedelta
+from typing import NamedTuple
+from uuid import uuid4
+
+import msgspec
+from msgspec.structs import replace
+
+from celeriac.coordination import ABSENT
+from celeriac.errors import AppError
+from celeriac.flow.context import FlowContext
+from celeriac.flow.identity import short_sha256_digest
+from celeriac.flow.waits.values import StoredValue
+from celeriac.message.dependencies import ROUND_SEPARATOR
+
+#: The built-in task that carries a report through the outbox or the broker. Its prefix keeps it out of listings.
+TELL_TASK = "celery.tell"
+#: How long a mailbox remains after its last report with a value, or after a task last began to wait at it.
+KEPT = timedelta(days=30)
+_KEPT_WITHOUT_VALUE = timedelta(days=1)
+_MAX_REPORTS = 100
+
+
+class Report(msgspec.Struct, frozen=True):
+    """One call of `tell`. `at` is on the store's clock, and `is_taken` says that a task has received it."""
+
+    id: str
+    at: float
+    value: StoredValue | None = None
+    is_taken: bool = False
+
+    @property
+    def expires_at(self) -> float:
+        """When it is forgotten."""
+        return self.at + (_KEPT_WITHOUT_VALUE if self.value is None else KEPT).total_seconds()
+
+
+class Mailbox(msgspec.Struct, frozen=True):
+    """The document of one event.
+
+    Attributes:
+        round: The round that waiting tasks have joined, if any.
+        ended: The rounds whose tasks may not have been released yet.
+    """
+
+    reports: tuple[Report, ...] = ()
+    round: str = ""
+    ended: tuple[str, ...] = ()
+
+
+class Receiver(NamedTuple):
+    """One `receive`: the journal of its task, its name there, and when the task was sent or started."""
+
+    journal: str
+    name: str
+    since: float
+
+
+_encode = msgspec.msgpack.Encoder().encode
+_decode = msgspec.msgpack.Decoder(Mailbox).decode
+
+
+class Mailboxes:
+    """The mailboxes of a plan. Every method raises `CoordinationError` if the store fails, and can be repeated."""
+
+    def __init__(self, context: FlowContext) -> None:
+        self._context = context
+        self._mailboxes = f"{context.names.prefix}mailboxes/"
+        self._receipts = f"{context.names.prefix}receipts/"
+
+    def report(
+        self, event: str, report_id: str, value: StoredValue | None, release: Callable[[str], int]
+    ) -> int:
+        """Store a report, call `release` with the event of each round that it ends, and return the sum of the results.
+
+        Raises:
+            AppError: If the mailbox is full of values that no task has received.
+        """
+
+        def add(mailbox: Mailbox) -> Mailbox:
+            reports = list(mailbox.reports)
+            if all(report.id != report_id for report in reports):
+                if len(reports) >= _MAX_REPORTS:
+                    reports.remove(_least_needed(reports, event))
+                reports.append(Report(report_id, self._context.clock.now(), value))
+            return Mailbox(tuple(reports), "", (*mailbox.ended, *filter(None, [mailbox.round])))
+
+        key = self._key(event)
+        ended = self._change(key, add).ended
+        released = sum(release(f"{event}{ROUND_SEPARATOR}{name}") for name in ended)
+        if ended:
+            self._change(key, lambda mailbox: replace(mailbox, ended=_without(mailbox.ended, ended)))
+        return released
+
+    def take(self, event: str, receiver: Receiver) -> Report | str:
+        """Return the oldest report that is new to a task, or else the event at which the task must be parked.
+
+        A report that another task has received is not new to a task that was sent after it.
+        """
+        store, key, name = self._context.store, self._key(event), receiver.name.encode()
+        while True:
+            version, mailbox = self._read(key)
+            keys = [f"{self._receipts}{report.id}/{receiver.journal}" for report in mailbox.reports]
+            receipts = list(
+                zip(mailbox.reports, keys, store.load_documents(keys) if keys else [], strict=True)
+            )
+            chosen = next((report for report, _, found in receipts if found and found.value == name), None)
+            for report, receipt, found in receipts if chosen is None else ():
+                is_new = found is None and not (report.is_taken and report.at < receiver.since)
+                if is_new and store.compare_and_swap(receipt, ABSENT, name, KEPT) != ABSENT:
+                    chosen = report
+                    break
+            if chosen is not None:
+                self._mark_taken(key, chosen.id)
+                return chosen
+            joined = replace(mailbox, round=mailbox.round or uuid4().hex[:16])
+            if self._write(key, version, joined):
+                return f"{event}{ROUND_SEPARATOR}{joined.round}"
+
+    def copy_to(self, target: Mailboxes) -> None:
+        """Add the reports, receipts and rounds to another store, in which the same tasks are parked."""
+        store = self._context.store
+        for key in store.document_keys(self._receipts):
+            if (found := store.load_document(key)) is not None:
+                target._context.store.compare_and_swap(key, ABSENT, found.value, KEPT)
+        for key in store.document_keys(self._mailboxes):
+            target._merge(key, self._read(key)[1])
+
+    def _merge(self, key: str, moved: Mailbox) -> None:
+        def merge(mailbox: Mailbox) -> Mailbox:
+            reports = {report.id: report for report in (*moved.reports, *mailbox.reports)}
+            rounds = dict.fromkeys(filter(None, (*mailbox.ended, *moved.ended, moved.round)))
+            in_order = tuple(sorted(reports.values(), key=lambda report: report.at))
+            return Mailbox(in_order, mailbox.round, tuple(rounds))
+
+        self._change(key, merge)
+
+    def _mark_taken(self, key: str, report_id: str) -> None:
+        def mark(mailbox: Mailbox) -> Mailbox:
+            reports = (
+                replace(item, is_taken=item.is_taken or item.id == report_id) for item in mailbox.reports
+            )
+            return replace(mailbox, reports=tuple(reports))
+
+        self._change(key, mark)
+
+    def _change(self, key: str, change: Callable[[Mailbox], Mailbox]) -> Mailbox:
+        while True:
+            version, mailbox = self._read(key)
+            changed = change(mailbox)
+            if changed == mailbox or self._write(key, version, changed):
+                return changed
+
+    def _read(self, key: str) -> tuple[int, Mailbox]:
+        found = self._context.store.load_document(key)
+        if found is None:
+            return ABSENT, Mailbox()
+        mailbox, now = _decode(found.value), self._context.clock.now()
+        return found.version, replace(
+            mailbox, reports=tuple(report for report in mailbox.reports if report.expires_at > now)
+        )
+
+    def _write(self, key: str, version: int, mailbox: Mailbox) -> bool:
+        is_needed = mailbox.round or mailbox.ended or any(report.value for report in mailbox.reports)
+        ttl = KEPT if is_needed else _KEPT_WITHOUT_VALUE
+        return self._context.store.compare_and_swap(key, version, _encode(mailbox), ttl) != ABSENT
+
+    def _key(self, event: str) -> str:
+        return self._mailboxes + short_sha256_digest(event)
+
+
+def _without(rounds: tuple[str, ...], released: Collection[str]) -> tuple[str, ...]:
+    return tuple(name for name in rounds if name not in released)
+
+
+def _least_needed(reports: list[Report], event: str) -> Report:
+    for report in reports:
+        if report.is_taken or report.value is None:
+            return report
+    raise AppError(
+        "APP-090",
+        f'the event "{event}" already has {_MAX_REPORTS} values that no task has received',
+        at="key",
+        fix="check that a task calls receive() with the same event and key, or give each value its own key",
+    )
