@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Sequence
+from contextlib import ExitStack
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -126,34 +127,37 @@ def show_dead_letter(project: Project, letter_id: str, as_json: bool) -> None:
     help="Write to this file instead of standard output.",
 )
 @pass_project
-def export_dead_letters(project: Project, output: Path | None, **options: Any) -> None:
+def export_dead_letters(project: Project, output: Path | None, **options: Any) -> int:
     """Export dead letters as JSON Lines.
 
     Each line has all fields of one letter, newest first. The body is in base64, and is also decoded as "call" if
-    possible.
+    possible. Arguments in the payload store are included. The exit code is 1 if any of them could not be loaded.
     """
-    with open_dead_letter_service(project) as letters:
-        lines = (
-            redaction.to_redacted_json(document)
-            for document in letters.export(letter_filter_from_options(**options))
+    written = incomplete = 0
+    criteria = letter_filter_from_options(**options)
+    with open_dead_letter_service(project) as letters, ExitStack() as stack:
+        file = None
+        if output is not None:
+            make_private_file(output)
+            if output.is_file():
+                output.chmod(0o600)
+            file = stack.enter_context(output.open("w"))
+        for document in letters.export(criteria):
+            if file is None:
+                echo_unredacted(redaction.to_redacted_json(document))
+            else:
+                file.write(redaction.to_redacted_json(document) + "\n")
+            written += 1
+            if reason := document.get("not_loaded"):
+                incomplete += 1
+                echo(f"dead letter {document['id']} was exported without its arguments: {reason}", err=True)
+    if output is not None:
+        echo(
+            f"{written} dead letters written to {output}, which only you can read: it contains task arguments "
+            "in plain text, including encrypted ones",
+            err=True,
         )
-        if output is None:
-            for line in lines:
-                echo_unredacted(line)
-            return
-        make_private_file(output)
-        if output.is_file():
-            output.chmod(0o600)
-        written = 0
-        with output.open("w") as file:
-            for line in lines:
-                file.write(line + "\n")
-                written += 1
-    echo(
-        f"{written} dead letters written to {output}, which only you can read: it contains task arguments "
-        "in plain text, including encrypted ones",
-        err=True,
-    )
+    return 1 if incomplete else 0
 
 
 def _has_no_filter_options(options: dict[str, Any]) -> bool:
@@ -337,7 +341,7 @@ def edit_dead_letter(
             with edit_call_in_editor(letters, full_id) as manual_change:
                 edited = None if manual_change is None else letters.edit(full_id, manual_change)
         else:
-            before = letters.decoded_call(letters.find(full_id))
+            before = letters.show(full_id).call
             edited = letters.edit(full_id, change)
             for note in describe_replaced_strings(before, change) if before is not None else ():
                 echo(f"note: {note}", err=True)

@@ -22,19 +22,21 @@ from celeriac.deadletters import (
     UnreadableTaskCall,
     already_resolved_error,
     decode_call,
-    decode_call_or_empty,
     edit_letter_call,
     get_letter_or_raise,
+    load_call_or_empty,
+    load_letter_call,
 )
+from celeriac.deadletters.call import decode_message, load_message
 from celeriac.deadletters.chord_retention import may_be_in_chord, release_chords
-from celeriac.errors import BrokerError, CeleriacError, CoordinationError, LetterError
+from celeriac.errors import BrokerError, CeleriacError, CoordinationError, LetterError, PayloadError
 from celeriac.events import emit
 from celeriac.flow.context import FlowContext
+from celeriac.message.stubs import has_stored_body
 from celeriac.message.wire import UNAUTHENTICATED_REASONS
 from celeriac.plan import Plan
 from celeriac.records import DeadLetterStore, FailureSummary, Letter, LetterCount, LetterFilter, State
 from celeriac.runtime import make_dead_letter_callback
-from celeriac.security import message_guard_of
 from celeriac.steps.ending import delete_checkpoints_of_letters
 from celeriac.system.clock import SYSTEM, Clock
 from celeriac.system.deadlines import deadline
@@ -55,8 +57,8 @@ class LetterView(msgspec.Struct, frozen=True, kw_only=True):
     """A dead letter with its decoded call.
 
     Attributes:
-        call: The call, or None if the message cannot be decoded.
-        unreadable: The reason why it cannot be decoded.
+        call: The call, or None if the message cannot be decoded or its stored call cannot be loaded.
+        unreadable: The reason why there is no call.
         children: The ids of the letters that its replay produced by failing again.
     """
 
@@ -189,8 +191,8 @@ class DeadLetterService:
         letter = get_letter_or_raise(self._records, letter_id)
         children = tuple(self._records.ids(LetterFilter(replay_of=letter.id)))
         try:
-            call = decode_call(letter, self._app.conf.accept_content, message_guard_of(self._app))
-        except UnreadableTaskCall as error:
+            call = load_letter_call(letter, self._app)
+        except (UnreadableTaskCall, PayloadError) as error:
             return LetterView(letter=letter, call=None, unreadable=str(error), children=children)
         return LetterView(letter=letter, call=call, unreadable=None, children=children)
 
@@ -203,11 +205,12 @@ class DeadLetterService:
         return get_letter_or_raise(self._records, letter_id)
 
     def decoded_call(self, letter: Letter) -> DecodedCall | None:
-        """Return a letter's call, or None if it cannot be decoded."""
+        """Return a letter's call, or None if it cannot be decoded or is stored by reference. `show` loads it."""
         try:
-            return decode_call(letter, self._app.conf.accept_content, message_guard_of(self._app))
+            call = decode_call(letter, self._app)
         except UnreadableTaskCall:
             return None
+        return call if isinstance(call, DecodedCall) else None
 
     def waiting_letter_ids_of_tasks(self, task_ids: Sequence[str]) -> list[str]:
         """Return the ids of the letters of these tasks that are in the state "waiting"."""
@@ -222,7 +225,7 @@ class DeadLetterService:
 
     def editable_call(self, letter_id: str) -> DecodedCall:
         """Return a letter's call for editing, or an empty call if it cannot be decoded."""
-        return decode_call_or_empty(self._require_unresolved_letter(letter_id), self._app)
+        return load_call_or_empty(self._require_unresolved_letter(letter_id), self._app)
 
     def edit(self, letter_id: str, change: CallEdit) -> Letter:
         """Change a letter's call and return the updated letter. The original message is preserved.
@@ -251,7 +254,7 @@ class DeadLetterService:
             letter = self._require_unresolved_letter(letter_id)
             try:
                 # An unreadable call would be edited as an empty one.
-                decode_call(letter, self._app.conf.accept_content, message_guard_of(self._app))
+                decode_call(letter, self._app)
                 problem = self.predict_failure(edit_letter_call(letter, change, self._app))
             except UnreadableTaskCall as error:
                 problem = str(error)
@@ -279,8 +282,6 @@ class DeadLetterService:
         if self._app.tasks.get(name) is None:
             return f'task "{name}" is not registered in this app'
         task = self._app.tasks[name]
-        if letter.to_message().payload_reference is not None:
-            return None
         # Tasks with pickled arguments turn Celery's check off.
         reason = call and (
             pickle_mismatch(task, call.args, call.kwargs)
@@ -385,15 +386,22 @@ class DeadLetterService:
             page = self.page_for_list(wanted, _PAGE_SIZE, page[-1])
 
     def to_json_document(self, letter: Letter) -> dict[str, Any]:
-        """Return a letter as JSON values, with the body in base64 and a `call` of None if it is malformed."""
-        fields = msgspec.structs.asdict(letter)
-        fields["body"] = base64.b64encode(letter.body).decode()
+        """Return a letter as JSON values, with the body in base64 and a `call` of None if it is malformed.
+
+        A stored call is loaded, and its body is added as `stored_body`. If that fails, `not_loaded` has the error.
+        """
+        fields = msgspec.structs.asdict(letter) | {
+            "body": base64.b64encode(letter.body).decode(),
+            "call": None,
+        }
         try:
-            fields["call"] = msgspec.structs.asdict(
-                decode_call(letter, self._app.conf.accept_content, message_guard_of(self._app))
-            )
-        except UnreadableTaskCall:
-            fields["call"] = None
+            message = load_message(letter, self._app)
+            if has_stored_body(letter.headers):
+                fields["stored_body"] = base64.b64encode(message.body).decode()
+            fields["call"] = msgspec.structs.asdict(decode_message(message, self._app))
+        except (UnreadableTaskCall, PayloadError) as error:
+            if has_stored_body(letter.headers) and "stored_body" not in fields:
+                fields["not_loaded"] = str(error).partition("\n")[0]
         return fields
 
     def close(self) -> None:

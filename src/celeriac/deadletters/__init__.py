@@ -5,11 +5,17 @@ to the database, and `DeadLetterReplayer` publishes it to a task queue again. Ea
 source only after the destination has confirmed it, so a crash can repeat a step but cannot lose a letter.
 """
 
-from celeriac.deadletters.call import DecodedCall, UnreadableTaskCall, decode_call
+from celeriac.deadletters.call import (
+    DecodedCall,
+    StoredCall,
+    UnreadableTaskCall,
+    decode_call,
+    load_letter_call,
+)
 from celeriac.deadletters.edit import (
     CallEdit,
-    decode_call_or_empty,
     edit_letter_call,
+    load_call_or_empty,
     parse_moves,
     parse_path_value_pairs,
 )
@@ -34,13 +40,15 @@ __all__ = [
     "LetterPublisher",
     "LostChordMonitor",
     "ReplayResult",
+    "StoredCall",
     "UnreadableTaskCall",
     "already_resolved_error",
     "decode_call",
-    "decode_call_or_empty",
     "edit_letter_call",
     "get_letter_or_raise",
     "letter_from_message",
+    "load_call_or_empty",
+    "load_letter_call",
     "parse_moves",
     "parse_path_value_pairs",
 ]

@@ -1,10 +1,14 @@
-"""Decoding the task call in a dead letter."""
+"""Decoding the task call in a dead letter, or in a pending message that has been given the form of one.
+
+A large call is in the payload store, and its message has only a stub. `decode_call` never reads that store, and returns
+a `StoredCall`, which has no arguments. The functions named `load_…` fetch the real body. None of them returns a stub.
+"""
 
 from __future__ import annotations
 
 import json
 from collections.abc import Callable, Mapping
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 from kombu.exceptions import KombuError
@@ -15,9 +19,16 @@ from kombu.utils import json as kombu_json
 from celeriac.errors import SecurityError
 from celeriac.message import TaskMessage
 from celeriac.message.validation import MalformedTask, validate_task
+from celeriac.payloads.calls import load_call, require_declared_tasks
 from celeriac.records import Letter
-from celeriac.security import MessageGuard
+from celeriac.security import message_guard_of
+from celeriac.system.deadlines import deadline
 
+if TYPE_CHECKING:
+    from celery import Celery
+
+#: How long a failed request to the payload store is repeated. An operator is waiting, maybe for many letters.
+_RETRY_FOR_S = 0.5
 JSON = "application/json"
 _loads: Callable[..., Any] = kombu_loads
 _prepare_accept: Callable[..., Any] = prepare_accept_content
@@ -39,28 +50,88 @@ class DecodedCall(msgspec.Struct, frozen=True, kw_only=True):
     protocol: int = 2
 
 
+class StoredCall(msgspec.Struct, frozen=True, kw_only=True):
+    """A task call whose arguments are in the payload store, and have not been loaded.
+
+    Attributes:
+        embed: The chain and the chord, with the names and options of their tasks, but maybe without their arguments.
+    """
+
+    task: str
+    embed: dict[str, Any]
+
+
 class UnreadableTaskCall(Exception):
     """The message is not a valid task call. The exception message gives the reason."""
 
 
-def decode_call(letter: Letter, accept_content: list[str], guard: MessageGuard | None = None) -> DecodedCall:
-    """Decode a dead letter as a worker would.
-
-    Args:
-        letter: The dead letter.
-        accept_content: The app's setting. Other content types, notably pickle, are never decoded.
-        guard: The app's message security, if it has any.
+def decode_call(letter: Letter, app: Celery) -> DecodedCall | StoredCall:
+    """Decode a dead letter as a worker would. Content types that the app does not accept are never decoded.
 
     Raises:
-        UnreadableTaskCall: If the message is malformed or the guard rejects it.
+        UnreadableTaskCall: If the message is malformed or the app's message security rejects it.
     """
-    message = letter.to_message()
-    if guard is not None:
-        try:
-            message = guard.verify_and_decrypt(message)
-        except SecurityError as refusal:
-            raise UnreadableTaskCall(refusal.message) from refusal
-    body = _decode_body(message, accept_content)
+    message = _verify_and_decrypt(letter, app)
+    call = decode_message(message, app)
+    if message.payload_reference is None:
+        return call
+    return StoredCall(task=call.task, embed={name: call.embed.get(name) for name in ("chain", "chord")})
+
+
+def load_letter_call(letter: Letter, app: Celery) -> DecodedCall:
+    """Like `decode_call`, but load a stored call. Raise `PayloadError` if that fails."""
+    return decode_message(load_message(letter, app), app)
+
+
+def load_message(letter: Letter, app: Celery) -> TaskMessage:
+    """Return a letter's decrypted message with its real body. The errors are those of `load_letter_call`."""
+    message = _verify_and_decrypt(letter, app)
+    if message.payload_reference is None:
+        return message
+    try:
+        stub = _deserialize(message, app)
+        with deadline(_RETRY_FOR_S):
+            body, (message.body, _, _) = load_call(app, message, waits=False)
+        require_declared_tasks(message.name, body, stub[2])
+    except (KombuError, LookupError, TypeError, AttributeError) as error:
+        raise UnreadableTaskCall(f"its body cannot be decoded ({error})") from error
+    message.payload_reference = None
+    return message
+
+
+def load_typed_body(letter: Letter, app: Celery) -> TaskMessage | None:
+    """Return a letter's message with its deserialized args, kwargs and canvas, or None if it is JSON or unreadable.
+
+    Raises:
+        PayloadError: If the call is stored, and cannot be loaded.
+    """
+    try:
+        if _verify_and_decrypt(letter, app).content_type == JSON:
+            return None
+        message = load_message(letter, app)
+        body = _deserialize(message, app)
+        validate_task(message.headers, body, message.body)
+    except (UnreadableTaskCall, KombuError, MalformedTask):
+        return None
+    return None if isinstance(body, dict) else message.copy(body=body)
+
+
+def _verify_and_decrypt(letter: Letter, app: Celery) -> TaskMessage:
+    guard = message_guard_of(app)
+    try:
+        return letter.to_message() if guard is None else guard.verify_and_decrypt(letter.to_message())
+    except SecurityError as refusal:
+        raise UnreadableTaskCall(refusal.message) from refusal
+
+
+def _deserialize(message: TaskMessage, app: Celery) -> Any:
+    accept = _prepare_accept(app.conf.accept_content)
+    return _loads(message.body, message.content_type, message.content_encoding, accept)
+
+
+def decode_message(message: TaskMessage, app: Celery) -> DecodedCall:
+    """Decode a message that `load_message` has returned, or raise `UnreadableTaskCall`."""
+    body = _decode_body(message, app)
     if "task" in message.headers:
         return _decode_protocol_2_call(message.headers, body)
     if not isinstance(body, dict):
@@ -74,35 +145,15 @@ def decode_call(letter: Letter, accept_content: list[str], guard: MessageGuard |
     return DecodedCall(task=task, args=args, kwargs=kwargs, embed={}, protocol=1)
 
 
-def decode_typed_body(
-    letter: Letter, accept_content: list[str], guard: MessageGuard | None
-) -> TaskMessage | None:
-    """Return a letter's message with its deserialized args, kwargs and canvas, or None if it is JSON or unreadable."""
-    try:
-        message = letter.to_message() if guard is None else guard.verify_and_decrypt(letter.to_message())
-        if message.content_type == JSON:
-            return None
-        body = _loads(
-            message.body, message.content_type, message.content_encoding, _prepare_accept(accept_content)
-        )
-        validate_task(message.headers, body, message.body)
-    except (SecurityError, KombuError, MalformedTask):
-        return None
-    return None if isinstance(body, dict) else message.copy(body=body)
-
-
-def _decode_body(message: TaskMessage, accept_content: list[str]) -> Any:
-    accept = _prepare_accept(accept_content)
-    if message.content_type not in accept:
+def _decode_body(message: TaskMessage, app: Celery) -> Any:
+    if message.content_type not in _prepare_accept(app.conf.accept_content):
         raise UnreadableTaskCall(
             f"its content type is {message.content_type!r}, which the app does not accept"
         )
     try:
         if message.content_type == JSON:
             return json.loads(message.body)
-        return json.loads(
-            _dumps_json(_loads(message.body, message.content_type, message.content_encoding, accept))
-        )
+        return json.loads(_dumps_json(_deserialize(message, app)))
     except (ValueError, TypeError, LookupError, RecursionError, KombuError) as error:
         raise UnreadableTaskCall(f"its body cannot be decoded ({error})") from error
 

@@ -12,7 +12,6 @@ from celeriac.backends.chords import IDLE_CHORD_KEPT_S, ChordBackend
 from celeriac.deadletters.call import UnreadableTaskCall, decode_call
 from celeriac.message.wire import UNAUTHENTICATED_REASONS
 from celeriac.records import DeadLetterStore, Letter, LetterFilter
-from celeriac.security import message_guard_of
 from celeriac.system.janitor import Chore
 
 if TYPE_CHECKING:
@@ -67,7 +66,7 @@ def _parts_by_chord(app: Celery, letters: Iterable[Letter]) -> dict[str, set[str
         if letter.group_id and letter.task_id:
             parts[letter.group_id].add(letter.task_id)
         with suppress(UnreadableTaskCall, RecursionError):
-            embed = decode_call(letter, app.conf.accept_content, message_guard_of(app)).embed
+            embed = decode_call(letter, app).embed
             for group_id, task_id in _group_members([embed.get("chain"), embed.get("chord")]):
                 parts[group_id].add(task_id)
     return parts

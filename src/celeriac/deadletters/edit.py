@@ -17,12 +17,13 @@ from celeriac.deadletters.call import (
     DecodedCall,
     UnreadableTaskCall,
     blank_invalid_task_headers,
-    decode_call,
-    decode_typed_body,
+    load_letter_call,
+    load_typed_body,
 )
 from celeriac.deadletters.letter import parse_json_or_none, read_task_name_and_ids
 from celeriac.deadletters.typed_values import TypedValues
-from celeriac.errors import LetterError
+from celeriac.errors import LetterError, PayloadError
+from celeriac.message import stubs
 from celeriac.message.codec import body_to_bytes
 from celeriac.records import Letter
 from celeriac.security import message_guard_of
@@ -49,10 +50,20 @@ class CallEdit(msgspec.Struct, frozen=True, kw_only=True):
     values: tuple[tuple[str, Any], ...] = ()
 
 
-def decode_call_or_empty(letter: Letter, app: Celery) -> DecodedCall:
-    """Return a letter's call, or an empty call if its message cannot be decoded."""
+def load_call_or_empty(letter: Letter, app: Celery) -> DecodedCall:
+    """Return a letter's call, or an empty call if its message cannot be decoded.
+
+    Raises:
+        LetterError: If the call is stored, and cannot be loaded.
+    """
     try:
-        return decode_call(letter, app.conf.accept_content, message_guard_of(app))
+        return load_letter_call(letter, app)
+    except PayloadError as error:
+        raise LetterError(
+            "LETTER-050",
+            f"the arguments of task {letter.task_id} are in the payload store, and cannot be loaded: {error.message}.",
+            fix=error.fix,
+        ) from error
     except UnreadableTaskCall:
         # The callbacks of a forged message must not be signed with our key.
         embed = _recover_canvas_fields(letter) if message_guard_of(app) is None else dict(_EMPTY_EMBED)
@@ -69,7 +80,8 @@ def edit_letter_call(
     """Return the letter with a changed call, and with a copy of its original message.
 
     The call keeps its serializer. A malformed message becomes a valid one in JSON. If it has no task id, it takes
-    the letter's id. If the app encrypts or signs messages, this process does so.
+    the letter's id. If the app encrypts or signs messages, this process does so. A stored call is loaded, and the
+    edited letter contains all of it.
 
     Args:
         letter: The dead letter.
@@ -81,19 +93,12 @@ def edit_letter_call(
         LetterError: If a path does not exist, or the task name is unknown.
         SecurityError: If this process is not allowed to send the task.
     """
-    call = decode_call_or_empty(letter, app)
+    call = load_call_or_empty(letter, app)
     args = change.args if change.args is not None else call.args
     kwargs = change.kwargs if change.kwargs is not None else call.kwargs
-    is_stored = letter.to_message().payload_reference is not None
-    if is_stored and (change.moves or change.values or (args, kwargs) != (call.args, call.kwargs)):
-        raise LetterError(
-            "LETTER-050",
-            f"the arguments of task {letter.task_id} are in the payload store, where they cannot be edited.",
-            fix="replay it unchanged or under another task name, or send a new task",
-        )
     document = json.loads(json.dumps({"args": args, "kwargs": kwargs}))
     guard, values = message_guard_of(app), TypedValues()
-    typed = decode_typed_body(letter, app.conf.accept_content, guard)
+    typed = load_typed_body(letter, app)
     if typed is not None:
         # An editor passes on both parts, although it may have changed only one.
         if change.args is None or (args and args == call.args):
@@ -181,8 +186,9 @@ def _encode_call_into_letter(
 ) -> Letter:
     """Encode a call. Without a `content_type`, its values are those of a JSON document."""
     headers, encoding = dict(letter.headers), "utf-8"
-    # The new body is not compressed.
+    # The new body is neither compressed nor stored.
     headers.pop("compression", None)
+    headers.pop(stubs.PAYLOAD, None)
     if call.protocol == 1:
         body = {
             **parse_json_or_none(letter.body),
@@ -228,7 +234,7 @@ def _recover_canvas_fields(letter: Letter) -> dict[str, Any]:
     """Return the callbacks, chain and chord of a malformed message, if that part is readable."""
     body = parse_json_or_none(letter.body)
     is_embed = isinstance(body, list) and len(body) == 3 and isinstance(body[2], dict)
-    return dict(body[2]) if is_embed else dict(_EMPTY_EMBED)
+    return dict(body[2]) if is_embed and not stubs.has_stored_body(letter.headers) else dict(_EMPTY_EMBED)
 
 
 def _original_message_as_dict(letter: Letter) -> dict[str, Any]:

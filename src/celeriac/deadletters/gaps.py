@@ -9,12 +9,11 @@ from typing import TYPE_CHECKING, Any
 from celery import states
 from kombu.utils import json as kombu_json
 
-from celeriac.deadletters.call import DecodedCall, decode_call
+from celeriac.deadletters.call import DecodedCall, load_letter_call
 from celeriac.deadletters.edit import CallEdit, edit_letter_call
 from celeriac.errors import LetterError
 from celeriac.records import Letter
 from celeriac.redaction import shell_quote
-from celeriac.security import message_guard_of
 
 if TYPE_CHECKING:
     from celery import Celery
@@ -35,10 +34,11 @@ def fill_in_missing_chord_results(letter: Letter, app: Celery) -> Letter:
 
     Raises:
         LetterError: If a task still has no successful result.
+        PayloadError: If the call is stored, and cannot be loaded.
     """
     if letter.reason != INCOMPLETE:
         return letter
-    call = decode_call(letter, app.conf.accept_content, message_guard_of(app))
+    call = load_letter_call(letter, app)
     missing = dict.fromkeys(_task_ids_of_placeholders([call.args, call.kwargs]))
     if not missing:
         return letter

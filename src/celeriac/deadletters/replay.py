@@ -20,11 +20,12 @@ import msgspec
 from kombu.exceptions import EncodeError
 
 from celeriac import events
-from celeriac.deadletters.call import JSON, UnreadableTaskCall, decode_call, decode_typed_body
+from celeriac.deadletters.call import JSON, UnreadableTaskCall, decode_call, load_typed_body
 from celeriac.deadletters.gaps import fill_in_missing_chord_results
-from celeriac.errors import LetterError, QueueFull, SecurityError
+from celeriac.errors import LetterError, PayloadError, QueueFull, SecurityError
 from celeriac.message import TaskMessage, wire
 from celeriac.message.codec import republishable
+from celeriac.payloads.calls import store_if_large
 from celeriac.publish.shared import SharedPublisher
 from celeriac.records import Letter
 from celeriac.redaction import shell_quote
@@ -45,7 +46,7 @@ CLAIM_TIMEOUT_S = 30.0
 DEDUPLICATION_WINDOW_S = 7 * 86400.0
 _BATCH_SIZE = 100
 #: Errors after which the message has certainly not been sent.
-_NOT_SENT_ERRORS = (QueueFull, EncodeError, LetterError, SecurityError, TypeError, ValueError)
+_NOT_SENT_ERRORS = (QueueFull, EncodeError, LetterError, PayloadError, SecurityError, TypeError, ValueError)
 
 
 class ReplayResult(msgspec.Struct, frozen=True, kw_only=True):
@@ -181,12 +182,11 @@ class DeadLetterReplayer:
             raise already_resolved_error(letter)
         if letter.state == "replaying":
             self._require_no_replay_in_progress(letter, force=force)
-        accept_content, guard = self._app.conf.accept_content, message_guard_of(self._app)
         try:
-            # A replay forwards the body, so its values need not fit into JSON.
-            if decode_typed_body(letter, accept_content, guard) is None:
-                decode_call(letter, accept_content, guard)
+            self._require_readable(letter)
             fill_in_missing_chord_results(letter, self._app)
+        except PayloadError as error:
+            raise _not_sent_error(letter.id, str(error)) from error
         except UnreadableTaskCall as error:
             raise LetterError(
                 "LETTER-006",
@@ -198,6 +198,14 @@ class DeadLetterReplayer:
         if from_step:
             self._require_stored_step(letter, from_step)
         return letter
+
+    def _require_readable(self, letter: Letter) -> None:
+        try:
+            decode_call(letter, self._app)
+        except UnreadableTaskCall:
+            # A replay forwards the body, so its values need not fit into JSON.
+            if load_typed_body(letter, self._app) is None:
+                raise
 
     def _require_stored_step(self, letter: Letter, name: str) -> None:
         flow = flow_of(self._app)
@@ -327,11 +335,7 @@ class DeadLetterReplayer:
 
     def _release_claim_of_unsent_letter(self, letter_id: str, token: str, reason: str) -> LetterError:
         self._records.release_claim(letter_id, token)
-        return LetterError(
-            "LETTER-010",
-            f"dead letter {letter_id} was not sent: {reason}",
-            fix="fix the cause, then replay the letter again",
-        )
+        return _not_sent_error(letter_id, reason)
 
     def _build_replay_message(self, letter: Letter) -> TaskMessage:
         fresh = self._reset_and_reencrypt_message(fill_in_missing_chord_results(letter, self._app))
@@ -356,6 +360,9 @@ class DeadLetterReplayer:
         guard, message = message_guard_of(self._app), letter.to_message()
         message = message if guard is None else guard.verify_and_decrypt(message)
         _reset_for_replay(message, letter.id)
+        if letter.original is not None:  # An edit puts the whole call into the letter.
+            message.routing_key = letter.replayed_to or letter.queue
+            store_if_large(self._app, message)
         return message if guard is None else guard.encrypt_and_sign(message)
 
     def _claim_lost_error(self, letter_id: str) -> LetterError:
@@ -400,6 +407,14 @@ def get_letter_or_raise(records: DeadLetterStore, letter_id: str) -> Letter:
     if letter is None:
         raise _letter_not_found_error(letter_id)
     return letter
+
+
+def _not_sent_error(letter_id: str, reason: str) -> LetterError:
+    return LetterError(
+        "LETTER-010",
+        f"dead letter {letter_id} was not sent: {reason}",
+        fix="fix the cause, then replay the letter again",
+    )
 
 
 def _letter_not_found_error(letter_id: str) -> LetterError:

@@ -13,10 +13,9 @@ from typing import TYPE_CHECKING, Literal, NamedTuple
 from celeriac.app.pending import PendingTasks
 from celeriac.control.broker import QueueReport
 from celeriac.control.listing.backlog import SCAN_MAX, Share, read_backlog
-from celeriac.deadletters import UnreadableTaskCall, decode_call
+from celeriac.deadletters import DecodedCall, UnreadableTaskCall, decode_call
 from celeriac.doctor.calls import as_letter
 from celeriac.plan import Plan
-from celeriac.security import message_guard_of
 
 if TYPE_CHECKING:
     from celery import Celery
@@ -79,15 +78,15 @@ def _most_shared_parameter(plan: Plan, load: Callable[[], Celery], queue: str, n
     task = app.tasks.get(name)
     if task is None:
         return None
-    parameters, guard = signature(task.run), message_guard_of(app)
+    parameters = signature(task.run)
     values: Counter[tuple[str, str | int]] = Counter()
     with PendingTasks(plan, load) as pending:
         for message in islice(pending.broker.messages(queue), SCAN_MAX):
             if message.headers["task"] == name:
                 with suppress(UnreadableTaskCall, TypeError):
-                    call = decode_call(as_letter(message), app.conf.accept_content, guard)
-                    arguments = parameters.bind(*call.args, **call.kwargs).arguments
-                    values.update(item for item in arguments.items() if type(item[1]) in (str, int))
+                    if isinstance(call := decode_call(as_letter(message), app), DecodedCall):
+                        arguments = parameters.bind(*call.args, **call.kwargs).arguments
+                        values.update(item for item in arguments.items() if type(item[1]) in (str, int))
     distinct = Counter(parameter for parameter, _ in values)
     # A value that every call has is probably an option, and one of only a few is probably a format or a mode.
     candidates = [

@@ -19,8 +19,8 @@ from celeriac.app.manifest import Manifest, describe_app
 from celeriac.app.pending import PendingTasks
 from celeriac.app.pending.broker import BrokerPendingStore
 from celeriac.app.releases import Release, read_releases, sqlite_file
-from celeriac.deadletters import UnreadableTaskCall, decode_call
-from celeriac.deadletters.call import DecodedCall, decode_typed_body
+from celeriac.deadletters import UnreadableTaskCall, load_letter_call
+from celeriac.deadletters.call import DecodedCall, load_typed_body
 from celeriac.doctor.calls import (
     Call,
     argument_doubt,
@@ -32,7 +32,15 @@ from celeriac.doctor.calls import (
 from celeriac.doctor.compatibility import Difference, compare_manifests
 from celeriac.doctor.finding import format_short_name_list, pools_consuming_queue
 from celeriac.doctor.snapshot import first_line_of_error
-from celeriac.errors import CeleriacError, CommandError, MessageRefused, SecurityError
+from celeriac.errors import (
+    CeleriacError,
+    CommandError,
+    MessageRefused,
+    PayloadError,
+    PayloadsUnavailable,
+    SecurityError,
+)
+from celeriac.message.stubs import has_stored_body
 from celeriac.message.wire import UNAUTHENTICATED_REASONS
 from celeriac.observe.heartbeat import heartbeats_folder
 from celeriac.pending import PendingCount, PendingStore, UnsupportedOperation
@@ -42,7 +50,6 @@ from celeriac.records.database import schema_revision
 from celeriac.records.schema import HEAD
 from celeriac.redaction import shell_quote
 from celeriac.schedule.reading import ScheduleReader
-from celeriac.security import message_guard_of
 from celeriac.tasks.pickled import has_pickled_arguments
 from celeriac.transports.admin import DELAYED
 from celeriac.units import format_count
@@ -54,6 +61,7 @@ Source = Literal["pending task", "later workflow step", "dead letter", "schedule
 Problem = Literal["unknown-task", "arguments", "queue", "refused"]
 Verdict = Literal["safe", "broken", "unknown"]
 _load_typed_json: Callable[[str], Any] = kombu_json.loads
+_PAYLOAD_STORE = "payload store"
 _MAX_EXAMPLES = 3
 _LETTERS_PER_PAGE = 200
 
@@ -425,8 +433,19 @@ class _ReleaseCheck:
         if message.queue in self._ignored_queues:
             return
         name, example = message.task or "", message.task_id or message.id
+        if _PAYLOAD_STORE in self._unavailable and has_stored_body(message.headers):
+            return
         try:
             decoded = self._decode(message)
+        except PayloadError as error:
+            if isinstance(error, PayloadsUnavailable):
+                self._unavailable[_PAYLOAD_STORE] = error.message
+            elif not self._is_ignored(name):
+                self._skipped[
+                    f"the arguments of {{}} named {name}, which cannot be loaded ({error.code})"
+                ] += 1
+            self._inspect_call(source, example, Call(name, queue=message.queue))
+            return
         except UnreadableTaskCall as error:
             if self._is_ignored(name):
                 return
@@ -437,12 +456,6 @@ class _ReleaseCheck:
                 self._add("refused", name, reason, source, example)
             self._inspect_call(source, example, Call(name, queue=message.queue))
             return
-        if message.to_message().payload_reference is not None:
-            self._skipped[
-                f"the arguments and later steps of {{}} named {name}: they are stored by reference"
-            ] += 1
-            self._inspect_call(source, example, Call(name, queue=message.queue))
-            return
         self._inspect_call(source, example, Call(decoded.task, decoded.args, decoded.kwargs, message.queue))
         for call in later_calls(decoded):
             self._inspect_call("later workflow step", f"after {example}", call)
@@ -451,11 +464,10 @@ class _ReleaseCheck:
         """Decode a message into the values that the task would receive from a worker of its queue."""
         pools = pools_consuming_queue(self._plan, message.queue)
         app = next((app for pool in pools for app in self._apps_of_pool(pool)), self._app)
-        accepted, guard = app.conf.accept_content, message_guard_of(app)
-        if (typed := decode_typed_body(message, accepted, guard)) is not None:
+        if (typed := load_typed_body(message, app)) is not None:
             args, kwargs, embed = typed.body
             return DecodedCall(task=message.task or "", args=list(args), kwargs=kwargs, embed=embed or {})
-        call = decode_call(message, accepted, guard)
+        call = load_letter_call(message, app)
         try:
             args, kwargs, embed = _load_typed_json(json.dumps([call.args, call.kwargs, call.embed]))
         except Exception as error:  # The application registers its own decoders.

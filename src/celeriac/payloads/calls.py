@@ -11,13 +11,19 @@ from collections import UserList
 from collections.abc import Mapping
 from typing import Any
 
-from kombu.serialization import dumps, loads, prepare_accept_content
+from kombu.serialization import dumps, loads, prepare_accept_content, registry
 
 from celeriac.compat.celery import EncodedBody
 from celeriac.errors import PayloadError
 from celeriac.message import TaskMessage, stubs
 from celeriac.message.codec import ForwardedBody, body_to_bytes
-from celeriac.payloads.store import Note, Reference, is_in_worker_task, require_payload_store
+from celeriac.payloads.store import (
+    Note,
+    Reference,
+    is_in_worker_task,
+    payload_store_of,
+    require_payload_store,
+)
 from celeriac.security import message_guard_of
 from celeriac.security.guard import task_names_in_message
 
@@ -52,6 +58,16 @@ def store_call(app: Any, message: TaskMessage, body: ForwardedBody, serializer: 
     stub: tuple[Any, ...] = ([], arguments, canvas)
     content_type, content_encoding, serialized = dumps(stub, serializer)
     return ForwardedBody(stub, serialized, content_type, content_encoding, body.compression)
+
+
+def store_if_large(app: Any, message: TaskMessage) -> None:
+    """Replace the body of a serialized, unencrypted message with a stub, if the plan specifies that for its size."""
+    store = payload_store_of(app)
+    if store is not None and "task" in message.headers and len(message.body) > store.settings.over:
+        encoded = message.body, message.content_type, message.content_encoding
+        body = ForwardedBody(loads(*encoded, prepare_accept_content(app.conf.accept_content)), *encoded)
+        stub = store_call(app, message, body, registry.type_to_name[message.content_type])
+        message.body = body_to_bytes(stub.data)
 
 
 def load_call(

@@ -13,8 +13,6 @@ from celeriac.deadletters import CallEdit, edit_letter_call, parse_path_value_pa
 from celeriac.deadletters.call import UnreadableTaskCall, decode_call
 from celeriac.errors import LetterError
 
-ACCEPT = ["json"]
-
 
 def body_of(letter):
     return json.loads(letter.body)
@@ -91,12 +89,12 @@ def test_unreadable_message_can_be_repaired(bench):
         properties={},
     )
     with pytest.raises(UnreadableTaskCall):
-        decode_call(broken, ACCEPT)
+        decode_call(broken, bench.app)
     with pytest.raises(LetterError, match="LETTER-012") as refused:
         edit_letter_call(broken, CallEdit(args=[1]), bench.app)
     assert "shop.add" in refused.value.known
     mended = edit_letter_call(broken, CallEdit(task="shop.add", args=[1]), bench.app)
-    assert decode_call(mended, ACCEPT).args == [1]
+    assert decode_call(mended, bench.app).args == [1]
     assert mended.task_id == mended.headers["id"] == mended.properties["correlation_id"] == broken.id
 
 
@@ -113,7 +111,7 @@ def test_content_the_app_does_not_accept_is_never_decoded(bench, tmp_path):
         bench.letter(1), body=pickle.dumps(Evil()), content_type="application/x-python-serialize"
     )
     with pytest.raises(UnreadableTaskCall, match="does not accept"):
-        decode_call(letter, ACCEPT)
+        decode_call(letter, bench.app)
     edit_letter_call(letter, CallEdit(args=[1]), bench.app)
     assert not trap.exists()
 
@@ -133,7 +131,7 @@ def test_content_the_app_does_not_accept_is_never_decoded(bench, tmp_path):
 )
 def test_message_that_a_worker_cannot_run_is_unreadable(bench, headers, body):
     with pytest.raises(UnreadableTaskCall):
-        decode_call(replace(bench.letter(1), headers=headers, body=body), ACCEPT)
+        decode_call(replace(bench.letter(1), headers=headers, body=body), bench.app)
 
 
 def test_protocol_1_message_is_edited_in_its_body(bench):

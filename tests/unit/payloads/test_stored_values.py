@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from base64 import b64decode
 from contextlib import closing
 from datetime import timedelta
 
@@ -14,7 +15,7 @@ import celeriac
 from celeriac import Policy
 from celeriac.app.payload_sweeper import PayloadSweeper
 from celeriac.control.letters import DeadLetterService, letter_filter
-from celeriac.deadletters.edit import CallEdit
+from celeriac.deadletters import CallEdit, StoredCall, decode_call
 from celeriac.errors import BrokerError, CeleriacError, LetterError, NotNow, PayloadError, PlanError
 from celeriac.payloads import Reference, calls, payload_store_of
 from celeriac.payloads.objects import FOLDER
@@ -108,13 +109,55 @@ def test_dead_letter_keeps_its_call_until_it_is_discarded(shop, letters):
     letter = waiting_letter(letters)
     assert sweep(shop, WEEK_S, WEEK_S) == 1
     assert letters.predict_failure(letter) is None
-    with pytest.raises(LetterError, match="LETTER-050"):
-        letters.edit(letter.id, CallEdit(args=[1]))
     letters.replay([letter.id])
     assert sweep(shop, WEEK_S, WEEK_S) == 1
     assert shop.work() == [LARGE, LARGE]
     letters.discard([waiting_letter(letters).id])
     assert sweep(shop, HOUR_S) == 0
+
+
+@pytest.fixture(params=["json", "pickle", "encrypted"])
+def dead(request, make_shop):
+    """A shop, its service and the dead letter of a large call that succeeds with `is_fixed=True`."""
+    security = {"security": Security(keys=new_key(), encrypt=True)} if request.param == "encrypted" else {}
+    shop = make_shop(payloads=SETTINGS, sending=Sending(max_size=8192), **security)
+    serializer = "pickle" if request.param == "pickle" else "json"
+    shop.app.conf.accept_content = ["json", serializer]
+
+    def convert(value, is_fixed=False):
+        if not is_fixed:
+            raise ValueError
+        return value
+
+    shop.task(convert, serializer=serializer).apply_async([LARGE], link=shop.a.s())
+    shop.work()
+    with closing(DeadLetterService(shop.plan, lambda: shop.app)) as letters:
+        yield shop, letters, waiting_letter(letters)
+
+
+def test_readers_of_a_dead_letter_get_the_real_arguments_or_none(dead):
+    shop, letters, letter = dead
+    assert isinstance(decode_call(letter, shop.app), StoredCall)
+    assert letters.decoded_call(letter) is None
+    assert letters.show(letter.id).call.args == letters.editable_call(letter.id).args == [LARGE]
+    [document] = letters.export(letter_filter())
+    assert document["call"]["args"] == [LARGE]
+    assert LARGE.encode() in b64decode(document["stored_body"])
+
+    files(shop)[0].unlink()
+    [document] = letters.export(letter_filter())
+    assert (document["call"], letters.show(letter.id).call) == (None, None)
+    assert "PAYLOAD-002" in document["not_loaded"]
+    with pytest.raises(LetterError, match="LETTER-050"):
+        letters.edit(letter.id, CallEdit(args=[1]))
+
+
+def test_edited_call_is_stored_again_and_keeps_its_callback(dead):
+    shop, letters, letter = dead
+    letters.edit(letter.id, CallEdit(values=(("kwargs.is_fixed", True),)))
+    assert letters.replay([letter.id]).failed == ()
+    assert sweep(shop) == 2
+    assert shop.work() == [LARGE]
 
 
 def test_copy_in_another_queue_outlives_the_first_run(shop):

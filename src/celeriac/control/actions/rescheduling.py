@@ -13,7 +13,14 @@ from celeriac.app.pending import PendingTasks
 from celeriac.compat.sending import describe_argument_mismatch
 from celeriac.control.acting import audited_action
 from celeriac.control.cancelling import unsupported_operation_error
-from celeriac.deadletters import CallEdit, UnreadableTaskCall, decode_call, edit_letter_call
+from celeriac.deadletters import (
+    CallEdit,
+    StoredCall,
+    UnreadableTaskCall,
+    decode_call,
+    edit_letter_call,
+    load_letter_call,
+)
 from celeriac.deadletters.letter import letter_from_message
 from celeriac.errors import BrokerError
 from celeriac.flow import get_flow_control
@@ -138,13 +145,16 @@ def _apply_new_eta_and_arguments(
         protected.headers.pop("compression", None)
         return protected
     try:
-        decode_call(letter, app.conf.accept_content, guard)
+        is_stored = isinstance(decode_call(letter, app), StoredCall)
+        problem = "its arguments are in the payload store" if is_stored else None
     except UnreadableTaskCall as error:
+        problem = str(error)
+    if problem is not None:
         raise BrokerError(
             "BROKER-027",
-            f"the call of task {headers['id']} cannot be changed: {error}. Nothing was changed.",
+            f"the call of task {headers['id']} cannot be changed: {problem}. Nothing was changed.",
             fix="cancel it, and send it again",
-        ) from error
+        )
     letter = edit_letter_call(letter, change, app, fate=timing_headers)
     _require_valid_arguments(app, letter)
     return letter.to_message()
@@ -152,7 +162,7 @@ def _apply_new_eta_and_arguments(
 
 def _require_valid_arguments(app: Celery, letter: Letter) -> None:
     """Raise `BrokerError` if the task is registered and its signature rejects the arguments."""
-    call = decode_call(letter, app.conf.accept_content, message_guard_of(app))
+    call = load_letter_call(letter, app)
     task = app.tasks.get(call.task)
     if task is not None and (why := describe_argument_mismatch(task, call.args, call.kwargs)):
         raise BrokerError(

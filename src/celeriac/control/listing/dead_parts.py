@@ -14,7 +14,6 @@ from celeriac.deadletters import UnreadableTaskCall, decode_call
 from celeriac.plan import Plan
 from celeriac.records import DeadLetterStore, Letter
 from celeriac.records.database import has_current_schema
-from celeriac.security import message_guard_of
 
 if TYPE_CHECKING:
     from celery import Celery
@@ -67,7 +66,7 @@ def _chord_of(letter: Letter, app: Celery) -> tuple[str, str] | None:
     """Return the group id and the body's name of the chord whose header contains a dead letter."""
     # A message can have any shape.
     with suppress(UnreadableTaskCall, AttributeError, LookupError, TypeError):
-        embed = decode_call(letter, app.conf.accept_content, message_guard_of(app)).embed
+        embed = decode_call(letter, app).embed
         if letter.group_id and embed.get("chord"):
             return letter.group_id, _first_task_name(embed["chord"])
         # Celery stores the rest of a chain in reverse order.

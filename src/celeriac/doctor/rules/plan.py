@@ -7,14 +7,13 @@ import time
 from collections.abc import Iterator
 from contextlib import suppress
 
-from celeriac.deadletters import UnreadableTaskCall, decode_call
+from celeriac.deadletters import UnreadableTaskCall, load_letter_call
 from celeriac.doctor import fast_paths
 from celeriac.doctor.calls import argument_doubt, argument_mismatch, likely_new_name
 from celeriac.doctor.finding import Finding, Subject, format_once_or_n_times, format_short_name_list, rule
 from celeriac.doctor.snapshot import ReadingUnavailable, SystemSnapshot
-from celeriac.errors import PlanError
+from celeriac.errors import PayloadError, PlanError
 from celeriac.redaction import shell_quote
-from celeriac.security import message_guard_of
 from celeriac.units import format_count, format_elapsed_seconds, format_local_time
 
 #: The message with which Python refuses a call. It contains names of parameters, but no values.
@@ -112,8 +111,8 @@ def check_calls_match_signatures(snapshot: SystemSnapshot) -> Iterator[Finding]:
         if task is None or refusal is None or refusal["function"] != getattr(task.run, "__name__", None):
             continue
         is_fixed = False
-        with suppress(UnreadableTaskCall):
-            call = decode_call(letter, app.conf.accept_content, message_guard_of(app))
+        with suppress(UnreadableTaskCall, PayloadError):
+            call = load_letter_call(letter, app)
             is_fixed = not any(
                 check(task, call.args, call.kwargs) for check in (argument_mismatch, argument_doubt)
             )
