@@ -31,14 +31,12 @@ from celeriac.system.loops import BackgroundLoop
 from celeriac.system.running_tasks import RUNNING
 from celeriac.tasks.stages import policy_of
 from celeriac.transports.driver import LeaseStatus, channel_extensions_or_default
+from celeriac.transports.lease_timing import LeaseTiming
 from celeriac.worker.request import TAKEN_OVER
 from celeriac.worker.run_log import run_log_of
 from celeriac.worker.runs import Runs
 
 CANCEL_ON_CONNECTION_LOSS = "worker_cancel_long_running_tasks_on_connection_loss"
-#: As shares of a lease: how much is left when the task is terminated, and how long the task has to end before it is
-#: killed. For a permit, those are 5 s and 3 s.
-_TERMINATE_AT, _KILL_AFTER = 1 / 6, 1 / 10
 #: The interval between checks, as a share of a permit's validity: 0.25 s.
 _CHECK_EVERY = 1 / 120
 #: The same while no running task has used half of a lease or a permit: 1 s.
@@ -55,7 +53,7 @@ _ASK_EVERY_S = 3.0
 
 @runtime_checkable
 class ConsumingPool(Protocol):
-    """A pool whose processes fetch their own messages."""
+    """A pool that fetches messages itself, instead of through the worker's consumer."""
 
     def lease_status(self, request: Any) -> LeaseStatus:
         """Return the status of the lease on a running task's message."""
@@ -135,7 +133,7 @@ class LeaseGuard(bootsteps.StartStopStep):
     # Deciding.
 
     def _lost_permits(self) -> Iterator[_Loss]:
-        grace_s, abandoned = validity_s() * _KILL_AFTER, {}
+        grace_s, abandoned = LeaseTiming(validity_s()).kill_after_s, {}
         for held in self._expiring_permits():
             request = _request_holding(held)
             if request is not None and policy_of(request.task).on_lease_loss != "continue":
@@ -146,7 +144,8 @@ class LeaseGuard(bootsteps.StartStopStep):
         self._abandoned = abandoned
 
     def _expiring_permits(self) -> list[HeldPermit]:
-        left, now, margin_s = self._permits.seconds_left(), time.monotonic(), validity_s() * _TERMINATE_AT
+        left, now = self._permits.seconds_left(), time.monotonic()
+        margin_s = LeaseTiming(validity_s()).stop_margin_s
         self._is_near_expiry = any((left_s or 0.0) < validity_s() / 2 for left_s in left.values())
         # A task that blocks all greenlets causes a stall itself, and would be stopped in every run.
         has_stalled, self._checked_at = now - self._checked_at > margin_s, now
@@ -168,7 +167,7 @@ class LeaseGuard(bootsteps.StartStopStep):
             if status.is_taken or request in self._started_elsewhere:
                 yield _Loss(request, TAKEN_OVER, "the broker has delivered its message again", _GRACE_S)
             elif action == "stop":
-                grace_s = status.length_s * _KILL_AFTER or _GRACE_S
+                grace_s = LeaseTiming(status.length_s).kill_after_s or _GRACE_S
                 yield _Loss(request, "disconnected", "its worker has lost contact with the broker", grace_s)
             elif not status.length_s:
                 self._asking.start()
@@ -192,7 +191,7 @@ class LeaseGuard(bootsteps.StartStopStep):
                 message = request.message
                 status = channel_extensions_or_default(message.channel).lease_status(message.delivery_tag)
             self._is_near_expiry |= status.left_s <= max(status.length_s / 2, 2 * _BLOCKED_S)
-            if status.left_s <= status.length_s * _TERMINATE_AT:
+            if status.left_s <= LeaseTiming(status.length_s).stop_margin_s:
                 yield request, status
 
     def _find_tasks_started_elsewhere(self) -> None:

@@ -213,8 +213,9 @@ class LeasingChannel(AckingChannel, DispatchingChannel, Channel):
     def lease_status(self, delivery_tag: str) -> LeaseStatus:
         if delivery_tag in self._taken:
             return TAKEN
-        lease = self.lease
-        return HELD if lease is None else LeaseStatus(lease.length_s - lease.age_s, lease.length_s)
+        if (lease := self.lease) is None:
+            return HELD
+        return LeaseStatus(lease.timing.length_s - lease.age_s, lease.timing.length_s)
 
     @property
     def needs_frequent_maintenance(self) -> bool:

@@ -14,9 +14,7 @@ from celeriac.errors import BrokerError
 from celeriac.events import emit
 from celeriac.system.janitor import Chore, get_janitor
 from celeriac.system.loops import BackgroundLoop
-
-#: The interval of the lease thread while work could be waiting for it, and otherwise.
-UPKEEP_INTERVAL_S, _IDLE_UPKEEP_INTERVAL_S = 0.25, 1.0
+from celeriac.transports.lease_timing import LeaseTiming
 
 logger = logging.getLogger(__name__)
 
@@ -29,9 +27,10 @@ class Lease(ABC):
     Args:
         name: The consumer's display name. Defaults to the host and process id.
         lease_s: How long the consumer may be silent.
-        on_tick: Called by the lease thread. It returns whether it must be called every `UPKEEP_INTERVAL_S`.
+        on_tick: Called by the lease thread. It returns whether it must be called every `timing.tick_s`.
 
     Attributes:
+        timing: When to renew the lease, and when to give it up.
         waker: Wakes this process's event loop.
     """
 
@@ -40,26 +39,20 @@ class Lease(ABC):
     def __init__(self, *, name: str | None, lease_s: float, on_tick: Callable[[], bool]) -> None:
         self._host = socket.gethostname()
         self._name = name or f"{self._host}:{os.getpid()}"
-        self._lease_s = lease_s
+        self.timing = LeaseTiming(lease_s)
         self._on_tick = on_tick
         self._pid = os.getpid()
         self._state_lock = threading.RLock()
         self._is_closed = False
         self._chores: tuple[Chore, ...] = ()
         self._is_idle = False
-        interval_s = min(UPKEEP_INTERVAL_S, lease_s / 5)
         self._loop = BackgroundLoop(
             "lease",
             self._run_lease_upkeep,
-            interval_s,
-            first_delay_s=interval_s,
+            self.timing.tick_s,
+            first_delay_s=self.timing.tick_s,
             on_error=_report_lease_error,
         )
-
-    @property
-    def length_s(self) -> float:
-        """How long the consumer may be silent."""
-        return self._lease_s
 
     @property
     @abstractmethod
@@ -126,7 +119,7 @@ class Lease(ABC):
         if self._on_tick():
             self._is_idle = False
             return None
-        return min(_IDLE_UPKEEP_INTERVAL_S, self._lease_s / 5)
+        return self.timing.idle_tick_s
 
 
 def _report_lease_error(error: Exception) -> None:

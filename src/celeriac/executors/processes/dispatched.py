@@ -16,7 +16,7 @@ from celeriac.executors.processes.slot import SlotLink
 from celeriac.executors.processes.task_socket import REPORT_SIZE, REPORTED_RESULT_BYTES, Report, TaskSocket
 from celeriac.system.polling import wait_until_readable
 from celeriac.transports.driver import Receiver, TransportExtensions
-from celeriac.transports.lease import UPKEEP_INTERVAL_S
+from celeriac.transports.lease_timing import UPKEEP_INTERVAL_S
 from celeriac.transports.unacked import (
     ACK_BATCH_WINDOW_S,
     AckingChannel,

@@ -18,6 +18,7 @@ from celeriac.plan.postgres import PostgresUrl
 from celeriac.stores.postgres_connection import AutocommitConnection, create_tables, read_format_version
 from celeriac.stores.postgres_pool import ConnectionPool, PoolLimits, get_shared_connection_pool
 from celeriac.stores.sampling import FORCE_INDEXES
+from celeriac.transports.lease_timing import DEFAULT_LEASE_S
 from celeriac.transports.postgres.schema import VERSION, schema_sql
 
 #: The timeout of statements that read or delete a whole queue.
@@ -32,7 +33,7 @@ _FORMAT_TABLE = "celeriac_broker_format"
 class ConnectionOptions(NamedTuple):
     """The transport options of this broker. Times are in seconds."""
 
-    lease: float = 10.0
+    lease: float = DEFAULT_LEASE_S
     connect_timeout: float = 5.0
     socket_timeout: float = 10.0
     max_connections: float = 2

@@ -21,7 +21,6 @@ from celeriac.transports.postgres.schema import NOW, PLANS_EXCHANGE
 if TYPE_CHECKING:
     from celeriac.transports.postgres.transport import Transport
 
-_MIN_TIMEOUT_S = 3.0
 #: Sweeps become slower while an old snapshot prevents vacuum. They then take at most this share of the time.
 _SWEEP_EVERY_S, _SWEEP_SHARE = 20.0, 0.01
 #: The number of renewals that look for the messages of a failed fetch. The server may commit it long after the failure.
@@ -59,8 +58,7 @@ class Lease(lease.Lease):
         super().__init__(name=name, lease_s=transport.database.options.lease, on_tick=on_tick)
         self._transport = transport
         options = transport.database.options
-        # A connection that has stopped responding must be replaced before the lease expires.
-        timeout_s = min(options.socket_timeout, max(options.lease / 3, _MIN_TIMEOUT_S))
+        timeout_s = min(options.socket_timeout, self.timing.request_timeout_s)
         self._database = transport.database
         self._renewal_database = BrokerDatabase(
             self._database.url, options._replace(socket_timeout=timeout_s)
@@ -82,8 +80,8 @@ class Lease(lease.Lease):
 
     @property
     def reaches_server(self) -> bool:
-        """Whether a renewal has succeeded within the last half of the lease."""
-        return time.monotonic() - self._renewed_at < max(self._lease_s / 2, 2.0)
+        """Whether a renewal has succeeded recently."""
+        return self.age_s < self.timing.disconnected_after_s
 
     @property
     def age_s(self) -> float:
@@ -98,7 +96,7 @@ class Lease(lease.Lease):
             "host": self._host,
             "pid": os.getpid(),
             "queues": queues,
-            "lease_s": self._lease_s,
+            "lease_s": self.timing.length_s,
         }
         self._database.execute_creating_tables(_REGISTER, values)
         # Reaping may have deleted temporary queues, such as the mailbox. Saving the names declares them again.
@@ -174,10 +172,8 @@ class Lease(lease.Lease):
 
     def _renew_and_reap_if_due(self) -> None:
         # A renewal also reports the running tasks, and reaps dead consumers.
-        interval_s = (
-            2.0 if self._is_idle and not (self._reports_tasks or self._renewer.is_survey_due) else 1.0
-        )
-        if self.age_s >= min(interval_s, self._lease_s / 5):
+        is_idle = self._is_idle and not (self._reports_tasks or self._renewer.is_survey_due)
+        if self.age_s >= (self.timing.idle_reap_every_s if is_idle else self.timing.reap_every_s):
             self.renew()
 
     def _delete_expired(self) -> bool:

@@ -12,7 +12,8 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
 from celeriac.events import emit
-from celeriac.transports.postgres.database import BrokerDatabase, ConnectionOptions
+from celeriac.transports.lease_timing import DEFAULT_LEASE_S, LeaseTiming
+from celeriac.transports.postgres.database import BrokerDatabase
 from celeriac.transports.postgres.rows import to_postgres_array_literal
 from celeriac.transports.postgres.schema import NOW
 
@@ -84,7 +85,7 @@ class LeaseRenewer:
         """
         execute, ids = self._database.execute_creating_tables, to_postgres_array_literal(running)
         # A longer gap may have been an outage, for which `celeriac_renew` extends the other leases.
-        gap_s = min(self._shortest_lease_s, ConnectionOptions().lease) / 3
+        gap_s = LeaseTiming(min(self._shortest_lease_s, DEFAULT_LEASE_S)).outage_after_s
         rows = execute(_EXTEND, (ids, self._address, consumer, gap_s)) if self._address else []
         if not rows or (self.is_survey_due and self._has_expired_lease(consumer)):
             reply = renew_lease_and_reap_expired(self._transport, self._database, consumer, ids)

@@ -8,6 +8,7 @@ from typing import Any
 
 from celeriac.plan.postgres import PostgresUrl
 from celeriac.system.clock import SYSTEM
+from celeriac.transports.lease_timing import LeaseTiming
 from celeriac.transports.postgres.rows import encode_message_columns_and_content
 
 VERSION = 1
@@ -50,7 +51,8 @@ def clock_offset_sql(host_time: str) -> str:
 def schema_sql(url: PostgresUrl) -> str:
     """Return the statements that create the broker's tables and functions in an existing schema."""
     template = files(__package__).joinpath("schema.sql").read_text(encoding="utf-8")
-    return template.format(schema=f'"{url.schema}"', version=VERSION, vacuum=_VACUUM, function=_FUNCTION)
+    schema, outage = f'"{url.schema}"', LeaseTiming(1).outage_after_s
+    return template.format(schema=schema, version=VERSION, vacuum=_VACUUM, function=_FUNCTION, outage=outage)
 
 
 def build_backlog_count_query(schema: str, queues: Iterable[str]) -> str:

@@ -389,6 +389,7 @@ CREATE FUNCTION {schema}.celeriac_renew(consumer bigint, now_running bigint[], l
 RETURNS jsonb {function} AS $$
 DECLARE
     moment float8 := date_part('epoch', clock_timestamp());
+    outage float8 := {outage};  -- a share of the lease
     last_renewal float8;
     first_expiry float8;
     shortest_lease_s float8;
@@ -404,14 +405,14 @@ BEGIN
     UPDATE {schema}.celeriac_consumers
     SET renewed = moment, expires = moment + lease_s, running = coalesce(now_running, running)
     WHERE id = consumer RETURNING lease_s INTO own_lease_s;
-    -- No consumer can renew during an outage. A period without renewals therefore uses up at most a third of each
+    -- No consumer can renew during an outage. A period without renewals therefore uses up at most `outage` of each
     -- lease: live consumers have time to reconnect, and the leases of dead ones still expire.
-    IF moment - last_renewal > shortest_lease_s / 3 THEN
+    IF moment - last_renewal > shortest_lease_s * outage THEN
         UPDATE {schema}.celeriac_consumers
-        SET expires = least(expires + moment - last_renewal - lease_s / 3, moment + lease_s), renewed = moment
+        SET expires = least(expires + moment - last_renewal - lease_s * outage, moment + lease_s), renewed = moment
         WHERE id = ANY(ARRAY(
             SELECT id FROM {schema}.celeriac_consumers
-            WHERE renewed <= last_renewal AND moment - last_renewal > lease_s / 3 FOR NO KEY UPDATE SKIP LOCKED
+            WHERE renewed <= last_renewal AND moment - last_renewal > lease_s * outage FOR NO KEY UPDATE SKIP LOCKED
         ));
     END IF;
     WITH lost AS (

@@ -31,7 +31,7 @@ from celeriac.plan.brokers import RABBITMQ
 from celeriac.system import silence
 from celeriac.system.polling import wait_until_readable
 from celeriac.system.waker import EventLoopWaker
-from celeriac.transports.lease import UPKEEP_INTERVAL_S
+from celeriac.transports.lease_timing import UPKEEP_INTERVAL_S
 from celeriac.transports.rabbitmq import consumer_timeout
 from celeriac.transports.rabbitmq.alarms import ALARMS
 from celeriac.transports.rabbitmq.channel import Channel

@@ -75,7 +75,7 @@ class Lease(lease.Lease):
 
     @property
     def reaches_server(self) -> bool:
-        """Whether a renewal has succeeded within the last half of the lease."""
+        """Whether a renewal has succeeded recently."""
         return self._is_recent_enough_for_lease(self._renewed_at)
 
     @property
@@ -87,7 +87,7 @@ class Lease(lease.Lease):
         return self._is_recent_enough_for_lease(self._renewed_at_by_queue.get(queue, 0.0))
 
     def _is_recent_enough_for_lease(self, renewed_at: float) -> bool:
-        return time.monotonic() - renewed_at < max(self._lease_s / 2, 2.0)
+        return time.monotonic() - renewed_at < self.timing.disconnected_after_s
 
     def register_queue(self, queue: str) -> None:
         """Register as a consumer of a queue, and requeue the messages of its consumers whose lease has expired."""
@@ -156,7 +156,7 @@ class Lease(lease.Lease):
 
     @property
     def _lease_ms(self) -> int:
-        return round(self._lease_s * 1000)
+        return round(self.timing.length_s * 1000)
 
     def _end_queue_lease_and_requeue(self, queue: str) -> None:
         self._renewal_client.run_script(
@@ -202,14 +202,13 @@ class Lease(lease.Lease):
         """Renew the leases on some queues, or create those that this id lacks. Return the reply of renew.lua."""
         requested_at = time.monotonic()
         are_new = [int(queue not in self._renewed_at_by_queue) for queue in queues]
-        reply: list[Any] = self._renewal_client.run_script(
-            RENEW, self._renewal_keys(queues), (self.consumer, self._lease_ms, *are_new)
-        )
+        arguments = self.consumer, self._lease_ms, int(self.timing.outage_after_s * 1000), *are_new
+        reply: list[Any] = self._renewal_client.run_script(RENEW, self._renewal_keys(queues), arguments)
         self._renewed_at_by_queue.update(dict.fromkeys(queues, requested_at))
         return reply
 
     def _renew_and_reap_if_due(self) -> None:
-        if time.monotonic() - self._renewed_at >= min(1.0, self._lease_s / 5):
+        if time.monotonic() - self._renewed_at >= self.timing.reap_every_s:
             self._renew_all_queue_leases()
 
     def _renew_all_queue_leases(self) -> None:
@@ -249,7 +248,7 @@ class Lease(lease.Lease):
     def _report_running_tasks(self) -> None:
         running, now = self._running(), time.monotonic()
         is_unchanged = running == self._reported_running
-        if is_unchanged and now - self._introduced_at < self._lease_s / 4:
+        if is_unchanged and now - self._introduced_at < self.timing.length_s / 4:
             return
         if not (is_unchanged and self._write_consumer_info()):
             previous, self._reported_running = self._reported_running, running

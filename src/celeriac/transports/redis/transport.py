@@ -15,13 +15,11 @@ from celeriac.compat.redis_connection import Address
 from celeriac.errors import BrokerError, BrokerUnavailable
 from celeriac.plan.brokers import REDIS, REDIS_CLUSTER
 from celeriac.stores.redis_cluster import ClusterTopology
+from celeriac.transports.lease_timing import DEFAULT_LEASE_S
 from celeriac.transports.redis.channel import Channel, ClusterChannel, SentinelChannel
 from celeriac.transports.redis.lease import Lease
 from celeriac.transports.redis.notifier import KeyTrackingClient
 from celeriac.transports.transport import LeasingTransport
-
-#: How long a consumer may be silent before its messages are redelivered.
-LEASE_S = 10.0
 
 
 class Transport(LeasingTransport, stock.Transport):
@@ -38,7 +36,7 @@ class Transport(LeasingTransport, stock.Transport):
     def __init__(self, client: Any, **kwargs: Any) -> None:
         super().__init__(client, **kwargs)
         self.at = f"{client.hostname or 'localhost'}:{client.port or self.default_port}/{client.virtual_host}"
-        self.lease_s = float(self._options.get("lease", LEASE_S))
+        self.lease_s = float(self._options.get("lease", DEFAULT_LEASE_S))
         self.wait_replicas = _validate_wait_replicas_option(self._options.get("wait_replicas", 0))
 
     def create_channel(self, connection: Any) -> Any:

@@ -16,7 +16,6 @@ from celeriac.transports.sqlite.location import ParsedBrokerUrl
 from celeriac.transports.sqlite.notifier import ConsumerWakeupPipe
 from celeriac.transports.sqlite.store import BrokerFileConnection
 
-_REAP_EVERY_S = 1.0
 _SWEEP_EVERY_S = 5.0
 
 
@@ -57,7 +56,7 @@ class Lease(lease.Lease):
     def _register_consumer(self) -> tuple[int, RunningMessageIdsFile]:
         with self._store.write_transaction() as db:
             number = consumers.register_consumer(
-                db, name=self._name, host=self._host, lease_s=self._lease_s, clock=self._clock
+                db, name=self._name, host=self._host, lease_s=self.timing.length_s, clock=self._clock
             )
             for queue in self._queues:
                 consumers.register_consumer_on_queue(db, number, queue)
@@ -104,10 +103,10 @@ class Lease(lease.Lease):
 
     def _renew_and_reap_if_due(self) -> None:
         now = self._clock.steady()
-        if now - self._renewed >= self._lease_s / 5:
+        if now - self._renewed >= self.timing.renew_every_s:
             self._renew_or_reregister()
             self._renewed = now
-        if now - self._reaped >= min(_REAP_EVERY_S, self._lease_s / 3):
+        if now - self._reaped >= self.timing.reap_every_s:
             self._reap_dead_consumers()
             self._reaped = now
 

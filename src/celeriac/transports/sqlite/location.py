@@ -10,6 +10,7 @@ import msgspec
 
 from celeriac.compat.python import cached_property
 from celeriac.errors import BrokerError
+from celeriac.transports.lease_timing import DEFAULT_LEASE_S
 from celeriac.units import parse_duration
 
 Durability = Literal["full", "relaxed"]
@@ -48,7 +49,7 @@ def parse_url(url: str) -> ParsedBrokerUrl:
     options = dict(parse_qsl(query, keep_blank_values=True))
     durability = options.pop("durability", "full")
     try:
-        lease_s = parse_duration(options.pop("lease", "10s")).total_seconds()
+        lease_s = parse_duration(options.pop("lease", f"{DEFAULT_LEASE_S:g}s")).total_seconds()
     except ValueError:
         lease_s = 0.0
     has_path = url.startswith(_PREFIX) and bool(path.strip("/"))

@@ -15,6 +15,7 @@ from itertools import groupby
 from typing import Any
 
 from celeriac.events import emit
+from celeriac.transports.lease_timing import LeaseTiming
 from celeriac.transports.sqs.errors import FAILURES, is_refused_access, is_transient_error
 
 #: The maximum number of messages in one SQS call.
@@ -175,13 +176,14 @@ class VisibilityTimeoutRenewer:
     # The renewal thread.
 
     def _renew_until_closed(self) -> None:
+        interval_s = LeaseTiming(self.lease_s).renew_every_s
         while True:
             with self._changed:
-                if self._changed.wait_for(lambda: self._is_closed, self.lease_s / 3):
+                if self._changed.wait_for(lambda: self._is_closed, interval_s):
                     return
             try:
                 self.renew()
-                self._retry_deletions(within_s=self.lease_s / 6)
+                self._retry_deletions(within_s=interval_s / 2)
             except Exception as error:
                 # Survive any error, because every held message would run twice if renewals stopped.
                 emit("broker", "broker.trouble", error=error)
