@@ -121,6 +121,13 @@ def test_a_later_task_cannot_overtake_a_parked_one(queue: Queue) -> None:
     assert queue.acquire("a")
 
 
+def test_a_new_task_cannot_reserve_a_permit_that_is_free_for_a_parked_one(queue: Queue) -> None:
+    queue.reserve("a")
+    queue.park("b")
+    queue.capacity = 2
+    assert queue.reserve("c") == [False]
+
+
 def test_a_redelivered_copy_cannot_take_the_permit_of_a_live_run(queue: Queue, permits: PermitStore) -> None:
     original = queue.acquire("a", "original")
     assert original

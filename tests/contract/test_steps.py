@@ -50,7 +50,17 @@ from celeriac.plan import Security
 from celeriac.plan.brokers import SQS
 from celeriac.records import LetterFilter
 from celeriac.security.encryption import new_key
-from celeriac.steps import CHECKPOINT_LISTENERS, START, journal, read_progress, run, session, stopping, stored
+from celeriac.steps import (
+    CHECKPOINT_LISTENERS,
+    START,
+    journal,
+    position,
+    read_progress,
+    run,
+    session,
+    stopping,
+    stored,
+)
 from celeriac.steps.ending import copy_journals
 from celeriac.system.pool_process import SLOT
 from celeriac.tasks import deferring
@@ -1116,6 +1126,25 @@ def test_an_item_that_disappears_between_its_steps_is_reported_once(shop, interr
     shop.letters.replay([shop.letter()])
     shop.drain()
     assert (shop.ran, result.backend.get_state(result.id)) == ([1, 2, -2], "SUCCESS")
+
+
+@on_one_store
+def test_a_crash_after_an_item_with_steps_does_not_expect_that_item_again(shop, monkeypatch):
+    monkeypatch.setattr(position, "_STORE_EVERY_S", 3600)
+
+    def handle(row):
+        if row == 2 and shop.ran.count(shop.note("crash")) == 1:
+            run.CURRENT_RUN.get().steps.journal.is_writable = False  # A killed run stores nothing more.
+            raise OSError
+        celeriac.step("charge", shop.note, row)
+
+    @shop.task(policy=Policy(retry=Retry(limit=1, backoff=timedelta(0))))
+    def load():
+        return celeriac.for_each("rows", [row for row in (1, 2) if row not in shop.ran], handle, key=int)
+
+    result = load.delay()
+    shop.drain()
+    assert (result.state, shop.ran) == ("SUCCESS", [1, "crash", "crash", 2])
 
 
 @on_one_store
