@@ -524,6 +524,7 @@ _THROTTLED_EVENTS = frozenset(
         "sqs.role_not_refreshed",
         "sqs.not_copied",
         "pulse.unwritten",
+        "unique.unended",
         "steps.waiting",
         "schedule.store_unavailable",
         "schedule.tables_unavailable",

@@ -19,7 +19,6 @@ from celeriac.coordination.permits import PermitStore
 from celeriac.flow.identity import CustomHeaderFingerprinter
 from celeriac.flow.interventions.overrides import PauseAndOverrideCache
 from celeriac.flow.key_names import StoreKeyNames
-from celeriac.flow.late_requests import LateRequests
 from celeriac.message import TaskMessage
 from celeriac.plan import Plan, Policy, policy_for
 from celeriac.plan.brokers import capabilities_of
@@ -28,6 +27,7 @@ from celeriac.publish.shared import SharedPublisher
 from celeriac.runtime import effective_task_policy
 from celeriac.system.deadlines import call_with_timeout, time_left_s
 from celeriac.system.forks import ProcessLocal
+from celeriac.system.retry_queue import RetryQueue
 from celeriac.transports.driver import channel_extensions_or_default
 from celeriac.transports.host_clock import shift_eta
 
@@ -44,7 +44,7 @@ class FlowContext:
         self.plan = plan
         self.names = StoreKeyNames(plan.name)
         self.steering = PauseAndOverrideCache(plan)
-        self.late_requests = LateRequests("checkpoints")
+        self.late_requests = RetryQueue("checkpoints", capacity=10_000)
         self._store = store
         self._app = app
         self._opening = ProcessLocal(threading.Lock)

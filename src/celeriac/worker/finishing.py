@@ -14,6 +14,7 @@ from celeriac.runtime import flow_of, runtime_of
 from celeriac.security import message_before_decryption
 from celeriac.steps.ending import delete_checkpoints
 from celeriac.streams.writing import end_stream
+from celeriac.system.retry_queue import RetryQueue
 from celeriac.tasks.outcomes import (
     Crashed,
     Deferred,
@@ -30,12 +31,14 @@ from celeriac.worker.crashes import source_queue_name
 from celeriac.worker.large_calls import note_outcome
 from celeriac.worker.run_log import run_log_of
 from celeriac.worker.runs import RUNS
-from celeriac.worker.unfinished import UNFINISHED_FAILURES
 
 if TYPE_CHECKING:
     from celery import Celery
     from celery.app.task import Context
     from kombu.message import Message
+
+#: The failed tasks whose messages are held until their dead letters are published. A requeue would run them again.
+_unfinished_failures = RetryQueue("dead-letters")
 
 
 class Holder(Protocol):
@@ -124,7 +127,9 @@ def finish(holder: Holder, outcome: Outcome) -> None:
         return
     holder.store_outcome(outcome)
     if isinstance(outcome, Failed):
-        UNFINISHED_FAILURES.complete(_FailureEnding(holder, outcome))
+        end_failure = _FailureEnding(holder, outcome)
+        if not end_failure():
+            _unfinished_failures.add(end_failure)
         return
     if isinstance(outcome, Revoked) and flow is not None:
         flow.release_waiters_of_unsuccessful_task(

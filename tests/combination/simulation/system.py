@@ -53,11 +53,12 @@ from celeriac.stores import sql as sql_store
 from celeriac.system import deadlines
 from celeriac.system.forks import ProcessLocal
 from celeriac.system.pool_process import SLOT
+from celeriac.system.retry_queue import RetryQueue
 from celeriac.system.worker_locks import ISOLATION_LOCK, SUSPECT_LOCK, WorkerLock
 from celeriac.transports import host_clock
 from celeriac.transports.sqlite import group_commit
+from celeriac.worker import finishing
 from celeriac.worker.request import Request
-from celeriac.worker.unfinished import UNFINISHED_FAILURES
 from simulation.history import Observation
 from simulation.scenario import TOKENS_PER_S, UNIQUE, Scenario
 from simulation.scheduler import SCHEDULER, ProcessVariable
@@ -122,7 +123,8 @@ def install() -> None:
     request_sets = ("revoked", "active_requests", "reserved_requests", "scheduled_requests")
     SCHEDULER.variables += [
         *(instance(getattr(state, name)) for name in request_sets if hasattr(state, name)),
-        *map(instance, (BUFFER, UNFINISHED_FAILURES)),
+        instance(BUFFER),
+        attribute(finishing, "_unfinished_failures", lambda: RetryQueue("dead-letters")),
         *(attribute(lock, "__dict__", unshared_lock) for lock in (SUSPECT_LOCK, ISOLATION_LOCK)),
         *map(receivers, (signals.worker_init, signals.worker_ready, signals.worker_shutdown)),
         ProcessVariable(

@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterator, Sequence
 from datetime import timedelta
+from functools import partial
 
 from celery import states
 from celery.exceptions import Reject
@@ -42,7 +43,7 @@ from celeriac.flow.permits.dispatcher import PermitDispatcher
 from celeriac.flow.rules import TaskLimitResolver
 from celeriac.message import TaskMessage
 from celeriac.plan import Policy
-from celeriac.system.loops import BackgroundLoop
+from celeriac.system.retry_queue import RetryQueue
 from celeriac.units import parse_duration
 
 #: A task that is this late while its queue is empty may be lost.
@@ -104,10 +105,7 @@ class UniqueTaskCoordinator:
         self._rules = rules
         self._dispatcher = dispatcher
         self.claims = UniquenessClaimStore(lambda: context.store)
-        self._claims_to_end: dict[tuple[str, str], tuple[DuplicateCallRule, Ending]] = {}
-        self._end_loop = BackgroundLoop(
-            "claims", self._retry_ending_claims, _END_TIMEOUT_S, first_delay_s=1.0
-        )
+        self._unended = RetryQueue("claims")
 
     # -- sending
 
@@ -236,21 +234,22 @@ class UniqueTaskCoordinator:
         """
         name, rule = self._claim_name_and_rule(message)
         give_up_at = time.monotonic() + _END_TIMEOUT_S
-        while not self._try_to_end_claim(name, rule, message.id, "succeeded"):
+        end = partial(self._try_to_end_claim, name, rule, message.id, "succeeded")
+        while not end():
             if time.monotonic() < give_up_at:
                 time.sleep(0.2)
             elif rule.newest_wins and not rule.ends_at_start:
                 raise Reject("the call that runs after it could not be sent", requeue=True)
             else:
-                self._end_claim_in_background(name, rule, message.id, "succeeded")
+                self._unended.add(end)
                 return
 
     def release_claim(self, message: TaskMessage, ending: Ending) -> None:
         """End the claim of a task that will not run again. After a failure, this is retried in the background."""
         if _is_unique_task_message(message):
-            name, rule = self._claim_name_and_rule(message)
-            if not self._try_to_end_claim(name, rule, message.id, ending):
-                self._end_claim_in_background(name, rule, message.id, ending)
+            end = partial(self._try_to_end_claim, *self._claim_name_and_rule(message), message.id, ending)
+            if not end():
+                self._unended.add(end)
 
     def has_newer_message(self, message: TaskMessage) -> bool:
         """Return whether a newer message with the same task id exists. During an outage, assume that it does."""
@@ -329,21 +328,6 @@ class UniqueTaskCoordinator:
             emit("flow", "unique.unended", task_id=task_id, error=str(error))
             return False
         return True
-
-    def _end_claim_in_background(
-        self, name: str, rule: DuplicateCallRule, task_id: str, ending: Ending
-    ) -> None:
-        self._claims_to_end[name, task_id] = rule, ending
-        self._end_loop.start()
-
-    def _retry_ending_claims(self) -> None:
-        for (name, task_id), (rule, ending) in list(self._claims_to_end.items()):
-            if not self._try_to_end_claim(name, rule, task_id, ending):
-                return
-            self._claims_to_end.pop((name, task_id), None)
-        self._end_loop.stop()
-        if self._claims_to_end:  # Another thread has added one, and found the loop running.
-            self._end_loop.start()
 
     def _publish_waiting_duplicate(self, name: str, held: bytes) -> None:
         """Publish the duplicate call that a claim has released. If that fails, it stays in the claim."""

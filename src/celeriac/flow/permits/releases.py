@@ -19,11 +19,11 @@ from celeriac.coordination.permits import Permit
 from celeriac.errors import CoordinationError
 from celeriac.events import emit
 from celeriac.flow.context import FlowContext
-from celeriac.flow.late_requests import LateRequests
 from celeriac.flow.permits.dispatcher import PermitDispatcher
 from celeriac.flow.permits.leases import validity_s
 from celeriac.message import TaskMessage
 from celeriac.system.forks import ProcessLocal
+from celeriac.system.retry_queue import RetryQueue
 from celeriac.transports.unacked import ACK_BATCH_WINDOW_S
 
 #: By then a permit or a reservation has expired, and the sweeper removes it.
@@ -39,7 +39,7 @@ class PermitReleaser:
         self._context = context
         self._dispatcher = dispatcher
         self._batch: ProcessLocal[deque[Permit]] = ProcessLocal(deque)
-        self._failed = LateRequests("releases", _GIVE_UP_S)
+        self._failed = RetryQueue("releases", give_up_s=_GIVE_UP_S, capacity=10_000)
 
     def release(self, permits: Sequence[Permit], reserve_for: timedelta = timedelta()) -> None:
         """Release permits now, and keep them reserved for their tasks for `reserve_for`."""
