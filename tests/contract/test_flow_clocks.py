@@ -13,10 +13,10 @@ import pytest
 import time_machine
 
 from celeriac import Batch, Breaker, Debounce, Plan, Policy, Unique, create_app, wait_for
+from celeriac.app.pending.blocked import BlockedTaskStore
 from celeriac.coordination import Coordination
 from celeriac.errors import BreakerOpen
 from celeriac.flow import get_flow_control
-from celeriac.flow.blocked.pending import BlockedTaskStore
 from celeriac.flow.interventions.overrides import PauseAndOverrideStore, read_pauses_in_force
 from celeriac.flow.messages import decode_stored_message
 from celeriac.flow.permits.worker_limits import announce_worker_limits

@@ -8,8 +8,8 @@ from pathlib import Path
 from typing import Any
 
 from celeriac import Plan, Policy, create_app
+from celeriac.app.pending.blocked import BlockedTaskStore
 from celeriac.flow import get_flow_control
-from celeriac.flow.blocked.pending import BlockedTaskStore
 from celeriac.message import TaskMessage
 from celeriac.pending import TaskFilter
 from celeriac.tasks.policy import apply_policies_to_all_tasks

@@ -37,9 +37,9 @@ from celeriac.events import emit
 from celeriac.flow import FlowControl
 from celeriac.flow.blocked.sweep_step import install_sweeper
 from celeriac.flow.interventions.pauses import install_pause_watcher
+from celeriac.history.task_events import enable_task_events
 from celeriac.message.validation import install_size_limited_decompressors
 from celeriac.observe import observe
-from celeriac.observe.task_events import enable_task_events
 from celeriac.payloads import install_payload_store
 from celeriac.plan import (
     PLAN_VARIABLE,

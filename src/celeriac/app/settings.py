@@ -136,7 +136,7 @@ def default_celery_settings(plan: Plan) -> dict[str, Any]:
             "max_retries": 1000, "interval_start": 0, "interval_step": 0.2, "interval_max": 1.0
         }  # fmt: skip
     if plan.records is not None:
-        # Task history is built from these events. They are sent in batches by observe.task_events.
+        # Task history is built from these events. They are sent in batches by history.task_events.
         settings["worker_send_task_events"] = True
     if plan.queues:
         # An undeclared queue has no consumer, so sending to one is an error.

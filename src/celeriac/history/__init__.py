@@ -1,1 +1,1 @@
-"""The history of task runs: turning task events into recorded runs, and sizing pools from them."""
+"""The history of task runs: the events that workers send, the recorder that turns them into runs, and pool sizing."""

@@ -1,6 +1,6 @@
 """Task states, and the protocol of every store that can hold an unfinished task.
 
-The registry of an app's stores is `celeriac.app.pending.PendingTasks`.
+Every store's implementation is in `celeriac.app.pending`.
 """
 
 from celeriac.pending.results import (

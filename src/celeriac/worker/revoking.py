@@ -23,7 +23,7 @@ from kombu.serialization import prepare_accept_content
 
 from celeriac.errors import CeleriacError
 from celeriac.events import emit
-from celeriac.flow.blocked.pending import BlockedTaskStore
+from celeriac.flow.blocked.tasks import BlockedTasks
 from celeriac.flow.interventions.revocations import has_stored_revocation, store_revocations
 from celeriac.message import TaskMessage, wire
 from celeriac.message.codec import to_kombu
@@ -142,7 +142,7 @@ def _revoke_blocked_tasks(app: Celery, ids: Sequence[str]) -> set[str]:
 
     flow.record_revoked(ids)
     cancel_journals(flow.context, ids)
-    with closing(BlockedTaskStore(flow.context.plan, lambda: app)) as blocked:
+    with closing(BlockedTasks(flow.context.plan, lambda: app)) as blocked:
         batches = blocked.remove(MessageFilter(ids=frozenset(ids)), None, record_tasks_as_revoked)
         return {task_id for batch in batches for task_id in batch}
 

@@ -82,6 +82,6 @@ BUGS = {
         ("119", "43", "5"),
     ),
     "blocked-not-counted": Bug(
-        "celeriac.flow.blocked.pending:BlockedTaskStore.count", lambda *_: [], "count", ("1-29",)
+        "celeriac.app.pending.blocked:BlockedTaskStore.count", lambda *_: [], "count", ("1-29",)
     ),
 }

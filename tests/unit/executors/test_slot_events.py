@@ -13,7 +13,7 @@ from celery.utils.time import utcoffset
 from celeriac.app import create_app
 from celeriac.executors.processes.events import QUEUE_BYTES, SlotEventDispatcher, publish_slot_events
 from celeriac.executors.processes.shared_files import SharedQueue
-from celeriac.observe.task_events import BATCH_MAX, TaskEventDispatcher
+from celeriac.history.task_events import BATCH_MAX, TaskEventDispatcher
 from celeriac.plan import Plan, Queue, Records
 
 

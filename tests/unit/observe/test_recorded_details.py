@@ -8,9 +8,9 @@ from types import SimpleNamespace
 import pytest
 
 from celeriac.history.runs import run_from_event
+from celeriac.history.task_events import TaskEventDispatcher
 from celeriac.message import wire
 from celeriac.observe import usage
-from celeriac.observe.task_events import TaskEventDispatcher
 from celeriac.observe.task_lines import LogLine
 from celeriac.plan import Plan, Records
 from celeriac.records import Tag

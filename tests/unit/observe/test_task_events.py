@@ -9,8 +9,8 @@ import pytest
 from celery import signals
 
 from celeriac.app import create_app
+from celeriac.history import task_events as dispatching
 from celeriac.message import wire
-from celeriac.observe import task_events as dispatching
 from celeriac.plan import Plan, Queue, Records
 
 

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
+from celeriac.app.pending.blocked import BlockedTaskStore
 from celeriac.app.pending.broker import BrokerPendingStore
 from celeriac.app.pending.siblings import (
     copy_plan_with_single_broker,
@@ -17,7 +18,6 @@ from celeriac.app.pending.siblings import (
     create_app_for_other_broker,
 )
 from celeriac.errors import BrokerUnavailable
-from celeriac.flow.blocked.pending import BlockedTaskStore
 from celeriac.pending import (
     PendingCount,
     PendingState,

@@ -8,12 +8,12 @@ from contextlib import ExitStack, contextmanager
 from functools import cache
 from typing import TYPE_CHECKING, Self
 
+from celeriac.app.pending.blocked import BlockedTaskStore
 from celeriac.app.pending.broker import BrokerPendingStore
 from celeriac.app.pending.fallback import InactiveBrokerStore
 from celeriac.app.pending.revoking import make_revoke_callback
 from celeriac.app.pending.staged import OutboxPendingStore, SpoolPendingStore
 from celeriac.errors import CeleriacError
-from celeriac.flow.blocked.pending import BlockedTaskStore
 from celeriac.pending import (
     PendingCount,
     PendingCounts,

@@ -16,7 +16,7 @@ from celery.utils.log import get_logger
 from celery.worker import state
 
 from celeriac.backends.buffer import BUFFER
-from celeriac.observe.task_events import TaskEventDispatcher
+from celeriac.history.task_events import TaskEventDispatcher
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable

@@ -36,7 +36,7 @@ from celeriac.observe.metrics.names import (
     WAIT,
     MetricFamily,
 )
-from celeriac.observe.task_events import enable_sent_time_header
+from celeriac.observe.sent_time import enable_sent_time_header
 from celeriac.system.forks import reset_after_fork, reset_if_forked
 
 _OUTCOME_METRICS = {states.SUCCESS: COMPLETIONS, states.FAILURE: FAILURES, states.RETRY: RETRIES}

@@ -17,8 +17,8 @@ from celery import Celery
 from kombu import Exchange, Queue
 
 from celeriac.errors import BrokerError, BrokerUnavailable
+from celeriac.history.task_events import TaskEventDispatcher
 from celeriac.message import wire
-from celeriac.observe.task_events import TaskEventDispatcher
 from celeriac.transports.sqs import clients, envelope, purging, queues
 from servers.sqs_queues import JOBS, Broker, Reader, send
 from servers.sqs_server import SqsGateway, SqsServer

@@ -28,6 +28,7 @@ from celeriac.history.canvas import upcoming_canvas_tasks
 from celeriac.message import TaskMessage, wire
 from celeriac.observe import task_lines, usage
 from celeriac.observe.release_name import release_name
+from celeriac.observe.sent_time import enable_sent_time_header
 from celeriac.plan.tables.tasks import Arguments
 from celeriac.security.guard import HIDDEN as _ENCRYPTED_ARGUMENTS
 
@@ -49,8 +50,8 @@ _FINAL_EVENTS = frozenset(
 _PRE_RUN_EVENTS = frozenset({"task-received", "task-revoked"})
 _LOG_LINES_MAX, _LOG_CHARS_MAX = 20, 500
 _encode = msgspec.json.Encoder().encode
-_EVENTS = "celeriac.observe.task_events:TaskEvents"
-_FLUSH_EVENTS = "celeriac.observe.task_events:FlushEvents"
+_EVENTS = "celeriac.history.task_events:TaskEvents"
+_FLUSH_EVENTS = "celeriac.history.task_events:FlushEvents"
 
 
 def enable_task_events(app: Celery) -> None:
@@ -61,20 +62,10 @@ def enable_task_events(app: Celery) -> None:
     enable_sent_time_header()
 
 
-def enable_sent_time_header() -> None:
-    """Add the send time to each task message, for measuring its queue latency. This is idempotent."""
-    signals.before_task_publish.connect(_add_sent_time_header, dispatch_uid=_EVENTS)
-
-
-def _add_sent_time_header(headers: Any = None, **_: Any) -> None:
-    if isinstance(headers, dict):
-        TaskMessage(headers=headers).sent = time.time()
-
-
 class TaskEvents(CeleryEvents):
     """Celery's `app.events`, using `TaskEventDispatcher`."""
 
-    dispatcher_cls = "celeriac.observe.task_events:TaskEventDispatcher"
+    dispatcher_cls = "celeriac.history.task_events:TaskEventDispatcher"
 
 
 class FlushEvents(bootsteps.StartStopStep):
