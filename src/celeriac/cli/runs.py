@@ -241,6 +241,7 @@ def print_run_table(runs: Iterable[RunRecord]) -> None:
 
 def print_run_details(record: RunRecord) -> None:
     """Print one run with all its states."""
+    from celeriac.control.explaining.describing import format_facts
     from celeriac.control.explaining.repeats import explain_repeats
 
     description, outcome = record.run.description, record.outcome
@@ -249,6 +250,7 @@ def print_run_details(record: RunRecord) -> None:
         "task id": record.run.task_id,
         "state": outcome.state,
         "queue": description.queue,
+        **format_facts(record.described),
         "worker": outcome.worker,
         "attempts": outcome.attempts,
         "waited": None if outcome.wait_s is None else format_elapsed_seconds(outcome.wait_s),

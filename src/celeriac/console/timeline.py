@@ -9,6 +9,7 @@ import msgspec
 
 from celeriac.control.actions.steps import SUSPENSION_CAUSES
 from celeriac.control.explaining.repeats import describe_interruption, explain_repeats
+from celeriac.message.user_data import Error, Public
 from celeriac.records import Letter, RunEvent, RunRecord, without_blocked_starts
 from celeriac.units import format_elapsed_seconds
 
@@ -20,9 +21,9 @@ class TimelineEvent(msgspec.Struct, frozen=True, kw_only=True):
     """One event: its time in epoch seconds, its description, and the exception if there was one."""
 
     at: float
-    said: str
-    kind: Literal["plain", "good", "bad"] = "plain"
-    error: str | None = None
+    said: Public[str]
+    kind: Public[Literal["plain", "good", "bad"]] = "plain"
+    error: Error[str | None] = None
 
 
 def build_timeline(run: RunRecord | None, letters: Iterable[Letter]) -> tuple[TimelineEvent, ...]:
@@ -106,12 +107,10 @@ def _timeline_events_from_run(run: RunRecord, events: Iterable[RunEvent]) -> Ite
 
 
 def _timeline_events_from_dead_letter(letter: Letter) -> Iterator[TimelineEvent]:
-    exception = (letter.exception or "").removeprefix("builtins.")
-    error = ": ".join(part for part in (exception, letter.message) if part) or None
     attempts = f" after {letter.attempts} attempts" if letter.attempts > 1 else ""
     worker = f" on {letter.worker}" if letter.worker else ""
     yield TimelineEvent(
-        at=letter.died_at, said=f"Failed permanently{worker}{attempts}", kind="bad", error=error
+        at=letter.died_at, said=f"Failed permanently{worker}{attempts}", kind="bad", error=letter.error
     )
     if letter.edited_at is not None:
         yield TimelineEvent(at=letter.edited_at, said="Arguments edited")

@@ -230,6 +230,7 @@ def run_to_json(seen: RunRecord) -> dict[str, object]:
         "task_id": run.task_id,
         **msgspec.structs.asdict(outcome),
         **description,
+        "facts": seen.described.facts(),
         "error": run.mishap.error if run.mishap else None,
         "traceback": run.mishap.traceback if run.mishap else None,
         "history": [

@@ -10,6 +10,8 @@ from typing import Any
 import msgspec
 
 from celeriac.history.calls import CALL_CHARS_MAX, decode_call
+from celeriac.message.description import TaskDescription
+from celeriac.message.user_data import HIDDEN, mask_user_data
 from celeriac.message.wire import parse_tags_header
 from celeriac.plan.tables.tasks import Arguments
 from celeriac.records import (
@@ -23,7 +25,7 @@ from celeriac.records import (
     Tag,
     escape_for_storage,
 )
-from celeriac.redaction import sanitize
+from celeriac.redaction import redacted, sanitize
 from celeriac.units import parse_timestamp, truncate, valid_timestamp
 
 ID_CHARS_MAX = 512
@@ -33,6 +35,7 @@ ERROR_CHARS_MAX = 4 * 1024
 TRACEBACK_CHARS_MAX = 16 * 1024
 LOG_LINES_MAX, LOG_CHARS_MAX = 20, 500
 STEPS_MAX = 30
+_FACTS_CHARS_MAX = 4 * 1024
 _NO_DETAIL = EventDetail()
 #: Every event has a release, but it is stored only for those that end an attempt.
 _DETAIL_FIELDS = frozenset(EventDetail.__struct_fields__) - {"release"}
@@ -207,8 +210,22 @@ def _read_optional_event_fields(event: Mapping[str, Any], allowed: Arguments) ->
         draining=event.get("draining") is True,
         retried_on=_storable_name_or_none(event.get("retried_on")),
         release=_storable_name_or_none(event.get("release")) if event["type"] in _ATTEMPT_ENDS else None,
+        facts=_read_facts(event["facts"], allowed) if event.get("facts") else None,
     )
     return None if detail == _NO_DETAIL else detail
+
+
+def _read_facts(facts: object, allowed: Arguments) -> TaskDescription | None:
+    """Return a description's facts with only the users' data that may be stored, or None if they cannot be stored."""
+    try:
+        described = TaskDescription(**msgspec.convert(facts, TaskDescription).facts())
+        if allowed != "full":
+            described = mask_user_data(described, lambda _, value: HIDDEN if isinstance(value, str) else None)
+        encoded = redacted(msgspec.json.encode(described).decode())
+        is_storable = len(encoded) <= _FACTS_CHARS_MAX and r"\u0000" not in encoded
+        return msgspec.json.decode(encoded, type=TaskDescription) if is_storable else None
+    except ValueError:
+        return None
 
 
 def _read_exact_call(event: Mapping[str, Any], allowed: Arguments) -> str | None:

@@ -26,6 +26,7 @@ from celeriac.errors import MessageTooBig
 from celeriac.history.calls import encode_call
 from celeriac.history.canvas import upcoming_canvas_tasks
 from celeriac.message import TaskMessage, wire
+from celeriac.message.description import describe
 from celeriac.observe import task_lines, usage
 from celeriac.observe.release_name import release_name
 from celeriac.observe.sent_time import enable_sent_time_header
@@ -279,7 +280,8 @@ class TaskEventDispatcher(EventDispatcher):
     def _collect_and_cache_task_details(self, request: Any, fields: dict[str, Any]) -> None:
         """Add a received task's details to its event, and cache those that its later events also need."""
         headers = request.request_dict
-        message = TaskMessage(headers=headers)
+        message = TaskMessage.without_body(headers, request.message.properties)
+        described = describe(message)
         details = {
             "name": request.name,
             "queue": _queue_of_request(request),
@@ -299,14 +301,16 @@ class TaskEventDispatcher(EventDispatcher):
         fields.update(details)
         if steps := upcoming_canvas_tasks(request.message.payload):
             fields["steps"] = steps
-        if tags := message.tags:
-            fields["tags"] = tags
+        if described.tags:
+            fields["tags"] = described.tags
+        if facts := described.facts():
+            fields["facts"] = facts
         if call := encode_call(request, self._recorded_arguments(details)):
             fields["call"] = call
         if crashes := (request.delivery_info or {}).get("deliveries"):
             fields["crashes"] = crashes
         fields["sent_at"] = message.sent
-        fields["group_id"] = headers.get("group")
+        fields["group_id"] = described.group_id
         fields["replay_of"] = message.letter
 
     def _remember_received_request(self, sender: Any = None, request: Any = None, **_: Any) -> None:
@@ -319,11 +323,13 @@ class TaskEventDispatcher(EventDispatcher):
         if request is None or isinstance(event, bytes):
             return
         if event.get("type") == "task-revoked" and event.get("uuid") == request.id:
+            message = TaskMessage.without_body(request.headers or {}, request.properties or {})
             fields = {
                 "name": getattr(sender, "name", None),
                 "queue": _queue_of_request(request),
                 "retries": request.retries or 0,
-                "generation": wire.replay_count_from_headers(request.headers or {}),
+                "generation": message.generation,
+                "facts": describe(message).facts(),
             }
             event.update({name: value for name, value in fields.items() if name not in event})
 

@@ -1,4 +1,4 @@
-"""A task's message: its type (`task`), its headers' names (`wire`), its stored forms (`codec`) and its validation."""
+"""A task's message: its type (`task`), header names (`wire`), stored forms (`codec`), description and validation."""
 
 from celeriac.message.task import Merge, TaskMessage
 

@@ -125,6 +125,13 @@ class TaskMessage(msgspec.Struct):
     letter = _Header[str](wire.LETTER, str)
     chord_key = _Header[str](wire.CHORD, str)
 
+    @staticmethod
+    def without_body(headers: dict[str, Any], properties: dict[str, Any], queue: str = "") -> TaskMessage:
+        """Wrap the headers and the properties of a message that has been through a broker."""
+        priority = properties.get("priority")
+        priority = priority if isinstance(priority, int) else 0
+        return TaskMessage(headers=headers, properties=properties, priority=priority, routing_key=queue)
+
     @property
     def id(self) -> str:
         """The task id, or "" if the message has none."""

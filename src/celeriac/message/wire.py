@@ -125,7 +125,7 @@ UNAUTHENTICATED = frozenset({ONCE, DEATH, SIGNED, "compression"})
 class Queried:
     """The names that a query or a partial decoder needs, because it reads stored messages in place."""
 
-    blocked, place, revoked, sent, tags = BLOCKED, PLACE, REVOKED, SENT, TAGS
+    blocked, place, revoked, sent = BLOCKED, PLACE, REVOKED, SENT
 
 
 # Every plain task passes through these, so they take bare headers and run no Python code.
@@ -276,29 +276,6 @@ def parse_tags_header(value: object) -> tuple[str, ...]:
     values = value if isinstance(value, list | tuple) else [value]
     tags = (tag.strip().lower()[:_TAG_MAX_CHARS] for tag in values[:_MAX_TAGS] if isinstance(tag, str))
     return tuple(dict.fromkeys(tag for tag in tags if tag and tag.isprintable()))
-
-
-class Preview(NamedTuple):
-    """A task's arguments, expiry time and tags, read from the message headers without decoding the body.
-
-    Attributes:
-        args, kwargs: The arguments as the sender formatted them. They are not masked, unless the task is encrypted.
-        expires: When the task expires, in ISO 8601.
-        claim: The claim of a unique or debounced task, which may hold a newer call that replaces this message.
-    """
-
-    args: str | None = None
-    kwargs: str | None = None
-    expires: str | None = None
-    tags: tuple[str, ...] = ()
-    claim: str | None = None
-
-
-def task_preview_from_headers(headers: Mapping[str, Any]) -> Preview:
-    """Read a task's preview from its headers. Invalid headers are treated as missing."""
-    texts = map(headers.get, ("argsrepr", "kwargsrepr", "expires", CLAIM))
-    args, kwargs, expires, claim = (text if isinstance(text, str) else None for text in texts)
-    return Preview(args, kwargs, expires, parse_tags_header(headers.get(TAGS)), claim)
 
 
 def add_revoked_header(envelope: bytes) -> bytes:

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING, Any, Protocol
 
 import msgspec
 
 from celeriac.errors import BrokerError
 from celeriac.message import TaskMessage
-from celeriac.message.wire import MessageFilter, Preview
+from celeriac.message.description import TaskDescription, describe
+from celeriac.message.wire import MessageFilter
 from celeriac.pending.states import BlockedReason, PendingState
 
 if TYPE_CHECKING:
@@ -42,7 +43,7 @@ class PendingTask(msgspec.Struct, frozen=True, kw_only=True):
         worker_host, worker_pid: The process that holds it.
         crashes: How many earlier deliveries ended in a worker crash.
         error: Why a staged task was quarantined instead of being published.
-        preview: The task's arguments, expiry time and tags. The arguments must be masked before they are shown.
+        preview: The description of its message, such as its arguments and tags. It is not masked.
     """
 
     id: str
@@ -64,7 +65,18 @@ class PendingTask(msgspec.Struct, frozen=True, kw_only=True):
     worker_pid: int | None = None
     crashes: int = 0
     error: str | None = None
-    preview: Preview | None = None
+    preview: TaskDescription | None = None
+
+    @staticmethod
+    def from_message(message: TaskMessage, state: PendingState, store: str, **details: Any) -> PendingTask:
+        """Describe a message. `details` are the fields that only its store knows, or knows better."""
+        own = {
+            "id": message.id,
+            "task": message.name or None,
+            "queue": message.queue,
+            "key": message.key or "",
+        }
+        return PendingTask(state=state, store=store, preview=describe(message), **own | details)
 
 
 class PendingCount(msgspec.Struct, frozen=True, kw_only=True):

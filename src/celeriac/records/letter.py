@@ -12,6 +12,8 @@ from typing import Any, Literal, get_args
 import msgspec
 
 from celeriac.message import TaskMessage
+from celeriac.message.description import TaskDescription, describe
+from celeriac.message.user_data import ErrorMessage, Public
 
 State = Literal["waiting", "replaying", "replayed", "discarded"]
 STATES: tuple[State, ...] = get_args(State)
@@ -76,6 +78,18 @@ class Letter(msgspec.Struct, frozen=True, kw_only=True):
         """The total number of times that the task ran."""
         # A poison task's last run is counted both as an attempt and as a crash.
         return self.attempts + self.deliveries - (self.reason == "poison")
+
+    @property
+    def described(self) -> TaskDescription:
+        """The description of its message."""
+        return describe(TaskMessage.without_body(self.headers, self.properties, self.queue))
+
+    @property
+    def error(self) -> str | None:
+        """The exception and its message, as in "KeyError: 'sku'"."""
+        return (
+            ": ".join(filter(None, [(self.exception or "").removeprefix("builtins."), self.message])) or None
+        )
 
     def to_message(self) -> TaskMessage:
         """Return the message that the dead letter holds, with its own copy of the headers."""
@@ -150,16 +164,16 @@ class FailureSummary(msgspec.Struct, frozen=True, kw_only=True):
         steps: The number of dead letters in each recent time interval, oldest first.
     """
 
-    id: str
+    id: Public[str]
     letters: int
     first_died_at: float
     last_died_at: float
-    reason: str
-    task: str | None
-    exception: str | None
-    message: str | None
-    queue: str
-    letter: str
+    reason: Public[str]
+    task: Public[str | None]
+    exception: Public[str | None]
+    message: ErrorMessage[str | None]
+    queue: Public[str]
+    letter: Public[str]
     steps: tuple[int, ...] = ()
 
 

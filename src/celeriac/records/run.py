@@ -15,6 +15,8 @@ from typing import Any, Literal, get_args
 
 import msgspec
 
+from celeriac.message.description import TaskDescription
+
 RunState = Literal[
     "sent", "received", "running", "returned", "retrying",
     "rejected", "revoked", "expired", "failed", "dead", "succeeded",
@@ -76,6 +78,7 @@ class EventDetail(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True,
         draining: The event is no receipt. It marks the next start as an attempt during which its worker shut down.
         retried_on: The class of the exception that caused a retry.
         release: The release of the worker on which an attempt ended.
+        facts: The facts in the description of a received message.
     """
 
     result: str | None = None
@@ -94,6 +97,7 @@ class EventDetail(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True,
     draining: bool = False
     retried_on: str | None = None
     release: str | None = None
+    facts: TaskDescription | None = None
 
 
 class RunEvent(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -135,7 +139,7 @@ class RunEvent(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Description(msgspec.Struct, frozen=True, array_like=True):
-    """A task's metadata.
+    """The columns of a run, by which the history is searched.
 
     When runs are merged, a full description wins over a partial one. Otherwise, the newer one wins.
 
@@ -331,6 +335,20 @@ class RunRecord(msgspec.Struct, frozen=True, kw_only=True, gc=False):
         can_be_cut_off = self.outcome.attempts > 1 and not any(event.suspension for event in history)
         details = (event.detail for event in history if event.detail and event.suspension is None)
         return any(it.cause or it.crashes or (it.draining and can_be_cut_off) for it in details)
+
+    @property
+    def described(self) -> TaskDescription:
+        """The description of the task's message, as far as it was recorded."""
+        columns = self.run.description
+        return msgspec.structs.replace(
+            self.detail("facts") or TaskDescription(),
+            args=columns.args,
+            kwargs=columns.kwargs,
+            tags=tuple(stored.tag for stored in self.detail("tags") or ()),
+            root_id=columns.root_id,
+            parent_id=columns.parent_id,
+            group_id=columns.group_id,
+        )
 
     def detail(self, name: str) -> Any:
         """Return the most recent value of an `EventDetail` field since the task was last sent, or None."""

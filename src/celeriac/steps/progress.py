@@ -9,6 +9,7 @@ import msgspec
 
 from celeriac.coordination import tables_exist
 from celeriac.flow.context import FlowContext
+from celeriac.message.user_data import Content, Keyed, Public
 from celeriac.steps.journal import Entry, Head, JournalStore, Kind
 
 
@@ -24,17 +25,17 @@ class StepProgress(msgspec.Struct, frozen=True, kw_only=True):
         error: The class of the exception, if the step has failed and the task has gone on.
     """
 
-    name: str
-    kind: Kind
+    name: Keyed[str]
+    kind: Public[Kind]
     started_at: float
     duration_s: float
     finished_at: float | None
-    cursor: str | None
+    cursor: Content[str | None]
     done: int
     total: int | None
     wake_at: float | None
-    event: str | None = None
-    error: str | None = None
+    event: Keyed[str | None] = None
+    error: Public[str | None] = None
 
 
 class Progress(msgspec.Struct, frozen=True, kw_only=True):
@@ -50,10 +51,10 @@ class Progress(msgspec.Struct, frozen=True, kw_only=True):
         is_cancelling: Whether it has been cancelled, and has yet to finish its `on_cancel`.
     """
 
-    task: str
+    task: Public[str]
     steps: tuple[StepProgress, ...]
-    state: Literal["running", "suspended", "failed"]
-    cause: str
+    state: Public[Literal["running", "suspended", "failed"]]
+    cause: Public[str]
     started_at: float
     resumed_at: float
     checkpoint_at: float

@@ -7,7 +7,7 @@ from typing import Any, Literal, Protocol
 
 import msgspec
 
-from celeriac.message.wire import Preview
+from celeriac.message import TaskMessage
 from celeriac.pending.search_limits import search_stopped_error
 
 DeferralReason = Literal["rate", "breaker"]
@@ -97,9 +97,7 @@ class MessageLocation(msgspec.Struct, frozen=True, kw_only=True):
         due_at: For a delayed message, its ETA in epoch seconds.
         sent_at: The publication time in epoch seconds, if the publisher recorded it.
         deliveries: The number of earlier deliveries that ended in a worker crash.
-        key: The key by which the task's limits are counted.
-        deferred_by: The value of the message's `wire.BLOCKED` header.
-        preview: The task's arguments, expiry time and tags.
+        message: Its headers and properties, which are empty if it is malformed.
     """
 
     queue: str
@@ -110,9 +108,7 @@ class MessageLocation(msgspec.Struct, frozen=True, kw_only=True):
     sent_at: float | None
     consumer: ConsumerState | None
     deliveries: int
-    key: str = ""
-    deferred_by: object = None
-    preview: Preview | None = None
+    message: TaskMessage
 
 
 class MessageMatch(msgspec.Struct, frozen=True, kw_only=True):

@@ -275,13 +275,13 @@ class SqlAdmin:
     ) -> MessageLocation:
         """Describe a message whose row starts with its queue, task, owner, due, sent, deliveries and envelope."""
         queue, task, owner, due, sent, deliveries, envelope = row[:7]
-        headers: dict[str, Any] = {}
+        message = TaskMessage()
         with suppress(MalformedEnvelope):
-            headers = decode_envelope(envelope)["headers"]
+            payload = decode_envelope(envelope)
+            message = TaskMessage.without_body(payload["headers"], payload["properties"], queue)
         state: Literal["ready", "delayed", "fetched", "running"] = "ready" if due is None else "delayed"
         if owner is not None:
             state = "running" if is_running else "fetched"
-        message = TaskMessage(headers=headers)
         return MessageLocation(
             queue=queue,
             task=task,
@@ -291,9 +291,7 @@ class SqlAdmin:
             sent_at=sent,
             consumer=consumer,
             deliveries=deliveries,
-            key=message.key or "",
-            deferred_by=message.blocked,
-            preview=wire.task_preview_from_headers(headers),
+            message=message,
         )
 
 

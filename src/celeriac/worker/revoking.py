@@ -27,6 +27,7 @@ from celeriac.flow.blocked.tasks import BlockedTasks
 from celeriac.flow.interventions.revocations import has_stored_revocation, store_revocations
 from celeriac.message import TaskMessage, wire
 from celeriac.message.codec import to_kombu
+from celeriac.message.description import describe
 from celeriac.message.validation import request_fields_for_result_backend, validate_task_message
 from celeriac.message.wire import MessageFilter
 from celeriac.pending import StoredMessage
@@ -233,6 +234,7 @@ class _WithdrawnMessage:
             queue=self.message.delivery_info.get("routing_key"),
             retries=task.retries,
             generation=task.generation,
+            facts=describe(TaskMessage.without_body(self.message.headers, self.message.properties)).facts(),
             **how,
         )
         signals.task_revoked.send(sender=self.app.tasks.get(task.name), request=self.context, **how)

@@ -22,6 +22,7 @@ PAGES = [page for section in SECTIONS for page in section.pages]
 ACTIONS = [action for section in SECTIONS for action in section.actions]
 HIDING_PLANS = {
     "redacted": lambda: {"records": Records()},
+    "unrecorded": dict,
     "none": lambda: {"records": Records(arguments="none")},
     "encrypted": lambda: {
         "records": Records(arguments="full"),
@@ -70,7 +71,7 @@ def plant_secret(client):
 
 
 @pytest.mark.parametrize("hiding", HIDING_PLANS)
-@pytest.mark.full(except_for=["redacted", "encrypted"])
+@pytest.mark.full(except_for=["unrecorded", "redacted", "encrypted"])
 @pytest.mark.slow
 def test_no_page_shows_hidden_data_to_a_viewer(console, hiding):
     tasks = {"shop.import_row": Policy(key="source", concurrency=1)}
@@ -95,6 +96,7 @@ def test_no_page_shows_hidden_data_to_a_viewer(console, hiding):
             assert response.status_code in (200, 403, 404), path
             assert SECRET not in response.text, path
     assert client.get(f"/tasks?q=bad+{SECRET}", headers=JSON, auth=VIEWER).json()["count"] == 0
+    assert client.get(f"/tasks?q={SECRET}&state=blocked", headers=JSON, auth=VIEWER).json()["count"] == 0
     for path in ("/failures", "/limits", "/audit", "/tasks/succeeded?reveal=true"):
         assert SECRET in client.get(path, auth=ADMIN).text, path
 

@@ -9,7 +9,8 @@ import pytest
 
 from celeriac.history.runs import run_from_event
 from celeriac.history.task_events import TaskEventDispatcher
-from celeriac.message import wire
+from celeriac.message import TaskMessage, wire
+from celeriac.message.description import TaskDescription, describe
 from celeriac.observe import usage
 from celeriac.observe.task_lines import LogLine
 from celeriac.plan import Plan, Records
@@ -55,7 +56,7 @@ def test_worker_sends_logs_only_with_full_arguments(monkeypatch, arguments, is_e
     ],
 )
 def test_tags_are_normalized_and_bounded(header, tags):
-    assert wire.task_preview_from_headers({wire.TAGS: header, "argsrepr": 5}) == wire.Preview(tags=tags)
+    assert describe(TaskMessage(headers={wire.TAGS: header, "argsrepr": 5})) == TaskDescription(tags=tags)
 
 
 def test_cpu_wait_is_read_again_after_a_context_switch(monkeypatch):

@@ -50,7 +50,7 @@ def received(worker, task_id="a", **headers):
         id=task_id,
         name="shop.add",
         message=SimpleNamespace(
-            payload=[[], {}, {}], headers=headers, content_type="application/json", body=b""
+            payload=[[], {}, {}], headers=headers, content_type="application/json", body=b"", properties={}
         ),
         args=[],
         kwargs={},
@@ -69,13 +69,19 @@ def received(worker, task_id="a", **headers):
 
 
 def test_events_are_batched_and_carry_their_task_fields(worker, heard):
-    received(worker, retries=2, group="g", **{wire.SENT: 5.0, wire.GENERATION: 1, wire.LETTER: "L"})
+    received(
+        worker,
+        retries=2,
+        group="g",
+        **{wire.SCHEDULE: "daily", wire.SENT: 5.0, wire.GENERATION: 1, wire.LETTER: "L"},
+    )
     worker.send("task-started", uuid="a")
     worker.send("task-succeeded", uuid="a", result="1", runtime=0.1)
     assert heard() == []
     worker.flush()
     ((first, second, third),) = heard()
     assert (first["queue"], first["sent_at"], first["group_id"], first["replay_of"]) == ("low", 5.0, "g", "L")
+    assert first["facts"] == {"schedule": "daily"}
     for event in (second, third):
         assert (event["name"], event["queue"], event["retries"], event["generation"]) == (
             "shop.add",
@@ -98,11 +104,18 @@ class Add:
 
 def test_revoked_event_has_the_task_name_although_celery_signals_it_later(worker, heard):
     worker.send("task-revoked", uuid="a", terminated=False, signum=None, expired=True)
-    request = SimpleNamespace(id="a", delivery_info={"routing_key": "low"}, retries=0, headers={})
+    request = SimpleNamespace(
+        id="a",
+        delivery_info={"routing_key": "low"},
+        retries=0,
+        headers={wire.SCHEDULE: "daily"},
+        properties=None,
+    )
     signals.task_revoked.send(sender=Add, request=request, expired=True)
     worker.flush()
     ((event,),) = heard()
     assert (event["name"], event["queue"], event["expired"]) == ("shop.add", "low", True)
+    assert event["facts"] == {"schedule": "daily"}
 
 
 def test_first_start_after_a_pause_is_sent_immediately(worker, heard, monkeypatch):

@@ -25,8 +25,8 @@ from celeriac.flow.merging.unique import claim_name_of_marker
 from celeriac.flow.messages import decode_stored_message
 from celeriac.flow.permits.legacy import group_and_position_of_legacy_message
 from celeriac.flow.waits.dependencies import dependency_wait_deadline, parse_dependency_header_item
-from celeriac.message import wire
 from celeriac.message.dependencies import split_event
+from celeriac.message.description import describe
 from celeriac.pending import BlockedReason, PendingCount, PendingState, PendingTask, TaskFilter
 from celeriac.plan import matching_task_pattern
 
@@ -146,9 +146,7 @@ class BlockedTaskStore(BlockedTasks):
                     and found.value
                     and (call := decode_claim(found.value).held.get(task_id))
                 ):
-                    previews[task_id] = wire.task_preview_from_headers(
-                        decode_stored_message(call.message).headers
-                    )
+                    previews[task_id] = describe(decode_stored_message(call.message))
         return [replace(task, preview=previews[task.id]) if task.id in previews else task for task in tasks]
 
     def _count_releasable_in_group(self, group: ParkedTaskGroup, parked: int, age_s: float) -> int:
@@ -190,16 +188,13 @@ class BlockedTaskStore(BlockedTasks):
             )
             if kind == "event":
                 blocked_by, key = split_event(blocked_by)
-        return PendingTask(
-            id=message.id,
-            task=message.name,
-            queue=task.message.queue,
-            state="blocked",
-            store=self.name,
+        return PendingTask.from_message(
+            message,
+            "blocked",
+            self.name,
             sent_at=self._sent_at(message),
             due_at=due_at,
             reason=self._blocked_reason(task),
             blocked_by=blocked_by,
             key=key,
-            preview=wire.task_preview_from_headers(message.headers),
         )

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from celeriac.app.pending.revoking import ConsumedMessage, FetchedKombuMessage
 from celeriac.app.pending.transfer import move_messages_between_brokers
 from celeriac.errors import CeleriacError
-from celeriac.message import TaskMessage, wire
+from celeriac.message import TaskMessage
 from celeriac.pending import (
     PendingCount,
     PendingState,
@@ -123,23 +123,22 @@ class BrokerPendingStore:
             return None
         consumer = location.consumer and name_consumer_after_its_worker(location.consumer)
         is_waiting = location.state == "delayed" and (location.due_at or 0) > time.time()
-        reason = _deferral_reason_from_header(location.deferred_by) if is_waiting else None
-        return PendingTask(
+        reason = _deferral_reason_from_header(location.message.blocked) if is_waiting else None
+        return PendingTask.from_message(
+            location.message,
+            "blocked" if reason else _STATES[location.state],
+            self.name,
             id=task_id,
             task=location.task,
             queue=location.queue,
-            state="blocked" if reason else _STATES[location.state],
             reason=reason,
-            store=self.name,
             sent_at=location.sent_at,
             due_at=location.due_at,
             position=location.ahead,
-            key=location.key,
             worker=consumer.name if consumer else None,
             worker_host=consumer.host if consumer else None,
             worker_pid=consumer.pid if consumer else None,
             crashes=location.deliveries,
-            preview=location.preview,
         )
 
     def scan(
@@ -288,23 +287,15 @@ class BrokerPendingStore:
         ]
 
     def _to_pending_task(self, message: Any) -> PendingTask:
-        headers = message.headers
-        due = eta_if_in_future(headers, time.time())
-        task = TaskMessage(headers=headers)
+        task = TaskMessage.without_body(
+            message.headers, message.properties, message.delivery_info["routing_key"]
+        )
+        due = eta_if_in_future(task.headers, time.time())
         sent = task.sent or load_driver(self._capabilities).sent_time(message)
         reason = None if due is None else _deferral_reason_from_header(task.blocked)
-        return PendingTask(
-            id=headers["id"],
-            task=headers["task"],
-            queue=message.delivery_info["routing_key"],
-            state="ready" if due is None else "blocked" if reason else "scheduled",
-            reason=reason,
-            store=self.name,
-            sent_at=float(sent) if isinstance(sent, int | float) else None,
-            due_at=due,
-            key=task.key or "",
-            preview=wire.task_preview_from_headers(headers),
-        )
+        state: PendingState = "ready" if due is None else "blocked" if reason else "scheduled"
+        sent_at = float(sent) if isinstance(sent, int | float) else None
+        return PendingTask.from_message(task, state, self.name, reason=reason, sent_at=sent_at, due_at=due)
 
     @contextmanager
     def _open_channel(self, settings: BrokerSettings) -> Iterator[Any]:

@@ -8,12 +8,12 @@ from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
 from itertools import chain
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
-import msgspec
+from kombu.entity import Queue
 
 from celeriac.errors import SendingError
-from celeriac.message import wire
+from celeriac.message import TaskMessage
 from celeriac.message.codec import UnreadableRecord, decode_record
 from celeriac.pending import PendingCount, PendingState, PendingTask, Revoke, StoredMessage, TaskFilter
 from celeriac.plan import Plan
@@ -40,53 +40,18 @@ _LOCK_TIMEOUT_S = 30.0
 _LOCK_POLL_S = 0.05
 
 
-class _DeclaredQueue(msgspec.Struct):
-    name: str
-
-
-class _TaskSummaryHeaders(msgspec.Struct):
-    id: Any = None
-    task: Any = None
-    argsrepr: Any = None
-    kwargsrepr: Any = None
-    tags: Any = msgspec.field(default=None, name=wire.Queried.tags)
-
-
-class _StoredMessageSummary(msgspec.Struct):
-    """The fields of a stored message that identify it.
-
-    Decoding only these is much faster than `decode_record`.
-    """
-
-    headers: _TaskSummaryHeaders
-    exchange: str | None
-    routing_key: str | None
-    declare: list[_DeclaredQueue]
-
-    @property
-    def queue(self) -> str:
-        # With a topic exchange, the routing key is not the name of the queue.
-        return self.declare[0].name if len(self.declare) == 1 else self.routing_key or self.exchange or ""
-
-
-_decode_entries = msgspec.json.Decoder(list[_StoredMessageSummary]).decode
-
-
-def _summarize_messages_in_record(record: SpoolRecord) -> list[_StoredMessageSummary]:
+def _messages_in_record(record: SpoolRecord) -> list[TaskMessage]:
+    """Decode a record. A damaged one has a message without an id for each of its tasks."""
     try:
-        return _decode_entries(record.payload)
-    except (msgspec.DecodeError, UnicodeError, RecursionError):
-        pass
-    # Python's parser also accepts NaN and unpaired surrogates.
-    try:
-        return [
-            _StoredMessageSummary(
-                _TaskSummaryHeaders(message.id or None, message.headers.get("task")), "", message.queue, []
-            )
-            for message in decode_record(record.payload)
-        ]
+        return decode_record(record.payload)
     except UnreadableRecord:
-        return [_StoredMessageSummary(_TaskSummaryHeaders(), "", UNKNOWN_QUEUE, [])] * record.tasks
+        return [TaskMessage(routing_key=UNKNOWN_QUEUE)] * record.tasks
+
+
+def _queue_of(message: TaskMessage) -> str:
+    # With a topic exchange, the routing key is not the name of the queue.
+    queues: list[str] = [entity.name for entity in message.declare if isinstance(entity, Queue)]
+    return queues[0] if len(queues) == 1 else message.queue
 
 
 class _LockedRecordPage(NamedTuple):
@@ -128,16 +93,9 @@ class _UnpublishedTaskStore(ABC):
     def scan(self, selection: TaskFilter, queue: str | None = None) -> Iterator[PendingTask]:
         only_id = next(iter(selection.ids)) if selection.ids and len(selection.ids) == 1 else None
         for record, error in self.iter_records(only_id):
-            for entry in _tasks_in_record_matching_filter(record, selection, queue):
-                yield PendingTask(
-                    id=entry.headers.id,
-                    task=entry.headers.task,
-                    queue=entry.queue,
-                    state="staged",
-                    store=self.name,
-                    sent_at=record.at,
-                    error=error,
-                    preview=wire.task_preview_from_headers(msgspec.to_builtins(entry.headers)),
+            for message in _select_messages(record, selection, queue):
+                yield PendingTask.from_message(
+                    message, "staged", self.name, queue=_queue_of(message), sent_at=record.at, error=error
                 )
 
     def messages(self) -> Iterator[StoredMessage]:
@@ -175,9 +133,7 @@ class _UnpublishedTaskStore(ABC):
             remaining = {record.number for record, _ in self._read_record_page(after, None)}
             published = [record for record in page.records if record.number not in remaining]
             after = page.records[-1].number
-            yield Counter(
-                entry.queue for record in published for entry in _summarize_messages_in_record(record)
-            )
+            yield Counter(_queue_of(each) for record in published for each in _messages_in_record(record))
 
     def iter_records(self, task_id: str | None = None) -> Iterator[tuple[SpoolRecord, str | None]]:
         """Yield the records in order, each with its error if it is quarantined."""
@@ -193,10 +149,10 @@ def _count_records(records: Iterable[tuple[SpoolRecord, str | None]]) -> list[Pe
     due: Counter[str] = Counter()
     oldest: dict[str, float] = {}
     for record, error in records:
-        for entry in _summarize_messages_in_record(record):
-            counts[entry.queue] += 1
-            due[entry.queue] += error is None
-            oldest[entry.queue] = min(oldest.get(entry.queue, record.at), record.at)
+        for queue in map(_queue_of, _messages_in_record(record)):
+            counts[queue] += 1
+            due[queue] += error is None
+            oldest[queue] = min(oldest.get(queue, record.at), record.at)
     now = time.time()
     return [
         PendingCount(
@@ -210,13 +166,12 @@ def _count_records(records: Iterable[tuple[SpoolRecord, str | None]]) -> list[Pe
     ]
 
 
-def _tasks_in_record_matching_filter(
-    record: SpoolRecord, selection: TaskFilter, queue: str | None
-) -> list[_StoredMessageSummary]:
+def _select_messages(record: SpoolRecord, selection: TaskFilter, queue: str | None) -> list[TaskMessage]:
     return [
-        entry
-        for entry in _summarize_messages_in_record(record)
-        if queue in (None, entry.queue) and selection.matches(entry.headers.id, entry.headers.task, record.at)
+        message
+        for message in _messages_in_record(record)
+        if queue in (None, _queue_of(message))
+        and selection.matches(message.headers.get("id"), message.headers.get("task"), record.at)
     ]
 
 
@@ -225,13 +180,7 @@ def _revoke_and_delete_tasks_in_page(
 ) -> list[str]:
     removed: list[str] = []
     for record in page.records:
-        ids = {entry.headers.id for entry in _tasks_in_record_matching_filter(record, selection, queue)}
-        try:
-            messages = (
-                [message for message in decode_record(record.payload) if message.id in ids] if ids else []
-            )
-        except UnreadableRecord:
-            continue
+        messages = _select_messages(record, selection, queue)
         if messages and (revoked := revoke(messages)):
             page.delete(record, revoked)
             removed += revoked

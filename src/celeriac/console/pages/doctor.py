@@ -16,9 +16,10 @@ from celeriac.console.page import (
     PageRoute,
 )
 from celeriac.console.problems import fix_without_commands, problems_from_incidents
-from celeriac.control.access.privacy import HIDDEN, PrivacyRules
+from celeriac.control.access.privacy import PrivacyRules
 from celeriac.doctor import DoctorReport, Evidence, Finding, Incident
 from celeriac.doctor.muting import mute_incident, unmute_incident
+from celeriac.message.user_data import HIDDEN
 
 
 class Findings(msgspec.Struct, frozen=True, kw_only=True):

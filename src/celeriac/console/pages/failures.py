@@ -101,21 +101,12 @@ def list_failure_groups(context: ConsoleContext, request: PageRequest) -> PageCo
     error = faults.error or recorded.error
     return PageContent(
         Failures(
-            faults=redact_failure_groups(privacy, faults.value),
-            recorded=tuple(_redact_failure_group(privacy, group.summary) for group in recorded.value or ())[
-                :50
-            ],
+            faults=privacy.visible(faults.value),
+            recorded=privacy.visible(tuple(group.summary for group in recorded.value or ())[:50]),
             trouble=error,
         ),
         {"recent": RECENT_FAILURES},
         status=503 if error else 200,
-    )
-
-
-def redact_failure_groups(privacy: PrivacyRules, faults: Faults | None) -> Faults | None:
-    """Remove the error messages that the user may not see."""
-    return faults and replace(
-        faults, faults=tuple(_redact_failure_group(privacy, fault) for fault in faults.faults)
     )
 
 
@@ -156,13 +147,8 @@ def show_failure_group(context: ConsoleContext, request: PageRequest) -> PageCon
     )
 
 
-def _redact_failure_group(privacy: PrivacyRules, fault: FailureSummary) -> FailureSummary:
-    # A task that is not encrypted itself can be part of an encrypted workflow, so the strictest rule applies.
-    return replace(fault, message=None) if privacy.hides_error_messages() else fault
-
-
 def _view_of_failures_without_dead_letter(privacy: PrivacyRules, group: FailureGroup) -> FaultView:
-    summary, failure = _redact_failure_group(privacy, group.summary), group.runs[0].run.mishap
+    summary, failure = privacy.visible(group.summary), group.runs[0].run.mishap
     traceback = privacy.redact_traceback(None, failure.traceback if failure else None)
     return FaultView(
         id=summary.id,
@@ -180,7 +166,7 @@ def _view_of_failures_without_dead_letter(privacy: PrivacyRules, group: FailureG
                 letter=None,
                 task_id=run.run.task_id,
                 died_at=run.outcome.seen_at,
-                arguments=privacy.format_recorded_call(summary.task, run.run.description),
+                arguments=privacy.format_recorded_call(summary.task, run.described),
                 attempts=run.outcome.attempts,
                 worker=run.outcome.worker,
                 state=run.outcome.state,

@@ -18,10 +18,10 @@ from celeriac.console.page import (
     PageRoute,
 )
 from celeriac.console.problems import pause_id
-from celeriac.control.access.privacy import HIDDEN
 from celeriac.control.policies import limits, pausing
 from celeriac.control.policies.breakers import BreakerReport, reset_breaker
 from celeriac.control.policies.limits import LimitReport
+from celeriac.message.user_data import HIDDEN
 from celeriac.plan import matching_task_pattern
 
 _MAX_LIMITS = 100

@@ -14,8 +14,9 @@ from celeriac.console.page import (
     PageRequest,
     PageRoute,
 )
-from celeriac.control.access.privacy import HIDDEN, redact_search_text
+from celeriac.control.access.privacy import redact_search_text
 from celeriac.control.actions.operations import Operation
+from celeriac.message.user_data import HIDDEN
 
 
 class OperationList(msgspec.Struct, frozen=True, kw_only=True):

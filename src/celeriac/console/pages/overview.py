@@ -13,7 +13,6 @@ from celeriac.console.context import ConsoleContext, ReadResult
 from celeriac.console.page import ConsoleSection, PageContent, PageRequest, PageRoute
 from celeriac.console.pages import metrics
 from celeriac.console.pages.doctor import redact_incidents
-from celeriac.console.pages.failures import redact_failure_groups
 from celeriac.console.problems import (
     Problem,
     buttons_for,
@@ -105,7 +104,7 @@ def show_overview(context: ConsoleContext, request: PageRequest) -> PageContent:
         queues=tuple(
             queue for queue in queues.value or () if queue.name not in (context.plan.letters.queue, DELAYED)
         ),
-        faults=redact_failure_groups(privacy, faults.value),
+        faults=privacy.visible(faults.value),
         workers=None if workers.value is None else len({worker.name for worker in workers.value}),
         running=None if workers.value is None else sum(worker.running for worker in workers.value),
         blocked={str(reason): count for reason, count in pending.value.blocked_counts_by_reason().items()}

@@ -88,7 +88,10 @@ def show_queue(context: ConsoleContext, request: PageRequest) -> PageContent:
     if queue is None:
         raise not_found_error(f'Queue "{name}"', "Queues page")
     reading = context.cached_read(
-        ("backlog", name), lambda: read_backlog(context.plan, context.app, name), ttl_s=5.0, stale_s=15.0
+        ("backlog", name, privacy.can_reveal),
+        lambda: read_backlog(context.plan, context.app, name, can_reveal=privacy.can_reveal),
+        ttl_s=5.0,
+        stale_s=15.0,
     )
     backlog = reading.value
     hides_keys = backlog is not None and bool(backlog.keys) and privacy.forbids_revealing_arguments()

@@ -8,7 +8,6 @@ from typing import Any
 import msgspec
 from celery.backends.base import DisabledBackend
 from celery.utils.saferepr import saferepr
-from msgspec.structs import replace
 
 from celeriac.app.manifest import declared_signature
 from celeriac.console import reads
@@ -27,23 +26,24 @@ from celeriac.console.timeline import TimelineEvent, build_timeline
 from celeriac.console.values import name_arguments
 from celeriac.control import cancelling
 from celeriac.control.access.arguments import format_argument_values
-from celeriac.control.access.privacy import PrivacyRules
 from celeriac.control.acting import audited_action
 from celeriac.control.actions import rerunning, rescheduling
 from celeriac.control.actions.steps import parse_event_value, step_rows, tell_event
 from celeriac.control.explaining.delay_reasons import find_open_breaker_of_task
+from celeriac.control.explaining.describing import describe_task, format_facts
 from celeriac.control.explaining.output import TaskOutput, read_output
 from celeriac.control.explaining.progress import LiveTaskInfo, Progress, inspect_running_task
 from celeriac.control.explaining.repeats import UNPLANNED, explain_repeats
 from celeriac.control.explaining.tracebacks import Frame, parse_traceback_frames
 from celeriac.control.explaining.why import Explanation, explain
 from celeriac.control.letters import OPEN
-from celeriac.control.listing.search import UNFINISHED, lifecycle_state, tags_of_task
+from celeriac.control.listing.search import UNFINISHED, lifecycle_state
 from celeriac.deadletters import CallEdit, DecodedCall
 from celeriac.doctor import Remedy, Subject
 from celeriac.errors import ConsoleError
 from celeriac.flow.throttling.ledger import describe_rates
-from celeriac.message.wire import task_preview_from_headers
+from celeriac.message.description import TaskDescription
+from celeriac.message.user_data import Content, Public, Repr, Traceback
 from celeriac.observe.task_lines import LogLine
 from celeriac.pending import PendingTask
 from celeriac.plan import Plan, policy_for
@@ -56,27 +56,10 @@ _EMPTY = ("()", "[]", "{}")
 _RESULT_MAX_CHARS = 16 * 1024
 #: A page that refreshes itself adds one audit entry in this period, not one per refresh.
 _REVEAL_AUDIT_S = 300.0
-#: Facts of `celeriac why` that never contain an argument.
-_SAFE_FACTS = (
-    "queue",
-    "sent",
-    "worker",
-    "result",
-    "history",
-    "ran",
-    "waited",
-    "run time",
-    "running for",
-    "no checkpoint for",
-    "cancelled by",
-    "replayed by",
-    "task id",
-)
-_SAFE_VERDICTS = ("fetched", "running", "succeeded", "revoked", "expired", "unknown")
 
 
 class TaskView(msgspec.Struct, frozen=True, kw_only=True):
-    """One task.
+    """One task. `PrivacyRules` has already masked the sentences, the facts and the arguments.
 
     Attributes:
         state: The lifecycle state, if it is known.
@@ -89,41 +72,43 @@ class TaskView(msgspec.Struct, frozen=True, kw_only=True):
         are_hidden: Whether arguments, result and logs are masked.
         rules: The task's settings in the plan.
         progress: What a running task reported through `update_state`.
-        checkpoints: The steps of a resumable task that is unfinished or dead. Cursors are hidden with the arguments.
+        checkpoints: The steps of a resumable task that is unfinished or dead.
         is_stalled: Whether it has reached no checkpoint for longer than its `stall_after`.
         live: A running task's stack and log.
+        described: The description of its message.
         tags: The values of its celeriac-tags header.
         letter: The id of its unresolved dead letter.
         troubles: The parts of the page that could not be loaded, with the reasons.
     """
 
-    id: str
-    task: str | None
-    state: str | None
-    verdict: str
-    sentence: str
-    next_step: str | None
-    facts: dict[str, str]
+    id: Public[str]
+    task: Public[str | None]
+    state: Public[str | None]
+    verdict: Public[str]
+    sentence: Public[str]
+    next_step: Public[str | None]
+    facts: Public[dict[str, str]]
     attempts: int | None
     steps: tuple[TimelineEvent, ...]
-    arguments: dict[str, str]
-    result: str | None
+    arguments: Public[dict[str, str]]
+    result: Repr[str | None]
     output: TaskOutput | None
-    logs: tuple[LogLine, ...]
+    logs: Content[tuple[LogLine, ...]]
     are_hidden: bool
-    traceback: str | None
-    frames: tuple[Frame, ...]
-    rules: dict[str, str]
+    traceback: Traceback[str | None]
+    frames: Public[tuple[Frame, ...]]
+    rules: Public[dict[str, str]]
     progress: Progress | None
     checkpoints: Checkpoints | None
     is_stalled: bool
     live: LiveTaskInfo | None
-    tags: tuple[str, ...]
-    letter: str | None
-    root_id: str | None
-    parent_id: str | None
-    group_id: str | None
-    troubles: dict[str, str]
+    described: TaskDescription
+    tags: Public[tuple[str, ...]]
+    letter: Public[str | None]
+    root_id: Public[str | None]
+    parent_id: Public[str | None]
+    group_id: Public[str | None]
+    troubles: Public[dict[str, str]]
 
 
 class _StoredTaskData:
@@ -168,8 +153,8 @@ class _StoredTaskData:
                 "output", task_id, lambda: read_output(context.app(), task_id)
             )
         )
-        self.described = self.letter or (self.run.run.description if self.run else None)
-        named = self.described or self.pending
+        self.described = describe_task(self.pending, letter, self.run)
+        named = letter or (self.run.run.description if self.run else None) or self.pending
         self.task: str | None = (named.task if named else None) or self.meta.get("name")
         if self.task is None and self.output is not None:
             self.task = self.output.task
@@ -217,57 +202,38 @@ def show_task(context: ConsoleContext, request: PageRequest) -> PageContent:
     if is_revealed:
         authorize_and_audit_reveal(context, request, request.path["task"])
     task_data = _StoredTaskData(context, request.path["task"])
-    run, letter, described, explanation = (
-        task_data.run,
-        task_data.letter,
-        task_data.described,
-        task_data.answer,
-    )
+    run, letter, explanation = task_data.run, task_data.letter, task_data.answer
     subject = letter or task_data.task
     are_hidden = privacy.argument_visibility(subject) != "full" and not is_revealed
-
-    def mask_task_data(text: str | None) -> str | None:
-        return privacy.mask_recorded_value(subject, text) if are_hidden else text
-
-    formatted = _args_and_kwargs_reprs(task_data)
+    described = privacy.visible(task_data.described, subject, is_revealed=is_revealed)
     # A replayed task may have been changed since its dead letter was written.
-    preview = task_data.pending and task_data.pending.preview
-    is_replaced = bool(letter and preview and preview[:2] != task_preview_from_headers(letter.headers)[:2])
-    if task_data.call is not None and not is_replaced:
-        arguments = (
-            privacy.format_arguments(subject, task_data.call)
-            if are_hidden
-            else format_argument_values(task_data.call, "full")
+    reprs = task_data.described.args, task_data.described.kwargs
+    is_replaced = letter and task_data.pending and reprs != (letter.described.args, letter.described.kwargs)
+    if call := None if is_replaced else task_data.call:
+        arguments = format_argument_values(
+            call, privacy.argument_visibility(subject) if are_hidden else "full"
         )
     else:
-        arguments = {
-            name: mask_task_data(text) or "…" for name, text in formatted.items() if text not in _EMPTY
-        }
+        shown = zip(("args", "kwargs"), reprs, (described.args, described.kwargs), strict=True)
+        arguments = {name: masked for name, text, masked in shown if masked and text not in _EMPTY}
     result = run.detail("result") if run else None
     if task_data.meta.get("status") == "SUCCESS":
         result = saferepr(task_data.meta.get("result"), _RESULT_MAX_CHARS)
     logs = (run.detail("logs") if run else None) or ()
-    current, progress = task_data.read_running_task_info(), explanation.progress if explanation else None
+    current = task_data.read_running_task_info()
     failure = letter or (run.run.mishap if run else None)
-    traceback = privacy.redact_traceback(
-        subject, failure.traceback if failure else task_data.meta.get("traceback")
+    traceback = failure.traceback if failure else task_data.meta.get("traceback")
+    sentence, next_step, facts = (
+        privacy.visible_explanation(explanation, subject, task_data.state)
+        if explanation
+        else ("The task's state could not be determined.", None, {})
     )
-    sentence, next_step, facts = _redacted_task_explanation(task_data, privacy)
-    if are_hidden and progress is not None:
-        progress = replace(
-            progress, said=f"{progress.done:g} of {progress.of:g}" if progress.of else "In progress"
-        )
+    if are_hidden:
         facts.pop("progress", None)
-    checkpoints = explanation.checkpoints if explanation else None
-    if are_hidden and checkpoints is not None:
-        masked = (replace(step, cursor=step.cursor and "…") for step in checkpoints.steps)
-        checkpoints = replace(checkpoints, steps=tuple(masked))
     # After `replace()`, the stream can belong to another task than the page does.
     output = task_data.output
     is_output_hidden = (
-        output is not None
-        and not is_revealed
-        and (are_hidden or privacy.argument_visibility(output.task) != "full")
+        output and not is_revealed and (are_hidden or privacy.argument_visibility(output.task) != "full")
     )
     state = task_data.state
     is_open = letter is not None and letter.state in OPEN
@@ -278,33 +244,30 @@ def show_task(context: ConsoleContext, request: PageRequest) -> PageContent:
         verdict=explanation.verdict if explanation else "unknown",
         sentence=sentence,
         next_step=next_step,
-        facts=facts | _retry_or_eta_facts(context, task_data),
+        facts=facts | format_facts(described) | _retry_or_eta_facts(context, task_data),
         attempts=run.outcome.attempts if run else letter.runs if letter else None,
-        steps=tuple(
-            replace(step, error=privacy.redact_error(subject, step.error))
-            for step in build_timeline(run, task_data.letters)
-        ),
+        steps=build_timeline(run, task_data.letters),
         arguments=arguments,
-        result=None if result is None else mask_task_data(result) or "…",
-        logs=()
-        if are_hidden
-        else tuple(LogLine(at=at, level=level, said=message) for at, level, message in logs),
+        result=result,
+        logs=tuple(LogLine(at=at, level=level, said=message) for at, level, message in logs),
         output=None if is_output_hidden else output,
         are_hidden=are_hidden,
         traceback=traceback,
         frames=parse_traceback_frames(traceback),
         rules=_describe_task_policy(context.plan, task_data.task),
-        progress=progress,
-        checkpoints=checkpoints,
+        progress=explanation.progress if explanation else None,
+        checkpoints=explanation.checkpoints if explanation else None,
         is_stalled=explanation is not None and explanation.is_stalled,
-        live=replace(current, lines=()) if current and are_hidden else current,
-        tags=tags_of_task(task_data.pending, letter, run),
+        live=current,
+        described=task_data.described,
+        tags=described.tags,
         letter=letter.id if letter and is_open else None,
-        root_id=described.root_id if described else None,
-        parent_id=described.parent_id if described else None,
-        group_id=described.group_id if described else None,
+        root_id=described.root_id,
+        parent_id=described.parent_id,
+        group_id=described.group_id,
         troubles=task_data.errors,
     )
+    view = privacy.visible(view, subject, is_revealed=is_revealed)
     is_member = view.group_id or view.parent_id or (run and run.detail("steps")) or "comes after" in facts
     return PageContent(
         view,
@@ -316,14 +279,12 @@ def show_task(context: ConsoleContext, request: PageRequest) -> PageContent:
             and not is_open
             and rerunning.find_original_call(context.app(), run) is not None,
             "argument_rows": name_arguments(
-                arguments,
-                _parameter_names(context, task_data.task),
-                is_repr=task_data.call is None or is_replaced,
+                arguments, _parameter_names(context, task_data.task), is_repr=call is None
             ),
-            "has_no_arguments": task_data.call is not None or bool(formatted),
+            "has_no_arguments": task_data.call is not None or described.args is not None,
             "is_output_hidden": is_output_hidden,
             "has_hidden_logs": are_hidden and bool(logs or (current and current.lines)),
-            "step_rows": step_rows(checkpoints) if checkpoints else [],
+            "step_rows": step_rows(view.checkpoints) if view.checkpoints else [],
             "stack_frames": parse_traceback_frames(current.stack if current else None),
             "repeat": next(
                 (item for item in reversed(explain_repeats(run) if run else []) if item.kind in UNPLANNED),
@@ -425,53 +386,9 @@ def rerun_task(context: ConsoleContext, request: PageRequest) -> ActionResult:
     return ActionResult("Sent as a new task.", task_page_path(new_id), {"task_id": new_id})
 
 
-def _redacted_task_explanation(
-    task_data: _StoredTaskData, privacy: PrivacyRules
-) -> tuple[str, str | None, dict[str, str]]:
-    """Return the sentence, next step and facts of `celeriac why`, without anything that this user may not see."""
-    explanation, pending = task_data.answer, task_data.pending
-    if explanation is None:
-        return "The task's state could not be determined.", None, {}
-    subject = task_data.letter or task_data.task
-    if not privacy.forbids_revealing_arguments(subject):
-        return explanation.sentence, explanation.next_step, dict(explanation.facts)
-    facts = {
-        name: value
-        for name, value in explanation.facts.items()
-        if name in _SAFE_FACTS or name.startswith("attempt ")
-    }
-    has_failed = explanation.verdict in ("failed", "dead", "discarded", "retrying")
-    has_key = pending is not None and bool(pending.key or pending.reason or pending.error)
-    is_plain_wait = pending is not None and not has_failed
-    if not has_key and (
-        explanation.verdict in _SAFE_VERDICTS
-        or is_plain_wait
-        or (has_failed and not privacy.hides_error_messages(subject))
-    ):
-        return explanation.sentence, explanation.next_step, facts
-    state = task_data.state or ("failed" if has_failed else "waiting")
-    reason = f" ({pending.reason})" if pending is not None and pending.reason else ""
-    return (
-        f"The task's state is {state}{reason}. Details that may contain its arguments are hidden.",
-        None,
-        facts,
-    )
-
-
 def _read_result_backend_meta(context: ConsoleContext, task_id: str) -> Mapping[str, Any]:
     backend = context.app().backend
     return {} if isinstance(backend, DisabledBackend) else backend.get_task_meta(task_id)
-
-
-def _args_and_kwargs_reprs(task_data: _StoredTaskData) -> dict[str, str]:
-    """Return the arguments as the sender formatted them: from the pending message, or else from the history."""
-    for source in (
-        task_data.pending and task_data.pending.preview,
-        task_data.run and task_data.run.run.description,
-    ):
-        if source and source.args is not None:
-            return {"args": source.args, "kwargs": source.kwargs or "{}"}
-    return {}
 
 
 def _retry_or_eta_facts(context: ConsoleContext, task_data: _StoredTaskData) -> dict[str, str]:

@@ -21,7 +21,7 @@ from celeriac.console.page import (
 )
 from celeriac.console.search_box import format_search, format_term, parse_search
 from celeriac.control.access.arguments import join_formatted_arguments
-from celeriac.control.access.privacy import HIDDEN, PrivacyRules
+from celeriac.control.access.privacy import PrivacyRules
 from celeriac.control.acting import require_permission
 from celeriac.control.actions.bulk import (
     BulkJob,
@@ -40,6 +40,8 @@ from celeriac.control.listing.search import (
     TaskQuery,
 )
 from celeriac.errors import ConsoleError
+from celeriac.message.description import TaskDescription
+from celeriac.message.user_data import HIDDEN, Error, Public, Repr
 from celeriac.plan.brokers import capabilities_of
 from celeriac.records import COUNTED_MAX
 from celeriac.units import format_count, parse_duration
@@ -75,30 +77,33 @@ class RunLine(msgspec.Struct, frozen=True, kw_only=True):
         lifecycle: The task's lifecycle state.
         state: Its last recorded state, or its lifecycle state if it has no history.
         is_resolved: Whether it is dead, but its dead letter has been discarded or replayed.
+        arguments: Its arguments on one line, as `PrivacyRules` has formatted them.
         run_s: The run time of its last attempt, if that has ended.
         running_s: How long it has been running.
         blocked: Why it is blocked.
         due_at: When it is due, if it is scheduled.
+        described: The description of its message.
     """
 
-    id: str
-    task: str | None
-    state: str
+    id: Public[str]
+    task: Public[str | None]
+    state: Public[str]
     is_resolved: bool
-    lifecycle: str
-    queue: str | None
-    worker: str | None
+    lifecycle: Public[str]
+    queue: Public[str | None]
+    worker: Public[str | None]
     attempts: int
     seen_at: float | None
     wait_s: float | None
     run_s: float | None
     running_s: float | None
-    arguments: str
-    result: str | None
-    error: str | None
-    blocked: str | None
+    arguments: Public[str]
+    result: Repr[str | None]
+    error: Error[str | None]
+    blocked: Public[str | None]
     due_at: float | None
-    tags: tuple[str, ...]
+    tags: Public[tuple[str, ...]]
+    described: TaskDescription
 
 
 class RunList(msgspec.Struct, frozen=True, kw_only=True):
@@ -139,7 +144,7 @@ def list_tasks(context: ConsoleContext, request: PageRequest) -> PageContent:
     as_of = time.time()
     context.prefetch_reads(_count_tasks_by_state)
     found = context.cached_read(
-        ("search", *filters.values(), request.zone, query.searches_errors, after, skip),
+        ("search", *filters.values(), request.zone, query.searches_errors, query.can_reveal, after, skip),
         lambda: context.search.search_page(query, _PAGE_SIZE, after=after, skip=skip),
         ttl_s=0.0,
     ).value_or_raise()
@@ -294,7 +299,8 @@ def _build_task_query(context: ConsoleContext, request: PageRequest, filters: Ma
             f'slow must be a duration, not "{filters["slow"]}".',
             fix='use a value such as "5s"',
         ) from error
-    if filters["key"] and context.privacy_rules_for(request.actor).forbids_revealing_arguments():
+    privacy = context.privacy_rules_for(request.actor)
+    if filters["key"] and privacy.forbids_revealing_arguments():
         require_permission("reveal")  # A search would confirm a guess of a hidden key.
     worker = filters["worker"]
     return TaskQuery(
@@ -310,7 +316,8 @@ def _build_task_query(context: ConsoleContext, request: PageRequest, filters: Ma
         key=filters["key"] or None,
         has_error=request.bool_parameter("errors"),
         was_interrupted=request.bool_parameter("interrupted"),
-        searches_errors=not context.privacy_rules_for(request.actor).hides_error_messages(),
+        searches_errors=not privacy.hides_error_messages(),
+        can_reveal=privacy.can_reveal,
     )
 
 
@@ -378,21 +385,16 @@ def _search_count_from_state_totals(
 def _build_task_list_row(context: ConsoleContext, privacy: PrivacyRules, match: TaskMatch) -> RunLine:
     run, pending, letter = match.recorded, match.pending, match.letter
     outcome = run.outcome if run else None
-    arguments, error = "", None
+    described = match.described
+    arguments = privacy.format_recorded_call(match.task, described)
+    error = run.run.mishap.error if run and run.run.mishap and match.state != "succeeded" else None
     if letter is not None:
         call = context.letters.decoded_call(letter)
         arguments = join_formatted_arguments(privacy.format_arguments(letter, call)) if call else ""
-        error = (
-            f"{letter.exception.removeprefix('builtins.')}: {letter.message}" if letter.exception else None
-        )
-    elif run is not None:
-        arguments = privacy.format_recorded_call(match.task, run.run.description)
-        error = run.run.mishap.error if run.run.mishap and match.state != "succeeded" else None
-    if pending is not None and pending.preview is not None:
-        arguments = privacy.format_recorded_call(match.task, pending.preview) or arguments
+        error = letter.error if letter.exception else None
     source = pending or letter or outcome
     is_resolved = match.state == "failed" and outcome is not None and outcome.state == "dead"
-    return RunLine(
+    row = RunLine(
         id=match.id,
         task=match.task,
         # The history may lag behind a store that now holds the task.
@@ -407,8 +409,8 @@ def _build_task_list_row(context: ConsoleContext, privacy: PrivacyRules, match: 
         run_s=outcome.run_s if outcome else None,
         running_s=match.elapsed_s if match.state == "running" else None,
         arguments=arguments,
-        result=privacy.mask_recorded_value(match.task, run.detail("result")) if run else None,
-        error=privacy.redact_error(letter, error),
+        result=run.detail("result") if run else None,
+        error=error,
         blocked=pending.reason
         if pending
         else run.detail("blocked")
@@ -419,8 +421,10 @@ def _build_task_list_row(context: ConsoleContext, privacy: PrivacyRules, match: 
         else run.run.description.eta
         if run and match.state == "scheduled"
         else None,
-        tags=match.tags,
+        tags=described.tags,
+        described=described,
     )
+    return privacy.visible(row, letter or match.task)
 
 
 SECTION = ConsoleSection(

@@ -1,13 +1,14 @@
 """Which task data a user may see.
 
 Arguments also appear in results, logs, exception messages and limit keys, so those are hidden along with them.
+A page passes what it shows through `PrivacyRules.visible`, which follows the marks of `message.user_data`.
 """
 
 from __future__ import annotations
 
 import re
 from collections.abc import Callable
-from typing import Any
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from celery import Celery
 from msgspec.structs import replace
@@ -18,16 +19,28 @@ from celeriac.control.explaining.tracebacks import parse_traceback_frames
 from celeriac.deadletters import DecodedCall
 from celeriac.history.runs import mask_arguments_for_storage
 from celeriac.message import TaskMessage
-from celeriac.message.wire import Preview
+from celeriac.message.description import TaskDescription
+from celeriac.message.user_data import HIDDEN, Kind, mask_user_data
 from celeriac.plan import Plan
-from celeriac.plan.tables.tasks import Arguments
-from celeriac.records import AuditEntry, Description, Letter
+from celeriac.plan.tables.tasks import Arguments, Records
+from celeriac.records import AuditEntry, Letter
 from celeriac.redaction import redacted
 from celeriac.runtime import effective_task_policy
 
-HIDDEN = "(hidden)"
+if TYPE_CHECKING:
+    from celeriac.control.explaining.why import Explanation
+
+T = TypeVar("T")
+#: The key at the end of a `Keyed` name, or the digest that replaces a long one.
+_KEY_IN_NAME = re.compile(r"(?:(?<==)|(?<=\bkey:)).+|[0-9a-f]{64}", re.DOTALL)
 _KEY = re.compile(r"\bkey[ :].*", re.DOTALL)
 _EXCEPTION_NAME = re.compile(r"[A-Za-z_][\w.]*(?=\(|: )")
+#: The facts of `celeriac why` that never contain users' data, and the verdicts whose sentences contain none.
+_SAFE_FACTS = frozenset(
+    {"queue", "sent", "worker", "result", "history", "ran", "waited", "run time", "running for", "task id"}
+    | {"no checkpoint for", "cancelled by", "replayed by"}
+)
+_SAFE_VERDICTS = ("fetched", "running", "succeeded", "revoked", "expired", "unknown")
 
 
 def redact_search_text(description: str) -> str:
@@ -43,13 +56,13 @@ def redact_audit_entry(entry: AuditEntry) -> AuditEntry:
 
 
 def searchable_arguments(
-    plan: Plan, load: Callable[[], Celery]
-) -> Callable[[str | None, Description | Preview | None], str]:
-    """Return a function that formats a task's arguments as every user may see them.
+    plan: Plan, load: Callable[[], Celery], *, can_reveal: bool
+) -> Callable[[str | None, TaskDescription | None], str]:
+    """Return a function that formats a task's arguments as a user sees them without revealing them.
 
-    Searching any other text would let a user confirm a guess of a hidden value.
+    Searching any other text would let the user confirm a guess of a hidden value.
     """
-    rules = PrivacyRules(plan, load, Actor("", may=frozenset()))
+    rules = PrivacyRules(plan, load, Actor("", may=None if can_reveal else frozenset()))
     return lambda task, call: "" if call is None else redacted(rules.format_recorded_call(task, call))
 
 
@@ -65,12 +78,69 @@ class PrivacyRules:
         self._actor = actor
         self.can_reveal = actor.allows("reveal")
 
+    def visible(self, value: T, task: str | Letter | None = None, *, is_revealed: bool = False) -> T:
+        """Return a copy of a struct, or of a tuple or dict of structs, with only the data that this user may see.
+
+        Args:
+            value: Text in its fields is users' data, unless the field is marked as `Public`.
+            task: The task that the data belongs to.
+            is_revealed: The user has asked to see hidden data. The caller must audit that.
+        """
+        level = "full" if is_revealed and self.can_reveal else self.argument_visibility(task)
+        hides_keys, hides_errors = self.forbids_revealing_arguments(task), self.hides_error_messages(task)
+
+        def mask(kind: Kind, item: Any) -> object:
+            match kind:
+                case "repr" if level != "full":
+                    item = mask_arguments_for_storage(item, level) or "…"
+                case "content" if level != "full":
+                    item = "…" if isinstance(item, str) else () if isinstance(item, tuple) else None
+                case "keyed" if hides_keys:
+                    item = _KEY_IN_NAME.sub(HIDDEN, item)
+                case "unmarked" if hides_keys:
+                    item = HIDDEN
+                case "message" if hides_errors:
+                    item = None
+                case "error":
+                    item = self.redact_error(task, item)
+                case "traceback":
+                    item = self.redact_traceback(task, item)
+            return item
+
+        return mask_user_data(value, mask)
+
+    def visible_explanation(
+        self, explanation: Explanation, task: str | Letter | None, state: str | None
+    ) -> tuple[str, str | None, dict[str, str]]:
+        """Return the sentence, next step and facts of `celeriac why`, without those that may quote hidden data."""
+        if not self.forbids_revealing_arguments(task):
+            return explanation.sentence, explanation.next_step, dict(explanation.facts)
+        facts = {
+            name: value
+            for name, value in explanation.facts.items()
+            if name in _SAFE_FACTS or name.startswith("attempt ")
+        }
+        pending = explanation.pending
+        has_failed = explanation.verdict in ("failed", "dead", "discarded", "retrying")
+        has_key = pending is not None and bool(pending.key or pending.reason or pending.error)
+        is_safe = not self.hides_error_messages(task) if has_failed else pending is not None
+        if not has_key and (is_safe or explanation.verdict in _SAFE_VERDICTS):
+            return explanation.sentence, explanation.next_step, facts
+        state = state or ("failed" if has_failed else "waiting")
+        reason = f" ({pending.reason})" if pending is not None and pending.reason else ""
+        return (
+            f"The task's state is {state}{reason}. Details that may contain its arguments are hidden.",
+            None,
+            facts,
+        )
+
     def argument_visibility(self, task: str | Letter | None) -> Arguments:
         """Return how much of a task's arguments is shown unless the user reveals them."""
         if self._is_task_encrypted(task):
             return "none"
-        records = self._plan.records
-        return "full" if records is None else records.arguments
+        if self._plan.records is None and self.can_reveal:
+            return "full"
+        return (self._plan.records or Records()).arguments
 
     def forbids_revealing_arguments(self, task: str | Letter | None = None) -> bool:
         """Return whether a task's arguments are hidden and this user cannot reveal them."""
@@ -78,6 +148,8 @@ class PrivacyRules:
 
     def hides_error_messages(self, task: str | Letter | None = None) -> bool:
         """Return whether exception messages are hidden. Users who repair tasks need them, unless they are encrypted."""
+        # A message is also encrypted for a later task of its workflow, which only a dead letter shows.
+        task = task if isinstance(task, Letter) else None
         return self.forbids_revealing_arguments(task) and (
             self._is_task_encrypted(task) or not self._actor.allows("edit")
         )
@@ -86,13 +158,10 @@ class PrivacyRules:
         """Format each argument of a call, by position or name."""
         return format_argument_values(call, self.argument_visibility(task))
 
-    def mask_recorded_value(self, task: str | Letter | None, text: str | None) -> str | None:
-        """Mask recorded arguments or a result. They may have been stored under a more permissive plan."""
-        return mask_arguments_for_storage(text, self.argument_visibility(task))
-
-    def format_recorded_call(self, task: str | None, description: Description | Preview) -> str:
-        """Format the arguments of a recorded run or a pending task on one line."""
-        texts = (self.mask_recorded_value(task, text) for text in (description.args, description.kwargs))
+    def format_recorded_call(self, task: str | Letter | None, described: TaskDescription) -> str:
+        """Format a task's arguments on one line. They may have been recorded under a more permissive plan."""
+        level = self.argument_visibility(task)
+        texts = (mask_arguments_for_storage(text, level) for text in (described.args, described.kwargs))
         return ", ".join(text[1:-1].rstrip(",") for text in texts if text and len(text) > 2)
 
     def redact_error(self, task: str | Letter | None, error: str | None) -> str | None:

@@ -13,6 +13,7 @@ from celeriac.control.acting import audited_action
 from celeriac.errors import AppError, LetterError
 from celeriac.flow.context import FlowContext
 from celeriac.flow.waits.waiting import tell
+from celeriac.message.dependencies import split_event
 from celeriac.plan import Plan
 from celeriac.steps import START, Progress, StepProgress
 from celeriac.steps.progress import read_progress_of_each
@@ -100,10 +101,13 @@ def seconds_without_checkpoint(progress: Progress, now: float) -> float:
 
 def describe_position(progress: Progress) -> str:
     """Say where a task is, as in 'in the step "orders"' or 'after the step "download"'."""
-    if unfinished := [step for step in progress.steps if step.finished_at is None]:
-        return f'in the step "{unfinished[-1].name}"'
+    unfinished = [step for step in progress.steps if step.finished_at is None]
     latest = max(progress.steps, key=lambda step: step.finished_at or 0.0, default=None)
-    return "in its first step" if latest is None else f'after the step "{latest.name}"'
+    if (step := unfinished[-1] if unfinished else latest) is None:
+        return "in its first step"
+    # The name of a `receive` contains its key, which not every user may see.
+    name = step.name if step.event is None else f"receive {split_event(step.event)[0]}"
+    return f'{"in" if unfinished else "after"} the step "{name}"'
 
 
 def step_rows(progress: Progress) -> list[StepRow]:

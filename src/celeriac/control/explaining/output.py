@@ -7,6 +7,7 @@ from celery import Celery
 from celery.utils.saferepr import saferepr
 
 from celeriac.flow import get_flow_control
+from celeriac.message.user_data import Content, Public
 from celeriac.redaction import redacted
 from celeriac.streams.entries import are_streams_used, decode_entry, stream_key
 from celeriac.streams.reading import StreamCursor
@@ -24,8 +25,8 @@ class TaskOutput(msgspec.Struct, frozen=True, kw_only=True):
         has_restarted: Whether an earlier run wrote other output.
     """
 
-    task: str
-    text: str
+    task: Public[str]
+    text: Content[str]
     is_partial: bool
     has_restarted: bool
 

@@ -9,6 +9,7 @@ import msgspec
 from celery.states import ALL_STATES
 
 from celeriac.app.brokers import supports_remote_control
+from celeriac.message.user_data import Content, Public
 from celeriac.observe.task_lines import LogLine
 from celeriac.redaction import sanitize_line
 
@@ -31,7 +32,7 @@ class Progress(msgspec.Struct, frozen=True, kw_only=True):
         of: The total amount of work, if the task reports it.
     """
 
-    said: str
+    said: Content[str]
     done: float | None = None
     of: float | None = None
 
@@ -44,8 +45,8 @@ class LiveTaskInfo(msgspec.Struct, frozen=True, kw_only=True):
         lines: Its most recent log lines, oldest first.
     """
 
-    stack: str | None = None
-    lines: tuple[LogLine, ...] = ()
+    stack: Public[str | None] = None
+    lines: Content[tuple[LogLine, ...]] = ()
 
 
 def parse_progress(state: str, meta: Any) -> Progress | None:

@@ -189,11 +189,7 @@ def describe_dead_task(letter: Letter) -> VerdictText:
         "forbidden": "its sender is not allowed to send it",
         "unreadable": "it is encrypted with a key that the worker does not have",
     }.get(letter.reason, letter.reason)
-    error = ""
-    if letter.exception:
-        error = ": " + strip_final_punctuation(
-            f"{letter.exception.removeprefix('builtins.')}: {letter.message}"
-        )
+    error = f": {strip_final_punctuation(letter.error or '')}" if letter.exception else ""
     if letter.state == "discarded":
         return "discarded", f"{name} is dead because {cause}{error}. Its dead letter was discarded.", None
     return "dead", f"{name} is dead because {cause}{error}.", dead_letter_replay_hint(letter.id)

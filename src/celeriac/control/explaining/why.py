@@ -25,6 +25,7 @@ from celeriac.control.explaining.delay_reasons import (
     find_open_breaker_of_task,
     find_rate_limit_reservation,
 )
+from celeriac.control.explaining.describing import describe_task, format_facts
 from celeriac.control.explaining.last_recorded import describe_recorded_state, explanation_facts_from_history
 from celeriac.control.explaining.progress import Progress, parse_progress
 from celeriac.control.explaining.relatives import (
@@ -48,6 +49,7 @@ from celeriac.control.explaining.verdict import (
 from celeriac.control.fleet.worker_queries import find_task_on_workers
 from celeriac.control.listing.chords import explain_lost_chord
 from celeriac.errors import BrokerError, CommandError, CoordinationError, RecordsError, ResultsError
+from celeriac.message.description import describe
 from celeriac.message.wire import UNAUTHENTICATED_REASONS
 from celeriac.pending import PendingTask, TaskFilter, TaskLookupResult
 from celeriac.plan import Plan
@@ -65,7 +67,7 @@ _MAX_LETTERS = 100
 #: A shorter prefix is likely to match several tasks, and a full UUID is never a prefix.
 _PREFIX_LENGTHS = range(6, 36)
 #: A task with one of these verdicts has no checkpoints any more.
-_ENDED: tuple[Verdict, ...] = ("succeeded", "failed", "discarded", "revoked", "expired", "unknown")
+_ENDED: tuple[Verdict, ...] = ("succeeded", "failed", "discarded", "revoked", "expired")
 _QUEUES, _WORKERS = "the broker's queues", "the workers"
 _ENABLE_HISTORY = (
     "to track queued tasks, add [records] to the plan and set task_send_sent_event = true in [celery]"
@@ -186,6 +188,10 @@ class _TaskExplainer:
                 "the dead letters",
                 *(["the history of runs"] if self._plan.records is not None else []),
             ]
+        # Anyone can put a task id on a message, so an unauthenticated letter does not describe the task.
+        letter = next((each for each in letters[::-1] if each.reason not in UNAUTHENTICATED_REASONS), None)
+        described = describe_task(lookup.task, letter, run)
+        facts |= format_facts(described)
         facts |= explanation_facts_from_history(run) if run is not None else {}
         facts |= dict(map(_fact_about_dead_letter, letters))
         facts |= self._operator_facts(task_id, outcome, letters, run)
@@ -201,7 +207,7 @@ class _TaskExplainer:
             verdict, sentence, next_step = self._describe_pending_task_and_delays(task, outcome, facts)
         else:
             verdict, sentence, next_step = self._describe_finished_task(
-                task_id, lookup, outcome, letters, run
+                task_id, lookup, outcome, letters, run, facts
             )
         # Reported progress outlives a killed worker, so only show it for a running task.
         progress = parse_progress(outcome.state, outcome.result) if verdict == "running" else None
@@ -296,10 +302,12 @@ class _TaskExplainer:
         outcome: BackendResult,
         letters: list[Letter],
         run: RunRecord | None,
+        facts: dict[str, str],
     ) -> VerdictText:
         if self._pending.broker.name in lookup.searched and (
             dead := self._find_task_in_dead_letter_queue(task_id)
         ):
+            facts |= format_facts(describe(dead.message))
             sentence = f"{dead.task or 'The task'} is dead, and its letter is waiting for the recorder."
             return "dead", sentence, "start it: celeriac recorder"
         # Anyone can put a task id on a message, so an unauthenticated letter does not override a real result.
@@ -424,9 +432,18 @@ def _add_checkpoints(plan: Plan, app: Celery, explanation: Explanation) -> Expla
         progress = read_checkpoints(plan, [task_id]).get(task_id)
     except (CoordinationError, RecordsError) as error:
         return replace(explanation, facts={**facts, "checkpoints": f"could not be searched: {error.message}"})
-    return (
-        explanation if progress is None else _describe_checkpoints(plan, app, explanation, task_id, progress)
-    )
+    if progress is None:
+        return explanation
+    if explanation.verdict == "unknown" and _QUEUES in explanation.looked_at:
+        said = (
+            f"{progress.task} was last seen {describe_position(progress)}, but no store that answered has it."
+        )
+        return replace(explanation, verdict="lost-sight", sentence=said, next_step=None, checkpoints=progress)
+    if explanation.verdict == "unknown":
+        verdict: Verdict = "waiting" if progress.state == "suspended" else "unknown"
+        said = f"{progress.task} has checkpoints, but the broker could not be searched for its message."
+        explanation = _explanation_with_verdict(explanation, (verdict, said, None))
+    return _describe_checkpoints(plan, app, explanation, task_id, progress)
 
 
 def _describe_checkpoints(
@@ -437,6 +454,10 @@ def _describe_checkpoints(
     pending = explanation.pending
     # A task that can compensate sleeps in the coordination store.
     due_at = pending and (pending.state == "scheduled" or pending.reason == "event") and pending.due_at
+    if pending is None and explanation.verdict == "waiting":
+        # The broker cannot be searched, so only the checkpoints say when a sleep ends.
+        ends = (step.wake_at for step in progress.steps if step.wake_at and step.finished_at is None)
+        due_at = first if (first := min(ends, default=0.0)) > time.time() else None
     if progress.is_cancelling:
         said = "It has been cancelled, and ends once it has compensated. To end it now, cancel it again."
         return replace(explanation, sentence=f"{explanation.sentence} {said}")

@@ -55,7 +55,7 @@ class Backlog(msgspec.Struct, frozen=True, kw_only=True):
     gaps: tuple[str, ...]
 
 
-def read_backlog(plan: Plan, load: Callable[[], Celery], queue: str) -> Backlog:
+def read_backlog(plan: Plan, load: Callable[[], Celery], queue: str, *, can_reveal: bool = True) -> Backlog:
     """Read up to `SCAN_MAX` waiting tasks of a queue, without changing them.
 
     Raises:
@@ -67,7 +67,7 @@ def read_backlog(plan: Plan, load: Callable[[], Celery], queue: str) -> Backlog:
             if queue not in counts.queues and not counts.gaps:
                 raise unknown_queue_error(queue, sorted({*plan.queues, *counts.queues}))
         listing = pending.scan(TaskFilter(), queue, limit=SCAN_MAX)
-    tasks, arguments_of = listing.tasks, searchable_arguments(plan, load)
+    tasks, arguments_of = listing.tasks, searchable_arguments(plan, load, can_reveal=can_reveal)
     by_argument = _largest_shares(
         tasks, lambda task: _ARGUMENT.findall(arguments_of(task.task, task.preview))[:_ARGUMENTS_PER_TASK]
     )

@@ -18,10 +18,11 @@ from msgspec.structs import replace
 
 from celeriac.app.pending import PendingTasks
 from celeriac.control.access.privacy import searchable_arguments
+from celeriac.control.explaining.describing import describe_task
 from celeriac.control.fleet.workers import list_running_and_reserved_tasks
 from celeriac.control.letters import OPEN, DeadLetterService
 from celeriac.control.runs import History
-from celeriac.message import TaskMessage, wire
+from celeriac.message.description import TaskDescription
 from celeriac.pending import FinishedState, PendingState, PendingTask, TaskFilter
 from celeriac.plan import Plan
 from celeriac.records import (
@@ -94,6 +95,7 @@ class TaskQuery(msgspec.Struct, frozen=True, kw_only=True):
         has_error: Only tasks with a failed attempt. `since` and `until` then select those that were failing.
         ids: Only these tasks.
         searches_errors: Whether `text` is matched against error messages.
+        can_reveal: Whether the user may reveal hidden arguments.
     """
 
     text: str | None = None
@@ -110,6 +112,7 @@ class TaskQuery(msgspec.Struct, frozen=True, kw_only=True):
     has_error: bool = False
     ids: tuple[str, ...] | None = None
     searches_errors: bool = True
+    can_reveal: bool = True
 
 
 class TaskMatch(msgspec.Struct, frozen=True, kw_only=True):
@@ -125,9 +128,9 @@ class TaskMatch(msgspec.Struct, frozen=True, kw_only=True):
     letter: Letter | None = None
 
     @property
-    def tags(self) -> tuple[str, ...]:
-        """The task's tags."""
-        return tags_of_task(self.pending, self.letter, self.recorded)
+    def described(self) -> TaskDescription:
+        """The description of the task's message. It is not masked."""
+        return describe_task(self.pending, self.letter, self.recorded)
 
     @property
     def elapsed_s(self) -> float | None:
@@ -183,17 +186,6 @@ def lifecycle_state(run: RunRecord) -> str:
     return _LIFECYCLE_OF.get(state, state)
 
 
-def tags_of_task(
-    pending: PendingTask | None, letter: Letter | None, run: RunRecord | None
-) -> tuple[str, ...]:
-    """Return a task's tags from its message, or from its history if the message is gone."""
-    if pending is not None and pending.preview is not None:
-        return pending.preview.tags
-    if letter is not None:
-        return TaskMessage(headers=letter.headers).tags
-    return tuple(stored.tag for stored in (run.detail("tags") if run else None) or ())
-
-
 class TaskSearch:
     """Searches the tasks of one plan. Methods raise RecordsError if the records are unavailable."""
 
@@ -204,7 +196,6 @@ class TaskSearch:
         self._load = load
         self._history = history
         self._letters = letters
-        self._arguments_of = searchable_arguments(plan, load)
 
     def search_page(
         self, query: TaskQuery, limit: int, *, after: str | None = None, skip: int = 0
@@ -385,7 +376,9 @@ class TaskSearch:
             )
         if query.text is None:
             found.covered = set[str](states).difference(*(gap.states for gap in listing.gaps))
-        elif not found.matches and any("…" in self._arguments_of(task.task, task.preview) for task in tasks):
+        elif not found.matches and any(
+            "…" in self._arguments_of(query, task.task, task.preview) for task in tasks
+        ):
             found.hides_arguments = True
 
     def _dead_letter_matches(self, query: TaskQuery) -> Iterator[TaskMatch]:
@@ -418,16 +411,13 @@ class TaskSearch:
             return False
         if query.text is None:
             return True
-        letter, run = match.letter, match.recorded
-        call = match.pending.preview if match.pending else None
-        texts = [match.task, self._arguments_of(match.task, run.run.description if run else None)]
-        if letter is not None:
-            call = wire.task_preview_from_headers(letter.headers)
-            texts += (
-                [f"{letter.exception}: {letter.message}", letter.traceback] if query.searches_errors else []
-            )
-        texts.append(self._arguments_of(match.task, call))
+        texts = [match.task, self._arguments_of(query, match.task, match.described)]
+        if match.letter is not None and query.searches_errors:
+            texts += [f"{match.letter.exception}: {match.letter.message}", match.letter.traceback]
         return query.text.lower() in "\n".join(filter(None, texts)).lower()
+
+    def _arguments_of(self, query: TaskQuery, task: str | None, described: TaskDescription | None) -> str:
+        return searchable_arguments(self._plan, self._load, can_reveal=query.can_reveal)(task, described)
 
     def _read_all_matching_runs(self, run_filter: RunFilter) -> Iterator[RunRecord]:
         page = self._history.search(run_filter, _BATCH).runs
@@ -486,7 +476,7 @@ def _has_wanted_properties(match: TaskMatch, query: TaskQuery) -> bool:
         (
             query.states is None or not states.isdisjoint(query.states),
             query.queue in (None, match.queue),
-            query.tag is None or query.tag in match.tags,
+            query.tag is None or query.tag in match.described.tags,
             query.task is None or fnmatchcase(match.task or "", query.task),
             query.worker is None or fnmatchcase((source and source.worker) or "", query.worker),
             query.key is None or (match.pending is not None and match.pending.key == query.key),

@@ -310,11 +310,9 @@ class TaskRunAdmin(ReadOnlyRecordsAdmin):
     @admin.display(description="arguments")
     def arguments(self, row: Run) -> str:
         """The arguments, to the extent that the plan allows them to be recorded."""
-        description = row.seen.run.description
-        texts = [description.args, description.kwargs]
-        if row.privacy.forbids_revealing_arguments(description.task):
-            texts = [row.privacy.mask_recorded_value(description.task, text) for text in texts]
-        recorded = [text for text in texts if text is not None]
+        task = row.seen.run.description.task
+        described = row.privacy.visible(row.seen.described, task, is_revealed=True)
+        recorded = [text for text in (described.args, described.kwargs) if text is not None]
         return render_preformatted("\n".join(recorded) or "not kept")
 
     @admin.display(description="history")

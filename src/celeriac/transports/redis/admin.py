@@ -17,7 +17,7 @@ from kombu.exceptions import OperationalError
 from msgspec.structs import replace
 
 from celeriac.errors import BrokerError, BrokerUnavailable
-from celeriac.message import TaskMessage, wire
+from celeriac.message import TaskMessage
 from celeriac.plan import Plan
 from celeriac.plan.brokers import cluster_node_urls
 from celeriac.stores.redis_errors import CONNECTION_ERRORS
@@ -259,7 +259,7 @@ class RedisAdmin:
             is_running = (stored.queue, stored.number) in _parse_running_messages(running)
             holder = next((found for found in self.consumers() if found.id == stored.consumer), None)
         crashes = server.run_command("HGET", keys.crash_counts_key(stored.queue), message_sha1(stored.raw))
-        message = TaskMessage(headers=headers)
+        message = TaskMessage.without_body(headers, payload["properties"], stored.queue)
         return MessageLocation(
             queue=stored.queue,
             task=message.name or None,
@@ -269,9 +269,7 @@ class RedisAdmin:
             sent_at=message.sent or sent_time_from_tag(payload["properties"].get("delivery_tag")),
             consumer=holder,
             deliveries=int(crashes or 0),
-            key=message.key or "",
-            deferred_by=message.blocked,
-            preview=wire.task_preview_from_headers(headers),
+            message=message,
         )
 
     def read_server_state(self) -> ServerState:

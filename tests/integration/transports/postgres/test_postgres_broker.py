@@ -850,7 +850,7 @@ def test_admin_describes_every_state(broker: Broker) -> None:
         assert (consumer.name, consumer.unacked, consumer.running) == ("web-1@host", 2, 1)
         found = [admin.find(name) for name in ("running", "fetched", "second", "delayed")]
         assert [location.state for location in found] == ["running", "fetched", "ready", "delayed"]
-        assert (found[0].consumer, found[2].ahead, found[3].deferred_by) == (consumer, 1, "rate")
+        assert (found[0].consumer, found[2].ahead, found[3].message.blocked) == (consumer, 1, "rate")
         assert admin.find("first", "other") is None
         assert [match.task_id for match in admin.search_messages("of sec")] == ["second"]
     assert broker.value(build_backlog_count_query(broker.schema, ["jobs", "it's \\ odd"])) == 4

@@ -1,0 +1,56 @@
+"""Marks for the fields of a struct that say whether they hold users' data, and the function that masks it.
+
+Text in a field without a mark counts as users' data, so a new field is hidden until it is marked as `Public`. Numbers
+and the keys of dictionaries are shown unless their field has another mark.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from functools import cache
+from typing import Annotated, Any, Literal, TypeVar, cast, get_type_hints
+
+import msgspec
+
+T = TypeVar("T")
+HIDDEN = "(hidden)"
+Kind = Literal["unmarked", "repr", "content", "keyed", "error", "message", "traceback"]
+
+#: Never users' data, such as an id, a task's name or a state.
+Public = Annotated[T, "public"]
+#: The `repr` of arguments or of a result, of which the numbers and the structure may be shown.
+Repr = Annotated[T, "repr"]
+#: What a task has written, such as logs, output and cursors.
+Content = Annotated[T, "content"]
+#: A name that may end with a key, as in "approval=KEY" or "key:KEY".
+Keyed = Annotated[T, "keyed"]
+#: An exception with its message, the message alone, and a traceback.
+Error = Annotated[T, "error"]
+ErrorMessage = Annotated[T, "message"]
+Traceback = Annotated[T, "traceback"]
+
+
+def mask_user_data(value: T, mask: Callable[[Kind, Any], object]) -> T:
+    """Return a copy of a struct or container in which `mask` has replaced each piece of users' data, at any depth."""
+    masked: object
+    if isinstance(value, msgspec.Struct):
+        fields = {
+            name: mask_user_data(item, mask) if kind == "unmarked" else mask(kind, item)
+            for name, kind in _private_fields(value.__class__).items()
+            if (item := getattr(value, name))
+        }
+        masked = msgspec.structs.replace(value, **fields)
+    elif isinstance(value, Mapping):
+        masked = {name: mask_user_data(item, mask) for name, item in value.items()}
+    elif type(value) in (tuple, list):
+        masked = tuple(mask_user_data(item, mask) for item in cast("tuple[object, ...]", value))
+    else:
+        masked = value if value is None or isinstance(value, int | float) else mask("unmarked", value)
+    return cast("T", masked)
+
+
+@cache
+def _private_fields(struct: type) -> dict[str, Kind]:
+    hints = get_type_hints(struct, include_extras=True)
+    marks: dict[str, Any] = {name: getattr(hints[name], "__metadata__", ["unmarked"])[0] for name in hints}
+    return {name: marks[name] for name in cast("Any", struct).__struct_fields__ if marks[name] != "public"}
