@@ -25,6 +25,7 @@ from celeriac.deadletters.gaps import fill_in_missing_chord_results
 from celeriac.errors import LetterError, PayloadError, QueueFull, SecurityError
 from celeriac.message import TaskMessage, wire
 from celeriac.message.codec import republishable
+from celeriac.message.user_data import hide_key
 from celeriac.payloads.calls import store_if_large
 from celeriac.publish.shared import SharedPublisher
 from celeriac.records import Letter
@@ -214,7 +215,7 @@ class DeadLetterReplayer:
             raise LetterError(
                 "LETTER-040",
                 f'dead letter {letter.id} has no stored step "{name}".',
-                known=known[:20],
+                known=list(map(hide_key, known[:20])),
                 fix="replay it from a step that it has stored, from its start, or from where it stopped",
             )
 

@@ -6,6 +6,7 @@ and the keys of dictionaries are shown unless their field has another mark.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Mapping
 from functools import cache
 from typing import Annotated, Any, Literal, TypeVar, cast, get_type_hints
@@ -28,6 +29,14 @@ Keyed = Annotated[T, "keyed"]
 Error = Annotated[T, "error"]
 ErrorMessage = Annotated[T, "message"]
 Traceback = Annotated[T, "traceback"]
+
+#: The key at the end of a `Keyed` name, or the digest that replaces a long one.
+_KEY_IN_NAME = re.compile(r"(?:(?<==)|(?<=\bkey:)).+|[0-9a-f]{64}", re.DOTALL)
+
+
+def hide_key(name: str) -> str:
+    """Return a `Keyed` name without its key."""
+    return _KEY_IN_NAME.sub(HIDDEN, name)
 
 
 def mask_user_data(value: T, mask: Callable[[Kind, Any], object]) -> T:

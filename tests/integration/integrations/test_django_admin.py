@@ -63,7 +63,9 @@ def test_dead_letter_pages_and_actions_respect_permissions(site, eventually):
 answer = {}
 page = viewer.get(LIST).content.decode()
 answer["rows"] = page.count('class="action-select"') + page.count("field-short_id")
-answer["escaped"] = "<script>alert" not in page and "&lt;script&gt;alert" in page
+with_errors = operator.get(LIST).content.decode()
+answer["escaped"] = "<script>alert" not in with_errors and "&lt;script&gt;alert" in with_errors
+answer["viewer sees no message"] = "script&gt;alert" not in page
 answer["viewer sees no action"] = 'value="replay"' not in page
 answer["operator sees actions"] = all(
     f'value="{each}"' in operator.get(LIST).content.decode() for each in ("replay", "discard"))
@@ -119,6 +121,7 @@ answer["makemigrations"] = call_command("makemigrations", "celeriac", check=True
     assert seen == {
         "rows": 3,
         "escaped": True,
+        "viewer sees no message": True,
         "viewer sees no action": True,
         "operator sees actions": True,
         "no delete": True,

@@ -20,7 +20,7 @@ from celeriac.deadletters import DecodedCall
 from celeriac.history.runs import mask_arguments_for_storage
 from celeriac.message import TaskMessage
 from celeriac.message.description import TaskDescription
-from celeriac.message.user_data import HIDDEN, Kind, mask_user_data
+from celeriac.message.user_data import HIDDEN, Kind, hide_key, mask_user_data
 from celeriac.plan import Plan
 from celeriac.plan.tables.tasks import Arguments, Records
 from celeriac.records import AuditEntry, Letter
@@ -31,8 +31,6 @@ if TYPE_CHECKING:
     from celeriac.control.explaining.why import Explanation
 
 T = TypeVar("T")
-#: The key at the end of a `Keyed` name, or the digest that replaces a long one.
-_KEY_IN_NAME = re.compile(r"(?:(?<==)|(?<=\bkey:)).+|[0-9a-f]{64}", re.DOTALL)
 _KEY = re.compile(r"\bkey[ :].*", re.DOTALL)
 _EXCEPTION_NAME = re.compile(r"[A-Za-z_][\w.]*(?=\(|: )")
 #: The facts of `celeriac why` that never contain users' data, and the verdicts whose sentences contain none.
@@ -96,7 +94,7 @@ class PrivacyRules:
                 case "content" if level != "full":
                     item = "…" if isinstance(item, str) else () if isinstance(item, tuple) else None
                 case "keyed" if hides_keys:
-                    item = _KEY_IN_NAME.sub(HIDDEN, item)
+                    item = hide_key(item)
                 case "unmarked" if hides_keys:
                     item = HIDDEN
                 case "message" if hides_errors:
