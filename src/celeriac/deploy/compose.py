@@ -250,6 +250,8 @@ def _resource_limits_and_reservations(unit: DeploymentUnit) -> dict[str, Any]:
             _format_cpus, _format_memory, "cpus"
         ),
     }
+    if gpus := resources_of_worker.gpus:
+        parts["reservations"]["devices"] = [{"driver": "nvidia", "count": gpus, "capabilities": ["gpu"]}]
     return {key: value for key, value in parts.items() if value}
 
 

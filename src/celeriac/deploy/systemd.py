@@ -59,10 +59,10 @@ SyslogIdentifier={name}-{title}
 
 NoNewPrivileges=yes
 PrivateTmp=yes
-PrivateDevices=yes
+PrivateDevices={hides_devices}
 ProtectSystem=strict
 ProtectHome=yes
-ProtectClock=yes
+ProtectClock={hides_devices}
 ProtectControlGroups=yes
 ProtectKernelLogs=yes
 ProtectKernelModules=yes
@@ -190,6 +190,8 @@ def _service_unit_file(plan: Plan, unit: DeploymentUnit) -> str:
         stop_s=round_up_to_seconds(unit.stop_after),
         out_of_memory=_OUT_OF_MEMORY if unit.kind == "worker" else "",
         resources=_cpu_and_memory_directives(unit),
+        # ProtectClock implies a list of allowed devices.
+        hides_devices="no" if worker_resources(unit).gpus else "yes",
     )
 
 

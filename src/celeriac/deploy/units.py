@@ -278,10 +278,11 @@ class ResourceAmounts(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class WorkerResources(msgspec.Struct, frozen=True, kw_only=True):
-    """A worker's resource limits and its guaranteed resource requests."""
+    """A worker's resource limits, its guaranteed resource requests, and its number of GPUs."""
 
     limits: ResourceAmounts = ResourceAmounts()
     requests: ResourceAmounts = ResourceAmounts()
+    gpus: CommentedValue | None = None
 
 
 def worker_resources(unit: DeploymentUnit) -> WorkerResources:
@@ -302,6 +303,7 @@ def worker_resources(unit: DeploymentUnit) -> WorkerResources:
             memory=_amount_with_source_comment(resources.memory_reserved, f"{plan_key}.memory_reserved")
             or _amount_with_source_comment((resources.memory or 0) // 2, _HALF_LIMIT_COMMENT),
         ),
+        gpus=_amount_with_source_comment(resources.gpus, f"{plan_key}.gpus"),
     )
 
 

@@ -296,7 +296,7 @@ class _Adviser:
         resources["memory"] = max(worker_bytes, resources.get("memory_reserved") or 0)
         self._settings["max_memory_per_child"] = format_size(child_bytes)
         self._settings["resources"] = {
-            key: format_size(value) if isinstance(value, int) else value
+            key: format_size(value) if key.startswith("memory") else value
             for key, value in resources.items()
             if value is not None
         }

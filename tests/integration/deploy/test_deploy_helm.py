@@ -43,6 +43,7 @@ resources = { cpu = "4", memory = "1GiB" }
 queues = ["a"]
 profile = "ram"
 time_limit = "10m"
+resources = { gpus = 1 }
 [pools.other]
 queues = ["a"]
 [metrics]

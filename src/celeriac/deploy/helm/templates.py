@@ -19,7 +19,7 @@ from celeriac.deploy.keda import (
     shared_trigger_authentication,
 )
 from celeriac.deploy.kubernetes.objects import KubernetesObject, kubernetes_app_name, namespace
-from celeriac.deploy.kubernetes.pods import pod_template
+from celeriac.deploy.kubernetes.pods import GPU_RESOURCE, pod_template
 from celeriac.deploy.kubernetes.workloads import deployment_unit_manifests
 from celeriac.deploy.units import DeploymentUnit, round_up_to_seconds
 from celeriac.plan import Plan
@@ -223,7 +223,7 @@ def _replace_pool_values_with_placeholders(
 ) -> KubernetesObject:
     """Replace the pool-specific values of an object with template expressions."""
 
-    def to_template_expression(key: str, value: Any) -> Any:
+    def to_template_expression(key: str, value: Any) -> Any:  # noqa: PLR0911 - one for each key
         match key:
             case "name" if value == item["metadata"]["name"]:
                 return placeholders.value_placeholder(".pool.name | quote")
@@ -235,6 +235,10 @@ def _replace_pool_values_with_placeholders(
                         'include "celeriac.replicas" .pool.replicas | trim',
                     )
                 )
+            case "maxSurge" | "maxUnavailable" if item["kind"] == "Deployment":
+                gpus = f'dig "limits" "{GPU_RESOURCE}" 0 (.pool.resources | default .kind.resources | default dict)'
+                choices = "1 0" if key == "maxSurge" else "0 1"
+                return placeholders.value_placeholder(f"{gpus} | empty | ternary {choices}")
             case "terminationGracePeriodSeconds":
                 return placeholders.value_placeholder("int .pool.terminationGracePeriodSeconds")
             case "command" if value[:2] == ["celeriac", "worker"]:

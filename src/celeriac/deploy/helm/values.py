@@ -13,7 +13,7 @@ from celeriac.deploy.kubernetes.objects import (
     kubernetes_object_name,
     secret_name,
 )
-from celeriac.deploy.kubernetes.pods import container_resources
+from celeriac.deploy.kubernetes.pods import GPU_RESOURCE, container_resources
 from celeriac.deploy.kubernetes.workloads import deployment_unit_manifests
 from celeriac.deploy.units import DeploymentUnit, container_image_name, deployment_units, round_up_to_seconds
 from celeriac.deploy.yaml import CommentedValue, strip_comments_and_anchors
@@ -241,7 +241,9 @@ def _pod_placement_and_resources_schema() -> dict[str, Any]:
 
 
 def _resources_schema() -> dict[str, Any]:
-    amounts = _object_schema({"cpu": _CPU, "memory": _MEMORY})
+    amounts = _object_schema(
+        {"cpu": _CPU, "memory": _MEMORY, GPU_RESOURCE: {"type": "integer", "minimum": 0}}
+    )
     return _object_schema({"requests": amounts, "limits": amounts})
 
 

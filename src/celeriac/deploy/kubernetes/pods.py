@@ -36,6 +36,8 @@ _RESTRICTED = {
     "capabilities": {"drop": ["ALL"]},
 }
 
+#: The name under which NVIDIA's device plugin offers GPUs.
+GPU_RESOURCE = "nvidia.com/gpu"
 _IDLE_REQUESTS_COMMENT = "Idle usage. Pods without requests are the first to be evicted from a full node."
 
 
@@ -188,6 +190,8 @@ def container_resources(unit: DeploymentUnit) -> dict[str, Any]:
         "requests": resources.requests.format_cpu_and_memory(_format_cpus, _format_memory),
         "limits": resources.limits.format_cpu_and_memory(_format_cpus, _format_memory),
     }
+    if resources.gpus:
+        parts["limits"][GPU_RESOURCE] = resources.gpus
     return {key: value for key, value in parts.items() if value}
 
 

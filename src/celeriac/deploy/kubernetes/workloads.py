@@ -22,7 +22,7 @@ from celeriac.deploy.kubernetes.pods import (
     state_claim_name,
     volume_names_by_folder,
 )
-from celeriac.deploy.units import DeploymentUnit
+from celeriac.deploy.units import DeploymentUnit, worker_resources
 from celeriac.deploy.yaml import CommentedValue
 from celeriac.plan import Plan
 
@@ -53,7 +53,9 @@ def _deployment_manifest(plan: Plan, unit: DeploymentUnit) -> KubernetesObject:
         if unit.pool is not None:
             spec["replicas"] = CommentedValue(unit.replicas.min, f"[pools.{unit.name}].replicas")
     # Start a new pod before draining an old one. Leases prevent a task from running in both.
-    strategy = {"type": "RollingUpdate", "rollingUpdate": {"maxUnavailable": 0, "maxSurge": 1}}
+    # With GPUs the order is reversed, because the new pod may need those of the old one.
+    surge = 0 if worker_resources(unit).gpus else 1
+    strategy = {"type": "RollingUpdate", "rollingUpdate": {"maxUnavailable": 1 - surge, "maxSurge": surge}}
     if state_claim_name(plan, unit):
         # The old pod must write its files and release the volume first.
         strategy = {"type": "Recreate"}

@@ -67,12 +67,14 @@ class Resources(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
     memory: The memory limit, above which the worker is killed. Unlimited by default.
     cpu_reserved: The CPU reserved for the worker. Defaults to half of `cpu`.
     memory_reserved: The memory reserved for the worker. Defaults to half of `memory`.
+    gpus: The number of NVIDIA GPUs for each worker. systemd cannot assign them, so it allows access to all.
     """
 
     cpu: str | None = None
     memory: Size | None = None
     cpu_reserved: str | None = None
     memory_reserved: Size | None = None
+    gpus: Annotated[int, RangeConstraint(1, 64)] | None = None
 
 
 class Pool(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -97,7 +99,7 @@ class Pool(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
     mingle: Whether a starting worker fetches the list of revoked tasks from other workers.
     grace: How long a stopping worker has to finish its running tasks. It then stops and requeues them.
     replicas: The number of workers, or a range to scale within. With 0, tasks stay in the queues.
-    resources: CPU and memory limits for each worker.
+    resources: CPU and memory limits, and GPUs, for each worker.
     queue_order: How a worker chooses between its queues on SQLite, PostgreSQL and Redis. "priority" empties them in
         the listed order, and "round_robin" takes one task from each in turn. Defaults to the app's
         `queue_order_strategy` transport option, or "priority".
