@@ -15,7 +15,7 @@ import time
 from contextlib import AbstractContextManager, ExitStack
 from contextvars import Token
 from datetime import timedelta
-from functools import wraps
+from functools import partial, wraps
 from types import CoroutineType
 from typing import Any
 
@@ -50,6 +50,7 @@ from celeriac.tasks.backoff import retry_if_policy_allows, will_retry
 from celeriac.tasks.batched import resolve_batch_task_arguments, unpickle_batch
 from celeriac.tasks.coroutines import complete_task_coroutine, is_event_loop_running, let_autoretry_see_errors
 from celeriac.tasks.deferring import defer
+from celeriac.tasks.eager import apply_with_retries
 from celeriac.tasks.event_loops import is_main_thread
 from celeriac.tasks.forwarding import remember_serializer
 from celeriac.tasks.large_calls import is_unloaded, load_error
@@ -294,6 +295,7 @@ def wrap_task_run(task: BoundTask) -> None:
 
     setattr(run_with_policy, _WRAPPED_MARKER, True)
     task.run = run_with_policy
+    vars(task)["apply"] = partial(apply_with_retries, task)
     task.on_replace = continuing(marking_replacement(task.on_replace))
 
 

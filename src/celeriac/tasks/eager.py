@@ -1,0 +1,42 @@
+"""Retries in eager mode. With `task_eager_propagates`, Celery raises `Retry` to the caller like an error."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Any
+
+from celery import states
+from celery.app.task import Context
+from celery.app.trace import TraceInfo
+from celery.exceptions import Retry
+
+from celeriac.compat.celery import call_as_task
+
+#: A task without a retry limit raises `Retry` after this many, so that a test of a permanent fault ends.
+MAX_EAGER_RETRIES = 1000
+
+
+def apply_with_retries(task: Any, args: Any = None, kwargs: Any = None, *more: Any, **options: Any) -> Any:
+    """Run a task as its class's `apply` does, and then run its retries without waiting.
+
+    Raises:
+        Retry: If the caller asks for it, with `throw=True` or with the setting `task_eager_retries = False`.
+    """
+    while True:
+        try:
+            return type(task).apply(task, args, kwargs, *more, **options)
+        except Retry as retry:
+            # A test's mock of `retry` has no signature.
+            call: Any = retry.sig
+            is_requested = options.get("throw") or not task.app.conf.get("task_eager_retries", True)
+            if is_requested or call is None or call.task != task.name:
+                raise
+            retries = call.options.get("retries", 1)
+            if retries > MAX_EAGER_RETRIES:
+                raise
+            request = Context(call.options, id=call.id, task=task.name, args=args or (), kwargs=kwargs or {})
+            request.update(retries=retries - 1, is_eager=True, called_directly=False)
+            # The tracer has skipped `on_retry`, the `task_retry` signal and the log record.
+            report = TraceInfo(states.RETRY, retry).handle_error_state
+            call_as_task(task, request, partial(report, task, request, eager=True, call_errbacks=False))
+        args, kwargs, more, options = call.args, call.kwargs, (), {**call.options, "retries": retries}
