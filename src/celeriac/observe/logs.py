@@ -24,6 +24,7 @@ from celeriac.compat.celery import current_task
 from celeriac.events import emit
 from celeriac.observe import task_lines
 from celeriac.observe.log_files import MultiprocessRotatingFileHandler
+from celeriac.observe.stdio import install_logged_streams
 from celeriac.plan import LogFile, Logs, Plan
 from celeriac.plan.tables.observing import LogFormat
 from celeriac.redaction import (
@@ -73,6 +74,7 @@ def set_up_logs(plan: Plan, level: int | str | None = None) -> None:
 
 def replace_celery_logging(app: Celery, plan: Plan) -> None:
     """Replace Celery's logging set-up in workers and beat if the plan has `[logs]`, and otherwise adjust it."""
+    install_logged_streams(app)
     if plan.logs is None:
         for signal in (signals.after_setup_logger, signals.after_setup_task_logger):
             signal.connect(_prevent_duplicate_console_lines, dispatch_uid=__name__)
