@@ -35,6 +35,11 @@ def running_job_of(pool: Any, pid: int) -> Any:
     )
 
 
+def child_of(pool: Any, pid: int) -> object:
+    """Return the process object of a billiard pool's child, or None."""
+    return pool._process_by_pid(pid)[0]
+
+
 def job_pipe_of(child: Any) -> int:
     """Return the descriptor from which a child of a billiard pool reads its jobs."""
     descriptor: int = child.inq._reader.fileno()

@@ -1,4 +1,8 @@
-"""Celery's prefork pool, with time limits that end a task's commands, and exclude the time to store its result."""
+"""Celery's prefork pool, with safer time limits and signals.
+
+Time limits end a task's commands, and exclude the time to store its result. SIGTERM to the worker's process group lets
+running tasks finish.
+"""
 
 from __future__ import annotations
 
@@ -8,16 +12,22 @@ import signal
 import socket
 import struct
 import sys
+import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from functools import partial
+from types import FrameType
 from typing import Any
 
+from billiard import context, get_start_method  # type: ignore[attr-defined]
 from billiard import pool as billiard_pool
+from billiard.einfo import ExceptionInfo
+from billiard.process import current_process
 from celery import signals
 from celery.concurrency import asynpool, prefork
 
-from celeriac.compat.prefork import JobTrackingPool, accepted_at, job_pipe_of, running_job_of
+from celeriac.compat.prefork import JobTrackingPool, accepted_at, child_of, job_pipe_of, running_job_of
+from celeriac.compat.tracebacks import release_frames
 from celeriac.executors.forking import (
     configure_fork_start_method,
     raise_soft_time_limit,
@@ -35,6 +45,9 @@ from celeriac.worker.request import Request
 #: The id of a child process with a failed background loop, and a description of the failure.
 _FAILURE = struct.Struct("=q200s")
 _CHECK_INTERVAL_S = 2.0
+#: How long a child waits for the worker to react to its own copy of a SIGTERM.
+_GROUP_SIGNAL_WAIT_S = 2.0
+_SIGNAL_POLL_S = 0.01
 
 
 class TimeLimitHandler(billiard_pool.TimeoutHandler):
@@ -67,8 +80,50 @@ def _ending_commands_of(job: Any) -> Iterator[None]:
             commands.end_in_background()
 
 
+class ForkProcess(context.ForkProcess):
+    """A child that can tell its parent's SIGTERM from any other. billiard derives the process's name from the class."""
+
+    def __init__(self, *args: Any, **options: Any) -> None:
+        super().__init__(*args, **options)
+        self._is_terminated = mmap.mmap(-1, 1)
+
+    def expect_termination(self) -> None:
+        """Make the child obey the next SIGTERM at once."""
+        self._is_terminated[0] = 1
+
+    def terminate(self) -> None:
+        self.expect_termination()
+        super().terminate()
+
+    @contextmanager
+    def surviving_group_signals(self) -> Iterator[None]:
+        """In the child, ignore a SIGTERM that is stopping the whole worker."""
+        exit_on_signal = signal.getsignal(signal.SIGTERM)
+
+        def on_sigterm(number: int, frame: FrameType | None) -> None:
+            # A process that a task has forked inherits this handler.
+            if callable(exit_on_signal) and not (SLOT.is_own_process and self._wait_for_worker_shutdown()):
+                exit_on_signal(number, frame)
+
+        if callable(exit_on_signal):
+            signal.signal(signal.SIGTERM, on_sigterm)
+        try:
+            yield
+        finally:
+            if signal.getsignal(signal.SIGTERM) is on_sigterm:
+                signal.signal(signal.SIGTERM, exit_on_signal)
+
+    def _wait_for_worker_shutdown(self) -> bool:
+        deadline = time.monotonic() + _GROUP_SIGNAL_WAIT_S
+        while not (self._is_terminated[0] or SLOT.is_worker_draining) and time.monotonic() < deadline:
+            time.sleep(_SIGNAL_POLL_S)
+        return SLOT.is_worker_draining and not self._is_terminated[0]
+
+
 class _BlockingChild(billiard_pool.Worker):
-    """A child process that raises a soft time limit inside a coroutine too."""
+    """A child process that raises a soft time limit inside a coroutine too, and frees what a failed task held."""
+
+    _failure: Any = None
 
     def on_loop_start(self, pid: int) -> None:
         signal.signal(signal.SIGUSR1, raise_soft_time_limit)
@@ -77,7 +132,22 @@ class _BlockingChild(billiard_pool.Worker):
         self.wait_for_job: Callable[[], Any] = partial(self._next_job, self.wait_for_job)
         super().on_loop_start(pid)
 
+    def workloop(self, *args: Any, **options: Any) -> Any:
+        process = current_process()
+        with process.surviving_group_signals() if isinstance(process, ForkProcess) else nullcontext():
+            return super().workloop(*args, **options)
+
+    def prepare_result(self, result: Any) -> Any:
+        match result:
+            case (1, ExceptionInfo() as exc_info, _):
+                self._failure = exc_info
+        return super().prepare_result(result)
+
     def _next_job(self, receive: Callable[[], Any]) -> Any:
+        if self._failure is not None:
+            release_frames(self._failure)
+            # It has been sent to the parent, but billiard keeps it until the next task ends.
+            self._failure.exception, self._failure = None, None
         if COMMANDS.has_ended_commands or DESCRIPTORS.is_spent:
             sys.exit(billiard_pool.EX_RECYCLE)
         MAIN_THREAD_TIMERS.get().run(partial(wait_until_readable, [job_pipe_of(self)]))
@@ -99,7 +169,14 @@ class BlockingPool(billiard_pool.Pool):
     TimeoutHandler = TimeLimitHandler
     Worker = _BlockingChild
 
+    def Process(self, *args: Any, **options: Any) -> Any:  # noqa: N802 - billiard's name
+        # A spawned child shares no memory with its parent.
+        return (ForkProcess if get_start_method() == "fork" else super().Process)(*args, **options)
+
     def terminate_job(self, pid: int, sig: int | None = None) -> None:
+        child = child_of(self, pid)
+        if isinstance(child, ForkProcess) and sig in (None, signal.SIGTERM):
+            child.expect_termination()
         with _ending_commands_of(None if sig == signal.SIGUSR1 else running_job_of(self, pid)):
             super().terminate_job(pid, sig)
 

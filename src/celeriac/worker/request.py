@@ -17,6 +17,7 @@ from msgspec.structs import replace
 
 from celeriac.compat import worker as compat
 from celeriac.compat.celery import BODY_FIELD
+from celeriac.compat.tracebacks import release_frames
 from celeriac.events import emit
 from celeriac.flow import get_flow_control
 from celeriac.message import TaskMessage, stubs
@@ -189,6 +190,8 @@ class Request(compat.Request):
             self._finish_if_acked_early()
         except Exception as failure:
             self._requeue_after_error(failure)
+        finally:
+            release_frames(exc_info)
 
     def on_timeout(self, soft: bool, timeout: float) -> None:
         """Handle an exceeded time limit of `timeout` seconds. At the hard limit, the pool process is killed."""
