@@ -39,13 +39,16 @@ _FROM_THE_PLAN = """
 | `task_queues` | one queue for each in the plan, and no other |
 | `task_default_queue` | `default` if the plan declares it, else the first queue, else `celery` |
 | `task_create_missing_queues` | `False` if the plan declares queues, because an undeclared queue has no consumer |
-| `task_routes` | your own routes, then the `queue` and `priority` of the policies |
 | `include` | your own modules, and the plan's `imports` |
 | `beat_schedule` | the plan's schedules; your own entry with the same name takes precedence |
 | `broker_transport_options` | on the embedded broker: the dead-letter queue, `letters.after`, queue size limits |
 | `worker_soft_shutdown_timeout` | the shortest `grace` of the pools, 60 s without pools; none after a warm shutdown |
 | `worker_consumer` | the consumer that dead-letters invalid messages |
 | `worker_send_task_events` | `True` if the plan has `[records]`, because task history is built from events |
+
+The `queue` and `priority` of the policies apply to a task that neither `task_routes` nor its own `queue` option routes.
+`celeriac check` warns of each value in the plan that the app overrides. If the app replaces `beat_schedule` or
+`include` after the plan was applied, `check` fails, and workers and `celeriac beat` refuse to start.
 
 The base class of tasks is `celeriac.Task`; a task with a base class of its own is given the same request, strategy
 and policy when the app is finalized.

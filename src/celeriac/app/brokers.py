@@ -12,6 +12,7 @@ from celery import Celery, signals
 
 from celeriac.app import choice as choices
 from celeriac.app.choice import BrokerSelection, new_broker_selection
+from celeriac.compat.configuration import is_set
 from celeriac.errors import AppError, redacted
 from celeriac.events import emit
 from celeriac.plan import Plan
@@ -110,7 +111,7 @@ def _select_and_lock_broker(
 def probe_broker_with_settings(plan: Plan, url: str, conf: Any = None) -> str | None:
     """Return why a broker is unreachable with the plan's settings and those set in an app's `conf`, or None."""
     names = () if conf is None else CONNECTION_SETTINGS
-    settings = {**plan.celery, **{name: conf[name] for name in names if conf.value_set_for(name)}}
+    settings = {**plan.celery, **{name: conf[name] for name in names if is_set(conf, name)}}
     settings[_OPTIONS] = {**plan.celery.get(_OPTIONS, {}), **(settings.get(_OPTIONS) or {})}
     return probe_broker(BrokerSettings(url, plan.folder, settings))
 

@@ -15,14 +15,19 @@ from kombu.connection import Connection as KombuConnection
 
 from celeriac.app.brokers import discard_fallback_broker_selection, select_reachable_broker_or_first_listed
 from celeriac.app.settings import (
+    broker_dependent_settings,
     broker_transport_options_from_plan,
-    build_kombu_queues,
 )
 from celeriac.compat.celery import (
-    ChangeNotifyingDict,
-    call_on_setting_change,
     clear_cached_pool_and_backend,
     has_used_broker,
+)
+from celeriac.compat.configuration import (
+    ChangeNotifyingDict,
+    call_on_setting_change,
+    is_set,
+    remove_assignment,
+    write_settings,
 )
 from celeriac.flow import FlowControl
 from celeriac.plan import Plan
@@ -38,15 +43,14 @@ _URLS = ("broker_url", "broker_read_url", "result_backend")
 _WATCHED = (*_URLS, *CONNECTION_SETTINGS)
 
 
-def broker_dependent_settings(plan: Plan) -> dict[str, Any]:
-    """Return the default settings that differ between the brokers of a plan."""
-    settings: dict[str, Any] = {
-        "broker_url": make_sqlite_url_absolute(plan.broker, plan.folder),
-        "result_backend": make_sqlite_url_absolute(plan.results, plan.folder),
-    }
-    if plan.queues:
-        settings["task_queues"] = build_kombu_queues(plan)
-    return settings
+def planned_transport_options(conf: Any, plan: Plan) -> dict[str, Any]:
+    """Return the transport options that a plan supplies to an app whose broker and transport are set."""
+    url = conf.broker_url or ""
+    resolved = to_kombu_url_and_transport(url)
+    # The app or its plan may name another transport for that broker, such as kombu's own.
+    is_ours = conf.broker_transport == resolved.transport if resolved else capabilities_of(url).is_ours
+    defaults = broker_transport_options_from_plan(plan) if is_ours else {}
+    return {**defaults, **plan.celery.get("broker_transport_options", {})}
 
 
 class BrokerSettingsDeriver:
@@ -62,7 +66,7 @@ class BrokerSettingsDeriver:
 
     def __init__(self, app: Any, declared: Plan) -> None:
         self._app, self._declared, self.plan = app, declared, declared
-        self._selects_broker = bool(declared.brokers) and not app.conf.value_set_for("broker_url")
+        self._selects_broker = bool(declared.brokers) and not is_set(app.conf, "broker_url")
         self._derived_transport: str | None = None
         self._derived_options: dict[str, Any] = {}
         self._applied: list[Any] | None = None
@@ -96,7 +100,7 @@ class BrokerSettingsDeriver:
         self._attach_plan(followed)
         register_celery_settings_source(followed, self._app, attrgetter("conf"))
         if conf.result_backend == before.results != followed.results:
-            conf.result_backend = make_sqlite_url_absolute(followed.results, followed.folder)
+            write_settings(conf, result_backend=make_sqlite_url_absolute(followed.results, followed.folder))
 
     def _snapshot_connection_settings(self) -> list[Any]:
         values = (self._app.conf.get(name) for name in _WATCHED)
@@ -118,13 +122,11 @@ class BrokerSettingsDeriver:
     def _remove_derived_transport_settings(self) -> None:
         conf = self._app.conf
         if self._derived_transport is not None and conf.broker_transport == self._derived_transport:
-            conf.pop("broker_transport", None)
+            remove_assignment(conf, "broker_transport")
         options = dict(conf.broker_transport_options or {})
-        conf.broker_transport_options = {
-            name: value
-            for name, value in options.items()
-            if (name, value) not in self._derived_options.items()
-        }
+        derived = self._derived_options.items()
+        own = {name: value for name, value in options.items() if (name, value) not in derived}
+        write_settings(conf, broker_transport_options=own)
 
     def _reselect_broker_after_fallback(self) -> None:
         """Select the broker again, because the changed settings may make a preferred broker reachable."""
@@ -135,34 +137,25 @@ class BrokerSettingsDeriver:
             self._select_broker()
             for name, value in broker_dependent_settings(self.plan).items():
                 if app.conf.get(name) == before[name]:
-                    app.conf[name] = value
+                    write_settings(app.conf, **{name: value})
             clear_cached_pool_and_backend(app)
 
     def _set_broker_transport_and_options(self) -> None:
         app, conf = self._app, self._app.conf
         if isinstance(conf.broker_url, list | tuple):
-            conf.broker_url = ";".join(conf.broker_url)
+            write_settings(conf, broker_url=";".join(conf.broker_url))
         resolved = to_kombu_url_and_transport(conf.broker_url or "")
         self._derived_transport = None
-        if resolved is not None and not conf.value_set_for("broker_transport"):
-            conf.broker_transport = self._derived_transport = resolved.transport
-        # The app or its plan may name another transport for that broker, such as kombu's own.
+        if resolved is not None and not is_set(conf, "broker_transport"):
+            self._derived_transport = resolved.transport
+            write_settings(conf, broker_transport=resolved.transport)
         uses_celeriac_transport = resolved is not None and conf.broker_transport == resolved.transport
         if uses_celeriac_transport and app.amqp.Connection is KombuConnection:
             app.amqp.Connection = Connection
-        uses_plan_options = (
-            uses_celeriac_transport if resolved else capabilities_of(conf.broker_url or "").is_ours
-        )
-        defaults = broker_transport_options_from_plan(self.plan) if uses_plan_options else {}
-        explicit_options = {
-            **self.plan.celery.get("broker_transport_options", {}),
-            **(conf.broker_transport_options or {}),
-        }
-        self._derived_options = {
-            name: value for name, value in defaults.items() if name not in explicit_options
-        }
+        planned, own = planned_transport_options(conf, self.plan), dict(conf.broker_transport_options or {})
+        self._derived_options = {name: value for name, value in planned.items() if name not in own}
         # The application may hold a reference to this dict.
         self._options.clear()
-        self._options.update(defaults | explicit_options)
-        conf.broker_transport_options = self._options
+        self._options.update(planned | own)
+        write_settings(conf, broker_transport_options=self._options)
         self._applied = self._snapshot_connection_settings()

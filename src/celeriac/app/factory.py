@@ -14,23 +14,31 @@ from celery import Celery, concurrency, signals
 from celery.app.amqp import AMQP as CeleryAMQP  # noqa: N811 - a class, not a constant
 from kombu.utils.imports import symbol_by_name
 
-from celeriac.app.connection_settings import BrokerSettingsDeriver, broker_dependent_settings
+from celeriac.app.connection_settings import BrokerSettingsDeriver
 from celeriac.app.settings import (
     CANCEL_ON_CONNECTION_LOSS,
     SOFT_SHUTDOWN,
     build_beat_schedule,
-    default_celery_settings,
+    own_schedule_names,
+    planned_settings,
 )
 from celeriac.backends import BACKENDS
 from celeriac.backends.results import extend_result_classes
 from celeriac.compat.celery import (
-    KNOWN_SETTINGS,
     clear_cached_pool_and_backend,
     copy_amqp_options_and_queues,
     default_and_current_apps,
-    replace_default,
     resolve_app_proxy,
 )
+from celeriac.compat.configuration import (
+    KNOWN_SETTINGS,
+    add_entries,
+    add_items,
+    is_set,
+    replace_default,
+    write_settings,
+)
+from celeriac.compat.sending import ROUTER_SETTING, use_plan_router
 from celeriac.deadletters import LetterPublisher
 from celeriac.errors import AppError, SecurityError
 from celeriac.events import emit
@@ -70,7 +78,6 @@ _TASKS = {
     Celery.task_cls: "celeriac.tasks.task:Task",
     "celery.contrib.django.task:DjangoTask": "celeriac.integrations.django.task:Task",
 }
-_CONSUMER = "celeriac.worker.consumer:Consumer"
 _CONTROL = "celeriac.worker.revoking:Control"
 _AMQP = "celeriac.publish.amqp:AMQP"
 
@@ -93,7 +100,7 @@ def create_app(plan: Plan | Path | str | None = None, **conf: Any) -> Celery:
     plan = _load_or_validate_plan(plan)
     _reject_unknown_celery_settings(conf, "create_app()")
     app = Celery(plan.name)
-    app.conf.update(conf)
+    write_settings(app.conf, **conf)
     # Celery reads this setting only from a configuration object.
     app.loader.override_backends = conf.get("override_backends", {})
     return install_celeriac_on_app(app, plan)
@@ -232,7 +239,7 @@ def install_celeriac_on_app(app: Celery, plan: Plan) -> Celery:
         )
     enable_message_encryption_and_signing(app, plan)
     _enable_payloads(app, plan)
-    app.conf[POLICIES_SETTING] = plan_with_only_policies(plan)
+    write_settings(app.conf, **{POLICIES_SETTING: plan_with_only_policies(plan)})
     # This applies to every process, because the recorder reads the messages that workers could not decompress.
     install_size_limited_decompressors()
     extend_result_classes(app)
@@ -253,7 +260,9 @@ def install_celeriac_on_app(app: Celery, plan: Plan) -> Celery:
     install_pause_watcher(app)
     install_sweeper(app)
     app.steps["consumer"].add("celeriac.executors.broker_settings:BrokerSettingsStep")
-    app.steps["worker"].add("celeriac.app.retention:JanitorStep")
+    app.steps["worker"].update(
+        ["celeriac.app.verification:VerificationStep", "celeriac.app.retention:JanitorStep"]
+    )
     app.steps["worker"].add("celeriac.executors.lost_leases:LeaseGuard")
     app.steps["worker"].add("celeriac.executors.draining:DrainingControl")
     app.steps["worker"].add("celeriac.executors.stopping:StopWatch")
@@ -313,13 +322,8 @@ def _apply_plan_settings_to_app(app: Celery, plan: Plan) -> None:
     connection_settings = BrokerSettingsDeriver(app, plan)
     declared, plan = plan, connection_settings.plan
     _warn_if_app_overrides_plan_urls(declared, plan)
-    settings: dict[str, Any] = {
-        **default_celery_settings(plan),
-        **broker_dependent_settings(plan),
-        "worker_consumer": _CONSUMER,
-        **plan.celery,
-    }
-    if not conf.value_set_for(SOFT_SHUTDOWN):
+    settings = planned_settings(plan)
+    if not is_set(conf, SOFT_SHUTDOWN):
         limit_shutdown_to_one_grace_period(app)
     if CANCEL_ON_CONNECTION_LOSS not in plan.celery:
         # A worker distinguishes this default from the same value set by the app.
@@ -327,12 +331,14 @@ def _apply_plan_settings_to_app(app: Celery, plan: Plan) -> None:
     _apply_settings_not_set_by_app(conf, settings, plan)
     if declared == Plan(folder=plan.folder) and plan.broker == declared.broker:
         emit("app", "app.no_plan", folder=plan.folder.absolute(), broker=conf.broker_url)
-    conf.include = [*conf.include, *(name for name in plan.imports if name not in conf.include)]
-    conf.task_routes = [
-        *_task_routes_as_list(conf.task_routes),
-        TaskPolicyRouter(plan_with_only_policies(plan)),
-    ]
-    conf.beat_schedule = {**build_beat_schedule(plan), **conf.beat_schedule}
+    add_items(conf, "include", plan.imports)
+    own = own_schedule_names(conf)
+    schedules = {name: entry for name, entry in build_beat_schedule(plan).items() if name not in own}
+    add_entries(conf, "beat_schedule", schedules)
+    # Programs may add their routers to this list.
+    replace_default(conf, "task_routes", [])
+    write_settings(conf, **{ROUTER_SETTING: TaskPolicyRouter(plan_with_only_policies(plan))})
+    use_plan_router(app.amqp)
     # Celery checks the loader before its global table of backends, so other apps in this process are not affected.
     app.loader.override_backends = {
         **BACKENDS,
@@ -346,15 +352,15 @@ def _apply_settings_not_set_by_app(conf: Any, settings: dict[str, Any], plan: Pl
     """Apply the settings that the app has not set, and resolve relative paths in the URLs that it has set."""
     if isinstance(conf.broker_url, list | tuple):
         # The addresses belong to one cluster. Other code expects them as one string, in kombu's format.
-        conf.broker_url = ";".join(conf.broker_url)
+        write_settings(conf, broker_url=";".join(conf.broker_url))
     for name, value in settings.items():
         is_same_file = (
             name in ("broker_url", "result_backend")
             and plan.source is not None
             and make_sqlite_url_absolute(str(conf[name] or ""), plan.folder) == value
         )
-        if is_same_file or not conf.value_set_for(name):
-            conf[name] = value
+        if is_same_file or not is_set(conf, name):
+            write_settings(conf, **{name: value})
 
 
 def _warn_if_app_overrides_plan_urls(declared: Plan, used: Plan) -> None:
@@ -370,13 +376,6 @@ def _warn_if_app_overrides_plan_urls(declared: Plan, used: Plan) -> None:
     for setting, url in unused.items():
         if url is not None and not url.endswith(("://", "://...")):
             emit("app", "app.overrules_plan", setting=setting, plan=str(declared.source))
-
-
-def _task_routes_as_list(configured: Any) -> list[Any]:
-    """Normalize the `task_routes` setting to a list."""
-    if not configured:
-        return []
-    return list(configured) if isinstance(configured, list | tuple) else [configured]
 
 
 def select_pool_and_consumer_classes(sender: Any, **_: Any) -> None:
@@ -409,7 +408,7 @@ def limit_shutdown_to_one_grace_period(app: Celery) -> None:
 def _disable_soft_shutdown_after_warm_shutdown(how: str, **_: Any) -> None:
     if how == "Warm":
         for app in list(_apps_with_soft_shutdown):
-            app.conf[SOFT_SHUTDOWN] = 0.0
+            write_settings(app.conf, worker_soft_shutdown_timeout=0.0)
 
 
 def enable_message_encryption_and_signing(app: Any, plan: Plan) -> None:

@@ -16,6 +16,7 @@ from celery.app.utils import find_app
 from celeriac.app.factory import adopt, create_app
 from celeriac.app.misrouting import check_tasks_owned_by_other_apps
 from celeriac.compat.celery import has_user_created_app, resolve_app_proxy
+from celeriac.compat.configuration import write_settings
 from celeriac.errors import AppError
 from celeriac.events import emit
 from celeriac.plan import PLAN_VARIABLE, Plan, find_plan, read_plan
@@ -69,10 +70,8 @@ def load_default_app() -> None:
 def configure_app_for_worker_pool(app: Celery, plan: Plan, pool: str) -> None:
     """Apply the pool's settings that have no `celery worker` option, and report misrouted tasks at startup."""
     if (order := plan.pools[pool].queue_order) is not None:
-        app.conf.broker_transport_options = {
-            **app.conf.broker_transport_options,
-            "queue_order_strategy": order,
-        }
+        options = {**app.conf.broker_transport_options, "queue_order_strategy": order}
+        write_settings(app.conf, broker_transport_options=options)
 
     def warn_of_other_apps_that_own_tasks(**_: Any) -> None:
         for problem in check_tasks_owned_by_other_apps(app, plan):

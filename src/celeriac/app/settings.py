@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from datetime import timedelta
 from typing import Any, NamedTuple
 
@@ -9,7 +10,7 @@ from celery.app.defaults import SETTING_KEYS
 from kombu.entity import Exchange, Queue
 
 from celeriac.plan import Plan, Schedule
-from celeriac.plan.brokers import capabilities_of
+from celeriac.plan.brokers import capabilities_of, make_sqlite_url_absolute
 from celeriac.plan.model import queues_receiving_prioritized_tasks, rabbitmq_queue_type
 from celeriac.schedule import PlannedSchedule
 
@@ -144,6 +145,27 @@ def default_celery_settings(plan: Plan) -> dict[str, Any]:
     return settings
 
 
+def broker_dependent_settings(plan: Plan) -> dict[str, Any]:
+    """Return the default settings that differ between the brokers of a plan."""
+    settings: dict[str, Any] = {
+        "broker_url": make_sqlite_url_absolute(plan.broker, plan.folder),
+        "result_backend": make_sqlite_url_absolute(plan.results, plan.folder),
+    }
+    if plan.queues:
+        settings["task_queues"] = build_kombu_queues(plan)
+    return settings
+
+
+def planned_settings(plan: Plan) -> dict[str, Any]:
+    """Return the settings that a plan gives to an app that does not set them itself."""
+    return {
+        **default_celery_settings(plan),
+        **broker_dependent_settings(plan),
+        "worker_consumer": "celeriac.worker.consumer:Consumer",
+        **plan.celery,
+    }
+
+
 def _shortest_pool_grace_period_s(plan: Plan) -> float:
     # The app does not know which pool its worker belongs to, so use a grace period that fits every pool.
     graces = [pool.grace for pool in plan.pools.values()]
@@ -180,6 +202,15 @@ def build_kombu_queues(plan: Plan) -> list[Queue]:
 def build_beat_schedule(plan: Plan) -> dict[str, dict[str, Any]]:
     """Convert the plan's schedules to Celery's `beat_schedule` format."""
     return {name: _to_beat_schedule_entry(entry) for name, entry in plan.schedules.items()}
+
+
+def own_schedule_names(conf: Any) -> set[str]:
+    """Return the names of the entries in an app's `beat_schedule` that do not come from a plan."""
+    return {
+        name
+        for name, entry in (conf.beat_schedule or {}).items()
+        if not (isinstance(entry, Mapping) and isinstance(entry.get("schedule"), PlannedSchedule))
+    }
 
 
 def _to_beat_schedule_entry(entry: Schedule) -> dict[str, Any]:

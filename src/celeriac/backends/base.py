@@ -19,6 +19,7 @@ from celeriac.backends.buffer import BUFFER, PendingResultWrite, write_batch
 from celeriac.backends.observers import OutcomeObservers
 from celeriac.backends.order import ResultWriteDecision, TaskAttempt, attempt_of_request
 from celeriac.compat.backends import Backend, compress_result
+from celeriac.compat.configuration import is_set
 from celeriac.compat.python import cached_property
 from celeriac.errors import ResultsUnavailable
 from celeriac.events import emit
@@ -86,9 +87,9 @@ class ResultBackend(Backend):
     def apply_retry_defaults(self) -> None:
         """Apply Celeriac's retry and expiry defaults. Subclasses call this from their constructor."""
         conf = self.app.conf
-        if not conf.value_set_for("result_backend_always_retry"):
+        if not is_set(conf, "result_backend_always_retry"):
             self.always_retry = True
-        if not conf.value_set_for("result_backend_max_retries"):
+        if not is_set(conf, "result_backend_max_retries"):
             self.max_retries = 10
         configured = _to_seconds(conf.get("result_expires"))
         # Celery's Redis backend truncates to whole seconds, which turns half a second into no expiry.
@@ -205,7 +206,7 @@ class ResultBackend(Backend):
     @cached_property
     def _has_retry_limit(self) -> bool:
         """Whether the app limits retries. It is cached because settings are slow to read."""
-        return not self.always_retry or bool(self.app.conf.value_set_for("result_backend_max_retries"))
+        return not self.always_retry or is_set(self.app.conf, "result_backend_max_retries")
 
     @cached_property
     def _task_registry(self) -> Any:

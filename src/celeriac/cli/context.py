@@ -509,7 +509,9 @@ def default_plan_for_app(app_path: str, folder: Path) -> Plan:
 def _queues_used_by_app(app: Celery) -> Iterator[str]:
     """Yield the queues that the app sends to: those it declares, and those that its routes and tasks name."""
     yield from app.amqp.queues
-    routes = [router for router in app.conf.task_routes or () if isinstance(router, dict)]
+    configured = app.conf.task_routes
+    routers = configured if isinstance(configured, list | tuple) else [configured]
+    routes = [router for router in routers if isinstance(router, dict)]
     declared = [
         route.get("queue") if isinstance(route, dict) else route
         for options in routes

@@ -98,6 +98,7 @@ def beat_command(project: Project) -> None:
     from celery import platforms, signals
     from celery.apps.beat import Beat
 
+    from celeriac.app.verification import require_plan_in_effect
     from celeriac.cli.worker import use_compact_log_format
     from celeriac.schedule.scheduler import (
         is_celeriac_scheduler,
@@ -112,13 +113,18 @@ def beat_command(project: Project) -> None:
     use_compact_log_format(app)
 
     scheduler = scheduler_class(app)
-    if not is_celeriac_scheduler(scheduler):
-        remove_schedules_unsupported_by_scheduler(app, scheduler)
 
     def notify_supervisor_ready(**_: Any) -> None:
         notify_ready()
 
     class GracefullyStoppingBeat(Beat):
+        def init_loader(self) -> None:
+            super().init_loader()
+            # The task modules have now had their chance to change the settings.
+            require_plan_in_effect(app)
+            if not is_celeriac_scheduler(scheduler):
+                remove_schedules_unsupported_by_scheduler(app, scheduler)
+
         def install_sync_handler(self, service: Any) -> None:
             # Celery's handler could exit after publishing a task and before recording it. Let the loop finish instead.
             stop_service = make_stop_signal_handler(service.stop)

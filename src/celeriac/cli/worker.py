@@ -189,12 +189,14 @@ def report_missing_tasks(app: Any, plan: Plan, pool: str) -> None:
 
 def use_compact_log_format(app: Celery) -> None:
     """Use a compact log format, unless the app sets its own."""
+    from celeriac.compat.configuration import is_set, write_settings
+
     for setting, log_format in (
         ("worker_log_format", _LOG_FORMAT),
         ("worker_task_log_format", _TASK_LOG_FORMAT),
     ):
-        if not app.conf.value_set_for(setting):
-            app.conf[setting] = log_format
+        if not is_set(app.conf, setting):
+            write_settings(app.conf, **{setting: log_format})
 
 
 def warn_if_root() -> None:
@@ -282,6 +284,7 @@ def install_lifecycle_handlers(app: Celery) -> list[Any]:
 
     from celery import signals
 
+    from celeriac.compat.configuration import write_settings
     from celeriac.supervise.parent_link import notify_ready
 
     workers: list[Any] = []
@@ -294,7 +297,7 @@ def install_lifecycle_handlers(app: Celery) -> list[Any]:
 
     def start_logging_tasks_on_shutdown(**_: Any) -> None:
         # The grace period has started, so a later SIGQUIT must cancel tasks without waiting again.
-        app.conf.worker_soft_shutdown_timeout = 0
+        write_settings(app.conf, worker_soft_shutdown_timeout=0)
         # `Thread.start` blocks until the thread runs, which gevent forbids in a signal handler.
         start_new_thread(log_running_tasks_until_exit, ())
 

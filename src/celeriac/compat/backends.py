@@ -19,8 +19,8 @@ from celery.utils.time import get_exponential_backoff_interval
 from kombu import compression
 
 from celeriac.compat import json, tracer
+from celeriac.compat.configuration import FastSettingReader
 from celeriac.compat.python import cached_property
-from celeriac.compat.sending import FastSettingReader
 from celeriac.compat.source_digests import is_fast_path_enabled
 
 #: The prefix of a compressed result. It is followed by the compression format and a NUL byte.

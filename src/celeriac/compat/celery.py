@@ -6,7 +6,7 @@ import inspect
 import sys
 import threading
 import weakref
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from functools import lru_cache
 from types import FrameType
 from typing import Any
@@ -14,7 +14,6 @@ from typing import Any
 from celery import Celery, _state
 from celery import canvas as stock
 from celery.app import base
-from celery.app.defaults import _OLD_SETTING_KEYS, SETTING_KEYS
 from celery.canvas import _chain, _chord
 from celery.schedules import crontab
 from kombu.utils.objects import cached_property
@@ -29,23 +28,6 @@ CHAIN, CHORD = _chain, _chord
 BODY_FIELD = "__doc__"
 #: A body, its content type and its content encoding.
 EncodedBody = tuple[Any, str | None, str | None]
-
-#: Every setting that Celery reads, including those that are missing from its own list.
-KNOWN_SETTINGS: frozenset[str] = frozenset(SETTING_KEYS) | {
-    "CELERY_DB_REUSE_MAX",
-    "cassandra_secure_bundle_path",
-    "dynamodb_endpoint_url",
-    "firestore_project",
-    "gcs_threadpool_maxsize",
-    "override_backends",
-    "redis_backend_credential_provider",
-    "redis_backend_health_check_interval",
-    "redis_client_name",
-    "result_backend_thread_safe",
-}
-
-#: The uppercase setting names from before Celery 4, which it still reads.
-OLD_SETTINGS: frozenset[str] = frozenset(_OLD_SETTING_KEYS)
 
 
 def default_and_current_apps() -> tuple[Celery | None, Celery | None]:
@@ -190,44 +172,6 @@ def import_path_of(implementation: object) -> str:
         return implementation
     named: Any = implementation if hasattr(implementation, "__qualname__") else type(implementation)
     return f"{named.__module__}:{named.__qualname__}"
-
-
-class ChangeNotifyingDict(dict[str, Any]):
-    """A dict that calls a function after items are set. Its copies and pickles are plain dicts."""
-
-    def __init__(self, items: Any = (), on_change: Callable[[], None] = lambda: None) -> None:
-        super().__init__(items)
-        self._on_change = on_change
-
-    def __setitem__(self, key: str, value: Any) -> None:
-        super().__setitem__(key, value)
-        self._on_change()
-
-    def update(self, *args: Any, **kwargs: Any) -> None:
-        super().update(*args, **kwargs)
-        self._on_change()
-
-    def setdefault(self, key: str, default: Any = None) -> Any:
-        if key not in self:
-            self[key] = default
-        return self[key]
-
-    def __reduce__(self) -> tuple[type[dict[str, Any]], tuple[Mapping[str, Any]]]:
-        return dict, (dict(self),)
-
-
-def replace_default(conf: Any, name: str, value: object) -> None:
-    """Replace Celery's default of a setting for one app, so that `value_set_for` still reports only the app's own."""
-    conf.maps[-1][name] = value
-
-
-def call_on_setting_change(conf: Any, on_change: Callable[[], None]) -> None:
-    """Call a function after each assignment to the settings of a configured app.
-
-    Celery's own observers see only `conf.update()`.
-    """
-    # An assignment to `conf.changes` would create a setting of that name.
-    conf.maps[0] = vars(conf)["changes"] = ChangeNotifyingDict(conf.changes, on_change)
 
 
 #: The Celery function that acquires a producer and sends a group's tasks in sequence.

@@ -20,6 +20,7 @@ from kombu.entity import Queue
 from kombu.exceptions import LimitExceeded
 
 from celeriac.compat.celery import TASK_STACKS
+from celeriac.compat.configuration import FastSettingReader
 from celeriac.compat.python import cached_property
 from celeriac.compat.reprs import DEFAULT_LEVELS, wrap_message_factory_with_fast_reprs
 from celeriac.compat.source_digests import is_fast_path_enabled
@@ -38,8 +39,35 @@ _IS_PUBLISHING_CALLBACKS: ContextVar[bool] = getattr(
 follows_from_a_task: Callable[[], bool] = _IS_PUBLISHING_CALLBACKS.get
 
 
+#: The setting that holds the plan's router. It is not in `task_routes`, which belongs to the application.
+ROUTER_SETTING = "celeriac_router"
+
+
+def _append_plan_router(amqp: Any) -> None:
+    if (router := amqp.app.conf.get(ROUTER_SETTING)) is not None and router not in amqp._rtable:
+        amqp._rtable = [*amqp._rtable, router]
+
+
+def use_plan_router(amqp: Any) -> None:
+    """Make an app's `amqp` read its routes again when it next needs them, and end them with the plan's router."""
+
+    def flush_routes() -> None:
+        type(amqp).flush_routes(amqp)
+        _append_plan_router(amqp)
+
+    if not isinstance(amqp, AMQP):
+        amqp.flush_routes = flush_routes  # The application has its own class.
+    amqp._rtable = None
+    vars(amqp).pop("router", None)
+
+
 class AMQP(stock_amqp.AMQP):
     """Celery's `AMQP` class, with public access to its private members."""
+
+    def flush_routes(self) -> None:
+        """Read `task_routes` again. The plan's router comes after them."""
+        super().flush_routes()
+        _append_plan_router(self)
 
     @property
     def existing_producer_pool(self) -> Any:
@@ -68,37 +96,6 @@ class AMQP(stock_amqp.AMQP):
         return wrap_message_factory_with_fast_reprs(
             create, FastSettingReader(self.app, "task_repr_maxlevels")
         )
-
-
-class FastSettingReader:
-    """A fast reader for the current value of one Celery setting.
-
-    Celery's own lookup takes several microseconds, because it tries each alias in each mapping and raises an
-    exception for every miss. That makes sending a group take 10% longer.
-    """
-
-    def __init__(self, app: Any, name: str) -> None:
-        self._app = app
-        self._name = name
-        self._conf: Any = None
-        self._key = name
-        self._other_keys: list[str] = []
-
-    def __call__(self) -> Any:
-        conf = self._app.conf
-        if conf is not self._conf:
-            getattr(conf, self._name)  # Celery loads the configuration on first access
-            self._key, *self._other_keys = conf._to_keys(self._name)
-            self._conf = conf
-        key, other_keys = self._key, self._other_keys
-        for mapping in conf.maps:
-            if key in mapping:
-                return mapping[key]
-            if other_keys:  # Only an app with a namespace has any.
-                for other in other_keys:
-                    if other in mapping:
-                        return mapping[other]
-        return getattr(conf, self._name)
 
 
 #: The options that the fast path supports.

@@ -18,6 +18,7 @@ from celery.worker.control import Panel
 from kombu.utils.imports import symbol_by_name
 
 from celeriac.compat.celery import import_path_of, signal_receivers
+from celeriac.compat.configuration import is_set
 from celeriac.events import emit
 from celeriac.plan import Plan, Pool
 from celeriac.plan.brokers import connection_capabilities
@@ -70,7 +71,7 @@ def choose_executor(plan: Plan, pool: str, load_app: Callable[[], Celery]) -> Ex
         source = "the plan" if declared.executor else f'the profile "{declared.profile}"'
         return ExecutorChoice(named, f"{source} specifies it")
     app: Any = load_app()
-    if app.conf.value_set_for("worker_pool"):
+    if is_set(app.conf, "worker_pool"):
         return ExecutorChoice(
             _executor_name_of_pool_class(app.conf.worker_pool), "the worker_pool setting specifies it"
         )

@@ -20,6 +20,7 @@ from celery import bootsteps
 from celery.concurrency import prefork
 from celery.worker import state
 
+from celeriac.compat.configuration import is_set
 from celeriac.compat.worker import snapshot_request_set
 from celeriac.events import emit
 from celeriac.executors.executor_choice import executor_of_pool_class
@@ -105,7 +106,7 @@ class LeaseGuard(bootsteps.StartStopStep):
         self._has_processes = isinstance(pool, prefork.TaskPool)
         self._consuming_pool = pool if isinstance(pool, ConsumingPool) else None
         self._default_action = None
-        if app.conf.value_set_for(CANCEL_ON_CONNECTION_LOSS):
+        if is_set(app.conf, CANCEL_ON_CONNECTION_LOSS):
             self._default_action = "stop" if app.conf[CANCEL_ON_CONNECTION_LOSS] else "continue"
         self._permits.start()
         self._loop.start()

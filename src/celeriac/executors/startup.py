@@ -14,6 +14,7 @@ from celery import signals
 from celery.apps.worker import install_worker_term_handler
 from celery.concurrency import get_implementation
 
+from celeriac.compat.configuration import write_settings
 from celeriac.compat.worker import make_shutdown_signal_lock_reentrant
 from celeriac.events import emit
 from celeriac.executors.executor_choice import executor_of_pool_class
@@ -66,7 +67,8 @@ def _install_warm_then_cold_sigterm_handler(worker: Any) -> None:
     conf = worker.app.conf
 
     def start_cold_shutdown_timer(_worker: object) -> None:
-        timeout_s, conf.worker_soft_shutdown_timeout = conf.worker_soft_shutdown_timeout, 0
+        timeout_s = conf.worker_soft_shutdown_timeout
+        write_settings(conf, worker_soft_shutdown_timeout=0)
         # A second SIGTERM finds a timeout of 0 and cancels the tasks, as it does in Celery.
         send_sigquit_after(timeout_s)
 

@@ -91,9 +91,7 @@ def _tasks_and_scheduled_limits(
     # A router function can choose the queue by a call's arguments.
     routes = app.conf.task_routes
     has_router_function = any(
-        not (
-            route is None or isinstance(route, Mapping | list | tuple) or hasattr(route, "route_from_policy")
-        )
+        not (route is None or isinstance(route, Mapping | list | tuple))
         for route in (routes if isinstance(routes, list | tuple) else [routes])
     )
     tasks = [

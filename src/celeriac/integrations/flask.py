@@ -15,6 +15,7 @@ import click
 from celery import Celery
 
 from celeriac.app import adopt
+from celeriac.compat.configuration import write_settings
 from celeriac.control.acting import Actor
 from celeriac.errors import IntegrationError
 from celeriac.integrations.project import (
@@ -93,7 +94,7 @@ class Celeriac:
         if celery.task_cls == Celery.task_cls:
             celery.task_cls = _TASK
         celery.flask_app = app
-        celery.conf.update(config.get("CELERY") or {})
+        write_settings(celery.conf, **dict(config.get("CELERY") or {}))
         adopt(celery, plan)
         celery.set_default()
         app.extensions["celery"] = celery

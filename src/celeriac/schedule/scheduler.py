@@ -15,6 +15,7 @@ from typing import Any
 from celery.beat import ScheduleEntry
 from celery.utils.imports import load_extension_class_names, symbol_by_name
 
+from celeriac.compat.configuration import write_settings
 from celeriac.coordination import Coordination, LeaseTerm, open_coordination
 from celeriac.errors import CeleriacError, CoordinationError
 from celeriac.events import emit
@@ -148,7 +149,7 @@ def remove_schedules_unsupported_by_scheduler(app: Any, scheduler: str) -> None:
             supported[name] = entry
         else:
             emit("schedule", "schedule.left_out", schedule=name, scheduler=scheduler, key=key)
-    app.conf.beat_schedule = supported
+    write_settings(app.conf, beat_schedule=supported)
 
 
 def is_celeriac_scheduler(scheduler: str) -> bool:

@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 from kombu.compression import compress, decompress
 from kombu.serialization import dumps, loads, prepare_accept_content
 
+from celeriac.compat.configuration import write_settings
 from celeriac.compat.python import cached_property
 from celeriac.errors import MessageRefused, SecurityError
 from celeriac.message import TaskMessage, wire
@@ -310,7 +311,7 @@ def install_message_guard(app: Any, plan: Plan, policy_of: Callable[[str], Polic
     """Enable encryption and signing if the plan uses them. `policy_of` returns the policy for a task name."""
     if uses_message_security(plan):
         setattr(app, _GUARD, MessageGuard(plan.security, policy_of, lambda: app.conf.accept_content))
-        app.conf[_SETTING] = True
+        write_settings(app.conf, **{_SETTING: True})
 
 
 def message_guard_of(app: Any) -> MessageGuard | None:

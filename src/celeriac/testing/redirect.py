@@ -13,6 +13,7 @@ from msgspec.structs import replace
 
 from celeriac.app.settings import broker_transport_options_from_plan
 from celeriac.compat.celery import default_and_current_apps, disconnect_app, set_default_and_current_apps
+from celeriac.compat.configuration import write_settings
 from celeriac.deadletters import LetterPublisher
 from celeriac.flow import FlowControl
 from celeriac.payloads import install_payload_store
@@ -69,7 +70,7 @@ def redirect_app_to_temporary_stores(app: Celery, folder: Path, broker: str | No
     saved_apps = default_and_current_apps()
     sink = LetterPublisher(app, plan.letters.queue)
     os.environ.update(environ)
-    app.conf.update(settings)
+    write_settings(app.conf, **settings)
     attach_runtime(app, replaced(before, plan=plan, sink=sink, gate=FlowControl(plan, app=app)))
     install_payload_store(app, plan)
     app.set_current()
@@ -84,7 +85,7 @@ def redirect_app_to_temporary_stores(app: Celery, folder: Path, broker: str | No
                 del os.environ[name]
             else:
                 os.environ[name] = value
-        app.conf.update(saved_settings)
+        write_settings(app.conf, **saved_settings)
         attach_runtime(app, before)
         install_payload_store(app, before.plan)
         set_default_and_current_apps(*saved_apps)

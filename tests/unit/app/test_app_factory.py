@@ -174,7 +174,7 @@ def test_adopt_rejects_anything_but_a_celery_app():
 def test_an_app_is_adopted_once():
     app = adopted()
     assert celeriac.adopt(app) is app
-    assert len(app.conf.task_routes) == 1
+    assert len(app.amqp.routes) == 1
     with pytest.raises(AppError) as refused:
         adopted(app)
     assert refused.value.code == "APP-007"

@@ -10,11 +10,11 @@ from celery.schedules import crontab
 from celeriac.compat.celery import (
     CHAIN,
     CHORD,
-    OLD_SETTINGS,
     default_and_current_apps,
     original_crontab_fields,
     set_default_and_current_apps,
 )
+from celeriac.compat.configuration import OLD_SETTINGS
 
 
 def test_current_apps_can_be_saved_and_restored():

@@ -12,7 +12,8 @@ from celery.exceptions import QueueNotFound
 from kombu import Queue
 
 from celeriac import Plan, Policy, create_app
-from celeriac.compat.sending import FastSettingReader, FastTaskSender
+from celeriac.compat.configuration import FastSettingReader
+from celeriac.compat.sending import FastTaskSender
 from celeriac.plan import Queue as PlannedQueue
 
 needs_the_short_way = pytest.mark.skipif(
@@ -134,7 +135,7 @@ def test_a_setting_is_read_under_each_of_its_names() -> None:
     source.MY_TASK_ALWAYS_EAGER = True  # type: ignore[attr-defined]
     assert read() is app.conf.task_always_eager is True
     app.conf.task_always_eager = False
-    assert read() is False
+    assert read() is app.conf.task_always_eager
     app.config_from_object({"task_always_eager": True})
     assert read() is app.conf.task_always_eager
 

@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from celeriac.app.factory import install_celeriac_on_app
 from celeriac.app.settings import broker_transport_options_from_plan
 from celeriac.backends.chords import ChordBackend
+from celeriac.compat.configuration import write_settings
 from celeriac.plan import Plan
 from celeriac.plan.brokers import make_sqlite_url_absolute, scheme_of
 from celeriac.runtime import runtime_of
@@ -67,6 +68,6 @@ def _create_app_pinned_to_broker(plan: Plan, settings: dict[str, Any]) -> Celery
     url = make_sqlite_url_absolute(plan.broker, plan.folder)
     app = Celery(plan.name, set_as_current=False, fixups=[])
     # CELERY_BROKER_URL overrides `broker_url`, but not the read and write URLs.
-    app.conf.update(settings, broker_read_url=url, broker_write_url=url)
+    write_settings(app.conf, **settings, broker_read_url=url, broker_write_url=url)
     # The plan is not validated again, because it may have URLs of the app's that a plan file could not have.
     return install_celeriac_on_app(app, plan)

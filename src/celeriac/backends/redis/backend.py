@@ -28,6 +28,7 @@ from celeriac.backends.redis.store import (
     write_script_arguments,
 )
 from celeriac.compat import redis_results
+from celeriac.compat.configuration import is_set
 from celeriac.compat.python import cached_property
 from celeriac.errors import ResultsUnavailable, redacted
 from celeriac.events import emit
@@ -82,7 +83,7 @@ class RedisBackend(JointWriteMixin, ChordBackend, redis_results.RedisBackend):
             ("redis_socket_timeout", "socket_timeout"),
             ("redis_socket_connect_timeout", "socket_connect_timeout"),
         ):
-            if not self.app.conf.value_set_for(setting) and parameter in self.connparams:
+            if not is_set(self.app.conf, setting) and parameter in self.connparams:
                 self.connparams[parameter] = _TIMEOUT_S
         if self._cluster:
             for name in ("task_keyprefix", "group_keyprefix", "chord_keyprefix"):

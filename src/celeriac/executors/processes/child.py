@@ -16,6 +16,7 @@ from celery.worker import state as celery_state
 from kombu.asynchronous import Hub, set_event_loop
 from kombu.connection import Connection
 
+from celeriac.compat.configuration import write_settings
 from celeriac.executors.processes import dispatched
 from celeriac.executors.processes.commands import SlotCommandServer
 from celeriac.executors.processes.due_tasks import SlotTimer
@@ -91,7 +92,7 @@ class SlotProcessController:
         """Run until stopped, and return the process's exit code."""
         self._memory[Field.INITIALIZED] = 1
         # The parent applies this setting, and Celery would warn here that the transport does not support it.
-        self.app.conf.worker_disable_prefetch = False
+        write_settings(self.app.conf, worker_disable_prefetch=False)
         self._build_consumer()
         DESCRIPTORS.fill()
         threading.Thread(target=self._commands.serve, name="celeriac-slot-answers", daemon=True).start()

@@ -143,10 +143,11 @@ def import_app_and_take_snapshot(request: SnapshotRequest, connected: list[str])
     conf = app.conf
     from celery.app.defaults import SETTING_KEYS  # noqa: PLC0415 - the project must import Celery first
 
+    from celeriac.compat.configuration import is_set  # noqa: PLC0415
     from celeriac.plan.app_urls import AppUrls  # noqa: PLC0415
 
     names = sorted(SETTING_KEYS - {"deprecated_settings"})
-    explicit_settings = [name for name in names if conf.value_set_for(name)]
+    explicit_settings = [name for name in names if is_set(conf, name)]
     # `as_uri` only formats the URL. It does not connect.
     with app.connection_for_write() as connection:
         broker = connection.as_uri(include_password=True)
@@ -281,11 +282,11 @@ def _snapshot_queue_declaration(queue: Any) -> dict[str, Any]:
 
 def _find_settings_unknown_to_celery(app: Any) -> Iterator[str]:
     """Yield the settings of the project that Celery does not know."""
-    from celeriac.compat.celery import KNOWN_SETTINGS, OLD_SETTINGS  # noqa: PLC0415
+    from celeriac.compat.configuration import KNOWN_SETTINGS, OLD_SETTINGS, own_layers  # noqa: PLC0415
 
     conf = app.conf
     prefix = (conf.prefix or "").upper()
-    for layer in conf.maps[:-1]:
+    for layer in own_layers(conf):
         for key in _keys_of_config_layer(layer):
             name = str(key)
             if prefix and name.upper().startswith(prefix):

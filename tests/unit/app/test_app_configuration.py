@@ -1,0 +1,203 @@
+"""A plan takes effect however the app is configured. `make test-full` runs this on every supported Celery."""
+
+from __future__ import annotations
+
+import ast
+import pickle
+from pathlib import Path
+from types import MappingProxyType, SimpleNamespace
+
+import pytest
+from celery import Celery
+from celery.app.amqp import AMQP
+from celery.app.defaults import _TO_OLD_KEY, SETTING_KEYS
+
+import celeriac
+from celeriac.app.verification import find_lost_settings, find_overridden_settings
+from celeriac.compat.configuration import FastSettingReader, is_set, write_settings
+from celeriac.errors import AppError
+from celeriac.plan import read_plan
+
+PLAN = """
+[celeriac]
+broker = "redis://localhost:1/0"
+imports = ["json"]
+[queues.default]
+[queues.mail]
+[queues.reports]
+[pools.all]
+queues = ["default", "mail", "reports"]
+[tasks."shop.report"]
+queue = "reports"
+[schedules.planned]
+task = "shop.report"
+every = "1m"
+[celery]
+worker_max_tasks_per_child = 7
+"""
+OWN_SCHEDULE = {"task": "shop.mail", "schedule": 5}
+STYLES = ["assigned", "object", "namespace", "assigned_in_namespace", "old_names", "old_assigned"]
+
+
+def spelled(style, name):
+    if "namespace" in style:
+        return f"CELERY_{name.upper()}"
+    return _TO_OLD_KEY[name] if style.startswith("old") else name
+
+
+def configured(style, amqp=None, **settings):
+    app = Celery("shop", set_as_current=False, amqp=amqp, fixups=[])
+    settings = {"task_ignore_result": True, "task_always_eager": False, **settings}
+    values = {spelled(style, name): value for name, value in settings.items()}
+    source = {} if "assigned" in style else values
+    if style not in ("assigned", "old_assigned"):
+        app.config_from_object(
+            SimpleNamespace(**source), namespace="CELERY" if "namespace" in style else None
+        )
+    if "assigned" in style:
+        app.conf.update(values)
+    return app
+
+
+def queue_of(app, name):
+    return app.amqp.router.route({}, name)["queue"].name
+
+
+@pytest.fixture
+def plan(tmp_path):
+    (tmp_path / "celeriac.toml").write_text(PLAN)
+    return read_plan(tmp_path / "celeriac.toml")
+
+
+@pytest.mark.parametrize("style", STYLES)
+def test_plan_adds_to_the_settings_of_the_app(plan, style):
+    routes, schedule = {}, {}
+    app = configured(
+        style,
+        task_routes=routes,
+        beat_schedule=schedule,
+        include=("string",),
+        task_acks_late=False,
+        broker_transport_options={"visibility_timeout": 5},
+    )
+    conf = celeriac.adopt(app, plan).conf
+    # Plugins register themselves like this, through the app or through Django's settings.
+    conf.task_routes.update({"shop.mail": {"queue": "mail"}})
+    schedule["own"] = OWN_SCHEDULE
+    assert conf.task_routes is routes
+    assert (queue_of(app, "shop.mail"), queue_of(app, "shop.report")) == ("mail", "reports")
+    assert set(conf.beat_schedule) == {"own", "planned"}
+    assert conf.include == ("string", "json")
+    assert conf.broker_transport_options.keys() >= {"visibility_timeout", "letters_queue"}
+    assert (conf.task_acks_late, conf.worker_max_tasks_per_child) == (False, 7)
+    assert find_lost_settings(app) == find_overridden_settings(app) == []
+
+
+@pytest.mark.parametrize("style", STYLES)
+def test_every_setting_can_be_written_and_read(style):
+    names = sorted(SETTING_KEYS - {"deprecated_settings"})
+    app = configured(style, **dict.fromkeys(names, "own"))
+    assert [name for name in names if not is_set(app.conf, name)] == []
+    write_settings(app.conf, **{name: name for name in names})
+    assert [app.conf[name] for name in names] == names
+    assert [FastSettingReader(app, name)() for name in names] == names
+
+
+@pytest.mark.parametrize("style", STYLES)
+def test_defaults_do_not_hide_later_assignments(plan, style):
+    app = celeriac.adopt(configured(style), plan)
+    assert app.conf.task_acks_late and not is_set(app.conf, "task_track_started")
+    for name, value in (spelled(style, "task_acks_late"), False), ("worker_prefetch_multiplier", 9):
+        app.conf[name] = value
+    assert (app.conf.task_acks_late, app.conf.worker_prefetch_multiplier) == (False, 9)
+
+
+def test_fast_reader_agrees_with_celery_about_a_hidden_assignment():
+    app = configured("namespace", task_default_queue="namespaced")
+    app.conf.finalize().task_default_queue = "assigned"
+    assert FastSettingReader(app, "task_default_queue")() == app.conf.task_default_queue
+
+
+class OwnAMQP(AMQP):
+    pass
+
+
+@pytest.mark.parametrize("amqp", [None, OwnAMQP])
+def test_routes_of_the_plan_survive_new_task_routes(plan, amqp):
+    app = celeriac.adopt(configured("object", amqp), plan)
+    assert queue_of(app, "shop.report") == "reports"
+    app.conf.update(task_routes={"shop.mail": "mail"})
+    assert (queue_of(app, "shop.mail"), queue_of(app, "shop.report")) == ("mail", "reports")
+
+
+def test_unpickled_app_has_the_routes_of_the_plan(plan):
+    app = celeriac.create_app(plan)
+    assert queue_of(pickle.loads(pickle.dumps(app)), "shop.report") == "reports"
+
+
+def test_read_only_schedule_is_copied(plan):
+    app = celeriac.adopt(configured("namespace", beat_schedule=MappingProxyType({"own": OWN_SCHEDULE})), plan)
+    assert set(app.conf.beat_schedule) == {"own", "planned"}
+
+
+@pytest.mark.parametrize(
+    ("setting", "value", "lost"), [("beat_schedule", {}, "planned"), ("include", [], "json")]
+)
+def test_worker_refuses_an_app_that_replaced_a_setting(plan, setting, value, lost):
+    app = celeriac.adopt(configured("object"), plan)
+    app.conf[setting] = value
+    with pytest.raises(AppError, match=f"APP-155 the {setting} .* {lost}"):
+        app.WorkController(pool="solo")
+
+
+def test_failure_while_applying_the_plan_is_noticed(plan, monkeypatch):
+    app = celeriac.adopt(configured("namespace"), plan)
+    monkeypatch.setattr("celeriac.app.factory.planned_settings", lambda _: 1 / 0)
+    app.config_from_object({})
+    assert any("task_acks_late" in error.message for error in find_lost_settings(app))
+
+
+def test_values_that_the_app_overrides_are_reported(plan):
+    app = configured(
+        "namespace",
+        worker_max_tasks_per_child=1,
+        beat_schedule={"planned": OWN_SCHEDULE},
+        task_routes={"shop.*": "mail"},
+    )
+
+    @celeriac.adopt(app, plan).task(name="shop.report", shared=False)
+    def report():
+        pass
+
+    settings, schedules, routes = (warning.message for warning in find_overridden_settings(app))
+    assert "worker_max_tasks_per_child" in settings and "planned" in schedules
+    assert 'shop.report ("mail" instead of "reports")' in routes
+    assert find_lost_settings(app) == []
+
+
+def is_conf(node):
+    return getattr(node, "attr", None) == "conf" or getattr(node, "id", None) == "conf"
+
+
+def bypasses_the_module(node):
+    """Return whether the node changes an app's settings, or depends on how Celery stores them."""
+    if isinstance(node, ast.Attribute | ast.Subscript) and not isinstance(node.ctx, ast.Load):
+        return is_conf(node.value)
+    if isinstance(node, ast.Attribute):
+        methods = ("update", "setdefault", "pop", "clear", "add_defaults", "maps", "changes", "defaults")
+        return node.attr in ("value_set_for", "without_defaults") or (
+            node.attr in methods and is_conf(node.value)
+        )
+    return (
+        isinstance(node, ast.Call) and getattr(node.func, "id", None) == "setattr" and is_conf(node.args[0])
+    )
+
+
+def test_only_one_module_changes_or_inspects_settings():
+    source = Path(celeriac.__file__).parent
+    found = {
+        path.relative_to(source).as_posix()
+        for path in source.rglob("*.py")
+        if "conf" in (text := path.read_text()) and any(map(bypasses_the_module, ast.walk(ast.parse(text))))
+    }
+    assert found == {"compat/configuration.py"}
