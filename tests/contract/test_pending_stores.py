@@ -209,8 +209,11 @@ def test_count_groups_tasks_by_queue(subject: Subject) -> None:
 def test_find_describes_the_task(subject: Subject) -> None:
     before = time.time()
     subject.send()
-    task_id = subject.send("shop.mail", "mail")
+    task_id = subject.send("shop.mail", "mail", expires=3600, headers={"celeriac-schedule": "nightly"})
     task = subject.store.find(task_id)
+    assert (task.preview.args, task.preview.facts()) == ("(1,)", {"schedule": "nightly"})
+    assert task.preview.expires is not None
+    assert [each.preview for each in subject.store.scan(EVERYTHING, "mail")] == [task.preview]
     assert (task.id, task.task, task.queue) == (task_id, "shop.mail", "mail")
     assert (task.state, task.store) == (subject.state, subject.store.name)
     assert before - ROUNDING_S <= task.sent_at <= time.time() + ROUNDING_S

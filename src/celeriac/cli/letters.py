@@ -213,16 +213,10 @@ _VALUE_CHARS = 4000
 _NAME_CHARS = 14
 
 
-def _truncate_to_first_line(text: str, chars: int) -> str:
-    """Shorten text to its first line, and that to `chars` characters."""
-    # Redact before truncating, because the password in a truncated URL cannot be recognized.
-    return truncate(sanitize_line(text.partition("\n")[0]), chars)
-
-
 def summarize_letter_error(letter: Letter) -> str:
     """Summarize a dead letter's error in one line."""
-    name = (letter.exception or "").rpartition(".")[2]
-    return _truncate_to_first_line(": ".join(part for part in (name, letter.message) if part), _ERROR_CHARS)
+    # Redact before truncating, because the password in a truncated URL cannot be recognized.
+    return truncate(sanitize_line(letter.short_error.partition("\n")[0]), _ERROR_CHARS)
 
 
 def print_letter_table(letters: Iterable[Letter]) -> None:
@@ -249,6 +243,8 @@ def print_letter_table(letters: Iterable[Letter]) -> None:
 
 def print_letter_details(view: LetterView) -> None:
     """Print the details of one dead letter."""
+    from celeriac.control.explaining.describing import format_facts
+
     letter = view.letter
     facts: dict[str, object] = {
         "letter": letter.id,
@@ -257,6 +253,7 @@ def print_letter_details(view: LetterView) -> None:
         "task": letter.task,
         "task id": letter.task_id,
         "queue": letter.queue,
+        **format_facts(letter.described),
         "died": f"{format_local_time(letter.died_at)} ({format_elapsed_seconds(time.time() - letter.died_at)} ago)",
         "runs": letter.runs,
         "worker deaths": letter.deliveries or None,
@@ -280,10 +277,8 @@ def print_letter_details(view: LetterView) -> None:
         facts |= {f"kwargs.{name}": _format_truncated_json(value) for name, value in view.call.kwargs.items()}
         facts |= {name: _format_truncated_json(value) for name, value in view.call.embed.items() if value}
     print_name_value_pairs(facts, _NAME_CHARS)
-    error = ": ".join(part for part in (letter.exception, letter.message) if part)
-    if letter.traceback or error:
-        echo()
-        echo((letter.traceback or error).rstrip())
+    if error := letter.traceback or letter.error:
+        echo(f"\n{error.rstrip()}")
 
 
 def _format_truncated_json(value: Any) -> str:

@@ -91,6 +91,11 @@ class Letter(msgspec.Struct, frozen=True, kw_only=True):
             ": ".join(filter(None, [(self.exception or "").removeprefix("builtins."), self.message])) or None
         )
 
+    @property
+    def short_error(self) -> str:
+        """The same without the exception's module, or "" if there is neither an exception nor a message."""
+        return ": ".join(filter(None, [(self.exception or "").rpartition(".")[2], self.message]))
+
     def to_message(self) -> TaskMessage:
         """Return the message that the dead letter holds, with its own copy of the headers."""
         return TaskMessage(

@@ -28,6 +28,7 @@ from celeriac.control.explaining.tracebacks import Frame, parse_traceback_frames
 from celeriac.control.letters import OPEN
 from celeriac.control.listing.failures import RECENT_FAILURES, FailureGroup
 from celeriac.deadletters import CallEdit
+from celeriac.message.user_data import Public, Traceback
 from celeriac.records import FailureSummary, Letter, LetterFilter
 from celeriac.units import format_count
 
@@ -55,13 +56,13 @@ class Failures(msgspec.Struct, frozen=True, kw_only=True):
 class FailedTask(msgspec.Struct, frozen=True, kw_only=True):
     """One task in a group of failures. `letter` is None if it has no dead letter."""
 
-    letter: str | None
-    task_id: str | None
+    letter: Public[str | None]
+    task_id: Public[str | None]
     died_at: float
-    arguments: str
+    arguments: Public[str]
     attempts: int
-    worker: str | None
-    state: str
+    worker: Public[str | None]
+    state: Public[str]
 
 
 class FaultView(msgspec.Struct, frozen=True, kw_only=True):
@@ -75,19 +76,19 @@ class FaultView(msgspec.Struct, frozen=True, kw_only=True):
         problem: Why the application does not accept the call of the newest dead letter.
     """
 
-    id: str
-    name: str
-    task: str | None
-    reason: str
+    id: Public[str]
+    name: Public[str]
+    task: Public[str | None]
+    reason: Public[str]
     letters: int
     failures: int = 0
     first_died_at: float | None
     last_died_at: float | None
-    traceback: str | None
-    frames: tuple[Frame, ...]
+    traceback: Traceback[str | None]
+    frames: Public[tuple[Frame, ...]]
     tasks: tuple[FailedTask, ...]
-    after: str | None
-    problem: str | None = None
+    after: Public[str | None]
+    problem: Public[str | None] = None
 
 
 def list_failure_groups(context: ConsoleContext, request: PageRequest) -> PageContent:
@@ -118,7 +119,7 @@ def show_failure_group(context: ConsoleContext, request: PageRequest) -> PageCon
     if not examples:
         for group in reads.read_failures_without_dead_letter(context).value_or_raise():
             if group.summary.id == fault_id:
-                return PageContent(_view_of_failures_without_dead_letter(privacy, group))
+                return PageContent(privacy.visible(_view_of_failures_without_dead_letter(privacy, group)))
         examples = context.letters.page(LetterFilter(fault=fault_id), 1)
     if not examples:
         raise not_found_error("This group of failures", "Failures page")
@@ -126,30 +127,28 @@ def show_failure_group(context: ConsoleContext, request: PageRequest) -> PageCon
     after = context.letters.find(request.query["after"]) if request.query.get("after") else None
     page = context.letters.page_for_list(wanted, _PAGE_SIZE + 1, after)
     first, last = context.letters.failure_time_range(wanted)
-    traceback = privacy.redact_traceback(newest, newest.traceback)
-    return PageContent(
-        FaultView(
-            id=fault_id,
-            name=format_failure_title(
-                replace(newest, message=None) if privacy.hides_error_messages(newest) else newest
-            ),
-            task=newest.task,
-            reason=newest.reason,
-            letters=context.letters.count(wanted),
-            first_died_at=first,
-            last_died_at=last,
-            traceback=traceback,
-            frames=parse_traceback_frames(traceback),
-            tasks=tuple(_failed_task_row(context, privacy, letter) for letter in page[:_PAGE_SIZE]),
-            after=page[_PAGE_SIZE - 1].id if len(page) > _PAGE_SIZE else None,
-            problem=reads.read_replay_problem(context, newest.id).value if newest.state in OPEN else None,
-        )
+    view = FaultView(
+        id=fault_id,
+        name=format_failure_title(
+            replace(newest, message=None) if privacy.hides_error_messages(newest) else newest
+        ),
+        task=newest.task,
+        reason=newest.reason,
+        letters=context.letters.count(wanted),
+        first_died_at=first,
+        last_died_at=last,
+        traceback=newest.traceback,
+        frames=parse_traceback_frames(newest.traceback),
+        tasks=tuple(_failed_task_row(context, privacy, letter) for letter in page[:_PAGE_SIZE]),
+        after=page[_PAGE_SIZE - 1].id if len(page) > _PAGE_SIZE else None,
+        problem=reads.read_replay_problem(context, newest.id).value if newest.state in OPEN else None,
     )
+    return PageContent(privacy.visible(view, newest))
 
 
 def _view_of_failures_without_dead_letter(privacy: PrivacyRules, group: FailureGroup) -> FaultView:
     summary, failure = privacy.visible(group.summary), group.runs[0].run.mishap
-    traceback = privacy.redact_traceback(None, failure.traceback if failure else None)
+    traceback = failure.traceback if failure else None
     return FaultView(
         id=summary.id,
         name=format_failure_title(summary),

@@ -2,16 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from typing import Any
+from collections.abc import Callable
+from typing import TypeVar
 
 import msgspec
-from celery.backends.base import DisabledBackend
 from celery.utils.saferepr import saferepr
 
 from celeriac.app.manifest import declared_signature
 from celeriac.console import reads
-from celeriac.console.context import ConsoleContext, ReadResult
+from celeriac.console.context import ConsoleContext
 from celeriac.console.page import (
     ActionResult,
     ActionRoute,
@@ -34,11 +33,12 @@ from celeriac.control.explaining.describing import describe_task, format_facts
 from celeriac.control.explaining.output import TaskOutput, read_output
 from celeriac.control.explaining.progress import LiveTaskInfo, Progress, inspect_running_task
 from celeriac.control.explaining.repeats import UNPLANNED, explain_repeats
+from celeriac.control.explaining.results import BackendResult, read_backend_result
 from celeriac.control.explaining.tracebacks import Frame, parse_traceback_frames
-from celeriac.control.explaining.why import Explanation, explain
+from celeriac.control.explaining.why import explain
 from celeriac.control.letters import OPEN
-from celeriac.control.listing.search import UNFINISHED, lifecycle_state
-from celeriac.deadletters import CallEdit, DecodedCall
+from celeriac.control.listing.search import LIFECYCLE, UNFINISHED, lifecycle_state
+from celeriac.deadletters import CallEdit
 from celeriac.doctor import Remedy, Subject
 from celeriac.errors import ConsoleError
 from celeriac.flow.throttling.ledger import describe_rates
@@ -47,9 +47,11 @@ from celeriac.message.user_data import Content, Public, Repr, Traceback
 from celeriac.observe.task_lines import LogLine
 from celeriac.pending import PendingTask
 from celeriac.plan import Plan, policy_for
-from celeriac.records import Letter, LetterFilter, RunRecord
+from celeriac.records import Letter, LetterFilter
 from celeriac.steps import Progress as Checkpoints
 from celeriac.units import format_duration, format_elapsed_seconds
+
+T = TypeVar("T")
 
 _MAX_LETTERS = 20
 _EMPTY = ("()", "[]", "{}")
@@ -117,45 +119,38 @@ class _StoredTaskData:
     def __init__(self, context: ConsoleContext, name: str) -> None:
         self._context = context
         self.errors: dict[str, str] = {}
-        self.answer: Explanation | None = self._cached_read_or_record_error(
+        self.answer = self._read(
             "why", name, lambda: explain(context.plan, context.app(), name, with_preview=True)
         )
         # The id of a dead letter, or the beginning of an id, also identifies a task.
         task_id = self.id = (
             (self.answer.facts.get("task id") or self.answer.task_id or name) if self.answer else name
         )
-        self.run: RunRecord | None = self._cached_read_or_record_error(
-            "history", task_id, lambda: context.history.get(task_id)
+        self.run = self._read("history", task_id, lambda: context.history.get(task_id))
+        self.letters = (
+            self._read("letters", task_id, lambda: find_task_dead_letters(context, task_id, name)) or []
         )
-        self.letters: list[Letter] = (
-            self._cached_read_or_record_error(
-                "letters", task_id, lambda: find_task_dead_letters(context, task_id, name)
-            )
-            or []
+        self.outcome = (
+            self._read("result", task_id, lambda: read_backend_result(context.app(), task_id))
+            or BackendResult()
         )
-        self.meta: Mapping[str, Any] = (
-            self._cached_read_or_record_error(
-                "result", task_id, lambda: _read_result_backend_meta(context, task_id)
-            )
-            or {}
-        )
+        if self.outcome.unseen is not None:
+            self.errors["result"] = self.outcome.unseen
         # Finding a task can read every message, so the explanation's search is reused.
         pending = self.answer.pending if self.answer else None
-        self.pending: PendingTask | None = pending if pending is not None and pending.id == task_id else None
+        self.pending = pending if pending is not None and pending.id == task_id else None
         letter = self.letter = next(iter(self.letters), None)
-        self.call: DecodedCall | None = letter and self._cached_read_or_record_error(
+        self.call = letter and self._read(
             "arguments", letter.id, lambda: context.letters.decoded_call(letter)
         )
-        self.output: TaskOutput | None = (
+        self.output = (
             None
             if context.plan.observing
-            else self._cached_read_or_record_error(
-                "output", task_id, lambda: read_output(context.app(), task_id)
-            )
+            else self._read("output", task_id, lambda: read_output(context.app(), task_id))
         )
         self.described = describe_task(self.pending, letter, self.run)
         named = letter or (self.run.run.description if self.run else None) or self.pending
-        self.task: str | None = (named.task if named else None) or self.meta.get("name")
+        self.task: str | None = (named.task if named else None) or self.outcome.task
         if self.task is None and self.output is not None:
             self.task = self.output.task
 
@@ -163,10 +158,9 @@ class _StoredTaskData:
         explanation = self.answer
         if explanation is None or explanation.verdict != "running" or self._context.plan.observing:
             return None
-        task_data: LiveTaskInfo | None = self._cached_read_or_record_error(
+        return self._read(
             "worker", self.id, lambda: inspect_running_task(self._context.app(), self.id, explanation.worker)
         )
-        return task_data
 
     @property
     def state(self) -> str | None:
@@ -177,19 +171,13 @@ class _StoredTaskData:
         if self.answer is not None and "comes after" in self.answer.facts:
             # The step has not been sent. The verdict is that of the task which it is waiting for.
             return recorded
-        if recorded != "merged" and verdict in (
-            "running",
-            "succeeded",
-            "failed",
-            "dead",
-            "revoked",
-            "expired",
-        ):
+        if recorded != "merged" and verdict in LIFECYCLE:
             return verdict
         return "dead" if verdict == "discarded" else recorded
 
-    def _cached_read_or_record_error(self, part: str, key: str, read: Any) -> Any:
-        reading: ReadResult[Any] = self._context.cached_read((part, key), read)
+    def _read(self, part: str, key: str, read: Callable[[], T]) -> T | None:
+        """Return the value of a cached read, or record its error."""
+        reading = self._context.cached_read((part, key), read)
         if reading.error:
             self.errors[part] = reading.error
         return reading.value
@@ -217,12 +205,12 @@ def show_task(context: ConsoleContext, request: PageRequest) -> PageContent:
         shown = zip(("args", "kwargs"), reprs, (described.args, described.kwargs), strict=True)
         arguments = {name: masked for name, text, masked in shown if masked and text not in _EMPTY}
     result = run.detail("result") if run else None
-    if task_data.meta.get("status") == "SUCCESS":
-        result = saferepr(task_data.meta.get("result"), _RESULT_MAX_CHARS)
+    if task_data.outcome.state == "SUCCESS":
+        result = saferepr(task_data.outcome.result, _RESULT_MAX_CHARS)
     logs = (run.detail("logs") if run else None) or ()
     current = task_data.read_running_task_info()
     failure = letter or (run.run.mishap if run else None)
-    traceback = failure.traceback if failure else task_data.meta.get("traceback")
+    traceback = failure.traceback if failure else task_data.outcome.traceback
     sentence, next_step, facts = (
         privacy.visible_explanation(explanation, subject, task_data.state)
         if explanation
@@ -384,11 +372,6 @@ def rerun_task(context: ConsoleContext, request: PageRequest) -> ActionResult:
     run = None if task_data.state in (None, *UNFINISHED) else task_data.run
     new_id = rerunning.rerun_task(context.plan, context.app(), task_data.id, run)
     return ActionResult("Sent as a new task.", task_page_path(new_id), {"task_id": new_id})
-
-
-def _read_result_backend_meta(context: ConsoleContext, task_id: str) -> Mapping[str, Any]:
-    backend = context.app().backend
-    return {} if isinstance(backend, DisabledBackend) else backend.get_task_meta(task_id)
 
 
 def _retry_or_eta_facts(context: ConsoleContext, task_data: _StoredTaskData) -> dict[str, str]:

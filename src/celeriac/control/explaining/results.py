@@ -22,12 +22,15 @@ class BackendResult(msgspec.Struct, frozen=True, kw_only=True):
         state: Celery's state. It is PENDING if there is no entry, or if the backend could not be read.
         result: The return value or the exception.
         done: When the entry was written.
+        task: The task's name, if the backend stores it.
         unseen: Why the backend could not be read.
     """
 
     state: str = PENDING
     result: Any = None
     done: str | None = None
+    traceback: str | None = None
+    task: str | None = None
     unseen: str | None = None
 
 
@@ -57,4 +60,6 @@ def read_backend_result(app: Any, task_id: str) -> BackendResult:
         state=str(meta.get("status") or PENDING),
         result=meta.get("result"),
         done=None if done is None else str(done),
+        traceback=meta.get("traceback"),
+        task=meta.get("name"),
     )

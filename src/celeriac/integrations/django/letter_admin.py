@@ -14,6 +14,7 @@ from django.core.exceptions import PermissionDenied
 from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
 from django.utils.text import Truncator
 from django.utils.timesince import timesince
+from msgspec.structs import replace
 
 from celeriac.control.access.arguments import mask_arguments
 from celeriac.control.letters import OPEN
@@ -385,7 +386,5 @@ class DeadLetterAdmin(ReadOnlyRecordsAdmin):
 
 
 def _format_dead_letter_exception(row: Letter) -> str:
-    letter = row.letter
-    name = (letter.exception or "").rpartition(".")[2]
-    message = None if row.privacy.hides_error_messages(letter) else letter.message
-    return ": ".join(part for part in (name, message) if part)
+    is_hidden = row.privacy.hides_error_messages(row.letter)
+    return str((replace(row.letter, message=None) if is_hidden else row.letter).short_error)
