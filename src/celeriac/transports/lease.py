@@ -51,7 +51,7 @@ class Lease(ABC):
             self._run_lease_upkeep,
             self.timing.tick_s,
             first_delay_s=self.timing.tick_s,
-            on_error=_report_lease_error,
+            on_error=report_lease_error,
         )
 
     @property
@@ -122,6 +122,6 @@ class Lease(ABC):
         return self.timing.idle_tick_s
 
 
-def _report_lease_error(error: Exception) -> None:
-    # Renewals fail for as long as an outage lasts, so this is the report that includes the code and the fix.
+def report_lease_error(error: Exception) -> None:
+    """Log why renewals fail. They do so for as long as an outage lasts, so this includes the code and the fix."""
     emit("broker", "broker.trouble", error=str(error) if isinstance(error, BrokerError) else repr(error))

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from celeriac.events import emit
 from celeriac.transports.lease_timing import DEFAULT_LEASE_S, LeaseTiming
@@ -40,20 +40,6 @@ _REQUEUE_LOST = """
 SELECT {schema}.celeriac_requeue(jsonb_build_object(claim, array_agg(id)::text), false, 0)
 FROM {schema}.celeriac_messages WHERE owner = %s AND claim = ANY(%s::bigint[]) GROUP BY claim
 """
-
-
-def renew_lease_and_reap_expired(
-    transport: Transport, database: BrokerDatabase, consumer: int, running: str | None = None
-) -> dict[str, Any]:
-    """Renew any consumer's lease, reap the expired ones, and return the reply of `celeriac_renew`."""
-    reply: dict[str, Any] = database.execute_creating_tables(
-        "SELECT * FROM {schema}.celeriac_renew(%s, %s, NULL)", (consumer, running)
-    )[0][0]
-    for name, returned in reply["reaped"]:
-        if returned:
-            emit("broker", "broker.lease_lapsed", consumer=name, returned=returned)
-    transport.notify_queue_consumers(reply["requeued"])
-    return reply
 
 
 class LeaseRenewer:
@@ -88,7 +74,11 @@ class LeaseRenewer:
         gap_s = LeaseTiming(min(self._shortest_lease_s, DEFAULT_LEASE_S)).outage_after_s
         rows = execute(_EXTEND, (ids, self._address, consumer, gap_s)) if self._address else []
         if not rows or (self.is_survey_due and self._has_expired_lease(consumer)):
-            reply = renew_lease_and_reap_expired(self._transport, self._database, consumer, ids)
+            ((reply,),) = execute("SELECT * FROM {schema}.celeriac_renew(%s, %s, NULL)", (consumer, ids))
+            for name, returned in reply["reaped"]:
+                if returned:
+                    emit("broker", "broker.lease_lapsed", consumer=name, returned=returned)
+            self._transport.notify_queue_consumers(reply["requeued"])
             self.is_first = bool(reply["sweeps"])
             rows = execute(_LOCATE, (consumer,))
         self._address = rows[0][0] if rows else None

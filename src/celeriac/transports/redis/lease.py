@@ -57,6 +57,7 @@ class Lease(lease.Lease):
     ) -> None:
         super().__init__(name=name, lease_s=lease_s, on_tick=on_tick)
         self._keys = keys
+        self._lease_ms = round(lease_s * 1000)
         self._running = running
         self._reported_running: list[tuple[str, int]] = []
         self._queues: dict[str, None] = {}
@@ -153,10 +154,6 @@ class Lease(lease.Lease):
             client.close()
         self._renewal_client.disconnect()
         self.waker.close()
-
-    @property
-    def _lease_ms(self) -> int:
-        return round(self.timing.length_s * 1000)
 
     def _end_queue_lease_and_requeue(self, queue: str) -> None:
         self._renewal_client.run_script(

@@ -15,6 +15,8 @@ from itertools import groupby
 from typing import Any
 
 from celeriac.events import emit
+from celeriac.system.loops import BackgroundLoop
+from celeriac.transports.lease import report_lease_error
 from celeriac.transports.lease_timing import LeaseTiming
 from celeriac.transports.sqs.errors import FAILURES, is_refused_access, is_transient_error
 
@@ -49,8 +51,15 @@ class VisibilityTimeoutRenewer:
         self.denied_deletions: dict[str, Exception] = {}
         self._is_renewal_unanswered = False
         self._reserved_capacity = 0
-        self._thread: threading.Thread | None = None
         self._is_closed = False
+        interval_s = LeaseTiming(lease_s).renew_every_s
+        self._loop = BackgroundLoop(
+            "sqs-leases",
+            self._renew_and_delete,
+            interval_s,
+            first_delay_s=interval_s,
+            on_error=report_lease_error,
+        )
 
     @property
     def reaches_server(self) -> bool:
@@ -105,14 +114,8 @@ class VisibilityTimeoutRenewer:
         with self._changed:
             self._held |= dict.fromkeys(handles, url)
             self._is_renewal_unanswered = False
-            self._start_thread()
-
-    def _start_thread(self) -> None:
-        if self._thread is None and not self._is_closed:
-            self._thread = threading.Thread(
-                target=self._renew_until_closed, name="celeriac-sqs-leases", daemon=True
-            )
-            self._thread.start()
+            if not self._is_closed:
+                self._loop.start()
 
     def delete_message(self, url: str, handle: str) -> None:
         """Delete a message. If that fails, the message stays invisible and the deletion is retried."""
@@ -122,9 +125,10 @@ class VisibilityTimeoutRenewer:
             emit("broker", "sqs.not_deleted", queue=queue_name_from_url(url), error=error)
             with self._changed:
                 self._pending_deletions[handle] = url
-                self._start_thread()
+                if not self._is_closed:
+                    self._loop.start()
         finally:
-            self._stop_tracking_message(handle)
+            self.stop_renewing(handle)
 
     def _delete(self, url: str, handle: str) -> None:
         try:
@@ -143,7 +147,7 @@ class VisibilityTimeoutRenewer:
         If the call fails, the message becomes visible when its lease expires.
         """
         with self._visibility_lock:
-            self._stop_tracking_message(handle)
+            self.stop_renewing(handle)
             try:
                 self._client(url).change_message_visibility(
                     QueueUrl=url, ReceiptHandle=handle, VisibilityTimeout=seconds
@@ -159,34 +163,23 @@ class VisibilityTimeoutRenewer:
 
     def stop_renewing(self, handle: str) -> None:
         """Stop renewing a message's lease, without changing its visibility timeout."""
-        self._stop_tracking_message(handle)
+        with self._changed:
+            self._held.pop(handle, None)
+            self._changed.notify_all()
 
     def close(self) -> None:
         """Stop renewing leases. Messages that are still held are redelivered when their leases expire."""
         self._retry_deletions()
         with self._changed:
             self._is_closed = True
-            self._changed.notify_all()
-
-    def _stop_tracking_message(self, handle: str) -> None:
-        with self._changed:
-            self._held.pop(handle, None)
+            self._loop.stop()
             self._changed.notify_all()
 
     # The renewal thread.
 
-    def _renew_until_closed(self) -> None:
-        interval_s = LeaseTiming(self.lease_s).renew_every_s
-        while True:
-            with self._changed:
-                if self._changed.wait_for(lambda: self._is_closed, interval_s):
-                    return
-            try:
-                self.renew()
-                self._retry_deletions(within_s=interval_s / 2)
-            except Exception as error:
-                # Survive any error, because every held message would run twice if renewals stopped.
-                emit("broker", "broker.trouble", error=error)
+    def _renew_and_delete(self) -> None:
+        self.renew()
+        self._retry_deletions(within_s=self._loop.interval_s / 2)
 
     def _retry_deletions(self, within_s: float = math.inf) -> None:
         """Retry the failed deletions. The time limit keeps a backlog from delaying the next renewal."""
