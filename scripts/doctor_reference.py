@@ -39,9 +39,11 @@ JSON = """
 | `findings[].facts` | The evidence, by name. The names depend on the rule. Times are in seconds and sizes in bytes |
 | `findings[].subject` | The `kind` and `name` of the task, queue or other object that has the details, or null |
 | `findings[].remedies` | The `action` and `target` of each operator action that the fix recommends |
-| `findings[].title`, `.task`, `.queues`, `.affected` | A summary, what it concerns, and the number of calls |
+| `findings[].key` | Identifies the problem from one run to the next, whatever its level and figures |
+| `findings[].title`, `.impact` | A summary, and one sentence on what it means for tasks |
+| `findings[].task`, `.queues`, `.workers`, `.pools`, `.affected` | What it concerns, and the number of calls |
 | `findings[].signal`, `.since` | For the rule `task-changed`: what has changed, and when, in epoch seconds |
-| `incidents` | The findings by cause: `id`, `title`, `level`, `cause`, `related`, `affected` and `mute` |
+| `incidents` | The findings by cause: `id`, `key`, `title`, `impact`, `level`, `cause`, `related`, `affected`, `mute` |
 | `incidents[].evidence` | The `source` and `text` of each [observation](../how-to/doctor.md#evidence) |
 | `complete` | False if a rule is in `unjudged` or `disabled`. Check it together with `ok` |
 | `disabled` | The rules whose data the system does not collect, in the form of `unjudged` |

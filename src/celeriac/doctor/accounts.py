@@ -7,14 +7,22 @@ from collections.abc import Sequence
 from statistics import median
 from typing import NamedTuple
 
-from msgspec.structs import replace
+from msgspec.structs import asdict, replace
 
 from celeriac.control.fleet.worker_queries import pool_of_worker
 from celeriac.doctor.changes import LONG_RUN_S, ExplainedChange
 from celeriac.doctor.detector import Change
 from celeriac.doctor.error_kinds import CONTENTION, CRASH, STORAGE, classify_error
 from celeriac.doctor.fates import Fate
-from celeriac.doctor.finding import Fact, Finding, Remedy, Subject, format_short_name_list, round_to_ms
+from celeriac.doctor.finding import (
+    ChangeDetails,
+    Fact,
+    Finding,
+    Remedy,
+    Subject,
+    format_short_name_list,
+    round_to_ms,
+)
 from celeriac.pending import PendingTask
 from celeriac.redaction import shell_quote
 from celeriac.units import format_count, format_elapsed_seconds, format_latency
@@ -31,7 +39,17 @@ _TRAIT_FIXES = {
     "result": "find the setting or the hidden error that makes it return early; then run the affected calls again",
     "duplicates": "look for a second sender or scheduler, or one that retries, and make the task unique",
 }
-MORE_SLOTS = "add slots, or give the task a limit or its own queue"
+_IMPACTS = {
+    "failures": "Calls are failing, and become dead letters unless a retry succeeds.",
+    "crashes": "Calls are interrupted, and run again or become dead letters.",
+    "unfinished": "Calls are starting, but not finishing.",
+    "expiries": "Calls are discarded without running.",
+    "slower": "Calls finish later, and hold their slots for longer.",
+    "faster": "Calls may be ending without doing their work.",
+    "surge": "The extra calls use slots and services that other tasks need.",
+    "drop": "Little or none of the task's work is being done.",
+    **dict.fromkeys(("wait", "capacity", "slots", "throttled"), "Calls are starting later than usual."),
+}
 _KEY_FIX = "a key and a concurrency limit keep them from taking every slot"
 _HOST_FIX = "check the connections, settings and load of that host"
 
@@ -44,32 +62,6 @@ class _Account(NamedTuple):
     fix: str
     is_trouble: bool = False
     suggests_pause: bool = False
-
-
-def _describe_lost_capacity(explained: ExplainedChange, now: float, idle: Sequence[str]) -> Finding:
-    change = explained.change
-    queues, silent = format_short_name_list(change.queues), format_short_name_list(change.silent_workers)
-    elapsed = format_elapsed_seconds(now - change.since)
-    account = _account_of_workers(change, elapsed, idle) if silent else _account_of_slots(explained, elapsed)
-    return Finding(
-        at=f"queue {queues}",
-        title=f'Queue "{queues}" {account.title}',
-        level="trouble" if account.is_trouble else "advice",
-        message=account.message,
-        fix=account.fix,
-        facts={
-            "before": round_to_ms(change.before),
-            "now": round_to_ms(change.after),
-            **({"missing": silent} if silent else {}),
-            **_forerunner_facts(explained),
-        },
-        subject=Subject("queue", change.queues[0]),
-        remedies=tuple(Remedy("recycle-worker", name) for name in idle[:1]),
-        queues=change.queues,
-        affected=change.affected,
-        since=change.since,
-        signal=change.signal,
-    )
 
 
 def _account_of_workers(change: Change, elapsed: str, idle: Sequence[str]) -> _Account:
@@ -128,11 +120,6 @@ def _account_of_rate_limit(explained: ExplainedChange) -> _Account:
         f"if the limit is no longer needed, lift it with app.control.rate_limit({task!r}, 0), and remove it from the "
         f'code if it is there; otherwise replace it with a rate in [tasks."{task}"]; more slots would not help',
     )
-
-
-def _forerunner_facts(explained: ExplainedChange) -> dict[str, str]:
-    call = explained.forerunner
-    return {"preceded by": call.task, "preceding call": call.task_id} if call else {}
 
 
 def _with_evidence(account: _Account, explained: ExplainedChange) -> _Account:
@@ -195,60 +182,83 @@ def describe_change(
         waiting: For a drop, some calls that were sent but have not run.
         idle: For a loss of workers, those that are connected and have no task.
     """
-    change = explained.change
-    if change.signal in ("capacity", "slots"):
-        return _describe_lost_capacity(explained, now, idle)
+    change, elapsed = explained.change, format_elapsed_seconds(now - explained.change.since)
     if waiting:
         ((place, _),) = Counter((each.state, each.queue, each.reason) for each in waiting).most_common(1)
         waiting = [each for each in waiting if (each.state, each.queue, each.reason) == place]
-    account = _with_evidence(_account_of(explained), explained)
-    if explained.rate_limit:
+    if change.signal == "capacity":
+        account = _account_of_workers(change, elapsed, idle)
+    elif change.signal == "slots":
+        account = _account_of_slots(explained, elapsed)
+    elif explained.rate_limit:
         account = _account_of_rate_limit(explained)
-    elif waiting and not explained.fate:
-        account = _with_waiting_calls(account, explained, waiting)
-    error = explained.error or (change.recent.error if change.signal == "failures" else "")
-    takes_slots = change.signal not in ("crashes", "wait", "unfinished") and not explained.rate_limit
+    else:
+        account = _with_evidence(_account_of(explained), explained)
+        if waiting and not explained.fate:
+            account = _with_waiting_calls(account, explained, waiting)
+    signal = "throttled" if explained.rate_limit else change.signal
+    details = _details_of(explained, now, waiting)
     finding = Finding(
+        level="trouble" if account.is_trouble else "advice",
+        message=account.message,
+        impact=_IMPACTS[signal],
+        fix=account.fix,
+        facts=_facts_of(change, details),
+        remedies=tuple(Remedy("recycle-worker", name) for name in idle[:1]),
+        queues=(waiting[0].queue,) if waiting else change.queues,
+        workers=change.silent_workers or change.workers,
+        affected=change.affected,
+        since=change.since,
+        signal=signal,
+        change=details,
+    )
+    if signal in ("capacity", "slots"):
+        queues, subject = format_short_name_list(change.queues), Subject("queue", change.queues[0])
+        return replace(
+            finding, at=f"queue {queues}", title=f'Queue "{queues}" {account.title}', subject=subject
+        )
+    error = explained.error or details.error
+    takes_slots = signal not in ("crashes", "wait", "unfinished", "throttled")
+    finding = replace(
+        finding,
         at=f"task {change.task}",
         title=f"{change.task} {account.title}",
-        level="trouble" if account.is_trouble else "advice",
-        message=f"for {format_elapsed_seconds(now - change.since)}, {account.message}"
+        message=f"for {elapsed}, {account.message}"
         + (f"; the most common error is {error}" if error else ""),
-        fix=account.fix,
-        facts=_facts_of(explained, now, waiting),
         subject=Subject("task-name", change.task),
         task=change.task,
-        queues=(waiting[0].queue,) if waiting else change.queues,
-        affected=change.affected,
         busy_slots=round_to_ms(change.recent.run_s / max(now - change.since, 1)) if takes_slots else None,
-        since=change.since,
-        signal="throttled" if explained.rate_limit else change.signal,
         quoted_error=explained.error,
         quoted_key=explained.trait.value if explained.trait else "",
     )
     return _with_place(_with_pause(finding) if account.suggests_pause else finding, explained)
 
 
-def _facts_of(explained: ExplainedChange, now: float, waiting: Sequence[PendingTask]) -> dict[str, Fact]:
-    change = explained.change
-    optional: dict[str, Fact] = {
-        "workers": ", ".join(change.workers),
-        "release": change.release,
-        "error": (explained.error or change.signal == "failures") and change.recent.error,
-        "cpus": change.signal == "slower" and round(change.recent.cpu_s / max(now - change.since, 1), 1),
-        "former queues": ", ".join(explained.former_queues),
-        "sender": explained.sender,
-        "schedule": explained.schedule,
-        "example": explained.example,
-        "waiting": waiting[0].state if waiting else None,
-    }
+def _details_of(explained: ExplainedChange, now: float, waiting: Sequence[PendingTask]) -> ChangeDetails:
+    change, forerunner = explained.change, explained.forerunner
+    return ChangeDetails(
+        now=round_to_ms(change.after),
+        release=change.release,
+        error=change.recent.error if explained.error or change.signal == "failures" else "",
+        cpus=round(change.recent.cpu_s / max(now - change.since, 1), 1) if change.signal == "slower" else 0,
+        former_queues=", ".join(explained.former_queues),
+        sender=explained.sender,
+        schedule=explained.schedule,
+        example=explained.example,
+        waiting=waiting[0].state if waiting else "",
+        preceded_by=forerunner.task if forerunner else "",
+        preceding_call=forerunner.task_id if forerunner else "",
+    )
+
+
+def _facts_of(change: Change, details: ChangeDetails) -> dict[str, Fact]:
+    workers = {"workers": ", ".join(change.workers), "missing": format_short_name_list(change.silent_workers)}
+    known = {name.replace("_", " "): value for name, value in (workers | asdict(details)).items() if value}
     return {
         "before": round_to_ms(change.before),
-        "now": round_to_ms(change.after),
+        "now": details.now,
         "queues": ", ".join(change.queues),
-        **_forerunner_facts(explained),
-        **{name: value for name, value in optional.items() if value},
-    }
+    } | known
 
 
 def _with_pause(finding: Finding) -> Finding:
@@ -488,7 +498,8 @@ def _account_of_volume(explained: ExplainedChange) -> _Account:
         )
     # The extra calls of a scheduled task may come from anywhere.
     sender, is_flood = explained.sender or "", change.after >= 4 * (change.before or 0)
-    fix = f"check {sender or 'the process that sends it'}; if the calls are expected, {MORE_SLOTS}"
+    fix = f"check {sender or 'the process that sends it'}; "
+    fix += "if the calls are expected, add slots, or give the task a limit or its own queue"
     return _Account(
         "is being sent much more often" if is_flood else "is being sent more often",
         message + (f"; {sender} sends it" if sender else ""),

@@ -20,8 +20,8 @@ from celeriac.control.explaining.progress import inspect_running_task
 from celeriac.control.fleet.worker_queries import pool_of_worker
 from celeriac.control.fleet.workers import list_running_and_reserved_tasks
 from celeriac.doctor.error_kinds import classify_error, most_common_error
-from celeriac.doctor.finding import RuleDisabled, format_short_name_list, queues_of_pool
-from celeriac.doctor.incidents import Evidence, Incident
+from celeriac.doctor.finding import RuleDisabled, format_short_name_list
+from celeriac.doctor.incidents import Evidence, Incident, place_of
 from celeriac.doctor.locations import SUBTASK_FIX, locate
 from celeriac.doctor.snapshot import LazyBackgroundReading, ReadingUnavailable, SystemSnapshot
 from celeriac.observe.vitals import Vitals
@@ -65,12 +65,13 @@ _RISKY_VERBS = {
 
 
 class _Clue(NamedTuple):
-    """A piece of evidence, with the fix and the title that the incident should have instead, if any."""
+    """A piece of evidence, with the incident's new fix and title, if any. A guess only precedes the former fix."""
 
     text: str
     fix: str = ""
     title: str = ""
     quoted_error: str = ""
+    is_guess: bool = False
 
 
 def add_evidence(
@@ -102,17 +103,18 @@ def _with_clues(incident: Incident, lookups: Sequence[LazyBackgroundReading[list
     evidence += [Evidence("not read", f"{', '.join(names)}: {why}") for why, names in gaps.items()]
     if not leads:
         return replace(incident, evidence=tuple(evidence))
-    cause = replace(incident.cause, fix=leads[0].fix, title=leads[0].title or incident.title)
-    if incident.cause.fix not in cause.fix:
-        cause = replace(cause, commands=(), remedies=())
+    lead, cause = leads[0], incident.cause
+    if lead.is_guess:
+        cause = replace(cause, fix=f"{lead.fix}; otherwise {cause.fix}")
+    else:
+        cause = replace(cause, fix=lead.fix, title=lead.title or incident.title, commands=(), remedies=())
     return replace(incident, cause=cause, title=cause.title, evidence=tuple(evidence))
 
 
 def _onset_of(incident: Incident, now: float) -> float | None:
     for finding in (incident.cause, *incident.related):
-        age_s = finding.facts.get("running_s") or finding.facts.get("oldest_age_s")
-        if finding.since is not None or age_s:
-            return finding.since or now - float(age_s or 0)
+        if finding.since is not None or finding.age_s:
+            return finding.since or now - (finding.age_s or 0)
     return None
 
 
@@ -135,7 +137,7 @@ class _Inquiry:
         self._onset = _onset_of(incident, snapshot.now)
         self._since = self._onset or snapshot.now - _RECENT_S
         self._has_backlog = any(
-            each.kind in _BACKLOGS and (each.signal != "drop" or each.facts.get("waiting") == "ready")
+            each.kind in _BACKLOGS and (each.signal != "drop" or each.change.waiting == "ready")
             for each in findings
         )
 
@@ -168,8 +170,8 @@ class _Inquiry:
         return self._onset is not None and -_ONSET_ERROR_S <= self._onset - at <= _LEAD_S
 
     def _is_involved(self, worker: str) -> bool:
-        queues = queues_of_pool(self._plan, pool_of_worker(worker))
-        return not (queues and self._queues and self._queues.isdisjoint(queues))
+        pool = self._plan.pools.get(pool_of_worker(worker))
+        return not (pool and self._queues and self._queues.isdisjoint(pool.queues))
 
     def _vitals(self) -> dict[str, Vitals]:
         reports = self._snapshot.workers.result().vitals
@@ -194,7 +196,7 @@ class _Inquiry:
                     fix += ", and restart the workers if they do not recover; more slots would not help"
                     clue = clue._replace(title=_BLOCKING_EVENTS[event], fix=fix)
                 else:
-                    clue = clue._replace(fix=f"{fix} if it persists; otherwise {self._cause.fix}")
+                    clue = clue._replace(fix=f"{fix} if it persists", is_guess=True)
             yield clue
 
     def _worker_states(self) -> Iterator[_Clue]:
@@ -227,10 +229,11 @@ class _Inquiry:
             ):
                 action = truncate(sanitize_line(f"{entry.verb} {entry.about}"), 80)
                 outcome = truncate(sanitize_line(entry.outcome), 120)
-                fix = f'review the operator action "{action}", and undo it if it is the cause; otherwise '
+                fix = f'review the operator action "{action}", and undo it if it is the cause'
                 yield _Clue(
                     f"{sanitize_line(entry.who)}, {self._ago(entry.at)}: {action} ({outcome})",
-                    fix + self._cause.fix if entry.verb in _RISKY_VERBS.get(self._kind, ()) else "",
+                    fix if entry.verb in _RISKY_VERBS.get(self._kind, ()) else "",
+                    is_guess=True,
                 )
 
     def _stacks(self) -> Iterator[_Clue]:
@@ -239,7 +242,7 @@ class _Inquiry:
             slow or (self._has_backlog and self._kind in _BACKLOGS)
         ):
             return
-        named = str(self._cause.facts.get("workers", "")).split(", ")
+        named = self._cause.workers if place_of(self._cause) else ()
         workers = [name for name in self._vitals() if name in named] or list(self._vitals())
         if not workers:
             return
@@ -293,8 +296,8 @@ class _Inquiry:
         if common.location.awaits_task:
             fix = SUBTASK_FIX if self._kind == "failures" and self._has_backlog else ""
         elif kind and self._kind in _BACKLOGS:
-            fix = f"start from the new error: {kind.fix}; otherwise {self._cause.fix}"
-        yield _Clue(text, fix, quoted_error=common.text)
+            fix = f"start from the new error: {kind.fix}"
+        yield _Clue(text, fix, quoted_error=common.text, is_guess=not common.location.awaits_task)
 
     def _slots(self) -> Iterator[_Clue]:
         if not self._has_backlog or self._kind not in _BACKLOGS:
@@ -317,7 +320,7 @@ class _Inquiry:
         elif (
             self._kind == "slots"
             and not any(each.running for each in self._vitals().values())
-            and slots >= 1.5 * float(self._cause.facts["now"] or 0)
+            and slots >= 1.5 * (self._cause.change.now or 0)
         ):
             text += ", so the time is lost between tasks"
             fix = (
@@ -357,25 +360,26 @@ class _Inquiry:
         }
 
     def _new_tasks(self) -> Iterator[_Clue]:
-        known = self._tasks | {each.facts.get("preceded by") for each in self._findings}
+        known = self._tasks | {each.change.preceded_by for each in self._findings}
         new = {
             task: at
             for task, at in self._newcomers("task").items()
             if task not in known and at <= self._since + FINE.interval_s
         }
         is_open = self._kind in ("failures", "slower", "faster", "task-stuck") and not any(
-            each.facts.keys() & {"release", "workers", "preceded by"} for each in self._findings
+            place_of(each) or each.change.preceded_by for each in self._findings
         )
         for task, at in new.items():
-            fix = f"check whether {task} has changed or used up something that these calls need; otherwise "
+            fix = f"check whether {task} has changed or used up something that these calls need"
             yield _Clue(
                 f"{task} started {self._ago(at)}, about when this began, and had not run in the recent past",
-                fix + self._cause.fix if is_open and len(new) == 1 else "",
+                fix if is_open and len(new) == 1 else "",
+                is_guess=True,
             )
 
     def _deploys(self) -> Iterator[_Clue]:
         for release, at in self._newcomers("release").items():
-            if release not in self._cause.title:
+            if release != self._cause.change.release:
                 yield _Clue(f"release {release} first ran a task {self._ago(at)}, about when this began")
 
     def _restarts(self) -> Iterator[_Clue]:

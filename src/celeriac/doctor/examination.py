@@ -8,9 +8,10 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
+from celeriac.control.fleet.worker_queries import pool_of_worker
 from celeriac.doctor.evidence import add_evidence
-from celeriac.doctor.finding import DoctorRule, Finding, RuleDisabled
-from celeriac.doctor.incidents import Incident, join_findings
+from celeriac.doctor.finding import DoctorRule, Finding, RuleDisabled, format_url_without_secrets
+from celeriac.doctor.incidents import Incident, join_findings, short_digest
 from celeriac.doctor.rules import RULES
 from celeriac.doctor.snapshot import (
     READING_TIMEOUT_S,
@@ -86,7 +87,7 @@ def run_rules(
     unjudged: list[SkippedRule] = []
     for rule in applicable_rules:
         try:
-            findings += [_with_defaults(finding, rule) for finding in rule.judge(snapshot)]
+            findings += [_with_defaults(plan, finding, rule) for finding in rule.judge(snapshot)]
         except RuleDisabled as reason:
             disabled.append(_skipped_rule(rule, rule.reads[0], str(reason)))
         except ReadingUnavailable as unavailable:
@@ -102,8 +103,8 @@ def run_rules(
     except ReadingUnavailable:  # Another rule reports the outage, and nothing is hidden.
         mutes = {}
     incidents = add_evidence(snapshot, join_findings(plan, findings, mutes), within_s)
-    joined = {(each.rule, each.at, each.message): each for incident in incidents for each in incident.related}
-    findings = [joined.get((each.rule, each.at, each.message), each) for each in findings]
+    joined = {(each.key, each.message): each for incident in incidents for each in incident.related}
+    findings = [joined.get((each.key, each.message), each) for each in findings]
     return DoctorReport(
         findings=tuple(sorted(findings, key=lambda finding: finding.level != "trouble")),
         incidents=incidents,
@@ -115,15 +116,28 @@ def run_rules(
     )
 
 
-def _with_defaults(finding: Finding, rule: DoctorRule) -> Finding:
-    subject, summary = finding.subject, " ".join(rule.about.partition("\n\n")[0].split())
+def _with_defaults(plan: Plan, finding: Finding, rule: DoctorRule) -> Finding:
+    title, _, details = rule.about.replace("`", "").partition("\n\n")
+    kind, name = msgspec.structs.astuple(finding.subject) if finding.subject else ("", "")
+    at = finding.at or (f"{kind} {name}" if kind else format_url_without_secrets(plan.broker))
+    # The call or the worker that a finding about a task points to can change.
+    place = finding.task if finding.task and (kind == "task" or finding.signal) else (at, name)
+    workers = finding.workers or ((name,) if kind == "worker" else ())
+    pools = [pool for pool in plan.pools if pool in (*finding.pools, *map(pool_of_worker, workers))]
+    served = sorted({queue for pool in pools for queue in plan.pools[pool].queues})
+    queues = finding.queues or ((name,) if kind == "queue" else tuple(served))
     return msgspec.structs.replace(
         finding,
         code=finding.code or rule.code,
         rule=rule.name,
+        key=short_digest(finding.code or rule.code, finding.signal, place),
         level=finding.level or rule.level,
-        title=finding.title or summary.replace("`", "").rstrip("."),
-        queues=finding.queues or ((subject.name,) if subject and subject.kind == "queue" else ()),
+        at=at,
+        title=finding.title or title.rstrip("."),
+        impact=finding.impact or " ".join(details.split()).partition(". ")[0].rstrip(".") + ".",
+        queues=queues,
+        workers=workers,
+        pools=tuple(pools or (it for it, pool in plan.pools.items() if set(pool.queues) & set(queues))),
     )
 
 

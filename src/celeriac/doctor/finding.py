@@ -55,28 +55,58 @@ class Remedy(msgspec.Struct, frozen=True):
     target: str = ""
 
 
+class ChangeDetails(msgspec.Struct, frozen=True, kw_only=True):
+    """What is known about a change. `Change` and `ExplainedChange` describe most of the fields.
+
+    Attributes:
+        now: The present value of the signal.
+        error: The class of the most common exception.
+        cpus: How many CPUs the slow calls use on average.
+        waiting: The state of the calls that were sent but have not run.
+        preceded_by, preceding_call: The task and the id of a `Forerunner`.
+    """
+
+    now: float | None = None
+    release: str | None = None
+    error: str = ""
+    cpus: float = 0.0
+    former_queues: str = ""
+    sender: str | None = None
+    schedule: str = ""
+    example: str | None = None
+    waiting: str = ""
+    preceded_by: str = ""
+    preceding_call: str = ""
+
+
 class Finding(msgspec.Struct, frozen=True, kw_only=True):
     """A problem, its location, its evidence and its fix.
 
+    `at`, `title`, `impact`, `message`, `fix` and `facts` are for people. Code that decides reads the other fields.
+
     Attributes:
-        code, rule, level: Those of the rule, unless the finding sets its own.
-        at: The location, such as "queue emails".
+        code, rule, level, title, impact: Those of the rule, unless the finding sets its own.
+        key: Identifies the problem from one report to the next, whatever its level, figures and evidence.
+        at: The location, such as "queue emails". By default it is the subject, or else the broker.
         facts: The measurements that the finding is based on.
         subject: Where the details are, if that is one task, queue, worker or the like.
         remedies: The actions that `fix` recommends, if an operator can perform them directly.
         commands: The commands, each after a colon in `fix`, that the console replaces with its link and buttons.
-        title: The problem in a few words, without any id. By default it is the summary of the rule.
-        task, queues: The name of the task and the queues that it concerns, by which findings are joined.
+        task, queues, workers, pools: What it concerns. By default they follow from the subject and the plan.
+        unknown_tasks: The tasks that its workers would receive, but do not know.
+        is_tenant: Whether it concerns the calls of one tenant, and not a whole task.
         affected: The number of calls that it affects, if that is known.
         busy_slots: How many slots these calls occupy on average, if that is known.
-        since, signal: When a change began, in epoch seconds, and what has changed.
+        age_s: How long the oldest of these calls has been waiting or running.
+        since, signal, change: When a change began, in epoch seconds, what has changed, and the details.
         quoted_error, quoted_key: Task data in the texts, which not every user of the console may see.
     """
 
     code: str = ""
     rule: str = ""
+    key: str = ""
     level: Level | None = None
-    at: str
+    at: str = ""
     message: str
     facts: dict[str, Fact] = {}
     fix: str
@@ -84,12 +114,19 @@ class Finding(msgspec.Struct, frozen=True, kw_only=True):
     remedies: tuple[Remedy, ...] = ()
     commands: tuple[str, ...] = ()
     title: str = ""
+    impact: str = ""
     task: str | None = None
     queues: tuple[str, ...] = ()
+    workers: tuple[str, ...] = ()
+    pools: tuple[str, ...] = ()
+    unknown_tasks: tuple[str, ...] = ()
+    is_tenant: bool = False
     affected: int = 0
     busy_slots: float | None = None
+    age_s: float | None = None
     since: float | None = None
     signal: str | None = None
+    change: ChangeDetails = ChangeDetails()
     quoted_error: str = ""
     quoted_key: str = ""
 
@@ -109,7 +146,7 @@ class DoctorRule(msgspec.Struct, frozen=True, kw_only=True):
     Attributes:
         reads: The names of the `SystemSnapshot` readings that it uses.
         judge: Yields the findings for a `SystemSnapshot`, and raises `ReadingUnavailable` if a reading is unavailable.
-        about: A one-line summary, followed by details, for the reference page.
+        about: The title on one line, and then the details for the reference page, whose first sentence is the impact.
         needs_plan: Whether the rule is skipped when a broker is observed without a plan.
     """
 
@@ -177,8 +214,3 @@ def pools_consuming_queue(plan: Plan, queue: str) -> list[str]:
     """Return the pools that consume from a queue. Those that always have workers come first."""
     pools = [name for name, pool in plan.pools.items() if queue in pool.queues]
     return sorted(pools, key=lambda name: not plan.pools[name].replica_range.min)
-
-
-def queues_of_pool(plan: Plan, pool: str | None) -> tuple[str, ...]:
-    """Return the queues of a pool, or none if the plan has no such pool."""
-    return tuple(plan.pools[pool].queues) if pool in plan.pools else ()

@@ -8,7 +8,6 @@ from collections.abc import Mapping, Sequence
 import msgspec
 from msgspec.structs import replace
 
-from celeriac.doctor.accounts import MORE_SLOTS
 from celeriac.doctor.error_kinds import CONTENTION, CRASH, QUOTA, classify_error
 from celeriac.doctor.finding import Finding, Level, Subject
 from celeriac.plan import Plan, Pool
@@ -127,13 +126,18 @@ class Incident(msgspec.Struct, frozen=True, kw_only=True):
     """A problem with everything that follows from it.
 
     Attributes:
-        id: Stays the same while the cause and the level do.
+        id: What a mute applies to. It stays the same while the cause, its workers and the level do.
+        key: The key of the finding that the others were joined to. It is the same for advice and for trouble.
+        impact: That of the first finding that makes it trouble, or else of the cause.
+        cause: It has the fix, and the task, queues, workers and pools.
         related: The symptoms, and the findings that have the same cause.
         affected: An estimate of the number of calls that it affects, or 0 if there is none.
     """
 
     id: str
+    key: str
     title: str
+    impact: str
     level: Level
     cause: Finding
     related: tuple[Finding, ...] = ()
@@ -189,7 +193,7 @@ def join_findings(plan: Plan, findings: Sequence[Finding], mutes: Mapping[str, M
     roots = [position for position, leader in enumerate(leaders) if position == leader]
     places: dict[object, int] = {}
     for root in sorted(roots, key=lambda it: (findings[it].level != "trouble", findings[it].at)):
-        if place := _place_of(findings[root]):
+        if place := place_of(findings[root]):
             leaders[root] = places.setdefault(place, root)
         else:
             stuck = (
@@ -219,16 +223,16 @@ def join_findings(plan: Plan, findings: Sequence[Finding], mutes: Mapping[str, M
 
 
 def _is_waiting(finding: Finding) -> bool:
-    return finding.signal == "wait" or (finding.signal == "drop" and finding.facts.get("waiting") == "ready")
+    return finding.signal == "wait" or (finding.signal == "drop" and finding.change.waiting == "ready")
 
 
-def _place_of(finding: Finding) -> object:
+def place_of(finding: Finding) -> object:
     """Return the release or the workers in which a change is concentrated, if any."""
-    return finding.signal and (finding.facts.get("release") or finding.facts.get("workers"))
+    return (finding.change.release or finding.workers or None) if finding.signal and finding.task else None
 
 
 def _error_of(finding: Finding) -> str:
-    return finding.quoted_error or str(finding.facts.get("error", ""))
+    return finding.quoted_error or finding.change.error
 
 
 def _follows_load(finding: Finding) -> bool:
@@ -267,16 +271,14 @@ def _can_explain(plan: Plan, cause: Finding, symptom: Finding) -> bool:
         return _is_in_reach(cause, symptom)
     if cause.signal == "surge" and symptom.signal in ("slower", "failures"):
         return can_overload(cause, symptom)
-    if symptom.signal == "drop" and cause.task and cause.task == symptom.facts.get("sender"):
+    if symptom.signal == "drop" and cause.task and cause.task == symptom.change.sender:
         return True
     if _is_ruled_out(cause, symptom):
         return False
     # A struggling service makes one task time out, and another only slow.
     if (cause.signal, symptom.signal) == ("failures", "slower") and cause.task != symptom.task:
         return (
-            _follows_load(cause)
-            and _begin_together(cause, symptom)
-            and _place_of(cause) == _place_of(symptom)
+            _follows_load(cause) and _begin_together(cause, symptom) and place_of(cause) == place_of(symptom)
         )
     return _shares_task_or_workers(plan, cause, symptom)
 
@@ -286,12 +288,12 @@ def _is_in_reach(cause: Finding, symptom: Finding) -> bool:
     if symptom.rule in _OUTAGES:
         return cause.at == symptom.at or symptom.rule == "broker-refuses"
     if cause.rule in (*_NO_BEAT, "beat-twice"):
-        schedule = symptom.facts.get("schedule")
+        schedule = symptom.change.schedule
         return bool(schedule) and (cause.subject is None or cause.subject.name == schedule)
     if cause.rule == "worker-clock-skew":
         return cause.subject == symptom.subject
     if cause.rule == "worker-outdated":
-        return bool(symptom.task and symptom.task in cause.message)
+        return symptom.task in cause.unknown_tasks
     if cause.rule == "tasks-paused":
         return cause.task == symptom.task if cause.task else bool({*cause.queues} & {*symptom.queues})
     return True
@@ -308,7 +310,7 @@ def can_overload(surge: Finding, symptom: Finding) -> bool:
     lead_s = (symptom.since or 0) - (surge.since or 0)
     if (
         symptom.signal not in ("slower", "failures")
-        or _place_of(symptom)
+        or place_of(symptom)
         or not -_ONSET_ERROR_S <= lead_s <= 2 * _SAME_ONSET_S
     ):
         return False
@@ -319,15 +321,15 @@ def can_overload(surge: Finding, symptom: Finding) -> bool:
         classify_error(_error_of(symptom)) is QUOTA and surge.affected >= symptom.affected
     )
     # A task in trouble may send more calls, such as alerts.
-    return surge.task == symptom.task or (surge.facts.get("sender") != symptom.task and is_heavy)
+    return surge.task == symptom.task or (surge.change.sender != symptom.task and is_heavy)
 
 
 def _is_ruled_out(cause: Finding, symptom: Finding) -> bool:
     if symptom.signal == "drop":
-        needs_no_slot = symptom.facts.get("waiting") in ("scheduled", "blocked")
+        needs_no_slot = symptom.change.waiting in ("scheduled", "blocked")
         return cause.signal == "faster" or (needs_no_slot and cause.task != symptom.task)
     if cause.signal == "drop":  # Its calls have become dead letters only if they were received.
-        return "example" not in cause.facts
+        return cause.change.example is None
     if (cause.signal, symptom.signal) == ("crashes", "failures"):
         return classify_error(_error_of(symptom)) is not CRASH and _error_of(symptom) != _error_of(cause)
     return symptom.signal == "slower" and cause.level != "trouble"
@@ -349,7 +351,7 @@ def _shares_task_or_workers(plan: Plan, cause: Finding, symptom: Finding) -> boo
 
 def _is_plain_backlog(finding: Finding) -> bool:
     """Return whether a flood names only a task. The most frequent task fills any backlog, whatever its cause."""
-    return finding.rule == "queue-flooded" and "task" in finding.facts
+    return finding.rule == "queue-flooded" and not finding.is_tenant
 
 
 def _takes_its_workers(plan: Plan, cause: Finding, symptom: Finding) -> bool:
@@ -369,16 +371,15 @@ def _have_one_cause(one: Finding, other: Finding) -> bool:
     if one.kind != other.kind:
         return False
     if one.rule == "task-stuck":
-        one_s, other_s = (float(each.facts.get("running_s") or 0) for each in (one, other))
-        return one.level == other.level == "trouble" and abs(one_s - other_s) <= _SAME_ONSET_S
+        is_together = abs((one.age_s or 0) - (other.age_s or 0)) <= _SAME_ONSET_S
+        return one.level == other.level == "trouble" and is_together
     if not one.signal:
-        return one.rule in ("queue-unread", "process-fails") and one.fix == other.fix
-    for fact in ("release", "workers"):
-        if one.facts.get(fact) or other.facts.get(fact):
-            return one.facts.get(fact) == other.facts.get(fact)
+        return one.rule in ("queue-unread", "process-fails") and one.pools == other.pools != ()
+    if place_of(one) or place_of(other):
+        return place_of(one) == place_of(other)
     kind = classify_error(_error_of(one))
     is_alike = (
-        one.facts.get("error") == other.facts.get("error")
+        one.change.error == other.change.error
         or (kind is not None and kind is classify_error(_error_of(other)))
         or (_follows_load(one) and _follows_load(other))
     )
@@ -396,7 +397,7 @@ def _speak_for_peers(finding: Finding, tasks: int) -> Finding:
         finding,
         title=f"{finding.title}, like {format_count(tasks - 1, 'other task')}",
         fix=finding.fix
-        if _place_of(finding) or finding.signal in ("wait", "surge", "drop", "expiries")
+        if place_of(finding) or finding.signal in ("wait", "surge", "drop", "expiries")
         else shared + finding.fix,
     )
 
@@ -411,18 +412,18 @@ def _with_overload(surge: Finding, related: Sequence[Finding]) -> Finding:
         surge,
         title=f"{surge.title}, and {worst.title}",
         message=f"{surge.message}; the changes began together, so these calls probably overload a database or service",
-        fix=surge.fix.replace(
-            MORE_SLOTS, "give the task a rate or a concurrency limit, and do not add slots"
-        ),
+        fix=f"give {surge.task} a rate or a concurrency limit, and do not add slots; if its calls are not expected, "
+        f"check {surge.change.sender or 'the process that sends them'}"
+        + "".join(f"; until then, pause the task: {command}" for command in surge.commands),
     )
 
 
 def _with_forerunner(cause: Finding, related: Sequence[Finding]) -> Finding:
     """Point to the rare call that began just before the trouble. Stopping the calls that wait for it would not help."""
-    facts = next((each.facts for each in (cause, *related) if "preceded by" in each.facts), None)
-    if facts is None or facts["preceded by"] == cause.task or cause.kind not in _CONTENTION:
+    change = next((each.change for each in (cause, *related) if each.change.preceded_by), None)
+    if change is None or change.preceded_by == cause.task or cause.kind not in _CONTENTION:
         return cause
-    task, task_id = facts["preceded by"], str(facts["preceding call"])
+    task, task_id = change.preceded_by, change.preceding_call
     command = f"celeriac why {shell_quote(task_id)}"
     return replace(
         cause,
@@ -471,10 +472,13 @@ def _with_victim(cause: Finding, related: Sequence[Finding]) -> Finding:
 
 def _delays_its_new_queue(cause: Finding, related: list[Finding]) -> bool:
     """Whether a task with a new route makes others wait. Unlike a burst, that does not end by itself."""
-    waits = (each.facts.get("now") for each in related if each.signal == "wait" and each.task != cause.task)
-    return "former queues" in cause.facts and any(
-        isinstance(wait_s, int | float) and wait_s >= _HARMFUL_WAIT_S for wait_s in waits
-    )
+    waits = (each.change.now or 0 for each in related if each.signal == "wait" and each.task != cause.task)
+    return bool(cause.change.former_queues) and max(waits, default=0) >= _HARMFUL_WAIT_S
+
+
+def short_digest(*identity: object) -> str:
+    """Return eight hexadecimal digits that are the same in every process and release."""
+    return hashlib.sha256(ascii(identity).encode()).hexdigest()[:8]
 
 
 def _build_incident(cause: Finding, related: list[Finding], mutes: Mapping[str, Mute]) -> Incident:
@@ -482,8 +486,8 @@ def _build_incident(cause: Finding, related: list[Finding], mutes: Mapping[str, 
         cause = replace(cause, level="trouble")
     findings = [cause, *related]
     level: Level = "trouble" if any(each.level == "trouble" for each in findings) else "advice"
-    identity = (cause.code, cause.kind, cause.task or cause.at, cause.facts.get("workers"), level)
-    incident_id = hashlib.sha256(ascii(identity).encode()).hexdigest()[:8]
+    workers = ", ".join(cause.workers) if place_of(cause) and cause.workers else None
+    incident_id = short_digest(cause.code, cause.kind, cause.task or cause.at, workers, level)
     cause = _find_culprit(cause, related)
     related = [each for each in findings if each is not cause]
     peers = [each for each in findings if each.task and each.signal and each.signal == cause.signal]
@@ -493,8 +497,8 @@ def _build_incident(cause: Finding, related: list[Finding], mutes: Mapping[str, 
             peers,
             key=lambda each: (
                 each.level == "trouble",
-                each.facts.get("sender") not in tasks,
-                each.facts.get("cpus", 0),
+                each.change.sender not in tasks,
+                each.change.cpus,
                 each.affected,
             ),
         )
@@ -514,7 +518,9 @@ def _build_incident(cause: Finding, related: list[Finding], mutes: Mapping[str, 
     redirected = f"resolve the cause first ({title})"
     return Incident(
         id=incident_id,
+        key=findings[0].key,
         title=title,
+        impact=next(each.impact for each in (cause, *related) if each.level == level),
         level=level,
         cause=cause,
         related=tuple(

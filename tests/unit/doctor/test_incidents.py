@@ -5,11 +5,14 @@ from __future__ import annotations
 from graphlib import TopologicalSorter
 from types import SimpleNamespace
 from typing import get_args
+from unittest.mock import Mock
 
 import pytest
+from msgspec.structs import replace
 
-from celeriac.doctor import Finding
-from celeriac.doctor.accounts import MORE_SLOTS
+from celeriac.doctor import Finding, Subject, run_rules, select_rules
+from celeriac.doctor.accounts import _IMPACTS
+from celeriac.doctor.finding import ChangeDetails
 from celeriac.doctor.incidents import _CAUSES, join_findings
 from celeriac.doctor.rules import RULES
 from celeriac.doctor.signals import SignalName
@@ -75,7 +78,7 @@ def test_shared_change_is_named_after_its_largest_task_and_keeps_its_id():
 
 @pytest.mark.parametrize("slow_task", ["ingest", "export"])
 def test_cause_of_a_backlog_replaces_the_fix_for_the_task_that_fills_it(slow_task):
-    flood = finding("queue-flooded", "a", task="ingest", queues=("a",), facts={"task": "ingest"})
+    flood = finding("queue-flooded", "a", task="ingest", queues=("a",))
     (incident,) = join_findings(PLAN, [flood, late("a"), slower(slow_task, level="advice")], {})
     assert {each.fix for each in incident.related} == {f"resolve the cause first ({slow_task})"}
 
@@ -123,7 +126,7 @@ def change(signal, task, since=0, **fields):
     return finding("task-changed", task, signal=signal, task=task, queues=("c",), since=since, **fields)
 
 
-BACKFILL = change("surge", "x", busy_slots=2, level="advice", fix=MORE_SLOTS)
+BACKFILL = change("surge", "x", busy_slots=2, level="advice")
 
 
 @pytest.mark.parametrize(
@@ -131,17 +134,21 @@ BACKFILL = change("surge", "x", busy_slots=2, level="advice", fix=MORE_SLOTS)
     [
         (BACKFILL, slower("y", 10), True),
         (BACKFILL, slower("y", -60), False),
-        (BACKFILL, slower("y", facts={"workers": "w1"}), False),
+        (BACKFILL, slower("y", workers=("w1",)), False),
         (change("surge", "x", busy_slots=0.1), slower("y"), False),
         (BACKFILL, change("failures", "y", quoted_error="HTTPError: 429"), True),
         (BACKFILL, change("failures", "y", quoted_error="KeyError('timeout')"), False),
         (change("crashes", "x"), change("failures", "x", quoted_error="WorkerLostError()"), True),
         (change("crashes", "x"), change("failures", "x", quoted_error="KeyError()"), False),
         (change("failures", "x", quoted_error="ReadTimeout()"), slower("y"), True),
-        (change("faster", "x"), change("drop", "y", facts={"sender": "x"}), True),
+        (change("faster", "x"), change("drop", "y", change=ChangeDetails(sender="x")), True),
         (change("faster", "x"), change("drop", "y"), False),
-        (BACKFILL, change("drop", "y", facts={"waiting": "scheduled"}), False),
-        (change("failures", "x", facts={"release": "v2"}), slower("y", facts={"release": "v2"}), True),
+        (BACKFILL, change("drop", "y", change=ChangeDetails(waiting="scheduled")), False),
+        (
+            change("failures", "x", change=ChangeDetails(release="v2")),
+            slower("y", change=ChangeDetails(release="v2")),
+            True,
+        ),
     ],
 )
 def test_changes_of_different_kinds_are_joined_only_with_evidence(cause, symptom, is_joined):
@@ -156,22 +163,22 @@ def test_surge_that_slows_other_tasks_gets_no_more_slots():
 
 def test_tasks_that_hang_together_are_one_incident_that_names_the_call_before_them():
     hangs = [
-        finding("task-stuck", task, task=task, title=task, queues=("c",), facts={"running_s": running_s})
+        finding("task-stuck", task, task=task, title=task, queues=("c",), age_s=running_s)
         for task, running_s in (("x", 100), ("y", 95), ("z", 900))
     ]
-    facts = {"waiting": "ready", "preceded by": "migrate", "preceding call": "id"}
-    first, second = join_findings(PLAN, [*hangs, *(change("drop", it, facts=facts) for it in "pqr")], {})
+    details = ChangeDetails(waiting="ready", preceded_by="migrate", preceding_call="id")
+    first, second = join_findings(PLAN, [*hangs, *(change("drop", it, change=details) for it in "pqr")], {})
     assert (first.title, second.title) == ("x, since migrate started", "z")
     assert [each.task for each in first.symptoms] == ["y", "p"]
 
 
 def test_rate_limit_explains_the_backlog_of_its_task():
-    flood = finding("queue-flooded", "c", task="x", queues=("c",), facts={"task": "x"})
+    flood = finding("queue-flooded", "c", task="x", queues=("c",))
     assert joined(flood, change("throttled", "x", level="advice"), change("drop", "y")) == [["x", "c", "y"]]
 
 
 def test_detector_supersedes_the_rule_that_repeats_it():
-    flood = finding("queue-flooded", "a", code="DOC-510", task="x", queues=("a",), facts={"task": "x"})
+    flood = finding("queue-flooded", "a", code="DOC-510", task="x", queues=("a",))
     (incident,) = join_findings(PLAN, [flood, slower("x")], {})
     assert (incident.symptoms, [each.code for each in incident.superseded]) == ((), ["DOC-510"])
 
@@ -192,12 +199,12 @@ STARVED = change("failures", "victim", quoted_error="TimeoutError('QueuePool lim
     [
         (slower("cause"), STARVED),
         (finding("task-stuck", "cause", task="cause"), STARVED),
-        (slower("cause", facts={"cpus": 1.8}), slower("victim", affected=99)),
-        (finding("beat-none", "cause"), change("drop", "victim", facts={"schedule": "tick"})),
-        (finding("beat-twice", "cause"), change("surge", "victim", facts={"schedule": "tick"})),
+        (slower("cause", change=ChangeDetails(cpus=1.8)), slower("victim", affected=99)),
+        (finding("beat-none", "cause"), change("drop", "victim", change=ChangeDetails(schedule="tick"))),
+        (finding("beat-twice", "cause"), change("surge", "victim", change=ChangeDetails(schedule="tick"))),
         (finding("tasks-paused", "cause", queues=("c",), level="advice"), change("drop", "victim")),
         (finding("redis-read-only", "cause"), finding("broker-refuses", "victim")),
-        (change("drop", "cause"), finding("queue-flooded", "victim", task="cause", facts={"task": "cause"})),
+        (change("drop", "cause"), finding("queue-flooded", "victim", task="cause")),
     ],
 )
 def test_cause_comes_before_its_victim(cause, victim):
@@ -210,11 +217,76 @@ def test_stopped_task_is_not_joined_to_a_fault_elsewhere(rule):
 
 
 @pytest.mark.parametrize(
-    ("facts", "wait_s", "level"),
-    [({"former queues": "c"}, 25, "trouble"), ({"former queues": "c"}, 3, "advice"), ({}, 25, "advice")],
+    ("former", "wait_s", "level"), [("c", 25, "trouble"), ("c", 3, "advice"), ("", 25, "advice")]
 )
-def test_new_route_is_trouble_if_it_delays_other_tasks(facts, wait_s, level):
+def test_new_route_is_trouble_if_it_delays_other_tasks(former, wait_s, level):
     common = {"queues": ("a",), "since": 0, "level": "advice"}
-    moved = finding("task-changed", "encode", task="encode", signal="surge", facts=facts, **common)
-    delayed = finding("task-changed", "post", task="post", signal="wait", facts={"now": wait_s}, **common)
+    moved = finding(
+        "task-changed",
+        "encode",
+        task="encode",
+        signal="surge",
+        change=ChangeDetails(former_queues=former),
+        **common,
+    )
+    delayed = finding(
+        "task-changed", "post", task="post", signal="wait", change=ChangeDetails(now=wait_s), **common
+    )
     assert [each.level for each in join_findings(PLAN, [moved, delayed], {})] == [level]
+
+
+def test_outdated_worker_explains_exactly_the_tasks_that_it_lacks():
+    outdated = finding("worker-outdated", "web-1", message="mail_all", unknown_tasks=("mail_all", "unlisted"))
+    unknown = [finding("task-unknown", task, task=task) for task in ("unlisted", "mail")]
+    assert joined(outdated, *unknown) == [["web-1", "unlisted"], ["mail"]]
+
+
+def test_queues_without_a_worker_are_joined_by_their_pool():
+    queues = {"a": ("web",), "b": ("web",), "c": ("bulk",), "d": (), "e": ()}
+    unread = [finding("queue-unread", queue, pools=pools) for queue, pools in queues.items()]
+    assert joined(*unread) == [["a", "b"], ["c"], ["d"], ["e"]]
+
+
+def report_of(*findings):
+    rule = replace(select_rules(["queue-late"])[0], reads=(), judge=lambda _: iter(findings))
+    return run_rules(PLAN, Mock(), rules=[rule])
+
+
+@pytest.mark.parametrize(
+    ("subject", "queues", "workers", "pools"),
+    [
+        (Subject("queue", "c"), ("c",), (), ("bulk",)),
+        (Subject("worker", "web-1@a"), ("a", "b"), ("web-1@a",), ("web",)),
+    ],
+)
+def test_subject_gives_the_location_and_what_is_affected(subject, queues, workers, pools):
+    (found,) = report_of(Finding(message="", fix="", subject=subject)).findings
+    assert (found.at, found.impact) == (f"{subject.kind} {subject.name}", "Its tasks are starting late.")
+    assert (found.queues, found.workers, found.pools) == (queues, workers, pools)
+
+
+def test_key_outlasts_the_level_the_worker_and_the_call():
+    first = Finding(message="", fix="", task="x", signal="failures", subject=Subject("task-name", "x"))
+    alike = [
+        replace(first, level="advice", message="more"),
+        replace(first, subject=Subject("worker", "web-1@a")),
+        replace(first, subject=Subject("task", "id")),
+    ]
+    others = [replace(first, task="y"), replace(first, signal="slower")]
+    key, *keys = (report_of(each).incidents[0].key for each in (first, *alike, *others))
+    assert [each == key for each in keys] == [True, True, True, False, False]
+
+
+def test_id_is_that_of_the_mutes_which_0_3_has_stored():
+    (incident,) = join_findings(PLAN, [slower("x", code="DOC-601", workers=("w1", "w2"))], {})
+    assert incident.id == "fed694c9"
+
+
+def test_incident_has_the_impact_that_makes_it_trouble():
+    findings = [replace(late("a"), impact="Late."), slower("ingest", level="advice", impact="Slow.")]
+    assert [each.impact for each in join_findings(PLAN, findings, {})] == ["Late."]
+
+
+def test_every_rule_and_signal_has_an_impact():
+    assert all(rule.about.partition("\n\n")[2] for rule in RULES)
+    assert set(_IMPACTS) == set(get_args(SignalName))

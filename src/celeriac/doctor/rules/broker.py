@@ -7,14 +7,7 @@ from collections.abc import Iterator
 from datetime import timedelta
 
 from celeriac.control.fleet.worker_queries import UnreadableReplies
-from celeriac.doctor.finding import (
-    Fact,
-    Finding,
-    format_short_name_list,
-    format_size,
-    format_url_without_secrets,
-    rule,
-)
+from celeriac.doctor.finding import Fact, Finding, format_short_name_list, format_size, rule
 from celeriac.doctor.snapshot import ReadingUnavailable, SystemSnapshot
 from celeriac.errors import BrokerError
 from celeriac.redaction import shell_quote
@@ -45,12 +38,11 @@ _REFUSALS = {
 def check_broker_reachable(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """The broker is unreachable.
 
-    It did not respond within 5 s, so no task can be sent or fetched.
+    No task can be sent or fetched. It did not respond within 5 s.
     """
     reason = snapshot.broker.result()
     if reason is not None:
         yield Finding(
-            at=format_url_without_secrets(snapshot.plan.broker),
             message=f"the broker cannot be reached: {reason}",
             fix=_fix_for_refusal(reason)
             or "start it, or correct its URL in [celeriac].broker or CELERY_BROKER_URL",
@@ -70,7 +62,6 @@ def check_broker_accepts_requests(snapshot: SystemSnapshot) -> Iterator[Finding]
         if not isinstance(error.__cause__, BrokerError) or isinstance(error.__cause__, UnreadableReplies):
             raise
         yield Finding(
-            at=format_url_without_secrets(snapshot.plan.broker),
             message=f"its queues or consumers cannot be read: {error.why}",
             fix=_fix_for_refusal(error.why)
             or "look for this error in the broker's log, and for a changed setting",
@@ -90,7 +81,6 @@ def check_fallback_broker_in_use(snapshot: SystemSnapshot) -> Iterator[Finding]:
     plan = snapshot.plan
     if plan.brokers and plan.because is not None and plan.broker != plan.brokers[0]:
         yield Finding(
-            at=format_url_without_secrets(plan.broker),
             message=f"this broker is in use instead of the preferred one, {plan.brokers[0]}: {plan.because}",
             fix="start the preferred broker, then restart all processes; a running process never switches brokers",
             facts={"place": plan.brokers.index(plan.broker) + 1, "of": len(plan.brokers)},
@@ -107,7 +97,6 @@ def check_redis_eviction_policy(snapshot: SystemSnapshot) -> Iterator[Finding]:
     if server is not None and server.max_bytes and server.policy != "noeviction":
         evicted = f"; it has evicted {server.evicted} keys since it started" if server.evicted else ""
         yield Finding(
-            at=format_url_without_secrets(snapshot.plan.broker),
             message="Redis evicts keys, including tasks, "
             f"by {server.policy} at {format_size(server.max_bytes)}{evicted}",
             fix="CONFIG SET maxmemory-policy noeviction, and the same in redis.conf; keep caches in another Redis",
@@ -129,7 +118,6 @@ def check_redis_persistence(snapshot: SystemSnapshot) -> Iterator[Finding]:
     server = snapshot.server.result()
     if server is not None and not server.appends and server.saves == "":
         yield Finding(
-            at=format_url_without_secrets(snapshot.plan.broker),
             message="Redis saves nothing to disk, so pending tasks are lost when it stops",
             fix="CONFIG SET appendonly yes, and the same in redis.conf",
             facts={"appendonly": "no", "save": ""},
@@ -140,7 +128,7 @@ def check_redis_persistence(snapshot: SystemSnapshot) -> Iterator[Finding]:
 def check_redis_memory(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """Redis is close to its memory limit.
 
-    At least 90% of `maxmemory` is used. At the limit, Redis rejects every send or evicts keys (redis-evicts).
+    At the limit, Redis rejects every send or evicts keys. At least 90% of `maxmemory` is used.
     """
     server = snapshot.server.result()
     if server is not None and server.is_nearly_full:
@@ -153,7 +141,6 @@ def check_redis_memory(snapshot: SystemSnapshot) -> Iterator[Finding]:
         else:
             fix = "raise its maxmemory, let workers drain the queues, or let results expire sooner"
         yield Finding(
-            at=format_url_without_secrets(snapshot.plan.broker),
             title="Redis is full and refuses new tasks"
             if is_refusing
             else "Redis is close to its memory limit",
@@ -167,14 +154,13 @@ def check_redis_memory(snapshot: SystemSnapshot) -> Iterator[Finding]:
 def check_redis_disk_writes(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """Redis cannot write to its disk.
 
-    Its last snapshot or append failed. By default it then rejects every send with MISCONF.
+    By default Redis then rejects every send with MISCONF. Its last snapshot or append failed.
     """
     server = snapshot.server.result()
     if server is None or not (server.save_failed or server.append_failed):
         return
     operation = "write to its append-only file" if server.append_failed else "snapshot"
     yield Finding(
-        at=format_url_without_secrets(snapshot.plan.broker),
         message=f"the last {operation} of Redis failed",
         fix="check its log; usually its disk is full, or its directory (CONFIG GET dir) is not writable",
         facts={
@@ -188,18 +174,16 @@ def check_redis_disk_writes(snapshot: SystemSnapshot) -> Iterator[Finding]:
 def check_redis_accepts_writes(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """Redis refuses writes.
 
-    It is a replica, or has fewer replicas than `min-replicas-to-write`, so no task can be sent or fetched.
+    No task can be sent or fetched. It is a replica, or has fewer replicas than `min-replicas-to-write`.
     """
-    server, at = snapshot.server.result(), format_url_without_secrets(snapshot.plan.broker)
+    server = snapshot.server.result()
     if server is not None and server.is_read_only:
         yield Finding(
-            at=at,
             message="this Redis is a read-only replica, which is usual after a failover",
             fix="point the broker's URL or host name at the current master",
         )
     elif server is not None and server.missing_replicas:
         yield Finding(
-            at=at,
             message=f"Redis refuses writes until it has {format_count(server.missing_replicas, 'more replica')}",
             fix="repair the replicas, or accept the risk of a failover and lower min-replicas-to-write",
         )
@@ -209,7 +193,7 @@ def check_redis_accepts_writes(snapshot: SystemSnapshot) -> Iterator[Finding]:
 def check_rabbitmq_alarms(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """RabbitMQ is blocking publishers because of a memory or disk alarm.
 
-    This is checked only if the plan specifies the management API in `broker_api`.
+    No task can be sent. This is checked only if the plan specifies the management API in `broker_api`.
     """
     for alarm in snapshot.alarms.result():
         is_disk = alarm.kind == "disk"
@@ -228,7 +212,7 @@ def check_rabbitmq_alarms(snapshot: SystemSnapshot) -> Iterator[Finding]:
 def check_disk_space(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """A directory that the plan stores files in is nearly full or is not writable.
 
-    Less than 256 MiB is free, or the current user has no write access.
+    Writes to it fail, or soon will. Less than 256 MiB is free, or the current user has no write access.
     """
     for disk in snapshot.disks.result():
         facts: dict[str, Fact] = {"holds": ", ".join(disk.holds), "free_bytes": disk.free_bytes}
@@ -286,7 +270,8 @@ def check_cluster_replicas(snapshot: SystemSnapshot) -> Iterator[Finding]:
 def check_cluster_nodes_up(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """A node of the Redis Cluster has failed.
 
-    It is trouble while the node still owns hash slots, and advice if it is a replica or has been replaced by one.
+    The keys of its hash slots are unavailable. It is trouble while it owns any, and advice for a replica or a replaced
+    node.
     """
     for node in snapshot.cluster.result():
         if node.has_failed:
@@ -333,7 +318,6 @@ def check_delay_queue_permissions(snapshot: SystemSnapshot) -> Iterator[Finding]
     """
     if names := snapshot.permissions.result():
         yield Finding(
-            at=format_url_without_secrets(snapshot.plan.broker),
             message=f"the user lacks permissions for {format_short_name_list(names)}, which delayed tasks need",
             fix="add '^celery_delayed_' to the user's configure, write and read patterns",
             facts={"refused": ", ".join(names)},
@@ -344,9 +328,9 @@ def check_delay_queue_permissions(snapshot: SystemSnapshot) -> Iterator[Finding]
 def check_policies_keep_tasks(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """A RabbitMQ policy or operator policy discards tasks or dead letters.
 
-    The check covers the plan's queues, the delay queues and the dead-letter queue, even before they exist. It is
-    advice if the policy only slows tasks down. This is checked only if the plan specifies the management API in
-    `broker_api`.
+    Tasks can be lost or delayed. The check covers the plan's queues, the delay queues and the dead-letter queue, even
+    before they exist. It is advice if the policy only slows tasks down. This is checked only if the plan specifies the
+    management API in `broker_api`.
     """
     for harm in snapshot.policies.result():
         if harm.key != "expires":

@@ -26,7 +26,8 @@ _REFUSED_CALL = re.compile(
 def check_plan_is_valid(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """The plan has errors or warnings.
 
-    These are the findings of `celeriac check`, with their own codes. An error is trouble, and a warning is advice.
+    Processes may refuse to start, or behave differently than intended. These are the findings of `celeriac check`, with
+    their own codes. An error is trouble, and a warning is advice.
     """
     for problem in snapshot.problems:
         if isinstance(problem, PlanError):
@@ -60,7 +61,8 @@ def check_app_imports(snapshot: SystemSnapshot) -> Iterator[Finding]:
 def check_unregistered_tasks(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """Tasks were sent that no worker knows.
 
-    The task was renamed, its module is not among the imports, or a sender is newer than the workers.
+    Their calls become dead letters. The task was renamed, its module is not among the imports, or a sender is newer
+    than the workers.
     """
     for count in snapshot.letters.result():
         if count.reason == "unknown-task":
@@ -101,8 +103,8 @@ def _suggest_fix_for_unknown_task(snapshot: SystemSnapshot, name: str) -> str:
 def check_calls_match_signatures(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """Tasks failed because their function does not take their arguments.
 
-    The signature changed while calls were waiting, or a sender has other code than the workers.
-    `celeriac check --pending` finds this before a deploy.
+    These calls cannot succeed. The signature changed while calls were waiting, or a sender has other code than the
+    workers. `celeriac check --pending` finds this before a deploy.
     """
     for group, letter in snapshot.type_errors.result():
         app = snapshot.app.result()
@@ -170,9 +172,9 @@ def check_plan_changed_since_start(snapshot: SystemSnapshot) -> Iterator[Finding
 def check_fast_paths_active(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """A fast path is inactive, so tasks use Celery's own slower code.
 
-    Each fast path replaces library functions, and is used only with versions of them that it was tested against.
-    `CELERIAC_SLOW_PATHS` also turns paths off. Behaviour and guarantees are the same either way.
-    This rule also reports unknown names in that variable.
+    Tasks use more CPU time, with the same behaviour and guarantees. Each fast path replaces library functions, and is
+    used only with versions of them that it was tested against. `CELERIAC_SLOW_PATHS` also turns paths off. This rule
+    also reports unknown names in that variable.
     """
     if unknown := fast_paths.unknown_slow_paths():
         yield Finding(

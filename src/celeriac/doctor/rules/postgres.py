@@ -5,13 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Iterator
 
-from celeriac.doctor.finding import (
-    Finding,
-    format_short_name_list,
-    format_url_without_secrets,
-    round_to_ms,
-    rule,
-)
+from celeriac.doctor.finding import Finding, format_short_name_list, round_to_ms, rule
 from celeriac.doctor.snapshot import SystemSnapshot
 from celeriac.plan.connections import estimate_connections
 from celeriac.transports.readings import VacuumBlocker
@@ -35,10 +29,8 @@ def check_postgres_vacuum_blocked(snapshot: SystemSnapshot) -> Iterator[Finding]
     server = snapshot.postgres.result()
     if server is None:
         return
-    at = format_url_without_secrets(snapshot.plan.broker)
     if not server.has_autovacuum:
         yield Finding(
-            at=at,
             level="trouble",
             message="autovacuum is off, so the broker's tables grow without limit",
             fix="ALTER SYSTEM SET autovacuum = on; SELECT pg_reload_conf();",
@@ -54,7 +46,6 @@ def check_postgres_vacuum_blocked(snapshot: SystemSnapshot) -> Iterator[Finding]
         duration = "" if blocker.age_s is None else f"{format_elapsed_seconds(blocker.age_s)} and "
         is_trouble = (blocker.age_s or 0) >= _TROUBLE_AGE_S or blocker.transactions >= _TROUBLE_TRANSACTIONS
         yield Finding(
-            at=at,
             level="trouble" if is_trouble else None,
             message=f"{subject} has held back vacuum for {duration}{blocker.transactions} transactions",
             fix=fix,
@@ -110,7 +101,8 @@ def _describe_vacuum_blocker_and_fix(blocker: VacuumBlocker) -> tuple[str, str]:
 def check_postgres_privileges(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """The PostgreSQL user lacks a privilege.
 
-    It must be able to read and write the tables in the broker's schema, and to create them if they are missing.
+    Tasks may not be sent or fetched. It must be able to read and write the tables in the broker's schema, and to create
+    them if they are missing.
     """
     server = snapshot.postgres.result()
     if server is None:
@@ -130,7 +122,6 @@ def check_postgres_privileges(snapshot: SystemSnapshot) -> Iterator[Finding]:
     else:
         return
     yield Finding(
-        at=format_url_without_secrets(snapshot.plan.broker),
         message=f"the user {user} may not {problem}",
         fix=fix,
     )
@@ -149,7 +140,6 @@ def check_postgres_read_only(snapshot: SystemSnapshot) -> Iterator[Finding]:
     server = snapshot.postgres.result()
     if server is not None and (server.is_standby or server.is_read_only):
         yield Finding(
-            at=format_url_without_secrets(snapshot.plan.broker),
             message="the server is a read-only standby"
             if server.is_standby
             else "transactions are read-only",
@@ -163,8 +153,9 @@ def check_postgres_read_only(snapshot: SystemSnapshot) -> Iterator[Finding]:
 def check_postgres_connections(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """PostgreSQL has too few connections.
 
-    It is trouble if 90% of them are in use. It is advice if the plan, with every pool at its maximum size, needs more
-    than other clients leave free. Behind a pooler, only the first is checked.
+    Senders and workers may be unable to connect. It is trouble if 90% of the connections are in use. It is advice if
+    the plan, with every pool at its maximum size, needs more than other clients leave free. Behind a pooler, only the
+    first is checked.
     """
     server = snapshot.postgres.result()
     if server is None:
@@ -176,7 +167,6 @@ def check_postgres_connections(snapshot: SystemSnapshot) -> Iterator[Finding]:
     is_full = server.connections >= _NEARLY_FULL * server.max_connections
     if is_full or (needed > available and not server.is_pooled):
         yield Finding(
-            at=format_url_without_secrets(snapshot.plan.broker),
             level="trouble" if is_full else None,
             message=f"{server.connections} of {server.max_connections} connections are in use"
             if is_full
@@ -195,12 +185,11 @@ def check_postgres_connections(snapshot: SystemSnapshot) -> Iterator[Finding]:
 def check_postgres_pooler(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """The broker is behind a connection pooler such as PgBouncer.
 
-    That is supported. LISTEN does not work there, so idle workers and `get()` poll, which adds latency.
+    Idle workers and `get()` poll, which adds latency. Poolers are supported, but LISTEN does not work there.
     """
     server = snapshot.postgres.result()
     if server is not None and server.is_pooled:
         yield Finding(
-            at=format_url_without_secrets(snapshot.plan.broker),
             message="connections pass through a pooler, so idle workers poll instead of being notified",
             fix="nothing, unless latency matters more than connections; then give workers the server's own address",
         )
@@ -215,7 +204,6 @@ def check_postgres_synchronous_commit(snapshot: SystemSnapshot) -> Iterator[Find
     server = snapshot.postgres.result()
     if server is not None and server.synchronous_commit == "off":
         yield Finding(
-            at=format_url_without_secrets(snapshot.plan.broker),
             message="synchronous_commit is off, so a server crash can lose confirmed tasks",
             fix=f"ALTER ROLE {_quote_sql_identifier(server.user)} SET synchronous_commit = on;",
         )
@@ -231,7 +219,6 @@ def check_postgres_schema_shared(snapshot: SystemSnapshot) -> Iterator[Finding]:
     others = [] if server is None else [name for name in server.consuming_plans if name != snapshot.plan.name]
     if server is not None and others:
         yield Finding(
-            at=format_url_without_secrets(snapshot.plan.broker),
             message=f'the schema "{server.schema}" is also used by another plan: {format_short_name_list(others)}',
             fix="give each plan its own ?schema= in the broker's URL; after renaming a plan, restart its old processes",
             facts={"plans": ", ".join(others)},

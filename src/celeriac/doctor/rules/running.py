@@ -14,7 +14,6 @@ from celeriac.doctor.finding import (
     Subject,
     format_short_name_list,
     format_size,
-    queues_of_pool,
     round_to_ms,
     rule,
 )
@@ -47,11 +46,12 @@ def _format_run_time(seconds: float) -> str:
 def check_stuck_tasks(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """A task has been running for far longer than usual.
 
-    It has run for at least 30 s, and for twice as long as its slowest successful run of the last week, not counting
-    rare outliers. That needs `[records]` and three successful runs. Otherwise, the finding is advice after 15 minutes.
-    A resumable task is reported only after at least 15 minutes without a checkpoint. If a task has `stall_after`, the
-    rule task-stalled applies instead. For a task that calls `update_state`, the time counts from its last report.
-    A single call that is within its declared `time_limit` is advice.
+    The call holds its slot, and may never finish. It has run for at least 30 s, and for twice as long as its slowest
+    successful run of the last week, not counting rare outliers. That needs `[records]` and three successful runs.
+    Otherwise, the finding is advice after 15 minutes. A resumable task is reported only after at least 15 minutes
+    without a checkpoint. If a task has `stall_after`, the rule task-stalled applies instead. For a task that calls
+    `update_state`, the time counts from its last report. A single call that is within its declared `time_limit` is
+    advice.
     """
     for calls in _group_by_task(stuck for stuck in snapshot.stuck.result() if stuck.stall_after is None):
         stuck, usual = calls[0], calls[0].usual
@@ -84,7 +84,8 @@ def check_stuck_tasks(snapshot: SystemSnapshot) -> Iterator[Finding]:
 def check_stalled_tasks(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """A running task has reached no checkpoint for longer than its `stall_after`.
 
-    The time counts from its last checkpoint, or from the start of its current run. Sleeping and waiting do not count.
+    The call holds its slot without making progress. The time counts from its last checkpoint, or from the start of its
+    current run. Sleeping and waiting do not count.
     """
     for calls in _group_by_task(snapshot.stuck.result()):
         stuck = calls[0]
@@ -146,10 +147,8 @@ def _stuck_task_finding(
         task=run.task,
         affected=count,
         busy_slots=count,
-        queues=tuple(
-            sorted({queue for call in calls for queue in queues_of_pool(plan, pool_of_worker(call.worker))})
-        ),
-        at=f"task {run.task_id}",
+        age_s=run.running_s,
+        workers=tuple(sorted({call.worker for call in calls})),
         level=level,
         message=f"{run.task} {problem}" + (f"; it is at {where.text}" if where.text else ""),
         fix=f"{SUBTASK_FIX}; to free a slot now, {stop}"
@@ -174,9 +173,10 @@ def _stuck_task_finding(
 def check_memory_growth(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """A worker's memory keeps growing.
 
-    One of its processes has grown by at least 100 MiB, in many steps and without levelling off. A cache that fills
-    once and a task that needs much memory while it runs are not reported. With `[records]` and a process-based
-    executor, the finding names the task that leaves the memory behind. It is advice if `max_memory_per_child` is set.
+    The worker may run out of memory and be killed. One of its processes has grown by at least 100 MiB, in many steps
+    and without levelling off. A cache that fills once and a task that needs much memory while it runs are not reported.
+    With `[records]` and a process-based executor, the finding names the task that leaves the memory behind. It is
+    advice if `max_memory_per_child` is set.
     """
     for worker, vitals in snapshot.workers.result().vitals.items():
         growth = vitals.leak or vitals.growth
@@ -188,7 +188,6 @@ def check_memory_growth(snapshot: SystemSnapshot) -> Iterator[Finding]:
         # A draining worker takes no new tasks and cannot stop its running ones, so a hung task would block it for ever.
         can_drain = all(run.running_s < MIN_STUCK_S for run in vitals.running)
         yield Finding(
-            at=f"worker {worker}",
             level="advice" if vitals.is_memory_limited else "trouble",
             message=f"its process {growth.pid} has grown from {format_size(growth.from_bytes)} to "
             f"{format_size(growth.to_bytes)} in {format_elapsed_seconds(growth.over_s)}"
@@ -249,8 +248,8 @@ def _suggest_containment(plan: Plan, worker: str, vitals: Vitals) -> str:
 def check_unplanned_repeats(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """A task started again in the last hour because an attempt was interrupted.
 
-    Its process died, its worker lost the lease on the message, or a deploy did not wait for it. The first attempt may
-    have done some or all of its work. Retries and replays are not reported. This needs `[records]`.
+    Some or all of its work may have been done twice. Its process died, its worker lost the lease on the message, or a
+    deploy did not wait for it. Retries and replays are not reported. This needs `[records]`.
     """
     groups: defaultdict[tuple[str, RepeatKind], list[tuple[RunRecord, Repeat]]] = defaultdict(list)
     for record, repeat in snapshot.repeats.result():
@@ -258,7 +257,6 @@ def check_unplanned_repeats(snapshot: SystemSnapshot) -> Iterator[Finding]:
     for (task, kind), repeats in groups.items():
         record, repeat = max(repeats, key=lambda found: found[1].at)
         yield Finding(
-            at=f"task {record.run.task_id}",
             message=f"{format_count(len(repeats), 'call')} of {task} ran more than once in the last hour, "
             f"most recently because {repeat.cause}",
             title=f"{task} ran more than once",

@@ -76,8 +76,8 @@ def _has_beat_just_started(snapshot: SystemSnapshot) -> bool:
 def check_duplicate_beats(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """Two beats are sending independently, so scheduled tasks are duplicated.
 
-    Celeriac's beats elect a leader. A beat with another scheduler (`celery beat -S`, `celery worker -B`) does not take
-    part in that election. Only this host's beats are checked.
+    Each occurrence can run twice. Celeriac's beats elect a leader. A beat with another scheduler (`celery beat -S`,
+    `celery worker -B`) does not take part in that election. Only this host's beats are checked.
     """
     independent_beats = [
         beat
@@ -105,7 +105,8 @@ def check_duplicate_beats(snapshot: SystemSnapshot) -> Iterator[Finding]:
 def check_overdue_schedules(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """A schedule is overdue, although a beat is leading.
 
-    An occurrence has been due for longer than `[beat].deadline`. The beat's log gives the reason.
+    Its task is not being sent. An occurrence has been due for longer than `[beat].deadline`. The beat's log gives the
+    reason.
     """
     leader = snapshot.coordination.result()
     deadline_s = snapshot.plan.beat.deadline.total_seconds()
@@ -115,7 +116,6 @@ def check_overdue_schedules(snapshot: SystemSnapshot) -> Iterator[Finding]:
         late_s = snapshot.now - schedule.due_slot if schedule.due_slot is not None else 0.0
         if late_s > deadline_s:
             yield Finding(
-                at=f"schedule {schedule.name}",
                 subject=Subject("schedule", schedule.name),
                 message=f"{schedule.task} has been due for {format_elapsed_seconds(late_s)} and was not sent, "
                 "although a beat is leading",
@@ -133,12 +133,11 @@ def check_overdue_schedules(snapshot: SystemSnapshot) -> Iterator[Finding]:
 def check_invalid_schedules(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """A schedule is invalid, so it is never sent.
 
-    Its cron expression, time zone or location is wrong. `celeriac schedule list` shows the same error.
+    Its task does not run. Its cron expression, time zone or location is wrong, as `celeriac schedule list` shows.
     """
     for schedule in snapshot.declared.result():
         if schedule.fault:
             yield Finding(
-                at=f"schedule {schedule.name}",
                 subject=Subject("schedule", schedule.name),
                 message=f"it is never sent: {schedule.fault.splitlines()[0]}",
                 fix={"django": "correct its row in the admin", "plan": "correct it in the plan"}.get(
@@ -152,8 +151,8 @@ def check_invalid_schedules(snapshot: SystemSnapshot) -> Iterator[Finding]:
 def check_skipped_schedules(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """A schedule keeps being skipped, because its last run has not finished.
 
-    With `overlap = "skip"` or `"queue"`, one run has held up at least three occurrences and is more than 30 s old. It
-    is advice if the task has often taken this long.
+    Its task is running less often than planned. With `overlap = "skip"` or `"queue"`, one run has held up at least
+    three occurrences and is more than 30 s old. It is advice if the task has often taken this long.
     """
     for schedule, run, is_usual in snapshot.overlaps.result():
         task_id = schedule.running or ""

@@ -42,7 +42,8 @@ _LIMITS: tuple[BlockedReason, ...] = ("concurrency", "rate")
 def check_unresolved_dead_letters(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """Dead letters are waiting to be replayed or discarded.
 
-    A queue has more of them than `[alerts].letters`. Dead letters of unknown tasks are reported by task-unknown.
+    Their work is not done until they are replayed. A queue has more of them than `[alerts].letters`. Dead letters of
+    unknown tasks are reported by task-unknown.
     """
     by_queue: dict[str, list[LetterCount]] = {}
     for count in snapshot.letters.result():
@@ -58,6 +59,7 @@ def check_unresolved_dead_letters(snapshot: SystemSnapshot) -> Iterator[Finding]
             at=f"queue {queue}",
             title=f'Queue "{queue}" has dead letters',
             task=largest.task,
+            queues=(queue,),
             affected=total,
             subject=Subject("dead-letters"),
             message=f"{format_waiting_count(total, 'dead letter')} for a decision, "
@@ -93,7 +95,8 @@ def check_unrecorded_dead_letters(snapshot: SystemSnapshot) -> Iterator[Finding]
 def check_chords_with_lost_tasks(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """A chord is waiting for header tasks that were lost.
 
-    They have been in no queue and with no worker for longer than `[letters].lost_after`. A recorder ends such chords.
+    Its body cannot run. The tasks have been in no queue and with no worker for longer than `[letters].lost_after`. A
+    recorder ends such chords.
     """
     for chord in snapshot.lost_chords.result():
         yield Finding(
@@ -119,7 +122,6 @@ def check_open_breakers(snapshot: SystemSnapshot) -> Iterator[Finding]:
         if breaker.state == "open" and open_s <= breaker.cool_down_s + _RETRY_WITHIN_S:
             reset = f"celeriac breakers --reset {shell_quote(breaker.name)}"
             yield Finding(
-                at=f"breaker {breaker.name}",
                 title=f'Circuit breaker "{breaker.name}" is open',
                 task=next(iter(breaker.tasks), None),
                 subject=Subject("breaker", breaker.name),
@@ -141,7 +143,8 @@ def check_open_breakers(snapshot: SystemSnapshot) -> Iterator[Finding]:
 def check_spool_backlog(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """Tasks are waiting in this host's spool.
 
-    They were stored while the broker was unavailable, and are either more than 10 s old or quarantined.
+    They cannot run until they are sent. They were stored while the broker was unavailable, and are either more than 10
+    s old or quarantined.
     """
     spool = snapshot.spool.result()
     if spool is None:
@@ -178,7 +181,8 @@ def check_spool_backlog(snapshot: SystemSnapshot) -> Iterator[Finding]:
 def check_outbox_backlog(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """Tasks are waiting in the outbox.
 
-    They were committed more than 10 s ago or are quarantined, or the outbox cannot be read.
+    They cannot run until they are sent. They were committed more than 10 s ago or are quarantined, or the outbox cannot
+    be read.
     """
     try:
         outbox = snapshot.outbox.result()
@@ -224,8 +228,9 @@ def check_outbox_backlog(snapshot: SystemSnapshot) -> Iterator[Finding]:
 def check_limit_backlog(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """A concurrency or rate limit has a backlog, which more workers would not reduce.
 
-    It is reported when the oldest blocked task is older than its queue's `max_wait`, or else than one minute. It is
-    trouble only for a concurrency limit in a queue with `max_wait`, because a rate delays tasks by design.
+    Its tasks are starting late. It is reported when the oldest blocked task is older than its queue's `max_wait`, or
+    else than one minute. It is trouble only for a concurrency limit in a queue with `max_wait`, because a rate delays
+    tasks by design.
     """
     blocked = snapshot.blocked.result()
     for name in blocked.queues:
@@ -244,7 +249,7 @@ def check_limit_backlog(snapshot: SystemSnapshot) -> Iterator[Finding]:
                     title=f"{task or f'Queue {name}'} has a backlog behind a {reason} limit",
                     task=task,
                     affected=count,
-                    at=f"queue {name}",
+                    age_s=age_s,
                     subject=Subject("queue", name),
                     level="trouble" if max_wait_s and reason == "concurrency" else "advice",
                     message=f"{format_waiting_count(count)} for a {reason} limit, "
@@ -269,8 +274,8 @@ def _most_blocked_task(snapshot: SystemSnapshot, queue: str, reason: BlockedReas
 def check_fallback_broker_backlog(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """Tasks are waiting in one of the plan's brokers that is not in use.
 
-    Workers move tasks to a more preferred broker within seconds, unless that would split a chord. A broker that cannot
-    be checked is reported as advice.
+    They cannot run until they are moved. Workers move tasks to a more preferred broker within seconds, unless that
+    would split a chord. A broker that cannot be checked is reported as advice.
     """
     plan = snapshot.plan
     if not plan.brokers:
@@ -298,7 +303,7 @@ def check_fallback_broker_backlog(snapshot: SystemSnapshot) -> Iterator[Finding]
 def check_chords_with_dead_parts(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """A chord's body cannot run, because a header task is a dead letter.
 
-    The chord continues when the dead letter is replayed and succeeds. Chords with the same body are reported together.
+    The chord waits until the dead letter is replayed and succeeds. Chords with the same body are reported together.
     """
     by_body: dict[str, list[ChordWithDeadParts]] = {}
     for chord in snapshot.dead_parts.result():
@@ -334,22 +339,23 @@ def check_chords_with_dead_parts(snapshot: SystemSnapshot) -> Iterator[Finding]:
 def check_flooded_queues(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """One tenant or one task fills a queue, and the others wait behind it.
 
-    At least 70% of the first 10,000 waiting tasks share a key, an argument, a tag or a name. It is trouble if the
-    queue is late. In a queue without `max_wait`, it is advice after one minute. RabbitMQ and SQS are not checked.
-    If the tasks share only their name and task-changed finds the cause of the backlog, its fix replaces this one's.
+    The other tasks are starting late. At least 70% of the first 10,000 waiting tasks share a key, an argument, a tag or
+    a name. It is trouble if the queue is late. In a queue without `max_wait`, it is advice after one minute. RabbitMQ
+    and SQS are not checked. If the tasks share only their name and task-changed finds the cause of the backlog, its fix
+    replaces this one's.
     """
     for flood in snapshot.floods.result():
         queue = flood.queue
         common, fix, pause = _describe_flood(flood)
         command = f"celeriac pause {shell_quote(f'{flood.kind}:{flood.name}')}"
         yield Finding(
-            at=f"queue {queue.name}",
             level="trouble" if queue.is_late else "advice",
             message=f"{min(flood.tasks, flood.total)} of {flood.total} waiting tasks {common}, "
             f"and the oldest task has waited {format_elapsed_seconds(queue.oldest_age_s)}",
             fix=f"pause them to let the others pass: {command}; then {fix}" if pause else fix,
             title=f'{flood.task if flood.kind == "task" else "One tenant"} fills queue "{queue.name}"',
             task=flood.task,
+            is_tenant=flood.kind != "task",
             affected=queue.ready,
             quoted_key=flood.name if flood.kind == "key" else "",
             facts={flood.kind: flood.name, "tasks": flood.tasks, "ready": queue.ready},
@@ -396,8 +402,8 @@ class _PausedCalls(NamedTuple):
 def check_paused_backlog(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """A pause has been holding tasks for more than a minute.
 
-    It is trouble if the pause has no end, and has held them for longer than their queue's `max_wait`, or else than
-    15 minutes.
+    They do not start until it ends. It is trouble if the pause has no end, and has held them for longer than their
+    queue's `max_wait`, or else than 15 minutes.
     """
     for target, pause in snapshot.pauses.result().items():
         if (held := _find_paused_calls(snapshot, target)) is None:
@@ -412,7 +418,6 @@ def check_paused_backlog(snapshot: SystemSnapshot) -> Iterator[Finding]:
         end = f"until {format_local_time(pause.until)}" if pause.until else "with no end"
         command = f"celeriac resume {shell_quote(target)}"
         yield Finding(
-            at=f"queue {held.queue}",
             title="A key is paused" if kind == "key" else f'{kind.capitalize()} "{name}" is paused',
             level="trouble" if pause.until is None and held_s > limit_s else "advice",
             message=f'{kind} "{name}" was paused {format_elapsed_seconds(paused_s)} ago, {end}, '

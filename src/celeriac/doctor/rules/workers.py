@@ -15,7 +15,6 @@ from celeriac.doctor.finding import (
     format_size,
     format_waiting_count,
     pools_consuming_queue,
-    queues_of_pool,
     round_to_ms,
     rule,
 )
@@ -38,7 +37,7 @@ _LOSSES = ("results.refused", "task.outcome_unstored", "letter.untold", "stream.
 def check_any_process_running(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """No process of the plan is running.
 
-    There is no `celeriac up` in this directory, no consumer at the broker and no leading beat.
+    No task is run. There is no `celeriac up` in this directory, no consumer at the broker and no leading beat.
     """
     if not snapshot.is_any_process_running() and snapshot.coordination.result() is None:
         yield Finding(
@@ -53,8 +52,8 @@ def check_any_process_running(snapshot: SystemSnapshot) -> Iterator[Finding]:
 def check_backlog_without_workers(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """A queue has pending tasks and no worker.
 
-    Ready, scheduled and blocked tasks count. Stock Celery workers on Redis are seen only if they answer remote control.
-    It is advice for 30 s if a worker for the queue is starting on this host.
+    None of its tasks can start. Ready, scheduled and blocked tasks count. Stock Celery workers on Redis are seen only
+    if they answer remote control. It is advice for 30 s if a worker for the queue is starting on this host.
     """
     for queue in snapshot.queues.result():
         if queue.is_unread:
@@ -72,10 +71,10 @@ def check_backlog_without_workers(snapshot: SystemSnapshot) -> Iterator[Finding]
                 if beat.alive and beat.phase == heartbeats.STOPPING and pool_of_worker(beat.name) in pools
             )
             yield Finding(
-                at=f"queue {queue.name}",
                 subject=Subject("queue", queue.name),
                 title=f'Queue "{queue.name}" has no worker',
                 affected=queue.waiting,
+                age_s=queue.oldest_age_s,
                 level="advice" if is_starting else "trouble",
                 message=f"{format_waiting_count(queue.waiting)}, and no worker consumes from this queue{draining}",
                 fix=_suggest_fix_for_unconsumed_queue(snapshot.plan, queue.name),
@@ -104,7 +103,7 @@ def _suggest_fix_for_unconsumed_queue(plan: Plan, queue: str) -> str:
 def check_queue_max_wait(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """The oldest ready task of a queue is older than the queue's `max_wait`.
 
-    The queue has workers, but they are too few, too slow, or busy with another queue.
+    Its tasks are starting late. The queue has workers, but they are too few, too slow, or busy with another queue.
     """
     for queue in snapshot.queues.result():
         if queue.is_late and not queue.is_unread:
@@ -114,10 +113,10 @@ def check_queue_max_wait(snapshot: SystemSnapshot) -> Iterator[Finding]:
                 format_elapsed_seconds(queue.max_wait_s),
             )
             yield Finding(
-                at=f"queue {queue.name}",
                 subject=Subject("queue", queue.name),
                 title=f'Queue "{queue.name}" is late',
                 affected=queue.ready,
+                age_s=queue.oldest_age_s,
                 message=f"its oldest task has waited {waited}, and max_wait is {limit}",
                 fix=f"give the pool {format_short_name_list(pools)} more slots or workers; "
                 "celeriac stats says how many. See CeleriacQueueLate in docs/runbooks.md",
@@ -135,7 +134,7 @@ def check_queue_max_wait(snapshot: SystemSnapshot) -> Iterator[Finding]:
 def check_empty_queue_without_workers(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """An empty queue has no worker, although other processes of the plan are running.
 
-    Queues of pools that may have zero `replicas` are not reported.
+    A task that is sent to it would not start. Queues of pools that may have zero `replicas` are not reported.
     """
     plan = snapshot.plan
     if not snapshot.is_any_process_running():
@@ -149,7 +148,6 @@ def check_empty_queue_without_workers(snapshot: SystemSnapshot) -> Iterator[Find
         is_idle = queue.consumers == 0 and not queue.is_unread and queue.paused_at is None
         if queue.is_declared and is_idle and pools and not starting & set(pools):
             yield Finding(
-                at=f"queue {queue.name}",
                 subject=Subject("queue", queue.name),
                 message="no worker consumes from this queue, which is still empty",
                 fix=f"start a worker for it: celeriac worker {shell_quote(pools[0])}",
@@ -161,16 +159,14 @@ def check_empty_queue_without_workers(snapshot: SystemSnapshot) -> Iterator[Find
 def check_hung_workers(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """A worker on this host is alive but unresponsive.
 
-    Its heartbeat file is more than 10 s old, or a signal has stopped it. Its tasks wait until its lease expires.
+    Its tasks wait until its lease expires. Its heartbeat file is more than 10 s old, or a signal has stopped it.
     """
     for worker in snapshot.pulses.result():
         problem = heartbeats.liveness_problem(worker)
         if worker.alive and problem:
             yield Finding(
-                at=f"worker {worker.name}",
                 subject=Subject("worker", worker.name),
                 title=f"Worker {worker.name} is unresponsive",
-                queues=queues_of_pool(snapshot.plan, pool_of_worker(worker.name)),
                 affected=worker.busy,
                 message=problem,
                 fix=f"inspect it with py-spy dump --pid {worker.pid}, then kill process {worker.pid}; "
@@ -188,8 +184,8 @@ def check_hung_workers(snapshot: SystemSnapshot) -> Iterator[Finding]:
 def check_tasks_held_by_dead_workers(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """A worker that has died or lost its lease is still holding tasks.
 
-    Any live worker requeues them within seconds. Without one, they stay reserved. It is advice if another worker
-    consumes the same queues, as in a rolling restart.
+    They stay reserved until a live worker requeues them, which takes seconds. It is advice if another worker consumes
+    the same queues, as in a rolling restart.
     """
     alive = snapshot.live_consumers()
     for consumer in snapshot.dead_holders.result():
@@ -202,6 +198,7 @@ def check_tasks_held_by_dead_workers(snapshot: SystemSnapshot) -> Iterator[Findi
             level="advice" if is_covered else "trouble",
             affected=consumer.unacked,
             queues=consumer.queues,
+            workers=(consumer.name,),
             message=f"its process {consumer.pid} {fate} while holding {format_count(consumer.unacked, 'task')}",
             fix="check again in a few seconds; a live worker will requeue them"
             if alive
@@ -219,7 +216,7 @@ def check_tasks_held_by_dead_workers(snapshot: SystemSnapshot) -> Iterator[Findi
 def check_crashing_processes(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """A process of `celeriac up` keeps exiting.
 
-    It is waiting for another restart, or `up` has stopped restarting it.
+    Its work is not being done. It is waiting for another restart, or `up` has stopped restarting it.
     """
     up = snapshot.up.result()
     for process in up.processes if up else ():
@@ -236,7 +233,7 @@ def check_crashing_processes(snapshot: SystemSnapshot) -> Iterator[Finding]:
         yield Finding(
             at=f"process {process.name}",
             title=f"Process {process.name} keeps exiting",
-            queues=queues_of_pool(snapshot.plan, process.pool),
+            pools=(process.pool,) if process.pool else (),
             message=message,
             fix=f"run it by itself to see its error: celeriac {command}",
             facts={"state": process.state, "restarts": process.restarts, "kind": process.kind},
@@ -247,8 +244,9 @@ def check_crashing_processes(snapshot: SystemSnapshot) -> Iterator[Finding]:
 def check_worker_memory(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """A worker on this host is close to a memory limit of the plan.
 
-    A pool process is using 90% of `max_memory_per_child`, above which it is replaced after its task. Or the worker is
-    using 90% of `resources.memory`, above which it is killed. Shared pages are counted once.
+    A process may soon be replaced or killed. A pool process is using 90% of `max_memory_per_child`, above which it is
+    replaced after its task. Or the worker is using 90% of `resources.memory`, above which it is killed. Shared pages
+    are counted once.
     """
     for usage in snapshot.memory.result():
         pool = snapshot.plan.pools.get(pool_of_worker(usage.worker))
@@ -258,7 +256,6 @@ def check_worker_memory(snapshot: SystemSnapshot) -> Iterator[Finding]:
         for pid, used in usage.slots.items():
             if child_limit and used >= _NEARLY_FULL * child_limit:
                 yield Finding(
-                    at=f"worker {usage.worker}",
                     subject=Subject("worker", usage.worker),
                     message=f"its pool process {pid} is using {format_size(used)}, and is replaced above "
                     f"{format_size(child_limit)} (max_memory_per_child)",
@@ -269,7 +266,6 @@ def check_worker_memory(snapshot: SystemSnapshot) -> Iterator[Finding]:
         limit = pool.resources.memory if pool.resources else None
         if limit and usage.own_bytes >= _NEARLY_FULL * limit:
             yield Finding(
-                at=f"worker {usage.worker}",
                 subject=Subject("worker", usage.worker),
                 message=f"it is using {format_size(usage.own_bytes)} of its limit of {format_size(limit)} "
                 "(resources.memory)",
@@ -305,8 +301,8 @@ def check_workers_know_routed_tasks(snapshot: SystemSnapshot) -> Iterator[Findin
         )
         if missing:
             yield Finding(
-                at=f"worker {worker}",
                 subject=Subject("worker", worker),
+                unknown_tasks=tuple(missing),
                 message=f"it does not know {format_names(missing, _MAX_NAMED_TASKS)}, which it would receive",
                 fix="restart it, because its code differs from the code on this host",
                 facts={"lacks": len(missing), "knows": sum(not name.startswith("celery.") for name in known)},
@@ -317,15 +313,15 @@ def check_workers_know_routed_tasks(snapshot: SystemSnapshot) -> Iterator[Findin
 def check_stalled_queues(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """A queue has ready tasks and idle workers, but makes no progress.
 
-    Its oldest task is more than 10 s old, if the broker reports ages. In two samples taken 2 s apart, the same workers
-    were idle and no task left the queue.
+    None of its tasks is starting. Its oldest task is more than 10 s old, if the broker reports ages. In two samples
+    taken 2 s apart, the same workers were idle and no task left the queue.
     """
     for stall in snapshot.stalls.result():
         yield Finding(
-            at=f"queue {stall.queue}",
             subject=Subject("queue", stall.queue),
             title=f'Queue "{stall.queue}" has stalled',
             affected=stall.ready,
+            age_s=stall.oldest_age_s,
             message=f"{format_waiting_count(stall.ready)} and none is being started, "
             f"although {format_short_name_list(stall.idle_workers)} "
             f"{'is' if len(stall.idle_workers) == 1 else 'are'} idle",
@@ -342,9 +338,10 @@ def check_stalled_queues(snapshot: SystemSnapshot) -> Iterator[Finding]:
 def check_recurring_worker_errors(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """Workers keep logging an error that is not the failure of a task.
 
-    It has occurred three times over at least 30 s, and again in the last minute. Examples are a failing hook, a leak
-    of open files and an unreliable store. It is trouble if results, streamed output or dead-letter handlers are lost.
-    Workers are asked by remote control, so this is not checked on SQS.
+    Tasks may be delayed, or lose part of their output. The error has occurred three times over at least 30 s, and again
+    in the last minute. Examples are a failing hook, a leak of open files and an unreliable store. It is trouble if
+    results, streamed output or dead-letter handlers are lost. Workers are asked by remote control, so this is not
+    checked on SQS.
     """
     by_event = defaultdict(list)
     for worker, vitals in sorted(snapshot.workers.result().vitals.items()):
@@ -362,7 +359,7 @@ def check_recurring_worker_errors(snapshot: SystemSnapshot) -> Iterator[Finding]
             message=f"{worker} has logged this {error.times} times in {format_elapsed_seconds(error.over_s)}, "
             f"most recently: {error.text}",
             fix=kind.fix if kind else f"resolve this error; the log of {worker} has the details",
-            queues=queues_of_pool(snapshot.plan, pool_of_worker(worker)),
+            workers=tuple(names),
             since=snapshot.now - error.age_s - error.over_s,
             quoted_error=error.text,
             subject=Subject("worker", worker),
