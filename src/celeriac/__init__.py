@@ -53,6 +53,7 @@ if TYPE_CHECKING:
         step,
         step_key,
     )
+    from celeriac.steps.charging import acharge_cost, charge_cost
     from celeriac.streams.reading import StreamEvent, StreamReader
     from celeriac.streams.writing import awrite_stream, write_stream
     from celeriac.tasks import HeavyTask, Hooks, LightTask, ReportingTask, Task, result_of
@@ -86,6 +87,7 @@ __all__ = [
     "TaskResult",
     "TypedTask",
     "Unique",
+    "acharge_cost",
     "add_hooks",
     "adopt",
     "aeach",
@@ -97,6 +99,7 @@ __all__ = [
     "astep",
     "awrite_stream",
     "breaker",
+    "charge_cost",
     "correct_cost",
     "create_app",
     "each",
@@ -188,6 +191,7 @@ _EXPORT_MODULES = {
     **dict.fromkeys(("for_each", "afor_each", "for_each_page", "afor_each_page"), "celeriac.steps"),
     **dict.fromkeys(("each", "aeach", "sleep", "asleep", "receive", "areceive"), "celeriac.steps"),
     "EventTimeout": "celeriac.errors",
+    **dict.fromkeys(("charge_cost", "acharge_cost"), "celeriac.steps.charging"),
     **dict.fromkeys(("correct_cost", "pause_limit"), "celeriac.flow.throttling.charges"),
     **dict.fromkeys(("read_stream", "aread_stream"), "celeriac.app.streams"),
     **dict.fromkeys(("StreamEvent", "StreamReader"), "celeriac.streams.reading"),

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 import heapq
+import itertools
 import math
 import random
 import time
@@ -185,6 +187,80 @@ def test_pause_holds_every_task_of_the_limit_and_spends_no_retry(open_shop, work
     assert shop.work() == work_after(shop, 100) == [0, 9]
     assert "paused for" in read_limit_usage_reports(shop.plan)[0].rate_text
     assert sorted(work_after(shop, 501)) == [0, 0, 7, 9]
+
+
+@pytest.mark.parametrize("limit", [None, "model"])
+def test_pause_of_one_key_holds_no_other_key(open_shop, work_after, limit):
+    policy = Policy(key="key", limit=limit, rates=None if limit else {"requests": "50/h"})
+    shop = open_shop(tasks={"ask": policy}, limits={"model": SharedLimit(concurrency=1)})
+
+    @shop.task
+    def ask(value, key):
+        shop.ran.append(value)
+        if len(shop.ran) == 1:
+            raise celeriac.pause_limit(600, per_key=True)
+
+    ask.delay(1, "acme"), ask.delay(2, "acme"), ask.delay(3, "other")
+    assert shop.work() == work_after(shop, 100) == [1, 3]
+    assert sorted(work_after(shop, 501)) == [1, 1, 2, 3]
+
+
+def test_agent_is_charged_for_each_call_and_deferred_between_them(open_shop, work_after):
+    shop = open_shop(tasks={"agent": SHARING}, limits={"model": SharedLimit(rates={"tokens": "100/h"})})
+
+    def ask(turn):
+        celeriac.charge_cost(tokens=60)
+        shop.ran.append(turn)
+        celeriac.correct_cost(tokens=30)
+
+    @shop.task
+    def agent(value):
+        for turn in range(5):
+            celeriac.step(f"turn-{turn}", ask, turn)
+
+    agent.delay(90)
+    assert shop.work() == work_after(shop, 100) == [0, 1]
+    assert work_after(shop, 3602) == [0, 1, 2, 3]
+    assert work_after(shop, 3602) == [0, 1, 2, 3, 4]
+
+
+@on_one_store
+def test_concurrent_calls_correct_their_own_charges(open_shop):
+    shop = open_shop(SHARING, tasks={"agent": SHARING}, limits={"model": SharedLimit(rates=TOKENS.rates)})
+
+    @shop.task
+    async def agent(value):
+        async def ask(tokens):
+            await celeriac.acharge_cost(tokens=40)
+            await both_charged.wait()
+            celeriac.correct_cost(tokens=tokens)
+
+        both_charged = asyncio.Barrier(2)
+        await asyncio.gather(ask(5), ask(10))
+
+    agent.delay(50), shop.a.delay(85), shop.a.delay(1)
+    assert shop.work() == [85]
+
+
+@on_one_store
+def test_calls_without_checkpoints_wait_in_place_and_impossible_ones_are_refused(open_shop, monkeypatch):
+    shop = open_shop(tasks={"agent": Policy(rates=TOKENS.rates)})
+
+    async def pause(_, seconds):
+        shop.ran.append("wait")
+        now = StoreClock.now
+        monkeypatch.setattr(StoreClock, "now", lambda clock: now(clock) + seconds + 1)
+
+    @shop.task
+    def agent():
+        for tokens in (100, 100, 101):
+            celeriac.charge_cost(tokens=tokens)
+            shop.ran.append(tokens)
+
+    monkeypatch.setattr("celeriac.steps.scopes.Mode.pause", pause)
+    result = agent.delay()
+    assert [what for what, _ in itertools.groupby(shop.work())] == [100, "wait", 100]
+    assert "APP-152" in result.traceback
 
 
 def test_retry_after_accepts_each_form_and_is_bounded():

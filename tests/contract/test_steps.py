@@ -40,7 +40,7 @@ from celeriac.control import cancelling
 from celeriac.control.explaining.why import explain
 from celeriac.control.letters import DeadLetterService
 from celeriac.deadletters.edit import CallEdit
-from celeriac.errors import CoordinationUnavailable, StepError
+from celeriac.errors import CoordinationUnavailable, NotNow, StepError
 from celeriac.flow import get_flow_control
 from celeriac.flow.context import FlowContext
 from celeriac.flow.interventions.overrides import PauseAndOverrideStore
@@ -1983,3 +1983,102 @@ def test_uncommitted_sqlalchemy_changes_are_refused_but_reads_are_not(shop, tmp_
         "executed",
     ]
     assert [results[name].state for name in ("read", "committed")] == ["SUCCESS"] * 2
+
+
+@on_one_store
+@pytest.mark.parametrize("place", ["step", "outside", "swallowed"])
+def test_a_handler_cannot_take_a_deferral_for_a_failure(shop, place):
+    def ask():
+        shop.fail_once("ask", NotNow("X-1", "busy"))
+
+    @shop.task(bind=True)
+    def order(self):
+        celeriac.step("charge", shop.note, "charge")
+        with suppress(BaseException if place == "swallowed" else ()):
+            try:
+                ask() if place == "outside" else celeriac.step("ask", ask)
+                celeriac.step("ship", shop.note, "ship")
+            except Exception:
+                celeriac.step("refund", shop.note, "refund")
+        return self.request.retries
+
+    result = order.delay()
+    shop.drain()
+    assert (shop.ran, shop.progress(result).state) == (["charge", "ask"], "suspended")
+    shop.wake()
+    shop.drain()
+    assert (shop.ran, result.get(timeout=60)) == (["charge", "ask", "ask", "ship"], 0)
+
+
+@on_one_store
+@pytest.mark.parametrize("has_steps", [False, True])
+def test_a_deferral_passes_through_task_groups(shop, has_steps):
+    async def ask():
+        async with asyncio.TaskGroup() as group:
+            group.create_task(
+                asyncio.to_thread(shop.fail_once, "ask", NotNow("X-1", "busy", wait=timedelta()))
+            )
+
+    async def search():
+        while "ask" not in shop.ran:
+            await asyncio.sleep(0.01)
+        shop.note("search")
+
+    @shop.task
+    async def agent():
+        async with asyncio.TaskGroup() as group:
+            for work in (search, ask):
+                group.create_task(celeriac.astep(work.__name__, work) if has_steps else work())
+
+    result = agent.delay()
+    assert (shop.drain(), result.state, shop.ran.count("ask")) == (2, "SUCCESS", 2)
+    assert not has_steps or shop.ran.count("search") == 1
+
+
+@on_one_store
+@pytest.mark.parametrize("limits", [(5, 5), (3, 1), (None, None)])
+@pytest.mark.parametrize("is_killed", [False, True])
+def test_a_repeated_batch_has_the_same_items_and_key(shop, monkeypatch, limits, is_killed):
+    rows, sent = list(range(1, 6)), []
+
+    def send(batch):
+        sent.append((batch, celeriac.step_key("upload")))
+        if 5 in batch and len(rows) == 5:
+            rows.extend(range(6, 9))
+            if is_killed:
+                monkeypatch.setattr(session.Session, "_store_end", lambda *_: monkeypatch.undo())
+            raise OSError
+
+    def read(after):
+        return after_key(rows)(after)[: limits[len(rows) > 5]]
+
+    @shop.task(policy=RETRY)
+    def export():
+        if limits[0] is None:
+            return celeriac.for_each("rows", list(rows), send, batch=3)
+        return celeriac.for_each("rows", read, send, key=int, batch=3)
+
+    result = export.delay()
+    shop.drain()
+    assert (sent[1][0], sent[2], result.get(timeout=60)) == ([4, 5], sent[1], 8)
+    assert [row for batch, _ in sent[3:] for row in batch] == [6, 7, 8]
+
+
+@on_one_store
+@pytest.mark.parametrize("changed", [[1, 2, 3, 5, 6], [1, 5, 6]])
+def test_a_changed_batch_gets_no_key_until_it_is_replayed(shop, changed):
+    def send(batch):
+        celeriac.step_key("upload")
+        if len(shop.note(batch)) and len(shop.ran) == 1:
+            raise OSError
+
+    @shop.task(policy=RETRY)
+    def export():
+        celeriac.for_each("rows", after_key(changed if shop.ran else [1, 3, 5, 6]), send, key=int, batch=3)
+
+    result = export.delay()
+    shop.drain()
+    assert (shop.ran, "TASK-033" in str(result.result)) == ([[1, 3, 5]], True)
+    shop.letters.replay([shop.letter()])
+    shop.drain()
+    assert [row for batch in shop.ran[1:] for row in batch] == changed

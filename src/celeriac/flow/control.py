@@ -16,6 +16,7 @@ from celeriac.errors import CeleriacError, NotNow
 from celeriac.flow.admission import FlowAdmission
 from celeriac.flow.blocked.sweeper import BlockedTaskSweeper
 from celeriac.flow.context import FlowContext
+from celeriac.flow.exceptions import deferral_in
 from celeriac.flow.execution import TaskRunLimitEnforcer
 from celeriac.flow.identity import is_unique_or_debounced, policy_has_flow_control
 from celeriac.flow.key_names import RATE_KINDS
@@ -119,7 +120,9 @@ class FlowControl:
         except BaseException as error:
             # A retry carries its cause. Ignore, Reject and NotNow say nothing about the guarded service.
             cause = error.exc if isinstance(error, Retry) else error
-            if isinstance(cause, kinds) and not isinstance(cause, Ignore | Reject | NotNow):
+            if isinstance(cause, kinds) and not isinstance(
+                deferral_in(cause) or cause, Ignore | Reject | NotNow
+            ):
                 breaker.record_failure(call)
             else:
                 breaker.record_inconclusive(call)

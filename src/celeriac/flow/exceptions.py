@@ -12,6 +12,8 @@ from celeriac.pending.states import BlockedReason
 
 #: How long a task waits at the broker while the coordination store is unavailable.
 OUTAGE_WAIT = timedelta(seconds=5)
+#: Marks a `NotNow` from an eager call. For the calling task, it is an ordinary error and not a deferral.
+INLINE = "celeriac_inline"
 
 
 class Blocked(NotNow):
@@ -66,6 +68,14 @@ class Superseded(Ignore):
 
     def __str__(self) -> str:
         return f"superseded by {self.args[0]}"
+
+
+def deferral_in(error: BaseException | None) -> NotNow | None:
+    """Return the `NotNow` that an exception stands for. A group stands for its longest, if it has nothing else."""
+    if isinstance(error, BaseExceptionGroup):
+        members = [deferral_in(member) for member in error.exceptions]
+        return max(filter(None, members), key=lambda member: member.wait) if all(members) else None
+    return error if isinstance(error, NotNow) and not hasattr(error, INLINE) else None
 
 
 def deferral_reason(refusal: NotNow) -> str:

@@ -25,7 +25,14 @@ from celeriac.flow.permits.dispatcher import reservation_ttl
 from celeriac.flow.permits.leases import HeldPermitLeases, new_run_id
 from celeriac.flow.permits.releases import PermitReleaser
 from celeriac.flow.rules import TaskLimitResolver
-from celeriac.flow.throttling.charges import LIMITED_RUN, Charge, LimitedRun, LimitPauses, paused_error
+from celeriac.flow.throttling.charges import (
+    LIMITED_RUN,
+    Charge,
+    LimitedRun,
+    LimitPauses,
+    PausedKey,
+    paused_error,
+)
 from celeriac.flow.throttling.ledger import Applicant, SharedLedger
 from celeriac.flow.throttling.rates import SharedRateLimiter, deferral_error, outage_error
 from celeriac.flow.waits.dependencies import (
@@ -117,11 +124,14 @@ class TaskRunLimitEnforcer:
             self._acquire_permits(run, held)
             # A run that the breaker refuses must not count against a rate.
             with nullcontext() if policy.breaker is None else self._guard_with(policy.breaker):
+                key = self._rules.pausable_key(policy, message.name, message.key or "")
+                if key is not None:
+                    self._raise_if_limit_is_paused(run, key)
                 self._apply_rate_limits(run)
                 if is_unique:
                     self._unique.raise_if_superseded(message, starts=True)
                 outer = LIMITED_RUN.get()
-                LIMITED_RUN.set(LimitedRun(message.name, policy.limit, run.charges, self._pauses))
+                LIMITED_RUN.set(LimitedRun(message.name, policy.limit, key, run.charges, self._pauses))
                 try:
                     yield
                 finally:
@@ -209,12 +219,12 @@ class TaskRunLimitEnforcer:
         if run.charges:
             self._leave_lines(run, [charge.ledger.name for charge in run.charges])
 
-    def _raise_if_limit_is_paused(self, run: _RunAttempt, limit: str) -> None:
+    def _raise_if_limit_is_paused(self, run: _RunAttempt, subject: str | PausedKey) -> None:
         # A pause is a courtesy to the service. The limit's permits and rate decide what happens in an outage.
         with suppress(CoordinationError):
-            if wait := self._pauses.remaining(limit):
-                run.is_waiting_for_shared_rate = True
-                raise paused_error(limit, wait)
+            if wait := self._pauses.remaining(subject):
+                run.is_waiting_for_shared_rate = isinstance(subject, str)
+                raise paused_error(subject, wait)
 
     def _pass_rate(self, run: _RunAttempt, rate: SharedRateLimiter | SharedLedger) -> None:
         message = run.message

@@ -7,7 +7,8 @@ from functools import lru_cache
 
 from celeriac.errors import FlowError
 from celeriac.flow.context import FlowContext
-from celeriac.flow.key_names import PermitQueueSpec
+from celeriac.flow.key_names import PermitQueueSpec, digest_if_too_long
+from celeriac.flow.throttling.charges import PausedKey
 from celeriac.flow.throttling.ledger import LINE_LENGTH, SharedLedger
 from celeriac.flow.throttling.rates import SharedRateLimiter
 from celeriac.message import TaskMessage
@@ -105,6 +106,12 @@ class TaskLimitResolver:
         if policy.limit is not None and (named := self._shared_named_rates(policy)):
             return self._build_ledger(self._names.permit_queue_name("limit_rate", policy.limit), rate, named)
         return None if rate is None else self.build_rate_limiter(f"limit {policy.limit}", rate)
+
+    def pausable_key(self, policy: Policy, task: str, key: str) -> PausedKey | None:
+        """Return what `pause_limit` pauses for one key, if the task has a key and a shared limit or named rates."""
+        if policy.key is None or not (policy.limit or policy.rates):
+            return None
+        return PausedKey(policy.limit or self._matching_plan_task_pattern(task), digest_if_too_long(key))
 
     def _has_own_ledger(self, policy: Policy) -> bool:
         # Unlike a booked start, a charge can be refunded if the shared rates defer the task.

@@ -12,32 +12,34 @@ from typing import Any
 from celeriac.steps.position import Position
 from celeriac.steps.reading import KeyedReader
 from celeriac.steps.run import ResumableRun
-from celeriac.steps.scopes import Mode
 
 
 class Horizon:
     """The horizon of a running loop."""
 
-    def __init__(self, steps: ResumableRun, mode: Mode, position: Position, reader: KeyedReader) -> None:
-        self._steps, self._mode, self._position, self._reader = steps, mode, position, reader
+    def __init__(self, steps: ResumableRun, position: Position, reader: KeyedReader) -> None:
+        self._steps, self._position, self._reader = steps, position, reader
         entry = position.entry
         self._key: Any = entry.horizon and steps.codec.decode(entry.horizon, entry.name)
         #: The count and the key of the last item that the body was given, once this run has moved the horizon.
         self._begun: tuple[int, Any] | None = None
 
-    async def cover(self, keys: Sequence[Any], following: Any) -> None:
-        """Move the horizon beyond the items that the body is about to get. `following` is the next key, or None."""
+    async def cover(self, keys: Sequence[Any], following: Any) -> bool:
+        """Move the horizon beyond the items that the body is about to get, and return whether it must be stored.
+
+        `following` is the next key, or None.
+        """
         entry, is_before = self._position.entry, self._reader.is_before
         if self._key is not None and not is_before(self._key, keys[-1]):
             self._begun = self._begun and (entry.done + len(keys), keys[-1])
-            return
+            return False
         done = entry.done
         if self._key is not None:
             done = max(done, entry.expected - sum(not is_before(self._key, key) for key in keys))
         covered = keys if following is None else [*keys, following, *await self._reader.look_ahead()]
         self._note(done + len(covered), covered[-1], done=done)
         self._begun = done + len(keys), keys[-1]
-        await self._steps.write(self._mode)
+        return True
 
     def retract(self) -> None:
         """Leave out the items that the body was not given, because the loop stops. They may be deleted meanwhile."""

@@ -54,6 +54,14 @@ class Attempt(NamedTuple):
         return cls(message.generation, message.retries, suspensions, message.deferrals or 0)
 
 
+class Batch(NamedTuple):
+    """The batch that a loop has begun: the number that identifies it, its length, and its last key if it has keys."""
+
+    item: int
+    size: int
+    last: StoredValue | None
+
+
 class Entry(msgspec.Struct, frozen=True, omit_defaults=True):
     """A step, a loop, a sleep or a `receive`, or the failure of one. Times are epoch seconds.
 
@@ -89,6 +97,7 @@ class Entry(msgspec.Struct, frozen=True, omit_defaults=True):
     reported: tuple[int, ...] = ()
     expected: int = 0
     horizon: StoredValue | None = None
+    batch: Batch | None = None
 
     @property
     def step(self) -> str:

@@ -17,7 +17,7 @@ from celeriac.steps.arguments import (
     require_function,
 )
 from celeriac.steps.counting import Horizon
-from celeriac.steps.journal import Entry
+from celeriac.steps.journal import Batch, Entry
 from celeriac.steps.position import Position, add_to_checksum, require_total
 from celeriac.steps.reading import Keyed, KeyedReader
 from celeriac.steps.run import ResumableRun
@@ -62,6 +62,7 @@ def for_each(
 
     Steps and `step_key` inside the body belong to the current item. The position is stored after each batch, or
     else once a second and when the task stops or fails, so a killed task repeats one batch or up to a second of items.
+    A repeated batch ends with the same key as before.
 
     Args:
         name: Identifies the loop within the task.
@@ -129,11 +130,16 @@ class _Loop:
         self.cursor: Any = None
         #: Whether the body handles batches or pages.
         self.has_chunks = False
+        #: The length and the last key of the batch that an earlier run has begun.
+        self.begun_size = 0
+        self.begun_key: Any = None
 
-    async def call(self, identity: list[Any], argument: object, following: object = None) -> Any:
+    async def call(
+        self, identity: list[Any], argument: object, following: object = None, size: int = 0
+    ) -> Any:
         """Call the body. `identity` is the same in every run, and different for every item.
 
-        In a loop with keys, it is the list of the keys, and `following` is the next one.
+        In a loop with keys, it is the list of the keys, and `following` is the next one. A batch has a `size`.
         """
         result = await self.mode.call(self._body, argument)
         require_completed(self.name, result)
@@ -168,11 +174,18 @@ class _StoredLoop(_Loop):
         self.done, self.cursor = position.entry.done, position.cursor()
         self._item: Scope | None = None
         self._horizon: Horizon | None = None
+        #: The number that identifies the begun batch.
+        self._begun_batch: int | None = None
+        if (batch := position.entry.batch) is not None:
+            self._begun_batch, self.begun_size = batch.item, batch.size
+            self.begun_key = batch.last and steps.codec.decode(batch.last, position.entry.name)
         within = (dict(entry.within) for entry in steps.journal.open_entries() if entry.finished_at)
         #: The items that an earlier run has left between two of their steps.
         self._begun = {items[position.entry.name] for items in within if position.entry.name in items}
 
-    async def call(self, identity: list[Any], argument: object, following: object = None) -> Any:
+    async def call(
+        self, identity: list[Any], argument: object, following: object = None, size: int = 0
+    ) -> Any:
         steps, name, number = (
             self._steps,
             self._position.entry.name,
@@ -182,9 +195,17 @@ class _StoredLoop(_Loop):
             self.require_begun_item(number)
         else:
             await steps.stopper.stop_before_work(self.mode)
-        if self._horizon is not None:
-            await self._horizon.cover(identity, following)
+        must_write = self._horizon is not None and await self._horizon.cover(identity, following)
         self._item = item = steps.new_scope(name, kind="item", item=number)
+        if self.begun_size and number != self._begun_batch:
+            item.refuse_key = self._refuse_changed_batch
+        elif size and not self.begun_size:
+            last = None if self._horizon is None else steps.codec.encode(identity[-1], name)
+            self._position.note(batch=Batch(number, size, last))
+            must_write = True
+        self.begun_size = 0
+        if must_write:
+            await steps.write(self.mode)
         with steps.running(item):
             result = await super().call(identity, argument)
             await steps.require_complete(self.mode, item)
@@ -195,13 +216,23 @@ class _StoredLoop(_Loop):
         """Raise `StepError` if the run does not start with the item that the last run has left unfinished."""
         entry, begun, self._begun = self._position.entry, self._begun, set()
         if missing := begun - {first, *entry.reported}:
-            self._position.note(reported=(*entry.reported, *missing))
+            self._position.note(reported=(*entry.reported, *missing), batch=None)
             raise refusal(
                 "TASK-033",
                 f'the loop "{entry.name}" was stopped between the steps of an item that is no longer its next one',
                 fix="make the reader return an item or a batch until its last step has finished, and replay the task. "
                 "The replay goes on even without that item",
             )
+
+    def _refuse_changed_batch(self) -> None:
+        self._position.note(batch=None)
+        raise refusal(
+            "TASK-033",
+            f'the loop "{self._position.entry.name}" was stopped in a batch that now has other items, '
+            "so a service would not recognize the repeated ones by their step_key",
+            fix="make the reader return the same items until their batch has finished, or derive the idempotency "
+            "keys from the items. A replay goes on with the changed batch, under new keys",
+        )
 
     def prepare(self, cursor: object) -> object:
         return self._position.cursor_fields(cursor)
@@ -221,7 +252,7 @@ class _StoredLoop(_Loop):
 
     @contextmanager
     def counting(self, reader: KeyedReader) -> Iterator[None]:
-        self._horizon = horizon = Horizon(self._steps, self.mode, self._position, reader)
+        self._horizon = horizon = Horizon(self._steps, self._position, reader)
         try:
             yield
         except BaseException:
@@ -310,10 +341,10 @@ async def _walk_by_position(loop: _Loop, items: Sequence[Any], batch: int | None
     checksum = reduce(add_to_checksum, items[: loop.done], 0)
     loop.require_same_items(len(items[: loop.done]), checksum)
     await loop.require_length(len(items))
-    for start in range(loop.done, len(items), batch or 1):
-        chunk = list(items[start : start + (batch or 1)])
+    while (start := loop.done) < len(items):
+        chunk = list(items[start : start + ((loop.begun_size or batch) if batch else 1)])
         count, checksum = len(chunk), reduce(add_to_checksum, chunk, checksum)
-        await loop.call([start, checksum], chunk if batch else chunk[0])
+        await loop.call([start, checksum], chunk if batch else chunk[0], size=count if batch else 0)
         if len(given) != len(items):
             raise misuse(
                 loop.name, "its body has changed the length of its list", "read a changing list by key"
@@ -325,11 +356,22 @@ async def _walk_by_key(loop: _Loop, reader: KeyedReader, batch: int | None) -> N
     while await reader.open() and (following := await reader.read()) is not None:
         while following is not None:
             chunk: list[Keyed] = []
+            if loop.begun_size and (not batch or reader.is_before(loop.begun_key, following.key)):
+                loop.begun_size = 0  # The reader leaves out that whole batch, because it is finished.
             # One item is read ahead. If it had the same key, a run that started after this one would skip it.
-            while following is not None and len(chunk) < (batch or 1):
+            while following is not None and len(chunk) < max(batch or 1, loop.begun_size):
+                if loop.begun_size and reader.is_before(loop.begun_key, following.key):
+                    break
                 chunk.append(following)
                 following = await reader.read()
+                # The reader's limit can fall elsewhere than in the run that has begun the batch.
+                is_cut = (
+                    loop.begun_size and following is None and reader.is_before(chunk[-1].key, loop.begun_key)
+                )
+                if is_cut and await reader.open():
+                    following = await reader.read()
             keys, items = [keyed.key for keyed in chunk], [keyed.item for keyed in chunk]
             cursor = loop.prepare(keys[-1])
-            await loop.call(keys, items if batch else items[0], following and following.key)
+            size = len(keys) if batch else 0
+            await loop.call(keys, items if batch else items[0], following and following.key, size)
             await loop.advance(len(keys), cursor)

@@ -26,6 +26,9 @@ class Names:
 
     def key(self, name: str) -> str:
         """Return the idempotency key for a name in the caller's scope."""
+        for scope in self._session.scopes():
+            if scope.refuse_key is not None:
+                scope.refuse_key()
         items = [scope.prefix for scope in self._session.scopes() if scope.kind == "iteration"]
         return self._session.key(
             "".join(items if self._session.journal.head.has_item_keys else ()) + self.full_name(name)

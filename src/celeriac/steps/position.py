@@ -51,7 +51,7 @@ class Position:
         """
         steps, now, within = self._steps, time.monotonic(), (item.name, item.item)
         duration_s, done = now - self._counted_from, self.entry.done + count
-        self.entry = replace(self.entry, done=done, duration_s=duration_s, **fields)
+        self.entry = replace(self.entry, done=done, duration_s=duration_s, batch=None, **fields)
         had_steps = steps.journal.note(self.entry, lambda entry: within in entry.within)
         steps.session.note_progress()
         # While its steps are stored, the item counts as unfinished, and the reader must return it again.
@@ -67,6 +67,7 @@ class Position:
             self.entry,
             expected=0,
             horizon=None,
+            batch=None,
             value=None,
             done=done,
             duration_s=duration_s,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+import sys
 import threading
 import time
 from collections.abc import Awaitable, Callable, Coroutine, Iterator
@@ -14,7 +15,7 @@ from typing import Any, TypeVar
 
 from celery.exceptions import Ignore, Reject, TaskPredicate
 
-from celeriac.errors import CoordinationUnavailable, NotNow, StepError
+from celeriac.errors import CoordinationUnavailable, StepError
 from celeriac.events import emit
 from celeriac.flow import FlowControl
 from celeriac.flow.exceptions import OUTAGE_WAIT, Blocked, Cancelled, Suspension
@@ -233,6 +234,7 @@ class ResumableRun:
                 await self.finish(mode, scope, entry)
             except BaseException as error:
                 self.names.release_name(full_name)
+                await self.stopper.stop_for_deferral(mode, error)
                 if self._is_result(error) and not (
                     scope.is_interrupted or self.stopper.is_unwinding or self.session.is_refused
                 ):
@@ -248,7 +250,7 @@ class ResumableRun:
 
     @staticmethod
     def _is_result(error: BaseException) -> bool:
-        is_control_flow = isinstance(error, TaskPredicate | NotNow | MemoryError)
+        is_control_flow = isinstance(error, TaskPredicate | MemoryError)
         return isinstance(error, Exception | asyncio.CancelledError) and not is_control_flow
 
     async def _repeat_stored_failure(self, mode: Mode, full_name: str) -> None:
@@ -266,6 +268,8 @@ class ResumableRun:
 
     async def start(self, mode: Mode, full_name: str) -> None:
         """Prepare for new work: store the failures that have led here, and stop if the task must."""
+        # A later run would not enter the handler of a deferral, and so would take the other branch as well.
+        await self.stopper.stop_for_deferral(mode, sys.exception())
         if self.failures.begin(full_name, self.now(), is_main=self.stopper.is_main_caller()):
             await self.write(mode)
         await self.stopper.stop_before_work(mode)

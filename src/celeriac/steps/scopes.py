@@ -33,6 +33,7 @@ class Scope:
         names: The names that have been used inside it.
         retried_calls: How often each function of `retrying` has been called inside it.
         has_step: Whether a step or a loop has begun inside the item.
+        refuse_key: Raises instead of `step_key`, because the item is not the one that had its keys before.
         is_interrupted: Whether the task was stopped inside it, so that what it returns must not be stored.
     """
 
@@ -44,6 +45,7 @@ class Scope:
     names: list[str] = field(default_factory=list)
     retried_calls: Counter[str] = field(default_factory=Counter)
     has_step: bool = False
+    refuse_key: Callable[[], None] | None = None
     is_compensation: bool = False
     is_interrupted: bool = False
     has_ended: bool = False

@@ -37,6 +37,7 @@ class Session:
         stop: Why the run has to stop. It stays set, so that a task cannot continue by catching `Interruption`.
         has_left: Whether the task's function has ended.
         is_compensating: Whether a `Cancellation` has been raised.
+        checkpoint_at: The monotonic time of this run's last checkpoint, or else of its start.
         longest_gap_s: The longest time between two checkpoints of this run.
     """
 
@@ -50,7 +51,7 @@ class Session:
         self.store = JournalStore(flow.context)
         self.stop: Exception | None = None
         self.is_open = self.is_compensating = self.has_progressed = self.has_left = False
-        self._checkpoint_at, self.longest_gap_s = run.started_at, 0.0
+        self.checkpoint_at, self.longest_gap_s = run.started_at, 0.0
         self._owner = uuid4().hex
         self._writing = threading.RLock()
 
@@ -147,7 +148,7 @@ class Session:
     def note_progress(self, *, resets_retries: bool = True) -> None:
         """Record that a step or an item has finished. The next write includes that."""
         now = time.monotonic()
-        self.longest_gap_s, self._checkpoint_at = max(self.longest_gap_s, now - self._checkpoint_at), now
+        self.longest_gap_s, self.checkpoint_at = max(self.longest_gap_s, now - self.checkpoint_at), now
         self.has_progressed = True
         if resets_retries:
             vars(self.run.request)[FORGIVEN_FIELD] = self.message.retries
@@ -160,7 +161,7 @@ class Session:
 
     def _write_head(self, **changes: Any) -> None:
         if self.has_progressed:
-            at = self.now() - (time.monotonic() - self._checkpoint_at)
+            at = self.now() - (time.monotonic() - self.checkpoint_at)
             changes |= {
                 "has_progressed": True,
                 "checkpoint_at": at,
@@ -183,6 +184,8 @@ class Session:
             return self.stop
 
     def _store_end(self, error: BaseException | None) -> None:
+        if isinstance(self.stop, NotNow):
+            error = self.stop
         is_failure = isinstance(error, Exception) and not isinstance(error, Ignore)
         is_last = error is None or isinstance(error, Ignore)
         is_last = is_last or (isinstance(error, Exception) and self.run.ends_without_dead_letter(error))

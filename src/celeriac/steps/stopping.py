@@ -7,7 +7,7 @@ import math
 import time
 from datetime import timedelta
 
-from celeriac.flow.exceptions import Suspension
+from celeriac.flow.exceptions import Suspension, deferral_in
 from celeriac.steps.interruptions import (
     CHECKPOINT_LISTENERS,
     Cancellation,
@@ -65,6 +65,12 @@ class Stopper:
         may_continue = len(scopes) > 1 and not any(scope.kind == "item" for scope in scopes)
         if self.is_ending and not (may_continue or any(scope.is_compensation for scope in scopes)):
             raise Interruption("the task has ended")
+
+    async def stop_for_deferral(self, mode: Mode, error: BaseException | None) -> None:
+        """If an exception is a deferral, turn it into an interruption, which the task cannot handle."""
+        if deferral := deferral_in(error):
+            self._session.stop = self._session.stop or deferral
+            await self.halt(mode)
 
     def _requested_suspension(self) -> Suspension | None:
         if not self._session.journal_is_ours:

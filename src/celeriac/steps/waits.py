@@ -13,8 +13,9 @@ from typing import Any, ParamSpec, TypeVar, cast
 from celery.exceptions import SoftTimeLimitExceeded, TaskPredicate
 from msgspec.structs import replace
 
-from celeriac.errors import EventTimeout, NotNow
+from celeriac.errors import EventTimeout
 from celeriac.events import emit
+from celeriac.flow.exceptions import deferral_in
 from celeriac.flow.key_names import digest_if_too_long
 from celeriac.flow.waits.mailboxes import Mailboxes, Receiver
 from celeriac.flow.waits.waiting import event_codec, validated_event
@@ -33,7 +34,7 @@ Duration = str | timedelta | float
 #: How often a `receive` looks for its event while other steps keep the task running.
 _LOOK_EVERY_S = 1.0
 #: A shorter backoff is not worth a suspension.
-_LONGEST_IN_PLACE_S = 5.0
+LONGEST_IN_PLACE_S = 5.0
 _LONGEST_BACKOFF_S = 600.0
 
 
@@ -212,7 +213,9 @@ async def _retry(
     kinds: tuple[type[Exception], ...],
 ) -> Any:
     def may_retry(error: Exception, failed: int) -> bool:
-        is_signal = isinstance(error, TaskPredicate | NotNow | MemoryError | SoftTimeLimitExceeded)
+        is_signal = isinstance(error, TaskPredicate | MemoryError | SoftTimeLimitExceeded) or deferral_in(
+            error
+        )
         return failed < limit and isinstance(error, kinds) and not (is_signal or is_final(error))
 
     def delay_s(failed: int) -> float:
@@ -268,7 +271,7 @@ async def _retry(
 
 async def _back_off(steps: ResumableRun, mode: Mode, wait: Wait) -> None:
     left_s = wait.until - steps.now()
-    if 0 < left_s <= _LONGEST_IN_PLACE_S and not (
+    if 0 < left_s <= LONGEST_IN_PLACE_S and not (
         steps.waits.has_slept(wait) or steps.session.broker.runs_inline
     ):
         await mode.pause(left_s)

@@ -28,7 +28,7 @@ from celeriac.compat.celery import BODY_FIELD, EncodedBody
 from celeriac.errors import AppError, NotNow, PayloadsUnavailable, Unmet
 from celeriac.events import emit
 from celeriac.flow import FlowControl
-from celeriac.flow.exceptions import Blocked, Superseded
+from celeriac.flow.exceptions import INLINE, Blocked, Superseded, deferral_in
 from celeriac.flow.identity import deduplication_key, key_from_task_arguments, policy_has_flow_control
 from celeriac.flow.throttling.costs import costs_of_call
 from celeriac.hooks import run_from_request
@@ -61,8 +61,6 @@ from celeriac.tasks.stages import NO_POLICY, Path, always, policy_of
 from celeriac.tasks.suspects import IS_SUSPECT, taking_turns
 
 _WRAPPED_MARKER = "celeriac_guarded"
-#: Marks a `NotNow` from an eager call. For the calling task, it is an ordinary error and not a deferral.
-_INLINE = "celeriac_inline"
 _INLINE_POLL_S = 0.05
 #: How a function ends by itself. Executors kill a task with other exceptions, such as `GreenletExit`.
 _OWN_ENDINGS = (type(None), Exception, Interruption)
@@ -239,7 +237,7 @@ RUN_PATH = Path[RunContext](
 )
 
 
-def wrap_task_run(task: BoundTask) -> None:
+def wrap_task_run(task: BoundTask) -> None:  # noqa: PLR0915
     """Wrap `task.run` in the run path, unless it already is.
 
     Celery's `autoretry_for` wraps the result. Eager runs retry eagerly, and direct calls only run the function.
@@ -268,6 +266,10 @@ def wrap_task_run(task: BoundTask) -> None:
                     returned = function(*positional, **named)
                     if type(returned) is CoroutineType:
                         returned = complete_task_coroutine(task, function, returned)
+                except ExceptionGroup as group:
+                    if (deferral := deferral_in(group)) is None:
+                        raise
+                    raise deferral from None
                 finally:
                     is_interrupted = is_tracked and RUNNING.end(key)
                     if is_tracked:
@@ -314,11 +316,11 @@ def _conclude(run: RunContext, error: Exception | SystemExit) -> None:
             raise ProcessDied(repr(error), requeue=True) from error  # type: ignore[no-untyped-call]
     elif isinstance(error, Superseded):
         _record_superseded(run, error.args[0])
-    elif isinstance(error, NotNow) and not hasattr(error, _INLINE):
+    elif deferral := deferral_in(error):
         if run.is_in_worker:
-            defer(run.task, run.message(), error)
+            defer(run.task, run.message(), deferral)
         if run.request.is_eager:
-            setattr(error, _INLINE, True)
+            setattr(error, INLINE, True)
     elif not isinstance(error, TaskPredicate | Unmet):
         if not is_unloaded(run.request):
             retry_if_policy_allows(run.task, error)

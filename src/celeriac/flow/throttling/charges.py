@@ -3,22 +3,27 @@
 from __future__ import annotations
 
 import math
+import threading
 import time
 from collections.abc import Mapping
 from contextlib import suppress
 from contextvars import ContextVar
+from dataclasses import dataclass, field
 from datetime import UTC, timedelta
 from email.utils import parsedate_to_datetime
 from functools import partial
 from typing import NamedTuple
+
+from msgspec.structs import replace
 
 from celeriac.compat.celery import current_task
 from celeriac.errors import CoordinationError, FlowError, NotNow
 from celeriac.events import emit
 from celeriac.flow.context import FlowContext
 from celeriac.flow.exceptions import Blocked
-from celeriac.flow.throttling.costs import whole_cost
+from celeriac.flow.throttling.costs import require_within_rate, whole_cost
 from celeriac.flow.throttling.ledger import Applicant, Ledger, SharedLedger
+from celeriac.flow.throttling.rates import deferral_error, outage_error
 from celeriac.units import format_duration, parse_duration
 
 #: The duration comes from another service, whose mistake must not stop a limit for days.
@@ -45,6 +50,10 @@ class Charge:
             self._parts = {name: [(task.costs.get(name, 1), at)] for name in rates}
         return timedelta(milliseconds=math.ceil(wait_s * 1000))
 
+    def for_costs(self, costs: dict[str, int]) -> Charge:
+        """Return another charge of the same run, which has yet to be requested."""
+        return Charge(self.ledger, replace(self._task, costs=costs))
+
     def cancel(self, returns_in: timedelta) -> None:
         """Refund a run that a later rate has deferred, and keep its turn."""
 
@@ -56,6 +65,7 @@ class Charge:
 
         with suppress(CoordinationError):  # The charge leaves its window by itself.
             self.ledger.change(refund)
+        self._parts = {}
 
     def correct(self, costs: Mapping[str, int]) -> None:
         """Replace the charged amounts. An excess counts from now. Raises `CoordinationError`."""
@@ -80,48 +90,119 @@ class Charge:
         return kept
 
 
+class PausedKey(NamedTuple):
+    """A key, and the shared limit or the entry of the plan within which it can be paused."""
+
+    family: str
+    key: str
+
+
 class LimitPauses:
-    """The pauses that tasks have set on shared limits. Its methods raise `CoordinationError`."""
+    """The pauses that tasks have set on shared limits and on keys. Its methods raise `CoordinationError`."""
 
     def __init__(self, context: FlowContext) -> None:
         self._context = context
         self._unpaused_at: dict[str, float] = {}
 
-    def remaining(self, limit: str) -> timedelta:
-        """Return how much longer a limit is paused."""
-        asked_at = time.monotonic()
-        if asked_at - self._unpaused_at.get(limit, -math.inf) > _PAUSE_FRESH_S:
-            until = self._ledger(limit).read().paused_until
+    def remaining(self, subject: str | PausedKey) -> timedelta:
+        """Return how much longer a limit or a key is paused."""
+        asked_at, shared = time.monotonic(), self._ledger(subject)
+        if asked_at - self._unpaused_at.get(shared.name, -math.inf) > _PAUSE_FRESH_S:
+            ledger = shared.read()
+            until = ledger.paused_until if isinstance(subject, str) else ledger.paused_keys.get(subject.key)
             if until and (left_s := until - self._context.clock.now()) > 0:
                 return timedelta(seconds=left_s)
-            self._unpaused_at[limit] = asked_at
+            if not ledger.paused_keys:
+                self._unpaused_at[shared.name] = asked_at
         return timedelta()
 
-    def extend(self, limit: str, duration: timedelta) -> None:
-        """Pause a limit, unless it is already paused for longer."""
+    def extend(self, subject: str | PausedKey, duration: timedelta) -> None:
+        """Pause a limit or a key, unless it is already paused for longer."""
 
         def pause(ledger: Ledger, now: float) -> None:
-            ledger.paused_until = max(ledger.paused_until, now + duration.total_seconds())
+            until = now + duration.total_seconds()
+            if isinstance(subject, str):
+                ledger.paused_until = max(ledger.paused_until, until)
+            else:
+                ledger.paused_keys[subject.key] = max(ledger.paused_keys.get(subject.key, 0), until)
 
-        self._ledger(limit).change(pause)
-        self._unpaused_at.pop(limit, None)
+        (shared := self._ledger(subject)).change(pause)
+        self._unpaused_at.pop(shared.name, None)
 
-    def _ledger(self, limit: str) -> SharedLedger:
+    def _ledger(self, subject: str | PausedKey) -> SharedLedger:
+        name = subject if isinstance(subject, str) else f"{subject.family}="
         return SharedLedger(
-            self._context.store, self._context.names.permit_queue_name("limit_rate", limit), {}
+            self._context.store, self._context.names.permit_queue_name("limit_rate", name), {}
         )
 
 
-class LimitedRun(NamedTuple):
-    """The running task's name, its shared limit and its charges."""
+@dataclass(eq=False)
+class LimitedRun:
+    """The running task's name, what it can pause, and its latest charges.
+
+    Attributes:
+        charged_at: The monotonic time at which the task itself has last made or corrected a charge.
+    """
 
     task: str
     limit: str | None
+    key: PausedKey | None
     charges: list[Charge]
     pauses: LimitPauses
+    charged_at: float | None = None
+    _lock: threading.Lock = field(default_factory=threading.Lock)
+
+    def require_rates(self, costs: Mapping[str, int]) -> None:
+        """Raise `FlowError` unless each cost belongs to one of the task's rates."""
+        known = {name for charge in self.charges for name in charge.ledger.rates if name}
+        for name in costs.keys() - known:
+            raise FlowError(
+                "FLOW-051",
+                f'{self.task} has no rate named "{name}".',
+                known=sorted(known),
+                fix="use a name from the rates of the task or of its shared limit",
+            )
+
+    def prepare_call(self, costs: dict[str, int]) -> list[Charge]:
+        """Return the charges for one more call. The first call replaces the estimate with which the run started."""
+        self.require_rates(costs)
+        for charge in self.charges:
+            for name, rate in charge.ledger.declared.items():
+                require_within_rate(costs.get(name, 1), name, rate, self.task)
+        return [charge.for_costs(costs) for charge in self.charges]
+
+    def request(self, charges: list[Charge]) -> NotNow | None:
+        """Make all of a call's charges, or make none and return how long it must wait."""
+        with self._lock:
+            for estimate in self.charges if self.charged_at is None else ():
+                estimate.cancel(timedelta())
+            try:
+                refusal = self._find_pause() or self._charge_all(charges)
+            except CoordinationError as error:
+                return outage_error(self.task, charges[0].ledger.rate_text, error)
+            if refusal is None:
+                self.charges, self.charged_at = charges, time.monotonic()
+            return refusal
+
+    def _find_pause(self) -> NotNow | None:
+        for subject in (self.limit, self.key):
+            if subject is not None and (wait := self.pauses.remaining(subject)):
+                return paused_error(subject, wait)
+        return None
+
+    @staticmethod
+    def _charge_all(charges: list[Charge]) -> NotNow | None:
+        for number, charge in enumerate(charges):
+            if wait := charge.request(math.inf):
+                for earlier in charges[:number]:
+                    earlier.cancel(wait)
+                return deferral_error(charge.ledger.rate_text, wait, None)
+        return None
 
 
 LIMITED_RUN: ContextVar[LimitedRun | None] = ContextVar("celeriac-limited-run", default=None)
+#: The latest call that the current coroutine or thread has charged. Others may have charged theirs since.
+OWN_CALL: ContextVar[tuple[LimitedRun, list[Charge]] | None] = ContextVar("celeriac-own-call", default=None)
 
 
 def correct_cost(**costs: float) -> None:
@@ -130,7 +211,7 @@ def correct_cost(**costs: float) -> None:
     This does nothing in a task without `rates`. If the coordination store is unavailable, the estimate stays.
 
     Args:
-        **costs: The total cost of this run so far, by the name of its rate.
+        **costs: The total cost of this run so far, by the name of its rate. After `charge_cost`, that of its call.
 
     Raises:
         WrongCall: If a cost is negative or not a number.
@@ -139,58 +220,58 @@ def correct_cost(**costs: float) -> None:
     actual = {name: whole_cost(value, name, "correct_cost") for name, value in costs.items()}
     if (run := LIMITED_RUN.get()) is None or not run.charges:
         return
-    known = {name for charge in run.charges for name in charge.ledger.rates if name}
-    for name in actual.keys() - known:
-        raise FlowError(
-            "FLOW-051",
-            f'{run.task} has no rate named "{name}".',
-            known=sorted(known),
-            fix="use a name from the rates of the task or of its shared limit",
-        )
+    run.require_rates(actual)
+    run.charged_at, own = time.monotonic(), OWN_CALL.get()
     try:
-        for charge in run.charges:
+        for charge in own[1] if own and own[0] is run else run.charges:
             charge.correct(actual)
     except CoordinationError as error:
         emit("flow", "rate.unstored", task=run.task, change="corrected cost", error=error.message)
 
 
-def pause_limit(retry_after: str | float | timedelta) -> NotNow:
+def pause_limit(retry_after: str | float | timedelta, *, per_key: bool = False) -> NotNow:
     """Keep all tasks of the running task's shared limit from starting, for at most an hour.
 
     Args:
         retry_after: Seconds, a duration such as "30s", or the value of a `Retry-After` header.
+        per_key: Pause only the tasks that have the same `key`, within the shared limit or else the task's `rates`.
 
     Returns:
         An exception. Raise it to run this task again after the pause, without spending a retry.
 
     Raises:
-        FlowError: If `retry_after` is invalid, or the task has no shared limit.
+        FlowError: If `retry_after` is invalid, or the task has no shared limit or key to pause.
     """
     duration = timedelta(seconds=min(max(_seconds_until(retry_after), _PAUSE_FRESH_S), _LONGEST_PAUSE_S))
     run, task = LIMITED_RUN.get(), current_task()
-    if run is None or run.limit is None:
+    subject = None if run is None else run.key if per_key else run.limit
+    if run is None or subject is None:
         if task is not None and not task.request.called_directly:
             raise FlowError(
                 "FLOW-052",
-                f"{task.name} has no shared limit to pause.",
-                fix='declare one under [limits], and set limit = "NAME" in its policy',
+                f"{task.name} has no {'key' if per_key else 'shared limit'} to pause.",
+                fix="set key in its policy, and also rates or limit"
+                if per_key
+                else 'declare one under [limits], and set limit = "NAME" in its policy',
             )
         return paused_error("", duration)
     try:
-        run.pauses.extend(run.limit, duration)
+        run.pauses.extend(subject, duration)
     except CoordinationError as error:
         emit("flow", "rate.unstored", task=run.task, change="pause", error=error.message)
     else:
-        emit("flow", "limit.paused", task=run.task, limit=run.limit, pause_s=duration.total_seconds())
-    return paused_error(run.limit, duration)
+        name = subject if isinstance(subject, str) else f"{subject.family} for one key"
+        emit("flow", "limit.paused", task=run.task, limit=name, pause_s=duration.total_seconds())
+    return paused_error(subject, duration)
 
 
-def paused_error(limit: str, wait: timedelta) -> Blocked:
-    """Return the exception that defers a task until the pause of its limit ends."""
+def paused_error(subject: str | PausedKey, wait: timedelta) -> Blocked:
+    """Return the exception that defers a task until the pause of its limit or key ends."""
+    name = f'"{subject}"' if isinstance(subject, str) else f'"{subject.family}" for its key'
     duration = format_duration(timedelta(seconds=math.ceil(wait.total_seconds())))
     return Blocked(
         "FLOW-053",
-        f'a task has paused the limit "{limit}", which resumes in {duration}.',
+        f"a task has paused the limit {name}, which resumes in {duration}.",
         wait=wait,
         fix="no action is needed; it runs at that time",
     ).because("rate", ends_soon=True)

@@ -38,14 +38,19 @@ def costs_of_call(
         value = function(*args or (), **kwargs or {}) if function else argument_at(task, source, args, kwargs)
         costs[name] = whole_cost(value, name, task.name)
     for name, rate in named_rates_of(plan, policy):
-        if costs.get(name, 1) > parse_rate(rate, HIGHEST_COST).limit:
-            raise WrongCall(
-                "APP-152",
-                f"this call costs {costs[name]} {name}, which is more than the whole rate of {rate}",
-                at=task.name,
-                fix="split the work into smaller calls, or raise the rate",
-            )
+        require_within_rate(costs.get(name, 1), name, rate, task.name)
     return costs
+
+
+def require_within_rate(cost: int, name: str, rate: str, at: str) -> None:
+    """Raise `WrongCall` if a cost exceeds a whole rate, so that there would never be room for it."""
+    if cost > parse_rate(rate, HIGHEST_COST).limit:
+        raise WrongCall(
+            "APP-152",
+            f"this call costs {cost} {name}, which is more than the whole rate of {rate}",
+            at=at,
+            fix="split the work into smaller calls, or raise the rate",
+        )
 
 
 def whole_cost(value: object, name: str, at: str) -> int:

@@ -47,12 +47,14 @@ class Ledger(msgspec.Struct):
 
     Attributes:
         spent: For each rate and slice of time, when its last charge leaves the window, and the sum of its charges.
+        paused_keys: When the pause of each key ends. They have their own ledger, because 0.3 drops this field.
     """
 
     spent: dict[str, dict[int, tuple[float, int]]] = {}
     waiting: list[Applicant] = []
     paused_until: float = 0.0
     refunded_at: float = 0.0
+    paused_keys: dict[str, float] = {}
 
     def request(self, rates: Mapping[str, Rate], task: Applicant, now: float, patience_s: float) -> float:
         """Charge a task and return 0, or return how long it must wait.
@@ -101,6 +103,7 @@ class Ledger(msgspec.Struct):
         """Drop the charges that have left their window, and the tasks that have not returned."""
         for name, slices in self.spent.items():
             self.spent[name] = {number: item for number, item in slices.items() if item[0] > now}
+        self.paused_keys = {key: until for key, until in self.paused_keys.items() if until > now}
         self.waiting = [
             task
             for task in self.waiting
@@ -110,7 +113,9 @@ class Ledger(msgspec.Struct):
     def needed_until(self) -> float:
         """Return when the last charge, wait or pause ends."""
         charges = (leaves_at for slices in self.spent.values() for leaves_at, _ in slices.values())
-        return max([self.paused_until, *charges, *(task.due_at for task in self.waiting)])
+        return max(
+            [self.paused_until, *self.paused_keys.values(), *charges, *(task.due_at for task in self.waiting)]
+        )
 
     def _time_until_room(self, name: str, rate: Rate, needed: int, now: float) -> float:
         whole_windows = max(needed - 1, 0) // rate.limit
@@ -131,7 +136,7 @@ class SharedLedger:
     """
 
     def __init__(self, store: Coordination, name: str, rates: Mapping[str, str]) -> None:
-        self._store, self.name = store, name
+        self._store, self.name, self.declared = store, name, rates
         self.rates = {unit: parse_rate(text, HIGHEST_COST) for unit, text in rates.items()}
         self.rate_text = describe_rates(rates)
 
