@@ -211,9 +211,10 @@ def test_find_describes_the_task(subject: Subject) -> None:
     subject.send()
     task_id = subject.send("shop.mail", "mail", expires=3600, headers={"celeriac-schedule": "nightly"})
     task = subject.store.find(task_id)
-    assert (task.preview.args, task.preview.facts()) == ("(1,)", {"schedule": "nightly"})
-    assert task.preview.expires is not None
-    assert [each.preview for each in subject.store.scan(EVERYTHING, "mail")] == [task.preview]
+    assert (task.described.args, task.described.facts()) == ("(1,)", {"schedule": "nightly"})
+    assert task.described.expires is not None
+    assert task.preview[:3] == ("(1,)", "{}", task.described.expires)
+    assert [each.described for each in subject.store.scan(EVERYTHING, "mail")] == [task.described]
     assert (task.id, task.task, task.queue) == (task_id, "shop.mail", "mail")
     assert (task.state, task.store) == (subject.state, subject.store.name)
     assert before - ROUNDING_S <= task.sent_at <= time.time() + ROUNDING_S

@@ -185,7 +185,6 @@ NAMES = {
         "to_check_message": "error_to_django_check_message",
     },
     "celeriac.integrations.fastapi": {"Sent": "SentTaskHandle"},
-    "celeriac.message.wire": {"Preview": "celeriac.message.description:TaskDescription"},
     "celeriac.observe": {"health_of": "summarize_health", "workers_in": "read_worker_health"},
     "celeriac.observe.metrics.names": {"Family": "MetricFamily"},
     "celeriac.pending.results": {

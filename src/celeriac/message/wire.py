@@ -278,6 +278,16 @@ def parse_tags_header(value: object) -> tuple[str, ...]:
     return tuple(dict.fromkeys(tag for tag in tags if tag and tag.isprintable()))
 
 
+class Preview(NamedTuple):
+    """Part of a `TaskDescription`, as the tuple in `PendingTask.preview`. It gains no fields."""
+
+    args: str | None = None
+    kwargs: str | None = None
+    expires: str | None = None
+    tags: tuple[str, ...] = ()
+    claim: str | None = None
+
+
 def add_revoked_header(envelope: bytes) -> bytes:
     """Return a JSON envelope with the `REVOKED` header added and all other values unchanged."""
     payload = json.loads(envelope)

@@ -10,7 +10,7 @@ import msgspec
 from celeriac.errors import BrokerError
 from celeriac.message import TaskMessage
 from celeriac.message.description import TaskDescription, describe
-from celeriac.message.wire import MessageFilter
+from celeriac.message.wire import MessageFilter, Preview
 from celeriac.pending.states import BlockedReason, PendingState
 
 if TYPE_CHECKING:
@@ -43,7 +43,8 @@ class PendingTask(msgspec.Struct, frozen=True, kw_only=True):
         worker_host, worker_pid: The process that holds it.
         crashes: How many earlier deliveries ended in a worker crash.
         error: Why a staged task was quarantined instead of being published.
-        preview: The description of its message, such as its arguments and tags. It is not masked.
+        preview: The task's arguments, expiry time and tags. `described` has these and more.
+        described: The description of its message. The arguments must be masked before they are shown.
     """
 
     id: str
@@ -65,7 +66,8 @@ class PendingTask(msgspec.Struct, frozen=True, kw_only=True):
     worker_pid: int | None = None
     crashes: int = 0
     error: str | None = None
-    preview: TaskDescription | None = None
+    preview: Preview | None = None
+    described: TaskDescription | None = None
 
     @staticmethod
     def from_message(message: TaskMessage, state: PendingState, store: str, **details: Any) -> PendingTask:
@@ -76,7 +78,15 @@ class PendingTask(msgspec.Struct, frozen=True, kw_only=True):
             "queue": message.queue,
             "key": message.key or "",
         }
-        return PendingTask(state=state, store=store, preview=describe(message), **own | details)
+        return PendingTask(state=state, store=store, **own | details).described_by(message)
+
+    def described_by(self, message: TaskMessage) -> PendingTask:
+        """Return a copy that has the description of a message."""
+        described = describe(message)
+        preview = Preview(
+            described.args, described.kwargs, described.expires, described.tags, described.claim
+        )
+        return msgspec.structs.replace(self, described=described, preview=preview)
 
 
 class PendingCount(msgspec.Struct, frozen=True, kw_only=True):

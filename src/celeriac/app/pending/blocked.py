@@ -26,7 +26,6 @@ from celeriac.flow.messages import decode_stored_message
 from celeriac.flow.permits.legacy import group_and_position_of_legacy_message
 from celeriac.flow.waits.dependencies import dependency_wait_deadline, parse_dependency_header_item
 from celeriac.message.dependencies import split_event
-from celeriac.message.description import describe
 from celeriac.pending import BlockedReason, PendingCount, PendingState, PendingTask, TaskFilter
 from celeriac.plan import matching_task_pattern
 
@@ -130,13 +129,13 @@ class BlockedTaskStore(BlockedTasks):
             yield from export_blocked_tasks(self._context, target)
 
     def with_newest_calls(self, tasks: Sequence[PendingTask]) -> list[PendingTask]:
-        """Give each unique or debounced task the preview of the newer call that will replace its message, if any."""
+        """Describe each unique or debounced task by the newer call that will replace its message, if any."""
         keys = {
-            task.id: claim_document_key(task.preview.claim)
+            task.id: claim_document_key(task.described.claim)
             for task in tasks
-            if task.preview is not None and task.preview.claim and task.state != "running"
+            if task.described is not None and task.described.claim and task.state != "running"
         }
-        previews = {}
+        calls = {}
         if keys and self._coordination_store_exists():
             for task_id, found in zip(
                 keys, self._context.store.load_documents(list(keys.values())), strict=True
@@ -146,8 +145,8 @@ class BlockedTaskStore(BlockedTasks):
                     and found.value
                     and (call := decode_claim(found.value).held.get(task_id))
                 ):
-                    previews[task_id] = describe(decode_stored_message(call.message))
-        return [replace(task, preview=previews[task.id]) if task.id in previews else task for task in tasks]
+                    calls[task_id] = decode_stored_message(call.message)
+        return [task.described_by(calls[task.id]) if task.id in calls else task for task in tasks]
 
     def _count_releasable_in_group(self, group: ParkedTaskGroup, parked: int, age_s: float) -> int:
         """Return how many runs a sweep would release from a group of batch calls or paused tasks."""

@@ -139,4 +139,5 @@ class InactiveBrokerStore:
             store=self.name,
             sent_at=task.sent_at,
             preview=task.preview,
+            described=task.described,
         )

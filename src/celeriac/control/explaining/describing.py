@@ -11,7 +11,7 @@ def describe_task(
     pending: PendingTask | None, letter: Letter | None, run: RunRecord | None
 ) -> TaskDescription:
     """Describe a task by its newest message. The history fills in what that lacks."""
-    message = pending.preview if pending else None
+    message = pending.described if pending else None
     sources = (run.described if run else None, message or (letter.described if letter else None))
     return TaskDescription(
         **{name: value for source in sources if source for name, value in source.known_fields().items()}

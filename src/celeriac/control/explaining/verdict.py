@@ -130,7 +130,7 @@ def describe_queued_task(
             f"{name} was revoked. Its message is still in queue {queue}, and will be discarded.",
             None,
         )
-    expires_at = parse_timestamp(task.preview.expires) if task.preview else None
+    expires_at = parse_timestamp(task.described.expires) if task.described else None
     if expires_at is not None and expires_at <= time.time() and task.state in ("ready", "scheduled"):
         return (
             "expired",

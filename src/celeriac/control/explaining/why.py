@@ -110,7 +110,7 @@ def explain(plan: Plan, app: Celery, task_id: str, *, with_preview: bool = False
         app: The plan's app.
         task_id: A task id or a dead letter's id, or at least 6 of their first characters. It can also be the id of
             a group, of a chord, or of a later step of a chain.
-        with_preview: Include `pending.preview`. It has the task's arguments, which the caller must mask.
+        with_preview: Include `pending.described` and `pending.preview`, whose arguments the caller must mask.
 
     Raises:
         CommandError: If a prefix matches several tasks.
@@ -120,7 +120,7 @@ def explain(plan: Plan, app: Celery, task_id: str, *, with_preview: bool = False
     explanation = _add_checkpoints(plan, app, explanation)
     if explanation.pending is None or with_preview:
         return explanation
-    return replace(explanation, pending=replace(explanation.pending, preview=None))
+    return replace(explanation, pending=replace(explanation.pending, preview=None, described=None))
 
 
 class _TaskExplainer:

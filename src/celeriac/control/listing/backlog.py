@@ -69,7 +69,7 @@ def read_backlog(plan: Plan, load: Callable[[], Celery], queue: str, *, can_reve
         listing = pending.scan(TaskFilter(), queue, limit=SCAN_MAX)
     tasks, arguments_of = listing.tasks, searchable_arguments(plan, load, can_reveal=can_reveal)
     by_argument = _largest_shares(
-        tasks, lambda task: _ARGUMENT.findall(arguments_of(task.task, task.preview))[:_ARGUMENTS_PER_TASK]
+        tasks, lambda task: _ARGUMENT.findall(arguments_of(task.task, task.described))[:_ARGUMENTS_PER_TASK]
     )
     return Backlog(
         queue=queue,
@@ -77,7 +77,7 @@ def read_backlog(plan: Plan, load: Callable[[], Celery], queue: str, *, can_reve
         is_truncated=listing.is_truncated,
         tasks=_largest_shares(tasks, lambda task: [task.task or ""]),
         keys=_largest_shares(tasks, lambda task: [task.key]),
-        tags=_largest_shares(tasks, lambda task: task.preview.tags if task.preview else ()),
+        tags=_largest_shares(tasks, lambda task: task.described.tags if task.described else ()),
         # A value that few tasks share is an id or a coincidence.
         arguments=tuple(share for share in by_argument if share.count >= max(len(tasks) / 20, 3)),
         gaps=tuple(map(str, listing.gaps)),

@@ -377,7 +377,7 @@ class TaskSearch:
         if query.text is None:
             found.covered = set[str](states).difference(*(gap.states for gap in listing.gaps))
         elif not found.matches and any(
-            "…" in self._arguments_of(query, task.task, task.preview) for task in tasks
+            "…" in self._arguments_of(query, task.task, task.described) for task in tasks
         ):
             found.hides_arguments = True
 

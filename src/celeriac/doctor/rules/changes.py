@@ -114,9 +114,9 @@ def _binding_rate_limit(snapshot: SystemSnapshot, change: Change) -> str:
 
 def _trait_of_retries(snapshot: SystemSnapshot, explained: ExplainedChange) -> Trait | None:
     calls = {
-        each.id: parse_call(each.preview.args, each.preview.kwargs)
+        each.id: parse_call(each.described.args, each.described.kwargs)
         for each in snapshot.waiting_tasks.result()
-        if each.task == explained.change.task and each.preview
+        if each.task == explained.change.task and each.described
     }
     retries = [calls.pop(task_id) for task_id in explained.failing_ids if task_id in calls]
     return find_retry_trait(retries, list(calls.values()))
