@@ -18,6 +18,7 @@ from kombu.utils.encoding import bytes_to_str, str_to_bytes
 from celeriac.backends.buffer import BUFFER, PendingResultWrite, write_batch
 from celeriac.backends.observers import OutcomeObservers
 from celeriac.backends.order import ResultWriteDecision, TaskAttempt, attempt_of_request
+from celeriac.backends.readable import readable_value
 from celeriac.compat.backends import Backend, compress_result
 from celeriac.compat.configuration import is_set
 from celeriac.compat.python import cached_property
@@ -182,6 +183,8 @@ class ResultBackend(Backend):
         **kwargs: Any,
     ) -> Any:
         """Store an outcome, bypassing the retry logic if it only has to be buffered."""
+        if state != states.SUCCESS:
+            result = readable_value(self, state, result)
         if SLOT.is_pool_process and not SLOT.is_storing_result:
             # The task itself is storing a state, as with `update_state`, and expects others to see it.
             stored = super().store_result(task_id, result, state, traceback, request, **kwargs)

@@ -6,6 +6,8 @@ from typing import Any, ClassVar, cast
 
 import celery
 
+from celeriac.backends.base import ResultBackend
+from celeriac.backends.readable import readable_value
 from celeriac.errors import PayloadError
 from celeriac.plan import Policy
 from celeriac.protocols import BoundTask
@@ -74,6 +76,8 @@ class Task(celery.Task):
     ) -> None:
         """Store the task's state, as in Celery. A task that keeps doing so is not reported as stuck."""
         mark_progress(str(self.request.id or task_id))
+        if not isinstance(self.backend, ResultBackend):  # Celeriac's backends do this for every task class.
+            meta = readable_value(self.backend, state, meta)
         super().update_state(task_id, state, meta, **options)  # type: ignore[no-untyped-call]
 
     def apply_async(
