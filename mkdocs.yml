@@ -34,6 +34,7 @@ nav:
       - docs/how-to/async-tasks.md
       - docs/how-to/hooks.md
       - docs/how-to/process-setup.md
+      - docs/how-to/models.md
       - docs/how-to/results.md
       - docs/how-to/streams.md
       - docs/how-to/testing.md

@@ -230,6 +230,8 @@ def check_command(
     Exits with 1 if the plan has errors, a call would fail, or a store is unavailable, and with 4 if the verdict is
     unknown for another reason. Warnings about the plan do not affect the exit code.
     """
+    from celeriac.executors.fork_hazards import find_fork_hazards
+
     if pending and no_app:
         raise click.UsageError("--pending needs the app, so it cannot be combined with --no-app")
     if ignored_queues and not pending:
@@ -237,6 +239,8 @@ def check_command(
     if ignored_tasks and not pending:
         raise click.UsageError("--ignore-task requires --pending")
     problems = [*find_plan_and_app_problems(project, no_app), *find_deployment_warnings(project)]
+    if not no_app and all(problem_severity(problem) == "warning" for problem in problems):
+        problems += find_fork_hazards(project.declared_plan, project.app())
     release = _check_release(project, problems, ignored_queues, ignored_tasks) if pending else None
     problems += release.errors() if release else ()
     errors = [problem for problem in problems if problem_severity(problem) == "error"]
