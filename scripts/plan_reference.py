@@ -23,6 +23,7 @@ from celeriac.plan.kinds import (
 from celeriac.plan.locations import CELERIAC_TABLE_KEYS as HEAD_KEYS
 from celeriac.plan.model import Plan
 from celeriac.plan.schema import default_value_as_toml
+from celeriac.plan.stores import STORES
 from celeriac.plan.tables.queues import ProfileName
 from celeriac.plan.workers import profile_pool_defaults
 from celeriac.units import format_size
@@ -117,6 +118,10 @@ Use this table for any Celery setting that has no plan key, such as `task_compre
 [Celeriac's defaults](settings.md), and the app's own configuration overrides them. An unknown setting causes an error
 when the app is loaded.
 
+## Stores
+
+{stores}
+
 ## Profiles
 
 A profile provides defaults for a pool. A dash means that the Celery app's setting applies.
@@ -169,9 +174,7 @@ The keys and types of every environment are validated whenever the plan is read.
 
 | Variable | Overrides |
 |---|---|
-| `CELERY_BROKER_URL` | `broker` |
-| `CELERY_RESULT_BACKEND` | `results` |
-| `CELERIAC_STATE`, `CELERIAC_COORDINATION` | `state`, `coordination` |
+{url_variables}
 | `CELERY_CONCURRENCY` | A worker's `concurrency`. It also disables `autoscale`, with a warning. |
 | `CELERY_AUTOSCALE_MIN`, `CELERY_AUTOSCALE_MAX` | A worker's `concurrency` and `autoscale` (prefork and processes) |
 | `MAX_TASKS_PER_CHILD` | A worker's `max_tasks_per_child` (prefork and processes) |
@@ -232,7 +235,8 @@ def render_page() -> str:
                 " and ".join(names), docs.summary, docs.fields, table_fields_by_name(struct)
             )
         )
-    parts.append(TAIL.format(profiles=_render_profiles()))
+    variables = "\n".join(f"| `{store.variable}` | `{store.name}` |" for store in STORES if store.variable)
+    parts.append(TAIL.format(profiles=_render_profiles(), stores=_render_stores(), url_variables=variables))
     return "\n".join(parts)
 
 
@@ -289,6 +293,16 @@ def _format_toml_value(value: Any) -> str:
     if isinstance(value, list):
         return f"[{', '.join(map(_format_toml_value, value))}]"
     return str(value)
+
+
+def _render_stores() -> str:
+    scopes = {
+        "server": "A shared server",
+        "volume": "A shared bucket or volume",
+        "host": "A file for each host, which must outlive its containers",
+    }
+    rows = [f"| `{store.key}` | {store.content.capitalize()} | {scopes[store.scope]} |" for store in STORES]
+    return "\n".join(["| Key | Content | With several hosts |", "|---|---|---|", *rows])
 
 
 def _render_profiles() -> str:

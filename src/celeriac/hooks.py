@@ -8,6 +8,11 @@ from typing import Any, NamedTuple
 from celery import Celery, signals
 
 from celeriac.events import emit
+from celeriac.message.stubs import STUB_ARGUMENT
+
+
+class _NotLoaded(dict[str, Any]):
+    """The keyword arguments of a run whose real ones are in the payload store."""
 
 
 class Run(NamedTuple):
@@ -24,6 +29,11 @@ class Run(NamedTuple):
     kwargs: Mapping[str, Any]
     queue: str
     attempt: int
+
+    @property
+    def is_loaded(self) -> bool:
+        """False if `args` and `kwargs` are empty because they could not be loaded from the payload store."""
+        return not isinstance(self.kwargs, _NotLoaded)
 
 
 class Hooks:
@@ -87,12 +97,12 @@ def call_hook_safely(hook: Callable[..., object], *facts: Any, **more: Any) -> N
 
 def run_from_request(task: Any, request: Any) -> Run:
     """Build a `Run` from a task's request."""
-    info = request.delivery_info or {}
+    info, kwargs = request.delivery_info or {}, request.kwargs or {}
     return Run(
         task=task.name,
         task_id=str(request.id),
         args=request.args or (),
-        kwargs=request.kwargs or {},
+        kwargs=_NotLoaded() if STUB_ARGUMENT in kwargs else kwargs,
         queue=str(info.get("queue") or info.get("routing_key") or ""),
         attempt=(request.retries or 0) + 1,
     )

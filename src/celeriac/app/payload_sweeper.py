@@ -1,11 +1,13 @@
 """The janitor's chore that deletes stored values once nothing needs them.
 
 Deleting too early loses a task, so age alone deletes nothing. Either a worker has reported the end of the value's task,
-or two searches have not found its owner. A store that does not answer keeps every value that it may need.
+or two searches have not found its owner in the very store that the value's note names. A store that does not answer
+keeps every value that it may need.
 """
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterator
 from contextlib import closing
 from enum import Enum
@@ -18,7 +20,10 @@ from celery import states
 from msgspec.structs import replace
 
 from celeriac.app.pending.registry import PendingTasks
+from celeriac.coordination import ABSENT
 from celeriac.flow import get_flow_control
+from celeriac.flow.context import FlowContext
+from celeriac.message import TaskMessage
 from celeriac.payloads.objects import DRAFT
 from celeriac.payloads.results import reading_summaries
 from celeriac.payloads.store import NOTE, Note, PayloadStore, is_sole_owner
@@ -31,12 +36,21 @@ if TYPE_CHECKING:
     from celery import Celery
 
 
+_MOVED_AT = "payloads-moved-at"
+
+
 class _Owner(Enum):
     FOUND = "it may need the value"
     UNKNOWN = "no search was made, or none can be complete"
     ENDED = "it is known to have ended"
     GONE = "the only store that could hold it does not"
     LOST = "no store has it, but another host's spool or an open transaction may"
+
+
+def record_move(context: FlowContext) -> None:
+    """Record that tasks are leaving a deployment, whose sweeps must not take them for lost."""
+    found = context.store.load_document(key := context.names.prefix + _MOVED_AT)
+    context.store.compare_and_swap(key, found.version if found else ABSENT, b"%d" % time.time())
 
 
 class PayloadSweeper:
@@ -98,30 +112,48 @@ class PayloadSweeper:
         if stored is None or (age_s := now - stored.written_at) < self._grace_s:
             return
         note = msgspec.json.decode(stored.data, type=Note)
-        owner = self._find_owner(name, note, age_s)
+        # If this sweep finds the owner of another store's value, it takes the value over.
         is_search_due = age_s >= self._between_searches_s
+        is_foreign = note.deployment != self._store.deployment(note)
+        owner = self._find_owner(name, note, may_search=is_search_due or is_foreign)
+        if owner is _Owner.GONE and is_foreign and note.kind != "step":
+            owner = _Owner.LOST
+        # A note of release 0.3 names no store, so that any may conclude that its owner is lost.
+        if owner is _Owner.LOST and (
+            (is_foreign and "@" in note.deployment) or self._may_have_moved(note, age_s)
+        ):
+            owner = _Owner.UNKNOWN
         if (
             owner is _Owner.UNKNOWN
             or (owner is _Owner.LOST and not is_search_due)
-            or (owner is _Owner.FOUND and not (note.is_missed or is_search_due))
+            or (owner is _Owner.FOUND and not (note.is_missed or is_search_due or is_foreign))
             or objects.get(name + NOTE) != stored  # A worker has used the value during the search.
         ):
             return
         if owner is _Owner.ENDED or (owner is not _Owner.FOUND and note.is_missed):
             objects.delete(name)
             objects.delete(name + NOTE)
+        elif owner is _Owner.FOUND:
+            self._store.write_note(name, replace(note, is_missed=False, deployment=""))
         else:
-            self._store.write_note(name, replace(note, is_missed=owner is not _Owner.FOUND))
+            self._store.write_note(name, replace(note, is_missed=True))
 
-    def _find_owner(self, name: str, note: Note, age_s: float) -> _Owner:
-        if note.deployment != self._store.deployment:
+    def _may_have_moved(self, note: Note, age_s: float) -> bool:
+        """Return whether `celeriac move` has run since the owner was last seen. It takes no results with it."""
+        found = self._context.store.load_document(self._context.names.prefix + _MOVED_AT)
+        is_movable = note.kind in ("call", "step")
+        return is_movable and found is not None and time.time() - int(found.value) < age_s + self._grace_s
+
+    def _find_owner(self, name: str, note: Note, *, may_search: bool) -> _Owner:
+        if note.deployment.partition("@")[0] != self._store.deployment(note).partition("@")[0]:
             return _Owner.UNKNOWN
         if note.kind == "call":
-            return self._find_call(name, note, age_s)
+            return self._find_call(name, note, may_search=may_search)
         if note.kind == "step":
             heads = (slot.head for slot in JournalStore(self._context).slots(note.owner))
-            if any(head is not None and head.id == note.place for head in heads):
-                return _Owner.FOUND
+            if head := next((head for head in heads if head and head.id == note.place), None):
+                # The head of a cancelled task is only a marker, without entries.
+                return _Owner.GONE if head.state == "cancelled" else _Owner.FOUND
             # Otherwise, `celeriac move` may have taken the journal to another store.
             has_ended = self._context.read_result_state(note.owner) in (states.SUCCESS, states.REVOKED)
             return _Owner.GONE if has_ended else _Owner.LOST
@@ -132,20 +164,23 @@ class PayloadSweeper:
                 self._app.backend.chords.read_finished_header_tasks(note.owner)
         return _Owner.FOUND if name in referenced else _Owner.GONE
 
-    def _find_call(self, name: str, note: Note, age_s: float) -> _Owner:
+    def _find_call(self, name: str, note: Note, *, may_search: bool) -> _Owner:
         letters = self._letters.get_all(self._letters.ids(LetterFilter(task_id=note.owner))).values()
-        own = [letter for letter in letters if (letter.to_message().payload_reference or "").startswith(name)]
-        if any(letter.state in ("waiting", "replaying") for letter in own):
+        own = [letter for letter in letters if _refers_to(letter.headers, name)]
+        edited = [letter for letter in letters if _refers_to((letter.original or {}).get("headers"), name)]
+        if any(letter.state in ("waiting", "replaying") for letter in own + edited):
             return _Owner.FOUND
-        is_discarded = bool(own) and max(own, key=lambda letter: letter.generation).state == "discarded"
-        if note.state == "ended" or (is_discarded and is_sole_owner(note.owner, name)):
+        # An edited letter has its own copy, unless release 0.3 has changed only its task.
+        last = max(own + edited, key=lambda letter: letter.generation, default=None)
+        is_released = last is not None and (last.state == "discarded" or last not in own)
+        if note.state == "ended" or (is_released and is_sole_owner(note.owner, name)):
             return _Owner.ENDED
         # The letter may be in the records of another host, unless it can have been pruned between two sweeps.
         keep = self._plan.letters.keep
         is_unrecorded = (
-            note.state == "dead" and not own and (keep is None or keep > 2 * self._store.settings.grace)
+            note.state == "dead" and not last and (keep is None or keep > 2 * self._store.settings.grace)
         )
-        if is_unrecorded or age_s < self._between_searches_s:
+        if is_unrecorded or not may_search:
             return _Owner.UNKNOWN
         # A replay may have gone to any queue.
         return self._find_pending(note.owner, "" if own else note.place)
@@ -163,3 +198,7 @@ class PayloadSweeper:
             queues += broker.admin.queues([queue]) if queue else []
         is_empty = not any(state.ready or state.delayed or state.unacked for state in queues)
         return _Owner.LOST if is_empty else _Owner.UNKNOWN
+
+
+def _refers_to(headers: dict[str, Any] | None, name: str) -> bool:
+    return (TaskMessage(headers=headers or {}).payload_reference or "").startswith(name)

@@ -58,7 +58,7 @@ def move_command(project: Project, source: str | None, target: str, *, as_json: 
             "[celeriac].results to that backend before you start workers on the new broker.",
             err=True,
         )
-    for problem in moved.unseen:
+    for problem in (*moved.left, *moved.unseen):
         echo(problem, err=True)
     return 1 if moved.unseen else 0
 

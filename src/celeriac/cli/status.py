@@ -44,7 +44,8 @@ def status_command(project: Project, as_json: bool) -> None:
     """
     from celeriac.control import broker
     from celeriac.control.fleet import processes
-    from celeriac.control.storage import outbox, spool
+    from celeriac.control.storage import outbox, probing, spool
+    from celeriac.plan.stores import stores_of
 
     plan = project.plan
     supervisor = processes.read_supervisor_state(plan)
@@ -56,6 +57,16 @@ def status_command(project: Project, as_json: bool) -> None:
     full_server = broker.read_full_server(plan) if overview.broker_error is None else None
     spool_report, spool_error = _call_or_return_error(lambda: spool.read_spool_report(plan))
     outbox_report, outbox_error = _call_or_return_error(lambda: outbox.read_outbox_report(plan, project.app))
+    # The other stores have been read above. The probe of a file of results would only import the app.
+    unread = [
+        store
+        for store in stores_of(plan)
+        if store.name not in ("broker", "state", "coordination", "spool", "outbox")
+        and store.url != plan.broker
+        and not (store.scope == "server" and store.is_local)
+    ]
+    outages = probing.find_unavailable_stores(plan, project.app, [] if plan.observing else unread)
+    unavailable = [f"the {store.title} is unavailable: {reason}" for store, reason in outages.items()]
     if as_json:
         print_json(
             {
@@ -70,6 +81,7 @@ def status_command(project: Project, as_json: bool) -> None:
                 "queues": overview.queues if overview.broker_error is None else None,
                 "broker_error": broker_error,
                 "full_server": full_server,
+                "store_errors": unavailable,
                 "stores": overview.census.counts,
                 "unseen": [str(gap) for gap in overview.census.gaps],
             }
@@ -82,7 +94,7 @@ def status_command(project: Project, as_json: bool) -> None:
         echo(describe_spool(spool_report))
     if outbox_report is not None:
         echo(describe_outbox(outbox_report))
-    for error in filter(None, (spool_error, outbox_error)):
+    for error in filter(None, (spool_error, outbox_error, *unavailable)):
         echo(error, fg="red")
     if not plan.observing:
         _print_supervised_processes(supervisor)

@@ -19,16 +19,13 @@ from kombu.utils import json as kombu_json
 from celeriac.errors import SecurityError
 from celeriac.message import TaskMessage
 from celeriac.message.validation import MalformedTask, validate_task
-from celeriac.payloads.calls import load_call, require_declared_tasks
+from celeriac.payloads.calls import load_call_briefly, require_declared_tasks
 from celeriac.records import Letter
 from celeriac.security import message_guard_of
-from celeriac.system.deadlines import deadline
 
 if TYPE_CHECKING:
     from celery import Celery
 
-#: How long a failed request to the payload store is repeated. An operator is waiting, maybe for many letters.
-_RETRY_FOR_S = 0.5
 JSON = "application/json"
 _loads: Callable[..., Any] = kombu_loads
 _prepare_accept: Callable[..., Any] = prepare_accept_content
@@ -90,8 +87,7 @@ def load_message(letter: Letter, app: Celery) -> TaskMessage:
         return message
     try:
         stub = _deserialize(message, app)
-        with deadline(_RETRY_FOR_S):
-            body, (message.body, _, _) = load_call(app, message, waits=False)
+        body, (message.body, _, _) = load_call_briefly(app, message)
         require_declared_tasks(message.name, body, stub[2])
     except (KombuError, LookupError, TypeError, AttributeError) as error:
         raise UnreadableTaskCall(f"its body cannot be decoded ({error})") from error

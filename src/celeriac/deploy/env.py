@@ -27,8 +27,6 @@ _KINDS: dict[str, ServerKind] = {
     "postgres": "postgres",
     "postgresql": "postgres",
 }
-#: The plan keys that contain a server URL.
-_URL_KEYS = ("broker", "results", "state", "coordination")
 LOCAL_HOSTS = ("localhost", "127.0.0.1", "::1")
 PASSWORD_VARIABLES: dict[ServerKind, str] = {
     "redis": "REDIS_PASSWORD",
@@ -79,7 +77,7 @@ def compose_managed_servers(plan: Plan) -> tuple[ComposeManagedServer, ...]:
 
 
 def _iter_servers_with_localhost_urls(plan: Plan) -> Iterator[ComposeManagedServer]:
-    for key in _URL_KEYS:
+    for key in URL_OVERRIDE_VARIABLES:
         if key in plan.beside_broker:
             continue
         url = getattr(plan, key)

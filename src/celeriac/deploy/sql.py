@@ -13,6 +13,7 @@ from celeriac.errors import DeployError
 from celeriac.plan import Plan
 from celeriac.plan.brokers import capabilities_of, is_postgres_url
 from celeriac.plan.postgres import PostgresUrl, parse_broker_url, parse_url
+from celeriac.plan.stores import main_stores_of
 from celeriac.publish.outbox.table import TABLE, define_auto_created_outbox_table
 from celeriac.records import schema as records
 from celeriac.records import stats
@@ -64,8 +65,8 @@ def _iter_postgres_store_urls(plan: Plan) -> Iterator[tuple[str, PostgresUrl]]:
     if broker is not None:
         plan = plan.with_broker(broker, "")
         yield "broker", parse_broker_url(broker)
-    stores = {"results": plan.results, "state": plan.state, "coordination": plan.coordination}
-    for store, url in {**stores, "outbox": plan.outbox_url or ""}.items():
+    stores = {store.name: store.url for store in main_stores_of(plan) if store.name != "broker"}
+    for store, url in [*stores.items(), ("outbox", plan.outbox_url or "")]:
         # Django's own migration creates celeriac_outbox.
         is_migrated = store == "outbox" and url.startswith("django:") and "schema=" not in url
         if is_postgres_url(url) and not is_migrated:

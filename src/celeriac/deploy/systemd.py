@@ -20,6 +20,7 @@ from celeriac.deploy.yaml import CommentedValue
 from celeriac.errors import CANNOT_START
 from celeriac.plan import Plan
 from celeriac.plan.rules.deploying import USER_NAME
+from celeriac.plan.stores import stores_of
 from celeriac.plan.topology import to_dns_label
 
 #: The units of the servers that a process may use, as Debian, Red Hat and the vendors name them.
@@ -78,7 +79,7 @@ SystemCallFilter=@system-service
 CapabilityBoundingSet=
 UMask=0027
 # The project directory, including .celeriac/ and any files that tasks write.
-ReadWritePaths={folder}
+ReadWritePaths={folder}{store_folders}
 """
 _NOTIFY = """# The process notifies systemd when it is ready.
 Type=notify
@@ -173,11 +174,13 @@ def _service_unit_file(plan: Plan, unit: DeploymentUnit) -> str:
     release = release_unit(plan)
     release_name = f"{plan.name}-{release.title}.service" if release and unit.kind != "release" else None
     environment = "".join(f"Environment={name}={value}\n" for name, value in fixed_variables(plan).items())
+    outside = {path for store in stores_of(plan) if (path := store.folder) and path.is_absolute()}
     return _unit_file_header_comment(plan) + _SERVICE.format(
         name=plan.name,
         title=unit.title,
         user=system_user_name(plan),
         folder=host_project_folder(plan),
+        store_folders="".join(f" {_quote_argument(f'-{path}')}" for path in sorted(outside)),
         environment=environment,
         command=f"{command} --replica %i" if unit.kind == "worker" else command,
         release=_AFTER_RELEASE.format(release=release_name) if release_name else "",

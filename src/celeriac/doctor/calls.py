@@ -5,11 +5,11 @@ from __future__ import annotations
 import inspect
 from collections.abc import Iterator, Mapping, Sequence
 from difflib import get_close_matches
-from functools import lru_cache
+from functools import lru_cache, partial
 from typing import Any, NamedTuple
 
 from celery import Task
-from celery.utils.functional import head_from_fun
+from celery.utils.functional import arity_greater, head_from_fun
 
 from celeriac.app.manifest import declared_signature
 from celeriac.app.pending.revoking import to_kombu_message
@@ -25,6 +25,10 @@ from celeriac.tasks.pickled import pickle_mismatch
 
 #: Stands for an argument that a workflow supplies later, such as the result of the previous step.
 _RESULT = object()
+#: Stands for the arguments that Celery passes to an errback, which depend on the errback's signature.
+_FAILURE = object()
+#: Celery's tasks that call another task for each item of a list.
+_MAPS = ("celery.map", "celery.starmap", "celery.chunks")
 
 
 class Call(NamedTuple):
@@ -61,13 +65,34 @@ def as_letter(stored: StoredMessage) -> Letter:
 
 
 def later_calls(call: DecodedCall) -> Iterator[Call]:
-    """Yield the calls that a message's workflow makes after it: its chain, its chord's body and its callbacks."""
+    """Yield the calls that a message's workflow makes in a map, a chain, a chord's body or a callback."""
     embed = call.embed
+    if call.task in _MAPS:
+        yield from _mapped_calls(call.task, call.kwargs)
     for step in (*_as_list(embed.get("chain")), *_as_list(embed.get("callbacks")), embed.get("chord")):
         yield from _calls_in_signature(step, [_RESULT])
     for errback in _as_list(embed.get("errbacks")):
-        # Celery chooses the arguments of an errback according to its signature.
-        yield from _calls_in_signature(errback, None)
+        yield from _calls_in_signature(errback, [_FAILURE])
+
+
+def _mapped_calls(name: str, kwargs: Mapping[str, Any]) -> Iterator[Call]:
+    if isinstance(task := _as_dict(kwargs.get("task")).get("task"), str):
+        for item in _as_list(kwargs.get("it")):
+            is_spread = name != "celery.map"
+            yield Call(task, (item if isinstance(item, list | tuple) else None) if is_spread else [item])
+
+
+def actual_arguments(task: Any, call: Call) -> Sequence[Any] | None:
+    """Return the positional arguments that a task will receive, or None if they are unknown."""
+    if not call.args or call.args[0] is not _FAILURE:
+        return call.args
+    by_id, in_full = [_RESULT, *call.args[1:]], [_RESULT, _RESULT, _RESULT, *call.args[1:]]
+    header = getattr(task, "__header__", None)
+    if header is None or isinstance(header, partial) or not arity_greater(header, 1):
+        return by_id
+    # Celery's versions differ in whether the errback's own arguments count towards its arity.
+    has_own = len(call.args) > 1 or call.kwargs
+    return by_id if has_own and argument_mismatch(task, in_full, call.kwargs) else in_full
 
 
 def _calls_in_signature(signature: object, leading: list[Any] | None) -> Iterator[Call]:
@@ -80,10 +105,11 @@ def _calls_in_signature(signature: object, leading: list[Any] | None) -> Iterato
         _as_dict(signature.get("options")),
     )
     # How a workflow passes on its own arguments differs between versions of Celery.
-    passed_on = None if args or signature.get("immutable") or kwargs.get("kwargs") else leading
+    is_unknown = args or signature.get("immutable") or kwargs.get("kwargs") or leading == [_FAILURE]
+    passed_on = None if is_unknown else leading
     parts: list[tuple[object, list[Any] | None]] = [
         *((link, [_RESULT]) for link in _as_list(options.get("link"))),
-        *((link, None) for link in _as_list(options.get("link_error"))),
+        *((link, [_FAILURE]) for link in _as_list(options.get("link_error"))),
     ]
     match signature.get("subtask_type"):
         case "chain":
@@ -95,7 +121,7 @@ def _calls_in_signature(signature: object, leading: list[Any] | None) -> Iterato
             parts += [(member, passed_on) for member in _as_list(kwargs.get("header"))]
             parts.append((kwargs.get("body"), [_RESULT]))
         case "xmap" | "xstarmap" | "chunks":
-            parts.append((kwargs.get("task"), None))
+            yield from _mapped_calls(signature["task"], kwargs)
         case _:
             leading = [] if signature.get("immutable") and leading is not None else leading
             queue = options.get("queue")

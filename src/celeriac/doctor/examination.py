@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from celeriac.control.fleet.worker_queries import pool_of_worker
+from celeriac.control.storage.probing import first_line_of_error
 from celeriac.doctor.evidence import add_evidence
 from celeriac.doctor.finding import DoctorRule, Finding, RuleDisabled, format_url_without_secrets
 from celeriac.doctor.incidents import Incident, join_findings, short_digest
@@ -17,7 +18,6 @@ from celeriac.doctor.snapshot import (
     READING_TIMEOUT_S,
     ReadingUnavailable,
     SystemSnapshot,
-    first_line_of_error,
 )
 from celeriac.errors import CeleriacError, CommandError
 from celeriac.plan import Plan

@@ -11,6 +11,7 @@ import msgspec
 import psutil
 
 from celeriac.plan import Plan
+from celeriac.plan.stores import stores_of
 from celeriac_probe.heartbeats import Heartbeat
 
 #: The options of `celery` that take a value and may precede the subcommand.
@@ -68,15 +69,10 @@ class BeatProcess(msgspec.Struct, frozen=True, kw_only=True):
 def read_disk_statuses(plan: Plan) -> list[DiskStatus]:
     """Check every directory in which the plan stores files."""
     contents: dict[Path, list[str]] = {}
-    for name in ("broker", "results", "state", "coordination"):
-        scheme, _, rest = str(getattr(plan, name)).partition("://")
-        if scheme == "sqlite":
-            contents.setdefault(
-                (plan.folder / rest.partition("?")[0].removeprefix("/")).absolute().parent, []
-            ).append(name)
+    for store in stores_of(plan):
+        if store.folder is not None and (store.name != "broker" or store.url == plan.broker):
+            contents.setdefault((plan.folder / store.folder).absolute(), []).append(store.name)
     contents.setdefault(plan.state_folder.absolute(), []).append("heartbeats")
-    if plan.sending.spool is not None:
-        contents.setdefault((plan.folder / plan.sending.spool.path).absolute().parent, []).append("spool")
     return [_read_disk_status(folder, tuple(holds)) for folder, holds in contents.items()]
 
 

@@ -24,7 +24,7 @@ _SERVER_FAULTS = (
     "rabbitmq-alarm",
     "postgres-read-only",
 )
-_OUTAGES = (*_SERVER_FAULTS, "broker-refuses", "results-away", "coordination-away")
+_OUTAGES = (*_SERVER_FAULTS, "broker-refuses", "results-away", "coordination-away", "store-away")
 _HANGS = ("task-stuck", "task-stalled")
 _BAD_CALLS = ("signature-changed", "task-unknown")
 _NO_WORKERS = ("app-import", "process-fails")

@@ -19,10 +19,13 @@ from celeriac.app.manifest import Manifest, describe_app
 from celeriac.app.pending import PendingTasks
 from celeriac.app.pending.broker import BrokerPendingStore
 from celeriac.app.releases import Release, read_releases, sqlite_file
+from celeriac.control.storage.probing import first_line_of_error
+from celeriac.coordination import tables_exist
 from celeriac.deadletters import UnreadableTaskCall, load_letter_call
 from celeriac.deadletters.call import DecodedCall, load_typed_body
 from celeriac.doctor.calls import (
     Call,
+    actual_arguments,
     argument_doubt,
     argument_mismatch,
     as_letter,
@@ -31,7 +34,6 @@ from celeriac.doctor.calls import (
 )
 from celeriac.doctor.compatibility import Difference, compare_manifests
 from celeriac.doctor.finding import format_short_name_list, pools_consuming_queue
-from celeriac.doctor.snapshot import first_line_of_error
 from celeriac.errors import (
     CeleriacError,
     CommandError,
@@ -40,6 +42,9 @@ from celeriac.errors import (
     PayloadsUnavailable,
     SecurityError,
 )
+from celeriac.flow.context import FlowContext
+from celeriac.flow.merging.unique import iter_claims
+from celeriac.flow.messages import decode_stored_message
 from celeriac.message.stubs import has_stored_body
 from celeriac.message.wire import UNAUTHENTICATED_REASONS
 from celeriac.observe.heartbeat import heartbeats_folder
@@ -203,6 +208,7 @@ def check_release(
         for store in pending.stores:
             check.inspect_store(store)
         check.inspect_other_queues(pending.broker)
+    check.inspect_newest_calls()
     check.inspect_dead_letters()
     check.inspect_schedules()
     return check.report()
@@ -382,6 +388,19 @@ class _ReleaseCheck:
                 if count.queue != DELAYED and self._is_gone(count.queue):
                     self._add("queue", count.queue, "", "pending task", f"in the {store}", count.count)
 
+    def inspect_newest_calls(self) -> None:
+        """Check the calls that will replace the messages of debounced or unique tasks."""
+        try:
+            if tables_exist(self._plan.coordination, self._plan.folder):
+                with closing(FlowContext(self._plan)) as flow:
+                    for _, claim in iter_claims(flow.store, flow.names):
+                        if newest := claim.held.get(claim.task_id):
+                            self._inspect_message(
+                                "pending task", as_letter(decode_stored_message(newest.message))
+                            )
+        except CeleriacError as error:
+            self._unavailable["coordination store"] = first_line_of_error(error)
+
     def inspect_dead_letters(self) -> None:
         try:
             for letter in self._unresolved_letters():
@@ -491,14 +510,14 @@ class _ReleaseCheck:
             if task is None:
                 self._add("unknown-task", call.task, "", source, example)
                 return
-            if call.args is None:
+            if (args := actual_arguments(task, call)) is None:
                 continue
-            if reason := argument_mismatch(task, call.args, call.kwargs):
+            if reason := argument_mismatch(task, args, call.kwargs):
                 self._add("arguments", task.name, reason, source, example)
                 return
-            if has_pickled_arguments(call.args, dict(call.kwargs), is_batch=True):
+            if has_pickled_arguments(args, dict(call.kwargs), is_batch=True):
                 self._skipped[f"the arguments of {{}} named {task.name}, which are pickled"] += 1
-            elif doubt := argument_doubt(task, call.args, call.kwargs):
+            elif doubt := argument_doubt(task, args, call.kwargs):
                 self._unread[f"the arguments of {{}} named {task.name}: {doubt}"] += 1
 
     def _load_apps_of_pool(self, pool: str) -> list[Celery]:

@@ -17,6 +17,7 @@ from celeriac.app.brokers import supports_remote_control
 from celeriac.doctor.finding import format_url_without_secrets
 from celeriac.plan import Plan
 from celeriac.plan.brokers import capabilities_of
+from celeriac.plan.stores import main_stores_of
 from celeriac.stores import REDIS_SCHEMES
 from celeriac.stores.sql import close_engine, open_connection, open_engine
 from celeriac.transports.driver import transport_extensions_or_default
@@ -39,7 +40,7 @@ def measure_clock_skews(plan: Plan) -> list[ClockSkew]:
 
     Errors from the client libraries propagate.
     """
-    urls = dict.fromkeys((plan.coordination, plan.state, plan.results))
+    urls = dict.fromkeys(store.url for store in main_stores_of(plan) if store.name != "broker")
     return [skew for url in urls for skew in _measure_clock_skew(url, plan)]
 
 

@@ -18,8 +18,9 @@ from celeriac.control.listing import chords, dead_parts
 from celeriac.control.policies import breakers
 from celeriac.control.policies.schedules import ScheduleReport, open_schedule_service
 from celeriac.control.runs import History
-from celeriac.control.storage import outbox, spool
-from celeriac.coordination import LeaseTerm, open_document_reader, tables_exist
+from celeriac.control.storage import outbox, probing, spool
+from celeriac.control.storage.probing import CONNECT_TIMEOUT_S, first_line_of_error
+from celeriac.coordination import open_document_reader, tables_exist
 from celeriac.doctor import changes, floods, host, servers, stalls, stuck, workers
 from celeriac.doctor.finding import RuleDisabled
 from celeriac.doctor.muting import read_mutes
@@ -30,16 +31,16 @@ from celeriac.observe.heartbeat import heartbeats_folder
 from celeriac.pending import PendingCounts, PendingState, PendingTask, TaskFilter
 from celeriac.plan import Plan
 from celeriac.plan.brokers import capabilities_of
+from celeriac.plan.stores import stores_of
 from celeriac.publish.spool import Spool
-from celeriac.records import DeadLetterStore, FailureSummary, Letter, LetterCount, LetterFilter, RunRecord
+from celeriac.records import DeadLetterStore, FailureSummary, Letter, RunRecord
 from celeriac.records.database import has_current_schema
 from celeriac.records.stats import PERIODS, StatsStore
 from celeriac.records.tally import AttemptTotals
 from celeriac.redaction import redacted
 from celeriac.schedule.reading import read_enabled_schedules
-from celeriac.stores.sql import open_engine_if_database_exists
 from celeriac.system.deadlines import start_call
-from celeriac.transports.registry import load_driver, probe_broker, read_server
+from celeriac.transports.registry import load_driver, read_server
 from celeriac.transports.settings import BrokerSettings
 from celeriac_probe import heartbeats
 
@@ -61,10 +62,8 @@ T = TypeVar("T")
 
 #: The deadline of each reading. They all start at the same time.
 READING_TIMEOUT_S = 8.0
-#: Longer than the timeout at start-up, because the other readings compete for the CPU.
-_CONNECT_TIMEOUT_S = 5.0
-#: An id that no real task has.
-_NO_TASK = "celeriac-doctor"
+#: The stores whose outages are found by readings of their own.
+_READ_STORES = ("broker", "results", "state", "coordination", "outbox")
 _SAMPLE_SIZE = 200
 _RECENT_S = 3600.0
 _MAX_FLOODED_QUEUES = 3
@@ -117,13 +116,6 @@ class LazyBackgroundReading(Generic[T]):
             raise
         except (Exception, SystemExit) as error:  # Each client library has its own exception classes.
             raise ReadingUnavailable(self.name, redacted(first_line_of_error(error))) from error
-
-
-def first_line_of_error(error: BaseException) -> str:
-    """Format an error as one line."""
-    message = error.message if isinstance(error, CeleriacError) else str(error)
-    line = next((line.strip() for line in message.splitlines() if line.strip()), "")
-    return line.removesuffix(".") or type(error).__name__
 
 
 class SystemSnapshot:
@@ -205,9 +197,13 @@ class SystemSnapshot:
         )
 
     def _define_store_readings(self, plan: Plan, load: Callable[[], Celery]) -> None:
-        self.results = self._reading("results", self._check_result_backend)
-        self.coordination = self._reading("coordination", self._read_beat_lease)
-        self.letters = self._reading("letters", self._count_unresolved_letters)
+        self.results = self._reading("results", lambda: probing.probe_result_backend(plan, load))
+        self.coordination = self._reading("coordination", lambda: probing.read_beat_lease(plan))
+        self.letters = self._reading("letters", lambda: probing.count_unresolved_letters(plan))
+        others = [store for store in stores_of(plan) if store.name not in _READ_STORES]
+        self.other_stores = self._second_reading(
+            "other_stores", lambda: probing.find_unavailable_stores(plan, load, others, self._within_s)
+        )
         self.declared = self._reading("declared", lambda: read_enabled_schedules(load()))
         self.schedules = self._reading("schedules", self._read_schedules)
         self.breakers = self._reading("breakers", self._read_breaker_reports)
@@ -228,7 +224,7 @@ class SystemSnapshot:
         """Start the named readings concurrently."""
         # Most readings import the broker's client, and concurrent imports of one package can deadlock.
         with suppress(Exception):  # The reading "broker" reports a missing client or a bad URL.
-            BrokerSettings.from_plan(self.plan).create_connection(_CONNECT_TIMEOUT_S).get_transport_cls()
+            BrokerSettings.from_plan(self.plan).create_connection(CONNECT_TIMEOUT_S).get_transport_cls()
             load_driver(capabilities_of(self.plan.broker))
         for name in dict.fromkeys(names):
             look: LazyBackgroundReading[Any] = getattr(self, name)
@@ -265,14 +261,9 @@ class SystemSnapshot:
 
     def _broker_unreachable_reason(self) -> str | None:
         """Return the reason why the broker is unreachable, or None if it is reachable."""
-        plan = self.plan
-        if capabilities_of(plan.broker).has_server:
-            return probe_broker(BrokerSettings.from_plan(plan), _CONNECT_TIMEOUT_S)
         try:
-            # Unlike a connection, the admin does not create a missing file.
-            with broker.open_searchable_admin(plan) as admin:
-                admin.queues()
-        except CeleriacError as error:
+            probing.probe_plan_broker(self.plan)
+        except (CeleriacError, ConnectionError) as error:
             return first_line_of_error(error)
         return None
 
@@ -414,54 +405,15 @@ class SystemSnapshot:
         }
         return {name: tasks for name, tasks in unstamped.items() if tasks}
 
-    def _check_result_backend(self) -> None:
-        """Check the result backend by reading an id that does not exist."""
-        app: Any = self.load()
-        if not self._has_result_backend(app):
-            return
-        # Celery creates one backend per thread, so turning off its retries affects only this reading.
-        backend = app.backend
-        backend.always_retry = False
-        backend.get_task_meta(_NO_TASK)
-
-    def _has_result_backend(self, app: Celery) -> bool:
-        """Return whether there is a result backend. A missing SQLite file is not read, which would create it."""
-        url = str(app.conf.result_backend or "")
-        if url.startswith("sqlite:"):
-            with open_engine_if_database_exists(url.partition("?")[0], self.plan.folder) as engine:
-                return engine is not None
-        return bool(url) and not url.startswith("disabled")
-
     def _find_chords_with_lost_tasks(self) -> list[chords.LostChord]:
         """Return the chords with lost header tasks, if the broker can be searched."""
-        self.results.result()
-        app = self.load()
-        is_searchable = capabilities_of(self.plan.broker).withdraws
-        return (
-            chords.find_chords_with_lost_tasks(self.plan, app)
-            if is_searchable and self._has_result_backend(app)
-            else []
-        )
-
-    def _read_beat_lease(self) -> LeaseTerm | None:
-        if not tables_exist(self.plan.coordination, self.plan.folder):
-            return None
-        from celeriac.coordination import open_coordination  # noqa: PLC0415 - loads its driver
-        from celeriac.schedule.leadership import beat_lease_name  # noqa: PLC0415
-
-        with closing(open_coordination(self.plan.coordination, self.plan.folder)) as store:
-            return store.current_lease(beat_lease_name(self.plan.name))
+        if not (self.results.result() and capabilities_of(self.plan.broker).withdraws):
+            return []
+        return chords.find_chords_with_lost_tasks(self.plan, self.load())
 
     def _read_pauses(self) -> dict[str, Pause]:
         with closing(open_document_reader(self.plan.coordination, self.plan.folder)) as reader:
             return read_pauses_in_force(reader, self.plan.name)
-
-    def _count_unresolved_letters(self) -> list[LetterCount]:
-        plan = self.plan
-        if not has_current_schema(plan.state, plan.folder):
-            return []
-        with closing(DeadLetterStore(plan.state, plan.folder)) as records:
-            return records.grouped_counts(LetterFilter(states=("waiting",)))
 
     def _read_schedules(self) -> list[ScheduleReport]:
         if not tables_exist(self.plan.coordination, self.plan.folder):

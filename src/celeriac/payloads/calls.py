@@ -26,8 +26,10 @@ from celeriac.payloads.store import (
 )
 from celeriac.security import message_guard_of
 from celeriac.security.guard import task_names_in_message
+from celeriac.system.deadlines import deadline
 
 _MAX_REPR_CHARS = 1024
+_RETRY_FOR_S = 0.5
 #: The field of a stub's canvas that names every task of the real body, for encryption and sender permissions.
 _TASKS = "celeriac_tasks"
 
@@ -81,6 +83,14 @@ def load_call(
     data = require_payload_store(app).load(Reference.parse(message.payload_reference), waits=waits, note=note)
     encoded = data, message.content_type, message.content_encoding
     return loads(*encoded, prepare_accept_content(app.conf.accept_content)), encoded
+
+
+def load_call_briefly(
+    app: Any, message: TaskMessage, *, waits: bool = False, note: Note | None = None
+) -> tuple[Any, EncodedBody]:
+    """Like `load_call`, for a caller that has something better to do than to wait until the sending deadline."""
+    with deadline(_RETRY_FOR_S):
+        return load_call(app, message, waits=waits, note=note)
 
 
 def require_declared_tasks(name: str, body: Any, stub_canvas: Mapping[str, Any]) -> None:

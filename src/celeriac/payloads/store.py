@@ -11,12 +11,13 @@ import re
 import time
 from collections.abc import Callable
 from contextlib import ExitStack
+from functools import partial
 from typing import Any, Literal, NamedTuple, TypeVar
-from urllib.parse import unquote
 from uuid import uuid4
 
 import msgspec
 from celery.exceptions import Reject
+from msgspec.structs import replace
 
 from celeriac.compat.celery import current_task
 from celeriac.errors import PayloadError, PayloadsUnavailable, SecurityError
@@ -24,6 +25,8 @@ from celeriac.events import emit
 from celeriac.origin import install_command
 from celeriac.payloads.objects import Directory, ObjectStore
 from celeriac.plan import Payloads, Plan
+from celeriac.plan.app_urls import AppUrls
+from celeriac.plan.stores import stores_of
 from celeriac.security.encryption import parse_key_ring
 from celeriac.system.backoff import Backoff
 from celeriac.system.deadlines import time_left_s
@@ -35,6 +38,7 @@ T = TypeVar("T")
 #: The suffix of a note's name.
 NOTE = ".note"
 _REFERENCE = re.compile(r"([0-9a-f]{48}):([0-9a-f]{64}):([0-9a-f]{0,32})")
+_CREDENTIALS = re.compile(r"(?<=://)[^/]*@")
 _FIRST_PAUSE_S, _LONGEST_PAUSE_S = 0.1, 2.0
 _ATTRIBUTE = "celeriac_payloads"
 
@@ -48,7 +52,7 @@ class Note(msgspec.Struct, frozen=True, omit_defaults=True):
     Attributes:
         owner: The task's id, or the group's for a part of a chord.
         place: The queue of a call if it has exactly one, or the journal of a step.
-        deployment: The plan that wrote the note. Only that plan's stores can show that the owner is gone.
+        deployment: See `PayloadStore.deployment`. Only a process with the same one can see that the owner is gone.
         is_missed: Whether the sweeper has looked for the owner and not found it.
     """
 
@@ -84,22 +88,29 @@ class Reference(NamedTuple):
 
 def is_sole_owner(task_id: str, name: str) -> bool:
     """Return whether a value was stored for this task in one queue, so that the task's end is also the value's."""
-    return name.startswith(_owner_tag(task_id))
+    return name.startswith(_short_digest(task_id))
 
 
-def _owner_tag(owner: str) -> str:
-    return hashlib.sha256(owner.encode(errors="replace")).hexdigest()[:16]
+def _short_digest(text: str) -> str:
+    return hashlib.sha256(text.encode(errors="replace")).hexdigest()[:16]
 
 
 class PayloadStore:
     """The large values of one plan. It connects on first use, and is thread-safe and fork-safe."""
 
-    def __init__(self, plan: Plan, settings: Payloads) -> None:
-        self._plan, self.settings = plan, settings
-        self.deployment = f"{plan.name}/{plan.environment or ''}"
-        self._folder = plan.folder.absolute()
+    def __init__(self, app: Any, plan: Plan, settings: Payloads) -> None:
+        self._app, self._plan, self.settings = app, plan, settings
         self._deadline_s = plan.sending.deadline.total_seconds()
-        self._objects = ProcessLocal(self._open)
+        self._objects = ProcessLocal(partial(open_objects, replace(plan, folder=plan.folder.absolute())))
+
+    def deployment(self, note: Note) -> str:
+        """Return the plan's name and environment, and after "@" a digest of the store that has the note's owner.
+
+        During `celeriac move`, processes with different brokers, and maybe result backends, share the payload store.
+        """
+        urls = AppUrls.from_settings(self._app.conf)
+        url = {"call": urls.broker, "step": self._plan.coordination}.get(note.kind, urls.results)
+        return f"{self._plan.name}/{self._plan.environment or ''}@{_short_digest(_CREDENTIALS.sub('', url))}"
 
     @property
     def objects(self) -> ObjectStore:
@@ -109,7 +120,7 @@ class PayloadStore:
     def save(self, data: bytes, note: Note, *, encrypts: bool, waits: bool) -> Reference:
         """Store a value durably. See `_call` for `waits` and the errors."""
         is_shared = note.kind == "call" and not note.place
-        name, key = _owner_tag("" if is_shared else note.owner) + uuid4().hex, ""
+        name, key = _short_digest("" if is_shared else note.owner) + uuid4().hex, ""
         if encrypts:
             ring = parse_key_ring(self._plan.security.keys)
             data, key = ring.encrypt(data, name.encode()), ring.newest
@@ -159,9 +170,8 @@ class PayloadStore:
 
     def write_note(self, name: str, note: Note) -> None:
         """Write the note of a value, in one attempt. Raise `OSError` if the store is unavailable."""
-        self.objects.put(
-            name + NOTE, msgspec.json.encode(msgspec.structs.replace(note, deployment=self.deployment))
-        )
+        signed = note if note.deployment else replace(note, deployment=self.deployment(note))
+        self.objects.put(name + NOTE, msgspec.json.encode(signed))
 
     def _call(self, request: Callable[[], T], *, waits: bool) -> T:
         """Repeat a request until the sending deadline. If it `waits`, repeat it until the worker stops instead.
@@ -194,21 +204,23 @@ class PayloadStore:
                         emit("payloads", "payloads.waiting", error=str(error))
                 time.sleep(delay_s)
 
-    def _open(self) -> ObjectStore:
-        url = self.settings.store
-        if not url.startswith("s3://"):
-            return Directory(self._folder / (unquote(url.removeprefix("file://")) if "://" in url else url))
-        try:
-            from celeriac.payloads.s3 import Bucket  # noqa: PLC0415 - optional
-        except ModuleNotFoundError as error:
-            raise PayloadError(
-                "PAYLOAD-006",
-                "a payload store in S3 needs the package boto3, which is not installed",
-                at="[payloads].store",
-                fix=install_command("s3"),
-                is_permanent=True,
-            ) from error
-        return Bucket(url, self._deadline_s)
+
+def open_objects(plan: Plan) -> ObjectStore:
+    """Return the directory or the bucket of a plan that has `[payloads]`."""
+    [store] = (store for store in stores_of(plan) if store.name == "payloads")
+    if store.folder is not None:
+        return Directory(plan.folder / store.folder)
+    try:
+        from celeriac.payloads.s3 import Bucket  # noqa: PLC0415 - optional
+    except ModuleNotFoundError as error:
+        raise PayloadError(
+            "PAYLOAD-006",
+            "a payload store in S3 needs the package boto3, which is not installed",
+            at="[payloads].store",
+            fix=install_command("s3"),
+            is_permanent=True,
+        ) from error
+    return Bucket(store.url, plan.sending.deadline.total_seconds())
 
 
 def is_in_worker_task() -> bool:
@@ -219,7 +231,7 @@ def is_in_worker_task() -> bool:
 
 def install_payload_store(app: Any, plan: Plan) -> None:
     """Give an app the store that its plan specifies, if any."""
-    setattr(app, _ATTRIBUTE, plan.payloads and PayloadStore(plan, plan.payloads))
+    setattr(app, _ATTRIBUTE, plan.payloads and PayloadStore(app, plan, plan.payloads))
 
 
 def payload_store_of(app: Any) -> PayloadStore | None:

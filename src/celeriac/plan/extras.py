@@ -13,6 +13,7 @@ from celeriac.origin import install_command
 from celeriac.plan.brokers import capabilities_of, scheme_of
 from celeriac.plan.model import Plan, uses_message_security
 from celeriac.plan.report import PlanPath, ProblemReport
+from celeriac.plan.stores import stores_of
 from celeriac.plan.topology import flower_settings_by_process_name
 from celeriac.plan.workers import pool_with_profile_defaults
 
@@ -32,7 +33,7 @@ MODULES = {
     "sun": "ephem",
 }
 #: The extra that provides the client for each URL scheme that is not a broker.
-_EXTRA_BY_STORE_SCHEME = {"unix": "redis", "postgres": "postgres", "postgresql": "postgres"}
+_EXTRA_BY_STORE_SCHEME = {"unix": "redis", "postgres": "postgres", "postgresql": "postgres", "s3": "s3"}
 
 
 class RequiredExtra(msgspec.Struct, frozen=True):
@@ -59,15 +60,14 @@ def required_extras(plan: Plan) -> tuple[RequiredExtra, ...]:
     return tuple(found.values())
 
 
-def _find_required_extras(plan: Plan) -> Iterator[RequiredExtra]:  # noqa: PLR0912 - one for each feature
-    addresses = [("broker", url) for url in plan.broker_urls]
-    addresses += [(key, getattr(plan, key)) for key in ("results", "state", "coordination")]
-    for key, url in addresses:
-        extra = capabilities_of(url).extra or _EXTRA_BY_STORE_SCHEME.get(scheme_of(url).partition("+")[0])
-        if extra is not None:
-            yield RequiredExtra(extra, (key,))
-    if plan.sending.outbox is not None and plan.sending.outbox.database.startswith("postgres"):
-        yield RequiredExtra("postgres", ("sending", "outbox", "database"))
+def _find_required_extras(plan: Plan) -> Iterator[RequiredExtra]:
+    for store in stores_of(plan):
+        scheme = scheme_of(store.url).partition("+")[0]
+        # Only an outbox can be in any kind of Django database.
+        if extra := (store.variable and capabilities_of(store.url).extra) or _EXTRA_BY_STORE_SCHEME.get(
+            scheme
+        ):
+            yield RequiredExtra(extra, store.path)
     for name, pool in plan.pools.items():
         executor = pool_with_profile_defaults(pool).executor
         if executor in ("gevent", "eventlet"):
@@ -81,8 +81,6 @@ def _find_required_extras(plan: Plan) -> Iterator[RequiredExtra]:  # noqa: PLR09
         yield RequiredExtra("oidc", ("console", "oidc"), is_idle=not plan.console.oidc.issuer)
     if uses_message_security(plan):
         yield RequiredExtra("security", ("security",))
-    if plan.payloads is not None and plan.payloads.store.startswith("s3://"):
-        yield RequiredExtra("s3", ("payloads", "store"))
     if plan.tracing is not None:
         yield RequiredExtra("otel", ("tracing",))
     if plan.sentry is not None:

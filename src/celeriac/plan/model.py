@@ -20,6 +20,7 @@ from celeriac.plan.brokers import (
     default_results_url,
 )
 from celeriac.plan.postgres import is_same_schema, store_url_in_broker_database
+from celeriac.plan.stores import stores_of
 from celeriac.plan.tables import AcceptsListMarker, Duration, NoneKeyword, RangeConstraint, SecretMarker
 from celeriac.plan.tables.deploying import Deploy
 from celeriac.plan.tables.observing import Alerts, Console, Flower, Logs, Metrics, Sentry, Tracing
@@ -185,11 +186,10 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     def _register_secrets_for_redaction(self) -> None:
         """Register the secrets in the plan and the environment for redaction from this process's output."""
         flowers = [settings for settings in (self.flower, *self.flowers.values()) if settings]
-        urls = [*self.broker_urls, self.results, self.state, self.coordination, *self.needs]
+        urls = [*(store.url for store in stores_of(self)), *self.needs]
         urls += [self.broker_api, *(settings.broker_api for settings in flowers)] + (
             [self.sentry.dsn] if self.sentry else []
         )
-        urls += [self.sending.outbox.database] if self.sending.outbox else []
         users = [settings.auth for settings in (self.metrics, self.console, *flowers) if settings]
         secrets = [self.security.signing_key, *self.security.keys.split(",")]
         secrets += [user.partition(":")[2] for auth in users for user in (auth, *auth.split(","))]

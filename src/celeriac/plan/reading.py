@@ -15,6 +15,7 @@ from celeriac.plan.locations import PythonPlanLocations, absolute_path, format_p
 from celeriac.plan.model import Plan, Variable
 from celeriac.plan.report import ProblemReport, spelling_suggestion_or_fix, truncate_text
 from celeriac.plan.shape import PlanValueConverter
+from celeriac.plan.stores import STORES
 from celeriac.plan.variables import (
     VariableExpandedString,
     expand_variables,
@@ -31,12 +32,7 @@ APP_VARIABLE = "CELERIAC_APP"
 DJANGO_SETTINGS_VARIABLE = "DJANGO_SETTINGS_MODULE"
 
 #: The environment variables that override plan keys.
-URL_OVERRIDE_VARIABLES = {
-    "broker": "CELERY_BROKER_URL",
-    "results": "CELERY_RESULT_BACKEND",
-    "state": "CELERIAC_STATE",
-    "coordination": "CELERIAC_COORDINATION",
-}
+URL_OVERRIDE_VARIABLES: dict[str, str] = {store.name: store.variable for store in STORES if store.variable}
 _PYPROJECT_TABLE = re.compile(
     rb"^[ \t]*\[+[ \t]*tool[ \t]*\.[ \t]*[\"']?celeriac[\"']?[ \t]*[.\]]", re.MULTILINE
 )

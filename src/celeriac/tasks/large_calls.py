@@ -17,16 +17,13 @@ from celeriac.compat.celery import BODY_FIELD
 from celeriac.errors import PayloadError
 from celeriac.message import TaskMessage, stubs
 from celeriac.message.validation import validate_task
-from celeriac.payloads.calls import load_call, require_declared_tasks
+from celeriac.payloads.calls import load_call_briefly, require_declared_tasks
 from celeriac.payloads.store import Note, is_sole_owner, require_payload_store
 from celeriac.protocols import BoundTask, TaskRequest
-from celeriac.system.deadlines import deadline
 from celeriac.tasks.coroutines import DRIVER
 from celeriac.tasks.forwarding import CANVAS_FIELDS, STUB_FIELD, own_queue_of
 
 _ERROR_FIELD = "celeriac_load_error"
-#: How long a slot repeats a failed request before it defers the task.
-_RETRY_FOR_S = 0.5
 
 
 def load_calls_before_run() -> None:
@@ -69,10 +66,11 @@ def _load(task: BoundTask, args: list[Any], kwargs: dict[str, Any]) -> None:
     # The application's versions of these methods would get the stub before the run path could defer the task.
     modules = (getattr(task, method).__module__ for method in ("before_start", "__call__"))
     waits = not all(module.startswith(("celery.", "celeriac.")) for module in modules)
-    load = partial(load_call, task.app, message, waits=waits, note=Note("call", request.id, queue or ""))
+    load = partial(
+        load_call_briefly, task.app, message, waits=waits, note=Note("call", request.id, queue or "")
+    )
     drive = getattr(getcurrent(), DRIVER, None)
-    with deadline(_RETRY_FOR_S):
-        body, encoded = load() if drive is None else drive(asyncio.to_thread(load))
+    body, encoded = load() if drive is None else drive(asyncio.to_thread(load))
     validate_task(message.headers, body, encoded[0])
     require_declared_tasks(task.name, body, fields)
     args[:] = body[0]

@@ -126,6 +126,37 @@ def test_later_steps_of_workflows_are_checked_with_the_results_that_they_receive
     }
 
 
+def test_mapped_calls_errbacks_newest_calls_and_stored_arguments_are_checked(project):
+    extra = (
+        '[tasks."shop.send_mail"]\nkey = "to"\ndebounce = { quiet = "15m" }\n[payloads]\nstore = "large"\n'
+    )
+    tasks = TASKS + '@shared_task(name="shop.alert")\ndef alert(request, error, traceback): ...\n'
+    shop = project(plan=PLAN.format(broker=SQLITE) + extra, tasks=tasks)
+    send(
+        shop,
+        "total.chunks([(1,), (2,), (3,)], 2).delay()",
+        "export.apply_async(['x' * 300_000], link_error=alert.s())",
+        "send_mail.delay('a'); send_mail.delay('a', subject='newest')",
+    )
+    broken, report = check(shop)
+    assert (broken, report["verdict"]) == ({}, "safe")
+
+    for old, new in {
+        "(values)": "()",
+        ', subject=""': "",
+        "traceback": "traceback, to",
+        ", table": "",
+    }.items():
+        tasks = tasks.replace(old, new)
+    shop.write("shop_tasks.py", tasks)
+    assert check(shop)[0] == {
+        ("arguments", "shop.total"): {"later workflow step": 3},
+        ("arguments", "shop.export"): {"pending task": 1},
+        ("arguments", "shop.alert"): {"later workflow step": 1},
+        ("arguments", "shop.send_mail"): {"pending task": 1},
+    }
+
+
 def test_dead_letters_and_schedules_in_code_are_checked(project):
     schedule = 'current_app.conf.beat_schedule["nightly"] = {"task": "shop.total", "schedule": 60}\n'
     shop = project(plan=PLAN.format(broker=SQLITE), tasks=TASKS + schedule)

@@ -143,6 +143,8 @@ def test_environment_with_a_range_gets_its_scaled_objects(plan):
     ("parts", "code"),
     [
         ({"rest": "[sending.spool]"}, "DEPLOY-013"),
+        ({"rest": '[payloads]\nstore = "data/payloads"'}, "DEPLOY-013"),
+        ({"rest": '[payloads]\nstore = "file:///srv/payloads"'}, "DEPLOY-013"),
         ({"rest": "[environments.live.sending.spool]"}, "DEPLOY-013"),
         ({"rest": '[sending.spool]\npath = "var/s.db"\n[deploy]\nwritable = ["var"]'}, "DEPLOY-013"),
         (
@@ -161,6 +163,18 @@ def test_store_on_a_pods_own_disk_is_refused(plan, target, parts, code):
 def test_suggested_spool_settings_are_accepted(plan):
     spool, shared = re.findall(r"(?:write|and) (.+?) in \[", refusal(plan("[sending.spool]"), "helm").fix)
     assert render(plan(f"[sending.spool]\n{spool}\n[deploy]\n{shared}"), "helm")
+
+
+@pytest.mark.parametrize("target", ["kubernetes", "helm", "compose"])
+def test_payloads_in_a_bucket_or_a_shared_directory_are_accepted(plan, target):
+    assert render(plan('[payloads]\nstore = "s3://shop/payloads"'), target)
+    assert render(plan('[payloads]\nstore = "data/large"\n[deploy]\nshared = { data = "1GiB" }'), target)
+
+
+def test_payload_directory_outside_the_project_is_writable_or_refused(plan):
+    outside = plan('[payloads]\nstore = "file:///srv/payloads"')
+    assert refusal(outside, "compose").code == "DEPLOY-015"
+    assert "ReadWritePaths=/srv/shop -/srv/payloads\n" in render(outside, "systemd")["shop-web@.service"]
 
 
 def test_flower_history_is_on_a_claim_that_one_pod_uses_at_a_time(plan):

@@ -10,14 +10,17 @@ from datetime import timedelta
 import pytest
 from celery import chain, chord, group
 from kombu import Exchange, Queue
+from msgspec.structs import replace
 
 import celeriac
 from celeriac import Policy
 from celeriac.app.payload_sweeper import PayloadSweeper
 from celeriac.control.letters import DeadLetterService, letter_filter
+from celeriac.control.storage.moving import move_between_brokers
 from celeriac.deadletters import CallEdit, StoredCall, decode_call
+from celeriac.deadletters.gaps import INCOMPLETE, fill_in_missing_chord_results, missing_result_placeholder
 from celeriac.errors import BrokerError, CeleriacError, LetterError, NotNow, PayloadError, PlanError
-from celeriac.payloads import Reference, calls, payload_store_of
+from celeriac.payloads import Note, Reference, calls, payload_store_of
 from celeriac.payloads.objects import FOLDER
 from celeriac.plan import Batch, Payloads, Security, Sending
 from celeriac.security.encryption import new_key
@@ -98,6 +101,79 @@ def test_nothing_is_deleted_on_the_word_of_an_unavailable_broker_or_another_plan
     assert sweep(shop, WEEK_S, WEEK_S) == 1
 
 
+def test_value_that_a_worker_uses_during_the_search_stays(shop, monkeypatch):
+    shop.a.delay(LARGE)
+    shop.take_queued()
+    assert sweep(shop, WEEK_S) == 1
+    store, find = payload_store_of(shop.app), SQLiteAdmin.find
+
+    def find_while_a_worker_loads(*args, **kwargs):
+        store.write_note(files(shop)[0].name, Note("call", "any", "celery"))
+        return find(*args, **kwargs)
+
+    monkeypatch.setattr(SQLiteAdmin, "find", find_while_a_worker_loads)
+    assert sweep(shop, WEEK_S) == 1
+
+
+@pytest.fixture
+def other_broker(shop, make_shop):
+    """The same plan and payload store as `shop`, with a broker, results and coordination of its own."""
+    return make_shop(payloads=SETTINGS, **dict.fromkeys(("broker", "coordination"), "sqlite:///other/all.db"))
+
+
+def test_sweep_beside_another_broker_deletes_neither_calls_nor_results(shop, other_broker):
+    result = shop.task(echo).delay(LARGE)
+    shop.work()
+    shop.a.delay(LARGE)
+    assert sweep(other_broker, WEEK_S, WEEK_S, WEEK_S) == 2
+    assert result.get(disable_sync_subtasks=False) == LARGE
+    assert shop.work() == [LARGE]
+
+
+def test_moved_call_is_not_lost_and_passes_to_the_new_broker(shop, other_broker):
+    shop.a.delay(LARGE)
+    moved = move_between_brokers(shop.plan, shop.plan.broker, other_broker.plan.broker)
+    assert sum(moved.queues.values()) == 1
+    assert sweep(shop, WEEK_S, WEEK_S, WEEK_S) == 1
+    assert sweep(other_broker, HOUR_S) == 1
+    other_broker.take_queued()
+    assert sweep(shop, WEEK_S, WEEK_S) == 1
+    assert sweep(other_broker, WEEK_S, WEEK_S) == 0
+
+
+def test_result_of_the_previous_release_is_deleted_only_when_it_is_lost(shop):
+    store = payload_store_of(shop.app)
+    store.save(b"result", Note("result", "any", deployment=f"{shop.plan.name}/"), encrypts=False, waits=False)
+    assert sweep(shop, HOUR_S, HOUR_S, WEEK_S, HOUR_S) == 1
+    assert sweep(shop, WEEK_S) == 0
+
+
+def test_placeholder_in_a_stored_call_is_filled_in_before_a_replay(shop, letters):
+    def fail_once(parts):
+        shop.ran.append(parts)
+        raise ValueError
+
+    shop.task(fail_once).delay([LARGE, missing_result_placeholder("part")])
+    shop.work()
+    shop.ran.clear()
+    letter = replace(waiting_letter(letters), reason=INCOMPLETE)
+    with pytest.raises(LetterError, match="LETTER-021"):
+        fill_in_missing_chord_results(letter, shop.app)
+    shop.app.backend.store_result("part", 7, "SUCCESS")
+    assert decode_call(fill_in_missing_chord_results(letter, shop.app), shop.app).args == [[LARGE, 7]]
+
+
+def test_hook_can_tell_that_the_arguments_are_not_loaded(shop):
+    class Watch(celeriac.Hooks):
+        def on_failure(self, run, error):
+            shop.ran.append((run.is_loaded, run.args, run.kwargs))
+
+    celeriac.add_hooks(shop.app, Watch())
+    shop.a.delay(LARGE)
+    files(shop)[0].unlink()
+    assert shop.work() == [(False, (), {})]
+
+
 def test_dead_letter_keeps_its_call_until_it_is_discarded(shop, letters):
     def fail(value):
         shop.ran.append(value)
@@ -156,7 +232,7 @@ def test_edited_call_is_stored_again_and_keeps_its_callback(dead):
     shop, letters, letter = dead
     letters.edit(letter.id, CallEdit(values=(("kwargs.is_fixed", True),)))
     assert letters.replay([letter.id]).failed == ()
-    assert sweep(shop) == 2
+    assert (sweep(shop), sweep(shop, HOUR_S)) == (2, 1)
     assert shop.work() == [LARGE]
 
 

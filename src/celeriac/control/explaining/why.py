@@ -48,11 +48,13 @@ from celeriac.control.explaining.verdict import (
 )
 from celeriac.control.fleet.worker_queries import find_task_on_workers
 from celeriac.control.listing.chords import explain_lost_chord
+from celeriac.control.storage.probing import find_unavailable_stores
 from celeriac.errors import BrokerError, CommandError, CoordinationError, RecordsError, ResultsError
 from celeriac.message.description import describe
 from celeriac.message.wire import UNAUTHENTICATED_REASONS
 from celeriac.pending import PendingTask, TaskFilter, TaskLookupResult
 from celeriac.plan import Plan
+from celeriac.plan.stores import stores_of
 from celeriac.records import AuditLog, DeadLetterStore, Letter, LetterFilter, RunRecord, RunStore
 from celeriac.redaction import shell_quote
 from celeriac.runtime import effective_task_policy
@@ -277,6 +279,10 @@ class _TaskExplainer:
             place=reservation,
             pause=(read_paused_queues(plan) or {}).get(task.queue),
         )
+        payloads = [store for store in stores_of(plan) if store.name == "payloads" and task.state != "ready"]
+        for reason in find_unavailable_stores(plan, lambda: app, payloads).values():
+            facts["payload store"] = f"unavailable: {reason}"
+            sentence = f"{sentence} The payload store is unavailable, so tasks with large values are waiting."
         if task.state != "scheduled":
             return verdict, sentence, next_step
         if task.reason == "breaker" and verdict != "revoked":

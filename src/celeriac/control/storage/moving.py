@@ -13,6 +13,7 @@ from contextlib import closing
 
 import msgspec
 
+from celeriac.app.payload_sweeper import record_move
 from celeriac.app.pending import PendingTasks
 from celeriac.app.pending.siblings import (
     copy_plan_with_single_broker,
@@ -31,6 +32,7 @@ from celeriac.pending import TaskExportResult
 from celeriac.plan import Plan
 from celeriac.plan.brokers import find_broker_scheme
 from celeriac.plan.postgres import parse_broker_url
+from celeriac.plan.stores import stores_of
 from celeriac.schedule.ledger import LedgerEntry, ScheduleLedger
 from celeriac.steps.ending import copy_journals
 from celeriac.transports.settings import BrokerSettings
@@ -50,6 +52,7 @@ class MoveResult(msgspec.Struct, frozen=True, kw_only=True):
         scheduled: Scheduled tasks that the old broker only gives up when they are due.
         chords: Unfinished chords that are counted in the old result backend, if the move changes the backend.
         unseen: One sentence for each store whose tasks could not all be moved.
+        left: One sentence for each store that changes with the broker, and whose content is never moved.
     """
 
     queues: dict[str, int]
@@ -58,6 +61,7 @@ class MoveResult(msgspec.Struct, frozen=True, kw_only=True):
     scheduled: int = 0
     chords: int = 0
     unseen: tuple[str, ...] = ()
+    left: tuple[str, ...] = ()
 
 
 def move_between_brokers(
@@ -106,6 +110,8 @@ def move_between_brokers(
             lambda: _has_consumers(old, lambda: old_app),
         ) as has_workers,
     ):
+        if plan.payloads is not None:
+            record_move(old_flow)
         schedules = _move_schedule_state(old, new)
         new_flow = get_flow_control(new_app).context
         copy_journals(old_flow, new_flow)
@@ -128,6 +134,11 @@ def move_between_brokers(
         scheduled=remaining.known_task_count(state="scheduled"),
         chords=count_unfinished_chords(old_app) if export.queues and old.results != new.results else 0,
         unseen=tuple(f"The {gap.store} may still hold tasks: {gap.message}." for gap in export.gaps),
+        left=tuple(
+            f"The {store.content} stay in the old {store.title}, {redacted(store.url)}."
+            for store in stores_of(old)
+            if not store.is_moved and store not in stores_of(new)
+        ),
     )
 
 

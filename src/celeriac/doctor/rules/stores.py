@@ -1,8 +1,9 @@
-"""Rules for the result backend, the records and the coordination store."""
+"""Rules for the stores other than the broker, and for clocks."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
+from typing import Any
 
 from celeriac.doctor.finding import (
     Finding,
@@ -12,17 +13,36 @@ from celeriac.doctor.finding import (
     round_to_ms,
     rule,
 )
-from celeriac.doctor.snapshot import ReadingUnavailable, SystemSnapshot
+from celeriac.doctor.snapshot import LazyBackgroundReading, ReadingUnavailable, SystemSnapshot
 from celeriac.plan.postgres import store_url_in_broker_database
+from celeriac.plan.stores import Store, StoreName, stores_of
 from celeriac.units import format_elapsed_seconds
 
 _MAX_SKEW_S = 1.0
 
 
-def _is_store_on_unreachable_broker(snapshot: SystemSnapshot, url: str) -> bool:
-    """Return whether DOC-101 already reports the failure of a store."""
+def _outage_finding(store: Store, reason: str) -> Finding:
+    return Finding(
+        at=format_url_without_secrets(store.url),
+        message=f"the {store.title} is unavailable: {reason}",
+        fix=f"check that it is available and that its user has access, or correct {store.key}",
+    )
+
+
+def _find_outage(
+    snapshot: SystemSnapshot, name: StoreName, reading: LazyBackgroundReading[Any]
+) -> Iterator[Finding]:
+    """Report the failure of a store's probe, unless DOC-101 already reports its server."""
+    [store] = (store for store in stores_of(snapshot.plan) if store.name == name)
     broker = snapshot.plan.broker
-    return url in (broker, store_url_in_broker_database(broker)) and snapshot.broker.result() is not None
+    if store.url in (broker, store_url_in_broker_database(broker)) and snapshot.broker.result() is not None:
+        return
+    if name == "results":
+        snapshot.app.result()
+    try:
+        reading.result()
+    except ReadingUnavailable as error:
+        yield _outage_finding(store, error.why)
 
 
 @rule(code="DOC-401", name="results-away", level="trouble", reads=("results", "broker"), needs_plan=False)
@@ -31,17 +51,7 @@ def check_result_backend_reachable(snapshot: SystemSnapshot) -> Iterator[Finding
 
     Results cannot be stored or read. The backend is not checked if the app cannot be imported.
     """
-    if _is_store_on_unreachable_broker(snapshot, snapshot.plan.results):
-        return
-    snapshot.app.result()
-    try:
-        snapshot.results.result()
-    except ReadingUnavailable as error:
-        yield Finding(
-            at=format_url_without_secrets(snapshot.plan.results),
-            message=f"the result backend is unavailable: {error.why}",
-            fix="check that it is running and that its user has access, or correct [celeriac].results",
-        )
+    yield from _find_outage(snapshot, "results", snapshot.results)
 
 
 @rule(code="DOC-402", name="coordination-away", level="trouble", reads=("coordination", "broker"))
@@ -50,16 +60,7 @@ def check_coordination_store_reachable(snapshot: SystemSnapshot) -> Iterator[Fin
 
     No beat can lead, blocked tasks cannot be released, and limits and circuit breakers cannot be shared.
     """
-    if _is_store_on_unreachable_broker(snapshot, snapshot.plan.coordination):
-        return
-    try:
-        snapshot.coordination.result()
-    except ReadingUnavailable as error:
-        yield Finding(
-            at=format_url_without_secrets(snapshot.plan.coordination),
-            message=f"the coordination store is unavailable: {error.why}",
-            fix="check that it is running and that its user has access, or correct [celeriac].coordination",
-        )
+    yield from _find_outage(snapshot, "coordination", snapshot.coordination)
 
 
 @rule(code="DOC-403", name="records-away", level="trouble", reads=("letters", "broker"))
@@ -68,16 +69,17 @@ def check_records_database_reachable(snapshot: SystemSnapshot) -> Iterator[Findi
 
     New dead letters wait in their queue in the meantime, and none is lost.
     """
-    if _is_store_on_unreachable_broker(snapshot, snapshot.plan.state):
-        return
-    try:
-        snapshot.letters.result()
-    except ReadingUnavailable as error:
-        yield Finding(
-            at=format_url_without_secrets(snapshot.plan.state),
-            message=f"the records are unavailable: {error.why}",
-            fix="start the database, or correct its URL in [celeriac].state",
-        )
+    yield from _find_outage(snapshot, "state", snapshot.letters)
+
+
+@rule(code="DOC-406", name="store-away", level="trouble", reads=("other_stores",))
+def check_other_stores_reachable(snapshot: SystemSnapshot) -> Iterator[Finding]:
+    """The payload store or the spool is unavailable.
+
+    Without the payload store, large calls cannot be sent, and tasks with large arguments or results are waiting.
+    """
+    for store, reason in snapshot.other_stores.result().items():
+        yield _outage_finding(store, reason)
 
 
 @rule(code="DOC-404", name="clock-skew", level="advice", reads=("clocks", "server"), needs_plan=False)

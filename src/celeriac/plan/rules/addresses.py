@@ -22,6 +22,7 @@ from celeriac.plan.model import Plan, queues_receiving_prioritized_tasks, rabbit
 from celeriac.plan.needs import DEFAULT_PORTS, parse_hosts_and_ports
 from celeriac.plan.postgres import parse_url
 from celeriac.plan.report import ProblemReport, spelling_suggestion_or_fix, truncate_text
+from celeriac.plan.stores import main_stores_of, stores_of
 
 #: The result backend schemes of Celery 5.7 and Celeriac.
 RESULT_BACKEND_SCHEMES = (
@@ -153,20 +154,15 @@ def validate_broker_and_store_urls(plan: Plan, report: ProblemReport) -> None:
 
 def _check_url_passwords_escaped(plan: Plan, report: ProblemReport) -> None:
     """Reject unescaped passwords before a client library mistakes a piece of one for a host and prints it."""
-    settings = {
-        "broker": ";".join(plan.broker_urls),
-        "results": plan.results,
-        "state": plan.state,
-        "coordination": plan.coordination,
-    }
-    for key, value in settings.items():
+    for store in (store for store in stores_of(plan) if store.scope == "server"):
         # kombu splits broker URLs at semicolons, and Celery does the same for Sentinel result backends.
-        is_list = key == "broker" or scheme_of(value) == "sentinel"
-        if any(_has_unescaped_password(url, is_list=is_list) for url in split_failover_urls(value)):
+        is_list = store.name == "broker" or scheme_of(store.url) == "sentinel"
+        if any(_has_unescaped_password(url, is_list=is_list) for url in split_failover_urls(store.url)):
+            key = store.key
             report.add(
-                (key,),
+                store.path,
                 "PLAN-087",
-                f"the URL in [celeriac].{key} cannot be parsed, because its password contains a reserved character.",
+                f"the URL in {key} cannot be parsed, because its password contains a reserved character.",
                 known=[f"{char} as {quote(char, safe='')}" for char in "/?#[];@"],
                 fix="percent-encode these characters in the password",
             )
@@ -175,13 +171,9 @@ def _check_url_passwords_escaped(plan: Plan, report: ProblemReport) -> None:
 
 def _check_database_numbers_and_parameters(plan: Plan, report: ProblemReport) -> None:
     """Reject a database that is not a number, and broker query parameters that kombu does not accept."""
-    settings = {
-        "broker": ";".join(plan.broker_urls),
-        "results": plan.results,
-        "coordination": plan.coordination,
-    }
-    for key, value in settings.items():
-        for url in split_failover_urls(value):
+    for store in main_stores_of(plan):
+        key = store.name
+        for url in split_failover_urls(store.url):
             if not describe_scheme(url).numbers_databases or _has_unescaped_password(url, is_list=True):
                 continue
             address, _, query = url.partition("://")[2].partition("?")
@@ -200,8 +192,8 @@ def _check_database_numbers_and_parameters(plan: Plan, report: ProblemReport) ->
 
 def _check_postgres_urls(plan: Plan, report: ProblemReport) -> None:
     """Reject malformed PostgreSQL URLs, and broker parameters that libpq does not accept."""
-    stores = [(key, getattr(plan, key)) for key in ("results", "state", "coordination")]
-    for key, url in [*(("broker", url) for url in plan.broker_urls), *stores]:
+    for store in main_stores_of(plan):
+        key, url = store.name, store.url
         if not is_postgres_url(url):
             continue
         # A placeholder may be filled in later, for example in a rendered deployment.
@@ -366,20 +358,15 @@ def _check_sqlite_version(plan: Plan, report: ProblemReport) -> None:
     """Report SQLite URLs if this Python's SQLite library is too old."""
     if sqlite3.sqlite_version_info >= _SQLITE_MIN:
         return
-    urls_by_key = {
-        "broker": plan.broker_urls,
-        "results": (plan.results,),
-        "coordination": (plan.coordination,),
-    }
-    for key, urls in {**urls_by_key, "state": (plan.state,)}.items():
-        if not all(capabilities_of(url).has_server for url in urls):
+    for store in sorted(main_stores_of(plan), key=lambda store: store.name == "state"):
+        if not capabilities_of(store.url).has_server:
             report.add(
-                (key,),
+                store.path,
                 "PLAN-195",
                 f"this Python has SQLite {sqlite3.sqlite_version}, and Celeriac needs 3.35 or newer.",
                 fix="use a Python with a newer SQLite (from uv, conda or a python image), or use a server",
                 # Tasks still run without the records, but they are not recorded.
-                severity="warning" if key == "state" else "error",
+                severity="warning" if store.name == "state" else "error",
             )
             return
 

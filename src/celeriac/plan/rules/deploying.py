@@ -11,6 +11,7 @@ from celeriac.plan.brokers import is_host_local_store
 from celeriac.plan.model import Plan
 from celeriac.plan.needs import has_only_loopback_hosts
 from celeriac.plan.report import PlanPath, ProblemReport, spelling_suggestion_or_fix, truncate_text
+from celeriac.plan.stores import stores_of
 from celeriac.plan.tables.deploying import Deploy
 from celeriac.plan.tables.queues import Pool, Replicas, Resources
 from celeriac.plan.topology import (
@@ -240,18 +241,15 @@ def _warn_of_storage_not_shared_between_hosts(plan: Plan, report: ProblemReport)
             fix=f'write shared = {{ "{folder}" = "10GiB" }}, or store shared data in a database',
             severity="warning",
         )
-    for key, description in (
-        ("results", "results"),
-        ("state", "records"),
-        ("coordination", "coordination data"),
-    ):
-        if is_host_local_store(getattr(plan, key)) and (
-            key != "coordination" or plan.coordination != plan.state
-        ):
+    for store in stores_of(plan):
+        # The default coordination store is in the records database, which has its own warning.
+        is_repeated = store.name == "broker" or (store.name == "coordination" and store.url == plan.state)
+        if store.scope == "server" and store.is_local and not is_repeated:
+            key = ".".join(store.path)
             report.add(
-                (key,),
+                store.path,
                 "PLAN-119",
-                f"{key} is a local file, so each host has separate {description} and the plan cannot be rendered "
+                f"{key} is a local file, so each host has separate {store.content} and the plan cannot be rendered "
                 f"for Kubernetes.",
                 fix=f"set {key} to a shared server such as PostgreSQL, unless everything runs on one host",
                 severity="warning",

@@ -1,0 +1,50 @@
+"""Every store on the plan's list has a probe, and `doctor` reports its outage."""
+
+from __future__ import annotations
+
+from typing import get_args
+
+import pytest
+
+from celeriac.control.storage.probing import PROBES, find_unavailable_stores
+from celeriac.plan import Outbox, Payloads, Sending, Spool
+from celeriac.plan.stores import STORES, StoreName, stores_of
+
+#: For each store, a plan in which it is the file "damaged", which is neither a database nor a directory.
+DAMAGED = {
+    **{name: {name: "sqlite:///damaged"} for name in ("broker", "results", "state", "coordination")},
+    "outbox": {"sending": Sending(outbox=Outbox(database="sqlite:///damaged"))},
+    "spool": {"sending": Sending(spool=Spool(path="damaged"))},
+    "payloads": {"payloads": Payloads(store="damaged")},
+}
+
+
+def test_every_store_is_listed_and_has_a_probe():
+    assert [store.name for store in STORES] == list(get_args(StoreName)) == list(PROBES)
+
+
+@pytest.mark.parametrize("name", get_args(StoreName))
+def test_outage_of_each_store_is_found(system, name):
+    shop = system(**DAMAGED[name])
+    [store] = (store for store in stores_of(shop.plan) if store.name == name)
+    (shop.plan.folder / "damaged").write_text("damaged" * 1000)
+    assert store in find_unavailable_stores(shop.plan, lambda: shop.app, [store], 60)
+    rules = (
+        "broker-away",
+        "results-away",
+        "records-away",
+        "coordination-away",
+        "store-away",
+        "outbox-waiting",
+    )
+    assert any(name in it.fix + it.at + it.message for it in shop.examine(*rules).findings)
+
+
+def test_empty_payload_directory_is_an_outage_only_if_a_task_refers_to_it(system):
+    shop = system(payloads=Payloads(store="large", over=1024))
+    assert shop.found("store-away") == []
+    shop.send("shop.convert", "celery", args=["x" * 2000])
+    assert shop.found("store-away") == []
+    (shop.plan.folder / "large").rename(shop.plan.folder / "unmounted")
+    [found] = shop.found("store-away")
+    assert "the payload store is unavailable" in found.message
