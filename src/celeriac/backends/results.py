@@ -6,7 +6,13 @@ import time
 from functools import partial
 from typing import Any
 
+from celery.exceptions import NotRegistered
 from vine import barrier
+
+UNKNOWN_TASK_ADVICE = (
+    "The worker has not imported this task. List its module in the plan's `imports`, and restart the worker, "
+    "or run `celeriac up --reload` during development."
+)
 
 
 class TimeoutObservingResult:
@@ -29,6 +35,17 @@ class TimeoutObservingResult:
             return get()
 
     wait = get
+
+
+class AdvisingResult:
+    """An `AsyncResult` mixin that explains `NotRegistered`, whose message is only the task's name."""
+
+    def throw(self, error: object = None, *args: Any, **options: Any) -> None:
+        """Raise the task's exception."""
+        if isinstance(error, NotRegistered) and not hasattr(error, "__notes__"):
+            error.add_note(UNKNOWN_TASK_ADVICE)
+        base: Any = super()
+        base.throw(error, *args, **options)
 
 
 class _WeakBarrier(barrier):
@@ -55,7 +72,11 @@ class CollectableGroupResult:
 
 def extend_result_classes(app: Any) -> None:
     """Add the mixins to an app's result classes."""
-    for name, mixin in (("AsyncResult", TimeoutObservingResult), ("GroupResult", CollectableGroupResult)):
+    for name, mixin in (
+        ("AsyncResult", TimeoutObservingResult),
+        ("AsyncResult", AdvisingResult),
+        ("GroupResult", CollectableGroupResult),
+    ):
         stock = getattr(app, name)
         if not issubclass(stock, mixin):
             setattr(app, name, type(stock.__name__, (mixin, stock), {"__module__": stock.__module__}))

@@ -8,13 +8,16 @@ import io
 import json
 import re
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
+from datetime import date, datetime, time
 from decimal import Decimal
 from itertools import islice
 from pathlib import PurePath
 from types import NoneType
 from typing import Any, NamedTuple
 
+from celeriac.cli import notations
 from celeriac.cli.parameters import Parameter, TaskParameters
 from celeriac.errors import CommandError
 from celeriac.redaction import redacted
@@ -36,7 +39,10 @@ _DELIMITERS = ",;\t|"
 _DELIMITER_LINE = re.compile(r'"?sep=(.)"?\n')
 #: How many rows are searched for the header.
 _HEADER_ROWS_MAX = 20
-_POSSIBLE_THOUSANDS = re.compile(r"\s*[+-]?[1-9][0-9]{0,2}\.[0-9]{3}\s*")
+#: What no column is named: text without letters, an email address, a URL or path, or a hexadecimal id.
+_VALUE = re.compile(r"[\W_]*\d[\W\d_]*|\S+@\S+|(\w+:/)?/\S+|(?=.*\d)[0-9a-fA-F-]{8,}")
+#: Excel's two formats are a ZIP archive and a compound file.
+_WORKBOOK_MARKS = (b"PK\x03\x04", b"\xd0\xcf\x11\xe0")
 _SHOWN_CHARS = 60
 
 
@@ -65,6 +71,8 @@ class CallFile:
         target: The parameter that receives each whole record, if any.
         decimal: The decimal mark of CSV numbers, if the user has specified it.
         ignored: The columns or keys that are not sent.
+        has_header: Whether CSV has a header, if the user has specified it.
+        date_format: The `strptime` format of CSV dates, if the user has specified it.
     """
 
     name: str
@@ -74,6 +82,8 @@ class CallFile:
     target: str | None = None
     decimal: str | None = None
     ignored: Sequence[str] = ()
+    has_header: bool | None = None
+    date_format: str | None = None
 
     def read(self, content: bytes, kind: str | None = None, encoding: str | None = None) -> list[Record]:
         """Return the records. `kind` is "csv", "jsonl" or "json", and is detected by default.
@@ -99,6 +109,8 @@ class CallFile:
         )
 
     def _decode(self, content: bytes, encoding: str | None) -> str:
+        if content.startswith(_WORKBOOK_MARKS):
+            raise self._malformed("it is a workbook or an archive", None, 'save the sheet as "CSV UTF-8"')
         marked = next((name for mark, name in _ENCODING_BY_MARK.items() if content.startswith(mark)), None)
         encoding = marked or encoding or "utf-8"
         fix = "save it as UTF-8 text, or name its encoding, as in --encoding cp1252 or --encoding utf-16-le"
@@ -161,12 +173,17 @@ class CallFile:
     def _json_record(self, line: int, value: Any) -> Record:
         def convert(key: int | str, item: Any) -> Any:
             parameter = self.parameters.find(key)
-            if isinstance(item, str):
-                return self._parse(parameter, item, line)
-            return _convert_number(parameter, item)
+            with suppress(ValueError):
+                converted = (
+                    parameter.parse(item) if isinstance(item, str) else _convert_number(parameter, item)
+                )
+                if parameter.accepts(converted):
+                    return converted
+            text = item if isinstance(item, str) else json.dumps(item, default=float)
+            raise wrong_value_error(parameter, text, f"{self.name}:{line}")
 
         if isinstance(value, dict):
-            value = {name: item for name, item in value.items() if name not in self.ignored}
+            value = {name: item for name, item in value.items() if not self._is_ignored(name)}
         if self.target is not None:
             return Record(line, [], {self.target: convert(self.target, value)})
         if isinstance(value, dict):
@@ -174,16 +191,9 @@ class CallFile:
         items = value if isinstance(value, list) else [value]
         return Record(line, [convert(*pair) for pair in enumerate(items, self.first_position)], {})
 
-    def _parse(self, parameter: Parameter, text: str, line: int, *, decimal_comma: bool = False) -> Any:
-        try:
-            return parameter.parse(text, decimal_comma=decimal_comma)
-        except ValueError:
-            hint = (
-                "; if the comma is a decimal mark, add --decimal ,"
-                if re.fullmatch(r"[-+\s]*\d+,\d+\s*", text) and not self.decimal
-                else ""
-            )
-            raise wrong_value_error(parameter, text, f"{self.name}:{line}", hint) from None
+    def _is_ignored(self, name: str) -> bool:
+        is_parameter = name in self.parameters.named
+        return name in self.ignored or (not is_parameter and _simplify(name) in map(_simplify, self.ignored))
 
     def _read_csv(self, text: str) -> Iterator[Record]:
         if not text.strip():
@@ -191,27 +201,44 @@ class CallFile:
         delimiters = _DELIMITERS
         if declared := _DELIMITER_LINE.match(text):
             delimiters, text = declared[1], text[declared.end() - 1 :]
-        delimiter, header = self._find_header(text, delimiters)
-        names = [self._column_name(cell) for cell in header.cells]
-        if repeated := [name for name in names if name and names.count(name) > 1]:
-            raise self._malformed(f'two columns are named "{repeated[0]}"', header.line, "remove one of them")
-        is_spaced = len(names) > 1 and all(cell.startswith(" ") for cell in header.cells[1:])
-        rows = []
-        for row in self._split_rows(text, delimiter, skips_spaces=is_spaced):
-            if row.line < header.line:
-                self.note(f"line {row.line} is above the header, and is ignored")
-            # Concatenated files repeat the header.
-            elif [self._column_name(cell) for cell in row.cells] != names:
-                self._require_one_cell_per_column(row, names)
-                rows.append(row)
-        columns = {
-            name: self._convert_column(name, [(row.line, row.cells[index]) for row in rows], delimiter)
-            for index, name in enumerate(names)
-            if name and name not in self.ignored
-        }
+        elif self.decimal == "," and not re.search(r"(?<![0-9]),|,(?![0-9])", text):
+            delimiters = delimiters.replace(",", "")
+        delimiter, first = self._find_header(text, delimiters)
+        is_spaced = len(first.cells) > 1 and all(cell.startswith(" ") for cell in first.cells[1:])
+        rows = list(self._split_rows(text, delimiter, skips_spaces=is_spaced))
+        has_header = self._is_header(first, rows)
+        names = [self._column_name(cell) for cell in first.cells]
+        if has_header:
+            rows = list(self._rows_below(first, rows))
+        else:
+            width = max(index for row in rows[:1] for index, cell in enumerate(row.cells, 1) if cell.strip())
+            names = [f"column {index + 1}" for index in range(width)]
+        skips_unnamed = "" in self.ignored
+        if not names[0] and not skips_unnamed and _has_row_numbers(rows):
+            self.note("the first column only numbers the rows, and is ignored")
+            rows = [_Row(line, ["", *cells[1:]]) for line, cells in rows]
         for row in rows:
-            values = {name: column[row.line] for name, column in columns.items() if row.line in column}
-            yield Record(row.line, [], values if self.target is None else {self.target: values})
+            self._require_one_cell_per_column(row, names, skips_unnamed)
+        cells = {
+            name: {row.line: row.cells[index] for row in rows}
+            for index, name in enumerate(names)
+            if name and not self._is_ignored(name)
+        }
+        keys = self._find_keys(list(cells), first.line, has_header)
+        if keys is None:
+            for line, _ in rows:
+                yield Record(line, [], {str(self.target): {name: cells[name][line] for name in cells}})
+            return
+        # Programs that separate columns with commas write decimal points.
+        prefers_point = delimiter == "," and len(names) > 1
+        columns = {
+            key: self._convert_column(key, column, prefers_point)
+            for key, column in zip(keys, cells.values(), strict=True)
+        }
+        for line, _ in rows:
+            values = [(key, column[line]) for key, column in columns.items() if line in column]
+            args = [value for key, value in values if isinstance(key, int)]
+            yield Record(line, args, {key: value for key, value in values if isinstance(key, str)})
 
     def _split_rows(self, text: str, delimiter: str, *, skips_spaces: bool = False) -> Iterator[_Row]:
         csv.field_size_limit(max(csv.field_size_limit(), min(len(text), 2**31 - 1)))
@@ -236,93 +263,221 @@ class CallFile:
     def _column_name(self, cell: str) -> str:
         """Return the parameter that a header cell names, ignoring case and separators, or else the cell."""
         text = cell.strip().removeprefix("\ufeff").strip('"')
-        if self.target is not None or text in self.ignored or text in self.parameters.named:
+        if self.target is not None or self._is_ignored(text) or text in self.parameters.named:
             return text
         return next((name for name in self.parameters.named if _simplify(name) == _simplify(text)), text)
 
+    def _count_parameters(self, row: _Row) -> int:
+        if self.target is not None:
+            return _simplify(self.target) in map(_simplify, row.cells)
+        return len({self._column_name(cell) for cell in row.cells} & self.parameters.named.keys())
+
     def _find_header(self, text: str, delimiters: str) -> tuple[str, _Row]:
-        """Return the delimiter and the row that name the most parameters."""
-        candidates = []
+        """Return the delimiter and the row that name the most parameters, or else the first row."""
+        candidates: list[tuple[tuple[int, ...], str, _Row]] = []
+        # Without parameters to recognize it by, the header must be the first row.
+        searched = 1 if self._takes_any_column or self.has_header is False else _HEADER_ROWS_MAX
         for delimiter in delimiters:
+            rows: list[_Row] = []
             try:
-                # Without parameters to recognize it by, the header must be the first row.
-                for row in islice(
-                    self._split_rows(text, delimiter), 1 if self._takes_any_column else _HEADER_ROWS_MAX
-                ):
-                    candidates.append((delimiter, row))
+                rows.extend(islice(self._split_rows(text, delimiter), _HEADER_ROWS_MAX))
             except CommandError:
-                if delimiter == delimiters[-1] and not candidates:
+                if delimiter == delimiters[-1] and not (candidates or rows):
                     raise
-
-        def rank(candidate: tuple[str, _Row]) -> tuple[int, int, int]:
-            row = candidate[1]
-            known = {self._column_name(cell) for cell in row.cells} & self.parameters.named.keys()
-            return len(known), -row.line, len(row.cells)
-
+            split_rows = sum(len(row.cells) > 1 for row in rows)
+            for row in rows[:searched]:
+                known = self._count_parameters(row)
+                # Below a title, only the later rows show the delimiter.
+                rank = known, -row.line, len(row.cells), 0 if known else split_rows
+                candidates.append((rank, delimiter, row))
         if not candidates:
             raise self._malformed("it has no header", None, "name the task's parameters in the first row")
-        delimiter, header = max(candidates, key=rank)
-        for name in filter(None, map(self._column_name, header.cells)):
-            is_name = self.target is not None or name.isidentifier()
-            if not (name in (*self.parameters.named, *self.ignored) or (self._takes_any_column and is_name)):
+        return max(candidates, key=lambda candidate: candidate[0])[1:]
+
+    def _is_header(self, row: _Row, rows: Sequence[_Row]) -> bool:
+        """Return whether a row is the header, rather than the first call. Raise `CommandError` if that is unclear."""
+        if self.has_header is not None:
+            return self.has_header
+        if self._count_parameters(row):
+            return True
+        cells = [cell.strip() for cell in row.cells if cell.strip()]
+        below = rows[1].cells[0].strip() if len(rows) > 1 else ""
+        parameter = self.parameters.find(self.target or self.first_position)
+        # "order-17" is a value if "order-18" follows.
+        is_like_next = re.search(r"\d", below) and re.sub(r"\d+", "0", cells[0]) == re.sub(r"\d+", "0", below)
+        if is_like_next or any(map(_VALUE.fullmatch, cells)):
+            if len(cells) == 1:
+                return False
+        elif len(cells) > 1 or (_VALUE.fullmatch(below) and (self.target is None or dict in parameter.types)):
+            if self._takes_any_column:
+                self.note(f"line {row.line} is read as the header: {_shown(', '.join(cells))}")
+            return True
+        raise self._malformed(
+            f'"{_shown(", ".join(cells))}" could be a header or the first call',
+            row.line,
+            "add --header or --no-header, or name the task's parameters in the first row",
+        )
+
+    def _rows_below(self, header: _Row, rows: Sequence[_Row]) -> Iterator[_Row]:
+        names = [self._column_name(cell) for cell in header.cells]
+        if repeated := [name for name in names if name and names.count(name) > 1]:
+            raise self._malformed(f'two columns are named "{repeated[0]}"', header.line, "remove one of them")
+        for row in rows:
+            # Concatenated files repeat the header. In a single column, a similar row may be a value.
+            is_repeat = row.cells == header.cells or (
+                len(names) > 1 and [self._column_name(cell) for cell in row.cells] == names
+            )
+            if row.line < header.line:
+                if not self.has_header and _count_filled(row) >= _count_filled(header):
+                    problem = f"the row is above the header in line {header.line}, but could be a call"
+                    raise self._malformed(problem, row.line, "add --header to skip it, or --no-header")
+                self.note(f"line {row.line} is above the header, and is ignored")
+            elif row.line > header.line and is_repeat:
+                self.note(f"line {row.line} repeats the header, and is ignored")
+            elif row.line > header.line:
+                yield row
+
+    def _find_keys(self, names: Sequence[str], line: int, has_header: bool) -> Sequence[int | str] | None:
+        """Return the name or position of each column's argument, or None if each row is sent as one object."""
+        named = self.parameters.named
+        if self.target is not None:
+            parameter = self.parameters.find(self.target)
+            is_its_column = [_simplify(name) for name in names] == [_simplify(self.target)]
+            if has_header and (dict in parameter.types or not (parameter.types or is_its_column)):
+                return None
+            if len(names) == 1:
+                return [self.target]
+            raise self._malformed(
+                f"the rows have {len(names)} columns, but {self.target} takes {parameter.expectation or 'one value'}",
+                line,
+                "name the columns in the first row and skip the others with --ignore NAME, quote values that "
+                "contain the delimiter, or add --decimal , if it is a decimal comma",
+            )
+        if not has_header:
+            found = {at: self.parameters.find(at).name for at, _ in enumerate(names, self.first_position)}
+            return [name if name in named else at for at, name in found.items()]
+        for name in names:
+            if name not in named and not (self.parameters.takes_any_name and name.isidentifier()):
                 error = self._malformed(
                     f'the column "{_shown(name)}" is not a parameter of the task',
-                    header.line,
-                    "name the task's parameters in the first row, skip a column with --ignore NAME, "
-                    "or pass each row as one argument with --as NAME",
+                    line,
+                    "name the task's parameters in the first row, skip a column with --ignore NAME, pass each row "
+                    "as one argument with --as NAME, or add --no-header if this row is a call",
                 )
-                error.known = tuple(self.parameters.named)
+                error.known = tuple(named)
                 raise error
-        return delimiter, header
+        return names
 
-    def _require_one_cell_per_column(self, row: _Row, names: Sequence[str]) -> None:
+    def _require_one_cell_per_column(self, row: _Row, names: Sequence[str], skips_unnamed: bool) -> None:
         needed = max((index + 1 for index, name in enumerate(names) if name), default=0)
         if len(row.cells) < needed:
             problem = f"the row has {len(row.cells)} of the header's {needed} columns"
             raise self._malformed(problem, row.line, "complete the row, or remove it")
         for index, cell in enumerate(row.cells):
-            if cell.strip() and not (index < len(names) and names[index]):
+            if cell.strip() and not (index < len(names) and (names[index] or skips_unnamed)):
                 problem = f'"{_shown(cell)}" is in column {index + 1}, which has no name'
+                other = (
+                    'skip it with --ignore ""' if index < len(names) else "remove any title above the header"
+                )
                 raise self._malformed(
-                    problem, row.line, "quote values that contain the delimiter, or remove the column"
+                    problem, row.line, f"quote values that contain the delimiter, or {other}"
                 )
 
-    def _convert_column(self, name: str, cells: Sequence[tuple[int, str]], delimiter: str) -> dict[int, Any]:
+    def _convert_column(self, key: int | str, cells: dict[int, str], prefers_point: bool) -> dict[int, Any]:
         """Return a column's values by line. An empty cell has none if the parameter's default applies."""
-        if self.target is not None:
-            return dict(cells)
-        parameter = self.parameters.find(name)
+        parameter = self.parameters.find(key)
+        filled = {line: text.strip() for line, text in cells.items() if text.strip()}
         if not parameter.types:
-            parameter = self._infer_types(parameter, [text for _, text in cells if text.strip()])
-        may_group_with_points = delimiter == ";" and not self.decimal and parameter.types & {float, Decimal}
+            parameter = self._infer_types(parameter, filled)
+        mark, hint = self.decimal, ""
+        if not parameter.rejects_text:
+            filled = {line: cells[line] for line in filled}
+        elif parameter.types & {int, float, Decimal}:
+            mark, filled = self._read_amounts(parameter, filled, prefers_point)
+            hint = ", or name the decimal mark with --decimal"
+        elif parameter.types & {date, datetime, time}:
+            filled = self._read_dates(filled)
+            hint = ", or name its format, as in --date-format %d/%m/%y"
         values: dict[int, Any] = {}
-        for line, text in cells:
-            if not text.strip() and parameter.has_default:
+        for line, text in cells.items():
+            if line not in filled and parameter.has_default:
                 continue
-            if may_group_with_points and _POSSIBLE_THOUSANDS.fullmatch(text):
-                problem = f'the point in "{text.strip()}" could be a decimal mark or a thousands separator'
-                raise self._malformed(problem, line, "add --decimal . or remove the thousands separators")
-            is_none = not text.strip() and NoneType in parameter.types
-            values[line] = (
-                None if is_none else self._parse(parameter, text, line, decimal_comma=self.decimal == ",")
-            )
+            is_none = line not in filled and NoneType in parameter.types
+            with suppress(ValueError):
+                values[line] = (
+                    None if is_none else parameter.parse(filled.get(line, text), decimal_comma=mark == ",")
+                )
+            if line not in values or not parameter.accepts(values[line]):
+                raise wrong_value_error(parameter, text, f"{self.name}:{line}", hint)
         return values
 
-    def _infer_types(self, parameter: Parameter, texts: Sequence[str]) -> Parameter:
+    def _read_amounts(
+        self, parameter: Parameter, texts: dict[int, str], prefers_point: bool
+    ) -> tuple[str, dict[int, str]]:
+        """Return a column's decimal mark, and its numbers without thousands separators and currency symbols."""
+        # An integer may be in cents, or an id, and a symbol that varies is part of the value.
+        symbols = set(notations.CURRENCY.findall("".join(texts.values())))
+        takes_amounts = bool(parameter.types & {float, Decimal})
+        if takes_amounts and len(symbols) <= 1:
+            texts = {line: notations.strip_amount(text) for line, text in texts.items()}
+            if symbols:
+                self.note(f"{parameter.name} is sent without the symbol {symbols.pop()}")
+        marks = [self.decimal] if self.decimal else notations.decimal_marks(list(texts.values())) or ["."]
+        for line, text in texts.items() if len(marks) > 1 else ():
+            if re.fullmatch(r"[+-]?[0-9]+,[0-9]+" if prefers_point else r"[+-]?[0-9]+[.,][0-9]+", text):
+                problem = f'"{text}" could have a decimal mark or a thousands separator'
+                raise self._malformed(problem, line, "name the decimal mark: add --decimal . or --decimal ,")
+        # "100 200" could be two ids.
+        keeps_spaces = not (takes_amounts or self.decimal)
+        return marks[0], {
+            line: text if keeps_spaces and " " in text else notations.ungroup(text, marks[0])
+            for line, text in texts.items()
+        }
+
+    def _read_dates(self, texts: dict[int, str]) -> dict[int, str]:
+        """Return a column's dates and times in ISO 8601."""
+        if self.date_format and not notations.is_date_format(self.date_format):
+            problem = f'the date format "{self.date_format}" does not have one day, month and year'
+            raise self._malformed(problem, None, "write it as for strptime, as in --date-format %d/%m/%Y")
+        formats = [self.date_format] if self.date_format else notations.date_formats(list(texts.values()))
+        dates = {line: notations.to_iso(text, formats[0]) for line, text in texts.items()}
+        # Many formats remain only if none is needed, or if none fits.
+        for line, text in texts.items() if len(formats) == 2 else ():
+            if dates[line] != notations.to_iso(text, formats[1]):
+                problem = f'"{_shown(text)}" could start with the day or with the month'
+                raise self._malformed(
+                    problem, line, f"add --date-format {' or --date-format '.join(formats)}"
+                )
+        return dates
+
+    def _infer_types(self, parameter: Parameter, texts: dict[int, str]) -> Parameter:
         """Give one type to all values of an unannotated parameter, so that "01234" and "12345" stay alike."""
         found: set[type] = set()
-        for text in texts:
+        changed: list[int] = []
+        for line, text in texts.items():
+            spelled = text.lower() if text.lower() in ("true", "false") else text
             try:
-                found.add(type(json.loads(text.replace(",", ".") if self.decimal == "," else text)))
+                value = json.loads(
+                    spelled.replace(",", ".") if self.decimal == "," else spelled, parse_constant=str
+                )
             except (ValueError, RecursionError):
-                found.add(str)
+                value = text
+            found.add(type(value))
+            if isinstance(value, float) and repr(value) != text and not self.decimal:
+                changed.append(line)
         if found & {dict, list}:
             found = {dict, list}
+        elif changed and str not in found:
+            raise self._malformed(
+                f'"{_shown(texts[changed[0]])}" could be text or a number, and {parameter.name} has no type annotation',
+                changed[0],
+                "annotate the parameter, or add --decimal . if the column has numbers",
+            )
         inferred = parameter._replace(
             types=frozenset({str} if str in found or not found else {*found, NoneType})
         )
         self.note(
-            f"{parameter.name} has no type annotation, so each value is sent as {inferred.expectation or 'text'}"
+            f"{parameter.name} has no type annotation, so each value is sent as {inferred.expectation or 'null'}"
         )
         return inferred
 
@@ -331,7 +486,7 @@ def wrong_value_error(parameter: Parameter, text: str, at: str, hint: str = "") 
     """Return the error for text that is not a value of the parameter's type."""
     return CommandError(
         "UP-026",
-        f'{parameter.name} takes {parameter.expectation or "null"}, not "{_shown(text)}", so nothing was sent',
+        f'{parameter.name} takes {parameter.expectation or "valid JSON"}, not "{_shown(text)}", so nothing was sent',
         at=at,
         fix=f"correct the value{hint}",
     )
@@ -344,7 +499,21 @@ def _convert_number(parameter: Parameter, value: Any) -> Any:
             return int(value)
         if Decimal in parameter.types:
             return Decimal(value)
-    return json.loads(json.dumps(value, default=float))
+        if type(value) is int and str in parameter.types and int not in parameter.types:
+            return str(value)
+        if bool in parameter.types and int not in parameter.types and value in (0, 1):
+            return bool(value)
+    return json.loads(json.dumps(value, default=float, allow_nan=False))
+
+
+def _count_filled(row: _Row) -> int:
+    return sum(bool(cell.strip()) for cell in row.cells)
+
+
+def _has_row_numbers(rows: Sequence[_Row]) -> bool:
+    """Return whether the first column counts from 0 or 1, as the index that pandas or R writes does."""
+    first = [row.cells[0] for row in rows]
+    return any(first == [str(start + index) for index in range(len(rows))] for start in (0, 1))
 
 
 def _shown(text: str) -> str:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 import inspect
 import json
+import math
 import re
 import sys
 import typing
@@ -12,25 +13,31 @@ from collections.abc import Callable, Collection
 from contextlib import suppress
 from datetime import date, datetime, time
 from decimal import Decimal
-from enum import Enum
+from enum import Enum, Flag
 from types import NoneType, UnionType
 from typing import Annotated, Any, Literal, NamedTuple
 from uuid import UUID
 
 import msgspec
 
+
+def _parse_date(text: str) -> date:
+    # Spreadsheets and pandas write a date as its midnight.
+    return date.fromisoformat(re.sub(r"[T ]00:00(:00(\.0+)?)?$", "", text))
+
+
 #: The types that Celery's JSON serializer restores, each with its parser and a description.
 _TEXT_PARSERS: dict[type, tuple[Callable[[str], object], str]] = {
     datetime: (datetime.fromisoformat, "a time such as 2025-12-31 14:30"),
-    date: (date.fromisoformat, "a date such as 2025-12-31"),
+    date: (_parse_date, "a date such as 2025-12-31"),
     time: (time.fromisoformat, "a time such as 14:30"),
     UUID: (UUID, "a UUID"),
 }
 _DESCRIPTIONS: dict[type, str] = {
     bool: "true or false",
-    int: "an integer without separators",
-    float: "a number without thousands separators",
-    Decimal: "a number without thousands separators",
+    int: "an integer",
+    float: "a number",
+    Decimal: "a number",
     dict: "a JSON object",
     list: "a JSON array",
     **{kind: description for kind, (_, description) in _TEXT_PARSERS.items()},
@@ -53,11 +60,13 @@ class Parameter(NamedTuple):
         name: Its name.
         types: The basic types that its annotation allows. This is empty if any value may be meant.
         has_default: Whether it can be omitted.
+        choices: The only values that it takes apart from None, if it is a `Literal` or an enumeration.
     """
 
     name: str
     types: frozenset[type] = frozenset()
     has_default: bool = False
+    choices: tuple[object, ...] = ()
 
     @property
     def rejects_text(self) -> bool:
@@ -72,7 +81,14 @@ class Parameter(NamedTuple):
     @property
     def expectation(self) -> str:
         """A description of the values that it takes."""
-        return " or ".join(dict.fromkeys(text for kind, text in _DESCRIPTIONS.items() if kind in self.types))
+        kinds = (text for kind, text in {**_DESCRIPTIONS, str: "text"}.items() if kind in self.types)
+        return " or ".join(map(str, self.choices) if self.choices else dict.fromkeys(kinds))
+
+    def accepts(self, value: object) -> bool:
+        """Return whether its annotation allows a value. The content of a collection is not checked."""
+        if self.choices and value is not None:
+            return value in self.choices
+        return not self.types or type(value) in self.types or (type(value) is int and float in self.types)
 
     def parse(self, text: str, *, decimal_comma: bool = False) -> Any:
         """Convert text to one of the parameter's types. Text is kept if it is allowed.
@@ -88,7 +104,7 @@ class Parameter(NamedTuple):
         if int in self.types and (whole := _INTEGER.fullmatch(number)):
             return int(whole[1])
         for kind in (float, Decimal):
-            if kind in self.types and _NUMBER.fullmatch(number):
+            if kind in self.types and _NUMBER.fullmatch(number) and math.isfinite(float(number)):
                 return kind(number)
         if bool in self.types and text.lower() in _BOOLEANS:
             return _BOOLEANS[text.lower()]
@@ -119,9 +135,14 @@ class TaskParameters:
         is_known = task is not None and getattr(getattr(task, "policy", None), "batch", None) is None
         declared = inspect.signature(task.run).parameters.values() if is_known else ()
         for item in declared:
-            has_default = item.default is not item.empty
-            types = _basic_types(_evaluate(item.annotation, inspect.unwrap(task.run)))
-            parameter = Parameter(item.name, frozenset() if object in types else types, has_default)
+            annotation = _evaluate(item.annotation, inspect.unwrap(task.run))
+            types = _basic_types(annotation) | ({NoneType} if item.default is None else set())
+            parameter = Parameter(
+                item.name,
+                frozenset() if object in types else types,
+                item.default is not item.empty,
+                _choices(annotation),
+            )
             if item.kind in _VARIADIC:
                 self._variadic[item.kind] = parameter
                 continue
@@ -176,6 +197,16 @@ def _basic_types(annotation: Any) -> frozenset[type]:
     if isinstance(kind, type) and issubclass(kind, Enum):
         return frozenset().union(*(_basic_types(type(member.value)) for member in kind))
     return frozenset({_basic_type_of_class(kind) if isinstance(kind, type) else object})
+
+
+def _choices(annotation: Any) -> tuple[object, ...]:
+    origin, arguments = typing.get_origin(annotation), typing.get_args(annotation)
+    if origin in (typing.Union, UnionType):
+        members = [_choices(member) for member in arguments if member is not NoneType]
+        return sum(members, ()) if all(members) else ()
+    if isinstance(annotation, type) and issubclass(annotation, Enum) and not issubclass(annotation, Flag):
+        return tuple(member.value for member in annotation)
+    return arguments if origin is Literal and not any(isinstance(one, Enum) for one in arguments) else ()
 
 
 def _basic_type_of_class(kind: type) -> type:

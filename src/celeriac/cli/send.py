@@ -72,7 +72,7 @@ class CommandAcceptingNegativeNumbers(click.Command):
     "source",
     type=click.File("rb"),
     metavar="FILE",
-    help="Send one call for each record of a JSON Lines, JSON or CSV file, or of standard input if FILE is -.",
+    help="Send one call for each record of a plain list or a CSV or JSON (Lines) file. Use - for standard input.",
 )
 @click.option(
     "--format",
@@ -86,7 +86,16 @@ class CommandAcceptingNegativeNumbers(click.Command):
 )
 @click.option("--encoding", help="The file's encoding, if it is not UTF-8 and has no byte-order mark.")
 @click.option(
+    "--header/--no-header",
+    "has_header",
+    default=None,
+    help="Whether the file has a header. Without one, the columns are the parameters in order.",
+)
+@click.option(
     "--decimal", type=click.Choice([".", ","]), help="The decimal mark of the numbers in a CSV file."
+)
+@click.option(
+    "--date-format", metavar="FORMAT", help="The format of the dates in a CSV file, such as %d/%m/%Y."
 )
 @click.option(
     "--start-line",
@@ -130,8 +139,8 @@ def send_command(
     from celeriac.cli.send_file import print_calls, read_calls, send_calls
     from celeriac.control.actions.submitting import TaskCall
 
-    if source is None and any(file_options.values()):
-        raise click.UsageError("--format, --as, --ignore, --encoding, --decimal and --start-line need --from")
+    if source is None and any(value not in (None, ()) for value in file_options.values()):
+        raise click.UsageError("the options that describe a file, such as --as and --format, need --from")
     if wait is not None and (source is not None or dry_run):
         raise click.UsageError("--wait cannot be combined with --from or --dry-run")
     # The app's own output must not be mixed with the task ids.
@@ -283,6 +292,8 @@ def wait_for_and_print_result(project: Project, sent: Any, timeout_s: float | No
     from celery.exceptions import NotRegistered
     from celery.exceptions import TimeoutError as ResultTimeout
 
+    from celeriac.backends.results import UNKNOWN_TASK_ADVICE
+
     if not as_json:
         echo(f"sent as {sent.id}", err=True)
     try:
@@ -309,10 +320,7 @@ def wait_for_and_print_result(project: Project, sent: Any, timeout_s: float | No
     else:
         echo(sent.traceback or f"{type(outcome).__name__}: {outcome}", err=True)
         if isinstance(outcome, NotRegistered):
-            echo(
-                "The worker has not imported this task. Restart it, or run `celeriac up --reload` during development.",
-                err=True,
-            )
+            echo(UNKNOWN_TASK_ADVICE, err=True)
         if letter is not None:
             echo(
                 f"now dead letter {letter[:8]}; replay it: celeriac dead replay {shell_quote(letter[:8])}",

@@ -41,6 +41,8 @@ def read_calls(
     encoding: str | None = None,
     decimal: str | None = None,
     ignored: Sequence[str] = (),
+    has_header: bool | None = None,
+    date_format: str | None = None,
     start_line: int | None = None,
 ) -> list[NumberedCall]:
     """Return `shared` extended by each record of a file, or by itself if there is no file.
@@ -51,7 +53,10 @@ def read_calls(
     name, records = None, [Record(1, [], {})]
     if source is not None:
         name = "standard input" if source is sys.stdin.buffer else source.name
-        file = CallFile(name, parameters, partial(echo, err=True), len(shared.args), target, decimal, ignored)
+        note = partial(echo, err=True)
+        file = CallFile(
+            name, parameters, note, len(shared.args), target, decimal, ignored, has_header, date_format
+        )
         records = file.read(source.read(), file_format, encoding)
     task = app.tasks.get(shared.task)
     calls = []

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from dataclasses import dataclass
-from datetime import date
+from datetime import date, datetime
 from decimal import Decimal
 from typing import TYPE_CHECKING, Literal
 
@@ -69,6 +69,8 @@ LINES = "".join(f"{json.dumps(call, ensure_ascii=False)}\n" for call in CALLS)
         "sep=|\nzip_code|count|price\n01234|2|1.5\nKöln, Süd|3|\n",
         'zip_code, count, price\n01234, 2, 1.5\n"Köln, Süd", 3, \n',
         "Orders in May\n\nzip_code\tcount\tprice\n01234\t2\t1.5\nzip_code\tcount\tprice\nKöln, Süd\t3\t\n",
+        "zip_code;count;price\n01234;2;1,50 €\nKöln, Süd;3;\n",
+        ',zip_code,count,price\n0,01234,2,1.5\n1,"Köln, Süd",3,\n',
         LINES,
         LINES.encode("utf-8-sig"),
         LINES.replace("\n", "\r"),
@@ -87,16 +89,28 @@ def test_every_spelling_gives_the_same_calls(content):
     [
         ("", "input", "no calls"),
         ("zip_code,count\n", "input", "no calls"),
-        ("01234,2\n", "input:1", "is not a parameter"),
+        ("01234,2\n", "input:1", "--no-header"),
         ("zip_code,count,colour\na,1,red\n", "input:1", '"colour" is not a parameter'),
         ("zip_code,count,Count\na,1,2\n", "input:1", "two columns"),
         ("zip_code,count\na,1\nb\n", "input:3", "1 of the header's 2"),
         ("zip_code,count,price\na,1,1,5\n", "input:2", "has no name"),
         ('zip_code,count\n"a\nb",1\n"c,2\n', "input:4", "invalid CSV"),
-        ('zip_code,count\na,"1,234"\n', "input:2", "count takes an integer"),
+        ('zip_code,count\na,"1,234"\n', "input:2", "thousands separator"),
         ("zip_code,count\na,1.000\n", "input:2", "count takes an integer"),
         ("zip_code,count\na,\n", "input:2", "count takes an integer"),
-        ("zip_code;count;price\na;1;1,5\n", "input:2", "--decimal ,"),
+        ("zip_code;count;price\na;1;1,5\nb;1;2.5\n", "input:2", "price takes a number"),
+        ("zip_code;count;price\na;1;$1\nb;1;€2\n", "input:2", "price takes a number"),
+        ("zip_code;count;price\na;1;1$2\n", "input:2", "price takes a number"),
+        ("zip_code;count;price\na;1;3e999\n", "input:2", "price takes a number"),
+        ("zip_code;count\na;100 200\n", "input:2", "count takes an integer"),
+        ("zip_code\tcount\tprice\na\t1\t980\nb\t1\t1.250\n", "input:3", "thousands separator"),
+        ("a,1\nzip_code,count\nb,2\n", "input:1", "could be a call"),
+        (",zip_code,count\n7,a,1\n", "input:2", '--ignore ""'),
+        (b"PK\x03\x04\x14\x00", "input", "workbook"),
+        ('{"zip_code": "a", "count": null}', "input:1", "count takes an integer"),
+        ('{"zip_code": "a", "count": 1.5}', "input:1", "count takes an integer"),
+        ('{"zip_code": "a", "count": 1, "price": NaN}', "input:1", "price takes a number"),
+        ('{"zip_code": {"0": "a"}, "count": {"0": 1}}', "input:1", "zip_code takes text"),
         ("zip_code;count;price\na;1;1.234\n", "input:2", "thousands separator"),
         (CSV.encode("cp1252"), "input:3", "--encoding"),
         (CSV.encode("utf-16-le"), "input", "--encoding"),
@@ -138,8 +152,124 @@ def test_cells_get_the_types_of_their_parameters():
             "size": 2,
         }
     ]
-    with pytest.raises(CommandError, match="2025-12-31"):
-        read("day\n01/02/2025\n", function=typed)
+    for content in ("size\n3\n", '{"size": 3}'):
+        with pytest.raises(CommandError, match="size takes 1 or 2"):
+            read(content, function=typed)
+
+
+def by_id(user: int): ...
+def by_name(user: str): ...
+def untyped(user): ...
+def with_extras(user: int, **extras): ...
+def only_extras(**extras): ...
+def by_object(user: dict): ...
+def remind(at: datetime): ...
+
+
+@pytest.mark.parametrize("target", [None, "user"])
+@pytest.mark.parametrize("header", ["", "User\n"])
+@pytest.mark.parametrize(
+    ("function", "values"),
+    [
+        (by_id, [17, 18, 19]),
+        (by_id, [17]),
+        (untyped, [17, 18]),
+        (with_extras, [17, 18]),
+        (by_name, ["007", "12"]),
+        (by_name, ["ann@example.org", "user"]),
+        (by_name, ["order-9", "order-10"]),
+        (untyped, ["https://example.org/a", "https://example.org/b"]),
+    ],
+)
+def test_plain_list_keeps_every_line(function, values, header, target):
+    content = header + "".join(f"{value}\n" for value in values)
+    # Without a header, the second line could be one.
+    has_header = False if "user" in values and not header else None
+    calls = read(content, "ids.txt", function, target=target, has_header=has_header)
+    assert calls == [{"user": value} for value in values]
+
+
+@pytest.mark.parametrize(
+    ("content", "function", "target"),
+    [
+        ("ann\nben\n", by_name, "user"),
+        ("ann\nben\n", by_name, None),
+        ("ann\nben\n", untyped, "user"),
+        ("ann\nben\n", by_object, "user"),
+        ("ann\nben\n", only_extras, None),
+        ("id\n17\n", by_id, "user"),
+        ("id\n17\n", untyped, "user"),
+        ("17,ann\n18,ben\n", by_object, "user"),
+        ("Users\nid;name\n17;ann\n", by_object, "user"),
+    ],
+)
+def test_first_line_that_may_be_a_call_is_not_taken_for_a_header(content, function, target):
+    with pytest.raises(CommandError, match="--header or --no-header"):
+        read(content, function=function, target=target)
+
+
+def test_options_say_whether_there_is_a_header():
+    assert read("ann\nben\n", function=by_name, has_header=False) == [{"user": "ann"}, {"user": "ben"}]
+    assert read("id\n17\n", function=by_id, target="user", has_header=True) == [{"user": 17}]
+    assert read("id,Full Name\n17,a\n", function=by_id, target="user", ignored=["full_name"]) == [
+        {"user": 17}
+    ]
+    assert read(CSV.partition("\n")[2], has_header=False) == CALLS
+    assert read(",user\n7,17\n", function=by_id, ignored=[""]) == [{"user": 17}]
+    with pytest.raises(CommandError, match="2 columns, but user takes an integer"):
+        read("id,name\n17,ann\n", function=by_id, target="user")
+
+
+@pytest.mark.parametrize(
+    ("cells", "options", "expected"),
+    [
+        (["1.250,50", "1.250"], {}, ["1250.50", "1250"]),
+        (["$1,250.50", "($3.00)", "-$4"], {}, ["1250.50", "-3.00", "-4"]),
+        (["1\u202f250,5", "1'000", "\u22122"], {}, ["1250.5", "1000", "-2"]),
+        (["12,34,567", "1,250"], {}, ["1234567", "1250"]),
+        (["0.250", "1.250"], {}, ["0.250", "1.250"]),
+        (["1.250"], {"decimal": ","}, ["1250"]),
+        (["1.250"], {"decimal": "."}, ["1.250"]),
+    ],
+)
+def test_amounts_are_read_in_the_notation_of_their_column(cells, options, expected):
+    calls = read("total;note\n" + "".join(f"{cell};\n" for cell in cells), function=typed, **options)
+    assert [str(call["total"]) for call in calls] == expected
+
+
+def test_list_of_amounts_needs_its_decimal_mark():
+    assert read("1,5\n2\n", function=typed, target="total", decimal=",") == [{"total": 1.5}, {"total": 2}]
+    for content in ("1,5\n2,5\n", "1.250\n980\n"):
+        with pytest.raises(CommandError, match=r"--decimal|--header"):
+            read(content, function=typed, target="total")
+
+
+@pytest.mark.parametrize(
+    "cells",
+    [
+        ["1.2.2026", "25.11.2026"],
+        ["01/02/2026", "25/11/2026"],
+        ["2/1/2026", "11/25/2026 0:00"],
+        ["2026/02/01", "2026-11-25 00:00:00"],
+        ["1-Feb-2026", "25-Nov-2026"],
+        ["February 1, 2026", "November 25, 2026"],
+    ],
+)
+def test_dates_are_read_in_the_notation_of_their_column(cells):
+    calls = read("day;note\n" + "".join(f"{cell};\n" for cell in cells), function=typed)
+    assert calls == [{"day": date(2026, 2, 1)}, {"day": date(2026, 11, 25)}]
+
+
+def test_unclear_dates_need_a_format():
+    for cells in ("01/02/2026", "25/11/26", "25/11/2026\n11/25/2026", "25.11.2026 14:30"):
+        with pytest.raises(CommandError, match="--date-format"):
+            read(f"day\n{cells}\n", function=typed)
+    for date_format in ("%d/%m", "%d/%d", "dd/mm"):
+        with pytest.raises(CommandError, match="one day, month and year"):
+            read("day\n1/2\n", function=typed, date_format=date_format)
+    assert read("at\n1/2/26 2:30 PM\n", function=remind, date_format="%m/%d/%y") == [
+        {"at": datetime(2026, 1, 2, 14, 30)}
+    ]
 
 
 def test_unannotated_column_has_one_type():
@@ -150,6 +280,11 @@ def test_unannotated_column_has_one_type():
     ]
     assert "sent as text" in notes[0]
     assert read("other\n1\n2.5\n", function=typed) == [{"other": 1}, {"other": 2.5}]
+    assert read("other\nFALSE\nTrue\n", function=typed) == [{"other": False}, {"other": True}]
+    assert read("other\n1.10\n", function=typed, decimal=".") == [{"other": 1.1}]
+    for cell in ("1.10", "3e999", "1.23457E+11"):
+        with pytest.raises(CommandError, match="text or a number"):
+            read(f"other\n{cell}\n", function=typed)
     with pytest.raises(CommandError, match="UP-026"):
         read("other\n[1]\n[2\n", function=typed)
 
