@@ -433,6 +433,16 @@ VOCABULARY: dict[str, tuple[int, str]] = {
         logging.INFO,
         "task {task}[{task_id}] is skipped because a newer call, {newer_id}, has already started",
     ),
+    "app.task_in_script": (
+        logging.WARNING,
+        'the task is sent as "{task}" because it is defined in __main__, and workers that import it know it by '
+        "another name. Define it in a module that the plan imports, and send it from another file",
+    ),
+    "worker.code_edited": (
+        logging.WARNING,
+        "{file} has changed, but this worker still runs the old code. Run `celeriac restart`, or use "
+        "`celeriac up --reload` during development",
+    ),
     "app.misconfigured": (logging.WARNING, "{problem}"),
     "app.dotenv_ignored": (
         logging.WARNING,

@@ -7,7 +7,6 @@ seconds.
 
 from __future__ import annotations
 
-import fcntl
 import os
 import struct
 import time
@@ -98,7 +97,7 @@ def read(path: str) -> Heartbeat | None:
     if path in own:
         return _parse_heartbeat(path, os.pread(own[path], _READ_SIZE, 0), alive=True)
     try:
-        descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+        descriptor = os.open(path, os.O_RDONLY)
     except OSError:
         return None
     try:
@@ -110,6 +109,8 @@ def read(path: str) -> Heartbeat | None:
 
 
 def _is_file_locked_by_worker(descriptor: int) -> bool:
+    import fcntl  # noqa: PLC0415 - senders on Windows import this module
+
     try:
         # Use a shared lock, so that one reader does not mistake another for the worker.
         fcntl.lockf(descriptor, fcntl.LOCK_SH | fcntl.LOCK_NB)

@@ -3,6 +3,7 @@
 import json
 import os
 import signal
+import sys
 from contextlib import suppress
 
 import psutil
@@ -179,6 +180,34 @@ def test_reload_runs_edited_code_and_waits_while_it_is_broken(shop, eventually):
     eventually(lambda: up.log.count("ready: 1 running") == 2, within=60)
     assert shop.celeriac("send", "shop.add", "5", "6", "--wait", "50").stdout == "30\n"
     assert up.stop(within=60) == 0
+
+
+SCRIPT = """\
+import celeriac
+
+@celeriac.task
+def double(x):
+    return 2 * x
+
+if __name__ == "__main__":
+    double.delay(1)
+    double.delay(2).get(timeout=60)
+"""
+
+
+def test_beginners_mistakes_are_explained_when_they_happen(shop):
+    up = shop.start_celeriac("up", "--only", "web")
+    up.wait_for_log("ready: 1 running")
+
+    shop.write("script.py", SCRIPT)
+    told = shop.run(sys.executable, "script.py").stderr
+    assert told.count('sent as "shop.double" because it is defined in __main__') == 1
+    assert "NotRegistered: 'shop.double'\nThe worker has not imported this task" in told
+
+    shop.write("shop_tasks.py", TASKS.replace("return x + y", "return x * y"))
+    up.wait_for_log("shop_tasks.py has changed, but this worker still runs the old code")
+    assert up.stop(within=60) == 0
+    assert up.log.count("has changed") == 1
 
 
 def test_an_existing_app_runs_with_no_plan_at_all(project):

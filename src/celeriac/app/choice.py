@@ -18,6 +18,7 @@ import msgspec
 from celeriac.errors import redacted
 from celeriac.system import private_files
 from celeriac.system.locks import lock_file
+from celeriac.system.posix import IS_POSIX
 
 FILE = "broker.json"
 LOCK = "broker.lock"
@@ -62,7 +63,7 @@ def read_active_broker_selection(folder: Path) -> BrokerSelection | None:
 
     `folder` is the project's `.celeriac/`. If another process is selecting a broker, this waits for it.
     """
-    if not (folder / LOCK).exists():
+    if not (IS_POSIX and (folder / LOCK).exists()):
         return None
     with _open_lock_file(folder) as descriptor:
         if lock_file(descriptor):
@@ -120,7 +121,7 @@ def _write_selection_file(folder: Path, selection: BrokerSelection) -> None:
 
 @contextmanager
 def _open_lock_file(folder: Path) -> Iterator[int]:
-    descriptor = os.open(folder / LOCK, os.O_RDONLY | os.O_CLOEXEC)
+    descriptor = os.open(folder / LOCK, os.O_RDONLY)
     try:
         yield descriptor
     finally:

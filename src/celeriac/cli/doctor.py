@@ -266,8 +266,8 @@ class _ImportTimeout(BaseException):
 
 @contextmanager
 def _interrupt_after_timeout(seconds: float) -> Iterator[None]:
-    """Interrupt the block after a timeout. This only works in the main thread."""
-    if threading.current_thread() is not threading.main_thread():
+    """Interrupt the block after a timeout. This only works in the main thread, and not on Windows."""
+    if threading.current_thread() is not threading.main_thread() or not hasattr(signal, "SIGALRM"):
         yield
         return
 

@@ -28,6 +28,7 @@ from celeriac.errors import (
     PlanError,
     ScaffoldError,
 )
+from celeriac.system.posix import require_posix
 
 #: The sections of `celeriac --help`, with a one-line summary of each command.
 COMMAND_GROUPS: dict[str, dict[str, str]] = {
@@ -114,6 +115,8 @@ class LazyCommandGroup(click.Group):
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
         if cmd_name not in COMMANDS:
             return None
+        if not ctx.resilient_parsing and cmd_name in (*COMMAND_GROUPS["Run processes"], "tutorial"):
+            require_posix(f"`celeriac {cmd_name}`")
         module = importlib.import_module(f"celeriac.cli.{_MODULE_OF.get(cmd_name, cmd_name)}")
         command = getattr(module, f"{cmd_name}_command")
         assert isinstance(command, click.Command)

@@ -70,6 +70,7 @@ def up_command(
     from celeriac.supervise.needs import wait_for_services
     from celeriac.supervise.output import PrefixedOutput, SupervisorLogHandler
     from celeriac.supervise.supervisor import ReloadSettings, Supervisor
+    from celeriac.system.children import REPORT_EDITS_VARIABLE
 
     latest_plan: list[Plan] = []
 
@@ -104,7 +105,11 @@ def up_command(
             instance=instance,
             output=output,
             broker=plan.broker,
-            environ={**environ, "PYTHONUNBUFFERED": "1"},
+            environ={
+                **environ,
+                "PYTHONUNBUFFERED": "1",
+                REPORT_EDITS_VARIABLE: "" if reload or argv else "1",
+            },
             reload=ReloadSettings(plan=plan.source, processes=list_processes_to_run) if reload else None,
             companion=ForegroundUserCommand(argv, environ) if argv else None,
             elastic=build_autoscaler,

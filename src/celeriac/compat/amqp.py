@@ -75,7 +75,8 @@ class BufferedTcpTransport(TCPTransport):
 
     def _supports_nonblocking_reads(self) -> bool:
         """Return whether the socket supports non-blocking reads. Greenlet sockets block regardless of the flags."""
-        return isinstance(self.sock, _socket.socket) and not self.sock.gettimeout()
+        has_flag = hasattr(socket, "MSG_DONTWAIT")  # Windows lacks it.
+        return has_flag and isinstance(self.sock, _socket.socket) and not self.sock.gettimeout()
 
     def _receive_nonblocking(self) -> bool:
         """Append the available data to the buffer without blocking, and return whether there was any."""

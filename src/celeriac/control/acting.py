@@ -105,7 +105,7 @@ def operating_system_user() -> str:
     """Return the name of the operating system user who runs this process."""
     try:
         return getpass.getuser()
-    except (KeyError, OSError):  # a container can run under a user id that has no name
+    except (KeyError, OSError, ImportError):  # a container can run under a user id that has no name
         return "unknown"
 
 

@@ -16,14 +16,23 @@ from celery.concurrency import get_implementation
 
 from celeriac.compat.configuration import write_settings
 from celeriac.compat.worker import make_shutdown_signal_lock_reentrant
+from celeriac.errors import AppError
 from celeriac.events import emit
 from celeriac.executors.executor_choice import executor_of_pool_class
 from celeriac.executors.time_limits import unenforced_time_limit_warnings
+from celeriac.system.children import REPORT_EDITS_VARIABLE
+from celeriac.system.posix import require_posix
 from celeriac.system.task_commands import COMMANDS
+from celeriac.worker.edits import report_edits
 
 
 def on_worker_init(sender: Any, **_: Any) -> None:
     """Finish setting up a worker once its logging and signal handlers are in place. Connected to `worker_init`."""
+    try:
+        require_posix("a worker")
+    except AppError as error:
+        # Celery would log any other exception, and continue.
+        raise SystemExit(str(error)) from None
     make_shutdown_signal_lock_reentrant()
     signals.worker_ready.connect(_on_worker_ready, weak=False, dispatch_uid=__name__)
 
@@ -40,6 +49,8 @@ def _on_worker_ready(sender: Any, **_: Any) -> None:
     if executor in ("gevent", "eventlet"):
         _run_cold_shutdown_in_greenlet(executor)
     _warn_of_unenforced_time_limits(worker, executor)
+    if os.environ.get(REPORT_EDITS_VARIABLE):
+        report_edits(worker.app.celeriac.plan.folder)
 
 
 def _run_cold_shutdown_in_greenlet(library: str) -> None:

@@ -25,6 +25,7 @@ from celeriac.observe.metrics.counts import counter_files_folder
 from celeriac.observe.sentry import enable_sentry
 from celeriac.observe.tracing import enable_tracing
 from celeriac.plan import Plan
+from celeriac.system.posix import IS_POSIX
 
 __all__ = [
     "Health",
@@ -48,5 +49,6 @@ def observe(app: Celery, plan: Plan) -> None:
     install_heartbeat(app, heartbeats_folder(plan))
     enable_tracing(app, plan)
     enable_sentry(app, plan)
-    if plan.metrics is not None:
+    # No process could serve the counters on Windows.
+    if plan.metrics is not None and IS_POSIX:
         TaskMetrics(app, ProcessCounts(counter_files_folder(plan))).connect_signals()

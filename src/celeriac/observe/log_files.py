@@ -77,7 +77,7 @@ class MultiprocessRotatingFileHandler(logging.Handler):
         on it.
         """
         try:
-            descriptor = os.open(self._path, os.O_RDONLY | os.O_CLOEXEC)
+            descriptor = os.open(self._path, os.O_RDONLY)
         except FileNotFoundError:
             yield False
             return

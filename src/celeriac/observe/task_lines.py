@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import fcntl
 import logging
 import os
 import tempfile
@@ -10,6 +9,11 @@ from contextlib import suppress
 from typing import IO
 
 import msgspec
+
+from celeriac.system.posix import IS_POSIX
+
+if IS_POSIX:
+    import fcntl
 
 #: The size limit of each of the two files. The older one is truncated when the newer one is full.
 _BYTES_MAX = 512 * 1024

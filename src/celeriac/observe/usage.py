@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import mmap
 import os
-import resource
 import struct
 import sys
 import threading
@@ -18,6 +17,11 @@ from typing import Any, NamedTuple, NotRequired, TypedDict
 
 from celery import signals
 
+from celeriac.system.posix import IS_POSIX
+
+if IS_POSIX:
+    import resource
+
 #: A hash of the task id, then the fields of `ResourceUsage`.
 _SLOT = struct.Struct("=qddQq")
 #: A task can overwrite another's slot before it is read, which loses that one measurement.
@@ -25,7 +29,6 @@ _SLOTS = 8192
 #: Tasks on these executors share a thread, so their CPU time cannot be told apart.
 _COOPERATIVE = ("gevent", "eventlet", "asyncio")
 _RSS_UNIT_BYTES = 1 if sys.platform == "darwin" else 1024
-_PAGE_BYTES = resource.getpagesize()
 #: An earlier peak that is this far above the current size would hide the peak of the next task.
 _STALE_PEAK_BYTES = 8 * 2**20
 #: Threads compete for the GIL if their process computes for at least this fraction of the time.
@@ -107,8 +110,8 @@ class _ProcessMeter:
             cpu_s,
             cpu_wait_s,
             own.ru_maxrss * _RSS_UNIT_BYTES,
-            resident * _PAGE_BYTES,
-            (resident - shared) * _PAGE_BYTES,
+            resident * mmap.PAGESIZE,
+            (resident - shared) * mmap.PAGESIZE,
         )
 
 
@@ -212,7 +215,7 @@ def private_memory_bytes(pid: int) -> int:
                 _, resident, shared = map(int, file.read(256).split()[:3])
         except (OSError, ValueError):
             return 0
-        size_bytes = (resident - shared) * _PAGE_BYTES
+        size_bytes = (resident - shared) * mmap.PAGESIZE
     else:
         import psutil  # noqa: PLC0415 - workers on Linux do not need it
 

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import NamedTuple, Protocol
 from uuid import uuid4
 
+from celeriac.system.posix import IS_POSIX
 from celeriac.system.private_files import make_private_folder, open_private_file
 
 #: The directory or key prefix, below the plan's location, that holds every object.
@@ -61,6 +62,8 @@ class Directory:
         except BaseException:
             draft.unlink(missing_ok=True)
             raise
+        if not IS_POSIX:  # Windows cannot open a directory.
+            return
         folder = os.open(self._folder, os.O_RDONLY)
         try:
             os.fsync(folder)
@@ -72,7 +75,7 @@ class Directory:
         # Something has been stored, so creating the folder now would only hide an outage.
         self._may_create = False
         try:
-            with os.fdopen(os.open(path, os.O_RDONLY | os.O_NOFOLLOW), "rb") as file:
+            with os.fdopen(os.open(path, os.O_RDONLY | (os.O_NOFOLLOW if IS_POSIX else 0)), "rb") as file:
                 return StoredObject(file.read(), os.fstat(file.fileno()).st_mtime)
         except OSError as error:
             if path.is_symlink() or (isinstance(error, FileNotFoundError) and self._folder.is_dir()):

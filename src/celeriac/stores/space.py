@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import os
+import shutil
 import sqlite3
 import time
 from pathlib import Path
@@ -84,7 +84,6 @@ def _read_pragma(connection: sqlite3.Connection, pragma: str) -> int:
 def disk_is_full(path: Path) -> bool:
     """Return whether the file's disk has less than 1 MiB free."""
     try:
-        status = os.statvfs(path.parent)
+        return shutil.disk_usage(path.parent).free < 1 << 20
     except OSError:
         return False
-    return status.f_bavail * status.f_frsize < 1 << 20

@@ -8,13 +8,16 @@ share one disk flush, and one sync covers all earlier commits.
 
 from __future__ import annotations
 
-import fcntl
 import os
 import sqlite3
 import sys
 import weakref
 
 from celeriac.stores.space import SPARE_BYTES
+from celeriac.system.posix import IS_POSIX
+
+if IS_POSIX:
+    import fcntl
 
 #: Twice the log's size limit, in pages of the default size.
 _AUTOMATIC_CHECKPOINT_PAGES = 2 * SPARE_BYTES // 4096
@@ -25,14 +28,15 @@ class WriteAheadLog:
 
     Close it together with the connection.
 
-    If the file is not in write-ahead mode, SQLite syncs every commit itself, and the methods do nothing.
+    If the file is not in write-ahead mode, and on Windows, SQLite syncs every commit itself. The methods do nothing.
     """
 
     def __init__(self, connection: sqlite3.Connection) -> None:
         self._descriptor: int | None = None
         # Reading the schema makes SQLite create the log, which then exists until the last connection closes.
         connection.execute("SELECT count(*) FROM sqlite_master").fetchall()
-        is_wal = connection.execute("PRAGMA journal_mode").fetchone()[0] == "wal"
+        # Windows cannot sync a file through a descriptor that is open for reading.
+        is_wal = IS_POSIX and connection.execute("PRAGMA journal_mode").fetchone()[0] == "wal"
         connection.execute(f"PRAGMA synchronous = {'NORMAL' if is_wal else 'FULL'}")
         if is_wal:
             # Leave checkpoints to `checkpoint_if_too_large`. SQLite's own remain as a fallback for other writes.
@@ -40,7 +44,7 @@ class WriteAheadLog:
             path = connection.execute("SELECT CAST(file AS blob) FROM pragma_database_list").fetchone()[0]
             try:
                 # SQLite has no locks on this file, so closing a second descriptor releases none.
-                self._descriptor = os.open(path + b"-wal", os.O_RDONLY | os.O_CLOEXEC)
+                self._descriptor = os.open(path + b"-wal", os.O_RDONLY)
             except OSError as error:
                 raise _to_sqlite_error(error, sqlite3.SQLITE_CANTOPEN) from error
             self._close = weakref.finalize(self, os.close, self._descriptor)

@@ -5,6 +5,8 @@ from __future__ import annotations
 import os
 import socket
 
+from celeriac.system.posix import IS_POSIX
+
 
 def process_may_be_alive(host: str, pid: int) -> bool:
     """Return False if the process is known to have exited. A process on another host is assumed to be running."""
@@ -12,6 +14,11 @@ def process_may_be_alive(host: str, pid: int) -> bool:
         return True
     if pid <= 0:
         return False
+    if not IS_POSIX:
+        import psutil  # noqa: PLC0415 - slow to import
+
+        # On Windows, signal 0 is Ctrl-C.
+        return bool(psutil.pid_exists(pid))  # type: ignore[no-untyped-call]
     try:
         os.kill(pid, 0)
     except PermissionError:

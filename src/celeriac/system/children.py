@@ -11,6 +11,9 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+#: Set by `celeriac up` for workers that it does not restart when their code is edited.
+REPORT_EDITS_VARIABLE = "CELERIAC_REPORT_EDITS"
+
 
 def celeriac_command_line(*arguments: str) -> list[str]:
     """Return the command line that runs `celeriac` with this interpreter, regardless of PATH."""

@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import os
-import resource
 from contextlib import suppress
 
 from celeriac.events import emit
+from celeriac.system.posix import IS_POSIX
+
+if IS_POSIX:
+    import resource
 
 #: Enough for the broker, the results and the coordination store. A SQLite connection takes three.
 _SPARE_COUNT = 16

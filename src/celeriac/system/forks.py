@@ -260,8 +260,9 @@ def _unblock_threads_after_fork() -> None:
     _process.gate.lock.release()
 
 
-os.register_at_fork(
-    before=_wait_for_threads_before_fork,
-    after_in_parent=_unblock_threads_after_fork,
-    after_in_child=_reset_in_new_child,
-)
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(
+        before=_wait_for_threads_before_fork,
+        after_in_parent=_unblock_threads_after_fork,
+        after_in_child=_reset_in_new_child,
+    )

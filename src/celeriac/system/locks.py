@@ -6,17 +6,25 @@ A lock from `lock_file` belongs to the open file, so children that inherit the d
 
 from __future__ import annotations
 
-import fcntl
 import os
+import sqlite3
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from pathlib import Path
 
+from celeriac.system.posix import IS_POSIX, require_posix
 from celeriac.system.private_files import open_private_file
+
+if IS_POSIX:
+    import fcntl
+
+#: SQLite counts milliseconds in 32 bits.
+_LONGEST_WAIT_S = 2_000_000
 
 
 def lock_file(descriptor: int, *, shared: bool = False, waits: bool = False) -> bool:
     """Lock an open file or convert its lock. Without `waits`, return False if another holder conflicts."""
+    require_posix("locking a file")
     try:
         fcntl.flock(
             descriptor, (fcntl.LOCK_SH if shared else fcntl.LOCK_EX) | (0 if waits else fcntl.LOCK_NB)
@@ -48,19 +56,34 @@ def hold_file_lock(path: Path, *, waits: bool = True) -> Iterator[bool]:
     """
     descriptor = open_private_file(path, os.O_RDWR)
     try:
-        yield lock_file(descriptor, waits=waits)
+        if IS_POSIX:
+            yield lock_file(descriptor, waits=waits)
+        else:
+            with closing(sqlite3.connect(path, timeout=_LONGEST_WAIT_S if waits else 0)) as connection:
+                yield _lock_with_sqlite(connection)
     finally:
         os.close(descriptor)
+
+
+def _lock_with_sqlite(connection: sqlite3.Connection) -> bool:
+    """Lock an empty file until the connection is closed. SQLite implements file locks for every system."""
+    try:
+        connection.execute("BEGIN IMMEDIATE")
+    except sqlite3.Error as error:
+        if error.sqlite_errorcode != sqlite3.SQLITE_BUSY:
+            raise OSError(str(error)) from error
+        return False
+    return True
 
 
 def is_locked(path: Path) -> bool:
     """Return whether a file is locked exclusively, without creating it."""
     try:
-        descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+        descriptor = os.open(path, os.O_RDONLY)
     except FileNotFoundError:
         return False
     try:
         # Use a shared lock, so that two concurrent checks do not mistake each other for the holder.
-        return not lock_file(descriptor, shared=True)
+        return IS_POSIX and not lock_file(descriptor, shared=True)
     finally:
         os.close(descriptor)

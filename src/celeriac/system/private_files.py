@@ -14,6 +14,8 @@ from contextlib import suppress
 from pathlib import Path
 from tempfile import TemporaryFile
 
+from celeriac.system.posix import IS_POSIX
+
 #: The directory that contains a project's private state.
 STATE_FOLDER = ".celeriac"
 
@@ -49,9 +51,10 @@ def make_private_file(path: Path) -> None:
     An existing file is not opened, because closing it would release this process's locks on it.
     """
     with suppress(OSError):
-        descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
+        descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
         try:
-            os.fchmod(descriptor, 0o600 | _inherited_group_permissions(path.parent))
+            if IS_POSIX:
+                os.fchmod(descriptor, 0o600 | _inherited_group_permissions(path.parent))
         finally:
             os.close(descriptor)
 
@@ -63,7 +66,7 @@ def open_private_file(path: Path, flags: int) -> int:
         OSError: If the file cannot be opened.
     """
     make_private_file(path)
-    return os.open(path, flags | os.O_CREAT | os.O_CLOEXEC, 0o600)
+    return os.open(path, flags | os.O_CREAT, 0o600)
 
 
 def replace_file_atomically(path: Path, content: bytes) -> None:
@@ -81,7 +84,7 @@ def replace_file_atomically(path: Path, content: bytes) -> None:
 def _revoke_other_users_access(folder: Path) -> None:
     """Revoke other users' access to a directory, and the group's access too unless it is setgid."""
     found = folder.stat()
-    if found.st_uid == os.geteuid() and found.st_mode & stat.S_IRWXO:
+    if IS_POSIX and found.st_uid == os.geteuid() and found.st_mode & stat.S_IRWXO:
         retained_bits = stat.S_ISGID | stat.S_IRWXG if found.st_mode & stat.S_ISGID else 0
         with suppress(OSError):  # the file system may not support permissions
             folder.chmod(stat.S_IMODE(found.st_mode) & (stat.S_IRWXU | retained_bits))

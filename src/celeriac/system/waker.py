@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import os
+import socket
+
+from celeriac.system.posix import IS_POSIX
 
 _NEW_WORK, _NO_NEW_WORK = b"!", b"."
 
@@ -14,7 +17,13 @@ class EventLoopWaker:
     """
 
     def __init__(self, reading: int | None = None, writing: int | None = None) -> None:
-        if reading is None or writing is None:
+        #: Windows can only wait for sockets, and cannot use them as files.
+        self._sockets = None if IS_POSIX else socket.socketpair()
+        if self._sockets:
+            reading, writing = (end.fileno() for end in self._sockets)
+            for end in self._sockets:
+                end.setblocking(False)
+        elif reading is None or writing is None:
             reading, writing = os.pipe()
             os.set_blocking(reading, False)
             os.set_blocking(writing, False)
@@ -31,8 +40,9 @@ class EventLoopWaker:
             # Skip redundant writes. Each one releases the GIL, which is costly when hundreds of tasks finish at once.
             return
         self._is_signalled = is_news
+        signal = _NEW_WORK if is_news else _NO_NEW_WORK
         try:
-            os.write(self._writing, _NEW_WORK if is_news else _NO_NEW_WORK)
+            self._sockets[1].send(signal) if self._sockets else os.write(self._writing, signal)
         except OSError:  # The pipe is already full, or has just been closed.
             return
 
@@ -46,12 +56,17 @@ class EventLoopWaker:
     def _drain(self) -> bytes:
         signals = b""
         try:
-            while len(woken := os.read(self._reading, 4096)) == 4096:
+            while len(woken := self._read()) == 4096:
                 signals += woken
         except BlockingIOError:
             return signals
         return signals + woken
 
+    def _read(self) -> bytes:
+        return self._sockets[0].recv(4096) if self._sockets else os.read(self._reading, 4096)
+
     def close(self) -> None:
-        for descriptor in (self._reading, self._writing):
+        for end in self._sockets or ():
+            end.close()
+        for descriptor in () if self._sockets else (self._reading, self._writing):
             os.close(descriptor)

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
-import fcntl
 import mmap
 import threading
 
+from celeriac.system.posix import IS_POSIX
 from celeriac.system.private_files import open_anonymous_file
+
+if IS_POSIX:
+    import fcntl
 
 
 class WorkerLock:

@@ -18,6 +18,7 @@ from celeriac.tasks.backoff import with_forgiven_retries
 from celeriac.tasks.large_calls import is_unloaded
 from celeriac.tasks.policy import REQUEST, STRATEGY, copy_policy_to_task_attributes, effective_policy
 from celeriac.tasks.running import wrap_task_run
+from celeriac.tasks.script_names import warn_of_script_name
 from celeriac.tasks.sending import is_plain_call, send_with_policy
 
 
@@ -100,6 +101,9 @@ class Task(celery.Task):
         Returns:
             The task's result. For a merged call of a unique or debounced task, the result of the task that runs.
         """
+
+        if self.__module__ == "__main__":
+            warn_of_script_name(self)
 
         def send(args: Any, kwargs: Any, options: dict[str, Any]) -> Any:
             fast_sender = getattr(self.app.amqp, "fast_sender", None)

@@ -15,6 +15,7 @@ from celery.contrib.testing.worker import start_worker
 from celeriac.errors import TestingError
 from celeriac.plan import Plan
 from celeriac.runtime import runtime_of
+from celeriac.system.posix import require_posix
 from celeriac.testing import inline
 from celeriac.testing.expect import Expect, ExpectLetters, open_dead_letter_assertions
 from celeriac.testing.inline import run_tasks_inline
@@ -116,6 +117,8 @@ def bench(
             known=get_args(Mode),
             fix="use one of the known modes",
         )
+    if mode != "inline":
+        require_posix(f'the test mode "{mode}"')
     project_plan: Plan = project or runtime_of(app).plan
     if pool is not None and (mode != "process" or pool not in project_plan.pools):
         raise TestingError(

@@ -44,7 +44,7 @@ def plan_with_stores_in_folder(plan: Plan, folder: Path, broker: str | None = No
         state=f"sqlite:///{folder / _RECORDS}",
         coordination=f"sqlite:///{folder / _RECORDS}",
         sending=replace(plan.sending, outbox=outbox),
-        payloads=plan.payloads and replace(plan.payloads, store=(folder / "payloads").absolute().as_uri()),
+        payloads=plan.payloads and replace(plan.payloads, store=str((folder / "payloads").absolute())),
         metrics=None,
         folder=folder,
     )

@@ -6,6 +6,7 @@ child, as Sentry does to flush its events when `Worker.workloop` ends, therefore
 
 from __future__ import annotations
 
+import logging
 import os
 import signal
 import sys
@@ -85,6 +86,8 @@ def _initialize(app: Celery, hostname: str, close_inherited: Callable[[], None])
     revoked, stamps = list(worker_state.revoked), dict(state.revoked_stamps)
     share_redis_connections()
     process_initializer(app, hostname)
+    # Each slot would log "Connected to the main process", which means nothing to a user.
+    logging.getLogger("celery.worker.consumer.connection").setLevel(logging.WARNING)
     # `process_initializer` clears the revoked tasks, but a slot has to discard them itself.
     state.revoked.update(revoked)
     state.revoked_stamps.update(stamps)

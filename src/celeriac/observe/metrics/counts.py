@@ -173,7 +173,7 @@ def is_counter_file_owner_alive(path: Path) -> bool:
     if path in _own_files.get():
         return True
     try:
-        descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+        descriptor = os.open(path, os.O_RDONLY)
     except FileNotFoundError:
         return False
     try:

@@ -29,6 +29,7 @@ from celeriac.stores.sql import (
     outage_reason,
 )
 from celeriac.system.locks import hold_file_lock
+from celeriac.system.posix import IS_POSIX
 
 #: The advisory lock that is held while the managed table is created ("CelO" in ASCII).
 _CREATION_LOCK = 0x43656C4F
@@ -338,8 +339,9 @@ def missing_outbox_table_error(at: str) -> SendingError:
 def _create_file_with_same_permissions(file: Path, path: Path) -> None:
     """Create an empty file at `path` that the users who can write `file` can also write."""
     with suppress(OSError):
-        descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
+        descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
         try:
-            os.fchmod(descriptor, file.stat().st_mode & 0o666)
+            if IS_POSIX:
+                os.fchmod(descriptor, file.stat().st_mode & 0o666)
         finally:
             os.close(descriptor)

@@ -6,7 +6,11 @@ write lock and the CPU, and slow it down so much that no batch ever forms.
 
 from __future__ import annotations
 
-import resource
+from celeriac.system.posix import IS_POSIX
+
+if IS_POSIX:
+    import resource
+
 
 #: The interval between a consumer's fetches during a burst.
 BURST_PAUSE_S = 0.015
@@ -16,7 +20,7 @@ BURST_LASTS_S = 0.04
 _BURST_SENDS = 32
 #: The additional sends that are required after a false start.
 _PENALTY_SENDS = 512
-_THIS_THREAD: int = getattr(resource, "RUSAGE_THREAD", resource.RUSAGE_SELF)
+_THIS_THREAD: int = getattr(resource, "RUSAGE_THREAD", resource.RUSAGE_SELF) if IS_POSIX else 0
 
 
 def count_sleeps() -> int:

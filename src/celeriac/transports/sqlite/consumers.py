@@ -9,7 +9,6 @@ The functions run inside the caller's transaction. Lease times are monotonic sec
 
 from __future__ import annotations
 
-import fcntl
 import mmap
 import os
 import sqlite3
@@ -19,8 +18,12 @@ from typing import NamedTuple
 from weakref import WeakValueDictionary
 
 from celeriac.system.clock import Clock, boot_id
+from celeriac.system.posix import IS_POSIX
 from celeriac.system.private_files import open_private_file
 from celeriac.transports.sqlite import messages, queues
+
+if IS_POSIX:
+    import fcntl
 
 _SLOTS = 8192
 _SLOT = struct.Struct("<q")
@@ -95,7 +98,7 @@ def has_consumer_process_exited(folder: Path, consumer: int) -> bool:
     Never call this for a consumer of this process, because closing the file would release its lock.
     """
     try:
-        descriptor = os.open(running_ids_file_path(folder, consumer), os.O_RDWR | os.O_CLOEXEC)
+        descriptor = os.open(running_ids_file_path(folder, consumer), os.O_RDWR)
     except OSError:
         return False
     try:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from celeriac.system.posix import require_posix
 from celeriac.transports.admin import BrokerAdmin
 from celeriac.transports.driver import PROBE_QUEUE, Driver, RunIdStore
 from celeriac.transports.settings import BrokerSettings
@@ -16,6 +17,7 @@ class SQLiteDriver(Driver):
     """The driver for `sqlite://` URLs."""
 
     def open_admin(self, settings: BrokerSettings) -> BrokerAdmin:
+        require_posix("the embedded broker")
         return SQLiteAdmin(parse_url(settings.url_with_absolute_path))
 
     def run_id_store(self, connection: Any) -> RunIdStore:

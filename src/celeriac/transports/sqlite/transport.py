@@ -6,6 +6,7 @@ import sqlite3
 from typing import Any
 
 from celeriac.plan.brokers import SQLITE
+from celeriac.system.posix import require_posix
 from celeriac.transports.sql import SqlTransport
 from celeriac.transports.sqlite.channel import Channel
 from celeriac.transports.sqlite.file import PATIENCE_S
@@ -29,6 +30,7 @@ class Transport(SqlTransport):
     driver_name = "sqlite3"
 
     def __init__(self, client: Any, **kwargs: Any) -> None:
+        require_posix("the embedded broker")
         super().__init__(client, **kwargs)
         self.location = parse_url(client.hostname)
         self.store = BrokerFileConnection(self.location, float(self._options.get("send_within", PATIENCE_S)))
