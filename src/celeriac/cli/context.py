@@ -324,7 +324,7 @@ def _load_env_file(_ctx: click.Context, _param: click.Parameter, path: Path | No
 
         for name, value in dotenv.read(path, os.environ).items():
             # The locale's encoding may lack a character, so pass on the file's own bytes as a shell would.
-            os.environb.setdefault(name.encode(), value.encode(errors="surrogateescape"))
+            os.environ.setdefault(name, os.fsdecode(value.encode(errors="surrogateescape")))
 
 
 def with_project_options(*, environment: bool = False) -> Callable[[F], F]:
