@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from datetime import timedelta
+from functools import partial
 
 from celeriac.deploy.prometheus.rules import (
     MINUTE,
@@ -72,6 +73,8 @@ def _queue_and_broker_alerts(plan: Plan, select: PromqlSelectorBuilder) -> Itera
     letters = f'queue="{plan.letters.queue}"'
     # The dead-letter queue has a separate alert.
     task_queues = f'queue!="{plan.letters.queue}"'
+    consumers = partial(_queue_metric_test_series, plan, names.QUEUE_CONSUMERS.name, queue)
+    ready = _ready_count_test_series(plan, queue)
     yield _broker_down_alert(plan, select)
     if late is not None:
         yield from _latency_alerts(plan, select, late, task_queues)
@@ -88,39 +91,17 @@ def _queue_and_broker_alerts(plan: Plan, select: PromqlSelectorBuilder) -> Itera
         summary="Queue {{ $labels.queue }} has no workers",
         description="Tasks are waiting in {{ $labels.queue }}, but no " + plan.name + " worker consumes it.",
         tests=(
+            # Only one of the two hosts reports the consumer.
             AlertTest(
-                fires={
-                    _queue_metric_test_series(plan, names.QUEUE_CONSUMERS.name, queue): "0x40",
-                    _ready_count_test_series(plan, queue): "3x40",
-                },
-                # Only one of the two hosts reports the consumer.
-                quiet={
-                    _queue_metric_test_series(plan, names.QUEUE_CONSUMERS.name, queue): "0x40",
-                    _queue_metric_test_series(plan, names.QUEUE_CONSUMERS.name, queue, host="b"): "1x40",
-                    _ready_count_test_series(plan, queue): "3x40",
-                },
+                {consumers(): "0x40", ready: "3x40", consumers(host="b"): (None, "1x40")},
                 labels={"queue": queue},
             ),
+            AlertTest({consumers(): "0x40", ready: ("1x40", "0x40")}, labels={"queue": queue}),
             AlertTest(
-                fires={
-                    _queue_metric_test_series(plan, names.QUEUE_CONSUMERS.name, queue): "0x40",
-                    _ready_count_test_series(plan, queue): "1x40",
-                },
-                quiet={
-                    _queue_metric_test_series(plan, names.QUEUE_CONSUMERS.name, queue): "0x40",
-                    _ready_count_test_series(plan, queue): "0x40",
-                },
-                labels={"queue": queue},
-            ),
-            AlertTest(
-                fires={
-                    _queue_metric_test_series(plan, names.QUEUE_CONSUMERS.name, queue): "0x40",
-                    _ready_count_test_series(plan, queue): "3x40",
-                },
-                quiet={
-                    _queue_metric_test_series(plan, names.QUEUE_CONSUMERS.name, queue): "0x40",
-                    _ready_count_test_series(plan, queue): "3x40",
-                    _queue_metric_test_series(plan, names.QUEUE_PAUSED.name, queue): "1x40",
+                {
+                    consumers(): "0x40",
+                    ready: "3x40",
+                    _queue_metric_test_series(plan, names.QUEUE_PAUSED.name, queue): (None, "1x40"),
                 },
                 labels={"queue": queue},
             ),
@@ -135,8 +116,7 @@ def _queue_and_broker_alerts(plan: Plan, select: PromqlSelectorBuilder) -> Itera
         description="{{ $value }} dead letters are waiting in {{ $labels.queue }} for a recorder. They are not lost.",
         tests=(
             AlertTest(
-                fires={_ready_count_test_series(plan, plan.letters.queue): "2x40"},
-                quiet={_ready_count_test_series(plan, plan.letters.queue): "2x5 0x40"},
+                {_ready_count_test_series(plan, plan.letters.queue): ("2x40", "2x5 0x40")},
                 labels={"queue": plan.letters.queue},
             ),
         ),
@@ -153,11 +133,10 @@ def _broker_down_alert(plan: Plan, select: PromqlSelectorBuilder) -> AlertRule:
         description="No host can reach the broker. Tasks can neither be sent to it nor fetched from it.",
         tests=(
             AlertTest(
-                fires={promtool_input_series(plan, names.BROKER_UP.name): "1x5 0x40"},
-                quiet={
-                    promtool_input_series(plan, names.BROKER_UP.name): "0x40",
-                    promtool_input_series(plan, names.BROKER_UP.name, host="b"): "1x40",
-                },
+                {
+                    promtool_input_series(plan, names.BROKER_UP.name): ("1x5 0x40", "0x40"),
+                    promtool_input_series(plan, names.BROKER_UP.name, host="b"): (None, "1x40"),
+                }
             ),
         ),
     )
@@ -183,8 +162,10 @@ def _latency_alerts(
         f"of {plan.name}.",
         tests=(
             AlertTest(
-                fires={**max_wait_series, oldest: f"{_test_value_just_above_threshold(bound)}x40"},
-                quiet={**max_wait_series, oldest: f"{allowed}x40"},
+                {
+                    **max_wait_series,
+                    oldest: (f"{_test_value_just_above_threshold(bound)}x40", f"{allowed}x40"),
+                },
                 labels={"queue": queue},
             ),
         ),
@@ -203,15 +184,13 @@ def _latency_alerts(
         tests=(
             # One task starts per second, and the backlog is one task more than `max_wait` allows.
             AlertTest(
-                fires={
+                {
                     **max_wait_series,
                     runs: "0+60x40",
-                    _ready_count_test_series(plan, queue): f"{bound.total_seconds() + 1:g}x40",
-                },
-                quiet={
-                    **max_wait_series,
-                    runs: "0+60x40",
-                    _ready_count_test_series(plan, queue): f"{bound.total_seconds() / 2:g}x40",
+                    _ready_count_test_series(plan, queue): (
+                        f"{bound.total_seconds() + 1:g}x40",
+                        f"{bound.total_seconds() / 2:g}x40",
+                    ),
                 },
                 labels={"queue": queue},
             ),
@@ -231,12 +210,12 @@ def _stuck_queue_alert(
     )
     tests = [
         AlertTest(
-            fires={
-                _queue_metric_test_series(
-                    plan, names.QUEUE_OLDEST.name, unbounded
-                ): f"{_test_value_just_above_threshold(plan.alerts.oldest_age)}x40"
+            {
+                _queue_metric_test_series(plan, names.QUEUE_OLDEST.name, unbounded): (
+                    f"{_test_value_just_above_threshold(plan.alerts.oldest_age)}x40",
+                    f"{bound:g}x40",
+                )
             },
-            quiet={_queue_metric_test_series(plan, names.QUEUE_OLDEST.name, unbounded): f"{bound:g}x40"},
             labels={"queue": unbounded},
         )
     ]
@@ -250,11 +229,13 @@ def _stuck_queue_alert(
         series = _queue_metric_test_series(plan, names.QUEUE_OLDEST.name, late)
         tests.append(
             AlertTest(
-                fires={
+                {
                     **max_wait_series,
-                    series: f"{_test_value_just_above_threshold(STUCK_FACTOR * allowed)}x40",
+                    series: (
+                        f"{_test_value_just_above_threshold(STUCK_FACTOR * allowed)}x40",
+                        f"{(STUCK_FACTOR * allowed).total_seconds():g}x40",
+                    ),
                 },
-                quiet={**max_wait_series, series: f"{(STUCK_FACTOR * allowed).total_seconds():g}x40"},
                 labels={"queue": late},
             )
         )
@@ -291,12 +272,11 @@ def _full_queue_alerts(plan: Plan, select: PromqlSelectorBuilder) -> Iterator[Al
             + ". When it is full, "
             + _WHEN_FULL[queue.when_full],
             tests=(
+                # Two hosts report the same queue, which must not be counted twice.
                 AlertTest(
-                    fires={_ready_count_test_series(plan, name): f"{threshold + 1}x40"},
-                    # Two hosts report the same queue, which must not be counted twice.
-                    quiet={
-                        _ready_count_test_series(plan, name): f"{threshold}x40",
-                        _ready_count_test_series(plan, name, host="b"): f"{threshold}x40",
+                    {
+                        _ready_count_test_series(plan, name): (f"{threshold + 1}x40", f"{threshold}x40"),
+                        _ready_count_test_series(plan, name, host="b"): (None, f"{threshold}x40"),
                     },
                     labels={"queue": name},
                 ),
@@ -318,10 +298,12 @@ def _blocked_and_unpublished_task_alerts(
         description="No host can read this store. Its tasks are missing from the metrics, and may not be running.",
         tests=(
             AlertTest(
-                fires={store_up: "1x5 0x40"},
-                quiet={
-                    store_up: "0x40",
-                    promtool_input_series(plan, names.STORE_UP.name, host="b", store="outbox"): "1x40",
+                {
+                    store_up: ("1x5 0x40", "0x40"),
+                    promtool_input_series(plan, names.STORE_UP.name, host="b", store="outbox"): (
+                        None,
+                        "1x40",
+                    ),
                 },
                 labels={"store": "outbox"},
             ),
@@ -345,10 +327,10 @@ def _blocked_and_unpublished_task_alerts(
         description="The oldest blocked task has waited {{ $value | humanizeDuration }}.",
         tests=(
             AlertTest(
-                fires={oldest_blocked_age_test_series("concurrency"): too_old},
-                quiet={
-                    oldest_blocked_age_test_series("rate"): f"{threshold.total_seconds():g}x40",
-                    oldest_blocked_age_test_series("event"): too_old,
+                {
+                    oldest_blocked_age_test_series("concurrency"): (too_old, None),
+                    oldest_blocked_age_test_series("rate"): (None, f"{threshold.total_seconds():g}x40"),
+                    oldest_blocked_age_test_series("event"): (None, too_old),
                 },
                 labels={"queue": queue, "reason": "concurrency"},
             ),
@@ -366,9 +348,7 @@ def _blocked_and_unpublished_task_alerts(
         description="{{ $value }} tasks are waiting in the {{ $labels.store }}.",
         tests=(
             AlertTest(
-                fires={staged: "1+1x40"},
-                quiet={staged: " ".join(["3 1"] * 20)},
-                labels={"queue": queue, "store": "spool"},
+                {staged: ("1+1x40", " ".join(["3 1"] * 20))}, labels={"queue": queue, "store": "spool"}
             ),
         ),
     )

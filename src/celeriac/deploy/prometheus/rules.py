@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from datetime import timedelta
 from typing import Any, Literal
 
@@ -80,18 +80,18 @@ class RecordingRule(msgspec.Struct, frozen=True):
     expr: str
 
 
-class AlertTest(msgspec.Struct, frozen=True, kw_only=True):
+class AlertTest(msgspec.Struct, frozen=True):
     """A promtool test for an alert: one input that makes it fire and one that does not.
 
     Attributes:
-        fires: Values by series, one minute apart, in promtool's notation ("0+1x10"). The alert must fire.
-        quiet: The same, but the alert must not fire.
+        series: The values of each series, one minute apart, in promtool's notation ("0+1x10"). If they differ between
+            the two inputs, they are a pair: those with which the alert fires, and those with which it does not.
+            None leaves the series out.
         minutes: When to evaluate the alert.
         labels: The labels that the firing alert must have, in addition to job and severity.
     """
 
-    fires: dict[str, str]
-    quiet: dict[str, str]
+    series: Mapping[str, str | tuple[str | None, str | None]]
     minutes: int = 30
     labels: dict[str, str] = {}
 
@@ -211,7 +211,8 @@ def _promtool_tests_for_alert(plan: Plan, alert: AlertRule) -> Iterator[dict[str
                 "interval": "1m",
                 "input_series": [
                     {"series": name, "values": values}
-                    for name, values in (case.fires if fires else case.quiet).items()
+                    for name, given in case.series.items()
+                    if (values := given if isinstance(given, str) else given[0 if fires else 1])
                 ],
                 "promql_expr_test": [
                     {

@@ -99,18 +99,14 @@ def _failure_ratio_alert(plan: Plan, select: PromqlSelectorBuilder) -> AlertRule
         + f"{plan.name} allows {allowed}%.",
         tests=(
             AlertTest(
-                fires={failed: f"0+{allowed + 1}x40", done: f"0+{99 - allowed}x40"}
-                if allowed < 100
-                else {failed: "0+1x40"},
-                quiet={failed: f"0+{allowed}x40", done: f"0+{100 - allowed + 1}x40"},
+                {
+                    failed: (f"0+{allowed + 1}x40", f"0+{allowed}x40"),
+                    done: (f"0+{99 - allowed}x40", f"0+{100 - allowed + 1}x40"),
+                },
                 labels={"task": "t"},
             ),
             # A single failure is a ratio of 100%, but must not fire the alert.
-            AlertTest(
-                fires={failed: "0+1x40"},
-                quiet={failed: "0x25 1x15"},
-                labels={"task": "t"},
-            ),
+            AlertTest({failed: ("0+1x40", "0x25 1x15")}, labels={"task": "t"}),
         )
         if allowed < 100
         else (),
@@ -121,18 +117,12 @@ def _stuck_task_alert(plan: Plan, select: PromqlSelectorBuilder) -> AlertRule:
     runs = f"sum by (job, task, le) (increase({select(names.RUN, part='bucket')}[1d]))"
     count = f"sum by (job, task) (increase({select(names.RUN, part='count')}[1d]))"
     running = promtool_input_series(plan, names.TASK_RUNNING.name, task="t", worker="web-1@a")
-
-    def history(slowest: str, runs_per_minute: int = 1) -> dict[str, str]:
-        values = f"0+{runs_per_minute}x40"
-        buckets = {"0.5": "0x40", slowest: values, "+Inf": values}
-        return {
-            promtool_input_series(plan, f"{names.RUN.name}_count", task="t"): values,
-            **{
-                promtool_input_series(plan, f"{names.RUN.name}_bucket", task="t", le=bound): counts
-                for bound, counts in buckets.items()
-            },
-        }
-
+    recorded = promtool_input_series(plan, f"{names.RUN.name}_count", task="t")
+    fast, usual, slow, every = (
+        promtool_input_series(plan, f"{names.RUN.name}_bucket", task="t", le=bound)
+        for bound in ("0.5", "1.0", "1800.0", "+Inf")
+    )
+    steady = "0+1x40"
     return AlertRule(
         name="TaskStuck",
         expr=f"(max by (job, task) ({select(names.TASK_RUNNING)}) > 60)\n"
@@ -144,13 +134,24 @@ def _stuck_task_alert(plan: Plan, select: PromqlSelectorBuilder) -> AlertRule:
         description="A call has been running for {{ $value | humanizeDuration }}.",
         tests=(
             AlertTest(
-                fires={**history("1.0"), running: "0+60x40"},
-                quiet={**history("1800.0"), running: "0+60x40"},
+                {
+                    recorded: steady,
+                    fast: "0x40",
+                    usual: (steady, None),
+                    every: steady,
+                    running: "0+60x40",
+                    slow: (None, steady),
+                },
                 labels={"task": "t"},
             ),
             AlertTest(
-                fires={**history("1.0"), running: "61x40"},
-                quiet={**history("1.0", runs_per_minute=0), running: "0+60x40"},
+                {
+                    recorded: (steady, "0+0x40"),
+                    fast: "0x40",
+                    usual: (steady, "0+0x40"),
+                    every: (steady, "0+0x40"),
+                    running: ("61x40", "0+60x40"),
+                },
                 labels={"task": "t"},
             ),
         ),
@@ -166,7 +167,7 @@ def _dead_chord_part_alert(plan: Plan, select: PromqlSelectorBuilder) -> AlertRu
         severity="warning",
         summary="Task {{ $labels.task }} is waiting for a dead part of its chord",
         description="{{ $value }} chords cannot continue until a dead letter is replayed.",
-        tests=(AlertTest(fires={chords: "1x40"}, quiet={chords: "1x10 stale"}, labels={"task": "t"}),),
+        tests=(AlertTest({chords: ("1x40", "1x10 stale")}, labels={"task": "t"}),),
     )
 
 
@@ -184,10 +185,15 @@ def _unresolved_dead_letters_alert(plan: Plan, select: PromqlSelectorBuilder) ->
         + " failed permanently and have not been replayed or discarded.",
         tests=(
             AlertTest(
-                fires={promtool_input_series(plan, names.LETTERS.name, queue="q"): f"{allowed + 1}x40"},
-                quiet={
-                    promtool_input_series(plan, names.LETTERS.name, queue="q"): f"{allowed}x40",
-                    promtool_input_series(plan, names.LETTERS.name, host="b", queue="q"): f"{allowed}x40",
+                {
+                    promtool_input_series(plan, names.LETTERS.name, queue="q"): (
+                        f"{allowed + 1}x40",
+                        f"{allowed}x40",
+                    ),
+                    promtool_input_series(plan, names.LETTERS.name, host="b", queue="q"): (
+                        None,
+                        f"{allowed}x40",
+                    ),
                 },
                 labels={"queue": "q"},
             ),
@@ -212,7 +218,7 @@ def _new_dead_letters_alert(
     # The first dead letter creates the series, which rate() and increase() do not count as an increase.
     was_scraped = f"max by (job) ({select.up_metric_selector} offset 15m) == 1"
     letters = promtool_input_series(plan, "celeriac_letters_written_total", reason=reasons[0])
-    up = {promtool_input_series(plan, "up"): "1x40"}
+    up = promtool_input_series(plan, "up")
     return AlertRule(
         name=name,
         expr=f"{counted} - {before} > 0\nor ({counted} unless {before})\nand on (job) {was_scraped}",
@@ -221,15 +227,10 @@ def _new_dead_letters_alert(
         summary=summary,
         description=description,
         tests=(
-            AlertTest(
-                fires={**up, letters: "_x25 1x15"},
-                quiet={**up, letters: "1x40"},
-                labels={"reason": reasons[0]},
-            ),
+            AlertTest({up: "1x40", letters: ("_x25 1x15", "1x40")}, labels={"reason": reasons[0]}),
             # Dead letters from before Prometheus started scraping must not fire the alert.
             AlertTest(
-                fires={**up, letters: "5x20 6x20"},
-                quiet={promtool_input_series(plan, "up"): "_x25 1x15", letters: "_x25 1x15"},
+                {up: ("1x40", "_x25 1x15"), letters: ("5x20 6x20", "_x25 1x15")},
                 labels={"reason": reasons[0]},
             ),
         ),

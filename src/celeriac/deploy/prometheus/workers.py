@@ -79,10 +79,8 @@ def _scrape_alerts(plan: Plan, select: PromqlSelectorBuilder) -> Iterator[AlertR
         "so their alerts cannot fire.",
         labels={"job": job_name(plan)},
         tests=(
-            AlertTest(fires={up: "0x40"}, quiet={up: "1x40", broker_up: "1x40"}),
-            AlertTest(
-                fires={sidecar: "1x40", broker_up: "1x5 stale"}, quiet={sidecar: "1x40", broker_up: "0x40"}
-            ),
+            AlertTest({up: ("0x40", "1x40"), broker_up: (None, "1x40")}),
+            AlertTest({sidecar: "1x40", broker_up: ("1x5 stale", "0x40")}),
         ),
     )
     yield AlertRule(
@@ -92,13 +90,7 @@ def _scrape_alerts(plan: Plan, select: PromqlSelectorBuilder) -> Iterator[AlertR
         severity="warning",
         summary="Prometheus cannot scrape {{ $labels.instance }}",
         description=f"The tasks and workers of this host or pod are missing from the alerts of {plan.name}.",
-        tests=(
-            AlertTest(
-                fires={broker_up: "1x40", sidecar: "0x40"},
-                quiet={broker_up: "1x40", sidecar: "0x5 1x35"},
-                labels={"instance": "b:9540"},
-            ),
-        ),
+        tests=(AlertTest({broker_up: "1x40", sidecar: ("0x40", "0x5 1x35")}, labels={"instance": "b:9540"}),),
     )
 
 
@@ -113,8 +105,7 @@ def _hung_worker_alert(plan: Plan, select: PromqlSelectorBuilder) -> AlertRule:
         description="It has not sent a heartbeat for {{ $value | humanizeDuration }}.",
         tests=(
             AlertTest(
-                fires={age: f"{HUNG_AFTER_S + 1}x40"},
-                quiet={age: f"{HUNG_AFTER_S}x40"},
+                {age: (f"{HUNG_AFTER_S + 1}x40", f"{HUNG_AFTER_S}x40")},
                 labels={"worker": "web-1@a", "instance": "a:9540"},
             ),
         ),
@@ -132,8 +123,7 @@ def _memory_growth_alert(plan: Plan, select: PromqlSelectorBuilder) -> AlertRule
         description="One of its processes has grown by {{ $value | humanize1024 }}B without levelling off.",
         tests=(
             AlertTest(
-                fires={growth: "200000000x40"},
-                quiet={growth: "0x25 200000000x15"},
+                {growth: ("200000000x40", "0x25 200000000x15")},
                 labels={"worker": "web-1@a", "instance": "a:9540"},
             ),
         ),
@@ -148,7 +138,7 @@ def _ready_workers_query(select: PromqlSelectorBuilder, pool: str) -> str:
 
 def _pool_down_alert(plan: Plan, select: PromqlSelectorBuilder, pool: str) -> AlertRule:
     worker = promtool_input_series(plan, names.WORKER_UP.name, worker=f"{pool}-1@a")
-    scrape_up_series = {promtool_input_series(plan, "up"): "1x40"}
+    up = promtool_input_series(plan, "up")
     return AlertRule(
         name="PoolDown",
         expr=f"{_ready_workers_query(select, pool)} == 0",
@@ -159,27 +149,19 @@ def _pool_down_alert(plan: Plan, select: PromqlSelectorBuilder, pool: str) -> Al
         description=f"The plan of {plan.name} requires at least one worker in this pool.",
         labels={"pool": pool},
         tests=(
-            AlertTest(
-                fires={**scrape_up_series, worker: "1x10 0x30"},
-                quiet={**scrape_up_series, worker: "0x10 1x30"},
-            ),
+            AlertTest({up: "1x40", worker: ("1x10 0x30", "0x10 1x30")}),
             # The series disappear with the pods. A failed scrape, however, does not mean that the pool is down.
-            AlertTest(
-                fires={**scrape_up_series, worker: "1x5 stale"},
-                quiet={promtool_input_series(plan, "up"): "1x5 0x35", worker: "1x5 stale"},
-            ),
+            AlertTest({up: ("1x40", "1x5 0x35"), worker: "1x5 stale"}),
         ),
     )
 
 
 def _too_few_workers_alert(plan: Plan, select: PromqlSelectorBuilder, pool: str, minimum: int) -> AlertRule:
-    def test_series_with_workers_up(count: int) -> dict[str, str]:
-        workers = {
-            promtool_input_series(plan, names.WORKER_UP.name, worker=f"{pool}-{number}@a"): "1x40"
-            for number in range(1, count + 1)
-        }
-        return {promtool_input_series(plan, "up"): "1x40", **workers}
-
+    *others, last = (
+        promtool_input_series(plan, names.WORKER_UP.name, worker=f"{pool}-{number}@a")
+        for number in range(1, minimum + 1)
+    )
+    present = dict.fromkeys([promtool_input_series(plan, "up"), *others], "1x40")
     return AlertRule(
         name="WorkersMissing",
         expr=f"{_ready_workers_query(select, pool)} < {minimum}",
@@ -189,11 +171,7 @@ def _too_few_workers_alert(plan: Plan, select: PromqlSelectorBuilder, pool: str,
         summary=f"Pool {pool} has too few workers",
         description=f"{{{{ $value }}}} workers are ready. The plan of {plan.name} requires at least {minimum}.",
         labels={"pool": pool},
-        tests=(
-            AlertTest(
-                fires=test_series_with_workers_up(minimum - 1), quiet=test_series_with_workers_up(minimum)
-            ),
-        ),
+        tests=(AlertTest({**present, last: (None, "1x40")}),),
     )
 
 
@@ -223,13 +201,19 @@ def _pool_saturated_alert(
         labels={"pool": pool},
         tests=(
             AlertTest(
-                fires={slots: f"4{repetitions}", busy: f"4{repetitions}", ready: f"1{repetitions}"},
-                quiet={slots: f"4{repetitions}", busy: f"3{repetitions}", ready: f"1{repetitions}"},
+                {
+                    slots: f"4{repetitions}",
+                    busy: (f"4{repetitions}", f"3{repetitions}"),
+                    ready: f"1{repetitions}",
+                },
                 minutes=minutes,
             ),
             AlertTest(
-                fires={slots: f"1{repetitions}", busy: f"1{repetitions}", ready: f"9{repetitions}"},
-                quiet={slots: f"1{repetitions}", busy: f"1{repetitions}", ready: f"0{repetitions}"},
+                {
+                    slots: f"1{repetitions}",
+                    busy: f"1{repetitions}",
+                    ready: (f"9{repetitions}", f"0{repetitions}"),
+                },
                 minutes=minutes,
             ),
         ),
@@ -266,11 +250,7 @@ def _schedule_alerts(plan: Plan, select: PromqlSelectorBuilder) -> Iterator[Aler
         description="It has been due for {{ $value | humanizeDuration }}. Either no beat of "
         + plan.name
         + " is the leader, or the leader cannot send.",
-        tests=(
-            AlertTest(
-                fires={overdue: f"{over}x40"}, quiet={overdue: f"{bound}x40"}, labels={"schedule": "s"}
-            ),
-        ),
+        tests=(AlertTest({overdue: (f"{over}x40", f"{bound}x40")}, labels={"schedule": "s"}),),
     )
     held_up = promtool_input_series(plan, names.SCHEDULE_HELD_UP.name, schedule="s")
     yield AlertRule(
@@ -280,7 +260,7 @@ def _schedule_alerts(plan: Plan, select: PromqlSelectorBuilder) -> Iterator[Aler
         severity="warning",
         summary="Schedule {{ $labels.schedule }} keeps being skipped",
         description="Its last run has not finished, and has held up {{ $value }} occurrences.",
-        tests=(AlertTest(fires={held_up: "3x40"}, quiet={held_up: "2x40"}, labels={"schedule": "s"}),),
+        tests=(AlertTest({held_up: ("3x40", "2x40")}, labels={"schedule": "s"}),),
     )
     lag = promtool_input_series(plan, names.SCHEDULE_LAG.name, schedule="s")
     sent = promtool_input_series(plan, names.SCHEDULE_SENT.name, schedule="s")
@@ -295,16 +275,9 @@ def _schedule_alerts(plan: Plan, select: PromqlSelectorBuilder) -> Iterator[Aler
         summary="Schedule {{ $labels.schedule }} was sent late",
         description="It was sent {{ $value | humanizeDuration }} after its scheduled time.",
         tests=(
+            AlertTest({lag: (f"{over}x40", f"{bound}x40"), sent: "600x40"}, labels={"schedule": "s"}),
             AlertTest(
-                fires={lag: f"{over}x40", sent: "600x40"},
-                quiet={lag: f"{bound}x40", sent: "600x40"},
-                labels={"schedule": "s"},
-            ),
-            AlertTest(
-                fires={lag: f"{over}x130", sent: "7000x130"},
-                quiet={lag: f"{over}x130", sent: "600x130"},
-                minutes=120,
-                labels={"schedule": "s"},
+                {lag: f"{over}x130", sent: ("7000x130", "600x130")}, minutes=120, labels={"schedule": "s"}
             ),
         ),
     )
