@@ -64,6 +64,10 @@ VOCABULARY: dict[str, tuple[int, str]] = {
         "could not write the audit entry ({who}, {verb}, {about}): {error}",
     ),
     "payloads.waiting": (logging.WARNING, "a task is waiting for the payload store: {error}"),
+    "payloads.versions_kept": (
+        logging.WARNING,
+        "the payload bucket has versioning, and deleted values stay as old versions: {error}",
+    ),
     "payloads.not_released": (
         logging.WARNING,
         "could not record the end of task {task_id} in the payload store, so its arguments stay longer: {error}",

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import boto3
 import pytest
 
 from celeriac.payloads.objects import Directory
@@ -29,6 +30,18 @@ def test_objects_are_replaced_listed_and_deleted(stores):
     store.delete("a")
     store.delete("a")
     assert (store.get("a"), list(store.list())) == (None, [])
+
+
+def test_bucket_with_versioning_keeps_nothing_of_a_deleted_object(monkeypatch, sqs_server):
+    url = new_bucket(monkeypatch, sqs_server)
+    client, bucket, store = boto3.Session().client("s3"), url.split("/")[2], Bucket(url, 60)
+    client.put_bucket_versioning(Bucket=bucket, VersioningConfiguration={"Status": "Enabled"})
+    for name in ("a", "a", "a.note"):
+        store.put(name, b"data")
+    store.delete("a")
+    kept = client.list_object_versions(Bucket=bucket)
+    assert [entry["Key"].rpartition("/")[2] for entry in kept["Versions"]] == ["a.note"]
+    assert not kept.get("DeleteMarkers")
 
 
 def test_missing_location_is_an_outage_and_not_a_missing_object(stores):

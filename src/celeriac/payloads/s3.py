@@ -12,6 +12,7 @@ from boto3.session import Session  # type: ignore[import-untyped]
 from botocore.config import Config
 from botocore.exceptions import BotoCoreError, ClientError, NoCredentialsError
 
+from celeriac.events import emit
 from celeriac.payloads.objects import FOLDER, StoredObject
 
 #: A server may need this long to confirm an upload that is larger than `_LARGE_BYTES`.
@@ -27,6 +28,7 @@ class Bucket:
         self._timeout_s = timeout_s
         self._clients: dict[float, Any] = {}
         self._lock = threading.Lock()
+        self._has_warned = False
 
     def put(self, name: str, data: bytes) -> None:
         # One request, because the parts of an interrupted multipart upload would stay.
@@ -43,7 +45,23 @@ class Bucket:
 
     def delete(self, name: str) -> None:
         with self._client() as client:
-            client.delete_object(Bucket=self._bucket, Key=self._prefix + name)
+            key = self._prefix + name
+            if not client.delete_object(Bucket=self._bucket, Key=key).get("VersionId"):
+                return
+            # With versioning, that has only added a marker.
+            try:
+                for page in client.get_paginator("list_object_versions").paginate(
+                    Bucket=self._bucket, Prefix=key
+                ):
+                    for entry in (*page.get("Versions", ()), *page.get("DeleteMarkers", ())):
+                        if entry["Key"] == key:
+                            client.delete_object(Bucket=self._bucket, Key=key, VersionId=entry["VersionId"])
+            except ClientError as error:
+                if error.response["Error"]["Code"] != "AccessDenied":
+                    raise
+                if not self._has_warned:
+                    self._has_warned = True
+                    emit("payloads", "payloads.versions_kept", error=str(error))
 
     def list(self) -> Iterator[tuple[str, float]]:
         with self._client() as client:
