@@ -3,14 +3,21 @@
 from __future__ import annotations
 
 import asyncio
+import contextvars
+import json
+import math
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
+from contextlib import closing, suppress
 from datetime import timedelta
 from decimal import Decimal
+from functools import partial
 
+import msgspec
 import pytest
+from celery import current_task
 from celery.exceptions import Reject
+from redis import Redis
 from starlette.applications import Starlette
 from starlette.routing import Route
 from starlette.testclient import TestClient
@@ -27,13 +34,17 @@ from celeriac.integrations.asgi import stream_response
 from celeriac.plan import Security, TaskResults
 from celeriac.records import LetterFilter
 from celeriac.security.encryption import new_key
-from celeriac.steps.journal import START
+from celeriac.steps import CHECKPOINT_LISTENERS
+from celeriac.steps.journal import START, JournalStore
 from celeriac.streams.entries import stream_key
 from servers.console import relax_timeouts
 from servers.inline_shop import Shop
 from servers.waiting import eventually
 
 on_one_store = pytest.mark.parametrize("coordination_url", ["redis"], indirect=True)
+on_single_servers = pytest.mark.parametrize(
+    "coordination_url", ["redis", "sqlite", "postgres"], indirect=True
+)
 RETRIED = Policy(retry=Retry(limit=1, backoff=timedelta()))
 
 
@@ -151,8 +162,7 @@ def test_resumable_task_continues_its_stream(shop):
 def test_redelivered_task_that_writes_before_its_steps_keeps_their_values(shop):
     start = ["title", lambda: celeriac.step("a", write_stream, "a")]
     task_id = run(shop, [*start, Reject(requeue=True)], start, [*start, "b"])
-    events = told(read(shop, task_id))
-    assert [event for event in events if event not in ("title", "RESUMED")] == ["a", "b", "SUCCEEDED"]
+    assert list(read(shop, task_id)) == ["title", "a", "b"]
 
 
 @on_one_store
@@ -269,3 +279,260 @@ def test_server_sent_events_continue_after_the_last_event_id(shop):
         == 'retry: 1000\n\nid: 2\nevent: message\ndata: "b\\n\\nc"\n\nid: end\nevent: succeeded\ndata: null\n\n'
     )
     assert (ended.status_code, wrong.status_code) == (204, 400)
+
+
+def shown(reader):
+    """Return what a client displays that follows the events."""
+    values = []
+    for event in told(reader):
+        values = [] if event == "RESTARTED" else values if event == "RESUMED" else [*values, event]
+    return values
+
+
+def saying(name, *items):
+    """Return a function that performs a step, which raises exceptions, calls functions and writes the rest."""
+
+    def say():
+        for item in items:
+            if isinstance(item, Exception):
+                raise item
+            item() if callable(item) else write_stream(item)
+
+    return partial(celeriac.step, name, say)
+
+
+def offsets(shop, task_id, into):
+    """Return a function that records the offset of each value so far."""
+
+    def look():
+        with suppress(errors.StreamTimeout):
+            for event in read(shop, task_id(), timeout=0).events():
+                into[event.value] = event.offset
+
+    return look
+
+
+def current_id():
+    return current_task.request.id
+
+
+def lose_entries_after(shop, key, position):
+    """Put a stream back as a snapshot of the store would have it."""
+    streams = shop.flow.store.streams
+    kept = streams.read(key, 0)[:position]
+    if "redis" in shop.plan.coordination:
+        with Redis.from_url(shop.plan.coordination) as redis:
+            names = [name for name in redis.keys(f"*{key}*") if b"stream" in name]
+            [head] = [name for name in names if b"head" in name]
+            author = Author(*json.loads(redis.get(head))[:3])
+            redis.delete(*names)
+        for number, data in kept:
+            streams.append(key, author, number, data, 600, False)
+    else:
+        with streams._writing() as connection:
+            connection.execute(stream_entries.delete().where(stream_entries.c.position > position))
+
+
+def losing(shop, position):
+    return lambda: lose_entries_after(shop, stream_key(shop.flow.context, current_id()), position)
+
+
+def test_unfinished_step_is_withdrawn_and_only_its_readers_restart(shop):
+    seen, start = {}, ["title", saying("search", "found"), "so"]
+    first = [*start, saying("answer", "wrong", offsets(shop, current_id, seen), OSError())]
+    task_id = run(shop, first, [*start, saying("answer", "right")], policy=RETRIED)
+    whole = ["title", "found", "so", "right"]
+    assert list(read(shop, task_id)) == whole
+    assert list(read(shop, task_id, after=seen["found"])) == whole[2:]
+    assert told(read(shop, task_id, after=seen["wrong"]))[0] == "RESTARTED"
+    assert shown(read(shop, task_id, after=seen["wrong"])) == [*whole, "SUCCEEDED"]
+    events = list(read(shop, task_id).events())
+    for number, event in enumerate(events[:-1]):
+        rest = [later.value for later in events[number + 1 :] if later.kind == "value"]
+        assert list(read(shop, task_id, after=event.offset)) == rest
+
+
+@on_one_store
+@pytest.mark.parametrize("is_interrupted", [False, True])
+def test_output_is_the_same_however_often_the_task_resumes(shop, is_interrupted):
+    attempts = []
+
+    def flaky():
+        write_stream("attempt")
+        celeriac.step("inner", write_stream, "inner")
+        attempts.append(write_stream(f"try {len(attempts)}"))
+        if len(attempts) < 2:
+            raise OSError
+
+    def item(number):
+        write_stream(f"item {number}")
+        celeriac.step("part", write_stream, f"part {number}")
+        write_stream(f"end {number}")
+
+    @shop.task
+    def agent():
+        write_stream("title")
+        celeriac.for_each("items", range(2), item)
+        with suppress(ValueError):
+            saying("refused", "handled", ValueError())()
+        celeriac.step("flaky", celeriac.retrying(flaky, backoff=0))
+        for row in celeriac.each("rows", "ab"):
+            write_stream(row)
+            celeriac.step(row, write_stream, row.upper())
+        for last in (OSError(), "kept"):
+            with suppress(OSError):
+                saying("again", "start", last)()
+        write_stream("question")
+        celeriac.sleep("wait", 0)
+        write_stream("done")
+
+    CHECKPOINT_LISTENERS.append(lambda _: is_interrupted)
+    try:
+        task_id = agent.delay().id
+        shop.work()
+    finally:
+        CHECKPOINT_LISTENERS.clear()
+    items = ["item 0", "part 0", "end 0", "item 1", "part 1", "end 1"]
+    rest = ["a", "A", "b", "B", "start", "kept", "question", "done"]
+    assert list(read(shop, task_id)) == ["title", *items, "handled", "attempt", "inner", "try 1", *rest]
+
+
+@on_one_store
+def test_concurrent_steps_keep_their_own_output(shop):
+    @partial(shop.task, bind=True, policy=RETRIED)
+    async def agent(self):
+        has_begun, has_finished = asyncio.Event(), asyncio.Event()
+
+        async def slow():
+            await celeriac.awrite_stream(f"slow {self.request.retries}")
+            has_begun.set()
+            await has_finished.wait()
+            if not self.request.retries:
+                raise OSError
+
+        async def fast():
+            await has_begun.wait()
+            await celeriac.awrite_stream("fast")
+
+        async def helper():
+            await celeriac.astep("fast", fast)
+            has_finished.set()
+
+        await celeriac.awrite_stream("title")
+        await asyncio.gather(celeriac.astep("slow", slow), helper())
+
+    task_id = agent.delay().id
+    shop.work()
+    assert list(read(shop, task_id)) == ["title", "fast", "slow 1"]
+
+
+@on_one_store
+def test_run_that_writes_nothing_withdraws_and_ends_the_stream(shop):
+    runs = [saying("a", "a"), saying("b", "b", OSError())], [saying("a"), saying("b")]
+    assert shown(read(shop, run(shop, *runs, policy=RETRIED))) == ["a", "SUCCEEDED"]
+
+
+@on_one_store
+def test_replay_from_a_step_withdraws_its_output(shop):
+    runs = [saying("a", "a"), saying("b", "old"), OSError()], [saying("a"), saying("b", "new")]
+    task_id = run(shop, *runs)
+    with closing(DeadLetterService(shop.plan, lambda: shop.app)) as letters:
+        letters.record_queued_letters()
+        letters.replay(letters.matching(LetterFilter()), from_step="b")
+    shop.work()
+    assert list(read(shop, task_id)) == ["a", "new"]
+
+
+@on_one_store
+def test_nothing_is_withdrawn_once_an_earlier_release_has_had_the_journal(shop):
+    def drop_new_fields():
+        store = JournalStore(shop.flow.context)
+        slot = next(slot for slot in store.slots(task_id) if slot.head)
+        store.write(slot, msgspec.structs.replace(slot.head, tracks_output=False))
+
+    script = [saying("a", "a"), "b", partial(celeriac.receive, "go"), "c"]
+    task_id = run(shop, script, script)
+    drop_new_fields()
+    celeriac.tell("go", app=shop.app)
+    shop.work()
+    assert told(read(shop, task_id)) == ["a", "b", "RESUMED", "b", "c", "SUCCEEDED"]
+
+
+@on_single_servers
+@pytest.mark.parametrize("is_lost", [False, True])
+def test_stream_outlasts_a_wait_or_is_reported_as_truncated(shop, monkeypatch, is_lost):
+    lifetimes, append = [], shop.flow.store.streams.append
+    monkeypatch.setattr(
+        shop.flow.store.streams, "append", lambda *args: lifetimes.append(args[4:]) or append(*args)
+    )
+    script = ["question", partial(celeriac.receive, "go", timeout="9d"), "answer"]
+    task_id = run(shop, script, script)
+    ttl_s, applies_to_all = lifetimes[-1]
+    assert (ttl_s > 16 * 86_400, applies_to_all) == (True, True)
+    if is_lost:
+        lose_entries_after(shop, stream_key(shop.flow.context, task_id), 0)
+    celeriac.tell("go", app=shop.app)
+    shop.work()
+    expected = ["TRUNCATED" if is_lost else "question", "answer", "SUCCEEDED"]
+    assert shown(read(shop, task_id)) == expected
+    assert shown(read(shop, task_id, after=1)) == expected[not is_lost :]
+
+
+@on_single_servers
+def test_values_that_the_store_loses_leave_a_gap(shop):
+    task_id = run(shop, ["a", "b", "c", losing(shop, 1), "d"])
+    assert told(read(shop, task_id)) == ["a", "TRUNCATED", "d", "SUCCEEDED"]
+    assert list(read(shop, task_id, after=3)) == ["d"]
+
+
+@on_single_servers
+@pytest.mark.parametrize(("kept", "after"), [(0, 2), (0, 5), (1, 2), (1, 5)])
+def test_offset_of_a_lost_run_does_not_continue_in_the_next(shop, kept, after):
+    task_id = run(shop, [*"abcde", losing(shop, kept), OSError()], [*"xyz"], policy=RETRIED)
+    assert told(read(shop, task_id, after=after))[0] == "RESTARTED"
+    assert shown(read(shop, task_id, after=after)) == [*"xyz", "SUCCEEDED"]
+
+
+@pytest.mark.parametrize("coordination_url", ["sqlite"], indirect=True)
+def test_run_whose_entries_are_all_lost_takes_the_stream_again(shop):
+    task_id = run(shop, ["a", OSError()], ["x", losing(shop, 1), "y"], policy=RETRIED)
+    assert shown(read(shop, task_id)) == ["TRUNCATED", "y", "SUCCEEDED"]
+
+
+@on_one_store
+@pytest.mark.parametrize("values", [[], ["answer"]])
+def test_write_after_the_end_of_the_run_is_dropped(shop, values):
+    contexts = []
+    task_id = run(shop, [*values, lambda: contexts.append(contextvars.copy_context())])
+    contexts[0].run(write_stream, "late")
+    assert told(read(shop, task_id)) == [*values, "SUCCEEDED"]
+
+
+@on_one_store
+def test_async_writes_are_stored_in_the_order_of_their_start(shop):
+    @shop.task
+    async def count():
+        await asyncio.gather(*map(celeriac.awrite_stream, range(100)))
+
+    task_id = count.delay().id
+    shop.work()
+    assert list(read(shop, task_id)) == list(range(100))
+
+
+@on_one_store
+def test_every_value_is_sent_as_json(shop):
+    value = {
+        (0, 1): -math.inf,
+        None: {math.nan},
+        2: (b"\xff", Decimal("2.5"), timedelta(seconds=1)),
+        "é": 1.5,
+    }
+    task_id = run(shop, ["skipped", value])
+    client = TestClient(
+        Starlette(routes=[Route("/", lambda request: stream_response(request, task_id, app=shop.app))])
+    )
+    lines = client.get("/?last_event_id=1").text.splitlines()
+    assert [json.loads(line[6:]) for line in lines if line.startswith("data: ")] == [
+        {"[0, 1]": None, "null": [None], "2": ["/w==", "2.5", "PT1S"], "é": 1.5},
+        None,
+    ]

@@ -12,8 +12,8 @@ from celery.local import Proxy
 from celeriac.app.loading import load_default_app
 from celeriac.compat.celery import current_task, has_user_created_app, unproxy
 from celeriac.publish.fallback import is_in_outbox_block
+from celeriac.system.threads import run_in_thread
 from celeriac.tasks.typed.results import TaskResult, add_aget_to_result
-from celeriac.tasks.typed.waiting import run_in_thread
 
 if TYPE_CHECKING:
     from celeriac.tasks.task import Task as _Base

@@ -24,10 +24,11 @@ local run, line, rank, number, data = ARGV[1], ARGV[2], ARGV[3], tonumber(ARGV[4
 local stored, offset, size = redis.call('GET', KEYS[2]), 1, #data
 if stored then
   local head = cjson.decode(stored)
+  offset, size = head[5] + 1, head[6] + size
   if head[1] == run then
     if number <= head[4] then return 1 end
+    offset = head[5] + number - head[4]
   elseif number > 1 or (head[2] == line and head[3] > rank) then return 0 end
-  offset, size = head[5] + 1, head[6] + size
 else
   offset = number
   if redis.call('EXISTS', KEYS[1]) == 1 then redis.call('DEL', KEYS[1]) end

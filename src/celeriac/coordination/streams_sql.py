@@ -54,7 +54,8 @@ class SqlStreamStore:
                     return True
             elif number > 1 or (head.line == author.line and head.rank > author.rank):
                 return False
-            position, before = (head.position + 1, head.total) if head else (number, 0)
+            added = number - head.number if head and head.run == author.run else number
+            position, before = (head.position + added, head.total) if head else (number, 0)
             total, lapses_at = before + len(data), self._now() + ttl_s
             row = {"key": key, "position": position, "number": number, "total": total, "data": data}
             connection.execute(entries.insert().values(lapses_at=lapses_at), row | author._asdict())

@@ -241,7 +241,8 @@ def stream_response(request: Mapping[str, Any], task_id: str, *, app: Celery | N
     Starlette and FastAPI routes return the response. Other applications call it with `scope, receive, send`.
 
     Args:
-        request: A request or an ASGI scope. Its `Last-Event-ID` header specifies where to continue.
+        request: A request or an ASGI scope. Its `Last-Event-ID` header, or else the query parameter
+            `last_event_id`, specifies where to continue.
         task_id: The id of the task.
         app: Defaults to the app of the `lifespan`, or else to the current app.
     """
@@ -250,7 +251,7 @@ def stream_response(request: Mapping[str, Any], task_id: str, *, app: Celery | N
     if app is None and _STATE in (request.get("state") or {}):
         app = sender_from_scope(request).app
     last_event_id = dict(request["headers"]).get(b"last-event-id", b"").decode("latin-1")
-    stream = EventStream(task_id, last_event_id, app)
+    stream = EventStream(task_id, last_event_id, app, request.get("query_string", b"").decode("latin-1"))
     return StreamingResponse(stream.achunks(), stream.status, HEADERS)
 
 

@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import dataclasses
 import json
-from collections.abc import AsyncGenerator, Iterator
-from contextlib import aclosing
+import math
+from collections.abc import AsyncGenerator, Iterator, Mapping
+from contextlib import aclosing, suppress
+from enum import Enum
 from typing import Any
+from urllib.parse import parse_qs
 
 import msgspec
 from celery import Celery
@@ -29,7 +33,9 @@ _ENDED = "end"
 class EventStream:
     """The status and the body of one response."""
 
-    def __init__(self, task_id: str, last_event_id: str, app: Celery | None) -> None:
+    def __init__(self, task_id: str, last_event_id: str, app: Celery | None, query: str = "") -> None:
+        # A new `EventSource` cannot send the header. When it reconnects, the header is the later of the two.
+        last_event_id = last_event_id or parse_qs(query).get("last_event_id", [""])[0]
         after, self.status, self._opening = 0, 200, _OPENING
         if last_event_id == _ENDED:
             self.status, self._opening = 204, b""
@@ -72,9 +78,28 @@ class EventStream:
 def _format_event(event: StreamEvent) -> bytes:
     event_id = _ENDED if event.kind in ("succeeded", "failed", "revoked") else event.offset
     name = "message" if event.kind == "value" else event.kind
-    data = json.dumps(msgspec.to_builtins(event.value, enc_hook=_to_plain_data, str_keys=True))
-    return f"id: {event_id}\nevent: {name}\ndata: {data}\n\n".encode()
+    return f"id: {event_id}\nevent: {name}\ndata: {json.dumps(_to_json(event.value))}\n\n".encode()
 
 
-def _to_plain_data(value: Any) -> Any:
-    return value.model_dump(mode="json") if hasattr(value, "model_dump") else str(value)
+def _to_json(value: Any) -> object:  # noqa: PLR0911 - one for each kind of value
+    """Convert any value to one that `JSON.parse` accepts. An error would keep the browser from ever getting past it."""
+    if value is None or type(value) in (str, int, bool):
+        return value
+    if isinstance(value, float):
+        return value if math.isfinite(value) else None
+    if isinstance(value, Mapping):
+        pairs = ((_to_json(key), _to_json(item)) for key, item in value.items())
+        return {key if isinstance(key, str) else json.dumps(key): item for key, item in pairs}
+    if isinstance(value, list | tuple | set | frozenset):
+        return [_to_json(item) for item in value]
+    if dataclasses.is_dataclass(value):
+        return {field.name: _to_json(getattr(value, field.name, None)) for field in dataclasses.fields(value)}
+    if hasattr(value, "model_dump"):
+        with suppress(Exception):  # Bytes that are not text, or an error of the model's own serializer.
+            return _to_json(value.model_dump(mode="json"))
+        return _to_json(dict(value))
+    if isinstance(value, Enum):
+        return _to_json(value.value)
+    with suppress(TypeError, ValueError):
+        return _to_json(msgspec.to_builtins(value, enc_hook=str))
+    return str(value)

@@ -123,6 +123,7 @@ def _start(store: JournalStore, slots: list[Slot], delivery: DeliveredCall, owne
         resumed_at=now,
         checkpoint_at=now,
         has_item_keys=True,
+        tracks_output=True,
     )
     written = store.write(slot, head)
     if written is None:

@@ -77,6 +77,7 @@ class FailureLedger:
                     value,
                     shown,
                     within=step.within,
+                    output=step.output,
                 )
                 self._journal.note(entry)
             if entry.finished_at is not None:

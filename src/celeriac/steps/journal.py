@@ -35,6 +35,8 @@ _SLOTS = 4
 _SEGMENT_BYTES = 4096
 _CHUNK = 200
 
+#: The first and the last number of each range, in order.
+Ranges = tuple[tuple[int, int], ...]
 Kind = Literal["step", "each", "sleep"]
 State = Literal["running", "suspended", "failed", "finished", "cancelled"]
 
@@ -52,6 +54,20 @@ class Attempt(NamedTuple):
         """Return the attempt of a message."""
         suspensions = message.resume.suspensions if message.resume else 0
         return cls(message.generation, message.retries, suspensions, message.deferrals or 0)
+
+
+class Output(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The values of the task's stream that an entry stands for. See `steps.output`.
+
+    Attributes:
+        kept: The serial numbers of the values that stay in the stream.
+        counts: How many of them each place outside the step has written.
+        failed: Those of a failed attempt. They stay until the step is tried again.
+    """
+
+    kept: Ranges = ()
+    counts: dict[str, int] = {}
+    failed: Ranges = ()
 
 
 class Batch(NamedTuple):
@@ -98,6 +114,7 @@ class Entry(msgspec.Struct, frozen=True, omit_defaults=True):
     expected: int = 0
     horizon: StoredValue | None = None
     batch: Batch | None = None
+    output: Output | None = None
 
     @property
     def step(self) -> str:
@@ -132,6 +149,7 @@ class Head(msgspec.Struct, frozen=True, kw_only=True):
         unfinished: What can still change or disappear: the loops and waits in progress, the entries of the current
             items, and the failures after which no step has begun.
         has_item_keys: Whether `step_key` depends on the current item of an `each`. In release 0.2, it does not.
+        tracks_output: Whether the entries account for the task's whole stream. A worker of 0.3 drops this field.
         forgiven: The number of retries that the task had used when it last made progress.
         compensates: Whether the task has entered `on_cancel`, so that a cancellation must let it run.
         is_cancelling: Whether such a task has been cancelled.
@@ -158,6 +176,7 @@ class Head(msgspec.Struct, frozen=True, kw_only=True):
     recent: tuple[Entry, ...] = ()
     unfinished: tuple[Entry, ...] = ()
     has_item_keys: bool = False
+    tracks_output: bool = False
     forgiven: int = 0
     compensates: bool = False
     is_cancelling: bool = False

@@ -52,7 +52,12 @@ class Position:
         steps, now, within = self._steps, time.monotonic(), (item.name, item.item)
         duration_s, done = now - self._counted_from, self.entry.done + count
         self.entry = replace(self.entry, done=done, duration_s=duration_s, batch=None, **fields)
-        had_steps = steps.journal.note(self.entry, lambda entry: within in entry.within)
+
+        def is_inside(entry: Entry) -> bool:
+            return within in entry.within
+
+        self.entry = steps.output.commit(self.entry, item, steps.journal, is_inside)
+        had_steps = steps.journal.note(self.entry, is_inside)
         steps.session.note_progress()
         # While its steps are stored, the item counts as unfinished, and the reader must return it again.
         if is_chunk or (had_steps and item.kind == "item") or now - self._stored_at >= _STORE_EVERY_S:

@@ -34,7 +34,14 @@ from celeriac.steps.session import Session
 from celeriac.steps.stopping import POLL_S, Stopper
 from celeriac.steps.stored import ClaimedJournal
 from celeriac.steps.suspending import Waits
-from celeriac.steps.task_run import CURRENT_RUN, FORGIVEN_FIELD, TaskRun, delivered_arguments, delivery_of
+from celeriac.steps.task_run import (
+    CURRENT_RUN,
+    FORGIVEN_FIELD,
+    TaskRun,
+    delivered_arguments,
+    delivery_of,
+    output_of,
+)
 from celeriac.steps.transactions import (
     TRANSACTION_CHECKS,
     SqlAlchemyWork,
@@ -115,7 +122,7 @@ class ResumableRun:
         self._arguments = delivered_arguments(run)
         self._database_work = SqlAlchemyWork()
         self.session = session = Session(run, flow, delivery_of(run, self._arguments))
-        self.names = Names(session)
+        self.names, self.output = Names(session), output_of(run)
         self.stopper = Stopper(session, _time_limit_s(run))
         self.waits = Waits(session, self.stopper)
         self.task_name, self.now, self.scopes = session.task_name, session.now, session.scopes
@@ -169,6 +176,7 @@ class ResumableRun:
         try:
             yield
         except BaseException:
+            scope.has_raised = True
             self.names.release_names(scope)
             raise
         finally:
@@ -222,6 +230,7 @@ class ResumableRun:
         """Return a step's finished entry, or raise its failure. If neither is stored, `work` produces it."""
         full_name, outer = self.names.full_name(name), self.scopes()
         scope = self.new_scope(full_name, is_compensation=is_compensation)
+        self.output.reach(scope)
         with self.running(scope):
             await self.open(mode)
             entry, started = self.begin(full_name, kind, outer), time.monotonic()
@@ -230,7 +239,8 @@ class ResumableRun:
                 if entry.finished_at is not None:
                     return entry
                 await self.start(mode, full_name)
-                entry = await work(entry)
+                self.output.restart(scope, self.journal)
+                entry = await work(self.output.attach(entry, scope))
                 await self.finish(mode, scope, entry)
             except BaseException as error:
                 self.names.release_name(full_name)
@@ -243,7 +253,8 @@ class ResumableRun:
                     since = (
                         self.session.run.started_at if isinstance(error, asyncio.CancelledError) else started
                     )
-                    self.failures.record(entry, error, time.monotonic() - since)
+                    failed = self.output.attach(entry, scope, is_failure=True)
+                    self.failures.record(failed, error, time.monotonic() - since)
                 raise
         await self.stopper.reach_checkpoint(mode, full_name, entry.done)
         return entry
@@ -283,7 +294,11 @@ class ResumableRun:
         await self.require_complete(mode, scope)
         if self.journal.size + entry.size > MAX_TOTAL_BYTES:
             raise self._limit_error(entry.name, f"{format_size(MAX_TOTAL_BYTES)} of values")
-        self.journal.note(entry, lambda other: entry.name in dict(other.within))
+
+        def is_inside(other: Entry) -> bool:
+            return entry.name in dict(other.within)
+
+        self.journal.note(self.output.commit(entry, scope, self.journal, is_inside), is_inside)
         self.session.note_progress(resets_retries=entry.kind != "sleep" or entry.event is not None)
         await self.write(mode)
 

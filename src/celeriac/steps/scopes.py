@@ -49,6 +49,7 @@ class Scope:
     is_compensation: bool = False
     is_interrupted: bool = False
     has_ended: bool = False
+    has_raised: bool = False
 
     @property
     def prefix(self) -> str:

@@ -26,7 +26,7 @@ from celeriac.steps.interruptions import (
 from celeriac.steps.journal import JournalStore
 from celeriac.steps.scopes import Scope, enclosing_scopes
 from celeriac.steps.stored import ClaimedJournal, JournalLost
-from celeriac.steps.task_run import FORGIVEN_FIELD, TaskRun
+from celeriac.steps.task_run import FORGIVEN_FIELD, TaskRun, output_of
 
 
 class Session:
@@ -113,6 +113,7 @@ class Session:
                 self.stop = self._missing_journal_error()
                 return
             self.journal = ClaimedJournal(self.store, claimed)
+            output_of(self.run).load(self.journal)
             is_pickled = bool(self.run.policy.pickle)
             self.codec = ValueCodec(
                 task.app, head.task, head.id, task.serializer, is_pickled=is_pickled, task_id=request.id

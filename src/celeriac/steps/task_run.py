@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import threading
 from contextlib import AbstractContextManager
 from contextvars import ContextVar
 from copy import deepcopy
@@ -17,6 +18,7 @@ from celeriac.message import TaskMessage
 from celeriac.plan import Policy
 from celeriac.protocols import Args, BoundTask, Kwargs, TaskRequest
 from celeriac.steps.claiming import DeliveredCall
+from celeriac.steps.output import OutputLedger
 
 if TYPE_CHECKING:
     from celeriac.steps.run import ResumableRun
@@ -25,12 +27,15 @@ if TYPE_CHECKING:
 FORGIVEN_FIELD = "celeriac_forgiven_retries"
 #: The run of the current task, unless that was called directly. It reaches the coroutines that the task starts.
 CURRENT_RUN: ContextVar[TaskRun | None] = ContextVar("celeriac-run", default=None)
+_creating = threading.Lock()
 
 
 class TaskRun(Protocol):
     """The parts of `tasks.running.RunContext` that steps use."""
 
     steps: ResumableRun | None
+    output: OutputLedger | None
+    has_ended: bool
     body: EncodedBody | None
     started_at: float
     main_task: asyncio.Task[Any] | None
@@ -44,7 +49,15 @@ class TaskRun(Protocol):
     @property
     def flow(self) -> FlowControl | None: ...
     def hold(self, context: AbstractContextManager[object]) -> None: ...
+    def is_final(self, error: Exception) -> bool: ...
     def ends_without_dead_letter(self, error: Exception) -> bool: ...
+
+
+def output_of(run: TaskRun) -> OutputLedger:
+    """Return the ledger that a run's steps share with its stream. Either can begin first."""
+    with _creating:
+        run.output = run.output or OutputLedger()
+        return run.output
 
 
 def delivered_arguments(run: TaskRun) -> tuple[Args, Kwargs]:

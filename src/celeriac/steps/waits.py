@@ -251,8 +251,10 @@ async def _retry(
     while True:
         if entry.wake_at is not None:
             await _back_off(steps, mode, Wait(f"{full_name} at {entry.wake_at}", entry.wake_at))
+        steps.output.reach(scope := steps.new_scope(full_name))
+        steps.output.restart(scope, steps.journal)
         try:
-            with steps.running(steps.new_scope(full_name)):
+            with steps.running(scope):
                 result = await attempt()
         except Exception as error:
             if not may_retry(error, entry.done):

@@ -17,6 +17,7 @@ from celeriac.flow.context import FlowContext
 from celeriac.flow.identity import short_sha256_digest
 from celeriac.flow.waits.values import StoredValue, ValueCodec
 from celeriac.security import message_guard_of
+from celeriac.steps.journal import Ranges
 from celeriac.units import format_size
 
 Ending = Literal["succeeded", "failed", "revoked"]
@@ -24,17 +25,24 @@ MAX_VALUE_BYTES = 256 * 1024
 #: The marker is written again, in case the store has lost its data.
 _MARK_EVERY_S = 60.0
 _OUTAGE_FACTOR = 15
+#: Offsets stay below 10**15, because web processes of 0.3 refuse longer event ids.
+_FIRST_MARKED_OFFSET, _MARKS = 10**14, 10**5
 
 
 class Entry(msgspec.Struct, array_like=True):
-    """A value, or the end of a run.
+    """A value, or the end of a run. Release 0.3 reads and writes the fields up to `starts_over`.
 
     Attributes:
         number: Counts the entries of one run, from 1.
         is_resumable: Whether the task has checkpoints, so that its output can span several runs.
         value: Unprotected text is stored as UTF-8.
-        trusted_at: For an ending, the store's time from which it counts without a result that confirms it.
-        starts_over: Whether this run of a resumable task had no checkpoint to continue from.
+        trusted_at: For an ending, the store's time from which it counts without a result that confirms it. If it is
+            infinite, only the run has ended, and the task is waiting.
+        starts_over: Whether this run of a resumable task keeps nothing of earlier ones.
+        run: A random number for the run, or 0 if no earlier run can have used its positions.
+        serial: The number of the latest value, as the journal knows it. See `steps.output`.
+        withdrawn: The serial numbers of earlier values that are no longer part of the output.
+        follows_gap: Whether the stream lacks values that the journal keeps.
     """
 
     task: str
@@ -44,6 +52,25 @@ class Entry(msgspec.Struct, array_like=True):
     ending: Ending | None = None
     trusted_at: float = 0.0
     starts_over: bool = False
+    run: int = 0
+    serial: int | None = None
+    withdrawn: Ranges = ()
+    follows_gap: bool = False
+
+    @property
+    def outcome(self) -> Ending | None:
+        """How the task has ended, if this entry says so."""
+        return None if self.trusted_at == math.inf else self.ending
+
+    def offset(self, position: int, back: int = 0) -> int:
+        """Return the offset under which readers know the entry, or an earlier one of its run.
+
+        A store that has lost entries gives their positions to later runs. The offsets of those runs therefore have a
+        mark, by which a reader notices that the entry at its position is not the one that it has read.
+        """
+        if not self.run:
+            return position - back
+        return _FIRST_MARKED_OFFSET + (position - back) * _MARKS + (self.run + self.number - back) % _MARKS
 
     @property
     def continues(self) -> bool:
@@ -52,6 +79,11 @@ class Entry(msgspec.Struct, array_like=True):
 
 
 decode_entry = msgspec.msgpack.Decoder(Entry).decode
+
+
+def position_of(offset: int) -> int:
+    """Return the position in the store that an offset stands for."""
+    return offset if offset < _FIRST_MARKED_OFFSET else (offset - _FIRST_MARKED_OFFSET) // _MARKS
 
 
 class EntryCodec:

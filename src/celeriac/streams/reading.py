@@ -10,6 +10,7 @@ import asyncio
 import math
 import threading
 import time
+from bisect import bisect
 from collections import deque
 from collections.abc import AsyncGenerator, Iterator
 from contextlib import aclosing, suppress
@@ -18,7 +19,7 @@ from typing import Any, Literal, NamedTuple
 
 from celery import states
 
-from celeriac.coordination.streams import Stored
+from celeriac.coordination.streams import PAGE_SIZE, Stored
 from celeriac.errors import (
     CoordinationUnavailable,
     StreamError,
@@ -28,10 +29,10 @@ from celeriac.errors import (
     StreamTruncated,
 )
 from celeriac.flow.context import FlowContext
-from celeriac.streams.entries import Ending, Entry, EntryCodec, decode_entry, stream_key
+from celeriac.streams.entries import Ending, Entry, EntryCodec, decode_entry, position_of, stream_key
 from celeriac.system.backoff import Backoff
 from celeriac.system.deadlines import deadline
-from celeriac.tasks.typed.waiting import run_in_thread
+from celeriac.system.threads import run_in_thread
 
 _ENDINGS: dict[str, Ending] = {
     states.SUCCESS: "succeeded",
@@ -44,14 +45,16 @@ _PATIENCE_S, _RETRY_S = 60.0, 0.25
 _MAX_OFFSET = 2**53
 #: A reader that falls further behind its notifications reads from the store instead.
 _MAX_PUSHED = 32
+_Entries = list[tuple[int, Entry]]
 
 
 class StreamEvent(NamedTuple):
     """Something that happened in a stream.
 
     Attributes:
-        kind: "value" has output. After "restarted", discard the earlier values. After "resumed", keep them.
-            "truncated" stands for values that are no longer stored. The last event is the task's outcome.
+        kind: "value" has output. After "restarted", discard the earlier values. Those that still count follow again.
+            "resumed" needs no action. "truncated" stands for values that are no longer stored. The last event is the
+            task's outcome.
         offset: Pass this as `after` to continue from this event.
         value: What the task wrote, if `kind` is "value".
     """
@@ -66,12 +69,15 @@ class StreamCursor:
 
     def __init__(self, context: FlowContext, task_id: str, after: int) -> None:
         self._context, self._task_id, self._codec = context, task_id, EntryCodec(context.app, task_id)
-        self.key, self.offset = stream_key(context, task_id), after
+        self.key = stream_key(context, task_id)
+        #: The position and the offset of the latest entry, and the offset of the latest event.
+        self.position, self._offset, self._told = position_of(after), after, after
+        self._latest: Entry | None = None
         self.events: deque[StreamEvent] = deque()
         self.has_ended = False
         self.check_at = 0.0
         self._checks = Backoff(0.005, _CHECK_EVERY_S)
-        self._is_joining, self._saw_ending = not after, False
+        self._is_joining = not after
         self._failing_since = math.inf
         # A cancelled coroutine leaves its thread in `fetch`.
         self._fetching = threading.Lock()
@@ -91,50 +97,105 @@ class StreamCursor:
             self._failing_since = math.inf
             return has_more
 
-    def accept(self, offset: int, data: bytes) -> None:
-        """Add the events of the next stored entry."""
+    def accept(self, position: int, data: bytes) -> bool:
+        """Add the events of an entry that simply continues its run. Return False if the store must be read."""
         entry = decode_entry(data)
-        value = None if entry.ending else self._codec.decode(entry)
-        if offset > self.offset + 1:
-            if offset - entry.number >= self.offset > 0 and not entry.continues:
-                self.events.append(StreamEvent("restarted", self.offset))
-            self.events.append(StreamEvent("truncated", offset - 1))
-        if entry.number == 1 and offset > 1 and entry.ending in (None, "succeeded"):
-            self.events.append(StreamEvent("resumed" if entry.continues else "restarted", offset - 1))
-        self.offset, self._is_joining, self._saw_ending = offset, False, entry.ending is not None
-        if entry.ending:
-            self.check_at = 0.0
-            self._checks.reset()
-        else:
-            self.check_at = time.monotonic() + _CHECK_EVERY_S
-            self.events.append(StreamEvent("value", offset, value))
+        is_next = position == self.position + 1 and entry.number > 1 and not entry.withdrawn
+        if is_next := is_next and entry.offset(position, back=1) == self._offset:
+            self._add(position, entry)
+        return is_next
+
+    def catch_up(self, wait_s: float = 0.0) -> bool:
+        """Add the events up to the end of the stream, without withdrawn values. Return whether it had more entries."""
+        if not (entries := self._read(self.position, wait_s)):
+            return False
+        if self._offset and not self._follows(*entries[0]):
+            entries = self._read(0)
+            self._restart()
+        elif self._told and any(entry.withdrawn for _, entry in entries):
+            entries = self._read(0)
+            if any(at <= self.position < by for at, by in _find_withdrawn(entries).items()):
+                self._restart()
+        withdrawn = _find_withdrawn(entries)
+        for position, entry in entries:
+            if position > self.position:
+                self._add(position, entry, is_withdrawn=position in withdrawn)
+        return True
+
+    def _read(self, after: int, wait_s: float = 0.0) -> _Entries:
+        streams = self._context.store.streams
+        stored = page = streams.read(self.key, after, wait_s)
+        while len(page) == PAGE_SIZE:
+            page = streams.read(self.key, page[-1][0])
+            stored += page
+        return [(position, decode_entry(data)) for position, data in stored]
+
+    def _follows(self, position: int, entry: Entry) -> bool:
+        """Return False if the entry at the cursor's position is another than the reader has received."""
+        if entry.number > (distance := position - self.position):
+            return entry.offset(position, back=distance) == self._offset
+        found = self._context.store.streams.read(self.key, self.position - 1)[:1]
+        return all(at > self.position or decode_entry(data).offset(at) == self._offset for at, data in found)
+
+    def _restart(self) -> None:
+        self.position, self._offset, self._latest = 0, 0, None
+        self._tell(StreamEvent("restarted", 0))
+
+    def _tell(self, event: StreamEvent) -> None:
+        self.events.append(event)
+        self._told = event.offset
+
+    def _add(self, position: int, entry: Entry, *, is_withdrawn: bool = False) -> None:
+        has_value = not (entry.ending or is_withdrawn)
+        value = self._codec.decode(entry) if has_value else None
+        latest, is_adjacent = self._latest, position == self.position + 1
+        is_other_run = latest is not None and latest.run != entry.run
+        skips_numbers = (
+            latest is not None and entry.number > 1 and (is_other_run or entry.number != latest.number + 1)
+        )
+        if not is_adjacent or skips_numbers or entry.follows_gap:
+            if (is_other_run or position - entry.number >= self.position > 0) and not entry.continues:
+                self._tell(StreamEvent("restarted", self._told))
+            self._tell(
+                StreamEvent("truncated", self._told if is_adjacent else entry.offset(position, back=1))
+            )
+        if entry.number == 1 and position > 1 and entry.ending in (None, "succeeded"):
+            self._tell(StreamEvent("resumed" if entry.continues else "restarted", self._told))
+        self.position, self._offset, self._latest = position, entry.offset(position), entry
+        self._is_joining = False
+        self.check_at = 0.0 if entry.outcome else time.monotonic() + _CHECK_EVERY_S
+        self._checks.reset()
+        if has_value:
+            self._tell(StreamEvent("value", self._offset, value))
+
+    @property
+    def _saw_outcome(self) -> bool:
+        return self._latest is not None and self._latest.outcome is not None
 
     def _fetch(self, wait_s: float) -> bool:
-        streams = self._context.store.streams
         if self._is_joining:
-            if (found := streams.last(self.key)) and not (last := decode_entry(found[1])).continues:
+            found = self._context.store.streams.last(self.key)
+            if found and not (last := decode_entry(found[1])).continues:
                 # Skip the output of earlier runs. An ending by itself is not a run.
-                self.offset = 0 if last.ending and last.number == 1 else max(found[0] - last.number, 0)
+                self.position = 0 if last.ending and last.number == 1 else max(found[0] - last.number, 0)
             self._is_joining = False
-        entries = streams.read(self.key, self.offset, min(wait_s, self.check_at - time.monotonic()))
-        for stored in entries:
-            self.accept(*stored)
-        return bool(entries) or (time.monotonic() >= self.check_at and self._check_for_end())
+        return self.catch_up(min(wait_s, self.check_at - time.monotonic())) or (
+            time.monotonic() >= self.check_at and self._check_for_end()
+        )
 
     def _check_for_end(self) -> bool:
         state = ""
         with suppress(Exception), deadline(_RESULT_TIMEOUT_S):  # Each backend has its own errors.
             state = self._context.read_result_state(self._task_id)
         # In this order, everything that the task wrote before its result is found.
-        offset, data = self._context.store.streams.last(self.key) or (0, b"")
+        position, data = self._context.store.streams.last(self.key) or (0, b"")
         last = decode_entry(data) if data else None
         self.check_at = time.monotonic() + (
-            self._checks.next_delay_s() if self._saw_ending else _CHECK_EVERY_S
+            self._checks.next_delay_s() if self._saw_outcome else _CHECK_EVERY_S
         )
-        if last is not None and offset != self.offset:
-            if offset < self.offset:  # The store has lost the stream, and the task has written it again.
-                self.offset = 0
-                self.events.append(StreamEvent("restarted", 0))
+        if last is not None and last.offset(position) != self._offset:
+            if position <= self.position:  # The store has lost entries that the reader has received.
+                self._restart()
             return True
         ending = _ENDINGS.get(state)
         if (
@@ -149,13 +210,34 @@ class StreamCursor:
 
     def _end(self, ending: Ending, last: Entry | None) -> None:
         if last is None:
-            if self.offset and not self._saw_ending:
-                self.events.append(StreamEvent("truncated", self.offset))
+            if self._offset and not self._saw_outcome:
+                self._tell(StreamEvent("truncated", self._offset))
         elif ending == "succeeded" and last.ending != ending and not last.is_resumable:
             # The run that succeeded wrote nothing, so these values are not its output.
-            self.events.append(StreamEvent("restarted", self.offset))
-        self.events.append(StreamEvent(ending, self.offset))
+            self._tell(StreamEvent("restarted", self._offset))
+        elif ending == "succeeded" and last.ending is None and last.serial is not None:
+            self._tell(
+                StreamEvent("truncated", self._offset)
+            )  # Every run of a resumable task writes its end.
+        self._tell(StreamEvent(ending, self._offset))
         self.has_ended = True
+
+
+def _find_withdrawn(entries: _Entries) -> dict[int, int]:
+    """Return the position of each withdrawn value, with that of the entry which withdraws it."""
+    serials: dict[int, int] = {}
+    withdrawn = {}
+    for position, entry in entries:
+        if entry.number == 1 and not entry.continues:
+            serials.clear()
+        for at, serial in list(serials.items()) if entry.withdrawn else ():
+            index = bisect(entry.withdrawn, serial, key=lambda pair: pair[0])
+            if index and serial <= entry.withdrawn[index - 1][1]:
+                withdrawn[at] = position
+                del serials[at]
+        if entry.ending is None:
+            serials[position] = entry.serial or 0
+    return withdrawn
 
 
 class StreamReader:
@@ -228,11 +310,11 @@ class StreamReader:
                         timer = loop.call_later(wait_s, wake, None)
                         await changed.wait()
                         timer.cancel()
-                    elif (stored := pushed.popleft()) is None or stored[0] > cursor.offset + 1:
+                    elif (stored := pushed.popleft()) is None or (
+                        stored[0] > cursor.position and not cursor.accept(*stored)
+                    ):
                         pushed.clear()
                         must_fetch = True
-                    elif stored[0] > cursor.offset:
-                        cursor.accept(*stored)
                 yield self._take()
 
     def _take(self) -> StreamEvent:
@@ -259,7 +341,7 @@ class StreamReader:
                 self._has_values = False
                 raise StreamRestarted(
                     "TASK-087",
-                    f"task {task_id} has started again",
+                    f"task {task_id} has started again or has withdrawn output",
                     fix="discard the earlier values and iterate again, or use events()",
                 )
             case "truncated":

@@ -2,16 +2,21 @@
 
 from __future__ import annotations
 
+import asyncio
+import math
 import secrets
 import threading
 import time
+from collections import defaultdict
+from collections.abc import Callable
 from contextlib import suppress
-from datetime import timedelta
+from datetime import datetime, timedelta
 from functools import partial
+from typing import Any
 
 import msgspec
 from celery import Celery, states
-from celery.exceptions import TaskPredicate
+from celery.exceptions import Ignore, Retry
 
 from celeriac.backends.order import TaskAttempt, attempt_of_request
 from celeriac.compat.celery import current_task
@@ -19,11 +24,15 @@ from celeriac.coordination.streams import Author
 from celeriac.errors import CeleriacError, CoordinationError, CoordinationUnavailable, NotNow, StreamError
 from celeriac.events import emit
 from celeriac.flow.context import FlowContext
+from celeriac.flow.exceptions import Suspension
 from celeriac.flow.identity import short_sha256_digest
 from celeriac.message import TaskMessage
 from celeriac.steps.claiming import find_journal
-from celeriac.steps.journal import START, JournalStore
-from celeriac.steps.task_run import CURRENT_RUN, TaskRun, delivered_arguments, delivery_of
+from celeriac.steps.interruptions import Cancellation, Interruption
+from celeriac.steps.journal import START, JournalStore, Ranges
+from celeriac.steps.output import merge_ranges
+from celeriac.steps.run import steps_of
+from celeriac.steps.task_run import CURRENT_RUN, TaskRun, delivered_arguments, delivery_of, output_of
 from celeriac.streams.entries import (
     Ending,
     Entry,
@@ -34,10 +43,7 @@ from celeriac.streams.entries import (
     stream_key,
 )
 from celeriac.system.backoff import Backoff
-from celeriac.tasks.backoff import will_retry
-from celeriac.tasks.coroutines import is_event_loop_running
-from celeriac.tasks.event_loops import is_main_thread
-from celeriac.tasks.typed.waiting import run_in_thread
+from celeriac.system.threads import is_main_thread, run_in_thread
 
 #: How long a write waits for an unavailable store.
 PATIENCE_S = 30.0
@@ -45,6 +51,8 @@ PATIENCE_S = 30.0
 _CONFIRM_WITHIN_S = 60.0
 #: The shortest lifetime of an unfinished task's stream, and the lifetime if results never expire.
 _UNFINISHED_S, _FOREVER_S = 86_400.0, 100 * 365 * 86_400.0
+#: How long a waiting task's stream outlasts the wait, because a pause or a backlog can delay the next run.
+_OVERDUE_S = 7 * 86_400.0
 _WRITER_FIELD = "celeriac_stream"
 
 
@@ -63,20 +71,31 @@ def write_stream(value: object) -> None:
 
 
 async def awrite_stream(value: object) -> None:
-    """Call `write_stream` without blocking the event loop."""
+    """Call `write_stream` without blocking the event loop. Values are stored in the order in which the calls start."""
     if writer := _current_writer():
-        await run_in_thread(partial(writer.write, value))
+        async with writer.turns[asyncio.get_running_loop()]:
+            await run_in_thread(partial(writer.write, value))
+
+
+def continue_stream(run: TaskRun) -> None:
+    """Let a resumed run end or prolong the stream of earlier runs, even if it has written nothing itself."""
+    if run.steps is not None and run.steps.session.journal_is_ours and run.steps.journal.head.runs > 1:
+        _writer_of(run)
 
 
 def _current_writer() -> StreamWriter | None:
     run = CURRENT_RUN.get()
-    if run is None and not (is_main_thread() or is_event_loop_running() or current_task()):
+    if run is None and not (is_main_thread() or asyncio._get_running_loop() or current_task()):
         raise StreamError(
             "TASK-083",
             "write_stream was called in a thread that does not know its task",
             fix="run the thread's function with contextvars.copy_context().run",
         )
-    if run is None or run.flow is None:
+    return None if run is None else _writer_of(run)
+
+
+def _writer_of(run: TaskRun) -> StreamWriter | None:
+    if run.flow is None or run.has_ended:
         return None
     fields = vars(run.request)
     writer: StreamWriter | None = fields.get(_WRITER_FIELD)
@@ -99,72 +118,150 @@ class StreamWriter:
         is_ignored = request.is_eager or request.ignore_result or task.ignore_result
         self._has_result = context.has_result_backend and not is_ignored
         self._ttl_s = max(_result_lifetime_s(task.app, task.name, "succeeded"), _UNFINISHED_S)
-        self._lock = threading.Lock()
-        self._number, self._is_open, self._will_resume = 0, True, False
+        self._output, self._lock = output_of(run), threading.Lock()
+        self.turns: defaultdict[asyncio.AbstractEventLoop, asyncio.Lock] = defaultdict(asyncio.Lock)
+        #: The stream's last position before this run, once the run has joined it.
+        self._base: int | None = None
+        #: The number of this run's entries, and how many of them an earlier `_author` has written.
+        self._number = self._disowned = 0
+        self._run_number, self._is_open, self._follows_gap = 0, True, False
+        self._abandoned: Ranges = ()
         self._outage: NotNow | None = None
 
     def write(self, value: object) -> None:
-        """Store a value, unless the run has ended or a later one has taken over."""
+        """Store a value, unless an earlier run has stored it, this run has ended or a later one has taken over."""
         with self._lock:
             if self._outage is not None:  # The task has caught it. Writing on would hide the missing value.
                 raise self._outage
+            if self._run.has_ended:
+                return
             stored = self._codec.encode(self._run.task.name, self._number + 1, value)
-            entry = self._next_entry()
-            entry.value = stored
-            self._append(entry, self._ttl_s)
+            self._request(self._join, PATIENCE_S)
+            if self._output.add(self._run.steps.scopes() if self._run.steps else ()):
+                self._request(partial(self._append, self._next_entry(value=stored), self._ttl_s), PATIENCE_S)
 
     def __enter__(self) -> None:
+        """Do nothing. The run joins the stream when it has an entry for it."""
+
+    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         run = self._run
-        if self._attempt.generation and self._has_result:
+        vars(run.request).pop(_WRITER_FIELD, None)
+        is_killed = not isinstance(error, Exception | Interruption | BaseExceptionGroup | None)
+        if self._outage is not None or is_killed:
+            return
+        with self._lock, suppress(NotNow, CoordinationError):
+            if self._base is not None or self._has_earlier_output():
+                self._end((run.steps.session.stop if run.steps else None) or error)
+
+    def _end(self, error: BaseException | None) -> None:
+        task = self._run.task
+        if error is None or (isinstance(error, Exception) and self._run.is_final(error)):
+            ending: Ending = "failed" if error else "succeeded"
+            trusted_at = self._context.clock.now() + _CONFIRM_WITHIN_S if self._has_result else 0
+            ttl_s, patience_s = _result_lifetime_s(task.app, task.name, ending), PATIENCE_S
+        elif self._run.steps is not None:
+            # Readers of 0.3 pass over an ending that never counts. A shutdown must not wait for it.
+            ending, trusted_at, ttl_s, patience_s = "revoked", math.inf, self._ttl_s + _wait_s(error), 0.0
+        else:
+            return
+        self._request(self._join, patience_s)
+        entry = self._next_entry(ending=ending, trusted_at=trusted_at)
+        self._request(partial(self._append, entry, ttl_s), patience_s)
+
+    def _has_earlier_output(self) -> bool:
+        return bool(self._output.inherited) or (
+            are_streams_used(self._context, max_age_s=1.0)
+            and self._context.store.streams.last(self._key) is not None
+        )
+
+    def _join(self) -> None:
+        """Compare the stream with the journal, unless this run already has."""
+        if self._base is not None:
+            return
+        run, output = self._run, self._output
+        mark_streams_as_used(self._context)
+        self._is_open = run.request.is_eager or self._holds_journal()
+        position, data = self._context.store.streams.last(self._key) or (0, b"")
+        last = decode_entry(data) if data else None
+        if output.inherited:
+            serial = 0 if last is None else last.serial
+            self._abandoned = output.abandoned(serial)
+            self._follows_gap = serial is not None and serial < output.inherited[-1][1]
+        self._run_number = 0 if self._has_unused_positions(last) else 1 + secrets.randbelow(2**31)
+        self._base = position
+        if self._attempt.generation and self._has_result and self._is_open and not run.has_ended:
             # Readers would take the failure that is being replayed for the end of this run.
             with suppress(Exception):
                 run.task.backend.store_result(run.request.id, None, states.STARTED, request=run.request)
 
-    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
-        task = self._run.task
-        vars(self._run.request).pop(_WRITER_FIELD, None)
-        ending: Ending | None = "succeeded" if error is None else "failed" if self._is_final(error) else None
-        if ending is not None and self._outage is None:
-            with self._lock, suppress(NotNow, CoordinationError):
-                entry = self._next_entry()
-                entry.ending = ending
-                entry.trusted_at = self._context.clock.now() + _CONFIRM_WITHIN_S if self._has_result else 0
-                self._append(entry, _result_lifetime_s(task.app, task.name, ending))
-        self._is_open = False
+    def _holds_journal(self) -> bool:
+        """Return False if another run has the task's journal. If it exists and has not been claimed, claim it."""
+        run, slots = self._run, JournalStore(self._context).slots(self._run.request.id)
+        if run.steps is not None and run.steps.session.is_open:
+            own = run.steps.journal.head
+            is_refused = run.steps.session.stop is not None and not run.steps.journal.is_writable
+            owners = {slot.head.owner for slot in slots if slot.head and slot.head.id == own.id}
+            return not is_refused and owners <= {own.owner}
+        # A call's first message names no journal, so after a crash the run would find it only at its first step.
+        if any(slot.head for slot in slots):
+            delivery = delivery_of(run, delivered_arguments(run))
+            if (
+                delivery.message.rewind != START
+                and find_journal(slots, delivery)
+                and (steps := steps_of(run))
+            ):
+                steps.session.claim()
+                if steps.session.stop is not None:
+                    raise Interruption(str(steps.session.stop))
+        return True
 
-    def _is_final(self, error: BaseException) -> bool:
-        if not isinstance(error, Exception) or isinstance(error, TaskPredicate | NotNow | MemoryError):
+    def _has_unused_positions(self, last: Entry | None) -> bool:
+        """Return whether this is the call's first run, or the one that follows the failure of that run."""
+        request, attempt = self._run.request, self._attempt
+        is_redelivered = attempt.deliveries or (request.delivery_info or {}).get("redelivered")
+        if attempt.retries or is_redelivered or TaskMessage(headers=request.headers or {}).deferrals:
             return False
-        task = self._run.task
-        return not (isinstance(error, tuple(getattr(task, "autoretry_for", ()))) or will_retry(task, error))
+        if last is None:
+            return not attempt.generation
+        return attempt.generation == 1 and last.outcome is not None and not last.run
 
-    def _next_entry(self) -> Entry:
+    def _next_entry(self, **fields: Any) -> Entry:
         self._number += 1
-        steps = self._run.steps
-        is_resumable = steps is not None or self._will_resume
-        starts_over = steps is not None and steps.session.is_open and steps.journal.is_fresh
-        return Entry(self._run.task.name, self._number, is_resumable, starts_over=starts_over)
-
-    def _has_unopened_journal(self) -> bool:
-        """A call's first message names no journal, so after a crash the run finds it only at its first step."""
-        run = self._run
-        slots = JournalStore(self._context).slots(run.request.id)
-        if run.request.is_eager or not any(slot.head for slot in slots):
-            return False
-        delivery = delivery_of(run, delivered_arguments(run))
-        return delivery.message.rewind != START and find_journal(slots, delivery) is not None
+        steps, output, is_first = self._run.steps, self._output, self._number == 1
+        is_open = steps is not None and steps.session.is_open
+        is_fresh = not output.inherited if output.is_tracked else steps is not None and steps.journal.is_fresh
+        return Entry(
+            self._run.task.name,
+            self._number,
+            is_resumable=is_open,
+            starts_over=is_open and is_fresh,
+            run=self._run_number,
+            serial=output.serial if output.is_tracked else None,
+            withdrawn=merge_ranges((*(self._abandoned if is_first else ()), *output.take_withdrawn())),
+            follows_gap=is_first and self._follows_gap,
+            **fields,
+        )
 
     def _append(self, entry: Entry, ttl_s: float) -> None:
-        backoff, give_up_at = Backoff(0.05, 1.0), time.monotonic() + PATIENCE_S
+        streams, data, is_last = (
+            self._context.store.streams,
+            msgspec.msgpack.encode(entry),
+            bool(entry.ending),
+        )
         while self._is_open:
+            number = entry.number - self._disowned
+            if streams.append(self._key, self._author, number, data, ttl_s, is_last):
+                return
+            # If the author is an earlier run, the store has lost all of this run's entries.
+            found = streams.last(self._key)
+            self._is_open = number > 1 and found is not None and found[0] <= (self._base or 0)
+            self._author, self._disowned = _new_author(self._attempt), entry.number - 1
+
+    def _request(self, function: Callable[[], None], patience_s: float) -> None:
+        backoff, give_up_at = Backoff(0.05, 1.0), time.monotonic() + patience_s
+        while True:
             try:
-                if entry.number == 1:
-                    mark_streams_as_used(self._context)
-                    if not entry.is_resumable:
-                        entry.is_resumable = self._will_resume = self._has_unopened_journal()
-                data, is_last = msgspec.msgpack.encode(entry), entry.ending is not None
-                streams = self._context.store.streams
-                self._is_open = streams.append(self._key, self._author, entry.number, data, ttl_s, is_last)
+                return function()
             except CoordinationUnavailable as error:
                 if time.monotonic() >= give_up_at:
                     emit("tasks", "stream.unstored", task_id=self._run.request.id, error=error.message)
@@ -176,8 +273,17 @@ class StreamWriter:
                     )
                     raise self._outage from error
                 time.sleep(backoff.next_delay_s())
-            else:
-                return
+
+
+def _wait_s(error: BaseException | None) -> float:
+    """Return how long it may take until the run after one that has ended with this exception."""
+    if isinstance(error, Ignore | Cancellation):
+        return 0.0
+    if isinstance(error, NotNow):
+        parked_for = error.parked_for if isinstance(error, Suspension) else timedelta()
+        return _OVERDUE_S + (error.wait + parked_for).total_seconds()
+    when = error.when if isinstance(error, Retry) else None
+    return _OVERDUE_S + (when.timestamp() - time.time() if isinstance(when, datetime) else when or 0)
 
 
 def end_stream(context: FlowContext, message: TaskMessage, request: object, ending: Ending) -> None:
@@ -185,12 +291,12 @@ def end_stream(context: FlowContext, message: TaskMessage, request: object, endi
 
     def append_ending() -> None:
         streams, key = context.store.streams, stream_key(context, message.id)
-        if (found := streams.last(key)) is not None and (last := decode_entry(found[1])).ending != ending:
-            data = msgspec.msgpack.encode(Entry(last.task, 1, last.is_resumable, ending=ending))
+        if (found := streams.last(key)) is not None and (last := decode_entry(found[1])).outcome != ending:
+            entry = Entry(last.task, 1, last.is_resumable, ending=ending, run=last.run, serial=last.serial)
             ttl_s = _result_lifetime_s(context.app, last.task, ending)
             # Only a replay is later than the end of the task.
             attempt = attempt_of_request(message.id, request)._replace(retries=2**32)
-            streams.append(key, _new_author(attempt), 1, data, ttl_s, True)
+            streams.append(key, _new_author(attempt), 1, msgspec.msgpack.encode(entry), ttl_s, True)
 
     task = context.app.tasks.get(message.name)
     if (

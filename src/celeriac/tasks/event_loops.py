@@ -28,6 +28,7 @@ from greenlet import getcurrent, greenlet, settrace
 
 from celeriac.compat.python import cancel_awaited_subtasks
 from celeriac.system.forks import ProcessLocal
+from celeriac.system.threads import is_main_thread
 
 T = TypeVar("T")
 AnyCoroutine = Coroutine[Any, Any, Any]
@@ -56,11 +57,6 @@ def raise_in_main_thread_task(error: Exception) -> None:
     is_in_subtask = asyncio._get_running_loop() is not None and asyncio.current_task() is not None
     if is_in_subtask and _owning_coroutine.get(None) is coroutine:
         raise error  # The subtask may be blocking the loop.
-
-
-def is_main_thread() -> bool:
-    """Return whether this is the main thread, whose event loop no other task shares."""
-    return getcurrent().parent is None and threading.current_thread() is threading.main_thread()
 
 
 def _create_main_thread_runner() -> asyncio.Runner:

@@ -39,19 +39,21 @@ from celeriac.protocols import Args, BoundTask, Kwargs, TaskRequest
 from celeriac.publish.continuations import continuing
 from celeriac.runtime import Runtime, find_runtime
 from celeriac.steps.interruptions import Interruption
+from celeriac.steps.output import OutputLedger
 from celeriac.steps.replacing import marking_replacement
 from celeriac.steps.run import ResumableRun, steps_of
 from celeriac.steps.task_run import CURRENT_RUN, TaskRun
+from celeriac.streams.writing import continue_stream
 from celeriac.system.descriptors import DESCRIPTORS
 from celeriac.system.pool_process import SLOT
 from celeriac.system.running_tasks import RUNNING
 from celeriac.system.task_commands import COMMANDS
+from celeriac.system.threads import is_main_thread
 from celeriac.tasks.backoff import retry_if_policy_allows, will_retry
 from celeriac.tasks.batched import resolve_batch_task_arguments, unpickle_batch
 from celeriac.tasks.coroutines import complete_task_coroutine, is_event_loop_running, let_autoretry_see_errors
 from celeriac.tasks.deferring import defer
 from celeriac.tasks.eager import apply_with_retries
-from celeriac.tasks.event_loops import is_main_thread
 from celeriac.tasks.forwarding import remember_serializer
 from celeriac.tasks.large_calls import is_unloaded, load_error
 from celeriac.tasks.outcomes import ProcessDied, is_dead_letter
@@ -74,6 +76,8 @@ class RunContext(msgspec.Struct):
         args, kwargs: The arguments of the call.
         batch: The arguments of the function, if they differ because the task has a batch.
         steps: Its checkpoints, once it uses any.
+        output: What it has streamed, once it has a stream or checkpoints.
+        has_ended: Whether its function has returned or raised.
         body: The body of its message, from which a task with checkpoints decodes its arguments again.
         main_task: The asyncio task in which its coroutine is running.
     """
@@ -88,6 +92,8 @@ class RunContext(msgspec.Struct):
     batch: tuple[Args, Kwargs] | None = None
     held: ExitStack | None = None
     steps: ResumableRun | None = None
+    output: OutputLedger | None = None
+    has_ended: bool = False
     body: EncodedBody | None = None
     offered: Token[TaskRun | None] | None = None
     started_at: float = msgspec.field(default_factory=time.monotonic)
@@ -103,16 +109,14 @@ class RunContext(msgspec.Struct):
         self.held = self.held or ExitStack()
         self.held.enter_context(context)
 
+    def is_final(self, error: Exception) -> bool:
+        """Return whether an exception of the function fails the task, instead of leading to another run."""
+        kinds = (*getattr(self.task, "autoretry_for", ()), TaskPredicate, NotNow, MemoryError)
+        return not (isinstance(error, kinds) or will_retry(self.task, error))
+
     def ends_without_dead_letter(self, error: Exception) -> bool:
         """Return whether an exception of the function fails the task for good, and leaves nothing to replay."""
-        is_retried = isinstance(error, tuple(getattr(self.task, "autoretry_for", ())))
-        if (
-            is_retried
-            or isinstance(error, TaskPredicate | NotNow | MemoryError)
-            or will_retry(self.task, error)
-        ):
-            return False
-        return not is_dead_letter(self.task, "failed", type(error))
+        return self.is_final(error) and not is_dead_letter(self.task, "failed", type(error))
 
     def costs(self) -> dict[str, int]:
         """Return what the run costs under its named rates."""
@@ -272,6 +276,9 @@ def wrap_task_run(task: BoundTask) -> None:  # noqa: PLR0915
                     raise deferral from None
                 finally:
                     is_interrupted = is_tracked and RUNNING.end(key)
+                    if run.steps is not None:
+                        continue_stream(run)
+                    run.has_ended = True
                     if is_tracked:
                         DESCRIPTORS.spend_if_needed(task.name)
                     COMMANDS.finish(commands, is_killed=not isinstance(sys.exception(), _OWN_ENDINGS))

@@ -320,13 +320,14 @@ def check_streams(history: History, read: Callable[[str], list[object]]) -> Iter
         if run.outcome in ("succeeded", "failed") and not any(
             call.is_targeted or call.is_replayed for call in run.calls
         ):
-            told = read(run.task_id)
-            # The task writes outside its steps, so a run that resumes repeats the output.
-            while "resumed" in told and any(
-                other.calls[0].send.resumes for other in history.runs if other.task_id == run.task_id
-            ):
-                told = told[told.index("resumed") + 1 :]
-            if told != [f"first {number}", f"last {number}", run.outcome]:
+            told = [event for event in read(run.task_id) if event != "resumed"]
+            # A run that resumes keeps the value that an earlier one wrote before its steps.
+            resumed = [
+                at
+                for at, other in enumerate(history.runs)
+                if other.task_id == run.task_id and other.calls[0].send.resumes
+            ]
+            if told not in ([f"first {at}", f"last {number}", run.outcome] for at in (number, *resumed)):
                 yield f"stream: {run} has {run.outcome} in run {number}, but its reader got {told}."
 
 

@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import json
+import re
 import sys
 from contextlib import suppress
+from http.server import BaseHTTPRequestHandler, HTTPServer
+from pathlib import Path
 
 import psutil
 import pytest
@@ -28,7 +31,7 @@ cost = {{ tokens = "words" }}
 """
 TEXT = "Celeriac keeps for months in a cool, dark cellar. "
 TASKS = f"""\
-import asyncio, pathlib
+import asyncio, pathlib, time
 import celeriac
 
 @celeriac.task(name="shop.answer")
@@ -38,6 +41,21 @@ async def answer(words):
         while number >= len(pathlib.Path("allowed").read_text()):
             await asyncio.sleep(0.05)
         await celeriac.awrite_stream(word + " ")
+
+@celeriac.task(name="shop.agent", autoretry_for=(OSError,), default_retry_delay=0)
+def agent():
+    def generate():
+        celeriac.write_stream("You owe ")
+        if not agent.request.retries:
+            celeriac.write_stream("too much")
+            while not pathlib.Path("allowed").read_text():
+                time.sleep(0.05)
+            raise OSError
+        celeriac.write_stream("100 euros.")
+
+    celeriac.write_stream("Hello. ")
+    celeriac.step("search", celeriac.write_stream, "I found it. ")
+    celeriac.step("generate", generate)
 """
 SITE = """\
 import sys
@@ -56,7 +74,7 @@ urlpatterns = [path("<task_id>", stream_response, {"app": app})]
 
 @site.get("/", response_class=fastapi.responses.HTMLResponse)
 def home():
-    return '<link rel="icon" href="data:,">'
+    return '<link rel="icon" href="data:,"><p id="text"></p><p id="state"></p>'
 
 @site.get("/fastapi/{task_id}")
 async def follow(request: fastapi.Request, task_id: str):
@@ -123,3 +141,42 @@ def test_stream_survives_a_killed_worker(project, browser, request, tmp_path, st
     assert "the output of its latest run" in console.inner_text("main")
     console.screenshot(path=tmp_path / "stream.png")
     expect(9, "Celeriac keeps [restarted]", "[succeeded]")
+
+
+class BadGateway(BaseHTTPRequestHandler):
+    def do_GET(self):
+        self.send_error(502)
+
+
+@pytest.mark.full
+def test_example_of_the_manual_survives_a_bad_gateway_and_a_repeated_step(project, browser):
+    page_text = (Path(__file__).parents[3] / "docs/how-to/streams.md").read_text()
+    [example] = re.findall(r"```javascript\n(.*?)```", page_text, re.DOTALL)
+    shop = project(plan=PLAN.format(broker="sqlite:///broker.db", executor="threads"), tasks=TASKS)
+    shop.write("allowed", "")
+    port = free_port()
+    command = sys.executable, str(shop.write("shop_site.py", SITE)), str(port)
+    shop.start_celeriac("worker", "web")
+    site = shop.start(*command)
+    site.wait_for_log("Uvicorn running")
+    task_id = json.loads(shop.celeriac("send", "shop.agent", "--json").stdout)["task_id"]
+    browser.forgive("502|net::ERR_")
+    page = browser.open()
+    page.goto(f"http://127.0.0.1:{port}/")
+    page.add_script_tag(content=f"{example}\nfollow('/fastapi/{task_id}', text, state);")
+
+    def expect(text: str, state: str) -> None:
+        eventually(lambda: page.locator("p").all_text_contents() == [text, state], within=90, every=0.3)
+
+    expect("Hello. I found it. You owe too much", "connected")
+    for process in site.family():
+        process.kill()
+    site.wait()
+    with HTTPServer(("127.0.0.1", port), BadGateway) as proxy:
+        proxy.timeout = 60
+        with page.expect_response(lambda response: response.status == 502):
+            proxy.handle_request()
+    expect("Hello. I found it. You owe too much", "reconnecting")
+    shop.write("allowed", "x")
+    shop.start(*command)
+    expect("Hello. I found it. You owe 100 euros.", "succeeded")

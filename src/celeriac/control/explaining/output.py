@@ -37,11 +37,10 @@ def read_output(app: Celery, task_id: str) -> TaskOutput | None:
     key = stream_key(context, task_id)
     if not are_streams_used(context) or (found := context.store.streams.last(key)) is None:
         return None
-    cursor = StreamCursor(context, task_id, max(found[0] - _MAX_ENTRIES, 0))
-    parts, is_partial, has_restarted = list[str](), cursor.offset > 0, False
-    while cursor.offset < found[0] and (entries := context.store.streams.read(key, cursor.offset)):
-        for stored in entries:
-            cursor.accept(*stored)
+    cursor = StreamCursor(context, task_id, 0)
+    cursor.position = max(found[0] - _MAX_ENTRIES, 0)
+    parts, is_partial, has_restarted = list[str](), cursor.position > 0, False
+    cursor.catch_up()
     for kind, _, value in cursor.events:
         if kind == "value":
             parts.append(value if isinstance(value, str) else f"{saferepr(value, _MAX_CHARS)}\n")

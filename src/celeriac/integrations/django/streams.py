@@ -16,11 +16,12 @@ def stream_response(
     """Return a task's stream as Server-Sent Events. The view must first check that the user may see this task.
 
     Args:
-        request: Its `Last-Event-ID` header specifies where to continue.
+        request: Its `Last-Event-ID` header, or else the query parameter `last_event_id`, specifies where to continue.
         task_id: The id of the task.
         app: Defaults to the project's app.
     """
-    stream = EventStream(task_id, request.headers.get("Last-Event-ID", ""), app or project_app())
+    last_event_id, query = request.headers.get("Last-Event-ID", ""), request.META.get("QUERY_STRING", "")
+    stream = EventStream(task_id, last_event_id, app or project_app(), query)
     # Django reads the other kind of iterator to its end before it responds.
     body = stream.achunks() if isinstance(request, ASGIRequest) else stream.chunks()
     # With an encoding, GZipMiddleware does not hold the events back.

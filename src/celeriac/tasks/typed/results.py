@@ -8,7 +8,8 @@ from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 from celery.exceptions import TimeoutError as CeleryTimeoutError
 
-from celeriac.tasks.typed.waiting import run_in_thread, wait_until_ready
+from celeriac.system.threads import run_in_thread
+from celeriac.tasks.typed.waiting import wait_until_ready
 
 if TYPE_CHECKING:
     from celery.result import AsyncResult as _Base

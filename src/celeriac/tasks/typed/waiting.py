@@ -3,33 +3,20 @@
 from __future__ import annotations
 
 import asyncio
-import contextvars
 import sys
 from collections.abc import Awaitable, Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
-from typing import Any, TypeVar
+from typing import Any
 
 from celery.backends.base import DisabledBackend
 from celery.result import AsyncResult, EagerResult
 
-from celeriac.system.forks import ProcessLocal
-
-T = TypeVar("T")
+from celeriac.system.threads import run_in_thread
 
 _FIRST_INTERVAL_S = 0.005
 _MAX_INTERVAL_S = 0.25
 #: A notification can be lost with its connection, so the result is also read at this interval.
 NOTIFIED_INTERVAL_S = 1.0
-
-# Not the loop's default executor: during a broker outage, blocked sends would hold up DNS lookups.
-_executor = ProcessLocal(lambda: ThreadPoolExecutor(10, thread_name_prefix="celeriac-async"))
-
-
-async def run_in_thread(function: Callable[[], T]) -> T:
-    """Run a blocking function in a thread, with the caller's context variables."""
-    context = contextvars.copy_context()
-    return await asyncio.get_running_loop().run_in_executor(_executor.get(), context.run, function)
 
 
 async def wait_until_ready(result: Any, is_ready: Callable[[], Awaitable[bool]] | None = None) -> None:
