@@ -227,7 +227,11 @@ def _with_runs(runs: RunStore, explained: ExplainedChange) -> ExplainedChange:
     if change.signal == "surge":
         sender, is_loop = _trace_senders(runs, recent)
         calls, usual = _calls(recent), _calls(earlier)
-        trait = find_duplicates(calls, usual) or find_trait(calls, usual, are_earlier=True)
+        trait = (
+            find_duplicates(calls, usual)
+            or find_duplicates(_dated_calls(recent), _dated_calls(earlier))
+            or find_trait(calls, usual, are_earlier=True)
+        )
         return explained._replace(sender=sender, is_loop=is_loop, trait=None if is_loop else trait)
     affected = [each for each in recent if _is_affected(change, each)]
     spared = [each for each in recent if each.outcome.state == "succeeded" and not _is_affected(change, each)]
@@ -276,6 +280,16 @@ def _with_shared_tenant(plan: Plan, explained: ExplainedChange) -> ExplainedChan
 def _calls(records: Sequence[RunRecord]) -> list[Call]:
     descriptions = (each.run.description for each in records)
     return [parse_call(each.args, each.kwargs) for each in descriptions if each.args or each.kwargs]
+
+
+def _dated_calls(records: Sequence[RunRecord]) -> list[Call]:
+    """Return the calls with the interval in which they were sent. A periodic sender repeats its arguments anyway."""
+    return [
+        {**call, "": str(each.outcome.sent_at // FINE.interval_s)}
+        for each in records
+        if each.outcome.sent_at
+        for call in _calls([each])
+    ]
 
 
 def _is_affected(change: Change, record: RunRecord) -> bool:

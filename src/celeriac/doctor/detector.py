@@ -12,8 +12,9 @@ from __future__ import annotations
 
 import math
 import statistics
-from collections import defaultdict
+from collections import defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from itertools import groupby, pairwise
 from operator import attrgetter
 from typing import NamedTuple, TypeVar
 
@@ -52,6 +53,8 @@ _MAX_DISPERSION = 8.0
 _MIN_FAILURES_WITHOUT_BASELINE = 20
 #: A rare task has changed after this many successes in a row, followed by as many permanent failures.
 _MIN_STREAK = 4
+#: Four standard deviations. With less, a change that affects only some calls would seem to come and go.
+_RECOVERY_SCORE = 16.0
 #: Fewer intervals do not show whether a rate is usual.
 _MIN_RATE_INTERVALS = 3
 #: Waits begin to grow about this long after their cause, which is compared with the period before that.
@@ -77,7 +80,7 @@ class Change(msgspec.Struct, frozen=True, kw_only=True):
         release: The release with which it began, if any.
         is_tail: Whether only some calls are slower. The times are then arithmetic means.
         was_steady: Whether the task had been sent continually, from the start of the records until the change.
-        backlog_queues: If it is reported only because it explains longer waits, the queues that have them.
+        backlog_queues: If it is reported only because of a backlog, the queues that would have it.
         silent_workers: For a loss of capacity, the workers that no longer start tasks.
         is_lead: Whether it is too small to report without other evidence of harm.
     """
@@ -127,10 +130,7 @@ def detect_changes(rows: Sequence[ActivityRow], now: float, *, with_leads: bool 
     for task, own in tasks.items():
         totals = _totals_by_time(own)
         for signal in (*SIGNALS, *LEADS) if with_leads else SIGNALS:
-            shift = _find_shift(signal, _series(signal, totals, timeline), now)
-            if shift is None and signal is FAILURES:
-                shift = _find_early_failures(totals, min(timeline, default=0), now)
-            change = _describe(signal, shift, own) if shift else None
+            change = _find_change(signal, own, totals, timeline, now)
             if change and signal.name in ("drop", "wait"):
                 change = _with_steadiness(change, totals, timeline)
             if signal in (FAILURES, SLOWER) or (
@@ -146,7 +146,7 @@ def detect_changes(rows: Sequence[ActivityRow], now: float, *, with_leads: bool 
             ):
                 known = changes.get((task, signal.name))
                 if known is None or (signal is SENDS and known.before is None):
-                    changes[task, signal.name] = replace(change, is_lead=signal in LEADS)
+                    changes[task, signal.name] = replace(change, is_lead=change.is_lead or signal in LEADS)
     waits = sorted(
         (each for each in changes.values() if each.signal == "wait"),
         key=lambda each: (not each.is_lead, each.affected),
@@ -158,7 +158,71 @@ def detect_changes(rows: Sequence[ActivityRow], now: float, *, with_leads: bool 
                 changes[cause.task, cause.signal] = replace(
                     cause, backlog_queues=wait.queues, is_lead=wait.is_lead
                 )
-    return sorted(changes.values(), key=lambda change: (-change.affected, change.task))
+    found = (change for change in changes.values() if with_leads or not change.is_lead)
+    return sorted(found, key=lambda change: (-change.affected, change.task))
+
+
+def _find_change(
+    signal: Signal,
+    rows: Sequence[ActivityRow],
+    totals: Mapping[int, Activity],
+    timeline: Mapping[int, int],
+    now: float,
+) -> Change | None:
+    points = _series(signal, totals, timeline)
+    shift = _find_shift(signal, points, now)
+    if shift is None and signal is FAILURES:
+        shift = _find_early_failures(totals, min(timeline, default=0), now)
+    elif shift is None and signal is SENDS:
+        shift = _find_larger_bursts(points, now)
+    elif shift is not None and signal is SURGE:
+        return _confirm_surge(shift, rows, _series(SENDS, totals, timeline))
+    return _describe(signal, shift, rows) if shift else None
+
+
+def _confirm_surge(shift: _Shift, rows: Sequence[ActivityRow], sends: Sequence[_Point]) -> Change | None:
+    """Judge a rise in a task's traffic by its sends, because workers that catch up also end more calls."""
+    baseline = [sample for at, sample in sends if at < shift.since]
+    present = [point for point in sends if point.at >= shift.since]
+    after = Sample.pooled(point.sample for point in present)
+    if not SURGE.is_large(shift.before, after) or _has_precedent(baseline, after):
+        return None
+    shift = shift._replace(after=after)
+    change = _describe(SURGE, shift, rows)
+    busy = [at for at, sample in present if _resembles_present(shift, sample)]
+    # One burst is worth reporting only if it does harm.
+    is_burst = busy[-1] - busy[0] < MIN_DURATION_S
+    return replace(change, is_lead=True, backlog_queues=change.queues) if is_burst else change
+
+
+def _has_precedent(baseline: Sequence[Sample], surge: Sample) -> bool:
+    """Return whether an earlier period of the same length had at least half as many calls."""
+    window: deque[Sample] = deque()
+    for sample in baseline:
+        window.append(sample)
+        while sum(each.size for each in window) - window[0].size >= surge.size:
+            window.popleft()
+        if sum(each.total for each in window) >= surge.total / 2:
+            return True
+    return False
+
+
+def _find_larger_bursts(sends: Sequence[_Point], now: float) -> _Shift | None:
+    """Judge a sender that pauses between bursts. Each finished burst and the pause before it are one observation."""
+    runs = [list(run) for _, run in groupby(sends, key=lambda point: bool(point.sample.total))]
+    cycles = [
+        _Point(burst[0].at, Sample.pooled(point.sample for point in (*pause, *burst)))
+        for pause, burst in pairwise([[], *runs[:-1]])
+        if burst[0].sample.total
+    ]
+    samples = [cycle.sample for cycle in cycles]
+    if samples[1:]:  # The records may begin anywhere in the first pause.
+        samples[0] = samples[0]._replace(size=max(samples[0].size, samples[1].size))
+    for position, before, after in _splits(SENDS, samples, MIN_CAUSE_SCORE)[:1]:
+        shift, last = _Shift(cycles[position].at, before, after), cycles[-1]
+        if _resembles_present(shift, last.sample) and now - last.at < 2 * last.sample.size + MIN_DURATION_S:
+            return shift
+    return None
 
 
 def _group(rows: Iterable[ActivityRow], key: Callable[[ActivityRow], Key]) -> dict[Key, list[ActivityRow]]:
@@ -221,7 +285,7 @@ def _find_shift(signal: Signal, points: Sequence[_Point], now: float) -> _Shift 
         # In the first moments of the records, the senders are still starting. Later, those moments are one interval.
         if signal.kind == "rate" and position < _MIN_RATE_INTERVALS:
             break
-        if signal is DROP and not _is_steady(samples[:position]):
+        if signal is DROP and not _is_steady(samples[:position], 3 * after.mean):
             return None
         # A task that is faster than during a short slow spell has only warmed up or recovered.
         if signal.name == "faster" and position < max(len(present) / 2, 6):
@@ -239,11 +303,15 @@ def _find_bad_start(signal: Signal, points: Sequence[_Point], now: float) -> _Sh
     """Judge a series that has no baseline, because it has been failing or busy from its first interval."""
     rest = Sample.pooled(point.sample for point in points[1:])
     if signal is FAILURES:
-        is_bad = rest.total >= _MIN_FAILURES_WITHOUT_BASELINE and rest.mean >= 0.95
+        is_bad = _always_fails(rest)
     else:
         is_bad = signal is SURGE and rest.size < _VOLUME_SETTLES_S and signal.is_large(Sample(), rest)
     shift = _Shift(points[0].at, Sample(), rest) if is_bad else None
     return shift if shift and _is_lasting(signal, shift, points, now) else None
+
+
+def _always_fails(attempts: Sample) -> bool:
+    return attempts.total >= _MIN_FAILURES_WITHOUT_BASELINE and attempts.mean >= 0.95
 
 
 def _find_early_failures(totals: Mapping[int, Activity], recorded_from: int, now: float) -> _Shift | None:
@@ -279,9 +347,9 @@ def _dispersion(signal: Signal, baseline: Sequence[Sample]) -> float:
     return min(max(spread, 1.0), math.inf if signal.kind == "mean" else _MAX_DISPERSION)
 
 
-def _is_steady(baseline: Sequence[Sample]) -> bool:
-    """Return whether calls arrived throughout a baseline, and not in batches."""
-    return sum(each.size for each in baseline if not each.total) <= 0.1 * Sample.pooled(baseline).size
+def _is_steady(baseline: Sequence[Sample], lull_rate: float = 0.0) -> bool:
+    """Return whether calls arrived throughout a baseline, and not in batches with lulls between them."""
+    return sum(each.size for each in baseline if each.mean <= lull_rate) <= 0.1 * Sample.pooled(baseline).size
 
 
 def _with_steadiness(
@@ -335,11 +403,20 @@ def _is_lasting(signal: Signal, shift: _Shift, points: Sequence[_Point], now: fl
     # A few outliers decide a mean.
     if signal is SLOW_TAIL and len(bad) < max(5, 0.6 * len(points)):
         return False
+    if signal.kind == "share" and _has_recovered(signal, points, bad[-1]):
+        return False
     usual_gap_s = (points[-1].at - points[0].at) / len(points)
     latest = next(_stretches(signal, shift, points, 20), points[-1])
     return now - points[-1].at <= max(_CURRENT_S, 2 * usual_gap_s) and _resembles_present(
         shift, latest.sample
     )
+
+
+def _has_recovered(signal: Signal, points: Sequence[_Point], last_bad_at: int) -> bool:
+    """Return whether the newest attempts are clearly better. After nothing but failures, a few successes show that."""
+    during = Sample.pooled(sample for at, sample in points if at <= last_bad_at)
+    since = Sample.pooled(sample for at, sample in points if at > last_bad_at)
+    return points[-1].at - last_bad_at >= MIN_DURATION_S and signal.contrast(during, since) >= _RECOVERY_SCORE
 
 
 def _describe(signal: Signal, shift: _Shift, rows: Sequence[ActivityRow]) -> Change:
@@ -421,8 +498,10 @@ def _concentrate(
             )
         history = _totals_by_time(row for name in names for row in workers.get(name, ()))
         onset = _find_shift(signal, _series(signal, history, {}), now)
+        # A worker that fails everything, beside others that succeed, is not having a blip.
+        is_broken = signal is FAILURES and _always_fails(split.after)
         # Some workers have always been slower than others.
-        if (onset or signal is FAILURES) and _is_lasting(signal, shift, points, now):
+        if is_broken or ((onset or signal is FAILURES) and _is_lasting(signal, shift, points, now)):
             since = (
                 onset.since
                 if onset

@@ -25,7 +25,7 @@ from celeriac.doctor.incidents import Evidence, Incident, place_of
 from celeriac.doctor.locations import SUBTASK_FIX, locate
 from celeriac.doctor.snapshot import LazyBackgroundReading, ReadingUnavailable, SystemSnapshot
 from celeriac.observe.vitals import Vitals
-from celeriac.records import RunFilter
+from celeriac.records import AuditEntry, RunFilter
 from celeriac.records.activity import FINE, ActivityRow
 from celeriac.records.database import has_current_schema
 from celeriac.records.runs import RunStore
@@ -134,6 +134,8 @@ class _Inquiry:
         self._kind = incident.cause.kind
         self._tasks = {each.task for each in findings if each.task}
         self._queues = {queue for each in findings for queue in each.queues}
+        self._pools = [pool for pool in self._plan.pools.values() if self._queues & set(pool.queues)]
+        self._pool_queues = self._queues.union(*(pool.queues for pool in self._pools))
         self._onset = _onset_of(incident, snapshot.now)
         self._since = self._onset or snapshot.now - _RECENT_S
         self._has_backlog = any(
@@ -230,11 +232,26 @@ class _Inquiry:
                 action = truncate(sanitize_line(f"{entry.verb} {entry.about}"), 80)
                 outcome = truncate(sanitize_line(entry.outcome), 120)
                 fix = f'review the operator action "{action}", and undo it if it is the cause'
-                yield _Clue(
-                    f"{sanitize_line(entry.who)}, {self._ago(entry.at)}: {action} ({outcome})",
-                    fix if entry.verb in _RISKY_VERBS.get(self._kind, ()) else "",
-                    is_guess=True,
-                )
+                is_suspect = entry.verb in _RISKY_VERBS.get(self._kind, ()) and self._may_have_reached(entry)
+                text = f"{sanitize_line(entry.who)}, {self._ago(entry.at)}: {action} ({outcome})"
+                yield _Clue(text, fix if is_suspect else "", is_guess=True)
+
+    def _may_have_reached(self, action: AuditEntry) -> bool:
+        """Return False if an action was aimed at other calls, queues or workers than those of the incident."""
+        if action.verb == "replay":
+            with closing(RunStore(self._plan.state, self._plan.folder)) as runs:
+                filters = (RunFilter(queue=queue, seen_after=action.at) for queue in self._pool_queues)
+                recent = [each.run for wanted in filters for each in runs.find(wanted, _SAMPLE_SIZE)]
+            return any(run.description.replay_of or run.history[-1].generation for run in recent)
+        if action.verb == "enqueue":
+            return action.about in self._tasks
+        ours = {
+            "task": self._tasks.__contains__,
+            "queue": self._pool_queues.__contains__,
+            "worker": self._is_involved,
+        }
+        targets = (target.partition(" ") for target in action.about.split(", "))
+        return any(kind not in ours or ours[kind](name) for kind, _, name in targets)
 
     def _stacks(self) -> Iterator[_Clue]:
         slow = {each.task for each in self._findings if each.signal == "slower"}
@@ -308,10 +325,9 @@ class _Inquiry:
             return
         slots, fix = sum(sizes.values()), ""
         text = f"{format_count(len(sizes), 'worker', 'has', 'have')} {format_count(slots, 'slot')}"
-        pools = [pool for pool in self._plan.pools.values() if self._queues & set(pool.queues)]
         planned = sum(
             pool.concurrency * pool.replica_range.min
-            for pool in pools
+            for pool in self._pools
             if isinstance(pool.concurrency, int) and pool.autoscale is None
         )
         if slots < planned:
@@ -333,11 +349,9 @@ class _Inquiry:
         """Name the task whose share of the workers' time has grown most."""
         if not self._has_backlog:
             return
-        pools = [pool for pool in self._plan.pools.values() if self._queues & set(pool.queues)]
-        queues = self._queues.union(*(pool.queues for pool in pools))
         before, after = defaultdict[str, float](float), defaultdict[str, float](float)
         for row in self._task_rows():
-            if row.queue in queues and row.activity.run_s:
+            if row.queue in self._pool_queues and row.activity.run_s:
                 (after if row.at >= self._since else before)[row.task] += row.activity.run_s
         before_s, after_s = sum(before.values()), sum(after.values())
         for task, run_s in after.items() if before_s and after_s >= _LEAD_S / 3 else ():

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import re
 from typing import NamedTuple
 
 from celeriac.control.explaining.tracebacks import Frame, parse_traceback_frames
 from celeriac.redaction import sanitize_line
 from celeriac.units import truncate
 
+_WORKER_CODE = re.compile(r"/(celeriac|celery|billiard)/")
 SUBTASK_FIX = (
     "replace the wait for another task's result with a chain or a chord, or run that task in another pool, "
     "because the waiting calls hold the slots that it needs"
@@ -24,7 +26,8 @@ class Location(NamedTuple):
 def locate(stack: str | None) -> Location:
     """Name the innermost line of the application's code, its caller, and the library function that it is in."""
     frames = parse_traceback_frames(stack)
-    if not frames:
+    # The traceback of a crash or a hard time limit is made by the pool, and has no line of the task.
+    if all(_WORKER_CODE.search(frame.file) and not frame.is_own for frame in frames):
         return Location()
     line, *callers = [frame for frame in frames if frame.is_own] or frames[:1]
     text = _name(line) + (f" (`{truncate(sanitize_line(line.code), 80)}`)" if line.code else "")

@@ -120,8 +120,8 @@ def _run_times(activity: Activity, _interval_s: int) -> Sample:
     return Sample(activity.timed, activity.run_log, activity.run_log_squares)
 
 
-def _arrivals(activity: Activity, interval_s: int) -> Sample:
-    # The sends of a backlog are not known yet, but its tasks keep ending.
+def _traffic(activity: Activity, interval_s: int) -> Sample:
+    # The sends of a backlog are not known yet, so its ends show that a surge continues. Only sends show that it is one.
     return Sample(interval_s, max(activity.sent, activity.succeeded + activity.failed))
 
 
@@ -137,7 +137,7 @@ SLOW_TAIL = Signal(
     lambda before, after: after.mean >= max(4 * before.mean, before.mean + 0.5),
 )
 SURGE = Signal(
-    "surge", "rate", _arrivals, lambda before, after: after.mean >= 4 * before.mean and after.total >= 50
+    "surge", "rate", _traffic, lambda before, after: after.mean >= 4 * before.mean and after.total >= 50
 )
 DROP = Signal(
     "drop",

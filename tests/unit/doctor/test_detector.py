@@ -77,6 +77,14 @@ HEALTHY = {
     "heavy tail": lambda *_: {"spread": 2.0},
     "waves": lambda second, _: {"rate": 2 + math.sin(second / 300), "run_s": 0.2 + second / 30_000},
     "bursts": lambda second, _: {"rate": 30 * (second % 300 < 15)},
+    "long bursts": lambda second, _: {"rate": 10 * (second % 600 < 50)},
+    "bursts on a trickle": lambda second, _: {"rate": 20 if 20 < second % 300 < 90 else 0.5},
+    "bursts and deploys": lambda second, _: {
+        "release": f"v{second // 1300}",
+        "rate": (second % 1300 < 1285) * (15 if second % 300 < 45 else 1),
+        "run_s": 2 if second % 1300 < 10 else 0.2,
+    },
+    "one worker's blips": lambda second, worker: {"fails": worker == 0 and second % 700 > 685},
     "start at the end of a minute": lambda second, _: {"rate": 2 * (second > 56)},
     "batch in the first minute": lambda second, _: {"rate": 30 * (20 < second % 900 < 30)},
     "blips": lambda second, _: {"fails": 1, "run_s": 5} if second % 700 > 688 else {},
@@ -232,3 +240,81 @@ def test_failures_of_a_new_or_rare_task_need_no_full_baseline(first_s, before, a
         for at in range(first_s, 200, 20)
     ]
     assert ("failures" in {each.signal for each in detect_changes(rows, 200)}) == is_reported
+
+
+def rows_of(activity_at, seconds, worker=""):
+    """Return the rows of a task, of which the older ones are by the minute, as in the records."""
+    steps = {at: 60 if at < (seconds - 840) // 60 * 60 else 10 for at in range(0, seconds, 10)}
+    return [
+        ActivityRow(step, at - at % step, "bill", "default", worker, "", activity)
+        for at, step in steps.items()
+        if (activity := activity_at(at))
+    ]
+
+
+def surges(rows, now):
+    return [
+        each for each in detect_changes(rows, now, with_leads=True) if each.signal == "surge" and each.before
+    ]
+
+
+@pytest.mark.parametrize("speed", [5, 12])
+def test_workers_that_catch_up_are_not_a_surge(speed):
+    def activity(at):
+        ended = 30 if at < 300 else 0 if at < 800 else 30 * speed
+        return Activity(sent=30 * (at < 300 + (now - 800) * speed), started=ended, succeeded=ended)
+
+    for now in range(810, 850, 10):
+        assert surges(rows_of(activity, now), now + 5) == []
+
+
+def test_one_burst_is_a_lead_for_as_long_as_it_is_worked_off():
+    def activity(at):
+        ended = 10 if at < 300 else 100
+        return Activity(sent={300: 1000}.get(at, 10 * (at < 300)), started=ended, succeeded=ended)
+
+    (change,) = surges(rows_of(activity, 400), 405)
+    assert (change.since, change.after, change.is_lead, change.backlog_queues) == (
+        300,
+        10,
+        True,
+        ("default",),
+    )
+
+
+@pytest.mark.parametrize("period_s", [20, 60, 300, 3600])
+@pytest.mark.parametrize("history_s", [0, 1500])
+def test_doubled_bursts_are_a_lead_until_the_next_usual_one(period_s, history_s):
+    onset = (4 + history_s // period_s) * period_s
+
+    def activity(at):
+        calls = 60 * (at % period_s == 0) * (2 if onset <= at < onset + 2 * period_s else 1)
+        return calls and Activity(sent=calls, started=calls, succeeded=calls)
+
+    moments = (onset + cycles * period_s + 20 for cycles in (-1, 1, 2))
+    found = [[(it.since, it.is_lead) for it in surges(rows_of(activity, now), now + 5)] for now in moments]
+    assert found == [[], [(onset, True)], []]
+
+
+@pytest.mark.parametrize(("successes", "workers"), [(0, [("w1",)]), (20, [])])
+def test_worker_that_fails_everything_needs_no_past(successes, workers):
+    bad = Activity(failed=40, first_failures=40, succeeded=successes, error="OSError")
+    good = Activity(succeeded=30)
+    rows = rows_of(lambda _: Activity.total([bad, good]), 10)
+    rows += rows_of(lambda _: good, 10, "w0") + rows_of(lambda _: bad, 10, "w1")
+    assert [each.workers for each in detect_changes(rows, 15)] == workers
+
+
+@pytest.mark.parametrize(("successes", "is_reported"), [(0, True), (1, True), (3, False), (12, False)])
+def test_failures_of_a_periodic_task_end_after_a_few_successes(successes, is_reported):
+    def activity(at):
+        return at % 20 == 0 and (Activity(failed=1) if 400 <= at < 700 else Activity(succeeded=1))
+
+    now = 700 + 20 * successes
+    assert bool(detect_changes(rows_of(activity, now), now)) == is_reported
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_failures_of_some_calls_do_not_come_and_go(seed):
+    traffic = Traffic(seed, 1000, lambda second, _: {"fails": 0.4} if second > 300 else {})
+    assert all(traffic.changes(second) for second in range(400, 1000, 20))

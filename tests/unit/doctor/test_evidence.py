@@ -16,6 +16,7 @@ from celeriac.control.access.privacy import PrivacyRules
 from celeriac.control.acting import ROLES, Actor
 from celeriac.control.explaining.progress import LiveTaskInfo
 from celeriac.doctor.detector import detect_changes
+from celeriac.doctor.locations import locate
 from celeriac.doctor.snapshot import SystemSnapshot
 from celeriac.doctor.traits import find_shared_tenant, find_trait, parse_call
 from celeriac.doctor.workers import WorkerReadings
@@ -282,6 +283,61 @@ def test_only_what_happened_just_before_is_a_possible_trigger(system, age_s, sou
     (incident,) = shop.examine("task-changed").incidents
     assert evidence(incident).keys() == sources
     assert "hush" not in repr(incident)
+
+
+@pytest.mark.parametrize(
+    ("verb", "about", "replayed_in", "is_blamed"),
+    [
+        ("replay", "9 letters", "default", True),
+        ("replay", "9 letters", "typo", False),
+        ("resume", "queue typo, queue default", None, True),
+        ("resume", "queue typo, task other", None, False),
+        ("scale", "worker web-1@host", None, True),
+        ("scale", "worker other-1@host", None, False),
+        ("enqueue", "other", None, False),
+        ("limit", "database", None, True),
+    ],
+)
+def test_operator_action_is_blamed_only_if_it_may_have_reached_the_calls(
+    system, verb, about, replayed_in, is_blamed
+):
+    shop, now = shop_with(system, lambda _, bad: {"run_s": 0.1 + bad}), time.time()
+    if replayed_in:
+        replayed = Description(True, 1.0, "mail", replayed_in, replay_of="dead")
+        record(shop.plan, replace(run("again", now - 20), description=replayed))
+    with closing(AuditLog(shop.plan.state, shop.plan.folder)) as log:
+        log.add_entry(AuditEntry(at=now - 110, who="root", via="cli", verb=verb, about=about, outcome="done"))
+    (incident,) = shop.examine("task-changed").incidents
+    assert ("operator" in evidence(incident), "undo it" in incident.cause.fix) == (True, is_blamed)
+
+
+@pytest.mark.parametrize(
+    ("file", "text"),
+    [
+        ("/x/site-packages/celeriac/worker/crashes.py", ""),
+        ("/x/site-packages/billiard/pool.py", ""),
+        ("/x/site-packages/shop/tasks.py", "tasks.py:3 in bill"),
+        ("/home/celery/tasks.py", "tasks.py:3 in bill"),
+    ],
+)
+def test_error_is_never_located_in_the_pool(file, text):
+    assert locate(f'  File "{file}", line 3, in bill\n').text == text
+
+
+@pytest.mark.parametrize("users", [60, 1000])
+def test_periodic_calls_that_are_sent_twice_are_duplicates(system, users):
+    shop, start = system(records=Records()), time.time() // 10 * 10 - 140
+    calls = [(cycle, n) for cycle in range(7) for n in range(60) for _ in range(1 + (cycle >= 4))]
+    record(
+        shop.plan,
+        *(
+            run(number, start + 20 * cycle + n / 60, {"user": (60 * cycle + n) % users})
+            for number, (cycle, n) in enumerate(calls)
+        ),
+    )
+    assert [each.title for each in shop.found("task-changed")] == [
+        "bill is being sent more often with duplicate calls"
+    ]
 
 
 def test_viewer_sees_no_error_message_in_the_evidence(system, monkeypatch):
