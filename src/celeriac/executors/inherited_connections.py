@@ -13,8 +13,9 @@ import socket
 import sqlite3
 import stat
 import sys
-from collections.abc import Iterable
-from contextlib import closing, suppress
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import closing, contextmanager, suppress
+from itertools import compress
 from types import FrameType, FunctionType, ModuleType
 from typing import Any
 from weakref import WeakSet
@@ -53,16 +54,18 @@ class EngineResetter:
 
     def install(self) -> None:
         """Apply this to all later forks. Call it before `gc.freeze`, which hides the engines from a child."""
-        if engine_class := _engine_class():
-            self._engines.update(each for each in _all_objects() if issubclass(type(each), engine_class))
+        with _unfrozen():
+            self._find_engines()
         reset_after_fork(self, EngineResetter._replace_pools)
 
+    def _find_engines(self) -> None:
+        if engine := getattr(sys.modules.get("sqlalchemy.engine.base"), "Engine", None):
+            # Unlike `get_objects`, this writes to none of the pages that a child shares with its parent.
+            referrers = gc.get_referrers(engine, *engine.__subclasses__())
+            self._engines.update(each for each in referrers if issubclass(type(each), engine))
+
     def _replace_pools(self) -> None:
-        if engine_class := _engine_class():
-            # Unlike `get_objects`, this writes to none of the pages that are shared with the parent.
-            self._engines.update(
-                each for each in gc.get_referrers(engine_class) if type(each) is engine_class
-            )
+        self._find_engines()
         for engine in list(self._engines):
             # A view from `execution_options` has no pool of its own, and a new pool would lose a database in memory.
             if "pool" in vars(engine) and not _is_in_memory(engine.url):
@@ -73,10 +76,6 @@ class EngineResetter:
 ENGINES = EngineResetter()
 
 
-def _engine_class() -> type | None:
-    return getattr(sys.modules.get("sqlalchemy.engine.base"), "Engine", None)
-
-
 def _is_in_memory(url: Any) -> bool:
     is_memory = not url.database or ":memory:" in url.database or url.query.get("mode") == "memory"
     return is_memory and url.get_backend_name() in ("sqlite", "duckdb")
@@ -85,22 +84,20 @@ def _is_in_memory(url: Any) -> bool:
 def find_shared_connections() -> list[str]:
     """Return the address of each open connection that a forked child would share with this process."""
     gc.collect()
-    peers, objects = _peers_by_descriptor(), _all_objects()
-    files = [each for each in objects if issubclass(type(each), sqlite3.Connection)]
+    peers, files = _peers_by_descriptor(), _instances(lambda kind: issubclass(kind, sqlite3.Connection))
     if not peers and not files:
         return []
-    kinds = set(map(type, objects))
-    safe_kinds = _subclasses(kinds, _SAFE_OWNERS) | {
-        kind for kind in kinds if str(kind.__module__).startswith("celeriac.")
-    }
-    owners = [each for each in objects if type(each) in safe_kinds]
+    owners = _instances(
+        lambda kind: str(kind.__module__).startswith("celeriac.") or _derives(kind, _SAFE_OWNERS)
+    )
     # Django keeps its pools in a class attribute.
-    owned = _reachable([*owners, *(value for kind in safe_kinds for value in vars(kind).values())])
-    borrowers = _subclasses(kinds, _BORROWERS)
+    owned = _reachable(
+        [*owners, *(value for kind in set(map(type, owners)) for value in vars(kind).values())]
+    )
     borrowed = [
         part
-        for each in objects
-        if type(each) in borrowers and id(each) not in owned
+        for each in _instances(lambda kind: _derives(kind, _BORROWERS))
+        if id(each) not in owned
         for part in getattr(vars(each).get("connection"), "__dict__", {}).values()
     ]
     safe = _descriptors(owned.values()) - _descriptors(borrowed)
@@ -115,20 +112,36 @@ def find_shared_connections() -> list[str]:
     return sorted(addresses)
 
 
-def _all_objects() -> list[Any]:
-    """Return the objects that the garbage collector tracks, including those that the application has frozen."""
-    if gc.get_freeze_count() < _FROZEN_AT_START:
-        return gc.get_objects()
-    gc.unfreeze()
-    objects = gc.get_objects()
-    gc.freeze()
-    return objects
+@contextmanager
+def _unfrozen() -> Iterator[None]:
+    """Show the garbage collector's functions the objects that the application has frozen."""
+    is_frozen = gc.get_freeze_count() > _FROZEN_AT_START
+    if is_frozen:
+        gc.unfreeze()
+    try:
+        yield
+    finally:
+        if is_frozen:
+            gc.freeze()
 
 
-def _subclasses(kinds: set[type], names: set[str]) -> set[type]:
-    return {
-        kind for kind in kinds if any(f"{base.__module__}.{base.__name__}" in names for base in kind.__mro__)
-    }
+def _instances(is_wanted: Callable[[type], bool]) -> list[Any]:
+    """Return the objects whose class is wanted.
+
+    Only C code iterates over all objects. Another thread would fail if it ran while the list has its partial tuple.
+    """
+    with _unfrozen():
+        kinds = list(map(type, gc.get_objects()))
+        distinct = dict(zip(map(id, kinds), kinds, strict=True))
+        wanted = {number for number, kind in distinct.items() if is_wanted(kind)}
+        objects = gc.get_objects()
+        found = list(compress(objects, map(wanted.__contains__, map(id, map(type, objects)))))
+        del objects
+    return found
+
+
+def _derives(kind: type, names: set[str]) -> bool:
+    return any(f"{base.__module__}.{base.__name__}" in names for base in kind.__mro__)
 
 
 def _reachable(roots: list[object]) -> dict[int, object]:

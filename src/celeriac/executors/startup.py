@@ -19,6 +19,7 @@ from celeriac.compat.worker import make_shutdown_signal_lock_reentrant
 from celeriac.errors import AppError
 from celeriac.events import emit
 from celeriac.executors.executor_choice import executor_of_pool_class
+from celeriac.executors.fork_hazards import warn_of_fork_hazards
 from celeriac.executors.time_limits import unenforced_time_limit_warnings
 from celeriac.system.children import REPORT_EDITS_VARIABLE
 from celeriac.system.posix import require_posix
@@ -34,6 +35,8 @@ def on_worker_init(sender: Any, **_: Any) -> None:
         # Celery would log any other exception, and continue.
         raise SystemExit(str(error)) from None
     make_shutdown_signal_lock_reentrant()
+    # By then, the handlers of `worker_init` have run, and the worker has not started its own threads.
+    signals.celeryd_after_setup.connect(warn_of_fork_hazards, weak=False, dispatch_uid=__name__)
     signals.worker_ready.connect(_on_worker_ready, weak=False, dispatch_uid=__name__)
 
 

@@ -66,6 +66,22 @@ def test_own_error_is_raised_after_the_last_retry(tmp_path, kind):
     assert len(retried) == 3
 
 
+def test_reporting_base_class_retries(tmp_path, caplog):
+    task, _ = flaky_task(tmp_path, "policy", 0)
+
+    @task.app.task(bind=True, shared=False, base=celeriac.HeavyTask)
+    def heavy(self):
+        if not self.request.retries:
+            raise self.retry()
+        return "done"
+
+    with caplog.at_level("INFO"):
+        assert heavy.delay().get() == "done"
+    events = [getattr(record, "event", None) for record in caplog.records]
+    assert "task.retried" in events
+    assert "hook.failed" not in events
+
+
 def test_chain_continues_after_retries(tmp_path):
     task, retried = flaky_task(tmp_path, "by_hand", 1)
     assert (task.s("done") | task.s()).delay().get() == "done"
