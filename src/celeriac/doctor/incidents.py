@@ -18,6 +18,7 @@ from celeriac.units import format_count
 #: These stop or endanger all tasks.
 _SERVER_FAULTS = (
     "broker-away",
+    "redis-blocked",
     "redis-full",
     "redis-read-only",
     "redis-save-fails",

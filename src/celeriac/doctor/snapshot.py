@@ -49,6 +49,7 @@ if TYPE_CHECKING:
 
     from celeriac.transports.admin import ConsumerState
     from celeriac.transports.readings import (
+        Blockage,
         ClusterNode,
         HarmfulPolicy,
         PostgresState,
@@ -149,7 +150,12 @@ class SystemSnapshot:
         self.server: LazyBackgroundReading[ServerState | None] = self._broker_reading(
             "server", lambda: read_server(plan, "redis", None)
         )
-        self.postgres = self._reading("postgres", self._read_postgres_server_state)
+        self.postgres: LazyBackgroundReading[PostgresState | None] = self._reading(
+            "postgres", lambda: self._read_troubled_server("postgres")
+        )
+        self.blockage: LazyBackgroundReading[Blockage | None] = self._second_reading(
+            "blockage", lambda: self._read_troubled_server("blockage")
+        )
         self.alarms: LazyBackgroundReading[list[RabbitMQAlarm]] = self._reading(
             "alarms", lambda: read_server(plan, "alarms", [])
         )
@@ -267,10 +273,10 @@ class SystemSnapshot:
             return first_line_of_error(error)
         return None
 
-    def _read_postgres_server_state(self) -> PostgresState | None:
+    def _read_troubled_server(self, reading: str) -> T | None:
         # This can explain why the broker is unusable, so it is attempted even then.
         try:
-            return read_server(self.plan, "postgres", None)
+            return read_server(self.plan, reading, None)
         except Exception as error:  # psycopg is optional, so its exception classes cannot be imported here.
             if self.broker.result() is not None:
                 raise ReadingUnavailable("broker", "the broker cannot be reached") from error

@@ -72,6 +72,14 @@ class ServerState(msgspec.Struct, frozen=True, kw_only=True):
         return f"{usage}: {contents}" if contents else usage
 
 
+class Blockage(NamedTuple):
+    """The share of some seconds in which a server answered nobody, and the slow command that it ran, if any."""
+
+    share: float
+    watched_s: float
+    command: str
+
+
 class ClusterNode(NamedTuple):
     """A node of a Redis Cluster. `master_id` is set only for a replica."""
 

@@ -15,6 +15,7 @@ from kombu import Connection
 from redis import Redis
 
 from celeriac.doctor import select_rules
+from celeriac.system.loops import BackgroundLoop
 from servers.example import Example
 from servers.project import Project, Running
 from servers.rabbitmq_server import running_rabbitmq
@@ -317,6 +318,21 @@ def test_redis_settings_that_can_lose_tasks_are_reported(project, tmp_path: Path
         client.bgsave()
         eventually(lambda: client.info("persistence")["rdb_last_bgsave_status"] == "err")
         assert "the last snapshot of Redis failed" in finding(shop, "redis-save-fails", *rules)["message"]
+
+
+def test_redis_that_a_slow_script_keeps_blocking_is_trouble(project, tmp_path: Path) -> None:
+    script = "local from = redis.call('TIME')[1] repeat until redis.call('TIME')[1] - from >= 2"
+    with running_redis(tmp_path) as server, Redis.from_url(server.url) as client:
+        shop = project(plan=plan_text(server.url), tasks=TASKS)
+        wait_for_findings(shop, [], "redis-blocked")
+        blocker = BackgroundLoop("blocker", lambda: client.eval(script, 0), 0.3)
+        blocker.start()
+        try:
+            found = finding(shop, "redis-blocked", "redis-blocked")
+        finally:
+            blocker.stop(timeout_s=60)
+        assert (found["level"], found["facts"]["command"]) == ("trouble", "EVAL")
+        wait_for_findings(shop, [], "redis-blocked")
 
 
 @pytest.mark.full

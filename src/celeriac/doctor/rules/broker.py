@@ -189,6 +189,25 @@ def check_redis_accepts_writes(snapshot: SystemSnapshot) -> Iterator[Finding]:
         )
 
 
+@rule(code="DOC-603", name="redis-blocked", level="trouble", reads=("blockage",), needs_plan=False)
+def check_redis_latency(snapshot: SystemSnapshot) -> Iterator[Finding]:
+    """Redis is blocked most of the time.
+
+    Every send, fetch and acknowledgement has to wait for it. It is watched for one second, and for seven if it seems
+    blocked. Replies that take 0.5 s count, and so do commands that take 10 ms on average.
+    """
+    if blockage := snapshot.blockage.result():
+        share, watched_s, command = blockage
+        yield Finding(
+            message=f"Redis answered no client for {share:.0%} of {watched_s:.0f}s"
+            + (f", and ran the slow command {command}" if command else ""),
+            fix=f"find the client that sends {command} with SLOWLOG GET, and stop it or move it to another Redis"
+            if command
+            else "check SLOWLOG GET and LATENCY DOCTOR, the disk, swap and CPUs of its host, and the network to it",
+            facts={"share": round(share, 2), "command": command or None},
+        )
+
+
 @rule(code="DOC-107", name="rabbitmq-alarm", level="trouble", reads=("alarms",), needs_plan=False)
 def check_rabbitmq_alarms(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """RabbitMQ is blocking publishers because of a memory or disk alarm.

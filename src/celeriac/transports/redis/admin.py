@@ -32,7 +32,7 @@ from celeriac.transports.admin import (
     to_message_match,
 )
 from celeriac.transports.payload import MalformedEnvelope, decode_envelope
-from celeriac.transports.readings import ClusterNode, ServerState
+from celeriac.transports.readings import Blockage, ClusterNode, ServerState
 from celeriac.transports.redis.client import Client
 from celeriac.transports.redis.counting import QueueCounter, add_deferred_counts
 from celeriac.transports.redis.delivery import (
@@ -46,7 +46,7 @@ from celeriac.transports.redis.errors import to_broker_error
 from celeriac.transports.redis.keys import PRIORITIES, KeyNames
 from celeriac.transports.redis.memory import label_permit_keys, measure_contents
 from celeriac.transports.redis.reading import PAGE_MESSAGES, MessagePager, read_many
-from celeriac.transports.redis.server import read_server_state
+from celeriac.transports.redis.server import find_blockage, read_server_state
 from celeriac.transports.settings import BrokerSettings
 
 _TIMEOUT_S = 3.0
@@ -285,6 +285,13 @@ class RedisAdmin:
                 return replace(state, contents=measure_contents(master, self._label_keys(), state.used_bytes))
         return state
 
+    def find_blockage(self) -> Blockage | None:
+        """Return the blockage of the server, or of a cluster's first blocked master. Without one, this takes 1 s."""
+        began = time.monotonic()
+        masters = self._get_client_and_key_names()[0].all_server_clients
+        watch_s, connect_s = 1 / len(masters), time.monotonic() - began
+        return next(filter(None, (find_blockage(master, watch_s, connect_s) for master in masters)), None)
+
     def _label_keys(self) -> dict[str, str]:
         """Describe the keys that hold many messages each, which a sample of all keys would miss."""
         server, keys = self._get_client_and_key_names()
@@ -432,6 +439,12 @@ def read_state(plan: Plan) -> ServerState:
     """Return the state of the broker's server."""
     with closing(RedisAdmin(BrokerSettings.from_plan(plan))) as admin:
         return admin.read_server_state()
+
+
+def read_blockage(plan: Plan) -> Blockage | None:
+    """Return how much of the time the broker's server is blocked, if it is."""
+    with closing(RedisAdmin(BrokerSettings.from_plan(plan))) as admin:
+        return admin.find_blockage()
 
 
 def read_cluster_nodes(plan: Plan) -> list[ClusterNode]:

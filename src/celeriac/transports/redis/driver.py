@@ -25,6 +25,7 @@ class RedisDriver(Driver):
 
     readings: ClassVar = {
         "redis": "celeriac.transports.redis.admin:read_state",
+        "blockage": "celeriac.transports.redis.admin:read_blockage",
         "cluster": "celeriac.transports.redis.admin:read_cluster_nodes",
     }
     host_timed_headers = ("expires",)
