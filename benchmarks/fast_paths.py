@@ -1,7 +1,8 @@
 """Measures what each fast path gains: `python -m benchmarks.fast_paths [ROUNDS [NAME...]]`.
 
 One system runs with all fast paths, and one for each path runs without it. They take short turns, so that changes in
-the machine's speed affect all of them. `amqp` is measured on RabbitMQ, also with a backlog, and the others on Redis.
+the machine's speed affect all of them. `amqp` is measured on RabbitMQ, also with a backlog, `follow-ups` on
+PostgreSQL, and the others on Redis.
 """
 
 from __future__ import annotations
@@ -58,8 +59,10 @@ def _cpu_us(figures: Figures) -> float:
 
 def main(rounds: int, paths: Sequence[str]) -> None:
     """Print a table for each broker."""
-    if on_redis := [path for path in paths if path != "amqp"]:
+    if on_redis := [path for path in paths if path not in ("amqp", "follow-ups")]:
         print_gains("redis", on_redis, list(WORKLOADS), rounds)
+    if "follow-ups" in paths:
+        print_gains("postgres", ["follow-ups"], ["chain", "retry"], rounds)
     if "amqp" in paths:
         print_gains("rabbitmq", ["amqp"], list(ALL_WORKLOADS), rounds)
 

@@ -22,7 +22,6 @@ from simulation.scenario import (
     FIRST_SEED_WITH_STREAMS,
     HAND_OFF_FAULTS,
     PAIRS,
-    SEEDS_WITH_JOINT_WRITES,
     SEEDS_WITH_PAYLOADS,
     Act,
     Fault,
@@ -159,15 +158,6 @@ def test_streams_costs_serializers_and_stored_payloads_keep_the_guarantees(simul
     assert_no_violations("redis", simulate("redis", *seeds, *SEEDS_WITH_PAYLOADS[:2]))
 
 
-@pytest.mark.full(except_for=["redis-broker"])
-@pytest.mark.parametrize("store", ["redis-broker", "postgres-broker"])
-def test_results_that_travel_with_acknowledgements_keep_the_guarantees(simulate, store):
-    reports = simulate(store, *SEEDS_WITH_JOINT_WRITES[:2])
-    reports += faults_at_hand_offs(simulate, store, "joint writes", is_exhaustive=False)
-    assert_no_violations(store, reports)
-    assert any("hands over a result" in line for report in reports for line in report["history"])
-
-
 @pytest.mark.full
 @pytest.mark.parametrize("store", STORES)
 def test_a_fault_at_a_checkpoint_keeps_the_guarantees(simulate, store):
@@ -195,9 +185,7 @@ def test_many_generated_scenarios_keep_the_guarantees(simulate, store):
 
 
 @pytest.mark.soak
-@pytest.mark.parametrize(
-    "policies", ["joint writes", *("+".join(pair) for pair in PAIRS if pair[0] == "concurrency")]
-)
+@pytest.mark.parametrize("policies", ["+".join(pair) for pair in PAIRS if pair[0] == "concurrency"])
 @pytest.mark.parametrize("store", STORES)
 def test_every_fault_at_every_hand_off_keeps_the_guarantees(simulate, store, policies):
     assert_no_violations(store, faults_at_hand_offs(simulate, store, policies, is_exhaustive=True))

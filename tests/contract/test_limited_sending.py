@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
 from unittest.mock import patch
@@ -18,6 +18,7 @@ from celeriac import NotSent, Policy, Queue, send_many
 from celeriac.errors import BrokerUnavailable, QueueFull
 from celeriac.flow.interventions.overrides import PauseAndOverrideStore
 from celeriac.flow.messages import decode_stored_message, encode_stored_message
+from celeriac.flow.permits.releases import PermitReleaser
 from celeriac.message import TaskMessage, wire
 from celeriac.plan import Sending, SharedLimit, Spool
 from celeriac.publish import publisher
@@ -132,11 +133,11 @@ def test_one_release_frees_several_permits_of_several_keys(make_shop: MakeShop) 
     shop = make_shop(Policy(key="key", concurrency=2))
     send_many([shop.a.s(f"{key}{number}", key=key) for number in range(7) for key in "xy"])
     for numbers in ("01", "23", "45", "6"):
-        with patch("celeriac.flow.permits.releases.BUFFER", is_flushed_after_task=False) as buffer:
+        with patch.object(PermitReleaser, "release") as release:
             ran = step(shop)
         assert sorted(ran, key=lambda name: name[0]) == [key + number for key in "xy" for number in numbers]
-        (flush,) = buffer.defer_write.call_args.args
-        flush()
+        permits = [permit for call in release.call_args_list for permit in call.args[0]]
+        shop.flow.dispatcher.release_permits(permits, timedelta())
     assert (steps(shop), shop.flow.store.permits.groups_with_parked_tasks()) == ([], [])
 
 

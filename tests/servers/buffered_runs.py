@@ -8,7 +8,7 @@ import pytest
 from celery import Celery
 from celery.app.trace import build_tracer
 
-from celeriac.backends import base, chords, joint, sql
+from celeriac.backends import base, chords, postgres, sql
 from celeriac.backends.buffer import ResultBuffer
 from celeriac.backends.redis import backend as redis_backend
 
@@ -16,7 +16,7 @@ from celeriac.backends.redis import backend as redis_backend
 def install_manual_buffer(monkeypatch: pytest.MonkeyPatch) -> ResultBuffer:
     buffer = ResultBuffer(clock=lambda: 0.0)
     buffer._flusher = threading.current_thread()
-    for module in (base, chords, joint, redis_backend, sql):
+    for module in (base, chords, postgres, redis_backend, sql):
         monkeypatch.setattr(module, "BUFFER", buffer)
     buffer.begin()
     return buffer

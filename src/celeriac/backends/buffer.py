@@ -173,17 +173,6 @@ class ResultBuffer:
         if not (is_left_to_transport or self._not_empty.is_set()):
             self._not_empty.set()
 
-    def take_only_result(self, store: object, max_bytes: int) -> PendingResultWrite | None:
-        """Remove and return a small success for `store`, if nothing else is buffered, precedes it or waits for it."""
-        with self._lock:
-            if len(self._buffered) != 1 or self._syncs or self._after_write or self._is_writing:
-                return None
-            own, outcome = self._buffered[0]
-            size = len(outcome.payload) + len(outcome.run.line or "")
-            if own is not store or outcome.state != states.SUCCESS or size > max_bytes:
-                return None
-            return self._buffered.pop()[1]
-
     def register_disk_sync_before_flush(self, sync: Callable[[], None]) -> None:
         """Call `sync` once before the next results are written and acknowledged, or now if buffering is off."""
         reset_if_forked()

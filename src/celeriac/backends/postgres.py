@@ -9,8 +9,7 @@ from collections.abc import Callable, Iterable, Sequence
 from contextlib import AbstractContextManager
 from typing import TYPE_CHECKING, Any
 
-from celeriac.backends.buffer import PendingResultWrite
-from celeriac.backends.joint import JointWriteMixin
+from celeriac.backends.buffer import BUFFER, JointWrite, PendingResultWrite
 from celeriac.backends.postgres_chords import PostgresChordStore
 from celeriac.backends.postgres_notifier import get_notifier
 from celeriac.backends.sql import SqlBackend
@@ -22,7 +21,7 @@ if TYPE_CHECKING:
     from celery import Celery
 
 
-class PostgresBackend(JointWriteMixin, SqlBackend):
+class PostgresBackend(SqlBackend):
     """Stores results, groups and chords in PostgreSQL. Expiry uses the server's clock."""
 
     stores_result_with_part = True
@@ -43,21 +42,23 @@ class PostgresBackend(JointWriteMixin, SqlBackend):
             keep_fired_s=self.keep_fired_s,
         )
 
-    def shares_server_with(self, pool: object) -> bool:
-        """Return whether the broker's connection pool reaches the same database, as the same user."""
-        return pool is self._notifier.database.pool
+    def can_defer_writes_to(self, pool: object) -> bool:
+        """Return whether results are being buffered for this pool's database, so that both share any outage."""
+        return BUFFER.has_room and pool is self._notifier.database.pool
+
+    def write_with_outcome(self, write: Callable[[Any, Sequence[PendingResultWrite]], bool]) -> None:
+        """Call `write` soon, and before the running task's message is acknowledged.
+
+        It receives this backend and the buffered results, and returns whether it has passed them to `write_along`.
+        Otherwise, they are stored after it. It is repeated for as long as it raises `ResultsUnavailable`.
+        """
+        BUFFER.defer_write(JointWrite(self, write))
 
     def write_along(
-        self,
-        outcomes: Sequence[PendingResultWrite],
-        query: str,
-        parameters: Sequence[object],
-        timeout_s: float = 0.0,
-    ) -> list[Any]:
-        """Store outcomes and run a query of the broker with one commit. Return the query's rows."""
-        refused, rows = self._notifier.database.write_along(outcomes, query, parameters, timeout_s)
-        self._report_refused(refused)
-        return rows
+        self, outcomes: Sequence[PendingResultWrite], query: str, *parameters: str | bytes
+    ) -> None:
+        """Store the outcomes of distinct tasks, and run a query of the broker, with one commit."""
+        self._report_refused(self._notifier.database.write_along(outcomes, query, *parameters))
 
     def as_uri(self, include_password: bool = False) -> str:
         """Return the URL for a worker's banner. Celery's own method cannot parse one with several hosts."""

@@ -200,25 +200,10 @@ class PostgresDatabase:
         return refused
 
     def write_along(
-        self,
-        outcomes: Sequence[PendingResultWrite],
-        query: str,
-        parameters: Sequence[object],
-        timeout_s: float,
-    ) -> tuple[list[PendingResultWrite], list[Any]]:
-        """Store outcomes in the statement of a query that has the parameters $1, $2 and so on, and at least one row.
-
-        Returns:
-            The refused outcomes, and the query's rows.
-        """
-        *earlier, batch = _split_into_batches_of_distinct_tasks(outcomes)
-        refused = [outcome for part in earlier for outcome in self.write(part)]
-        with self._session() as session:
-            session.timeout_s = max(session.timeout_s, timeout_s)
-            rows = session.fetch_rows(
-                _join(self._write_statement, query), (*_encode_batch(batch), *parameters)
-            )
-            return refused + _announce(session, batch, *rows[0][0]), [row[1:] for row in rows]
+        self, outcomes: Sequence[PendingResultWrite], query: str, *parameters: str | bytes
+    ) -> list[PendingResultWrite]:
+        """Like `write`, in the statement of a query that has the parameters $1, $2 and so on, and one row."""
+        return self.write_with(_join(self._write_statement, query), outcomes, *parameters)
 
     def task_ids_to_query_parameter(self, task_ids: Sequence[str]) -> Sequence[str]:
         return task_ids

@@ -1,4 +1,4 @@
-"""Which of the fast paths in `celeriac.compat` are active with the installed libraries."""
+"""Which of the fast paths are active with the installed libraries."""
 
 from __future__ import annotations
 
@@ -11,9 +11,10 @@ from celeriac.compat.source_digests import (
     slow_path_names,
 )
 
-#: The module that lists the upstream functions of each fast path in `COPIED`.
+#: The module that lists the upstream functions of each fast path in `COPIED`, if it copies any.
 MODULES = {
     "amqp": "celeriac.compat.amqp_messages",
+    "follow-ups": None,
     "reprs": "celeriac.compat.reprs",
     "retry": "celeriac.compat.retries",
     "send": "celeriac.compat.sending",
@@ -34,7 +35,7 @@ def inactive_reason_by_fast_path() -> dict[str, str | None]:
     states: dict[str, str | None] = {}
     for name, module in MODULES.items():
         try:
-            copied = import_module(module).COPIED
+            copied = import_module(module).COPIED if module else {}
         except ImportError:
             continue
         if is_fast_path_enabled(name, copied):

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import time
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from dataclasses import dataclass, field
@@ -52,7 +51,6 @@ class _RunAttempt:
     message: TaskMessage
     expires_in: timedelta | None
     costs: Mapping[str, int]
-    started_at: float
     charges: list[Charge] = field(default_factory=list)
     permits: list[tuple[PermitQueueSpec, Permit]] = field(default_factory=list)
     #: The reservations of the message that have not been turned into permits.
@@ -105,7 +103,7 @@ class TaskRunLimitEnforcer:
             Superseded: Before the block, if a newer call replaces this one.
             Unmet: Before the block, if a dependency has failed or an event has timed out.
         """
-        run = _RunAttempt(policy, message, expires_in, costs, time.monotonic(), unused=message.reserved)
+        run = _RunAttempt(policy, message, expires_in, costs, unused=message.reserved)
         # A task that was suspended has started. If that ended its claim, a newer call does not replace it.
         is_unique = message.identity is not None and not (
             message.resume and message.resume.suspensions and duplicate_rule_from_policy(policy).ends_at_start
@@ -166,8 +164,6 @@ class TaskRunLimitEnforcer:
         for limit in self._rules.permit_limits_for(run.policy, run.message):
             if limit.name in held:
                 continue
-            if limit.name not in run.unused:
-                self._releaser.flush()  # Without a reservation, it may need a finished task's permit.
             run.unused = [name for name in run.unused if name != limit.name]
             run_id = new_run_id()
             try:
@@ -274,13 +270,8 @@ class TaskRunLimitEnforcer:
             if refusal is not None and stays_reserved and permit.ticket == ticket_of(run.message):
                 reserve_for = wait + reservation_ttl(limit.kind)
             by_reservation.setdefault(reserve_for, []).append(permit)
-        # With a capacity of one, the whole limit would wait for the batch.
-        may_wait = refusal is None and all(limit.capacity > 1 for limit, _ in permits)
         for reserve_for, released in by_reservation.items():
-            if may_wait:
-                self._releaser.release_with_results(released, time.monotonic() - run.started_at)
-            else:
-                self._releaser.release(released, reserve_for)
+            self._releaser.release(released, reserve_for)
         if unused:
             self._releaser.cancel_reservations(run.message, unused)
 

@@ -7,8 +7,8 @@ import socket
 import struct
 import time
 from collections import defaultdict, deque
-from collections.abc import Generator, Iterator, Sequence
-from contextlib import ExitStack, contextmanager, nullcontext, suppress
+from collections.abc import Generator, Iterator
+from contextlib import ExitStack, contextmanager, suppress
 from typing import Any, Self
 
 import psycopg
@@ -342,14 +342,6 @@ class AutocommitConnection(PostgresConnection):
             return self._fetch_value(statement, values)
         with self.begin():
             return self._fetch_value(statement, values)
-
-    def fetch_rows(self, statement: str, values: Sequence[object]) -> list[Any]:
-        """Run and commit a frequent statement with the parameters $1, $2 and so on. Return its rows."""
-        with self.begin() if self._must_begin() else nullcontext():
-            cursor = psycopg.RawCursor(self)
-            return cursor.execute(
-                statement.encode(), values, prepare=not self.is_pooled, binary=True
-            ).fetchall()
 
     def _fetch_value(self, statement: str, values: tuple[str | bytes, ...]) -> bytes:
         escaper = self._escaper

@@ -75,12 +75,6 @@ def is_shared(pool: Any) -> bool:
     return _sharing.get().is_enabled and _key_and_settings(pool)[0] is not None
 
 
-def is_same_session(pool: Any, other: Any) -> bool:
-    """Return whether two pools are known to connect to the same database in the same way."""
-    key = _key_and_settings(pool)[0]
-    return key is not None and key == _key_and_settings(other)[0]
-
-
 def borrow(pool: Any) -> Any:
     """Return the open, shared connection to a pool's server, with the pool's timeouts. Call `give_back` afterwards.
 

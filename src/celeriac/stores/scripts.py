@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Sequence
-from functools import cache
 from pathlib import Path
-from typing import NamedTuple
 
 from celeriac.stores.resp import Argument, encode_arguments, encode_arguments_as_bytes
 
@@ -30,47 +28,12 @@ class LuaScript:
 
 
 class EncodedScriptKeys:
-    """A script's keys, encoded once for use in many calls. `rest` are further keys that are already encoded."""
+    """A script's keys, encoded once for use in many calls."""
 
-    def __init__(self, keys: Sequence[str], *rest: EncodedScriptKeys) -> None:
-        self.first: str = keys[0] if keys else rest[0].first
-        self.count: int = len(keys)
-        self.names: bytes = encode_arguments_as_bytes(keys)
-        for more in rest:
-            self.count, self.names = self.count + more.count, self.names + more.names
-        self.wire = encode_arguments_as_bytes((self.count,)) + self.names
-
-
-class ScriptCall(NamedTuple):
-    """A script with its keys and arguments."""
-
-    script: LuaScript
-    keys: EncodedScriptKeys
-    arguments: Sequence[Argument]
-
-    def then(self, second: ScriptCall) -> ScriptCall:
-        """Return a call that runs this script, and a second one if that succeeds. It has both replies."""
-        return ScriptCall(
-            _join_scripts(self.script, second.script),
-            EncodedScriptKeys((), self.keys, second.keys),
-            (self.keys.count, len(self.arguments), *self.arguments, *second.arguments),
-        )
-
-
-@cache
-def _join_scripts(first: LuaScript, second: LuaScript) -> LuaScript:
-    return LuaScript(f"""
-local function first(KEYS, ARGV) {first.text.decode()} end
-local function second(KEYS, ARGV) {second.text.decode()} end
-local function slice(list, from, to)
-  local part = {{}}
-  for i = from, to do part[#part + 1] = list[i] end
-  return part
-end
-local keys, arguments = tonumber(ARGV[1]), 2 + ARGV[2]
-local reply = first(slice(KEYS, 1, keys), slice(ARGV, 3, arguments))
-return {{ reply, second(slice(KEYS, keys + 1, #KEYS), slice(ARGV, arguments + 1, #ARGV)) }}
-""")
+    def __init__(self, keys: Sequence[str]) -> None:
+        self.first = keys[0]
+        self.count = len(keys)
+        self.wire = encode_arguments_as_bytes((self.count, *keys))
 
 
 def encode_script_call(

@@ -11,7 +11,6 @@ from celeriac.compat.python import cached_property
 from celeriac.compat.transports import Channel
 from celeriac.errors import BrokerUnavailable
 from celeriac.events import emit
-from celeriac.transports.attached_results import AttachedResults, JointResultStore
 from celeriac.transports.dispatching import DispatchingChannel
 from celeriac.transports.driver import HELD, TAKEN, LeaseStatus
 from celeriac.transports.order import QueueOrder
@@ -34,11 +33,9 @@ class LeasingChannel(AckingChannel, DispatchingChannel, Channel):
     _delivery: Any
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
-        self.attached_results = AttachedResults()
         super().__init__(*args, **kwargs)
         self._no_ack_queues: set[str] = set()
         self._last_consumer_id = ""
-        self._shares_server: bool | None = None
         #: The tags of the messages that were held when the lease expired, and of those that were then requeued.
         self._doubtful: set[str] = set()
         self._taken: set[str] = set()
@@ -64,11 +61,6 @@ class LeasingChannel(AckingChannel, DispatchingChannel, Channel):
 
         A message that the server has lost was not requeued. Its running task is the only copy, and must finish.
         """
-
-    @property
-    def server_pool(self) -> object:
-        """The connection pool that a `JointResultStore` may share, or None if the driver cannot carry results."""
-        return None
 
     # Consuming.
 
@@ -242,21 +234,6 @@ class LeasingChannel(AckingChannel, DispatchingChannel, Channel):
     def flush_buffered_acks(self) -> None:
         self.qos.write_acks()
 
-    def can_carry_results_of(self, backend: object) -> bool:
-        if self.lease is None or not (self.attached_results.is_healthy and self.connection.reaches_server):
-            return False
-        if self._shares_server is None:
-            pool = self.server_pool
-            self._shares_server = bool(
-                pool and isinstance(backend, JointResultStore) and backend.shares_server_with(pool)
-            )
-        return self._shares_server
-
-    def ack_with_result(self, delivery_tag: str, backend: JointResultStore, outcome: Any) -> None:
-        self.attached_results.acknowledge(self.qos, delivery_tag, backend, outcome)
-        if not (self.closed or self.is_fetching):
-            self.qos.write_acks()
-
     def urgency(self, message: Any) -> int:
         priority: int = message.delivery_info.get("priority") or 0
         return -priority if self.queue_order.lowest_first else priority
@@ -299,7 +276,6 @@ class LeasingChannel(AckingChannel, DispatchingChannel, Channel):
     def close(self) -> None:
         """Cancel the consumers, write the acknowledgements and requeue the remaining messages."""
         if not self.closed:
-            self.attached_results.close()
             try:
                 self._delivery.requeue_all_prefetched()
                 for consumer in self.consumer_tags:

@@ -1,4 +1,4 @@
-"""Retries and chain steps that are stored in the same request as the results of their tasks. See `follow_ups`."""
+"""Retries and chain steps that share a PostgreSQL commit with the results of their tasks. See `follow_ups`."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, Generic, NamedTuple, Protocol, TypeVar
 
+from celeriac.compat.source_digests import is_fast_path_enabled
 from celeriac.errors import BrokerError, ResultsError, ResultsUnavailable
-from celeriac.transports.attached_results import JointResultStore
 from celeriac.transports.follow_ups import find_continued_task
 from celeriac.transports.sending import OutgoingMessage
 
@@ -25,6 +25,9 @@ class DeferringBackend(Protocol):
 
     def write_with_outcome(self, write: Callable[[Any, Sequence[Any]], bool]) -> None:
         """Call `write` with this backend and its buffered results, before their messages are acknowledged."""
+
+    def write_along(self, outcomes: Sequence[Any], query: str, *parameters: str | bytes) -> None:
+        """Store outcomes and run a query of the broker, with one commit."""
 
 
 class DeferredSend(NamedTuple):
@@ -44,7 +47,9 @@ class DeferredSend(NamedTuple):
 def find_deferring_backend(outgoing: Sequence[OutgoingMessage], pool: object) -> DeferringBackend | None:
     """Return the running task's backend, if this send continues the task and its result goes to the pool's server."""
     task = find_continued_task(outgoing)
-    can_defer = None if task is None else getattr(task.backend, "can_defer_writes_to", None)
+    if task is None or not is_fast_path_enabled("follow-ups", {}):
+        return None
+    can_defer = getattr(task.backend, "can_defer_writes_to", None)
     return task.backend if can_defer is not None and not outgoing[0].exchange and can_defer(pool) else None
 
 
@@ -69,7 +74,7 @@ class DeferredFollowUps(Generic[Message]):
         self._waiting.append(message)
         backend.write_with_outcome(self._store)
 
-    def _store(self, store: JointResultStore, outcomes: Sequence[Any]) -> bool:
+    def _store(self, store: DeferringBackend, outcomes: Sequence[Any]) -> bool:
         """Store the waiting messages, and return whether the outcomes were stored with them."""
         with self._lock:
             if self._unconfirmed:

@@ -171,11 +171,7 @@ class MessageDeliverer(ABC, Generic[Item]):
                     break
         finally:
             self._delivering_thread_id = None
-            if channel.attached_results.by_message:
-                # A caller may be waiting for one of them.
-                channel.qos.write_acks()
-            else:
-                self._flush_acks_unless_pool_busy()
+            self._flush_acks_unless_pool_busy()
         return delivered
 
     def _flush_acks_unless_pool_busy(self) -> None:

@@ -59,14 +59,6 @@ class DispatchingChannel(ChannelExtensions):
     def flush_buffered_acks(self) -> None:
         """Send the buffered acknowledgements now."""
 
-    def can_carry_results_of(self, backend: object) -> bool:
-        """Return whether `ack_with_result` can currently store this backend's results."""
-        return False
-
-    def ack_with_result(self, delivery_tag: Any, backend: Any, outcome: Any) -> None:
-        """Store a task's result and acknowledge its message in one request, before the event loop sleeps."""
-        raise NotImplementedError
-
     def is_requeued(self, message: Any) -> bool:
         """Return whether the broker is known to have taken a message back, so that another worker may have it."""
         return self.lease_status(message.delivery_tag).is_taken

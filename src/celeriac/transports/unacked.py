@@ -17,7 +17,7 @@ import threading
 import time
 from abc import abstractmethod
 from collections import deque
-from collections.abc import Collection, Mapping
+from collections.abc import Mapping
 from typing import Any, Protocol
 
 from kombu.utils.imports import symbol_by_name
@@ -66,16 +66,6 @@ ACK_BATCH_WINDOW_S = 0.020
 
 class AcksBlockedByResults(BrokerUnavailable):
     """The results of finished tasks cannot be stored. Until they can, no ack is sent and no message is fetched."""
-
-
-def acks_blocked_by(error: Exception) -> AcksBlockedByResults:
-    """Return the error of an acknowledgement whose result could not be stored."""
-    return AcksBlockedByResults(
-        "BROKER-018",
-        f"acks wait until the results of their tasks can be stored: {error}",
-        at="[celeriac].results",
-        fix="check that the result backend is available",
-    )
 
 
 class AckingChannel(ChannelExtensions):
@@ -135,8 +125,6 @@ class UnackedMessageTracker(QoS):
         self._acked: deque[Any] = deque()
         self._rejected: deque[Any] = deque()
         self._unstarted: list[Any] = []
-        #: The messages whose acks wait for `release_withheld`.
-        self._withheld: set[Any] = set()
         self._acks_sent_at = time.monotonic()
         self._send_lock = threading.Lock()
         self._requeue_lock = threading.Lock()
@@ -168,10 +156,6 @@ class UnackedMessageTracker(QoS):
 
     def get(self, delivery_tag: Any) -> Any:
         return self._held[delivery_tag]
-
-    def holds(self, delivery_tag: Any) -> bool:
-        """Return whether a message has been delivered and not settled."""
-        return delivery_tag in self._held
 
     def ack(self, delivery_tag: Any) -> None:
         held = self._held.get(delivery_tag)
@@ -256,32 +240,8 @@ class UnackedMessageTracker(QoS):
 
     def abandon(self) -> None:
         """Leave all messages to the expiry of their lease, so that settling one on the closed channel does nothing."""
-        for messages in (self._held, self._acked, self._rejected, self._unstarted, self._withheld):
+        for messages in (self._held, self._acked, self._rejected, self._unstarted):
             messages.clear()
-
-    def ack_later(self, delivery_tag: Any) -> Any:
-        """Acknowledge a message once `release_withheld` is called with the returned reference."""
-        self.withhold([held := self._held[delivery_tag]])
-        del self._held[delivery_tag]
-        self.channel.clear_started_mark(held)
-        return held
-
-    def withhold(self, acked: Collection[Any]) -> None:
-        """Keep back acks that are buffered or have failed, until `release_withheld` is called."""
-        with self._ack_buffer_lock:
-            self._withheld.update(acked)
-            for held in self._withheld.intersection(tuple(self._acked)):
-                self._acked.remove(held)
-
-    def release_withheld(self, held: Any) -> None:
-        """Buffer an ack again, if it has been withheld."""
-        with self._ack_buffer_lock:
-            if held not in self._withheld:
-                return
-            self._withheld.remove(held)
-            self._acked.append(held)
-            self.has_unconfirmed_acks = True
-        self.channel.wake()
 
     @property
     def should_flush_acks(self) -> bool:
@@ -320,7 +280,6 @@ class UnackedMessageTracker(QoS):
             return [
                 *held,
                 *self._acked,
-                *self._withheld,
                 *(item for batch in tuple(self._acks_in_flight.values()) for item in batch),
             ]
 
@@ -356,7 +315,12 @@ class UnackedMessageTracker(QoS):
                 if not self._is_waiting_for_results:
                     self._is_waiting_for_results = True
                     emit("broker", "broker.acks_wait", error=str(error))
-                raise acks_blocked_by(error) from error
+                raise AcksBlockedByResults(
+                    "BROKER-018",
+                    f"acks wait until the results of their tasks can be stored: {error}",
+                    at="[celeriac].results",
+                    fix="check that the result backend is available",
+                ) from error
             except BaseException:
                 self.rebuffer_acks(acked)
                 raise
@@ -369,9 +333,7 @@ class UnackedMessageTracker(QoS):
         """Buffer acks again after they could not be sent."""
         if acked:
             with self._ack_buffer_lock:
-                self._acked.extendleft(
-                    [held for held in reversed(acked) if not (self._withheld and held in self._withheld)]
-                )
+                self._acked.extendleft(reversed(acked))
             in_flight = self._acks_in_flight.pop(threading.get_ident(), [])
             if len(in_flight) > len(acked):
                 self._acks_in_flight[threading.get_ident()] = [

@@ -380,10 +380,8 @@ def _intercept_redis() -> None:
         _scripts[script.sha] = script.text
 
     LuaScript.__init__ = define_intercepted
-    from celeriac.transports.redis import pushing
 
     loaded: set[bytes] = set()
-    push = pushing._execute_raw_transaction
     base = redis.connection.AbstractConnection
     send, read = base.send_packed_command, base.read_response
 
@@ -412,17 +410,12 @@ def _intercept_redis() -> None:
         connection.replies = _hand_off_to_redis(call)
         return None
 
-    def push_intercepted(*arguments: Any) -> bytes:
-        _reach_redis()
-        return _hand_off_to_redis(lambda: push(*arguments))
-
     def read_intercepted(connection: Any, *args: Any, **options: Any) -> Any:
         replies = getattr(connection, "replies", None)
         return replies.pop(0) if replies else read(connection, *args, **options)
 
     base.send_packed_command = send_intercepted
     base.read_response = read_intercepted
-    pushing._execute_raw_transaction = push_intercepted
 
 
 def _release_file_locks_at_death() -> None:

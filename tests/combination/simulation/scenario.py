@@ -33,8 +33,6 @@ FIRST_SEED_WITH_STREAMS = 700
 TOKENS_PER_S = 10
 #: These seeds of every thousand have arguments and step values that are stored by reference.
 SEEDS_WITH_PAYLOADS = range(600, 700)
-#: In these seeds of every thousand, a result travels with its acknowledgement if the broker's server stores both.
-SEEDS_WITH_JOINT_WRITES = range(900, 1000)
 #: What a call does when it runs.
 BEHAVIOURS = ("retries", "fails", "replaces itself")
 FEATURES = (*SETTINGS, *FORMS, *BEHAVIOURS)
@@ -133,10 +131,6 @@ class Scenario:
     def has_payloads(self) -> bool:
         return self.seed % 1000 in SEEDS_WITH_PAYLOADS
 
-    @property
-    def has_joint_writes(self) -> bool:
-        return self.seed % 1000 in SEEDS_WITH_JOINT_WRITES
-
     def __str__(self) -> str:
         keyed = "by key" if self.is_keyed else "by task"
         actions = [step.action for step in self.steps if isinstance(step, Act)]
@@ -234,9 +228,6 @@ def parse(names: Iterable[str]) -> Iterator[tuple[str, Scenario]]:
         elif name.startswith("steps/"):
             _, kind, hand_off = name.split("/")
             yield name, with_steps_and_fault_at(kind, int(hand_off))
-        elif name.startswith("joint writes/"):
-            _, kind, hand_off = name.split("/")
-            yield name, replace(with_fault_at((), kind, int(hand_off)), seed=SEEDS_WITH_JOINT_WRITES[0])
         elif "/" in name:
             policies, kind, hand_off = name.split("/")
             yield name, with_fault_at(tuple(policies.split("+")), kind, int(hand_off))

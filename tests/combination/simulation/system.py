@@ -37,7 +37,6 @@ from celeriac.control.storage import moving
 from celeriac.coordination import tables
 from celeriac.errors import CeleriacError
 from celeriac.executors import stopping
-from celeriac.executors.processes.task_socket import REPORTED_RESULT_BYTES
 from celeriac.flow import get_flow_control, rules
 from celeriac.payloads.objects import FOLDER, Directory
 from celeriac.pending import TaskFilter
@@ -58,7 +57,6 @@ from celeriac.system.worker_locks import ISOLATION_LOCK, SUSPECT_LOCK, WorkerLoc
 from celeriac.transports import host_clock
 from celeriac.transports.sqlite import group_commit
 from celeriac.worker import finishing
-from celeriac.worker.request import Request
 from simulation.history import Observation
 from simulation.scenario import TOKENS_PER_S, UNIQUE, Scenario
 from simulation.scheduler import SCHEDULER, ProcessVariable
@@ -143,32 +141,14 @@ def install() -> None:
     ]
 
 
-def hand_results_to_channels(log: Callable[[str], object]) -> None:
-    """Stand in for the slots of `processes`, which pass a result to the channel along with its acknowledgement."""
-    settle = Request.settle_message
-
-    def settle_with_result(request: Request, *, requeue: bool) -> None:
-        message, backend = request.message, request.task.backend
-        is_own = [outcome.task_id for _, outcome in BUFFER._buffered] == [request.id]
-        is_possible = is_own and not requeue and message.channel.can_carry_results_of(backend)
-        if is_possible and (outcome := BUFFER.take_only_result(backend, REPORTED_RESULT_BYTES)):
-            log("hands over a result")
-            request.acknowledged = True
-            message.channel.ack_with_result(message.delivery_tag, backend, outcome)
-        else:
-            settle(request, requeue=requeue)
-
-    Request.settle_message = settle_with_result
-
-
 @dataclass(frozen=True)
 class Deployment:
     """One version of the plan and the code.
 
     Attributes:
         store: With "postgres-broker", the broker, the results and the application's transactions use the coordination
-            store's database. With "redis-broker", the broker does, as do results that are written jointly, and a move
-            takes the store along. Everything else is in SQLite files.
+            store's database. With "redis-broker", the broker does, and a move takes the store along. Everything else
+            is in SQLite files.
     """
 
     scenario: Scenario
@@ -199,8 +179,7 @@ class Deployment:
 
     @property
     def results(self) -> str:
-        is_shared = self.is_all_postgres or (self.store == "redis-broker" and self.scenario.has_joint_writes)
-        return self.coordination if is_shared else f"sqlite:///{self.directory}/results.db"
+        return self.coordination if self.is_all_postgres else f"sqlite:///{self.directory}/results.db"
 
     @property
     def has_outbox_table(self) -> bool:

@@ -23,7 +23,7 @@ from simulation.faults import INJECTOR, ArmedFault, Outage
 from simulation.history import Call, History, Observation, Run
 from simulation.scenario import PLAN_CHANGES, SENDERS, Act, Audit, Fault, Send, Wait
 from simulation.scheduler import EPOCH, SCHEDULER, Process, start_thread
-from simulation.system import QUEUE, Deployment, Node, hand_results_to_channels, is_rejection
+from simulation.system import QUEUE, Deployment, Node, is_rejection
 
 T = TypeVar("T")
 
@@ -90,8 +90,6 @@ class World:
 
     def run(self) -> None:
         INJECTOR.on_fault = self._record_fault
-        if self._scenario.has_joint_writes:
-            hand_results_to_channels(self.history.log)
         self._observer = self._create_node()
         if self._deployment.has_outbox_table:
             self._observer.create_outbox()

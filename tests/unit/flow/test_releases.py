@@ -1,4 +1,4 @@
-"""Permits are released in batches and after outages, and a send makes as few requests as it can."""
+"""Permits are released after outages, and a send makes as few requests as it can."""
 
 from __future__ import annotations
 
@@ -13,7 +13,6 @@ from unittest.mock import Mock
 import pytest
 
 from celeriac import Plan, Policy, Unique, create_app
-from celeriac.backends.buffer import ResultBuffer
 from celeriac.coordination.permits_sql import SqlPermitStore
 from celeriac.coordination.sql import SqlCoordination
 from celeriac.errors import CoordinationUnavailable, NotNow
@@ -67,15 +66,6 @@ def make(tmp_path: Path) -> Iterator[Make]:
             return Limited(apps.enter_context(app), policy)
 
         yield make_limited
-
-
-@pytest.fixture
-def buffer(monkeypatch: pytest.MonkeyPatch) -> ResultBuffer:
-    """A worker's buffer of results, which only the test flushes."""
-    monkeypatch.setattr(ResultBuffer, "_flush_forever", lambda self: None)
-    monkeypatch.setattr("celeriac.flow.permits.releases.BUFFER", buffer := ResultBuffer())
-    buffer.begin()
-    return buffer
 
 
 def count_calls(monkeypatch: pytest.MonkeyPatch, owner: type, *names: str) -> Counter[str]:
@@ -153,47 +143,6 @@ def test_a_refused_send_cancels_a_reservation_whose_reply_was_lost(
     with pytest.raises(NotSent):
         limited.send(1)
     eventually(lambda: limited.usage() == (0, 0, 0))
-
-
-def test_tasks_that_finish_together_share_one_release_and_one_confirmation(
-    make: Make, buffer: ResultBuffer, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    limited = make(Policy(concurrency=3))
-    ids = limited.send(*range(7))
-    calls = count_calls(monkeypatch, SqlPermitStore, "release", "confirm_released_tasks_published")
-    for message in limited.take():
-        limited.run(message)
-    assert limited.usage() == (3, 0, 4)
-    buffer.flush()
-    assert [message.id for message in limited.take()] == ids[3:6]
-    assert calls == {"release": 1, "confirm_released_tasks_published": 1}
-
-
-@pytest.mark.parametrize(("window_s", "running"), [(0, 0), (3600, 1)], ids=["long", "short"])
-def test_a_slot_batches_only_the_permits_of_short_tasks(
-    make: Make, buffer: ResultBuffer, monkeypatch: pytest.MonkeyPatch, window_s: int, running: int
-) -> None:
-    monkeypatch.setattr("celeriac.flow.permits.releases.ACK_BATCH_WINDOW_S", window_s)
-    limited, buffer.is_flushed_after_task = make(Policy(concurrency=2)), True
-    limited.send(1)
-    limited.run(*limited.take())
-    assert limited.usage() == (running, 0, 0)
-
-
-def test_a_task_is_not_refused_because_of_finished_ones(make: Make, buffer: ResultBuffer) -> None:
-    limited = make(Policy(concurrency=2))
-    for number in range(5):
-        limited.run(TaskMessage(headers={"task": "job", "id": str(number)}))
-    buffer.flush()
-    assert limited.usage() == (0, 0, 0)
-
-
-@pytest.mark.usefixtures("buffer")
-def test_a_limit_of_one_does_not_wait_for_the_batch(make: Make) -> None:
-    limited = make(Policy(concurrency=1))
-    ids = limited.send(1, 2)
-    limited.run(*limited.take())
-    assert [message.id for message in limited.take()] == ids[1:]
 
 
 def test_a_send_to_a_full_limit_is_one_request_and_still_finds_a_free_permit(

@@ -9,7 +9,6 @@ from types import SimpleNamespace
 import pytest
 
 from celeriac.system.clock import SYSTEM
-from celeriac.transports.attached_results import AttachedResults
 from celeriac.transports.delivery import POLL_INTERVAL_S, MessageDeliverer
 from celeriac.transports.unacked import ACK_BATCH_WINDOW_S, UnackedMessageTracker
 
@@ -27,7 +26,6 @@ class Channel:
 
     will_next_fetch_send_acks = False
     demand = None
-    attached_results = AttachedResults()
 
     def __init__(self, *, has_loop: bool) -> None:
         self.has_event_loop = has_loop

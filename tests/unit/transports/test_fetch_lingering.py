@@ -9,7 +9,6 @@ import pytest
 
 from celeriac.system.clock import SYSTEM
 from celeriac.transports import delivery
-from celeriac.transports.attached_results import AttachedResults
 
 
 class Time:
@@ -46,7 +45,6 @@ class Arrivals(delivery.MessageDeliverer[int]):
                 wake=bool,
                 demand=None,
                 lease=lease,
-                attached_results=AttachedResults(),
             ),
             SYSTEM,
         )

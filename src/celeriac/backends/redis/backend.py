@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import weakref
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from datetime import timedelta
 from types import MappingProxyType
 from typing import Any
@@ -12,17 +12,15 @@ from typing import Any
 from celery import states
 from celery.result import GroupResult
 from kombu.utils.encoding import bytes_to_str, str_to_bytes
-from redis import ConnectionPool, Redis
+from redis import Redis
 
 from celeriac.backends.base import Payload, observing_timeout
 from celeriac.backends.buffer import BUFFER, PendingResultWrite
 from celeriac.backends.chords import ChordBackend
-from celeriac.backends.joint import JointWriteMixin
 from celeriac.backends.order import ResultWriteDecision, TaskAttempt
 from celeriac.backends.redis.chords import RedisChordStore
 from celeriac.backends.redis.consumer import ResultConsumer
 from celeriac.backends.redis.store import (
-    WRITE,
     ResultScriptRunner,
     translating_errors,
     write_script_arguments,
@@ -42,8 +40,6 @@ from celeriac.stores.redis import (
 from celeriac.stores.redis_connection import configure_pool
 from celeriac.stores.redis_errors import error_message
 from celeriac.stores.redis_pools import load_credential_provider
-from celeriac.stores.redis_sharing import is_same_session
-from celeriac.stores.scripts import EncodedScriptKeys, ScriptCall
 from celeriac.system.deadlines import time_left_s
 
 #: The connect and read timeout, unless Celery's settings specify one.
@@ -56,7 +52,7 @@ _CREDENTIALS = ("username", "password", "credential_provider")
 _green_clients: weakref.WeakKeyDictionary[Any, dict[str, Redis]] = weakref.WeakKeyDictionary()
 
 
-class RedisBackend(JointWriteMixin, ChordBackend, redis_results.RedisBackend):
+class RedisBackend(ChordBackend, redis_results.RedisBackend):
     """Stores results, groups and chords in Redis.
 
     Results expire after `result_expires`, and failures after `result_failure_expires`. On a cluster all keys are on
@@ -171,41 +167,12 @@ class RedisBackend(JointWriteMixin, ChordBackend, redis_results.RedisBackend):
 
     def write(self, outcomes: list[PendingResultWrite]) -> None:
         """Store outcomes atomically and in order, skipping those that the rules in `order` reject."""
-        _report_late_writes(outcomes, self.store.run("write", *self._encode_writes(outcomes)))
-
-    def shares_server_with(self, pool: object) -> bool:
-        """Return whether the broker's connection pool reaches the same database, as the same user."""
-        is_single_server = isinstance(pool, ConnectionPool) and not self._routed_url
-        return is_single_server and is_same_session(pool, self.client.connection_pool)
-
-    def write_along(
-        self,
-        outcomes: Sequence[PendingResultWrite],
-        call: ScriptCall,
-        run: Callable[..., Any],
-        *,
-        is_call_first: bool = False,
-    ) -> Any:
-        """Store outcomes and run a script of the broker, in one call of `run`. Return the script's reply.
-
-        Redis does not undo a failed script. The outcomes are stored first, unless `is_call_first` is set.
-        """
-        keys, arguments = self._encode_writes(outcomes)
-        write = ScriptCall(WRITE, EncodedScriptKeys(keys), arguments)
-        if is_call_first:
-            reply, late = run(*call.then(write))
-        else:
-            late, reply = run(*write.then(call))
-        _report_late_writes(outcomes, late)
-        return reply
-
-    def _encode_writes(self, outcomes: Sequence[PendingResultWrite]) -> tuple[list[str], list[bytes]]:
         keys: list[str] = []
         arguments: list[bytes] = []
         for outcome in outcomes:
             keys += self.keys_of_task(outcome.task_id)
             arguments += write_script_arguments(outcome)
-        return keys, arguments
+        _report_late_writes(outcomes, self.store.run("write", keys, arguments))
 
     def check_write_allowed(self, task_id: str, run: TaskAttempt) -> ResultWriteDecision:
         """Return whether a write by this attempt would be accepted."""

@@ -30,7 +30,6 @@ if action == 'wait' and #write({{ KEYS[7], KEYS[8] }}, {{ unpack(ARGV, #ARGV - 1
 end
 return action
 """)
-WRITE = _SCRIPTS["write"]
 #: The start of a JSON payload, from which the scripts can read the state.
 _JSON_PREFIX = b'{"status": "'
 

@@ -142,7 +142,6 @@ class SlotProcessController:
         """Return a connection whose messages come from the parent."""
         options = {"task_socket": self._task_socket, "link": self._link, "call_soon": self.call_soon}
         options["before_acks"] = self.app.conf.broker_transport_options.get("before_acks")
-        options["backend"] = self.app.backend
         for queue in self.app.amqp.queues.values():
             # Only the parent declares the queues, so only it has a reply to pass to this callback.
             queue.on_declared = None

@@ -207,8 +207,6 @@ class SlotCommandServer:
             task.soft_time_limit, task.time_limit = arguments["soft"], arguments["hard"]
             # Celery copies a task's time limits when it builds the task's strategy.
             consumer.update_strategies()
-        elif command == "store_result":
-            consumer.task_consumer.channel.store_reported_result(arguments["numbers"])
         elif command == "add_consumer":
             consumer.add_task_queue(**arguments)
         elif command == "cancel_consumer":

@@ -53,11 +53,6 @@ def build_parent_consumer_class(base: Any) -> Any:
             super().register_with_event_loop(hub)
             self.pool.monitor_slots_from_event_loop(hub)
 
-        def on_close(self) -> None:
-            # No reports are read until the consumer has connected again.
-            self.pool.dispatcher.stop_taking_results()
-            super().on_close()
-
         def on_ready(self) -> None:
             super().on_ready()
             self.pool.let_slots_run_tasks()

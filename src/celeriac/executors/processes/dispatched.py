@@ -9,11 +9,11 @@ from typing import Any
 
 from kombu.transport import base
 
-from celeriac.backends.buffer import BUFFER, PendingResultWrite
+from celeriac.backends.buffer import BUFFER
 from celeriac.errors import BrokerUnavailable
 from celeriac.executors.processes.message_copy import restore_message
 from celeriac.executors.processes.slot import SlotLink
-from celeriac.executors.processes.task_socket import REPORT_SIZE, REPORTED_RESULT_BYTES, Report, TaskSocket
+from celeriac.executors.processes.task_socket import REPORT_SIZE, Report, TaskSocket
 from celeriac.system.polling import wait_until_readable
 from celeriac.transports.driver import Receiver, TransportExtensions
 from celeriac.transports.lease_timing import UPKEEP_INTERVAL_S
@@ -42,14 +42,6 @@ class _Tracker(UnackedMessageTracker):
         self.write_acks()
         self.channel.report_and_wait()
 
-    def hand_over_only_ack(self, hand_over: Callable[[int], bool]) -> bool:
-        """If one acknowledgement is all that is buffered, let `hand_over` send it. Return whether it has."""
-        with self._send_lock:
-            if len(self._acked) != 1 or self._rejected or not hand_over(self._acked[0]):
-                return False
-            self._acked.popleft()
-            return True
-
 
 class Channel(AckingChannel, base.StdChannel):
     """Takes one message at a time from the parent, and reports acknowledgements in batches.
@@ -69,8 +61,6 @@ class Channel(AckingChannel, base.StdChannel):
         self._link: SlotLink = options["link"]
         self._call_soon: Callable[[Callable[[], None]], None] = options["call_soon"]
         self._before_acks = load_pre_ack_buffer(options)
-        self._backend = options["backend"]
-        self._reported_result: tuple[int, PendingResultWrite] | None = None
         self._discarded: set[int] = set()
         self._started: set[int] = set()
         #: The messages whose start the broker must know of, so that their loss raises their delivery number.
@@ -123,8 +113,6 @@ class Channel(AckingChannel, base.StdChannel):
         wants_more = self._has_room and not self._is_free
         has_offer = wants_more and self._socket.oldest_offer() is not None
         self._is_becoming_free = wants_more and not has_offer
-        if self._is_becoming_free and self.qos.hand_over_only_ack(self._report_with_result):
-            return
         if not self.qos.has_buffered_acks:
             BUFFER.try_flush()
         self.qos.write_acks()
@@ -140,35 +128,10 @@ class Channel(AckingChannel, base.StdChannel):
             self._is_becoming_free = True
             self._report_progress([])
 
-    def _report_with_result(self, number: int) -> bool:
-        """Send a task's result to the parent with its acknowledgement, and return whether it was sent."""
-        # The results of short tasks are already written in batches.
-        if self._busy_s < ACK_BATCH_WINDOW_S or self._discarded or not self._socket.takes_results[0]:
-            return False
-        if (outcome := BUFFER.take_only_result(self._backend, REPORTED_RESULT_BYTES)) is None:
-            return False
-        try:
-            self._report_progress([number], outcome)
-        except BaseException as error:
-            BUFFER.put(self._backend, outcome)
-            if isinstance(error, BrokerUnavailable | UnicodeError):
-                return False
-            raise
-        self._reported_result = number, outcome
-        return True
-
-    def store_reported_result(self, numbers: Sequence[int]) -> None:
-        """Store the last result after all, if it belongs to one of these offers, because the parent is blocked."""
-        reported, self._reported_result = self._reported_result, None
-        if reported is not None and reported[0] in numbers:
-            BUFFER.put(self._backend, reported[1])
-
-    def _report_progress(self, acked: Sequence[int], result: PendingResultWrite | None = None) -> None:
+    def _report_progress(self, acked: Sequence[int]) -> None:
         is_free, self._is_becoming_free = self._is_becoming_free, False
         finished, busy_s, self._finished, self._busy_s = self._finished, self._busy_s, 0, 0.0
-        self._report_messages(
-            "acked", acked, finished=finished, busy_s=busy_s, is_free=is_free, result=result
-        )
+        self._report_messages("acked", acked, finished=finished, busy_s=busy_s, is_free=is_free)
         self._is_free |= is_free
 
     def report_and_wait(self, **fields: Any) -> None:
@@ -271,7 +234,7 @@ class Channel(AckingChannel, base.StdChannel):
 
 
 class Transport(TransportExtensions, base.Transport):
-    """A connection to the parent. Its options are `task_socket`, `link`, `call_soon`, `before_acks` and `backend`."""
+    """A connection to the parent. Its options are `task_socket`, `link`, `call_soon` and `before_acks`."""
 
     driver_type = driver_name = "celeriac-dispatched"
     implements = base.Transport.implements.extend(asynchronous=True)

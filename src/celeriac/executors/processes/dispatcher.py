@@ -13,13 +13,11 @@ from itertools import chain, count, groupby
 from operator import attrgetter
 from typing import Any
 
-from celeriac.backends.buffer import PendingResultWrite
 from celeriac.events import emit
 from celeriac.executors.processes.message_copy import copy_message, restore_message
 from celeriac.executors.processes.offers import FetchedMessage, OfferQueue, sort_by_urgency
 from celeriac.executors.processes.rate_limits import RateLimitQueues, SharedRateLimitFile
 from celeriac.executors.processes.slot import SlotProcessHandle
-from celeriac.executors.processes.slot_memory import UNWATCHED_S
 from celeriac.executors.processes.task_socket import Report
 from celeriac.system.worker_locks import ISOLATION_LOCK
 from celeriac.transports.dispatching import DispatchingChannel
@@ -35,8 +33,6 @@ STALLED_S = 0.25
 _UNANSWERED_S = 0.05
 #: Nothing is batched for this long after a slot has had to wait for the broker.
 _UNBATCHED_S = 0.1
-#: The event loop calls `maintain` more often than this, unless it is blocked.
-_BLOCKED_S = UNWATCHED_S * 1.5
 
 
 class Dispatcher:
@@ -71,13 +67,12 @@ class Dispatcher:
         self._numbers = count(1)
         self._size = ReadAheadSize()
         self._consumer: Any = None
-        self._backend: Any = None
         self._channel: DispatchingChannel | None = None
         self._prefetch_count: int | None = None
         self._multiplier, self._may_read_ahead = 1, True
         #: Whether messages have had to wait, and no task has been quick since.
         self._is_slow = False
-        self._receipt_at = self._maintained_at = -math.inf
+        self._receipt_at = -math.inf
         self._lowest_urgency, self._is_unsorted = math.inf, False
 
     def attach(self, consumer: Any, hub: Any) -> None:
@@ -86,7 +81,6 @@ class Dispatcher:
         self.drain()
         channel = consumer.task_consumer.channel
         self._consumer, self._channel, channel.demand = consumer, channel, self
-        self._backend = consumer.app.backend
         self._may_read_ahead = not consumer.app.conf.get("worker_disable_prefetch")
         self._multiplier = (consumer.prefetch_multiplier or BATCH_MAX) if self._may_read_ahead else 1
         self._prefetch_count = None
@@ -251,12 +245,10 @@ class Dispatcher:
         return slot
 
     def _apply(self, report: Report) -> None:
-        result = report.result
-        for delivery in (acked := self._remove(report.acked)):
-            self._acknowledge(delivery, result)
-        if result is not None and not acked and self._channel is not None:
-            # The message came from a `no_ack` queue.
-            self._channel.ack_with_result("", self._backend, result)
+        for delivery in self._remove(report.acked):
+            if delivery.is_redelivered:
+                run_log_of(self._consumer.app).take_back(delivery.message, has_crashed=False)
+            delivery.message.channel.basic_ack(delivery.message.delivery_tag)
         if report.finished:
             self._is_slow = report.busy_s / report.finished * (self._multiplier - 1) > STALLED_S / 2
             if self._may_read_ahead:
@@ -275,18 +267,6 @@ class Dispatcher:
             self._offers.rearrange(list, report.returned)
         if report.prefetch_count is not None:
             self._slot_prefetch_counts[report.slot] = report.prefetch_count
-
-    def _acknowledge(self, delivery: FetchedMessage, result: PendingResultWrite | None) -> None:
-        message = delivery.message
-        if delivery.is_redelivered:
-            run_log_of(self._consumer.app).take_back(message, has_crashed=False)
-        if result is None:
-            message.channel.basic_ack(message.delivery_tag)
-            return
-        message.channel.ack_with_result(message.delivery_tag, self._backend, result)
-        if self._offers.unclaimed():
-            # As with prefork, the slot's next task can read the result.
-            message.channel.flush_buffered_acks()
 
     def _remove(self, numbers: Sequence[int]) -> Sequence[FetchedMessage]:
         if not numbers:
@@ -318,8 +298,6 @@ class Dispatcher:
         channel, now = self._channel, time.monotonic()
         if channel is None or self.is_stopping:
             return
-        self._maintained_at = now
-        self.socket.takes_results[0] = channel.can_carry_results_of(self._backend)
         is_isolating = ISOLATION_LOCK.is_held()
         if channel.is_pushed:
             self._update_prefetch_count()
@@ -370,26 +348,8 @@ class Dispatcher:
             messages = consumer.receiver.requeue_read_ahead(messages)
         self._give_back(messages)
 
-    def stop_taking_results(self) -> None:
-        """Have the slots store their own results until the next `maintain`, and store those that they have reported."""
-        if self.socket.takes_results[0]:
-            self.socket.takes_results[0] = False
-            self.read_reports()
-
-    def give_up_results_if_stalled(self, now: float) -> list[int]:
-        """Stop taking results if the event loop is blocked. Any thread may call this.
-
-        Returns:
-            The offers whose results, if a slot has reported any, that slot must now store itself.
-        """
-        if not self.socket.takes_results[0] or now - self._maintained_at < _BLOCKED_S:
-            return []
-        self.socket.takes_results[0] = False
-        return list(self._offers.offered)
-
     def drain(self) -> None:
         """Settle the reported messages and give back all others, after the consumer has been cancelled."""
-        self.stop_taking_results()
         self.read_reports()
         self._give_back(self._withdraw(lambda _: True, with_scheduled=True))
 

@@ -468,10 +468,7 @@ class TaskPool(prefork.TaskPool):
     def _watch_slots(self) -> float:
         # Set the flag first, so that activity during this call is not missed.
         now, self._is_watchdog_slow, due_in_s = time.monotonic(), True, math.inf
-        unread = self.dispatcher.give_up_results_if_stalled(now)
         for slot in list(self.slots):
-            if unread:
-                slot.send_command("store_result", numbers=unread)
             if state.should_stop is not None and not self.is_stopping:
                 # The event loop may take a while to notice the shutdown.
                 slot.restart()

@@ -22,7 +22,6 @@ from itertools import takewhile
 
 import msgspec
 
-from celeriac.backends.buffer import PendingResultWrite
 from celeriac.system.private_files import open_anonymous_file
 
 _NUMBER = struct.Struct("=Q")
@@ -33,8 +32,6 @@ _DATAGRAM_BYTES = 64 * 1024
 _BUFFER_BYTES = 1024 * 1024
 #: This many numbers fit into one datagram.
 REPORT_SIZE = 4096
-#: A result of this size fits into a report.
-REPORTED_RESULT_BYTES = 12 * 1024
 #: The highest prefetch count that AMQP allows.
 _MAX_CLAIMS = 65_535
 
@@ -45,7 +42,6 @@ class Report(msgspec.Struct, omit_defaults=True):
     Attributes:
         slot: The slot's number.
         acked: Messages whose outcomes are stored.
-        result: The unwritten result of the only message in `acked`.
         finished, busy_s: How many messages the slot has handled since it last said so, and the time that they took.
         discarded: Messages that were rejected without requeuing.
         crashed: Messages that must be delivered again, because their tasks have left no outcome.
@@ -71,7 +67,6 @@ class Report(msgspec.Struct, omit_defaults=True):
     needs_watching: bool = False
     needs_receipt: bool = False
     prefetch_count: int | None = None
-    result: PendingResultWrite | None = None
 
 
 _REPORT_DECODER = msgspec.msgpack.Decoder(Report)
@@ -121,11 +116,7 @@ class Claims:
 
 
 class TaskSocket:
-    """Both ends of the socket. The parent creates it before forking.
-
-    Attributes:
-        takes_results: One shared byte, which is set while the parent can store a result with its acknowledgement.
-    """
+    """Both ends of the socket. The parent creates it before forking."""
 
     def __init__(self) -> None:
         self.parent_end, self.slot_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_DGRAM)
@@ -134,7 +125,6 @@ class TaskSocket:
             end.setblocking(True)
             end.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, _BUFFER_BYTES)
             end.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, _BUFFER_BYTES)
-        self.takes_results = mmap.mmap(-1, 1)
         self._buffer = memoryview(bytearray(_DATAGRAM_BYTES))
 
     # Methods for the parent.

@@ -1,20 +1,14 @@
 """Releases the permits of finished tasks, and publishes the tasks that are next.
 
-A worker that batches its results releases permits with the same batch, before the results and the acknowledgements.
-If it dies first, the tasks are redelivered, as if they had still been running.
-
 A release names its run, so one that is repeated or arrives late cannot free the permit of another.
 """
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from datetime import timedelta
 from functools import partial
 
-from celeriac.backends.buffer import BUFFER
 from celeriac.coordination.permits import Permit
 from celeriac.errors import CoordinationError
 from celeriac.events import emit
@@ -22,9 +16,7 @@ from celeriac.flow.context import FlowContext
 from celeriac.flow.permits.dispatcher import PermitDispatcher
 from celeriac.flow.permits.leases import validity_s
 from celeriac.message import TaskMessage
-from celeriac.system.forks import ProcessLocal
 from celeriac.system.retry_queue import RetryQueue
-from celeriac.transports.unacked import ACK_BATCH_WINDOW_S
 
 #: By then a permit or a reservation has expired, and the sweeper removes it.
 _GIVE_UP_S = 120.0
@@ -38,7 +30,6 @@ class PermitReleaser:
     def __init__(self, context: FlowContext, dispatcher: PermitDispatcher) -> None:
         self._context = context
         self._dispatcher = dispatcher
-        self._batch: ProcessLocal[deque[Permit]] = ProcessLocal(deque)
         self._failed = RetryQueue("releases", give_up_s=_GIVE_UP_S, capacity=10_000)
 
     def release(self, permits: Sequence[Permit], reserve_for: timedelta = timedelta()) -> None:
@@ -67,24 +58,6 @@ class PermitReleaser:
         except CoordinationError as error:
             emit("flow", "limit.blind", task=message.name, error=error.message)
             self.retry_later(partial(cancel, is_late=True))
-
-    def release_with_results(self, permits: Sequence[Permit], ran_for_s: float) -> None:
-        """Release permits before this process next writes its results, or now if no other task would join them."""
-        if BUFFER.is_flushed_after_task and ran_for_s >= ACK_BATCH_WINDOW_S:
-            # A deferred write would wake a thread, and keep the result from sharing the acknowledgement's request.
-            self.release(permits)
-            return
-        self._batch.get().extend(permits)
-        BUFFER.defer_write(self.flush)
-
-    def flush(self) -> None:
-        """Release the permits that are waiting for the next batch of results."""
-        batch, permits = self._batch.get(), []
-        with suppress(IndexError):  # Another thread may take the last one.
-            while batch:
-                permits.append(batch.popleft())
-        if permits:
-            self.release(permits)
 
     def retry_later(self, release: Callable[[], None]) -> None:
         """Call `release` in the background until it no longer raises `CoordinationError`, or is too late."""

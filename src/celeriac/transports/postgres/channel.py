@@ -113,22 +113,8 @@ class Channel(LeasingChannel, MessageEditingChannel):
 
     def remove_acked(self, acked: Sequence[UnackedMessageRef]) -> int:
         """Delete acknowledged messages, and return how many this consumer still held."""
-        return self.call_acking_function("celeriac_ack", message_ids_by_claim(acked), acked)[0][0]
-
-    def call_acking_function(
-        self, name: str, request: object, acked: Sequence[UnackedMessageRef], timeout_s: float = 0.0
-    ) -> list[Any]:
-        """Call a function that acknowledges messages, and store the results that are attached to them."""
-        query, values = "SELECT * FROM {schema}." + name, (to_json(request),)
-        if outcomes := self.attached_results.take(acked):
-            return self.attached_results.write_along(
-                outcomes, self.database.qualify(f"{query}($1)"), values, timeout_s
-            )
-        return self.database.execute_creating_tables(f"{query}(%s)", values, timeout_s=timeout_s)
-
-    @property
-    def server_pool(self) -> object:
-        return self.database.pool
+        query, request = "SELECT * FROM {schema}.celeriac_ack(%s)", to_json(message_ids_by_claim(acked))
+        return self.database.execute_creating_tables(query, (request,))[0][0]
 
     def requeue(
         self, messages: Sequence[UnackedMessageRef], *, was_delivered: bool, crashes: int = 0

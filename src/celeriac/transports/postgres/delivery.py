@@ -19,6 +19,7 @@ from celeriac.transports.postgres.rows import (
     IS_EARLY,
     UnackedMessageRef,
     message_ids_by_claim,
+    to_json,
     to_stored_row,
 )
 from celeriac.transports.postgres.schema import NOW
@@ -197,10 +198,9 @@ class PostgresDeliverer(delivery.MessageDeliverer[FetchedMessage]):
             request["acks"] = message_ids_by_claim(acked)
         started_at = time.monotonic()
         try:
-            *rows, (*_, summary) = channel.call_acking_function(
-                "celeriac_fetch",
-                request,
-                acked,
+            *rows, (*_, summary) = channel.database.execute_creating_tables(
+                "SELECT * FROM {schema}.celeriac_fetch(%s)",
+                (to_json(request),),
                 timeout_s=self._rescan_timeout_s if rescans_ready else 0.0,
             )
         except BaseException:

@@ -154,7 +154,7 @@ class MessageWriter:
         if attempt.along is None:
             self._transport.database.fetch_value_creating_tables(*request)
         else:
-            attempt.along(request[0], request[1:])
+            attempt.along(*request)
         self._confirm(receipt, is_retry=attempt.is_retry)
         self._transport.notify_queue_consumers({columns.queue for columns, _, _ in batch})
 

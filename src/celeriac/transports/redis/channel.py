@@ -5,7 +5,6 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
-from functools import partial
 from itertools import groupby
 from typing import Any
 
@@ -13,12 +12,9 @@ from celeriac.compat import redis_transport as stock
 from celeriac.errors import BrokerError, BrokerOutOfMemory, BrokerUnavailable
 from celeriac.events import emit
 from celeriac.stores.redis import sentinel_connection_options
-from celeriac.stores.redis_connection import configure_pool
-from celeriac.stores.scripts import EncodedScriptKeys, ScriptCall
 from celeriac.transports.channel import LeasingChannel as Leasing
 from celeriac.transports.payload import MalformedEnvelope, to_dead_letter
 from celeriac.transports.redis.broadcasts import BroadcastReceiver
-from celeriac.transports.redis.client import KeyTrackingCommands
 from celeriac.transports.redis.delivery import (
     FetchedMessage,
     RedisDeliverer,
@@ -177,9 +173,7 @@ class LeasingChannel(Leasing, PublishingChannel):
                 marks = [held.mark for held in batch if held.mark]
                 arguments: list[int | str] = [len(batch), *(held.number for held in batch), *marks]
                 try:
-                    removed += self.run_acking_script(
-                        ScriptCall(ACK, EncodedScriptKeys(keys), arguments), batch
-                    )
+                    removed += self.lease.server.run_script(ACK, keys, arguments)
                 except BrokerUnavailable as error:
                     if not self.keys.spans_multiple_servers:
                         raise
@@ -188,21 +182,6 @@ class LeasingChannel(Leasing, PublishingChannel):
         if first_error is not None:
             raise first_error
         return removed
-
-    def run_acking_script(
-        self,
-        call: ScriptCall,
-        acked: Sequence[UnackedMessageRef],
-        tracking: KeyTrackingCommands | None = None,
-    ) -> Any:
-        """Run a script that acknowledges messages, together with the results that are attached to them."""
-        run = partial(self.lease.server.run_script, tracking=tracking)
-        outcomes = self.attached_results.take(acked)
-        return self.attached_results.write_along(outcomes, call, run) if outcomes else run(*call)
-
-    @property
-    def server_pool(self) -> object:
-        return None if self.keys.spans_multiple_servers else configure_pool(self.make_pool())
 
     def delete_undelivered(self, held: UnackedMessageRef) -> None:
         """Delete a message without delivering it."""

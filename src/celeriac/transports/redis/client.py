@@ -6,7 +6,7 @@ import threading
 import time
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import AbstractContextManager
-from typing import Any, NamedTuple
+from typing import Any
 
 from redis import exceptions
 
@@ -24,18 +24,6 @@ from celeriac.transports.redis.errors import to_broker_error
 _REPLICA_TIMEOUT_MS = 900
 #: A connection that has been unused for this long is checked first. Busy clients save that system call.
 _CHECK_AFTER_S = 0.01
-
-
-class EncodedPushTransaction(NamedTuple):
-    """The constant bytes of the Redis transaction that publishes messages to one list, encoded once for reuse.
-
-    They go before the messages, between the messages and the sequence number, and after that number.
-    """
-
-    sender: str
-    before: bytes
-    between: bytes
-    after: bytes
 
 
 class KeyTrackingCommands:
@@ -182,15 +170,6 @@ class Client:
             except BaseException:
                 self._close_connection()
                 raise
-
-    def push_messages_without_script(
-        self, by: EncodedPushTransaction, number: int, raws: Sequence[bytes]
-    ) -> bool:
-        """Try to publish messages with a transaction instead of a Lua script. Return False if nothing was stored."""
-        return False
-
-    def forget_sender_key_watch(self) -> None:
-        """Discard any WATCH on the sender's sequence number, because a script is about to write that key."""
 
     def disconnect(self) -> None:
         """Close the connection. The next call opens a new one."""

@@ -14,7 +14,7 @@ from celeriac.stores.redis_cluster import ClusterTopology
 from celeriac.stores.redis_errors import CONNECTION_ERRORS
 from celeriac.stores.resp import Argument
 from celeriac.stores.scripts import EncodedScriptKeys, LuaScript
-from celeriac.transports.redis.client import Client, EncodedPushTransaction, KeyTrackingCommands
+from celeriac.transports.redis.client import Client, KeyTrackingCommands
 from celeriac.transports.redis.errors import to_broker_error
 
 #: How long a call is retried while its keys are migrating.
@@ -89,17 +89,6 @@ class ClusterClient(Client, Generic[MasterClient]):
         return self._split_requests_across_masters(
             list(commands), _first_key_of_command, lambda client, share: client.run_pipeline(share)
         )
-
-    def push_messages_without_script(
-        self, by: EncodedPushTransaction, number: int, raws: Sequence[bytes]
-    ) -> bool:
-        return self._call_master_of_key(
-            by.sender, lambda client: client.push_messages_without_script(by, number, raws)
-        )
-
-    def forget_sender_key_watch(self) -> None:
-        for client in self.used_server_clients:
-            client.forget_sender_key_watch()
 
     def disconnect(self) -> None:
         for client in self.used_server_clients:

@@ -14,7 +14,7 @@ import msgspec
 
 from celeriac.errors import BrokerError
 from celeriac.stores.resp import Argument
-from celeriac.stores.scripts import EncodedScriptKeys, ScriptCall
+from celeriac.stores.scripts import EncodedScriptKeys
 from celeriac.transports import delivery
 from celeriac.transports.admin import REPLY_SUFFIX
 from celeriac.transports.pacing import BATCH_MAX
@@ -272,8 +272,8 @@ class RedisDeliverer(delivery.MessageDeliverer[FetchedMessage]):
             ]
         keys, tracking = self._build_fetch_keys_and_tracking(queues, consumer)
         try:
-            summary, *bodies = channel.run_acking_script(
-                ScriptCall(FETCH, keys, arguments), included_acks, tracking if tracks else None
+            summary, *bodies = lease.server.run_script(
+                FETCH, keys, arguments, tracking=tracking if tracks else None
             )
         except BrokerError:
             channel.qos.rebuffer_acks(included_acks)

@@ -19,11 +19,9 @@ from celeriac.stores.redis_cluster import ClusterTopology
 from celeriac.stores.redis_connection import configure_pool
 from celeriac.transports.redis.client import Client
 from celeriac.transports.redis.cluster import ClusterClient
-from celeriac.transports.redis.deferring import DeferringPublisher
 from celeriac.transports.redis.envelope import clamped_message_priority
 from celeriac.transports.redis.errors import no_retry_policy, to_broker_error
 from celeriac.transports.redis.keys import PRIORITIES, ClusterKeyNames, KeyNames
-from celeriac.transports.redis.pushing import FastPublishClient
 from celeriac.transports.redis.scripts import DECLARE, PURGE, RENEW_BINDING
 from celeriac.transports.redis.sending import DeduplicatingPublisher, MessageInserter, QueueLengthLimit
 from celeriac.transports.redis.waiting import MessageEditingMixin
@@ -56,9 +54,9 @@ class PublishingChannel(MessageEditingMixin, stock.Channel):
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
         self.keys = self._create_key_names()
-        self._server = self.create_dedicated_client(FastPublishClient)
+        self._server = self.create_dedicated_client(Client)
         inserter = MessageInserter(self._server, self.keys, self.connection.wait_replicas)
-        publisher = DeduplicatingPublisher(
+        self._sender: BatchSender = DeduplicatingPublisher(
             inserter,
             self.connection.clock,
             self._destination_queues,
@@ -67,9 +65,6 @@ class PublishingChannel(MessageEditingMixin, stock.Channel):
             self.message_ttl_s,
             self.connection.room_patience_s,
         )
-        self._sender: BatchSender = publisher
-        if not (self.keys.spans_multiple_servers or self.connection.wait_replicas):
-            self._sender = DeferringPublisher(publisher, inserter, self._server.pool, self.connection.at)
         self._declared: set[str] = set()
         self._ttls_s: dict[str, float] = {}
         #: When each temporary binding was renewed, by queue, exchange and encoded binding.

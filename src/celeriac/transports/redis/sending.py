@@ -16,14 +16,13 @@ from celeriac.coordination.permits import Gate
 from celeriac.errors import BrokerOutOfMemory, BrokerUnavailable
 from celeriac.message import wire
 from celeriac.stores.resp import Argument
-from celeriac.stores.scripts import EncodedScriptKeys, LuaScript, ScriptCall
+from celeriac.stores.scripts import EncodedScriptKeys, LuaScript
 from celeriac.system.clock import Clock
 from celeriac.system.forks import reset_after_fork, reset_if_forked
-from celeriac.transports.deferred import DeferredSend
 from celeriac.transports.driver import GATE
 from celeriac.transports.follow_ups import is_sent_by_task
 from celeriac.transports.payload import effective_ttl_s, eta_if_in_future
-from celeriac.transports.redis.client import Client, EncodedPushTransaction
+from celeriac.transports.redis.client import Client
 from celeriac.transports.redis.envelope import (
     ATTEMPT,
     clamped_message_priority,
@@ -32,7 +31,6 @@ from celeriac.transports.redis.envelope import (
 )
 from celeriac.transports.redis.keys import KeyNames
 from celeriac.transports.redis.parking import GATED_SEND, append_gates, encode_parkable_envelope
-from celeriac.transports.redis.pushing import pre_encode_push_transaction
 from celeriac.transports.redis.scripts import PUSH, SEND
 from celeriac.transports.redis.server import read_server_time
 from celeriac.transports.sending import (
@@ -48,8 +46,6 @@ SENDER_KEY_TTL_S = 86_400
 DEDUP_KEY_TTL_S = 30 * 86_400
 #: The same for a task that a worker has deferred. It only has to outlast the original message.
 DEFERRED_DEDUP_KEY_TTL_S = 3600
-#: The number of lists whose encoded keys are cached.
-_LISTS_KEPT = 1000
 #: The maximum number of messages in one push, which is limited by Lua's stack.
 _PUSHED_MAX = 4000
 #: How long a sender assumes that the server is still out of memory. A refusal costs it a new connection.
@@ -102,8 +98,6 @@ class MessageInserter:
         self._server = server
         self._keys = keys
         self._run = partial(self._run_and_wait, wait_replicas) if wait_replicas else server.run_script
-        self._may_push = not wait_replicas
-        self._packed: dict[tuple[str, str, int], tuple[EncodedScriptKeys, EncodedPushTransaction]] = {}
 
     def insert_messages(
         self,
@@ -111,13 +105,11 @@ class MessageInserter:
         number: int,
         messages: Sequence[EncodedMessage],
         *,
-        is_new: bool = False,
         uses_margin: bool = False,
     ) -> Sequence[Any]:
         """Store messages atomically under a sender's sequence number, and return the script's reply.
 
         Args:
-            is_new: Whether this is the first attempt with this number.
             uses_margin: Whether a server that is out of memory accepts new work too. See send.lua.
         """
         if self._keys.spans_multiple_servers and any(
@@ -127,15 +119,8 @@ class MessageInserter:
         queue, priority = messages[0].queue, messages[0].priority
         raws = [message.raw for message in messages if message.is_unconditional_push_to(queue, priority)]
         if len(raws) == len(messages) <= _PUSHED_MAX and not uses_margin:
-            keys, template = self._push_keys_and_template(sender, queue, priority)
-            if (
-                is_new
-                and self._may_push
-                and self._server.push_messages_without_script(template, number, raws)
-            ):
-                return (b"sent",)
+            keys = self._keys.sender_sequence_key(queue, sender), self._keys.ready_list_key(queue, priority)
             return cast("Sequence[Any]", self._run(PUSH, keys, [number, SENDER_KEY_TTL_S, *raws]))
-        self._server.forget_sender_key_watch()
         if any(message.is_new for message in messages):
             when_full = _WhenFull.USE_MARGIN if uses_margin else _WhenFull.REFUSE
         else:
@@ -150,19 +135,6 @@ class MessageInserter:
             script = GATED_SEND
             append_gates(request.keys, request.arguments, gates)
         return cast("Sequence[Any]", self._run(script, request.keys, request.arguments))
-
-    def insert_follow_ups(self, messages: Sequence[EncodedMessage], attempt: DeferredSend) -> None:
-        """Store deferred follow-ups. A full server accepts them, because each replaces the message of its task."""
-        sender_key = self._keys.sender_sequence_key(messages[0].queue, attempt.sender)
-        request = _SendScriptArguments(self._keys, sender_key, attempt.number, _WhenFull.ACCEPT)
-        for message in messages:
-            request.add_message(message)
-        call = ScriptCall(SEND, EncodedScriptKeys(request.keys), request.arguments)
-        if attempt.along is None:
-            self._run(*call)
-        else:
-            # A redelivered task is skipped if its success is stored, and would then never send its next step.
-            attempt.along(call, self._run, is_call_first=True)
 
     def read_server_time(self, queue: str) -> float:
         """Return the time on a queue's server, in seconds since the epoch."""
@@ -213,21 +185,6 @@ class MessageInserter:
         keys = self._keys
         lists = [("LLEN", key) for key in keys.priority_list_keys(queue)]
         return sum(self._server.run_pipeline([*lists, ("ZCARD", keys.delayed_set_key(queue))]))
-
-    def _push_keys_and_template(
-        self, sender: str, queue: str, priority: int
-    ) -> tuple[EncodedScriptKeys, EncodedPushTransaction]:
-        cache_key = sender, queue, priority
-        packed = self._packed.get(cache_key)
-        if packed is None:
-            if len(self._packed) >= _LISTS_KEPT:
-                self._packed.clear()
-            keys = self._keys.sender_sequence_key(queue, sender), self._keys.ready_list_key(queue, priority)
-            packed = self._packed[cache_key] = (
-                EncodedScriptKeys(keys),
-                pre_encode_push_transaction(*keys, SENDER_KEY_TTL_S),
-            )
-        return packed
 
 
 class _SendScriptArguments:
@@ -335,15 +292,6 @@ class DeduplicatingPublisher:
                 lambda: self._encode_and_insert_messages(outgoing, routed), self._timeout_s
             )
 
-    def encode_follow_up(self, outgoing: OutgoingMessage) -> EncodedMessage | None:
-        """Encode a message for a later send, or return None if it needs the server's time or was sent before."""
-        queue, now = outgoing.routing_key, self._clock.wall()
-        if ATTEMPT in outgoing.message["properties"] or self._find_queue_with_ttl([(outgoing, queue)]):
-            return None
-        return self._encode_message_for_queue(
-            outgoing, queue, f"{round(now * 1000):x}.{_new_sender_id()}.0.0", now
-        )
-
     def _encode_and_insert_messages(
         self, outgoing: Sequence[OutgoingMessage], routed: Sequence[tuple[OutgoingMessage, str]]
     ) -> None:
@@ -388,7 +336,7 @@ class DeduplicatingPublisher:
         """Store the messages. A full server takes those of running tasks, because it could not drain otherwise."""
         if not (self._full_until and time.monotonic() < self._full_until and is_sent_by_task(outgoing)):
             try:
-                return self._inserter.insert_messages(sender, number, messages, is_new=sender == self._id)
+                return self._inserter.insert_messages(sender, number, messages)
             except BrokerOutOfMemory:
                 if not is_sent_by_task(outgoing):
                     raise

@@ -13,7 +13,7 @@ import pytest
 from celery import Celery
 
 import celeriac
-from celeriac.backends import joint
+from celeriac.backends import postgres as postgres_backend
 from celeriac.backends.buffer import ResultBuffer
 from celeriac.errors import ResultsUnavailable
 from celeriac.tasks.policy import apply_policies_to_all_tasks
@@ -165,7 +165,7 @@ def test_result_waits_for_its_follow_up_even_after_buffering_has_ended(app, tabl
 
 def test_follow_up_without_a_result_does_not_wait_for_the_next_task(app, tables, monkeypatch):
     buffer = ResultBuffer()
-    monkeypatch.setattr(joint, "BUFFER", buffer)
+    monkeypatch.setattr(postgres_backend, "BUFFER", buffer)
     buffer.begin()
 
     run_in_worker(app, "echo", "step", chain=next_step(app), ignore_result=True)

@@ -1,15 +1,13 @@
-"""A result shares its request with the acknowledgement, and on PostgreSQL its commit with the next chain step."""
+"""A result that cannot be stored holds its message. On PostgreSQL, a result shares its commit with the next step."""
 
 from __future__ import annotations
 
 import random
-import signal
-from contextlib import closing, contextmanager, suppress
+from contextlib import closing, contextmanager
 from types import SimpleNamespace
 
 import psycopg
 import pytest
-from celery.exceptions import TimeoutError as ResultTimeout
 from redis import Redis
 
 import celeriac
@@ -35,7 +33,7 @@ queues = ["unread"]
 """
 ACKS_WAIT = "delaying acknowledgements until the task results can be stored"
 TASKS = """
-import os, signal, time
+import os, time
 from celery import shared_task
 
 @shared_task(name="gated")
@@ -46,8 +44,6 @@ def gated(name):
     while not os.path.exists(name):
         time.sleep(0.01)
     return name
-
-signal.signal(signal.SIGWINCH, lambda *_: gated.run("unblocked"))
 """
 
 
@@ -63,21 +59,6 @@ class System(SimpleNamespace):
     def finish(self, name):
         self.shop.write(name, "")
         self.worker.wait_for_log(f"s: '{name}'")
-
-    def run_until_results_are_handed_over(self):
-        """A suspended main process shows who stores the result, because the slot goes on without it."""
-
-        def is_handed_over():
-            result = self.start(name := f"probe{len(self.runs())}")
-            self.worker.signal(signal.SIGSTOP)
-            self.finish(name)
-            with suppress(ResultTimeout):
-                result.get(timeout=0.5)
-            has_waited = not result.ready()
-            self.worker.signal(signal.SIGCONT)
-            return result.get(timeout=60) == name and has_waited
-
-        eventually(is_handed_over, within=90)
 
 
 @pytest.fixture(params=["redis", "postgres"])
@@ -112,36 +93,24 @@ def refusing_results(url):
             database.execute("ALTER TABLE celeriac_results DROP CONSTRAINT never")
 
 
-def test_rejected_result_holds_its_message_and_stops_no_other_task(system):
-    system.run_until_results_are_handed_over()
+def test_rejected_result_holds_its_message(system):
     result = system.start("rejected")
     with refusing_results(system.url) as count_held:
         system.finish("rejected")
         system.worker.wait_for_log(ACKS_WAIT)
         assert system.app.control.ping(timeout=30, limit=1)
         assert count_held() == 1
-        later = system.start("later")
     assert result.get(timeout=60) == "rejected"
 
+    later = system.start("later")
     system.finish("later")
     assert later.get(timeout=60) == "later"
     assert system.runs()[-2:] == ["rejected", "later"]
 
 
-@pytest.mark.parametrize("system", ["redis"], indirect=True)
-def test_slot_stores_its_result_while_the_main_process_is_blocked(system):
-    system.run_until_results_are_handed_over()
-    result = system.start("task")
-    system.worker.signal(signal.SIGWINCH)
-    eventually(lambda: "unblocked" in system.runs())
-    system.finish("task")
-    assert result.get(timeout=60) == "task"
-
-
 @pytest.mark.full(except_for=["redis-replies"])
 @pytest.mark.parametrize("lost", ["requests", "replies"])
 def test_result_is_stored_after_its_request_has_timed_out(system, lost):
-    system.run_until_results_are_handed_over()
     result = system.start("cut")
     system.link.cut(requests=lost == "requests", replies=lost == "replies")
     system.finish("cut")
@@ -152,21 +121,18 @@ def test_result_is_stored_after_its_request_has_timed_out(system, lost):
 
 
 @pytest.mark.parametrize("system", ["postgres"], indirect=True)
-def test_result_shares_a_commit_with_the_next_claim_and_with_the_next_step(system):
+def test_result_shares_a_commit_with_the_next_step(system):
     shared = """
         SELECT FROM celeriac_results AS r JOIN celeriac_messages AS m ON m.xmin = r.xmin
         WHERE r.task_id = %s AND m.task_id = %s
     """
-    system.run_until_results_are_handed_over()
-    first = system.start("first")
     step = system.app.signature("gated", ["step"])
     last = (step | system.app.signature("gated", queue="unread")).delay()
     with psycopg.connect(system.url, autocommit=True) as database:
         database.execute("SET search_path = celeriac, public")
-        for name, result, following in (("first", first, last.parent), ("step", last.parent, last)):
-            system.finish(name)
-            assert result.get(timeout=60) == name
-            assert database.execute(shared, (result.id, following.id)).rowcount == 1
+        system.finish("step")
+        assert last.parent.get(timeout=60) == "step"
+        assert database.execute(shared, (last.parent.id, last.id)).rowcount == 1
 
 
 @pytest.mark.parametrize("system", ["postgres"], indirect=True)
