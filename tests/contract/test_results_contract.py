@@ -905,5 +905,22 @@ def test_part_result_goes_through_an_overridden_store_result(
     assert stored == ["part0"]
 
 
+def test_overridden_store_result_has_stored_when_it_returns(
+    backend: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def store_result(*args: Any, **kwargs: Any) -> None:
+        type(backend).store_result(backend, *args, **kwargs)
+        unwritten.append(len(BUFFER._buffered))
+
+    unwritten: list[int] = []
+    monkeypatch.setattr(backend, "store_result", store_result)
+    BUFFER.begin()
+    try:
+        backend.mark_as_done("announced", 1)
+    finally:
+        BUFFER.end()
+    assert unwritten == [0]
+
+
 def test_waiter_receives_the_result_of_a_part(app: Celery, three: Any) -> None:
     assert app.AsyncResult("part0").get(timeout=60, on_interval=lambda: three(0, 7)) == 7

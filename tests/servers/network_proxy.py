@@ -37,7 +37,7 @@ class NetworkLink:
         self.bytes_per_s: float | None = None
         self._changed = threading.Condition()
         self._flows: list[_Flow] = []
-        self._drops_requests = self._drops_replies = self._is_closed = False
+        self._drops_requests = self._drops_replies = self._refuses = self._is_closed = False
         threading.Thread(target=self._accept, daemon=True).start()
 
     def __enter__(self) -> NetworkLink:
@@ -56,6 +56,14 @@ class NetworkLink:
         with self._changed:
             self._drops_requests, self._drops_replies = requests, replies
 
+    def refuse(self) -> None:
+        """Close all connections, and each new one until `heal`, as a server does that is restarting."""
+        with self._changed:
+            self._refuses = True
+            flows = list(self._flows)
+        for end in (end for flow in flows for end in (flow.client, flow.server)):
+            _hang_up(end)
+
     def forget(self) -> None:
         """Silence the open connections for good, as a NAT does when it loses its table. New connections work."""
         with self._changed:
@@ -69,9 +77,9 @@ class NetworkLink:
                 flow.is_delayed = True
 
     def heal(self) -> None:
-        """End cuts and delays, and deliver what they have held."""
+        """End cuts, refusals and delays, and deliver what they have held."""
         with self._changed:
-            self._drops_requests = self._drops_replies = False
+            self._drops_requests = self._drops_replies = self._refuses = False
             for flow in self._flows:
                 flow.is_delayed = False
             self._changed.notify_all()
@@ -130,7 +138,7 @@ class NetworkLink:
 
         with self._changed:
             self._changed.wait_for(lambda: self._is_closed or not is_blocked())
-            if self._is_closed:
+            if self._is_closed or self._refuses:
                 raise ConnectionAbortedError
 
 

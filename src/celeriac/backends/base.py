@@ -36,9 +36,9 @@ T = TypeVar("T")
 #: The value of a task's `result_compression` that overrides the app's compression.
 NO_COMPRESSION = "none"
 #: How often a pool process retries a write while the store is unavailable.
-_RETRY_EVERY_S = 0.25
+RETRY_EVERY_S = 0.25
 #: How long it keeps retrying after the worker has begun to shut down.
-_RETRY_STOPPING_S = 2.0
+RETRY_STOPPING_S = 2.0
 #: How long reading a task's state may take, including retries, unless the app limits their number.
 _READ_TIMEOUT_S = 20.0
 #: How far a read may overrun a waiting caller's timeout. Even a timeout of zero allows for one read.
@@ -81,9 +81,9 @@ class ResultBackend(Backend):
         """Return whether this attempt may store a result. A stored success or a later attempt prevents that."""
         raise NotImplementedError
 
-    def sync_before_outcome(self, sync: Callable[[], None]) -> None:
-        """Call `sync` before the running task's outcome is stored and its message is acknowledged."""
-        BUFFER.register_disk_sync_before_flush(sync)
+    def sync_before_outcome(self, sync: Callable[[], None], path: str) -> None:
+        """Sync a SQLite file before the running task's outcome is stored and its message is acknowledged."""
+        BUFFER.register_disk_sync_before_flush(sync, path)
 
     def apply_retry_defaults(self) -> None:
         """Apply Celeriac's retry and expiry defaults. Subclasses call this from their constructor."""
@@ -123,7 +123,7 @@ class ResultBackend(Backend):
                 continue
             except Exception as error:
                 if SLOT.is_worker_stopping:
-                    self._gives_up_at = min(self._gives_up_at, time.monotonic() + _RETRY_STOPPING_S)
+                    self._gives_up_at = min(self._gives_up_at, time.monotonic() + RETRY_STOPPING_S)
                 if not self.exception_safe_to_retry(error) or time.monotonic() >= self._gives_up_at:
                     raise
                 if not is_reported:
@@ -135,7 +135,7 @@ class ResultBackend(Backend):
                 if is_reported:
                     SLOT.report_result_store(is_available=True)
                 return reply
-            time.sleep(_RETRY_EVERY_S)
+            time.sleep(RETRY_EVERY_S)
 
     def _retry_until_deadline(self, call: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         try:
@@ -289,8 +289,14 @@ class ResultBackend(Backend):
 
     @cached_property
     def _has_overridden_store_methods(self) -> bool:
-        """Whether an application's subclass overrides a method that storing a result with its part would bypass."""
-        methods = (self.store_result, self._store_result, self.on_chord_part_return)
+        """Whether an application's subclass overrides a method that stores outcomes."""
+        methods = (
+            self.mark_as_done,
+            self.mark_as_retry,
+            self.store_result,
+            self._store_result,
+            self.on_chord_part_return,
+        )
         return any(not getattr(method, "__module__", "").startswith("celeriac.") for method in methods)
 
     def mark_as_failure(
@@ -395,6 +401,9 @@ class ResultBackend(Backend):
         **_: Any,
     ) -> Any:
         BUFFER.put(self, self._build_pending_result_write(task_id, result, state, traceback, request))
+        if self._has_overridden_store_methods:
+            # The subclass may go on to announce the result.
+            self._flush_outcome()
         return result
 
     def _build_pending_result_write(

@@ -75,6 +75,33 @@ class ResultStore(Protocol):
         """Return a substitute for an outcome that the store rejects permanently."""
 
 
+class WriteJournal:
+    """A copy of a buffer's content, for the process that takes over if this one is killed. This one keeps nothing."""
+
+    def add(self, entry: object) -> None:
+        """Append the description of a write."""
+
+    def position(self) -> int:
+        """Return the position after the newest entry."""
+        return 0
+
+    def discard_until(self, position: int) -> None:
+        """Remove the entries before a position, because their writes are confirmed."""
+
+
+class UnwrittenResult(NamedTuple):
+    """The journal's entry for a result. `place` identifies its store."""
+
+    place: str
+    outcome: PendingResultWrite
+
+
+class UnsyncedFile(NamedTuple):
+    """The journal's entry for the disk sync of a SQLite file."""
+
+    path: str
+
+
 class JointWrite(msgspec.Struct, frozen=True):
     """A deferred write that can store results too. It is called with `store` and those, and returns whether it has."""
 
@@ -90,12 +117,14 @@ class ResultBuffer:
 
     Attributes:
         is_flushed_after_task: Whether the transport flushes soon after each task, which saves waking the thread.
+        journal: Describes what has not been written yet.
     """
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
         self._clock = clock
         self._buffering_depth = 0
         self.is_flushed_after_task = False
+        self.journal = WriteJournal()
         self._buffered: list[tuple[ResultStore, PendingResultWrite]] = []
         #: The disk syncs that must precede the next write and the next acknowledgement.
         self._syncs: set[Callable[[], None]] = set()
@@ -132,7 +161,7 @@ class ResultBuffer:
         """Flush, and stop buffering after the outermost `begin`.
 
         Results that cannot be written are lost when the process exits. Their messages are unacknowledged, so the tasks
-        run again.
+        run again, unless another process takes over the journal.
         """
         with self._lock:
             self._buffering_depth = max(self._buffering_depth - 1, 0)
@@ -156,6 +185,8 @@ class ResultBuffer:
         now = self._clock()
         with self._lock:
             self._buffered.append((store, outcome))
+            if outcome.state in _BUFFERED_STATES:
+                self.journal.add(UnwrittenResult(store.place, outcome))
             waiting = len(self._buffered)
             if waiting == 1:
                 self._oldest_added_at = now
@@ -173,17 +204,22 @@ class ResultBuffer:
         if not (is_left_to_transport or self._not_empty.is_set()):
             self._not_empty.set()
 
-    def register_disk_sync_before_flush(self, sync: Callable[[], None]) -> None:
-        """Call `sync` once before the next results are written and acknowledged, or now if buffering is off."""
+    def register_disk_sync_before_flush(self, sync: Callable[[], None], path: str) -> None:
+        """Sync a file once before the next results are written and acknowledged, or now if buffering is off."""
         reset_if_forked()
         with self._lock:
             if self._buffering_depth:
-                self._syncs.add(sync)
+                if sync not in self._syncs:
+                    self._syncs.add(sync)
+                    self.journal.add(UnsyncedFile(path))
                 return
         sync()
 
-    def defer_write(self, write: Callable[[], None]) -> None:
-        """Call `write` before the next results are written, and as soon as a result that was added now would be."""
+    def defer_write(self, write: Callable[[], None], entry: object = None) -> None:
+        """Call `write` before the next results are written, and as soon as a result that was added now would be.
+
+        `entry` describes it in the journal.
+        """
         reset_if_forked()
         now = self._clock()
         with self._lock:
@@ -191,13 +227,12 @@ class ResultBuffer:
                 if not self._has_unwritten:
                     self._oldest_added_at = now
                 self._syncs.add(write)
+                self.journal.add(entry)
                 self._has_deferred_write, self._newest_added_at = True, now
-        if not is_buffering:
-            write()
-        elif isinstance(write, JointWrite):
+        if is_buffering:
             self._schedule_flush()
-        elif not self._not_empty.is_set():
-            self._not_empty.set()
+        else:
+            write()
 
     def _finish_deferred_writes(self) -> None:
         """Make the writes that were deferred before buffering ended, because the next result may depend on them."""
@@ -210,11 +245,16 @@ class ResultBuffer:
     def _has_unwritten(self) -> bool:
         return bool(self._buffered) or self._has_deferred_write
 
-    def call_after_write(self, callback: Callable[[], object]) -> None:
-        """Call `callback` once the results that were added so far are stored, and before they are acknowledged."""
+    def call_after_write(self, callback: Callable[[], object], entry: object = None) -> None:
+        """Call `callback` once the results that were added so far are stored, and before they are acknowledged.
+
+        `entry` describes it in the journal, if it must outlive this process.
+        """
         with self._lock:
             if self._buffered or self._is_writing or self._after_write:
                 self._after_write.append(callback)
+                if entry is not None:
+                    self.journal.add(entry)
                 return
         callback()
 
@@ -230,7 +270,7 @@ class ResultBuffer:
                     syncs, self._syncs = self._syncs, set()
                     callbacks, self._after_write = self._after_write, []
                     had_deferred_write, self._has_deferred_write = self._has_deferred_write, False
-                    self._is_writing = True
+                    self._is_writing, position = True, self.journal.position()
                 try:
                     if not (syncs and _run_syncs(syncs, waiting)):
                         _write_grouped_by_store(waiting)
@@ -245,6 +285,7 @@ class ResultBuffer:
                 finally:
                     with self._lock:
                         self._is_writing = False
+                self.journal.discard_until(position)
                 for callback in callbacks:
                     callback()
 
@@ -274,6 +315,8 @@ class ResultBuffer:
             written = {id(entry) for entry in own}
             with self._lock:
                 self._buffered = [entry for entry in self._buffered if id(entry) not in written]
+                if not (self._buffered or self._syncs or self._after_write):
+                    self.journal.discard_until(self.journal.position())
             if self._after_write and not self._buffered:
                 self.try_flush()
 

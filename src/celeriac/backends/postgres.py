@@ -46,13 +46,16 @@ class PostgresBackend(SqlBackend):
         """Return whether results are being buffered for this pool's database, so that both share any outage."""
         return BUFFER.has_room and pool is self._notifier.database.pool
 
-    def write_with_outcome(self, write: Callable[[Any, Sequence[PendingResultWrite]], bool]) -> None:
+    def write_with_outcome(
+        self, write: Callable[[Any, Sequence[PendingResultWrite]], bool], entry: object
+    ) -> None:
         """Call `write` soon, and before the running task's message is acknowledged.
 
         It receives this backend and the buffered results, and returns whether it has passed them to `write_along`.
         Otherwise, they are stored after it. It is repeated for as long as it raises `ResultsUnavailable`.
+        `entry` describes it in the journal of the buffer.
         """
-        BUFFER.defer_write(JointWrite(self, write))
+        BUFFER.defer_write(JointWrite(self, write), entry)
 
     def write_along(
         self, outcomes: Sequence[PendingResultWrite], query: str, *parameters: str | bytes

@@ -93,7 +93,7 @@ class SQLiteResultsDatabase:
                 yield connection.execute
             self._write_ahead_log().checkpoint_if_too_large(connection)
         if syncs_before_ack:
-            BUFFER.register_disk_sync_before_flush(self.sync)
+            BUFFER.register_disk_sync_before_flush(self.sync, str(self.path))
         else:
             self.sync()
 

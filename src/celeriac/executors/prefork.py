@@ -64,7 +64,7 @@ class TimeLimitHandler(billiard_pool.TimeoutHandler):
 
 
 def _has_task_function_returned(job: Any) -> bool:
-    return any(SLOT.is_process_storing_result(pid) for pid in job.worker_pids())
+    return any(SLOT.is_exempt_from_time_limits(pid) for pid in job.worker_pids())
 
 
 @contextmanager
@@ -151,7 +151,9 @@ class _BlockingChild(billiard_pool.Worker):
         if COMMANDS.has_ended_commands or DESCRIPTORS.is_spent:
             sys.exit(billiard_pool.EX_RECYCLE)
         MAIN_THREAD_TIMERS.get().run(partial(wait_until_readable, [job_pipe_of(self)]))
-        return receive()
+        job = receive()
+        SLOT.restore_time_limits()
+        return job
 
 
 class _Child(_BlockingChild, asynpool.Worker):

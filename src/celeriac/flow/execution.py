@@ -8,8 +8,9 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext, supp
 from dataclasses import dataclass, field
 from datetime import timedelta
 
-from celery.exceptions import Ignore
+from celery.exceptions import Ignore, Reject
 
+from celeriac.compat.billiard import has_received_termination_signal
 from celeriac.coordination.permits import ConcurrencyPermitRequest, Permit
 from celeriac.errors import CoordinationError, NotNow, Unmet
 from celeriac.events import emit
@@ -41,6 +42,7 @@ from celeriac.flow.waits.dependencies import (
 )
 from celeriac.message import TaskMessage
 from celeriac.plan import Breaker, Policy
+from celeriac.system.pool_process import SLOT
 
 
 @dataclass
@@ -56,6 +58,8 @@ class _RunAttempt:
     #: The reservations of the message that have not been turned into permits.
     unused: list[str] = field(default_factory=list)
     is_waiting_for_shared_rate: bool = False
+    #: Whether the same message will be delivered again.
+    is_requeued: bool = False
 
 
 class TaskRunLimitEnforcer:
@@ -141,6 +145,9 @@ class TaskRunLimitEnforcer:
             if is_unique and not isinstance(error, Superseded):
                 self._release_permits(run, None)
                 self._unique.end_claim_on_success(message)
+            raise
+        except BaseException as error:
+            run.is_requeued = _is_requeued_after(error)
             raise
         finally:
             self._release_permits(run, refusal)
@@ -252,7 +259,7 @@ class TaskRunLimitEnforcer:
             self._releaser.release(passed)
 
     def _release_permits(self, run: _RunAttempt, refusal: NotNow | None) -> None:
-        """Release the permits. A deferred task keeps them as reservations, so that no later task overtakes it."""
+        """Release the permits. A task that will come back keeps them as reservations, so that none overtakes it."""
         permits, run.permits = run.permits, []
         unused, run.unused = run.unused, []
         by_reservation: dict[timedelta, list[Permit]] = {}
@@ -267,13 +274,23 @@ class TaskRunLimitEnforcer:
                 # Only a limit of one promises order. Any other would be idle while the task sleeps.
                 stays_reserved = limit.capacity == 1 or (stays_reserved and not wait)
             reserve_for = timedelta()
-            if refusal is not None and stays_reserved and permit.ticket == ticket_of(run.message):
+            comes_back = stays_reserved if refusal is not None else run.is_requeued and limit.capacity == 1
+            if comes_back and permit.ticket == ticket_of(run.message):
                 reserve_for = wait + reservation_ttl(limit.kind)
             by_reservation.setdefault(reserve_for, []).append(permit)
         for reserve_for, released in by_reservation.items():
             self._releaser.release(released, reserve_for)
         if unused:
             self._releaser.cancel_reservations(run.message, unused)
+
+
+def _is_requeued_after(error: BaseException) -> bool:
+    if isinstance(error, Reject):
+        return bool(error.requeue)
+    if isinstance(error, Exception):
+        return isinstance(error, MemoryError)
+    # Outside a shutdown, a task is killed by its time limit or its revocation, which both end it.
+    return SLOT.is_worker_draining or (type(error) is SystemExit and not has_received_termination_signal())
 
 
 def _must_queue_error(limit: PermitQueueSpec, explanation: str) -> Blocked:

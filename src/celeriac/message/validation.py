@@ -17,6 +17,7 @@ from functools import lru_cache
 from types import NoneType
 from typing import Any
 
+import msgspec
 from celery.exceptions import InvalidTaskError
 from celery.utils.time import maybe_iso8601, maybe_make_aware, timezone
 from kombu import compression
@@ -28,6 +29,8 @@ from celeriac.message.wire import PREFIXES
 
 #: The maximum length of a task id or name, which are used in keys and log lines.
 _MAX_NAME_CHARS = 1024
+#: The largest body that is read without its serializer.
+_MAX_PLAIN_BYTES = 1024 * 1024
 #: The maximum depth of lists and objects. Pickling uses two stack frames per level, and Python allows 1000.
 _MAX_NESTING = 400
 #: In a longer body, brackets are searched one by one, because `find` skips text 50 times as fast as `count`.
@@ -107,13 +110,14 @@ def request_fields_for_result_backend(message: Any) -> dict[str, Any]:
     return {**message.headers, **(payload[2] or {}), **properties}
 
 
-def salvage_request_fields(message: Any) -> dict[str, Any] | None:
+def salvage_request_fields(message: Any, *, may_decode: bool = True) -> dict[str, Any] | None:
     """Return the valid fields of a rejected message that are needed to report its failure.
 
     The canvas fields are included only if all of them are valid. Without a valid task id, the result is None.
+    Without `may_decode`, no serializer runs, and only a small body is read, as plain JSON.
     """
     try:
-        payload = message.payload
+        payload = message.payload if may_decode else msgspec.json.decode(message.body[:_MAX_PLAIN_BYTES])
     except Exception:  # Each serializer and decompressor has its own exception classes.
         payload = None
     headers = message.headers if isinstance(message.headers, dict) else {}

@@ -12,6 +12,8 @@ import os
 import sqlite3
 import sys
 import weakref
+from contextlib import suppress
+from pathlib import Path
 
 from celeriac.stores.space import SPARE_BYTES
 from celeriac.system.posix import IS_POSIX
@@ -97,3 +99,9 @@ def _to_sqlite_error(error: OSError, code: int) -> sqlite3.OperationalError:
     converted = sqlite3.OperationalError(f"write-ahead log: {error.strerror}")
     converted.sqlite_errorcode = code
     return converted
+
+
+def sync_log_of(path: str) -> None:
+    """Do what `WriteAheadLog.sync` does, without a connection. A file that has no log is already on disk."""
+    with suppress(FileNotFoundError), Path(f"{os.path.realpath(path)}-wal").open("rb") as log:
+        _sync_file(log.fileno())

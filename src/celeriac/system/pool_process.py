@@ -6,7 +6,7 @@ import mmap
 import os
 import struct
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any
 
@@ -27,14 +27,18 @@ _FAILURE_COUNTS_S = 25.0
 class PoolProcessState:
     """Flags that a worker shares with its pool processes: whether it is stopping, and which are storing a result.
 
-    `is_pool_process` is true in a pool process, and `pid` is then its index in the shared memory.
+    Attributes:
+        is_pool_process: Whether this is a pool process. `pid` is then its index in the shared memory.
+        are_time_limits_lifted: Whether the rest of the current run is exempt from time limits.
+        restart_time_limits: Measures the running task's time from now, if its pool can do that.
     """
 
     def __init__(self) -> None:
         self.is_pool_process = False
         self._shared = mmap.mmap(-1, _DRAINING + 1)
         self.pid = self._depth = self._worker_pid = 0
-        self._is_waiting = self._has_waited = False
+        self._is_waiting = self.are_time_limits_lifted = False
+        self.restart_time_limits: Callable[[], None] | None = None
         # Celery's signals are untyped.
         signals: Any = celery_signals
         signals.worker_init.connect(self._register_worker, weak=False)
@@ -113,22 +117,35 @@ class PoolProcessState:
             self._is_waiting = False
             self._update_flag()
 
+    @contextmanager
+    def before_time_limits(self) -> Iterator[None]:
+        """Start the task's time limits after a block that prepares its run, and may wait for a server."""
+        if self.restart_time_limits is None:
+            yield
+            return
+        with self.pausing_time_limits():
+            try:
+                yield
+            finally:
+                self.restart_time_limits()
+
     def lift_time_limits(self) -> None:
-        """Exempt the rest of this run from time limits, because it has spent its time on waiting for the broker."""
-        self._has_waited = True
+        """Exempt the rest of this run from time limits, because its function has ended or has waited for a server."""
+        self.are_time_limits_lifted = True
+        self._update_flag()
 
     def restore_time_limits(self) -> None:
         """Undo `lift_time_limits`, because the next run is starting."""
-        if self._has_waited:
-            self._has_waited = False
+        if self.are_time_limits_lifted:
+            self.are_time_limits_lifted = False
             self._update_flag()
 
     def _update_flag(self) -> None:
         if self.is_pool_process:
-            self._shared[self.pid] = self._depth > 0 or self._is_waiting or self._has_waited
+            self._shared[self.pid] = self._depth > 0 or self._is_waiting or self.are_time_limits_lifted
 
-    def is_process_storing_result(self, pid: int) -> bool:
-        """Return whether a pool process is storing an outcome or waiting for the broker, without time limits."""
+    def is_exempt_from_time_limits(self, pid: int) -> bool:
+        """Return whether a pool process has finished its task's function, or is waiting for a server."""
         return self._shared[pid % PID_LIMIT] == 1
 
 

@@ -47,6 +47,7 @@ class RunningTasks:
             _TIME.pack_into(self._shared, PID_LIMIT, time.monotonic())
         self._own.discard(key)
         if SLOT.is_pool_process:
+            SLOT.lift_time_limits()
             state, self._shared[SLOT.pid] = self._shared[SLOT.pid], _IDLE
             return state == _INTERRUPTED
         if key in self._interrupted:

@@ -213,7 +213,9 @@ def _acquire_limits(run: RunContext) -> None:
         return
     expires_at = epoch_seconds(request.expires)
     expires_in = timedelta(seconds=max(expires_at - time.time(), 0)) if expires_at else None
-    run.hold(flow.apply_limits_to_task_run(run.policy, message, expires_in, costs=run.costs()))
+    limits = flow.apply_limits_to_task_run(run.policy, message, expires_in, costs=run.costs())
+    with SLOT.before_time_limits():
+        run.hold(limits)
 
 
 def _offer_steps(run: RunContext) -> None:

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import os
 import threading
-from collections import deque
 from collections.abc import Callable, Sequence
 from functools import partial
+from itertools import groupby
+from operator import attrgetter
 from typing import Any, Generic, NamedTuple, Protocol, TypeVar
 
 from celeriac.compat.source_digests import is_fast_path_enabled
@@ -23,7 +24,7 @@ MAX_DEFERRED_BYTES = 65_536
 class DeferringBackend(Protocol):
     """A result backend that buffers its writes."""
 
-    def write_with_outcome(self, write: Callable[[Any, Sequence[Any]], bool]) -> None:
+    def write_with_outcome(self, write: Callable[[Any, Sequence[Any]], bool], entry: object) -> None:
         """Call `write` with this backend and its buffered results, before their messages are acknowledged."""
 
     def write_along(self, outcomes: Sequence[Any], query: str, *parameters: str | bytes) -> None:
@@ -42,6 +43,15 @@ class DeferredSend(NamedTuple):
     number: int
     is_retry: bool
     along: Callable[..., Any] | None = None
+
+
+class UnsentFollowUp(NamedTuple):
+    """The journal's entry for a follow-up: its broker, the batch that includes it, and the encoded message."""
+
+    at: str
+    sender: str
+    number: int
+    message: Any
 
 
 def find_deferring_backend(outgoing: Sequence[OutgoingMessage], pool: object) -> DeferringBackend | None:
@@ -64,34 +74,52 @@ class DeferredFollowUps(Generic[Message]):
     def __init__(self, send: Callable[[Sequence[Message], DeferredSend], None], at: str) -> None:
         self._send, self._at = send, at
         self._sender, self._number = os.urandom(8).hex(), 0
-        self._waiting: deque[Message] = deque()
+        self._waiting: list[Message] = []
         #: The batch whose send is in progress or has failed.
         self._unconfirmed: list[Message] = []
-        self._lock = threading.RLock()
+        self._send_lock, self._waiting_lock = threading.RLock(), threading.RLock()
 
     def add(self, message: Message, backend: DeferringBackend) -> None:
         """Store a message no later than the running task's result."""
-        self._waiting.append(message)
-        backend.write_with_outcome(self._store)
+        with self._waiting_lock:
+            self._waiting.append(message)
+            entry = UnsentFollowUp(self._at, self._sender, self._number + 1, message)
+        backend.write_with_outcome(self._store, entry)
+
+    def adopt(self, entries: Sequence[UnsentFollowUp]) -> Callable[[], None]:
+        """Return a function that stores the follow-ups of a dead process, unless that has already sent them.
+
+        Raises:
+            LookupError: If one of them is for another broker.
+        """
+        if others := {entry.at for entry in entries} - {self._at}:
+            raise LookupError(f"a follow-up is for the broker {others.pop()}")
+
+        def store() -> None:
+            for (sender, number), batch in groupby(entries, attrgetter("sender", "number")):
+                self._attempt([entry.message for entry in batch], DeferredSend(sender, number, is_retry=True))
+
+        return store
 
     def _store(self, store: DeferringBackend, outcomes: Sequence[Any]) -> bool:
         """Store the waiting messages, and return whether the outcomes were stored with them."""
-        with self._lock:
+        with self._send_lock:
             if self._unconfirmed:
-                self._send_unconfirmed(DeferredSend(self._sender, self._number, is_retry=True))
-            if batch := list(self._waiting.copy()):
+                self._attempt(self._unconfirmed, DeferredSend(self._sender, self._number, is_retry=True))
+            with self._waiting_lock:
                 # Remove them last. A signal in between can then repeat a message, but cannot lose it.
                 self._number += 1
-                self._unconfirmed = batch
-                for _ in batch:
-                    self._waiting.popleft()
+                self._unconfirmed = batch = self._waiting.copy()
+                self._waiting.clear()
+            if batch:
                 along = partial(store.write_along, outcomes) if outcomes else None
-                self._send_unconfirmed(DeferredSend(self._sender, self._number, is_retry=False, along=along))
+                self._attempt(batch, DeferredSend(self._sender, self._number, is_retry=False, along=along))
+                self._unconfirmed = []
             return bool(batch and outcomes)
 
-    def _send_unconfirmed(self, attempt: DeferredSend) -> None:
+    def _attempt(self, batch: Sequence[Message], attempt: DeferredSend) -> None:
         try:
-            self._send(self._unconfirmed, attempt)
+            self._send(batch, attempt)
         except (BrokerError, ResultsError) as error:
             raise ResultsUnavailable(
                 "RESULT-036",
@@ -99,4 +127,3 @@ class DeferredFollowUps(Generic[Message]):
                 at=self._at,
                 fix="check that the server is running, and that this user may write to the broker's queues",
             ) from error
-        self._unconfirmed = []

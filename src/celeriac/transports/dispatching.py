@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from abc import abstractmethod
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 from typing import Any, Protocol
 
+from celeriac.transports.deferred import UnsentFollowUp
 from celeriac.transports.driver import ChannelExtensions
 
 
@@ -58,6 +59,14 @@ class DispatchingChannel(ChannelExtensions):
 
     def flush_buffered_acks(self) -> None:
         """Send the buffered acknowledgements now."""
+
+    def adopt_follow_ups(self, entries: Sequence[UnsentFollowUp]) -> Callable[[], None]:
+        """Return a function that stores the follow-ups that a dead slot has deferred.
+
+        Raises:
+            LookupError: If they are not for this broker.
+        """
+        raise LookupError("this broker defers no follow-ups")
 
     def is_requeued(self, message: Any) -> bool:
         """Return whether the broker is known to have taken a message back, so that another worker may have it."""

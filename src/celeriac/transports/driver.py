@@ -253,6 +253,9 @@ class ChannelExtensions:
         """Return whether this consumer still holds an unacknowledged message, without asking the broker."""
         return HELD
 
+    def keep_failure(self, delivery_tag: Any, failure: object) -> None:
+        """Keep the outcome of a failed task whose message is still held, for whoever takes that message over."""
+
     def keep_for_requeue(self, delivery_tag: Any, received: Any) -> None:
         """Keep a message that is about to be requeued, to store it again if the broker has lost it.
 

@@ -272,6 +272,11 @@ class UnackedMessageTracker(QoS):
         return bool(self._acked or self._rejected or self._unstarted)
 
     @property
+    def buffered_ack_count(self) -> int:
+        """The number of acks that have not been sent."""
+        return len(self._acked)
+
+    @property
     def unsettled_messages(self) -> list[Any]:
         """The held messages, and those whose ack or rejection has not reached the broker yet."""
         # Read the collections in the order that messages move through them, so that none is missed.

@@ -7,6 +7,8 @@ from contextlib import contextmanager
 from logging import Logger
 from typing import TYPE_CHECKING, Protocol
 
+from msgspec.structs import replace
+
 from celeriac.events import emit
 from celeriac.message import TaskMessage, stubs, wire
 from celeriac.message.validation import PoisonTask
@@ -129,6 +131,8 @@ def finish(holder: Holder, outcome: Outcome) -> None:
     if isinstance(outcome, Failed):
         end_failure = _FailureEnding(holder, outcome)
         if not end_failure():
+            channel = channel_extensions_or_default(holder.message.channel)
+            channel.keep_failure(holder.message.delivery_tag, replace(outcome, exc_info=None))
             _unfinished_failures.add(end_failure)
         return
     if isinstance(outcome, Revoked) and flow is not None:

@@ -57,7 +57,7 @@ class RefusedMessage(BareMessage):
         # Without a readable body, only the headers name the tasks that are waiting for this one.
         if (
             "chord" not in self._fields
-            and outcome.reason in ("malformed", "failed")
+            and outcome.reason in ("malformed", "failed", "poison")
             and isinstance(backend, ChordBackend)
         ):
             with storing_failure(name, task_id):

@@ -82,7 +82,9 @@ def refusing_results(url):
     """Make the server reject results, and yield a function that counts the unacknowledged messages."""
     if url.startswith("redis"):
         with Redis.from_url(url) as redis:
-            redis.execute_command("ACL", "SETUSER", "default", "resetkeys", "~[^c]*", "~celeriac*")
+            redis.execute_command(
+                "ACL", "SETUSER", "default", "resetkeys", "~[^c]*", "~celeriac*", "~*pidbox*"
+            )
             yield lambda: sum(map(redis.hlen, redis.keys("*held*")))
             redis.execute_command("ACL", "SETUSER", "default", "allkeys")
     else:
@@ -95,6 +97,7 @@ def refusing_results(url):
 
 def test_rejected_result_holds_its_message(system):
     result = system.start("rejected")
+    assert result.state == "PENDING"  # This creates the tables.
     with refusing_results(system.url) as count_held:
         system.finish("rejected")
         system.worker.wait_for_log(ACKS_WAIT)

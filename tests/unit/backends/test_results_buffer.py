@@ -107,7 +107,7 @@ def test_try_write_task_leaves_other_results_and_syncs_for_the_flush(
     buffer.begin()
     buffer.put(store, result("a"))
     buffer.put(store, result("part"))
-    buffer.register_disk_sync_before_flush(lambda: synced.append(True))
+    buffer.register_disk_sync_before_flush(lambda: synced.append(True), "broker.db")
     buffer.try_flush_results_of_task("part")
     assert (store.calls, synced) == ([["part"]], [])
     buffer.flush()

@@ -59,7 +59,7 @@ def test_parent_knows_the_messages_of_a_killed_slot(shared, claims):
     assert os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]) == -signal.SIGKILL
     assert list(shared.read_reports()) == [Report(1, acked=[1])]
     assert sorted(claims.take_all()) == [2, 3, 4]
-    assert claims.take_all() == []
+    assert claims.take_all() == {}
     assert shared.withdraw_offers() == [5]
 
 

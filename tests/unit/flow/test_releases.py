@@ -11,6 +11,7 @@ from typing import Any
 from unittest.mock import Mock
 
 import pytest
+from celery.exceptions import Reject
 
 from celeriac import Plan, Policy, Unique, create_app
 from celeriac.coordination.permits_sql import SqlPermitStore
@@ -21,6 +22,7 @@ from celeriac.flow.store_timeout import StoreTimeoutRunner
 from celeriac.message import TaskMessage
 from celeriac.publish import NotSent
 from celeriac.publish.admission import Publication
+from celeriac.system.pool_process import SLOT
 from servers.messages import take_all
 from servers.waiting import eventually
 
@@ -143,6 +145,23 @@ def test_a_refused_send_cancels_a_reservation_whose_reply_was_lost(
     with pytest.raises(NotSent):
         limited.send(1)
     eventually(lambda: limited.usage() == (0, 0, 0))
+
+
+@pytest.mark.parametrize(
+    "error", [SystemExit(1), GeneratorExit(), MemoryError(), Reject(requeue=True)], ids=repr
+)
+def test_a_task_that_is_requeued_keeps_its_turn(
+    make: Make, monkeypatch: pytest.MonkeyPatch, error: BaseException
+) -> None:
+    monkeypatch.setattr(type(SLOT), "is_worker_draining", isinstance(error, GeneratorExit))
+    limited = make(Policy(concurrency=1))
+    ids = limited.send(1, 2)
+    (first,) = limited.take()
+    with pytest.raises(type(error)), limited.flow.apply_limits_to_task_run(limited.policy, first):
+        raise error
+    assert limited.take() == []
+    limited.run(first)
+    assert [message.id for message in limited.take()] == ids[1:]
 
 
 def test_a_send_to_a_full_limit_is_one_request_and_still_finds_a_free_permit(

@@ -135,7 +135,7 @@ def build_slot_consumer_class(base: Any) -> Any:
             return on_task_received
 
         def start_held_message(self, handle: Callable[[Any], None], message: Any) -> None:
-            super().start_held_message(handle, message)
+            message.channel.handle_claimed(message.delivery_tag, super().start_held_message, handle, message)
             self.timer.run_due_tasks()
 
         def bucket_for_task(self, type: Any) -> Any:  # noqa: A002 - Celery's name

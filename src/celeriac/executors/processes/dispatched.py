@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import threading
 import time
 from collections.abc import Callable, Sequence
@@ -9,14 +10,16 @@ from typing import Any
 
 from kombu.transport import base
 
+from celeriac.backends.base import RETRY_EVERY_S, RETRY_STOPPING_S
 from celeriac.backends.buffer import BUFFER
 from celeriac.errors import BrokerUnavailable
 from celeriac.executors.processes.message_copy import restore_message
 from celeriac.executors.processes.slot import SlotLink
+from celeriac.executors.processes.slot_memory import Field
 from celeriac.executors.processes.task_socket import REPORT_SIZE, Report, TaskSocket
 from celeriac.system.polling import wait_until_readable
+from celeriac.system.pool_process import SLOT
 from celeriac.transports.driver import Receiver, TransportExtensions
-from celeriac.transports.lease_timing import UPKEEP_INTERVAL_S
 from celeriac.transports.unacked import (
     ACK_BATCH_WINDOW_S,
     AckingChannel,
@@ -62,6 +65,8 @@ class Channel(AckingChannel, base.StdChannel):
         self._call_soon: Callable[[Callable[[], None]], None] = options["call_soon"]
         self._before_acks = load_pre_ack_buffer(options)
         self._discarded: set[int] = set()
+        #: The messages that wait for their dead letters.
+        self._failed: set[int] = set()
         self._started: set[int] = set()
         #: The messages whose start the broker must know of, so that their loss raises their delivery number.
         self._redelivered: set[int] = set()
@@ -69,7 +74,8 @@ class Channel(AckingChannel, base.StdChannel):
         self._is_delivering = self._is_stopped = self._is_closed = False
         #: Whether the parent knows that the slot is free, and whether the next acknowledgements will tell it.
         self._is_free = self._is_becoming_free = False
-        self._retry_timer: Any = None
+        self._gives_up_at = math.inf
+        BUFFER.journal = self._link.journal
         self._before_acks.begin()
 
     def register_with_event_loop(self, loop: Any) -> None:
@@ -86,23 +92,36 @@ class Channel(AckingChannel, base.StdChannel):
 
     def _deliver_available(self) -> None:
         self._link.bell.clear()
-        now, claims = time.monotonic(), self._link.claims
+        now, claims, journal = time.monotonic(), self._link.claims, self._link.journal
         until, self._is_free = now + ACK_BATCH_WINDOW_S, False
         self._is_delivering = BUFFER.is_flushed_after_task = True
         try:
-            while now < until and self._has_room and (offer := self._socket.take(claims)):
-                number, content = offer
-                message = restore_message(content, self, number)
-                message.accept = self.consumer.accept
-                if message.delivery_info.get("redelivered") and "deliveries" in message.delivery_info:
-                    self._redelivered.add(number)
-                self.qos.append(message, number)
-                self.consumer.on_message(message)
+            while (
+                now < until
+                and self._has_room
+                and journal.is_complete
+                and (offer := self._socket.take(claims))
+            ):
+                self.handle_claimed(offer[0], self._deliver, *offer)
                 started_at, now = now, time.monotonic()
                 self._finished, self._busy_s = self._finished + 1, self._busy_s + now - started_at
         finally:
             self._is_delivering = BUFFER.is_flushed_after_task = False
         self._ask_for_more()
+
+    def handle_claimed(self, number: int, handle: Callable[..., None], *arguments: Any) -> None:
+        """Call `handle`. If the process dies in it, the crash belongs to this offer."""
+        self._link.memory[Field.CLAIMED] = number
+        handle(*arguments)
+        self._link.memory[Field.CLAIMED] = 0
+
+    def _deliver(self, number: int, content: bytes) -> None:
+        message = restore_message(content, self, number)
+        message.accept = self.consumer.accept
+        if message.delivery_info.get("redelivered") and "deliveries" in message.delivery_info:
+            self._redelivered.add(number)
+        self.qos.append(message, number)
+        self.consumer.on_message(message)
 
     @property
     def _has_room(self) -> bool:
@@ -115,18 +134,27 @@ class Channel(AckingChannel, base.StdChannel):
         self._is_becoming_free = wants_more and not has_offer
         if not self.qos.has_buffered_acks:
             BUFFER.try_flush()
-        self.qos.write_acks()
+        is_settled = self._settle_finished()
         self._is_becoming_free = False
-        if self.qos.has_buffered_acks:
-            # Their results cannot be stored, and neither could those of further tasks.
-            if self._retry_timer is not None:
-                self._retry_timer.cancel()
-            self._retry_timer = self._loop.call_later(UPKEEP_INTERVAL_S, self._ask_for_more)
+        if not is_settled:
+            self._is_stopped = True
         elif has_offer:
             self._link.bell.wake(is_news=False)
         elif wants_more and not self._is_free:
             self._is_becoming_free = True
             self._report_progress([])
+
+    def _settle_finished(self) -> bool:
+        """Store the results and report their tasks. Like a prefork child, wait for the store until the worker stops."""
+        while time.monotonic() < self._gives_up_at:
+            self.qos.write_acks()
+            if not self.qos.has_buffered_acks:
+                self._link.journal.is_complete = True
+                return True
+            if SLOT.is_worker_stopping:
+                self._gives_up_at = min(self._gives_up_at, time.monotonic() + RETRY_STOPPING_S)
+            time.sleep(RETRY_EVERY_S)
+        return False
 
     def _report_progress(self, acked: Sequence[int]) -> None:
         is_free, self._is_becoming_free = self._is_becoming_free, False
@@ -172,7 +200,14 @@ class Channel(AckingChannel, base.StdChannel):
         self.wake()
 
     def basic_ack(self, delivery_tag: Any, multiple: bool = False) -> None:
+        if self._link.journal.is_complete:
+            self._link.claims.mark_finished(delivery_tag)
         self.qos.ack(delivery_tag)
+        self._failed.discard(delivery_tag)
+
+    def keep_failure(self, delivery_tag: Any, failure: object) -> None:
+        self._link.journal.add_failure(delivery_tag, failure, is_only=not self._failed)
+        self._failed.add(delivery_tag)
 
     def basic_reject(self, delivery_tag: Any, requeue: bool = False) -> None:
         if not requeue:
@@ -182,7 +217,9 @@ class Channel(AckingChannel, base.StdChannel):
     def close(self) -> None:
         if not self._is_closed:
             self._is_closed = self._is_stopped = True
-            self.qos.restore_unacked_once()
+            # The parent takes over the other messages once this process has exited.
+            self._settle_finished()
+            self.qos.return_unstarted(*set(self.qos.unacked_tags) - self._failed)
             self._before_acks.end()
 
     # `AckingChannel`.

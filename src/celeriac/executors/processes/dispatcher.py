@@ -13,6 +13,7 @@ from itertools import chain, count, groupby
 from operator import attrgetter
 from typing import Any
 
+from celeriac.backends.base import RETRY_EVERY_S
 from celeriac.events import emit
 from celeriac.executors.processes.message_copy import copy_message, restore_message
 from celeriac.executors.processes.offers import FetchedMessage, OfferQueue, sort_by_urgency
@@ -24,6 +25,7 @@ from celeriac.transports.dispatching import DispatchingChannel
 from celeriac.transports.driver import HELD, LeaseStatus
 from celeriac.transports.pacing import BATCH_MAX, ReadAheadSize
 from celeriac.transports.payload import eta_if_in_future
+from celeriac.transports.unacked import UnackedMessageTracker
 from celeriac.worker.consumer import Consumer
 from celeriac.worker.run_log import run_log_of
 
@@ -33,6 +35,8 @@ STALLED_S = 0.25
 _UNANSWERED_S = 0.05
 #: Nothing is batched for this long after a slot has had to wait for the broker.
 _UNBATCHED_S = 0.1
+#: How long a stopping worker waits for a server, if it holds more finished tasks than prefork could.
+_LAST_ACKS_S = 20.0
 
 
 class Dispatcher:
@@ -86,6 +90,11 @@ class Dispatcher:
         self._prefetch_count = None
         self.maintain()
         hub.add_reader(self.socket.parent_end.fileno(), self.read_reports)
+
+    @property
+    def channel(self) -> DispatchingChannel | None:
+        """The channel from which the messages come, once the consumer has connected."""
+        return self._channel
 
     # `Demand`.
 
@@ -274,15 +283,22 @@ class Dispatcher:
         deliveries = [self._offers.offered.pop(number, None) for number in numbers]
         return [delivery for delivery in deliveries if delivery and delivery.is_held]
 
-    def take_over(self, slot: SlotProcessHandle) -> dict[str, Any]:
-        """Return the unsettled messages of a slot that has exited, by their delivery tags in the slot."""
+    def take_over(self, slot: SlotProcessHandle, *, acks_finished: bool = True) -> dict[str, Any]:
+        """Acknowledge the finished messages of a slot that has exited, and return its others by their tags in the slot.
+
+        Args:
+            acks_finished: Whether this process has taken over the writes in the slot's journal.
+        """
         self.read_reports()
+        claims = slot.claims.take_all()
+        if acks_finished:
+            self._apply(Report(slot.number, acked=[number for number in claims if claims[number]]))
         for by_slot in (self._slot_prefetch_counts, self._consuming, self._offers.free):
             by_slot.pop(slot.number, None)
         self._offers.slot_count = len(self._consuming)
         self._offers.wake_other_slots()
         messages = {}
-        for number in sorted(slot.claims.take_all()):
+        for number in sorted(claims):
             if (delivery := self._offers.offered.pop(number, None)) is not None:
                 message = delivery.message
                 # `finish` marks it again if its task has caused the exit.
@@ -352,6 +368,15 @@ class Dispatcher:
         """Settle the reported messages and give back all others, after the consumer has been cancelled."""
         self.read_reports()
         self._give_back(self._withdraw(lambda _: True, with_scheduled=True))
+
+    def wait_for_acks(self, at_most: int) -> None:
+        """Wait out a short outage before the worker exits, while over `at_most` finished tasks would run again."""
+        channel, give_up_at = self._channel, time.monotonic() + _LAST_ACKS_S
+        while channel is not None and isinstance(channel.qos, UnackedMessageTracker):
+            channel.flush_buffered_acks()
+            if channel.qos.buffered_ack_count <= at_most or time.monotonic() >= give_up_at:
+                return
+            time.sleep(RETRY_EVERY_S)
 
     def _withdraw(
         self, is_selected: Callable[[FetchedMessage], bool], *, with_scheduled: bool = False

@@ -77,7 +77,8 @@ class SlotEventDispatcher(TaskEventDispatcher):
             self._enrich_event(type, fields)
         fields["type"], fields["timestamp"] = type, time.time()
         if type in _OUTCOMES:
-            BUFFER.call_after_write(partial(self._pass_to_parent, fields))
+            encoded = self._encode_within_limit(fields)
+            BUFFER.call_after_write(partial(self._put, encoded), encoded)
         elif type == "task-revoked" and self._adds_details and "merged_into" not in fields:
             # Its details arrive with the signal that follows it.
             self._buffered_events.append(fields)
@@ -96,9 +97,14 @@ class SlotEventDispatcher(TaskEventDispatcher):
             self.flush()
 
     def _pass_to_parent(self, event: dict[str, Any]) -> None:
-        encoded = self._encode(event)
-        if len(encoded) > _EVENT_BYTES_MAX:
-            encoded = self._encode({name: _shorten(value) for name, value in event.items()})
+        self._put(self._encode_within_limit(event))
+
+    def _encode_within_limit(self, event: dict[str, Any]) -> bytes:
+        if len(encoded := self._encode(event)) <= _EVENT_BYTES_MAX:
+            return encoded
+        return self._encode({name: _shorten(value) for name, value in event.items()})
+
+    def _put(self, encoded: bytes) -> None:
         self._on_event()
         give_up_at = 0.0 if self._is_dropping else time.monotonic() + _FULL_TIMEOUT_S
         while not self._queue.put(encoded):

@@ -27,10 +27,11 @@ from celeriac.executors.executor_choice import main_process_signal_handlers
 from celeriac.executors.forking import configure_fork_start_method, share_redis_connections
 from celeriac.executors.processes.cold_shutdown import defer_cold_shutdown_while_dispatching
 from celeriac.executors.processes.dispatcher import Dispatcher
-from celeriac.executors.processes.events import publish_slot_events
+from celeriac.executors.processes.events import QUEUE_BYTES, publish_slot_events
 from celeriac.executors.processes.mirror import WorkerStateMirror
 from celeriac.executors.processes.rate_limits import SharedRateLimitFile
-from celeriac.executors.processes.recovery import DeadSlot, recover_dead_slot_messages, requeue_messages
+from celeriac.executors.processes.recovery import DeadSlot, adopt_writes, recover_dead_slot_messages
+from celeriac.executors.processes.shared_files import SharedQueue
 from celeriac.executors.processes.slot import SlotProcessHandle, TerminationRequest
 from celeriac.executors.processes.slot_forker import SlotProcessForker, allow_open_files_for
 from celeriac.executors.processes.slot_memory import UNWATCHED_S, WATCHED_FOR_S, Field, SlotHealth
@@ -46,8 +47,8 @@ _WATCH_EVERY_S = 0.05
 _MAINTAIN_EVERY_S = 0.25
 #: If a slot crashes this soon after starting and before its first task, its replacement is delayed with backoff.
 _EARLY_CRASH_S, _FIRST_PAUSE_S, _MAX_PAUSE_S = 2.0, 0.1, 10.0
-#: How long idle slots have to exit cleanly during a cold shutdown.
-_IDLE_EXIT_TIMEOUT_S = 0.5
+#: How long a cold shutdown waits for the slots that are idle, or whose tasks have returned.
+_EXIT_TIMEOUT_S = 0.5
 #: How long a recycled slot still counts as ready while its new process starts.
 _RECYCLE_S = 10.0
 
@@ -74,6 +75,8 @@ class TaskPool(prefork.TaskPool):
         self._starter = SlotProcessForker(
             self.app, str(options["initargs"][1]), self.options, rate_limits, self.dispatcher.socket
         )
+        #: The events of tasks whose results this process has taken over from a dead slot.
+        self._adopted_events = SharedQueue(QUEUE_BYTES)
         self.is_stopping = False
         self._is_killing_slots = False
         self._is_cold_shutdown_waiting = False
@@ -126,8 +129,8 @@ class TaskPool(prefork.TaskPool):
     def on_terminate(self) -> None:
         """Kill all slots. Their tasks are requeued without counting as crashes."""
         self.on_close()
-        exit_deadline = time.monotonic() + _IDLE_EXIT_TIMEOUT_S
-        while any(slot.current_run() is None for slot in self.slots) and time.monotonic() < exit_deadline:
+        exit_deadline = time.monotonic() + _EXIT_TIMEOUT_S
+        while not all(slot.is_in_task_code for slot in self.slots) and time.monotonic() < exit_deadline:
             self._wait_for_any_slot_exit()
             self.recover_and_replace_dead_slots()
         self._is_killing_slots = True
@@ -287,6 +290,12 @@ class TaskPool(prefork.TaskPool):
         self._is_cold_shutdown_waiting = True
         try:
             wait()
+            # Celery would cancel a task whose function has returned, and which is storing its result.
+            give_up_at = time.monotonic() + _EXIT_TIMEOUT_S
+            while time.monotonic() < give_up_at and any(
+                slot.current_run() and not slot.is_in_task_code for slot in self.slots
+            ):
+                time.sleep(_WATCH_EVERY_S)
         finally:
             self._is_cold_shutdown_waiting = False
         with self._mirror_lock:
@@ -311,7 +320,8 @@ class TaskPool(prefork.TaskPool):
 
     def _publish_events(self) -> None:
         try:
-            publish_slot_events(self._consumer.event_dispatcher, (slot.events for slot in self.slots))
+            queues = [self._adopted_events, *(slot.events for slot in self.slots)]
+            publish_slot_events(self._consumer.event_dispatcher, queues)
         except Exception as error:
             # The event loop notices a lost connection by itself.
             logger.warning("cannot publish the events of the slots: %r", error)
@@ -428,7 +438,8 @@ class TaskPool(prefork.TaskPool):
 
     def _on_slot_exit(self, slot: SlotProcessHandle) -> None:
         code, run = slot.exit_code() or 0, slot.current_run()
-        held = self.dispatcher.take_over(slot)
+        is_adopted = adopt_writes(self.app, self.dispatcher.channel, slot.journal, self._adopted_events)
+        held = self.dispatcher.take_over(slot, acks_finished=is_adopted)
         termination = slot.order
         if self._hub is not None:
             with suppress(Exception):
@@ -438,20 +449,18 @@ class TaskPool(prefork.TaskPool):
         self._starting_pids.discard(slot.pid)
         self._publish_events()
         # The exit code proves nothing, because a library can call exit(0) in the middle of a task.
-        if slot.memory[Field.STOPPED]:
-            self._backoff.reset()
-            # Their results could not be stored.
-            requeue_messages(self.app, held.values())
-            self._clean_up_exited_slot(slot)
-            return
-        slot.memory.write_health(SlotHealth())
-        if run is None or termination is None:
-            logger.error("Process %r pid:%r exited with %r", name, slot.pid, human_status(code))
-        if slot.memory.has_started_a_task or time.monotonic() - slot.started_at >= _EARLY_CRASH_S:
+        if is_planned := bool(slot.memory[Field.STOPPED]):
             self._backoff.reset()
         else:
-            self._next_start_at = time.monotonic() + self._backoff.next_delay_s()
-        dead = DeadSlot(slot, slot.pid, code, run, termination, self._is_killing_slots, held)
+            slot.memory.write_health(SlotHealth())
+            if run is None or termination is None:
+                logger.error("Process %r pid:%r exited with %r", name, slot.pid, human_status(code))
+            if slot.memory.has_started_a_task or time.monotonic() - slot.started_at >= _EARLY_CRASH_S:
+                self._backoff.reset()
+            else:
+                self._next_start_at = time.monotonic() + self._backoff.next_delay_s()
+        is_dropped = is_planned or self._is_killing_slots
+        dead = DeadSlot(slot, slot.pid, code, None if is_planned else run, termination, is_dropped, held)
         try:
             recover_dead_slot_messages(self.app, self._consumer, dead)
         finally:
@@ -510,6 +519,8 @@ class TaskPool(prefork.TaskPool):
             self._wait_for_any_slot_exit()
             self.recover_and_replace_dead_slots()
         self.dispatcher.drain()
+        self.dispatcher.wait_for_acks(self.limit)
+        self._publish_events()
         self._watchdog.stop()
 
 

@@ -1,21 +1,40 @@
-"""Recovery after a slot dies: its running task gets an outcome, and its other messages are requeued."""
+"""Recovery after a slot exits: its finished tasks stay finished, its running task gets an outcome, and its other
+messages are requeued.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from billiard.common import human_status
+from celery.app.task import Context
 from celery.exceptions import TimeLimitExceeded, WorkerLostError
 from celery.utils.log import get_logger
 
+from celeriac.backends.base import ResultBackend
+from celeriac.backends.buffer import BUFFER, UnsyncedFile, UnwrittenResult
+from celeriac.errors import MessageRefused
+from celeriac.events import emit
+from celeriac.executors.processes.journal import SlotJournal
 from celeriac.executors.processes.message_copy import build_request, restore_message
+from celeriac.executors.processes.shared_files import SharedQueue
 from celeriac.executors.processes.slot import SlotProcessHandle, TerminationRequest
-from celeriac.executors.processes.slot_memory import RunningTaskRecord
-from celeriac.tasks.outcomes import Continued, Crashed, Interrupted
+from celeriac.executors.processes.slot_memory import Field, RunningTaskRecord
+from celeriac.message import wire
+from celeriac.message.validation import salvage_request_fields
+from celeriac.runtime import flow_of, runtime_of
+from celeriac.security import message_guard_of
+from celeriac.stores.wal import sync_log_of
+from celeriac.tasks.outcomes import Continued, Crashed, Failed, Interrupted
+from celeriac.transports.deferred import UnsentFollowUp
+from celeriac.transports.dispatching import DispatchingChannel
 from celeriac.transports.driver import channel_extensions_or_default
-from celeriac.worker.crashes import exception_info
+from celeriac.worker.crashes import exception_info, unfinished_delivery_count
 from celeriac.worker.finishing import BareMessage, finish
+from celeriac.worker.refusing import RefusedMessage
+from celeriac.worker.run_log import run_log_of
 from celeriac.worker.runs import RUNS
 
 if TYPE_CHECKING:
@@ -26,12 +45,12 @@ _INTERRUPTED = Interrupted("slot-stopped")
 
 
 class DeadSlot(NamedTuple):
-    """A slot's process that exited abnormally.
+    """A slot's process that has exited.
 
     Attributes:
         run: The task that it was running, if any.
         order: The parent's termination request, or None if the parent did not kill it.
-        is_dropped: Whether it was killed by a cold shutdown, which is not the task's fault.
+        is_dropped: Whether it has exited as planned, or was killed by a cold shutdown. Neither is a task's fault.
         dispatched: The unsettled messages that the parent had passed to it, by their delivery tags in the slot.
     """
 
@@ -44,24 +63,111 @@ class DeadSlot(NamedTuple):
     dispatched: Mapping[str, Any]
 
 
+def adopt_writes(
+    app: Celery, channel: DispatchingChannel | None, journal: SlotJournal, events: SharedQueue
+) -> bool:
+    """Move the writes that a dead slot has left into this process's buffer, and return whether that has succeeded."""
+    if not (entries := journal.take_writes()) or channel is None:
+        return not entries
+    try:
+        if follow_ups := [entry for entry in entries if isinstance(entry, UnsentFollowUp)]:
+            BUFFER.defer_write(channel.adopt_follow_ups(follow_ups))
+        for path in {entry.path for entry in entries if isinstance(entry, UnsyncedFile)}:
+            sync_log_of(path)
+        backends = (app.backend, *(task.backend for task in app.tasks.values()))
+        stores = {backend.place: backend for backend in backends if isinstance(backend, ResultBackend)}
+        for entry in entries:
+            if isinstance(entry, UnwrittenResult):
+                BUFFER.put(stores[entry.place], entry.outcome)
+                if entry.outcome.is_ready and (flow := flow_of(app)) is not None:
+                    flow.outcomes.add_success_with_result(entry.outcome.task_id)
+            elif isinstance(entry, bytes):
+                BUFFER.call_after_write(partial(events.put, entry))
+    except Exception as error:
+        logger.warning("cannot store the results of a dead slot, so its last tasks will run again: %r", error)
+        return False
+    return True
+
+
 def recover_dead_slot_messages(app: Celery, consumer: Any, dead: DeadSlot) -> None:
     """Settle all messages of a dead slot. If the broker is unavailable, their channel repeats that later."""
     errors = (*consumer.connection_errors, *consumer.channel_errors)
-    message = None if dead.run is None else _running_message(app, dead, dead.run)
-    if message is not None and dead.run is not None:
+    settlers = list(_settlers(app, consumer, dead, errors))
+    for message, settle in settlers:
         try:
-            _settle_running_message(app, consumer, dead, dead.run, message, errors)
+            settle()
         except Exception as error:
             # It comes from the application's Request or handler.
-            logger.exception("cannot record the outcome of %s[%s]", dead.run.name, dead.run.task_id)
+            logger.exception("cannot record the outcome of %s[%s]", *map(message.headers.get, ("task", "id")))
             finish(BareMessage(app, message, logger, errors), Crashed(error))
-    requeue_messages(app, [other for other in dead.dispatched.values() if other is not message], errors)
+    for other in dead.dispatched.values():
+        if all(other is not message for message, _ in settlers):
+            finish(BareMessage(app, other, logger, errors), _INTERRUPTED)
 
 
-def requeue_messages(app: Celery, messages: Iterable[Any], errors: tuple[Any, ...] = ()) -> None:
-    """Requeue the messages of a slot that has exited, without counting a crash."""
-    for message in messages:
-        finish(BareMessage(app, message, logger, errors), _INTERRUPTED)
+def _settlers(
+    app: Celery, consumer: Any, dead: DeadSlot, errors: tuple[Any, ...]
+) -> Iterator[tuple[Any, Callable[[], None]]]:
+    """Yield each message that needs an outcome, with the function that gives it one."""
+    failures, run = dead.slot.journal.take_failures(), dead.run
+    for number, failure in failures.items():
+        if isinstance(failure, Failed) and (message := dead.dispatched.get(str(number))) is not None:
+            yield message, partial(_end_failed_task, app, consumer, message, failure)
+    claimed = dead.slot.memory[Field.CLAIMED] if run is None else int(run.tag)
+    if claimed in failures:
+        return
+    if run is not None:
+        if (message := _running_message(app, dead, run)) is not None:
+            yield message, partial(_settle_running_message, app, consumer, dead, run, message, errors)
+    elif (
+        dead.order is None
+        and not dead.is_dropped
+        and (message := dead.dispatched.get(str(claimed))) is not None
+    ):
+        yield message, partial(_settle_claimed_message, app, consumer, dead, message, errors)
+
+
+def _end_failed_task(app: Celery, consumer: Any, message: Any, failure: Failed) -> None:
+    """Publish the dead letter that the slot was still trying to publish. The task's result is stored."""
+    holder = RefusedMessage(consumer, message)
+    if failure.reason not in wire.UNAUTHENTICATED_REASONS and (fields := _undecoded_fields(app, message)):
+        holder.context, holder.attempts_made = Context(fields), (fields.get("retries") or 0) + 1
+    finish(holder, failure)
+
+
+def _settle_claimed_message(
+    app: Celery, consumer: Any, dead: DeadSlot, message: Any, errors: tuple[Any, ...]
+) -> None:
+    """Count a crash before the task's start. Decoding the message here could kill this process too."""
+    log, after = run_log_of(app), runtime_of(app).plan.letters.after
+    lost = WorkerLostError(f"Worker exited prematurely: {human_status(dead.exit_code)}.")
+    log.take_back(message, has_crashed=True)
+    crashes = log.record_crash(message)
+    if crashes < after and not message.acknowledged:
+        task, task_id = message.headers.get("task"), message.headers.get("id")
+        emit(
+            "tasks",
+            "task.no_outcome",
+            task=task,
+            task_id=task_id,
+            delivery=crashes,
+            after=after,
+            error=repr(lost),
+        )
+        finish(BareMessage(app, message, logger, errors), Crashed(lost))
+        return
+    message.delivery_info["deliveries"] = max(unfinished_delivery_count(message) + 1, crashes)
+    RefusedMessage(consumer, message, _undecoded_fields(app, message)).dead_letter("poison", lost)
+
+
+def _undecoded_fields(app: Celery, message: Any) -> dict[str, Any] | None:
+    """Return a message's request fields without calling the application's decoders, or None if it is not trusted."""
+    try:
+        if (guard := message_guard_of(app)) is not None:
+            guard.unprotect_in_place(message)
+    except MessageRefused:
+        return None
+    return salvage_request_fields(message, may_decode=False)
 
 
 def _running_message(app: Celery, dead: DeadSlot, run: RunningTaskRecord) -> Any:

@@ -70,6 +70,15 @@ class SharedQueue:
             self._positions[_WRITTEN] = written + len(record)
         return True
 
+    @property
+    def position(self) -> int:
+        """The position after the newest value."""
+        return self._positions[_WRITTEN]
+
+    def discard_until(self, position: int) -> None:
+        """Remove the values before a position. The writer may do that while there is no reader."""
+        self._positions[_READ] = position
+
     def take_all(self) -> list[bytes]:
         """Remove and return all values, oldest first."""
         read, written = self._positions[_READ], self._positions[_WRITTEN]

@@ -19,6 +19,7 @@ from billiard.common import TERM_SIGNAL
 from billiard.context import ForkProcess
 
 from celeriac.executors.processes.events import QUEUE_BYTES
+from celeriac.executors.processes.journal import SlotJournal
 from celeriac.executors.processes.shared_files import SharedQueue, SharedValue
 from celeriac.executors.processes.slot_memory import Field, RunningTaskRecord, SlotSharedMemory
 from celeriac.executors.processes.slot_worker import EXIT_SIGNALS
@@ -52,6 +53,7 @@ class SlotLink(NamedTuple):
     answer: SharedValue
     events: SharedQueue
     claims: Claims
+    journal: SlotJournal
     commands: socket.socket
     bell: EventLoopWaker
     receipt: EventLoopWaker
@@ -84,6 +86,7 @@ class SlotProcessHandle:
         self.memory, self.copy = SlotSharedMemory(names), SharedValue()
         self._answer, self.events = SharedValue(), SharedQueue(QUEUE_BYTES)
         self.claims, self.bell, self.receipt = Claims(), EventLoopWaker(), EventLoopWaker()
+        self.journal = SlotJournal()
         self.order: TerminationRequest | None = None
         self.is_retiring = self._is_told_to_stop = False
         self.started_at = 0.0
@@ -108,7 +111,7 @@ class SlotProcessHandle:
         self._unsent, self._command_numbers = deque(), count(1)
         self._line, commands = socket.socketpair()
         self._line.setblocking(False)
-        shared = (self.memory, self.copy, self._answer, self.events, self.claims)
+        shared = (self.memory, self.copy, self._answer, self.events, self.claims, self.journal)
         link = SlotLink(self.number, *shared, commands, self.bell, self.receipt)
         process: Any = ForkProcess(target=build_target(link))
         # Log formats, Celery's `%i` in a file name and applications that give each process a GPU read these.
@@ -137,7 +140,7 @@ class SlotProcessHandle:
     def enforce_time_limits(self, now: float) -> None:
         """Signal a task that has exceeded a time limit, and kill a process that has outlived its hard limit."""
         # A slot restarts its limits before it ends their pause, so read the pause first.
-        was_paused = SLOT.is_process_storing_result(self.pid)
+        was_paused = SLOT.is_exempt_from_time_limits(self.pid)
         run, order = self.current_run(), self.order
         if order is not None and (run is None or run.number != order.number):
             self._kill_at = 0.0
@@ -147,7 +150,7 @@ class SlotProcessHandle:
             if now >= self._kill_at:
                 self._signalled_at = now
                 self.send_signal(signal.SIGKILL, to_group=True)
-        elif run is not None and not (was_paused or SLOT.is_process_storing_result(self.pid)):
+        elif run is not None and not (was_paused or SLOT.is_exempt_from_time_limits(self.pid)):
             spent_s = now - run.since
             if run.hard_s and spent_s >= run.hard_s:
                 self.memory[Field.TIMED_OUT_RUN] = run.number
@@ -267,6 +270,11 @@ class SlotProcessHandle:
         """Return the running task, or None if the slot is idle or has no process."""
         return self.memory.current_run() if self.process is not None else None
 
+    @property
+    def is_in_task_code(self) -> bool:
+        """Whether a task is running, and is neither finished nor waiting for a server on the worker's behalf."""
+        return self.current_run() is not None and not SLOT.is_exempt_from_time_limits(self.pid)
+
     def close_pipes(self) -> None:
         """Close the parent's end of the command pipe."""
         if self._line is not None:
@@ -292,6 +300,7 @@ class SlotProcessHandle:
             self._answer,
             self.events,
             self.claims,
+            self.journal,
             self.memory,
             self.bell,
             self.receipt,

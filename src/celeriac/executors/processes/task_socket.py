@@ -34,6 +34,8 @@ _BUFFER_BYTES = 1024 * 1024
 REPORT_SIZE = 4096
 #: The highest prefetch count that AMQP allows.
 _MAX_CLAIMS = 65_535
+#: The bit of a claim that says that its task has finished.
+_FINISHED = 1 << 63
 
 
 class Report(msgspec.Struct, omit_defaults=True):
@@ -100,15 +102,20 @@ class Claims:
         self._cell_of[number := self._cells[cell]] = cell
         return number
 
+    def mark_finished(self, number: int) -> None:
+        """Record that a message needs only its acknowledgement, and the writes in the slot's journal."""
+        if (cell := self._cell_of.get(number)) is not None:
+            self._cells[cell] = number | _FINISHED
+
     def release(self, numbers: Sequence[int]) -> None:
         """Free the cells of messages that have been reported to the parent. Any thread may call this."""
         self._free[:0] = [self._cell_of.pop(number) for number in numbers]
 
-    def take_all(self) -> list[int]:
-        """Remove and return all numbers. The parent calls this after the slot's process has exited."""
-        numbers = list(takewhile(bool, self._cells))
-        self._map[: len(numbers) * _NUMBER.size] = bytes(len(numbers) * _NUMBER.size)
-        return numbers
+    def take_all(self) -> dict[int, bool]:
+        """Remove all numbers, and return whether each is finished. The parent calls this after the slot has exited."""
+        cells = list(takewhile(bool, self._cells))
+        self._map[: len(cells) * _NUMBER.size] = bytes(len(cells) * _NUMBER.size)
+        return {cell & ~_FINISHED: cell > _FINISHED for cell in cells}
 
     def close(self) -> None:
         self._cells.release()

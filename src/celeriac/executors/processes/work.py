@@ -64,6 +64,7 @@ class InlineSlotPool(BasePool):
         self._soft_s, self._hard_s = limits
         self._max_tasks, self._max_memory_kib = max_tasks, max_memory_kib
         self._on_recycle, self._wake_parent = on_recycle, wake_parent
+        SLOT.restart_time_limits = memory.restart_time_limits
         self._runs = 0
         self._pid = os.getpid()
         self._number = 0
@@ -117,6 +118,7 @@ class InlineSlotPool(BasePool):
             self._wake_parent()
         started_at = time.monotonic()
         number = self._memory.next_run_number
+        SLOT.restore_time_limits()
         slow_tasks.unlock_consumer_for_task_start()
         try:
             try:
@@ -134,6 +136,7 @@ class InlineSlotPool(BasePool):
                 outcome = target(*args, **kwargs or {})
             finally:
                 self._number = 0
+                SLOT.lift_time_limits()
                 slow_tasks.lock_consumer_after_task_end()
         except BaseException as error:
             code = _exit_code_of(error)
@@ -158,9 +161,8 @@ class InlineSlotPool(BasePool):
 
     def _acknowledge_early(self, accept: Callable[[int, float], None]) -> None:
         """Acknowledge a run that is already recorded, so that the parent reports its loss from this moment on."""
-        with SLOT.pausing_time_limits():
+        with SLOT.before_time_limits():
             accept(self._pid, time.monotonic())
-            self._memory.restart_time_limits()
 
     def _exit_if_forked_by_task(self, code: int) -> None:
         """End a process that the task has forked, which would otherwise continue as a second copy of the slot."""
@@ -185,6 +187,8 @@ class InlineSlotPool(BasePool):
     def _on_soft_limit_signal(self) -> None:
         if self._number and self._memory[Field.SOFT_LIMITED_RUN] == self._number:
             self._note_signal_of_parent(Field.SOFT_LIMITED_RUN)
+            if SLOT.are_time_limits_lifted:
+                return  # The function has returned while the signal was on its way.
             if self._timeout_callback is not None and self._run_soft_s:
                 self._timeout_callback(True, self._run_soft_s)
             raise_soft_time_limit()

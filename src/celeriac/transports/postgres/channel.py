@@ -9,6 +9,7 @@ from typing import Any
 from celeriac.errors import BrokerError, BrokerUnavailable
 from celeriac.events import emit
 from celeriac.transports.channel import LeasingChannel
+from celeriac.transports.deferred import UnsentFollowUp
 from celeriac.transports.message_rows import to_dead_letter
 from celeriac.transports.postgres.delivery import FetchedMessage, PostgresDeliverer
 from celeriac.transports.postgres.editing import MessageEditingChannel
@@ -19,6 +20,7 @@ from celeriac.transports.postgres.rows import (
     to_json,
     to_postgres_array_literal,
 )
+from celeriac.transports.postgres.sending import MessageWriter
 
 #: Replaces a message with its dead letter. A message that was consumed without acknowledgement has no row any more.
 _DEAD_LETTER = """
@@ -115,6 +117,10 @@ class Channel(LeasingChannel, MessageEditingChannel):
         """Delete acknowledged messages, and return how many this consumer still held."""
         query, request = "SELECT * FROM {schema}.celeriac_ack(%s)", to_json(message_ids_by_claim(acked))
         return self.database.execute_creating_tables(query, (request,))[0][0]
+
+    def adopt_follow_ups(self, entries: Sequence[UnsentFollowUp]) -> Callable[[], None]:
+        writer: MessageWriter = self.connection.writer
+        return writer.follow_ups.get().adopt(entries)
 
     def requeue(
         self, messages: Sequence[UnackedMessageRef], *, was_delivered: bool, crashes: int = 0

@@ -98,7 +98,7 @@ class MessageWriter:
         self._confirmed: str | None = None
         self._unmonitored_until = 0.0
         self._bursts = BurstDetector()
-        self._follow_ups = ProcessLocal(
+        self.follow_ups = ProcessLocal(
             lambda: DeferredFollowUps(self._store_follow_ups, transport.database.url.at)
         )
         self._gated = GatedSender(transport.database)
@@ -145,7 +145,7 @@ class MessageWriter:
         )
         if columns.envelope_size + (columns.body_size or 0) > MAX_DEFERRED_BYTES:
             return False
-        self._follow_ups.get().add(encoded, backend)
+        self.follow_ups.get().add(encoded, backend)
         return True
 
     def _store_follow_ups(self, batch: Sequence[EncodedMessage], attempt: DeferredSend) -> None:

@@ -187,7 +187,7 @@ class MessageWriter:
             # Notify first, so that workers start while this process waits for the disk.
             notifier.wake_queue_consumers(store.location.folder, touched, is_burst=is_burst)
             if defer_sync is not None:
-                defer_sync(store.sync_to_disk)
+                defer_sync(store.sync_to_disk, str(store.location.path))
             elif needs_sync:
                 store.sync_to_disk()
         self._streak.end_send(count_sleeps())

@@ -1,0 +1,62 @@
+"""A slot's record of the writes that it has put off, in memory that outlives its process.
+
+A slot batches the results of short tasks, and may be killed during a later task. The parent then takes over whatever
+is left in the journal, so that the finished tasks do not run again. It never reads the journal of a living process.
+"""
+
+from __future__ import annotations
+
+import pickle
+from contextlib import suppress
+
+from celeriac.backends.buffer import WriteJournal
+from celeriac.executors.processes.shared_files import SharedQueue
+
+_JOURNAL_BYTES = 256 * 1024
+
+
+class SlotJournal(WriteJournal):
+    """The journal of one slot. The parent creates it before forking.
+
+    Attributes:
+        is_complete: False once an entry has not fitted. The slot must then write its buffer before its next task.
+    """
+
+    def __init__(self) -> None:
+        self._writes, self._failures = SharedQueue(_JOURNAL_BYTES), SharedQueue(_JOURNAL_BYTES)
+        self.is_complete = True
+
+    def add(self, entry: object) -> None:
+        try:
+            self.is_complete &= self._writes.put(pickle.dumps(entry, pickle.HIGHEST_PROTOCOL))
+        except TypeError:  # A serializer may return any buffer.
+            self.is_complete = False
+
+    def position(self) -> int:
+        return self._writes.position
+
+    def discard_until(self, position: int) -> None:
+        self._writes.discard_until(position)
+
+    def add_failure(self, number: int, failure: object, *, is_only: bool) -> None:
+        """Record the outcome of an offer whose dead letter has yet to be published."""
+        if is_only:
+            self._failures.discard_until(self._failures.position)
+        with suppress(Exception):  # It contains the application's exception.
+            self._failures.put(pickle.dumps((number, failure), pickle.HIGHEST_PROTOCOL))
+
+    def take_writes(self) -> list[object]:
+        """Remove and return the entries of the writes, oldest first."""
+        return [pickle.loads(entry) for entry in self._writes.take_all()]  # noqa: S301 - written by the slot
+
+    def take_failures(self) -> dict[int, object]:
+        """Remove and return the outcomes of `add_failure`, by their offers."""
+        failures: dict[int, object] = {}
+        for entry in self._failures.take_all():
+            with suppress(Exception):
+                failures.update([pickle.loads(entry)])  # noqa: S301
+        return failures
+
+    def close(self) -> None:
+        self._writes.close()
+        self._failures.close()
