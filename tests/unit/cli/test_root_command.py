@@ -39,7 +39,7 @@ def test_the_supervisor_imports_nothing_of_celery():
 
 @pytest.mark.parametrize("name", main.COMMANDS)
 def test_every_listed_command_loads_and_has_help(name):
-    assert main.cli.get_command(None, name).help
+    assert main.cli.get_command(click.Context(main.cli), name).help
 
 
 def test_help_groups_commands_with_one_line_each():
