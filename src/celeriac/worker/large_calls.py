@@ -1,17 +1,28 @@
-"""The part of `finish` that records what has become of a call that is stored by reference."""
+"""What a worker's main process does with a call that is stored by reference, once its run has ended."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from celeriac.backends.buffer import BUFFER
 from celeriac.events import emit
 from celeriac.message import TaskMessage
+from celeriac.payloads.calls import load_call_briefly
 from celeriac.payloads.store import Note, Reference, is_sole_owner, payload_store_of
 from celeriac.tasks.outcomes import Continued, Failed, Outcome, Revoked, Succeeded
 
 if TYPE_CHECKING:
     from celery import Celery
+    from kombu.message import Message
+
+
+def load_for_handlers(app: Celery, received: Message) -> Any:
+    """Return a call's real args, kwargs and canvas, or None. The report of a failure must not depend on the store."""
+    message = TaskMessage(received.body, received.content_type, received.content_encoding, received.headers)
+    try:
+        return load_call_briefly(app, message)[0]
+    except Exception:
+        return None
 
 
 def note_outcome(app: Celery, message: TaskMessage, outcome: Outcome, *, is_trusted: bool) -> None:

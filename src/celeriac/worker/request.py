@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager, nullcontext
 from datetime import UTC, datetime, timedelta
 from functools import cache, wraps
 from typing import TYPE_CHECKING, Any
@@ -50,6 +52,7 @@ from celeriac.worker.crashes import (
     unwrap_pool_exception,
 )
 from celeriac.worker.finishing import finish, storing_failure
+from celeriac.worker.large_calls import load_for_handlers
 from celeriac.worker.run_log import run_log_of
 from celeriac.worker.runs import RUNS
 
@@ -80,6 +83,8 @@ class Request(compat.Request):
     #: The error that the pool has reported.
     _error: BaseException | None = None
     _interruption: Interrupted | None = None
+    #: The real args and kwargs of a stored call, once a failure handler has needed them.
+    _loaded_call: tuple[Any, Any] | None = None
     _is_started = _is_finished = False
 
     def __init_subclass__(cls, **options: object) -> None:
@@ -186,7 +191,9 @@ class Request(compat.Request):
                     return
                 if outcome.reason == "rejected":
                     self._fail_chord(error)
-            super().on_failure(exc_info, send_failed_event=send_failed_event, return_ok=return_ok)
+            is_rejected = isinstance(outcome, Failed) and outcome.reason == "rejected"
+            with self._calling_handlers() if is_rejected else nullcontext():
+                super().on_failure(exc_info, send_failed_event=send_failed_event, return_ok=return_ok)
             self._finish_if_acked_early()
         except Exception as failure:
             self._requeue_after_error(failure)
@@ -203,11 +210,22 @@ class Request(compat.Request):
             else:
                 self._outcome = self._failure_or(self._failure("timeout", error))
         try:
-            super().on_timeout(soft, timeout)
+            with nullcontext() if soft else self._calling_handlers():
+                super().on_timeout(soft, timeout)
             if not soft:
                 self._finish_if_acked_early()
         except Exception as failure:
             self._requeue_after_error(failure)
+
+    @property
+    def args(self) -> Any:
+        """The positional arguments for handlers and signals."""
+        return super().args if self._loaded_call is None else self._loaded_call[0]
+
+    @property
+    def kwargs(self) -> Any:
+        """The keyword arguments for handlers and signals."""
+        return super().kwargs if self._loaded_call is None else self._loaded_call[1]
 
     @property
     def argsrepr(self) -> str | None:
@@ -424,13 +442,11 @@ class Request(compat.Request):
 
     def _store_failure(self, error: BaseException, exc_info: ExceptionInfo) -> None:
         """Store FAILURE and notify errbacks, the chord, signals and events, as Celery does for a lost worker."""
-        context = self.context
-        with storing_failure(self.name, self.id):
-            self.task.backend.mark_as_failure(
-                self.id, error, exc_info.traceback, request=context, store_result=self.store_errors
-            )
-        self.task.request_stack.push(context)
-        try:
+        with self._calling_handlers():
+            with storing_failure(self.name, self.id):
+                self.task.backend.mark_as_failure(
+                    self.id, error, exc_info.traceback, request=self.context, store_result=self.store_errors
+                )
             signals.task_failure.send(
                 sender=self.task,
                 task_id=self.id,
@@ -440,9 +456,18 @@ class Request(compat.Request):
                 traceback=exc_info.traceback,
                 einfo=exc_info,
             )
+        self.send_event("task-failed", exception=safe_repr(error), traceback=exc_info.traceback)
+
+    @contextmanager
+    def _calling_handlers(self) -> Iterator[None]:
+        """Let the failure handlers that run in the main process see the task's request and its real arguments."""
+        if stubs.STUB_ARGUMENT in self.kwargs and (body := load_for_handlers(self.app, self.message)):
+            self._loaded_call = self.context.args, self.context.kwargs = body[0], body[1]
+        self.task.request_stack.push(self.context)
+        try:
+            yield
         finally:
             self.task.request_stack.pop()
-        self.send_event("task-failed", exception=safe_repr(error), traceback=exc_info.traceback)
 
     def _fail_chord(self, error: BaseException) -> None:
         """Report the failure only to the chord that is waiting for this task or for the end of its chain."""

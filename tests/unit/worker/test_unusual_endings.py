@@ -12,8 +12,9 @@ from celery.concurrency.solo import TaskPool
 from celery.exceptions import Reject, WorkerLostError
 from celery.worker import state
 
+import celeriac
 from celeriac.flow.exceptions import Cancelled
-from celeriac.plan import Letters
+from celeriac.plan import Letters, Payloads
 from celeriac.tasks.policy import apply_policies_to_all_tasks
 from celeriac.testing.inline import InlineWorker
 from celeriac.worker.consumer import Consumer
@@ -23,13 +24,15 @@ from servers.failing import failing
 from servers.inline_shop import MakeShop, Shop
 
 RESULTS_OUTAGE = sqlite3.OperationalError("the result backend is down")
-Start = Callable[[Any], Request]
+Start = Callable[..., Request]
 
 
 @pytest.fixture
 def shop(make_shop: MakeShop, request: pytest.FixtureRequest) -> Shop:
     """An app whose tasks become dead letters at their first counted crash, unless a test passes another number."""
-    return make_shop(letters=Letters(after=getattr(request, "param", 1)))
+    return make_shop(
+        letters=Letters(after=getattr(request, "param", 1)), payloads=Payloads(store="large", over=4096)
+    )
 
 
 @pytest.fixture
@@ -48,8 +51,8 @@ def start(shop: Shop, workers: ExitStack, monkeypatch: pytest.MonkeyPatch) -> It
         accept_callback(0, 0.0)
         requests.append(accept_callback.__self__)
 
-    def start_task(task: Any) -> Request:
-        task.delay()
+    def start_task(task: Any, *args: object) -> Request:
+        task.delay(*args)
         apply_policies_to_all_tasks(shop.app)
         workers.enter_context(closing(InlineWorker(shop.app))).run_queued_tasks()
         return requests[-1]
@@ -67,6 +70,28 @@ def test_a_crash_becomes_a_dead_letter_although_its_failure_cannot_be_stored(
     with failing(shop.app.backend, "mark_as_failure", RESULTS_OUTAGE):
         request.on_failure(exception_info(WorkerLostError("signal 9")))
     assert shop.take_dead_letters() == {request.id: "poison"}
+
+
+@pytest.mark.parametrize("size", [1, 10_000])
+@pytest.mark.parametrize("ending", ["timeout", "crash"])
+def test_failure_hook_in_the_main_process_gets_the_real_call(
+    shop: Shop, start: Start, ending: str, size: int
+) -> None:
+    if ending == "timeout" and not hasattr(shop.a, "acks_on_timeout"):
+        pytest.skip("this version of Celery may send no signal for a timeout")
+
+    class Watch(celeriac.Hooks):
+        def on_failure(self, run: Any, error: BaseException) -> None:
+            shop.ran.append((run.task_id, list(run.args), run.kwargs, bool(run.queue)))
+
+    celeriac.add_hooks(shop.app, Watch())
+    request = start(shop.a, "x" * size)
+    if ending == "timeout":
+        request.on_timeout(False, 1.0)
+    else:
+        request.on_failure(exception_info(WorkerLostError("signal 9")))
+    assert shop.ran == [(request.id, ["x" * size], {}, True)]
+    assert list(shop.take_dead_letters()) == [request.id]
 
 
 def test_a_timeout_that_cannot_be_stored_is_requeued(shop: Shop, start: Start) -> None:
