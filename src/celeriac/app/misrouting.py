@@ -26,15 +26,17 @@ def check_tasks_owned_by_other_apps(app: Celery, plan: Plan) -> list[PlanError]:
             f'the tasks of the Celery app "{path}" do not use the plan. delay() sends them to that app\'s broker '
             f"and queues ({other.conf.broker_url or 'amqp://localhost'}), which the plan's workers may not consume.",
             at=f"{plan.source}, [celeriac].imports" if plan.source else "Plan.imports",
-            fix=f'set app = "{path}" under [celeriac], or define the tasks with @celeriac.task and remove that app',
+            fix="define the tasks on the plan's app, or call celeriac.adopt() on that app too"
+            if plan.app
+            else f'set app = "{path}" under [celeriac], or define the tasks with @celeriac.task and remove that app',
             severity="warning",
         )
-        for other, path in _other_apps_with_tasks(app, plan).items()
+        for other, path in other_apps_with_tasks(app, plan).items()
         if path.partition(":")[0] not in pool_modules
     ]
 
 
-def _other_apps_with_tasks(app: Celery, plan: Plan) -> dict[Celery, str]:
+def other_apps_with_tasks(app: Celery, plan: Plan) -> dict[Celery, str]:
     """Return the other apps that own imported tasks, each with its import path."""
     owners: dict[Celery, str] = {}
     defining_modules = {task.__module__ for task in app.tasks.values()}
@@ -57,8 +59,9 @@ def _tasks_in_module(module_name: str) -> Iterator[Task]:
 
 
 def _find_import_path_of_app(app: Celery, task_module: str) -> str:
-    for name in (task_module, *list(sys.modules)):
+    # Modules are listed as their imports finish, so the one that creates the app precedes those that import it.
+    for name in list(sys.modules):
         for variable, value in list(getattr(sys.modules.get(name), "__dict__", {}).items()):
-            if value is app and name.partition(".")[0] != "celery":
+            if value is app and name.partition(".")[0] not in ("celery", "__main__"):
                 return f"{name}:{variable}"
     return task_module

@@ -10,19 +10,35 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 from celery import Celery, bootsteps
-from celery.exceptions import QueueNotFound
 from celery.utils.functional import maybe_list
 
 from celeriac.app.connection_settings import planned_transport_options
 from celeriac.app.settings import own_schedule_names, planned_settings
 from celeriac.compat.configuration import is_set
 from celeriac.compat.sending import ROUTER_SETTING
-from celeriac.errors import AppError, PlanError
+from celeriac.errors import AppError, CeleriacError, PlanError
 from celeriac.executors.time_limits import list_task_names
 from celeriac.plan import Plan, policy_for
 from celeriac.runtime import runtime_of
 
 _OPTIONS = "broker_transport_options"
+
+
+def find_unapplied_settings(app: Celery) -> list[CeleriacError]:
+    """Return what is lost or overridden. This can add queues to the app, so a worker must not call it."""
+    return [*find_lost_settings(app), *_find_undeclared_queues(app), *find_overridden_settings(app)]
+
+
+def _find_undeclared_queues(app: Celery) -> Iterator[PlanError]:
+    plan, queues = runtime_of(app).plan, app.amqp.queues
+    consumed = {name for pool in plan.pools.values() if pool.app is None for name in pool.queues}
+    if not queues.create_missing and (missing := sorted(consumed - {*queues, *queues.aliases})):
+        yield PlanError(
+            "PLAN-342",
+            f"the app's own task_queues setting lacks the plan's queues {', '.join(missing)}.",
+            at=f"{plan.source or 'Plan'}, [queues]",
+            fix="add them to task_queues, or set task_create_missing_queues in the app",
+        )
 
 
 def find_lost_settings(app: Celery) -> list[AppError]:
@@ -76,10 +92,7 @@ class VerificationStep(bootsteps.Step):
 
 
 def find_overridden_settings(app: Celery) -> list[PlanError]:
-    """Return a warning for each kind of value in the plan that is unused, because the app's own takes precedence.
-
-    This routes the tasks, which can add queues to the app, so a worker must not call it.
-    """
+    """Return a warning for each kind of value in the plan that is unused, because the app's own takes precedence."""
     conf, plan = app.conf, runtime_of(app).plan
     overridden = {
         "[celery]": [name for name, value in plan.celery.items() if not _includes(conf.get(name), value)],
@@ -115,10 +128,7 @@ def _describe_overridden_routes(app: Celery, plan: Plan) -> Iterator[str]:
         options = {"queue": task.queue} if getattr(task, "queue", None) else {}
         try:
             queue = app.amqp.router.route(options, name, (), {}, task)["queue"].name
-        except QueueNotFound:
-            yield f"the queue of {name} (task_queues does not declare it)"
         except Exception:  # noqa: S112 - the application's router may need the call's arguments
             continue
-        else:
-            if queue != planned:
-                yield f'the queue of {name} ("{queue}" instead of "{planned}")'
+        if queue != planned:
+            yield f'the queue of {name} ("{queue}" instead of "{planned}")'

@@ -332,7 +332,7 @@ def problem_severity(problem: CeleriacError) -> str:
 def find_plan_and_app_problems(project: Project, no_app: bool) -> list[CeleriacError]:
     """Return the problems of the plan and, unless `no_app` is set, of its app."""
     from celeriac.app.misrouting import check_tasks_owned_by_other_apps
-    from celeriac.app.verification import find_lost_settings, find_overridden_settings
+    from celeriac.app.verification import find_unapplied_settings
     from celeriac.compat.sending import describe_argument_mismatch
     from celeriac.executors.interruptible import find_limits_that_pools_can_exceed
     from celeriac.executors.time_limits import find_time_limits_ignored_by_pools
@@ -369,8 +369,7 @@ def find_plan_and_app_problems(project: Project, no_app: bool) -> list[CeleriacE
         *find_limits_that_pools_can_exceed(plan, app),
         *find_checkpoints_on_one_host(plan, app),
         *check_tasks_owned_by_other_apps(app, plan),
-        *find_lost_settings(app),
-        *find_overridden_settings(app),
+        *find_unapplied_settings(app),
         *_warnings_for_missing_pools_or_tasks(plan, tasks),
     ]
 

@@ -291,7 +291,7 @@ def _print_comparison(adoption: AdoptionResult, *, err: bool) -> None:
         )
     if adoption.omissions:
         echo(
-            f"\nRead in the project, but missing from the plan ({len(adoption.omissions)}):",
+            f"\nMissing from the plan ({len(adoption.omissions)}):",
             fg="yellow",
             err=err,
         )

@@ -204,6 +204,8 @@ def warn_of_outdated_requirements(folder: Path, extras: Iterable[str]) -> list[P
     """Return a warning for each requirement that would replace a package of Celeriac's with too old a version."""
     root = find_project_root(folder)
     declared = _dependencies_in(root)
+    # A project that is not a package may list everything in dependency groups.
+    requirements = declared.requirements or _optional_requirements(read_pyproject(root))
     return [
         PlanError(
             "PLAN-273",
@@ -213,7 +215,7 @@ def warn_of_outdated_requirements(folder: Path, extras: Iterable[str]) -> list[P
             fix="raise the version in that requirement",
             severity="warning",
         )
-        for requirement, needed in find_outdated_requirements(declared.requirements, extras).items()
+        for requirement, needed in find_outdated_requirements(requirements, extras).items()
     ]
 
 

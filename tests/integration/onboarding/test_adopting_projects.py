@@ -187,7 +187,7 @@ def test_connections_during_the_import_can_be_allowed(place, redis_server):
     shown = place.celeriac("adopt", "--allow-connections", "--output", "-", within=90)
     assert shown.returncode == 0, shown.stderr
     assert shown.stdout.startswith("# Written by `celeriac adopt`")
-    assert "They are the same." in shown.stderr
+    assert "None of those differs." in shown.stderr
     assert "the app tried to connect to" in shown.stderr
     assert (place.folder / "celeriac.toml").read_text() == "# mine\n"
 
@@ -422,3 +422,50 @@ def test_settings_module_of_the_workers_service_is_used_and_kept(place):
     place.write("Procfile", "worker: DJANGO_SETTINGS_MODULE=production celery -A site_app worker\n")
     assert adopted(place)["omissions"] == []
     assert read_plan(place.folder / "celeriac.toml").django_settings == "production"
+
+
+def test_second_app_and_missing_worker_command_are_reported(place):
+    app = "from celery import Celery\napp = Celery(broker='redis://localhost:1', include={})\n"
+    place.write("runner.py", app.format(["mail"]))
+    place.write("second.py", app.format([]))
+    place.write("mail.py", "from second import app\n@app.task\ndef send(): pass\n")
+    shown = place.celeriac("adopt", "-A", "runner", within=120).stdout
+    assert "the second Celery app second:app" in shown
+    assert "because no worker command was found" in shown
+    assert "They are the same" not in shown
+
+
+@pytest.mark.full
+def test_imports_that_the_app_discards_are_a_difference(place):
+    place.write("tasks.py", MINIMAL + "app.conf.imports = ['late']\n")
+    place.write("late.py", "from tasks import app\napp.conf.include = []\n")
+    place.write("Procfile", "worker: celery -A tasks worker --include json\n")
+    done = place.celeriac("adopt", within=120)
+    assert done.returncode == 1 and "APP-155" in done.stdout
+
+
+def test_plan_takes_effect_in_a_django_site_and_a_lost_schedule_is_an_error(place):
+    place.write(
+        "shop_settings.py",
+        "SECRET_KEY = 'x'\nCELERY_BEAT_SCHEDULE = {'own': {'task': 'report', 'schedule': 5}}\n"
+        "CELERY_TASK_ROUTES = {}\n",
+    )
+    app = (
+        "import celery, celeriac\napp = celery.Celery()\n"
+        "app.config_from_object('django.conf:settings', namespace='CELERY')\nceleriac.adopt(app)\n"
+        "@app.task(name='report')\ndef report(): pass\n"
+    )
+    place.write("shop.py", app)
+    place.write(
+        "celeriac.toml",
+        '[celeriac]\napp = "shop"\ndjango_settings = "shop_settings"\n[queues.default]\n[queues.reports]\n'
+        '[pools.all]\nqueues = ["default", "reports"]\n[tasks.report]\nqueue = "reports"\n'
+        '[schedules.planned]\ntask = "report"\nevery = "1m"\n',
+    )
+    checked = place.celeriac("check")
+    assert "2 schedules" in checked.stdout and "PLAN-341" not in checked.stderr
+
+    place.write("shop.py", app + "app.conf.CELERY_BEAT_SCHEDULE = {}\n")
+    for command in (["check"], ["beat"], ["worker", "all"]):
+        done = place.celeriac(*command)
+        assert done.returncode != 0 and "APP-155" in done.stderr and "Traceback" not in done.stderr

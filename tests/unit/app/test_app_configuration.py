@@ -11,9 +11,10 @@ import pytest
 from celery import Celery
 from celery.app.amqp import AMQP
 from celery.app.defaults import _TO_OLD_KEY, SETTING_KEYS
+from kombu import Queue
 
 import celeriac
-from celeriac.app.verification import find_lost_settings, find_overridden_settings
+from celeriac.app.verification import find_lost_settings, find_overridden_settings, find_unapplied_settings
 from celeriac.compat.configuration import FastSettingReader, is_set, write_settings
 from celeriac.errors import AppError
 from celeriac.plan import read_plan
@@ -90,7 +91,7 @@ def test_plan_adds_to_the_settings_of_the_app(plan, style):
     assert conf.include == ("string", "json")
     assert conf.broker_transport_options.keys() >= {"visibility_timeout", "letters_queue"}
     assert (conf.task_acks_late, conf.worker_max_tasks_per_child) == (False, 7)
-    assert find_lost_settings(app) == find_overridden_settings(app) == []
+    assert find_unapplied_settings(app) == []
 
 
 @pytest.mark.parametrize("style", STYLES)
@@ -173,6 +174,16 @@ def test_values_that_the_app_overrides_are_reported(plan):
     assert "worker_max_tasks_per_child" in settings and "planned" in schedules
     assert 'shop.report ("mail" instead of "reports")' in routes
     assert find_lost_settings(app) == []
+
+
+def test_queues_that_the_app_cannot_use_are_reported(plan):
+    app = celeriac.adopt(configured("namespace", task_queues=[Queue("default"), Queue("mail")]), plan)
+    (error,) = find_unapplied_settings(app)
+    assert (error.code, error.severity) == ("PLAN-342", "error") and "queues reports." in error.message
+
+
+def test_result_settings_of_newer_versions_are_accepted(plan):
+    assert celeriac.create_app(plan, result_failure_expires=5).conf.result_failure_expires == 5
 
 
 def is_conf(node):

@@ -195,6 +195,12 @@ def test_requirements_that_are_too_old_for_celeriac_are_reported(tmp_path):
     assert [re.findall(r"requires (.*), but", warning.message)[0] for warning in warnings] == old
 
 
+def test_outdated_requirement_in_a_dependency_group_is_reported(tmp_path):
+    (tmp_path / "pyproject.toml").write_text('[dependency-groups]\nmain = ["celery[redis]==5.4.0"]\n')
+    (warning,) = warn_of_outdated_requirements(tmp_path, [])
+    assert "celery>=5.5" in warning.message
+
+
 @pytest.mark.parametrize(("of_kombu", "needed"), [(">=6.4.0,<9", ["redis>=6.4.0"]), (">=4.5.2", [])])
 def test_redis_client_must_be_new_enough_for_the_installed_kombu(tmp_path, monkeypatch, of_kombu, needed):
     declared = {"celeriac": requires("celeriac"), "kombu": [f'redis{of_kombu}; extra == "redis"']}

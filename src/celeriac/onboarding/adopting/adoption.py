@@ -27,6 +27,7 @@ from celeriac.onboarding.adopting.deployment import (
     URL_OPTIONS,
     find_deployment_differences,
     list_omissions,
+    list_second_apps,
     list_unset_variables,
 )
 from celeriac.onboarding.adopting.discovery import (
@@ -316,8 +317,13 @@ def adopt_project(
             *_report_workers_with_unknown_queues(lines),
             *find_deployment_differences(before, lines, pools, find_node_references(folder), location.root),
             *(difference for difference in differences if difference.what not in unstable),
+            *(
+                ConfigDifference(what=problem.rstrip("."), before="planned", after="not in effect", fix=fix)
+                for problem, fix in after.unapplied
+            ),
         ],
         omissions=[
+            *list_second_apps(after),
             *list_unset_variables(text),
             *list_omissions(
                 before,

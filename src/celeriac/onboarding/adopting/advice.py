@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
+from itertools import combinations
 from pathlib import Path
 from typing import Any
 
@@ -55,6 +56,7 @@ def collect_advice(
     return [
         *_advice_on_launcher_programs(snapshot, lines),
         *_advice_on_import_problems(snapshot),
+        *_advice_on_alternative_deployments(pools),
         *_advice_on_ineffective_settings(snapshot),
         *_advice_on_unsafe_settings(snapshot),
         *_advice_on_time_limits(snapshot, pools),
@@ -107,6 +109,17 @@ def _advice_on_import_problems(snapshot: AppSnapshot) -> Iterator[Advice]:
             at="imports",
             fix="list the modules that define tasks in [celeriac].imports",
         )
+
+
+def _advice_on_alternative_deployments(pools: Sequence[PoolDraft]) -> Iterator[Advice]:
+    for first, second in combinations(pools, 2):
+        if set(first.queues) == set(second.queues) and first.at.split(":")[0] != second.at.split(":")[0]:
+            yield make_advice(
+                "ADOPT-159",
+                f'pools "{first.name}" and "{second.name}" read the same queues, and `celeriac up` starts both.',
+                at=f"{first.at}, {second.at}",
+                fix="if you deploy with only one of these files, remove the other pool",
+            )
 
 
 def _advice_on_ineffective_settings(snapshot: AppSnapshot) -> Iterator[Advice]:

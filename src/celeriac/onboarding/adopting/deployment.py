@@ -126,7 +126,28 @@ def list_omissions(
         _omission(f"the {line.kind} of another app, {line.app}", line.at, "keep it, or adopt that app too")
         for line in other_apps
     ]
+    if not any(line.is_worker for line in lines):
+        found.append(
+            _omission(
+                "the queues and options of your workers, because no worker command was found",
+                "[pools.default]",
+                "replace that pool with one for each of your worker commands",
+            )
+        )
     return list(dict.fromkeys(found))
+
+
+def list_second_apps(snapshot: AppSnapshot) -> list[Advice]:
+    """Return an omission for each other app that owns tasks, and would send them without the plan."""
+    return [
+        _omission(
+            f"the second Celery app {path}, which sends its tasks with its own settings and without the plan",
+            path,
+            "define its tasks on the workers' app, or add "
+            f"`import celeriac; celeriac.adopt({path.partition(':')[2] or 'app'})` after it is configured",
+        )
+        for path in snapshot.second_apps
+    ]
 
 
 def list_unset_variables(plan_text: str) -> list[Advice]:
@@ -160,7 +181,7 @@ def _omitted_options(
             "set the ones that you need in the plan; docs/reference/plan.md lists its keys",
         )
     if line.is_worker and (name := line.options.get("hostname")):
-        node = next(pool.node for pool in pools if line.at in pool.sources)
+        node = next(pool.node for pool in pools if line.at in pool.sources and name in pool.former_nodes)
         yield _omission(
             f"the node name {name}, which becomes {node}",
             line.at,

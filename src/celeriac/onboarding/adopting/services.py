@@ -134,10 +134,10 @@ def _supervisord_programs(
             continue
         start = text.find(f"[{section}]")
         number = text.count("\n", 0, max(text.find("\ncommand", start) + 1, start)) + 1
-        values = {
-            key: _expand_expressions(" ".join(value.split()), name, variables)
-            for key, value in parser[section].items()
-        }
+        written = {key: " ".join(value.split()) for key, value in parser[section].items()}
+        environment = _expand_expressions(written.get("environment", ""), name, variables)
+        own = parse_assignments(environment, separators=",")
+        values = {key: _expand_expressions(value, name, variables | own) for key, value in written.items()}
         timeout_s = parse_timeout_s(values.get("stopwaitsecs"))
         read = ("command", "numprocs", "environment", *(() if timeout_s is None else ("stopwaitsecs",)))
         service = Service(
@@ -145,7 +145,7 @@ def _supervisord_programs(
             replicas=values.get("numprocs") or None,
             stop_timeout_s=timeout_s,
             default_stop_timeout_s=None if "stopwaitsecs" in values else _SUPERVISORD_STOP_TIMEOUT_S,
-            variables={**shared, **parse_assignments(values.get("environment", ""), separators=",")},
+            variables={**shared, **own},
             other_keys=tuple(key for key in values if key not in read),
         )
         yield number, values["command"], service
@@ -165,7 +165,12 @@ def _expand_expressions(text: str, program: str, variables: Mapping[str, str]) -
 
 
 def parse_assignments(text: str, separators: str = "") -> dict[str, str]:
-    """Parse `NAME=value` words with the shell's quoting. Return {} if a quote is not closed."""
+    """Parse `NAME=value` words with the shell's quoting. Return {} if a quote is not closed.
+
+    With `separators`, as in supervisord's lists, there may be spaces around the `=`.
+    """
+    if separators:
+        text = re.sub(rf"((?:^|[{separators}])\s*\w+)\s*=\s*", r"\1=", text)
     lexer = shlex.shlex(text, posix=True)
     lexer.whitespace, lexer.whitespace_split, lexer.commenters = lexer.whitespace + separators, True, ""
     try:

@@ -70,6 +70,8 @@ class AppSnapshot(msgspec.Struct, kw_only=True):
         file: The file of that module.
         variable: The name of the app in that file.
         unimported: The suspected task modules that the app does not import.
+        second_apps: With a plan, the import paths of the other apps that own tasks and have no plan.
+        unapplied: With a plan, the message and the fix for each of its values that is not in effect.
     """
 
     name: str
@@ -87,6 +89,8 @@ class AppSnapshot(msgspec.Struct, kw_only=True):
     has_database_schedules: bool = False
     connected: list[str]
     unimported: list[str] = []
+    second_apps: list[str] = []
+    unapplied: list[tuple[str, str | None]] = []
     has_celery_command: bool = False
     has_plan: bool = False
     module: str | None = None
@@ -159,7 +163,7 @@ def import_app_and_take_snapshot(request: SnapshotRequest, connected: list[str])
         for name, task in app.tasks.items()
         if not name.startswith("celery.")
     }
-    return AppSnapshot(
+    snapshot = AppSnapshot(
         name=app.main or request.app.partition(".")[0].partition(":")[0],
         settings={name: to_json_value(conf[name]) for name in names},
         own=explicit_settings,
@@ -184,6 +188,19 @@ def import_app_and_take_snapshot(request: SnapshotRequest, connected: list[str])
         file=getattr(sys.modules.get(module_name or ""), "__file__", None),
         variable=variable,
     )
+    if request.plan is not None:
+        _verify_plan(app, snapshot)
+    return snapshot
+
+
+def _verify_plan(app: Any, snapshot: AppSnapshot) -> None:
+    from celeriac.app.misrouting import other_apps_with_tasks  # noqa: PLC0415 - only with a plan
+    from celeriac.app.verification import find_unapplied_settings  # noqa: PLC0415
+
+    snapshot.second_apps = list(other_apps_with_tasks(app, app.celeriac.plan).values())
+    snapshot.unapplied = [
+        (f"{error.code} {error.message}", error.fix) for error in find_unapplied_settings(app)
+    ]
 
 
 def _has_django_celery_management_command() -> bool:

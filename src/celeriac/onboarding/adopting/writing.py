@@ -57,6 +57,7 @@ class PoolDraft(msgspec.Struct, frozen=True, kw_only=True):
         values: Its keys in order, as TOML text.
         at: The source of those values.
         sources: The places of all commands that it replaces.
+        former_nodes: The node names in those commands.
     """
 
     name: str
@@ -64,6 +65,7 @@ class PoolDraft(msgspec.Struct, frozen=True, kw_only=True):
     values: dict[str, str]
     at: str
     sources: list[str] = []
+    former_nodes: list[str] = []
 
     @property
     def node(self) -> str:
@@ -101,6 +103,7 @@ def draft_pools_from_worker_commands(
             )
             drafts.append(draft)
         draft.sources.extend(place.at for place in (line, *line.copies))
+        draft.former_nodes.extend(filter(None, [line.options.get("hostname")]))
         services.setdefault(draft.name, []).extend(place.service for place in (line, *line.copies))
     drafts = [
         _pool_with_time_limit_disabled(draft)

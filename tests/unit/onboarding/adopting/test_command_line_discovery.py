@@ -161,7 +161,7 @@ def test_celery_multi_unit_becomes_its_nodes_with_the_variables_of_its_environme
     (tmp_path / "jobs.service").write_text(UNIT)
     (tmp_path / "conf.d").mkdir()
     (tmp_path / "conf.d/jobs").write_text(
-        'CELERY_BIN=/opt/shop/bin/celery\nNODES="web mail spare"\nNODE_OPTIONS="-c 8 -c:web 2 -Q:2,3 mail"\n'
+        'CELERY_BIN=/opt/shop/bin/celery\nNODES="web mail spare"\nNODE_OPTIONS="-c 8 -c:web 2 -Q:mail,spare mail"\n'
     )
     assert workers(tmp_path) == [("shop", "web", None, "2", None), ("shop", "mail", "mail", "8", "2")]
 

@@ -281,3 +281,17 @@ def test_dagsters_launcher_becomes_the_command_that_it_runs(tmp_path):
         "include": "a,b",
         "concurrency": "2",
     }
+
+
+def test_each_multi_node_is_matched_with_its_own_pool(compare):
+    _, _, omitted = compare({"start.sh": "celery multi start high low -A shop -Q:high high -Q:low low\n"})
+    assert "high, which becomes high-1@%h" in omitted and "low, which becomes low-1@%h" in omitted
+
+
+def test_command_in_the_environment_of_a_supervisord_program_is_found(compare):
+    program = (
+        "[supervisord]\nenvironment=SIZE=3\n[program:work]\ncommand = nice %(ENV_COMMAND)s\nenvironment =\n"
+        '  COMMAND = "celery -A shop worker -c %(ENV_SIZE)s --queues=a,b",\n  EMPTY=,OTHER=1\n'
+    )
+    values, _, omitted = compare({"supervisord.conf": program})
+    assert values["concurrency"] == "3" and "EMPTY, OTHER" in omitted
