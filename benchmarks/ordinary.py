@@ -13,7 +13,7 @@ from benchmarks.defaults.single import SingleSender, running_pair
 from benchmarks.processes import cpu_time_s, process_tree
 
 SYSTEMS = tuple(
-    system for system in systems.SYSTEMS if system.key in ("redis", "limit", "celery", "dramatiq")
+    system for system in systems.SYSTEMS if system.key in ("redis", "limit", "5.6", "celery", "dramatiq")
 )
 WAIT_S, INTERVAL_S = 0.06, 0.1
 WARM_UP_TASKS, TASKS = 10, 100

@@ -30,6 +30,9 @@ KNOWN_SETTINGS: frozenset[str] = frozenset(SETTING_KEYS) | {
     "redis_backend_health_check_interval",
     "redis_client_name",
     "result_backend_thread_safe",
+    # These are new in Celery 5.7, and Celeriac's result backends implement them for all versions.
+    "result_chord_expires",
+    "result_failure_expires",
 }
 
 #: The uppercase setting names from before Celery 4, which it still reads.

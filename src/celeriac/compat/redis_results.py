@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Any
 
 from celery.backends import asynchronous
@@ -24,11 +25,26 @@ class ResultConsumer(asynchronous.BaseResultConsumer):
         self.drainer = asynchronous.Drainer(self)
         self._get_key_for_task = self.backend.get_key_for_task
 
+    def resolve_if_overlooked(self, results: Iterable[Any], meta: dict[str, Any]) -> None:
+        """Give results their task's outcome. Before 5.7, Celery tracks only one result object for each task id."""
+        for result in results:
+            if not result._cache:
+                result._maybe_set_cache(meta)
+                # A group reads its members from this, in the order in which they finish.
+                if (bucket := self.buckets.pop(result, None)) is not None:
+                    bucket.append(result)
 
-def resolve_if_overlooked(result: Any, meta: dict[str, Any]) -> None:
-    """Give a result its task's outcome. Before 5.7, Celery tracks only one result object for each task id."""
-    if isinstance(result, AsyncResult) and not result._cache and str(result.id) == meta["task_id"]:
-        result._maybe_set_cache(meta)
+
+def results_by_task_id(result: Any) -> dict[str, list[Any]]:
+    """Return the result objects in a result or a nested group. There are none in None."""
+    found: dict[str, list[Any]] = {}
+    remaining = [result]
+    while remaining:
+        if isinstance(item := remaining.pop(), ResultSet):
+            remaining += item.results or ()
+        elif isinstance(item, AsyncResult):
+            found.setdefault(str(item.id), []).append(item)
+    return found
 
 
 def task_ids_to_wait_for(result: Any) -> list[str]:

@@ -25,9 +25,10 @@ from celeriac.compat.python import cached_property
 from celeriac.compat.reprs import DEFAULT_LEVELS, wrap_message_factory_with_fast_reprs
 from celeriac.compat.source_digests import is_fast_path_enabled
 
+#: The digests are those of Celery 5.7 and 5.6.
 COPIED = {
-    "celery.app.task:Task.apply_async": ("03a573f641d6",),
-    "celery.app.base:Celery.send_task": ("c7078d30eb6d",),
+    "celery.app.task:Task.apply_async": ("03a573f641d6", "6604bf791951"),
+    "celery.app.base:Celery.send_task": ("c7078d30eb6d", "ee23a1349fc7"),
 }
 
 #: True while Celery is publishing a finished task's callbacks, which it retries itself. Celery 5.6 does not have
@@ -137,7 +138,7 @@ class FastTaskSender:
     def _is_celery_send_code_unpatched(self) -> bool:
         kind: Any = type(self._app)
         return is_fast_path_enabled("send", COPIED) and all(
-            getattr(kind, name) is getattr(celery.Celery, name) for name in _BYPASSED_APP_MEMBERS
+            getattr(kind, name, None) is getattr(celery.Celery, name, None) for name in _BYPASSED_APP_MEMBERS
         )
 
     def supports_call(self, task: Any, options: dict[str, Any]) -> bool:
@@ -226,7 +227,7 @@ class FastTaskSender:
         try:
             return self._amqp.producer_pool.acquire_batch_or_direct_producer()
         except LimitExceeded:
-            return self._app._acquire_producer(self._app.conf.broker_pool_acquire_timeout)
+            return self._app.producer_or_acquire().__enter__()
 
 
 def describe_argument_mismatch(task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str | None:
@@ -252,8 +253,9 @@ def _check_and_prepare_call(
     _check_arguments_against_signature(task, args, kwargs)
     shadow = shadow or task.shadow_name(args, kwargs, options)
     options = {**task._get_exec_options(), **options}
-    if task._dump_pydantic_arguments is not None and options.get("serializer") != "pickle":
-        args, kwargs = task._dump_pydantic_arguments(args, kwargs)
+    dump_models = getattr(task, "_dump_pydantic_arguments", None)  # new in Celery 5.7
+    if dump_models is not None and options.get("serializer") != "pickle":
+        args, kwargs = dump_models(args, kwargs)
     return args, kwargs, shadow, options
 
 

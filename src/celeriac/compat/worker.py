@@ -9,7 +9,11 @@ from typing import TYPE_CHECKING, Any
 
 from billiard import common
 from billiard.einfo import ExceptionInfo
-from celery import signals
+from celery import signals, version_info
+from celery.app.events import Events
+from celery.events.dispatcher import EventDispatcher
+from celery.exceptions import TimeLimitExceeded
+from celery.worker import state
 from celery.worker.request import Request as CeleryRequest
 from kombu.message import Message
 
@@ -25,7 +29,6 @@ class Request(CeleryRequest):
         def on_failure(
             self, exc_info: ExceptionInfo, send_failed_event: bool = True, return_ok: bool = False
         ) -> None: ...
-        def on_timeout(self, soft: bool, timeout: float) -> None: ...
         def send_event(self, type: str, **fields: object) -> None: ...  # noqa: A002 - Celery's name
         def maybe_expire(self) -> bool | None: ...
         def info(self, safe: bool = False) -> dict[str, Any]: ...
@@ -75,6 +78,24 @@ class Request(CeleryRequest):
         was_stored = getattr(self, "_success_was_stored", None)
         return was_stored is not None and bool(was_stored())
 
+    def on_timeout(self, soft: bool, timeout: float) -> None:
+        """Handle a time limit without help from `on_failure`, which Celery needs for a hard one before 5.7."""
+        super().on_timeout(soft, timeout)
+        if soft or hasattr(self.task, "acks_on_timeout"):
+            return
+        if not state.should_terminate:
+            try:
+                raise TimeLimitExceeded(timeout)  # noqa: TRY301 - receivers expect a traceback
+            except TimeLimitExceeded as error:
+                info = ExceptionInfo()
+                signals.task_failure.send(
+                    sender=self.task, task_id=self.id, exception=error, args=self.args, kwargs=self.kwargs,
+                    traceback=error.__traceback__, einfo=info,
+                )  # fmt: skip
+                self.send_event("task-failed", exception=repr(error), traceback=info.traceback)
+        if self.task.acks_late and self.may_run_again_after_timeout():
+            self.reject(requeue=True)
+
     def may_run_again_after_timeout(self) -> bool:
         """Return whether the task is configured to run again after being killed at its hard time limit."""
         task = self.task
@@ -86,6 +107,25 @@ class Request(CeleryRequest):
         limit = self.task.max_retries
         is_enabled = getattr(self.task, "retry_on_worker_lost", False)  # new in Celery 5.7
         return bool(is_enabled) and (limit is None or self._context.retries < limit)
+
+
+class ThreadSafeEventDispatcher(EventDispatcher):
+    """Keeps the events that other threads add during a flush, which Celery drops before 5.7."""
+
+    def flush(self, errors: bool = True, groups: bool = True) -> None:
+        """Send the buffered events."""
+        super().flush(errors=errors, groups=False)
+        with self.mutex:
+            for group, events in list(self._group_buffer.items()) if groups else ():
+                if batch := events[:]:
+                    self._publish(batch, self.producer, f"{group}.multi")
+                    del events[: len(batch)]
+
+
+def make_event_dispatcher_thread_safe(app: Any) -> None:
+    """Use `ThreadSafeEventDispatcher` if Celery needs it, unless the app has another dispatcher class."""
+    if version_info < (5, 7) and app.events.dispatcher_cls == Events.dispatcher_cls:
+        app.events.dispatcher_cls = ThreadSafeEventDispatcher
 
 
 class FixedPrefetchMixin:

@@ -15,7 +15,7 @@ from celery.apps.worker import install_worker_term_handler
 from celery.concurrency import get_implementation
 
 from celeriac.compat.configuration import write_settings
-from celeriac.compat.worker import make_shutdown_signal_lock_reentrant
+from celeriac.compat.worker import make_event_dispatcher_thread_safe, make_shutdown_signal_lock_reentrant
 from celeriac.errors import AppError
 from celeriac.events import emit
 from celeriac.executors.executor_choice import executor_of_pool_class
@@ -35,6 +35,7 @@ def on_worker_init(sender: Any, **_: Any) -> None:
         # Celery would log any other exception, and continue.
         raise SystemExit(str(error)) from None
     make_shutdown_signal_lock_reentrant()
+    make_event_dispatcher_thread_safe(sender.app)
     # By then, the handlers of `worker_init` have run, and the worker has not started its own threads.
     signals.celeryd_after_setup.connect(warn_of_fork_hazards, weak=False, dispatch_uid=__name__)
     signals.worker_ready.connect(_on_worker_ready, weak=False, dispatch_uid=__name__)

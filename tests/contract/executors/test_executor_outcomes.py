@@ -86,7 +86,8 @@ def test_results_are_joined_iterated_forgotten_and_rebuilt(shop: Any) -> None:
 
 def test_ignored_result_is_only_stored_for_errors_on_request(shop: Any) -> None:
     key = shop.key()
-    ignored = shop.send("silent", key)
+    # Before Celery 5.7, `send_task` overrides the task's option by default.
+    ignored = shop.app.send_task("shop.silent", (key,), ignore_result=None)
     eventually(lambda: ["silent", key] in shop.lines("recorded"), within=WITHIN_S)
     assert shop.send("give", 1, ignore_result=True).state == "PENDING"
     failed = shop.send("silent_failure")

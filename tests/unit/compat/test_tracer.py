@@ -15,8 +15,8 @@ import celeriac
 from celeriac.compat.tracer import build_fast_tracer
 
 pytestmark = pytest.mark.skipif(
-    celery.__version__ < "5.7",
-    reason="the copy is made from the newest Celery; an older one runs its own tracer",
+    celery.__version__ < "5.6.3",
+    reason="an older Celery runs its own tracer",
 )
 
 PLAN = """
@@ -141,6 +141,8 @@ def run(app, how, name, args, kwargs=None, canvas=None, **headers):
     )
     for signal in told:
         signal.connect(hear)
+    if celery.__version__ < "5.7":  # Its tracer can miss receivers that are connected later.
+        app.tasks[name].__trace__ = trace.build_tracer(name, app.tasks[name], app=app, hostname="worker@host")
     SEEN.clear()
     traced = (
         build_fast_tracer(app.tasks[name], app, lambda: True) if how == "short" else trace.fast_trace_task
@@ -205,7 +207,7 @@ def test_successors_are_sent_as_by_celery(app, monkeypatch, name, error):
         raise error("refused")
 
     if error is not None:
-        monkeypatch.setattr(type(app.amqp), "_retry_publish", refuse)
+        monkeypatch.setattr(celery.canvas.Signature, "apply_async", refuse)
     outcomes = []
     for how in ("short", "celerys"):
         _take_sent_messages(app)

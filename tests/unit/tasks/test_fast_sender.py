@@ -17,7 +17,7 @@ from celeriac.compat.sending import FastTaskSender
 from celeriac.plan import Queue as PlannedQueue
 
 needs_the_short_way = pytest.mark.skipif(
-    celery.__version__ < "5.7", reason="the short way is a copy of Celery 5.7's; older ones take their own"
+    celery.__version__ < "5.6", reason="Celery 5.5 sends with its own code"
 )
 BASIC_PUBLISH = "kombu.transport.virtual.base.Channel.basic_publish"
 

@@ -173,7 +173,7 @@ def test_app_sends_with_celeriacs_producer(apps: tuple[Celery, Celery]) -> None:
 def test_app_keeps_its_custom_amqp_class() -> None:
     app = Celery("own", amqp="celery.app.amqp:AMQP", set_as_current=False)
 
-    class Own(app.amqp_cls if isinstance(app.amqp_cls, type) else object):  # type: ignore[misc]
+    class Own(celery.app.amqp.AMQP):
         pass
 
     app.amqp_cls = Own

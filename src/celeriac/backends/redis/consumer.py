@@ -41,7 +41,7 @@ class _Inbox:
         self.keys: set[bytes] = set()
         self.payloads: deque[bytes] = deque()
         self.keys_to_read: set[bytes] = set()
-        #: Threads can share a backend. Each has an event, and the result that it is waiting for.
+        #: Threads can share a backend. Each has an event, and the results that it is waiting for, by task id.
         self.waiters: dict[threading.Event, Any] = {}
 
     def receive(self, key: bytes, payload: bytes | None) -> None:
@@ -160,7 +160,7 @@ class ResultConsumer(redis_results.ResultConsumer):
     def _waiting(self, result: Any) -> Iterator[threading.Event]:
         reset_if_forked()
         inbox, woken = self._inbox, threading.Event()
-        inbox.waiters[woken] = result
+        inbox.waiters[woken] = redis_results.results_by_task_id(result)
         try:
             yield woken
         finally:
@@ -218,15 +218,19 @@ class ResultConsumer(redis_results.ResultConsumer):
             self.on_state_change(meta, None)
         if is_ready:
             self.cancel_for(meta["task_id"])
-            for result in list(self._inbox.waiters.values()):
-                redis_results.resolve_if_overlooked(result, meta)
+            self._resolve_awaited(meta)
         return is_ready
+
+    def _resolve_awaited(self, meta: dict[str, Any]) -> None:
+        for awaited in list(self._inbox.waiters.values()):
+            self.resolve_if_overlooked(awaited.get(meta["task_id"], ()), meta)
 
     def _fail_group_after_failed_task(self, group: Any) -> None:
         for meta in map(self.backend.get_task_meta, predecessor_ids(group)):
             for member in group.results if meta["status"] in states.PROPAGATE_STATES else ():
                 if not member.ready():
-                    self.on_state_change({**meta, "task_id": member.id}, None)
+                    self.on_state_change(failure := {**meta, "task_id": member.id}, None)
+                    self._resolve_awaited(failure)
 
     def _keys_of(self, task_ids: Iterable[str]) -> list[bytes]:
         return [self.backend.get_key_for_task(task_id) for task_id in task_ids]
