@@ -3,6 +3,7 @@
 #   make test JOBS=0               run one test at a time, in one process
 #   make bench ARGS="--rounds 5"   run more benchmark rounds
 #   make PYTHON=python3.13 test    use another Python (3.11 or newer)
+#   make examples CELERY=5.7       use another Celery for the examples or the applications
 #   make UV=uv test                install the development dependencies with uv
 
 PYTHON ?= python3
@@ -17,10 +18,17 @@ INSTALLED := $(VENV)/.installed
 DEV := $(VENV)/.dev-installed
 BENCH := build/bench
 PEERS := $(BENCH)/.installed
-LOWEST := build/lowest
-LOWEST_VERSIONS := celery==5.5.0 kombu==5.5.2 redis==5.2.0 sqlalchemy==2.0.0 amqp==5.3.1 billiard==4.2.1
+# The environment build/celery-NAME has VERSIONS_NAME in place of the locked versions.
+VERSIONS_lowest := celery==5.5.0 kombu==5.5.2 redis==5.0.1 sqlalchemy==2.0.0 amqp==5.3.1 billiard==4.2.1
+VERSIONS_5.5 := celery==5.5.3 kombu==5.5.4 redis==5.2.1
+VERSIONS_5.6 := celery==5.6.3 kombu==5.6.2 redis==6.4.0
+VERSIONS_5.7 :=
+LOWEST := build/celery-lowest
+# Applications are tested on the version that most of them use.
+CELERY ?= 5.6
+APPLICATION_ENV := build/celery-$(CELERY)
 LOWEST_TESTS = tests/contract/test_queue_order.py tests/contract/test_records_letters.py \
-	tests/unit/app $(if $(CELERIAC_TEST_FULL),tests/unit/flow) tests/unit/tasks/test_tasks_retry.py tests/unit/schedule/test_schedule_slots.py \
+	tests/unit/app tests/unit/compat/test_compat_celery.py $(if $(CELERIAC_TEST_FULL),tests/unit/flow) tests/unit/tasks/test_tasks_retry.py tests/unit/schedule/test_schedule_slots.py \
 	$(addprefix tests/integration/,tasks/test_typed_tasks.py tasks/test_permanent_failures.py) \
 	$(addprefix tests/integration/,publish/test_sending_many.py backends/test_results_worker.py) \
 	tests/integration/transports/sqs/test_sqs_transport.py::test_unreadable_message_is_dead_lettered_and_the_next_is_delivered \
@@ -32,12 +40,14 @@ space := $(subst ,, )
 export PIP_CONSTRAINT := file://$(subst $(space),%20,$(CURDIR))/constraints.txt
 export PIP_DISABLE_PIP_VERSION_CHECK := 1
 UV_INSTALL = $(UV) pip install --python $(VENV) --compile-bytecode --constraints constraints.txt --build-constraints constraints.txt
+# The environments that these tests create get the same versions.
+APPLICATION_PYTEST = PIP_CONSTRAINT="$(dir $(PIP_CONSTRAINT))$(APPLICATION_ENV)/constraints.txt" $(APPLICATION_ENV)/bin/python -m pytest
 
 # If this were set, every process that a test starts would have to compile Celeriac again.
 export PYTHONDONTWRITEBYTECODE :=
 
 .DEFAULT_GOAL := help
-.PHONY: help dev demo up test test-all test-integration test-full examples oldest-celery slow-paths versions cluster containers timing coverage check check-macos newest bench soak docs
+.PHONY: help dev demo up test test-all test-integration test-full applications examples oldest-celery slow-paths versions cluster containers timing coverage check check-macos newest bench soak docs
 
 help: ## list the targets
 	@sed -n 's/^\([a-z-]*\):.*## \(.*\)/  make \1|\2/p' $(MAKEFILE_LIST) | awk -F'|' '{printf "%-24s %s\n", $$1, $$2}'
@@ -57,7 +67,7 @@ test: ## run the quick unit and contract tests
 	$(PYTEST) --stage quick -o "testpaths=tests/unit tests/contract" $(ARGS)
 
 test-all: test-integration ## run all other tests, as CI does
-	$(if $(ARGS),,$(MAKE) oldest-celery slow-paths examples)
+	$(if $(ARGS),,$(MAKE) applications oldest-celery slow-paths examples)
 
 # The directories with the longest tests come first, so that no long test runs alone at the end.
 # These tests wait more than the quick ones, so it takes four to fill two cores.
@@ -70,13 +80,20 @@ test-full: export CELERIAC_TEST_FULL := 1
 test-full: export VERSIONS_TESTS := tests/unit tests/contract
 test-full: export SLOW_PATHS_TESTS := -n $(JOBS) --dist worksteal
 test-full: check-macos test test-all versions cluster containers ## run every variant of every test, on every supported version
+	$(MAKE) applications examples CELERY=5.5
+	$(MAKE) applications examples CELERY=5.7
+
+applications: JOBS = 4
+applications: $(APPLICATION_ENV)/.installed ## run the tests of adoption, the web frameworks and the executor contract on Celery 5.6
+	scripts/install-servers
+	$(APPLICATION_PYTEST) -n $(JOBS) --dist worksteal --stage applications $(ARGS)
 
 # Each example starts a whole system, so run one per core. pip skips compiling, because few of the modules are imported.
 examples: JOBS = 2
 examples: export PIP_COMPILE := 0
-examples: $(DEV) ## run the example projects and the project templates on real servers
+examples: $(APPLICATION_ENV)/.installed ## run the example projects and the project templates on real servers and Celery 5.6
 	scripts/install-servers
-	$(BIN)/python -m pytest -n $(JOBS) --dist loadfile --no-loadscope-reorder --timeout 900 tests/examples $(ARGS)
+	$(APPLICATION_PYTEST) -n $(JOBS) --dist loadfile --no-loadscope-reorder --timeout 900 tests/examples $(ARGS)
 
 oldest-celery: $(LOWEST)/.installed ## run the compatibility tests with the oldest supported Celery, kombu, redis-py and SQLAlchemy
 	scripts/install-servers quick
@@ -163,12 +180,8 @@ $(DEV): $(INSTALLED)
 	@$(if $(UV),$(UV_INSTALL),$(BIN)/python -m pip install) --quiet --group dev
 	@touch $@
 
-# This environment only holds the older packages. It takes everything else from $(VENV).
-$(LOWEST)/.installed: $(DEV)
-	$(BIN)/python -m venv --clear --without-pip $(LOWEST)
-	$(BIN)/python -c 'import site; print(f"import site; site.addsitedir({site.getsitepackages()[0]!r})")' \
-		>"$$(echo $(LOWEST)/lib/python*/site-packages)/locked.pth"
-	PIP_CONSTRAINT= $(BIN)/python -m pip --python $(LOWEST) install --quiet --no-deps $(LOWEST_VERSIONS) --editable .
+build/celery-%/.installed: $(DEV) Makefile scripts/make-overlay
+	scripts/make-overlay $(VENV) $(@D) $(VERSIONS_$*)
 	@touch $@
 
 # The other task queues have their own, unlocked environments. SAQ needs an older redis-py than the rest.

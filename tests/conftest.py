@@ -44,6 +44,17 @@ settings.load_profile("untimed")
 SLOW_SERVERS = ("rabbitmq", "sqs", "cluster")
 
 
+#: The tests that `make applications` runs on another version of Celery, as prefixes of their paths.
+APPLICATION_TESTS = (
+    "tests/acceptance/test_adopt",
+    "tests/acceptance/test_beat_django",
+    "tests/contract/executors/",
+    "tests/integration/integrations/",
+    "tests/integration/onboarding/",
+    "tests/unit/onboarding/adopting/",
+)
+
+
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption(
         "--soak", action="store_true", help="also run the tests marked soak (or CELERIAC_SOAK=1)"
@@ -53,7 +64,11 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         action="store_true",
         help="also run the variants that CI leaves out (or CELERIAC_TEST_FULL=1)",
     )
-    parser.addoption("--stage", choices=("quick", "long"), help="run only this part, unless paths are given")
+    parser.addoption(
+        "--stage",
+        choices=("quick", "long", "applications"),
+        help="run only this part, unless paths are given",
+    )
     parser.addoption(
         "--timing", action="store_true", help="run the tests that have a time budget, and enforce it"
     )
@@ -98,6 +113,15 @@ def pytest_configure(config: pytest.Config) -> None:
             config.pluginmanager.register(SoakFigures())
 
 
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    """Spare `make applications` the import of all other tests."""
+    if config.getoption("--stage") == "applications" and collection_path.match("test_*.py"):
+        return (
+            not collection_path.relative_to(config.rootpath).as_posix().startswith(APPLICATION_TESTS) or None
+        )
+    return None
+
+
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     selected, deselected = [], []
     for item in items:
@@ -132,10 +156,12 @@ def check_variants_exist(items: list[pytest.Item]) -> None:
 
 
 def stage_of(item: pytest.Item) -> str:
-    """Return "quick" for a test of `make test`, and "long" for one of `make test-integration`."""
+    """Return "quick" for a test of `make test`, "long" for one of `make test-integration`, or "applications"."""
     test, _, variant = item.nodeid.partition("[")
+    if test.startswith(APPLICATION_TESTS):
+        return "applications"
     if test.startswith("tests/contract/"):
-        is_quick = "/executors/" not in test and not any(server in variant for server in SLOW_SERVERS)
+        is_quick = not any(server in variant for server in SLOW_SERVERS)
     else:
         is_quick = test.startswith("tests/unit/")
     return "quick" if is_quick and not item.get_closest_marker("slow") else "long"

@@ -101,7 +101,10 @@ def report_missing_extras(plan: Plan, report: ProblemReport) -> None:
             problem := _describe_outdated_redis(is_broker=requirement.path == ("broker",))
         ):
             report.add(
-                requirement.path, "PLAN-190", f"this needs {problem}.", fix="pip install 'redis>=6.4,<9'"
+                requirement.path,
+                "PLAN-190",
+                f"this needs {problem}.",
+                fix="pip install 'kombu[redis]' 'redis>=5.0.1'",
             )
 
 
@@ -117,7 +120,7 @@ def _describe_outdated_redis(*, is_broker: bool) -> str | None:
         )
     except importlib.metadata.PackageNotFoundError:
         return None
-    needed = (6, 1) if is_broker and kombu >= (5, 7) else (4, 6)
+    needed = (6, 1) if is_broker and kombu >= (5, 7) else (5, 0)
     if redis >= needed:
         return None
     return f"version {needed[0]}.{needed[1]} or newer of the package redis, and {redis[0]}.{redis[1]} is installed"

@@ -71,7 +71,7 @@ def test_check_names_missing_extras_of_the_selected_environment(tmp_path, withou
     ("kombu", "redis", "needed"),
     [
         ("5.7.0", "5.2.1", "6.1"),
-        ("5.5.4", "4.5.5", "4.6"),
+        ("5.5.4", "4.6.0", "5.0"),
         ("5.5.4", "5.2.1", None),
         ("5.7.0", "6.1.0b1", None),
     ],
