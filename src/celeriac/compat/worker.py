@@ -12,10 +12,12 @@ from billiard.einfo import ExceptionInfo
 from celery import signals, version_info
 from celery.app.events import Events
 from celery.events.dispatcher import EventDispatcher
-from celery.exceptions import TimeLimitExceeded
+from celery.exceptions import Reject, TimeLimitExceeded
 from celery.worker import state
 from celery.worker.request import Request as CeleryRequest
 from kombu.message import Message
+
+_IS_BEFORE_5_7 = version_info < (5, 7)
 
 
 class Request(CeleryRequest):
@@ -26,9 +28,6 @@ class Request(CeleryRequest):
         def __init__(self, message: Message, *args: object, **kwargs: object) -> None: ...
         def execute(self, loglevel: int | None = None, logfile: str | None = None) -> object: ...
         def on_accepted(self, pid: int, time_accepted: float) -> None: ...
-        def on_failure(
-            self, exc_info: ExceptionInfo, send_failed_event: bool = True, return_ok: bool = False
-        ) -> None: ...
         def send_event(self, type: str, **fields: object) -> None: ...  # noqa: A002 - Celery's name
         def maybe_expire(self) -> bool | None: ...
         def info(self, safe: bool = False) -> dict[str, Any]: ...
@@ -78,23 +77,43 @@ class Request(CeleryRequest):
         was_stored = getattr(self, "_success_was_stored", None)
         return was_stored is not None and bool(was_stored())
 
+    def on_failure(
+        self, exc_info: ExceptionInfo, send_failed_event: bool = True, return_ok: bool = False
+    ) -> None:
+        """Handle a failure. A rejection without requeueing is stored as one, which Celery does only from 5.7."""
+        error = getattr(exc_info.exception, "exc", exc_info.exception)
+        if _IS_BEFORE_5_7 and isinstance(error, Reject) and not error.requeue:
+            self.task.backend.mark_as_failure(
+                self.id, error, request=self._context, store_result=self.store_errors
+            )
+            self._announce_failure(error, exc_info, sends_event=send_failed_event)
+        super().on_failure(exc_info, send_failed_event=send_failed_event, return_ok=return_ok)
+
     def on_timeout(self, soft: bool, timeout: float) -> None:
         """Handle a time limit without help from `on_failure`, which Celery needs for a hard one before 5.7."""
         super().on_timeout(soft, timeout)
-        if soft or hasattr(self.task, "acks_on_timeout"):
+        if soft or not _IS_BEFORE_5_7:
             return
         if not state.should_terminate:
             try:
                 raise TimeLimitExceeded(timeout)  # noqa: TRY301 - receivers expect a traceback
             except TimeLimitExceeded as error:
-                info = ExceptionInfo()
-                signals.task_failure.send(
-                    sender=self.task, task_id=self.id, exception=error, args=self.args, kwargs=self.kwargs,
-                    traceback=error.__traceback__, einfo=info,
-                )  # fmt: skip
-                self.send_event("task-failed", exception=repr(error), traceback=info.traceback)
+                self._announce_failure(error, ExceptionInfo(), sends_event=True)
         if self.task.acks_late and self.may_run_again_after_timeout():
             self.reject(requeue=True)
+
+    def _announce_failure(self, error: Exception, info: ExceptionInfo, *, sends_event: bool) -> None:
+        signals.task_failure.send(
+            sender=self.task,
+            task_id=self.id,
+            exception=error,
+            args=self.args,
+            kwargs=self.kwargs,
+            traceback=error.__traceback__,
+            einfo=info,
+        )
+        if sends_event:
+            self.send_event("task-failed", exception=repr(error), traceback=info.traceback)
 
     def may_run_again_after_timeout(self) -> bool:
         """Return whether the task is configured to run again after being killed at its hard time limit."""
@@ -124,7 +143,7 @@ class ThreadSafeEventDispatcher(EventDispatcher):
 
 def make_event_dispatcher_thread_safe(app: Any) -> None:
     """Use `ThreadSafeEventDispatcher` if Celery needs it, unless the app has another dispatcher class."""
-    if version_info < (5, 7) and app.events.dispatcher_cls == Events.dispatcher_cls:
+    if _IS_BEFORE_5_7 and app.events.dispatcher_cls == Events.dispatcher_cls:
         app.events.dispatcher_cls = ThreadSafeEventDispatcher
 
 

@@ -157,6 +157,7 @@ def test_rejected_task_is_requeued_or_dead_lettered(shop: Any) -> None:
     dropped = shop.send("reject", False)
     assert shop.letter_of(dropped.id).reason == "rejected"
     assert shop.runs(dropped.id) == 1
+    assert dropped.state == "FAILURE"
 
 
 def test_repeated_memory_error_dead_letters_the_task(shop: Any) -> None:
