@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import json
 import os
 import signal
 import subprocess
 import tempfile
 import time
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from itertools import count
 from pathlib import Path
 from typing import NamedTuple
@@ -19,10 +20,12 @@ from redis import Redis
 from tests.servers.redis_server import RedisServer, running_redis
 
 from benchmarks import report
+from benchmarks.publish import publish_results
 from benchmarks.systems import PROGRAMS
 
 LARGE_COUNT, LARGEST_COUNT = 10_000, 100_000
 BASELINE_COUNT, DUE_COUNT = 501, 500
+FEW_COUNT, BURST_COUNT = 10, 10_000
 _ROOT = Path(__file__).resolve().parents[1]
 # The duration of the idle measurement, and the timeout for each step.
 _IDLE_S, _STEP_TIMEOUT_S = 3.0, 120.0
@@ -90,6 +93,13 @@ BEATS = (
     SchedulerUnderTest("Celeriac, django-celery-beat's tables", "ours-django", (LARGE_COUNT, LARGEST_COUNT)),
 )
 
+STORING_BEATS = (
+    SchedulerUnderTest("Celeriac, stored schedules", "ours-stored", (LARGEST_COUNT,), each_ms=0.1),
+    BEATS[1]._replace(counts=(LARGEST_COUNT,), each_ms=0.04),
+    # It loads every row at startup, so 100,000 would take too long.
+    BEATS[2]._replace(counts=(BURST_COUNT + 1,), each_ms=0.5),
+)
+
 
 class SchedulerMeasurements(NamedTuple):
     """The measurements for one scheduler and number of schedules."""
@@ -120,20 +130,80 @@ def measure_beat(beat: SchedulerUnderTest, schedules: int, directory: Path) -> d
         due = _due_time_environ(beat.starts_within_s(schedules))
         if beat.is_stored:
             _store_schedules("due", directory, environ | due)
-        with (directory / "beat.log").open("ab") as log:
-            started = time.monotonic()
-            process = psutil.Popen(beat.command, cwd=directory, env=environ | due, stdout=log, stderr=log)
-            try:
-                return _measure_process(
-                    process, client, started, int(due["BENCH_DUE_AT"]), schedules == BASELINE_COUNT
-                )
-            except TimeoutError as error:
-                log_tail = (directory / "beat.log").read_text(errors="replace")[-2000:]
-                raise TimeoutError(f"{beat.name}, {schedules} schedules: {error}\n{log_tail}") from None
-            finally:
-                with suppress(psutil.NoSuchProcess):
-                    process.kill()
-                process.wait()
+        started = time.monotonic()
+        with _running(beat, directory, environ | due) as process:
+            return _measure_process(
+                process, client, started, int(due["BENCH_DUE_AT"]), schedules == BASELINE_COUNT
+            )
+
+
+@contextmanager
+def _running(beat: SchedulerUnderTest, directory: Path, environ: dict[str, str]) -> Iterator[psutil.Popen]:
+    """Run a scheduler, and kill it after the block."""
+    with (directory / "beat.log").open("ab") as log:
+        process = psutil.Popen(beat.command, cwd=directory, env=environ, stdout=log, stderr=log)
+        try:
+            yield process
+        except TimeoutError as error:
+            log_tail = (directory / "beat.log").read_text(errors="replace")[-2000:]
+            schedules = environ["BENCH_SCHEDULES"]
+            raise TimeoutError(f"{beat.name}, {schedules} schedules: {error}\n{log_tail}") from None
+        finally:
+            with suppress(psutil.NoSuchProcess):
+                process.kill()
+            process.wait()
+
+
+def measure_failover(beat: SchedulerUnderTest, schedules: int, directory: Path) -> dict[str, float]:
+    """Run a scheduler with stored schedules, and replace it while it sends 10,000 that are due together.
+
+    Returns:
+        `idle`: as for `measure_beat`. With `FEW_COUNT` schedules, this is the only measurement.
+        `sent`, `repeated`: the schedules that were sent within a minute of their time, and the duplicates.
+        `all_s`: the delay of the last schedule, if all were sent.
+    """
+    (directory / "redis").mkdir()
+    burst = 0 if schedules == FEW_COUNT else BURST_COUNT
+    with running_redis(directory / "redis") as redis, Redis.from_url(redis.url) as client:
+        environ = _scheduler_environ(beat, schedules, directory, redis) | {"BENCH_DUE": str(burst)}
+        _store_schedules("rest", directory, environ | _due_time_environ(0))
+        environ |= _due_time_environ(beat.starts_within_s(schedules) + 2)
+        _store_schedules("due", directory, environ)
+        due_at = int(environ["BENCH_DUE_AT"])
+        with _running(beat, directory, environ) as process:
+            _wait_until(lambda: client.llen("probe"), "the scheduler sent no task")
+            if burst and time.time() > due_at - _IDLE_S - 1:
+                raise TimeoutError("startup ended too close to the due time")
+            time.sleep(due_at - _IDLE_S - 1 - time.time() if burst else 0.5)
+            idle = _measure_idle(process)
+            if not burst:
+                return {"idle": idle}
+            _wait_until(lambda: client.llen("due") >= burst // 10 or time.time() > due_at + 5, "")
+        names: list[str] = []
+        with _running(beat, directory, environ):
+            while len(set(names)) < burst and time.time() < due_at + 60:
+                time.sleep(0.1)
+                names += [json.loads(it)["headers"]["argsrepr"] for it in client.rpop("due", burst) or ()]
+        figures = {"idle": idle, "sent": len(set(names)), "repeated": len(names) - len(set(names))}
+        return figures | ({"all_s": time.time() - due_at} if figures["sent"] == burst else {})
+
+
+def measure_failovers(only: str = "") -> list[dict[str, object]]:
+    """Measure each scheduler that stores schedules, with few and with many."""
+    rows: list[dict[str, object]] = []
+    for beat in STORING_BEATS:
+        if only.lower() in beat.name.lower():
+            few = _measure_in_scratch_directory(beat, FEW_COUNT, measure_failover)
+            many = _measure_in_scratch_directory(beat, beat.counts[0], measure_failover)
+            rows.append({"name": beat.name, "schedules": beat.counts[0], "idle_few": few["idle"], **many})
+            click.echo(rows[-1])
+    return rows
+
+
+def _measure_idle(process: psutil.Popen) -> float:
+    before_s = sum(process.cpu_times()[:2])
+    time.sleep(_IDLE_S)
+    return float(sum(process.cpu_times()[:2]) - before_s) / _IDLE_S
 
 
 def _measure_process(
@@ -147,8 +217,7 @@ def _measure_process(
         raise TimeoutError(f"startup took {start_s:.0f} s, which is too close to the due time")
     mb = process.memory_info().rss / 1e6
     start_cpu_s = sum(process.cpu_times()[:2])
-    time.sleep(_IDLE_S)
-    idle = (sum(process.cpu_times()[:2]) - start_cpu_s) / _IDLE_S
+    idle = _measure_idle(process)
     time.sleep(max(0.0, due_at - 0.1 - time.time()))
     client.delete("due")
     _wait_until(lambda: client.llen("due") >= DUE_COUNT, f"fewer than {DUE_COUNT} due tasks were sent")
@@ -230,9 +299,12 @@ def measure_beats(only: str = "") -> list[SchedulerMeasurements]:
     return rows
 
 
-def _measure_in_scratch_directory(beat: SchedulerUnderTest, schedules: int) -> dict[str, float]:
+def _measure_in_scratch_directory(
+    beat: SchedulerUnderTest, schedules: int, measure: Callable[..., dict[str, float]] = measure_beat
+) -> dict[str, float]:
+    (_ROOT / "build").mkdir(exist_ok=True)
     with tempfile.TemporaryDirectory(prefix="bench-", dir=_ROOT / "build") as directory:
-        return measure_beat(beat, schedules, Path(directory))
+        return measure(beat, schedules, Path(directory))
 
 
 def write_beats(rows: list[tuple[str, int, dict[str, float]]]) -> Path:
@@ -248,8 +320,16 @@ def write_beats(rows: list[tuple[str, int, dict[str, float]]]) -> Path:
 @click.option(
     "--only", default="", metavar="TEXT", help="Only beats whose name contains this; writes no result file."
 )
-def main(only: str) -> None:
+@click.option(
+    "--stored", is_flag=True, help="Measure stored schedules and a failover, and publish the table."
+)
+def main(only: str, stored: bool) -> None:
     """Measure beats with many schedules."""
+    if stored:
+        environment, failovers = report.describe_machine(os.getloadavg()[0]), measure_failovers(only)
+        if not only:
+            publish_results(report.write_run("failovers", {**environment, "beats": failovers}))
+        return
     rows = measure_beats(only)
     if not only:
         click.echo(f"Wrote {write_beats(rows)}")

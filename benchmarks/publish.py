@@ -38,7 +38,9 @@ _SOFTWARE = {
     ),
     "tuned": ("python", "redis-server", "celery", "redis", "hiredis", "dramatiq", "taskiq", "huey", "saq"),
     "beats": ("celery", "celery-redbeat", "django-celery-beat"),
+    "failovers": ("celery", "celery-redbeat", "django-celery-beat"),
 }
+_BEAT_TABLES = {"beats": tables.beats_table, "failovers": tables.failovers_table}
 
 
 def publish_results(path: Path, root: Path = ROOT) -> None:
@@ -54,8 +56,8 @@ def render_sections(path: Path) -> dict[tuple[Path, str], str]:
     """Return the text that a results file contributes to the documentation, by page and marker."""
     run: dict[str, Any] = json.loads(path.read_text())
     kind = _kind(path)
-    table = tables.beats_table(run["beats"]) if kind == "beats" else tables.BY_KIND[kind](run["rounds"])
-    page = BEATS_PAGE if kind == "beats" else PERFORMANCE_PAGE
+    table = _BEAT_TABLES[kind](run["beats"]) if kind in _BEAT_TABLES else tables.BY_KIND[kind](run["rounds"])
+    page = BEATS_PAGE if kind in _BEAT_TABLES else PERFORMANCE_PAGE
     sections = {(page, kind): f"{table}\n\n{_describe_run(path, run)}"}
     if kind == "defaults":
         sections[Path("README.md"), "figures"] = _render_readme_figures(run)

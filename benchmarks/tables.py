@@ -148,6 +148,30 @@ def beats_table(rows: Sequence[dict[str, Any]]) -> str:
     return "\n".join(lines)
 
 
+def failovers_table(rows: Sequence[dict[str, Any]]) -> str:
+    """Return the measurements of schedulers that store schedules as Markdown."""
+    headings = [
+        "scheduler",
+        "schedules",
+        "idle CPU with 10",
+        "idle CPU",
+        "sent of 10,000",
+        "repeated",
+        "last sent after",
+    ]
+    cells = [
+        [
+            row["name"],
+            f"{row['schedules']:,}",
+            *(f"{row[figure]:.1%}" for figure in ("idle_few", "idle")),
+            *(f"{row[figure]:,}" for figure in ("sent", "repeated")),
+            f"{row['all_s']:.1f} s" if "all_s" in row else "over 60 s",
+        ]
+        for row in rows
+    ]
+    return _markdown_table(headings, cells)
+
+
 def _measured_workloads(rounds: Rounds) -> list[str]:
     measured = {workload for measurements in rounds.values() for taken in measurements for workload in taken}
     return [workload for workload in WORKLOADS if workload in measured]

@@ -1,6 +1,6 @@
 """An app with many schedules, for each benchmarked scheduler.
 
-500 schedules are due together at BENCH_DUE_AT, the last schedule is due every second, and the rest are
+BENCH_DUE schedules (500) are due together at BENCH_DUE_AT, the last schedule is due every second, and the rest are
 daily schedules in another month. For schedulers that read a database, store them with `python -m
 benchmarks.apps.beats rest` and then `due`.
 
@@ -16,6 +16,7 @@ import os
 import sys
 from collections.abc import Iterable, Iterator
 from datetime import UTC, datetime, timedelta
+from itertools import islice
 from typing import Any, NamedTuple
 
 from celery import Celery
@@ -23,7 +24,7 @@ from celery.schedules import crontab, schedule
 
 from benchmarks.apps import redis_url
 
-DUE = 500
+DUE = int(os.environ.get("BENCH_DUE", "500"))
 KIND, COUNT = os.environ["BENCH_BEAT"], int(os.environ["BENCH_SCHEDULES"])
 EVERY_S = int(os.environ["BENCH_EVERY"])
 LAST_RUN_AT = datetime.fromtimestamp(int(os.environ["BENCH_DUE_AT"]) - EVERY_S, UTC)
@@ -49,6 +50,9 @@ if KIND.startswith("ours"):
 else:
     app = Celery("bench", broker=redis_url(0))
     app.conf.redbeat_redis_url = redis_url(2)
+    if KIND == "redbeat" and "BENCH_DUE" in os.environ:
+        # Celeriac's default lease. By default, RedBeat's successor would wait for 25 minutes.
+        app.conf.redbeat_lock_timeout, app.conf.beat_max_loop_interval = 10, 1
 app.conf.task_ignore_result = True
 
 
@@ -149,7 +153,33 @@ def store_in_redis(specs: Iterable[ScheduleSpec]) -> None:
         pipe.execute()
 
 
+def store_in_celeriac(specs: Iterable[ScheduleSpec]) -> None:
+    """Store schedules as `Operator.set_schedule` does, but in batches."""
+    from celeriac.coordination import open_coordination
+    from celeriac.schedule.definitions import declare_definition, encode_definition
+    from celeriac.schedule.ledger import ScheduleState
+    from celeriac.schedule.stored import StoredSchedules
+
+    def entry(spec: ScheduleSpec) -> ScheduleState:
+        times: dict[str, Any] = (
+            {"cron": f"{min(spec.clock.minute)} {min(spec.clock.hour)} * {MONTH} *"}
+            if isinstance(spec.clock, crontab)
+            else {"every": spec.clock.run_every}
+        )
+        planned = celeriac.Schedule(task="bench.noop", args=(spec.name,), queue=spec.queue, **times)
+        definition = encode_definition(app, spec.name, planned, 0.0)
+        slots = declare_definition(app, spec.name, definition).slots
+        assert slots is not None
+        return ScheduleState(text=slots.text, settled=LAST_RUN_AT.timestamp(), definition=definition)
+
+    plan, remaining = app.celeriac.plan, iter(specs)
+    stored = StoredSchedules(open_coordination(plan.coordination), plan.name)
+    while batch := list(islice(remaining, 500)):
+        stored.write({spec.name: lambda _, spec=spec: entry(spec) for spec in batch})  # type: ignore[misc]
+
+
 if __name__ == "__main__":
-    (store_in_redis if KIND == "redbeat" else store_in_tables)(due() if sys.argv[1] == "due" else rest())
+    store = {"redbeat": store_in_redis, "ours-stored": store_in_celeriac}.get(KIND, store_in_tables)
+    store(due() if sys.argv[1] == "due" else rest())
 elif KIND in ("stock", "ours"):
     app.conf.beat_schedule = entries()

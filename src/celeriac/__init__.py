@@ -35,6 +35,7 @@ if TYPE_CHECKING:
     )
     from celeriac.publish import NotSent, PartlySent, send_many
     from celeriac.publish.outbox import outbox, outbox_table
+    from celeriac.schedule.occurrence import occurrence
     from celeriac.steps import (
         EventTimeout,
         aeach,
@@ -105,6 +106,7 @@ __all__ = [
     "each",
     "for_each",
     "for_each_page",
+    "occurrence",
     "on_cancel",
     "outbox",
     "outbox_table",
@@ -182,6 +184,7 @@ _renamed.install()
 _EXPORT_MODULES = {
     "Operator": "celeriac.control.operator",
     "Run": "celeriac.hooks",
+    "occurrence": "celeriac.schedule.occurrence",
     "TaskResult": "celeriac.tasks.typed.results",
     **dict.fromkeys(
         ("HeavyTask", "Hooks", "LightTask", "ReportingTask", "Task", "result_of"), "celeriac.tasks"

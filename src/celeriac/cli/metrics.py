@@ -104,12 +104,18 @@ def make_outbox_reader(project: Project, plan: Plan) -> OutboxSource | None:
 
 
 def read_schedule_states(project: Project) -> dict[str, ScheduleReading]:
-    """Read the state of each schedule from the ledger."""
+    """Read the state of each declared schedule from the ledger, and the worst of the stored ones as "(stored)"."""
     from celeriac.control.policies.schedules import open_schedule_service
     from celeriac.observe.metrics.sources import ScheduleReading
 
     with open_schedule_service(project.app(with_tasks=True)) as schedules:
-        return {
-            report.name: ScheduleReading(report.last_slot, report.sent_at, report.due_slot, report.held_up)
-            for report in schedules.schedule_reports()
-        }
+        reports = schedules.notable_reports()
+    readings = {
+        report.name: ScheduleReading(report.last_slot, report.sent_at, report.due_slot, report.held_up)
+        for report in reports
+        if report.source != "stored"
+    }
+    if stored := [report for report in reports if report.source == "stored"]:
+        due_at = min((report.due_slot for report in stored if report.due_slot), default=None)
+        readings["(stored)"] = ScheduleReading(None, None, due_at, max(report.held_up for report in stored))
+    return readings

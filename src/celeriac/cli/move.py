@@ -18,8 +18,9 @@ from celeriac.units import format_count
 def move_command(project: Project, source: str | None, target: str, *, as_json: bool) -> int:
     """Move pending tasks to another broker.
 
-    This moves ready, scheduled and blocked tasks, unrecorded dead letters, and the position of each schedule. Tasks in
-    the spool or the outbox stay there, and are published to the broker that the plan uses next. Results are not moved.
+    This moves ready, scheduled and blocked tasks, unrecorded dead letters, stored schedules, and the position of each
+    schedule. Tasks in the spool or the outbox stay there, and are published to the broker that the plan uses next.
+    Results are not moved.
 
     Senders and workers can keep running. Tasks that a worker is holding are not moved, and RabbitMQ gives up scheduled
     tasks only when they are due, so repeat the command until it reports that nothing is left. An interrupted move

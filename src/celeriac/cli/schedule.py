@@ -10,10 +10,11 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from celeriac.cli.completion import complete_schedule_names
+from celeriac.cli.completion import complete_schedule_names, complete_task_names
 from celeriac.cli.context import Project, pass_project
 from celeriac.cli.output import echo, format_elapsed_seconds, json_option, print_json, print_table
-from celeriac.units import parse_future_time
+from celeriac.cli.send import parse_json_or_text, parse_kwargs
+from celeriac.units import format_count, parse_future_time
 
 if TYPE_CHECKING:
     from celeriac.control.policies.schedules import ScheduleService
@@ -24,7 +25,12 @@ _REQUIRED_NAMES_ARGUMENT = click.argument(
     "names", nargs=-1, required=True, metavar="NAME…", shell_complete=complete_schedule_names
 )
 #: How to describe a schedule that an action did not change.
-_UNCHANGED = {"paused": "already paused", "resumed": "not paused"}
+_UNCHANGED = {
+    "paused": "already paused",
+    "resumed": "not paused",
+    "set": "unchanged",
+    "deleted": "already deleted",
+}
 
 
 class FutureTimeParam(click.ParamType):
@@ -43,20 +49,30 @@ class FutureTimeParam(click.ParamType):
 
 @click.group()
 def schedule_command() -> None:
-    """List, run, pause and resume schedules.
+    """List, set, delete, run, pause and resume schedules.
 
-    Schedules come from the plan, from the app's code and from django-celery-beat's tables.
+    Schedules come from the plan, from the app's code and from django-celery-beat's tables, or are stored with `set`.
     """
 
 
 @schedule_command.command("list")
 @_NAMES_ARGUMENT
+@click.option("--search", default="", metavar="TEXT", help="Only schedules whose name contains this text.")
 @json_option
 @pass_project
-def list_schedules(project: Project, names: Sequence[str], as_json: bool) -> None:
+def list_schedules(project: Project, names: Sequence[str], search: str, as_json: bool) -> None:
     """List schedules with their next run time and their counts of sent, missed and skipped runs."""
     with _open_schedule_service(project) as schedules:
-        reports, leader = schedules.schedule_reports(names), schedules.beat_leader_lease()
+        found = (
+            schedules.schedule_reports(names)
+            if names
+            else schedules.existing_reports(schedules.find_names(search))
+        )
+        reports = [report for report in found if search.lower() in report.name.lower()]
+        # The two leases can have different holders.
+        kinds = sorted({report.source == "stored" for report in reports}) or [False]
+        leaders = [schedules.beat_leader_lease(is_stored=is_stored) for is_stored in kinds]
+    leader = leaders[0]
     if as_json:
         print_json({"leader": leader._asdict() if leader else None, "schedules": reports})
         return
@@ -96,6 +112,70 @@ def list_schedules(project: Project, names: Sequence[str], as_json: bool) -> Non
     else:
         host, _, rest = leader.holder.partition(":")
         echo(f"leader: process {rest.partition(':')[0]} on {host}, term {leader.number}")
+        if leaders[-1] is None:
+            echo("no beat is leading the stored schedules, which a beat of 0.3 cannot send", fg="yellow")
+
+
+@schedule_command.command("set")
+@click.argument("name")
+@click.argument("task", shell_complete=complete_task_names)
+@click.argument("args", nargs=-1)
+@click.option(
+    "--kwarg", "kwargs", multiple=True, metavar="NAME=VALUE", help="A keyword argument. May be repeated."
+)
+@click.option("--cron", help='A cron expression, such as "0 9 * * mon".')
+@click.option("--every", metavar="DURATION", help="An interval, such as 5m.")
+@click.option("--at", metavar="TIME", help="A single date and time, such as 2030-12-24T18:00.")
+@click.option("--sun", metavar="EVENT", help="A solar event at --place, such as sunset.")
+@click.option("--place", help='The latitude and longitude for --sun, such as "52.52, 13.40".')
+@click.option("--timezone", metavar="ZONE", help="The time zone for --cron and --at. Default: UTC.")
+@click.option("--jitter", metavar="DURATION", help="Delay each run by a fixed offset below this duration.")
+@click.option("--catch-up", metavar="none|last|all", help="Which missed occurrences to send. Default: last.")
+@click.option(
+    "--overlap",
+    metavar="skip|queue|allow",
+    help="What to do while the last run is unfinished. Default: allow.",
+)
+@click.option("--queue", help="A queue to use instead of the task's own.")
+@json_option
+@pass_project
+def set_schedule(
+    project: Project,
+    name: str,
+    task: str,
+    args: Sequence[str],
+    kwargs: Sequence[str],
+    as_json: bool,
+    **keys: Any,
+) -> None:
+    """Create or replace the stored schedule NAME, which sends TASK with ARGS.
+
+    Each argument is parsed as JSON if possible. Options that are omitted get their defaults.
+    """
+    from celeriac.plan import Schedule
+
+    given = {key: value for key, value in keys.items() if value is not None}
+    schedule = Schedule(
+        task=task, args=tuple(map(parse_json_or_text, args)), kwargs=parse_kwargs(kwargs), **given
+    )
+    with _open_schedule_service(project) as schedules:
+        is_changed = schedules.set(name, schedule)
+        has_leader = schedules.beat_leader_lease() is not None
+    _print_schedule_changes("set", [name], [name] if is_changed else [], as_json=as_json)
+    if not has_leader:
+        echo("no beat is running: start `celeriac beat`, or set [beat] replicas = 1", fg="yellow", err=True)
+
+
+@schedule_command.command("delete")
+@_REQUIRED_NAMES_ARGUMENT
+@json_option
+@pass_project
+def delete_schedules(project: Project, names: Sequence[str], as_json: bool) -> None:
+    """Delete stored schedules. Tasks that were already sent still run."""
+    with _open_schedule_service(project) as schedules:
+        schedules.get(names)  # Delete nothing if a name is mistyped.
+        deleted = [name for name in names if schedules.delete(name)]
+    _print_schedule_changes("deleted", names, deleted, as_json=as_json)
 
 
 @schedule_command.command("next")
@@ -142,16 +222,57 @@ def show_next_runs(project: Project, names: Sequence[str], count: int, as_json: 
 @schedule_command.command("run")
 @click.argument("name", shell_complete=complete_schedule_names)
 @click.option("--force", is_flag=True, help="Send it even if the previous run has not finished.")
+@click.option("--from", "start", metavar="DATE", help="Send the occurrences since this date or time instead.")
+@click.option("--to", "end", metavar="DATE", help="The last date or time of the range. Default: now.")
+@click.option("--again", is_flag=True, help="With --from, also send the occurrences that have succeeded.")
+@click.option("--dry-run", is_flag=True, help="With --from, only list the occurrences.")
 @json_option
 @pass_project
-def run_schedule_now(project: Project, name: str, force: bool, as_json: bool) -> None:
-    """Send the task of the schedule NAME now, in addition to its scheduled runs."""
+def run_schedule_now(
+    project: Project, name: str, start: str | None, end: str | None, as_json: bool, **flags: bool
+) -> None:
+    """Send the task of the schedule NAME now, in addition to its scheduled runs.
+
+    With --from, send each past occurrence of a range, unless its run has succeeded or is unfinished. Dates such as
+    2026-11-20 and times such as 2026-11-20T18:00 are in the schedule's time zone.
+    """
+    if start is not None:
+        _backfill(project, name, start, end or datetime.now(UTC).isoformat(), as_json, flags)
+        return
+    if end is not None or flags["again"] or flags["dry_run"]:
+        raise click.UsageError("--to, --again and --dry-run need --from")
     with _open_schedule_service(project) as schedules:
-        task_id = schedules.run_now(name, force=force)
+        task_id = schedules.run_now(name, force=flags["force"])
     if as_json:
         print_json({"schedule": name, "task_id": task_id})
     else:
         echo(f"sent {task_id}")
+
+
+def _backfill(
+    project: Project, name: str, start: str, end: str, as_json: bool, flags: dict[str, bool]
+) -> None:
+    with _open_schedule_service(project) as schedules:
+        found = schedules.backfill(name, start, end, **flags)
+        (report,) = schedules.schedule_reports([name])
+    if as_json:
+        print_json({"schedule": name, "dry_run": flags["dry_run"], "occurrences": found})
+        return
+    done = "would send" if flags["dry_run"] else "sent"
+    rows = [
+        (
+            _format_time_in_zone(it.slot, report.zone),
+            it.state,
+            done if it.is_selected else "skipped",
+            it.task_id,
+        )
+        for it in found
+    ]
+    if rows:
+        print_table(["slot", "earlier run", "action", "task id"], rows)
+    echo(f"{done} {sum(it.is_selected for it in found)} of {format_count(len(found), 'past occurrence')}")
+    if any(it.state == "unknown" for it in found):
+        echo("unknown: neither the history nor the result backend has a run, but one may have expired")
 
 
 @schedule_command.command("skip")

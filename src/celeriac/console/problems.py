@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from celeriac.console import reads
 from celeriac.console.charts import Chart, chart_of_finding
 from celeriac.console.context import ConsoleContext
-from celeriac.console.rendering import html_row_id, quote_path_segment
+from celeriac.console.rendering import quote_path_segment
 from celeriac.doctor import Evidence, Finding, Incident, Remedy, Subject
 from celeriac.records import FailureSummary
 from celeriac.records.mutes import Mute
@@ -154,7 +154,7 @@ def link_to(context: ConsoleContext, subject: Subject) -> str:
         "task-name": f"/metrics?{urlencode({'task': sanitize(name), 'period': 'live'})}",
         "queue": f"/queues/{segment}",
         "worker": f"/workers/{segment}",
-        "schedule": f"/schedules#{html_row_id(name)}",
+        "schedule": f"/schedules/{segment}",
         "limit": "/limits",
         "breaker": "/limits",
         "failure": f"/failures/{segment}",

@@ -155,13 +155,13 @@ def read_pending_counts(context: ConsoleContext) -> ReadResult[PendingCounts]:
 
 
 def read_schedule_reports(context: ConsoleContext) -> ReadResult[list[ScheduleReport]]:
-    """Return the schedules."""
+    """Return the declared schedules, and the stored ones that most need attention."""
 
     def read_schedules() -> list[ScheduleReport]:
         context.schedules.reload()
-        return context.schedules.schedule_reports()
+        return context.schedules.notable_reports()
 
-    return context.cached_read("schedules", read_schedules, ttl_s=_TTL_S)
+    return context.cached_read("schedules", read_schedules, ttl_s=_TTL_S, stale_s=30.0)
 
 
 def read_breaker_reports(context: ConsoleContext) -> ReadResult[list[BreakerReport]]:

@@ -37,6 +37,7 @@ VERBS: dict[str, str] = {
     "pause": "pause queues, tasks and schedules",
     "resume": "resume queues, tasks and schedules",
     "limit": "change limits",
+    "schedule": "create, change and delete schedules",
     "skip": "skip a scheduled run",
     "reset": "close a circuit breaker",
     "send": "publish tasks from the spool or the outbox",
@@ -52,7 +53,8 @@ VERBS: dict[str, str] = {
 #: The actions that each built-in role ("viewer", "operator" and "admin") permits.
 ROLES: dict[str, frozenset[str]] = {
     "viewer": frozenset(),
-    "operator": frozenset(VERBS) - {"drain", "enqueue", "move", "purge", "rebuild", "reveal", "send", "stop"},
+    "operator": frozenset(VERBS)
+    - {"drain", "enqueue", "move", "purge", "rebuild", "reveal", "schedule", "send", "stop"},
     "admin": frozenset(VERBS),
 }
 

@@ -12,10 +12,11 @@ from celeriac.control import broker, cancelling
 from celeriac.control.broker import QueueReport
 from celeriac.control.cancelling import CancelResult
 from celeriac.control.letters import OPEN, DeadLetterService, LetterOperationResult
+from celeriac.control.policies.schedules import ScheduleReport, ScheduleService
 from celeriac.control.runs import History, run_filter
 from celeriac.errors import AppError, BrokerError
 from celeriac.pending import PendingState, TaskFilter, TaskLookupResult, TaskScanResult
-from celeriac.plan import Plan
+from celeriac.plan import Plan, Schedule
 from celeriac.records import Letter, LetterFilter, RunRecord, RunState
 from celeriac.runtime import configured_plan
 
@@ -146,6 +147,39 @@ class Operator:
             raise _argument_error("the task name is empty", 'pass "*" to cancel all tasks')
         choice = cancelling.task_filter(task=task, older_than=older_than)
         return cancelling.cancel_matching(self._plan, self._app, choice, queue, running=running)
+
+    def schedules(self, *, search: str = "", after: str = "", limit: int = 100) -> list[ScheduleReport]:
+        """List the schedules whose name contains `search`. For the next page, pass the last name as `after`."""
+        with self._open_schedules() as schedules:
+            return schedules.existing_reports(schedules.find_names(search, after)[: _checked_limit(limit)])
+
+    def get_schedule(self, name: str) -> Schedule | None:
+        """Return a schedule that `set_schedule` has stored, or None if there is none."""
+        with self._open_schedules() as schedules:
+            return schedules.stored_schedule(name)
+
+    def set_schedule(self, name: str, schedule: Schedule) -> bool:
+        """Create or replace a stored schedule, and return whether that changed anything. New times count from now.
+
+        Raises:
+            PlanError: If the schedule's times, task or queue are invalid.
+            ScheduleError: If the task rejects the arguments, or the plan or the code declares this name.
+        """
+        with self._open_schedules() as schedules:
+            return schedules.set(name, schedule)
+
+    def delete_schedule(self, name: str) -> bool:
+        """Delete a stored schedule, and return whether it existed. An occurrence that is already due may be sent.
+
+        Raises:
+            ScheduleError: If the plan or the code declares this name.
+        """
+        with self._open_schedules() as schedules:
+            return schedules.delete(name)
+
+    def _open_schedules(self) -> closing[ScheduleService]:
+        _ = self._plan
+        return closing(ScheduleService(self._app))
 
     @property
     def _plan(self) -> Plan:

@@ -19,6 +19,7 @@ from celeriac.app.manifest import Manifest, describe_app
 from celeriac.app.pending import PendingTasks
 from celeriac.app.pending.broker import BrokerPendingStore
 from celeriac.app.releases import Release, read_releases, sqlite_file
+from celeriac.control.policies.schedules import open_schedule_service
 from celeriac.control.storage.probing import first_line_of_error
 from celeriac.coordination import tables_exist
 from celeriac.deadletters import UnreadableTaskCall, load_letter_call
@@ -55,6 +56,7 @@ from celeriac.records.database import schema_revision
 from celeriac.records.schema import HEAD
 from celeriac.redaction import shell_quote
 from celeriac.schedule.reading import ScheduleReader
+from celeriac.schedule.slots import DeclaredSchedule
 from celeriac.tasks.pickled import has_pickled_arguments
 from celeriac.transports.admin import DELAYED
 from celeriac.units import format_count
@@ -436,17 +438,35 @@ class _ReleaseCheck:
 
     def inspect_schedules(self) -> None:
         reader = ScheduleReader(self._app)
-        for schedule in reader.read():
+        for schedule in [*reader.read(), *self._read_stored_schedules()]:
             if schedule.slots is None or schedule.task == "celery.backend_cleanup":
                 continue
             if schedule.source == "plan":
                 self._checked["schedule"] += 1  # The check of the plan reports its problems.
                 continue
             queue = schedule.options.get("queue")
-            call = Call(schedule.task, schedule.args, schedule.kwargs, getattr(queue, "name", queue))
-            self._inspect_call("schedule", f'schedule "{schedule.name}"', call)
+            example = f'schedule "{schedule.name}"'
+            try:
+                call = Call(schedule.task, *schedule.arguments(), getattr(queue, "name", queue))
+            except CeleriacError as error:
+                if isinstance(error, SecurityError) and not isinstance(error, MessageRefused):
+                    self._skipped[f"the arguments of {{}} named {schedule.task}: {error.message}"] += 1
+                else:
+                    self._add("refused", schedule.task, error.message, "schedule", example)
+                self._inspect_call("schedule", example, Call(schedule.task, queue=queue))
+            else:
+                self._inspect_call("schedule", example, call)
         if not reader.was_last_read_complete:
             self._unavailable["schedules in Django's database"] = "its tables cannot be read"
+
+    def _read_stored_schedules(self) -> list[DeclaredSchedule]:
+        try:
+            if tables_exist(self._plan.coordination, self._plan.folder):
+                with open_schedule_service(self._app) as schedules:
+                    return schedules.stored_schedules()
+        except CeleriacError as error:
+            self._unavailable["stored schedules"] = error.message
+        return []
 
     def _inspect_message(self, source: Source, message: Letter) -> None:
         if message.queue in self._ignored_queues:

@@ -425,7 +425,7 @@ class SystemSnapshot:
         if not tables_exist(self.plan.coordination, self.plan.folder):
             return []
         with open_schedule_service(self.load()) as schedules:
-            return schedules.schedule_reports()
+            return schedules.notable_reports()
 
     def _read_breaker_reports(self) -> list[breakers.BreakerReport]:
         named = any(policy.breaker for policy in self.plan.tasks.values())

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping
 
+from msgspec.structs import replace
+
 from celeriac.errors import PlanError
 from celeriac.plan import extras
 from celeriac.plan.document import read_plan_text
@@ -28,6 +30,7 @@ from celeriac.plan.rules import (
     tasks,
 )
 from celeriac.plan.shape import PlanValueConverter
+from celeriac.plan.tables.schedules import Schedule
 
 
 def check(
@@ -75,6 +78,15 @@ def check_schedule_arguments(plan: Plan, refused: Mapping[str, str]) -> list[Pla
             fix="change args and kwargs to match the task's signature",
         )
     return report.problems()
+
+
+def verify_schedule(plan: Plan, name: str, schedule: Schedule, task_names: Collection[str]) -> None:
+    """Raise `PlanError` unless a schedule would be valid in the plan. Its arguments are not checked."""
+    report = ProblemReport(PythonPlanLocations("Operator"))
+    values = {"schedules": {name: replace(schedule, args=(), kwargs={})}}
+    typed = PlanValueConverter(report, partial=True, typed=True).convert_plan(values)
+    schedules.validate_schedules(replace(plan, schedules=typed["schedules"]), report, task_names)
+    report.raise_errors()
 
 
 def check_container_readiness(plan: Plan) -> list[PlanError]:

@@ -151,8 +151,11 @@ class PlanFileLocations:
 class PythonPlanLocations:
     """Locations in a plan that was built in Python."""
 
+    def __init__(self, owner: str = "Plan") -> None:
+        self._owner = owner
+
     def format_location(self, path: PlanPath) -> str:
-        return "".join(["Plan", *_key_path_as_python_accessors(path)])
+        return "".join([self._owner, *_key_path_as_python_accessors(path)])
 
     def line_number_for_sorting(self, path: PlanPath) -> int:
         return 0

@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from celeriac.coordination import ABSENT, LeaseTerm
 from celeriac.errors import CeleriacError, ScheduleError
 from celeriac.events import emit
-from celeriac.plan.tables.schedules import CatchUp
+from celeriac.schedule.definitions import declare_definition
 from celeriac.schedule.leadership import LeaderElection
 from celeriac.schedule.ledger import OFF, LedgerEntry, ScheduleLedger, ScheduleState
 from celeriac.schedule.planned import ConditionalTimes
@@ -135,9 +135,22 @@ class ScheduleDispatcher:
                 next_due_times.append(
                     (declared, self._log_error_and_return_retry_time(declared, ledger_entry))
                 )
-            else:
+            elif declared.source != "stored":
                 jobs.append(DueSchedule(declared, ledger_entry))
+            elif (current := self._read_definition(ledger_entry)) is not None:
+                jobs.append(DueSchedule(current, ledger_entry))
+            else:
+                next_due_times.append((declared, math.inf))
         return jobs
+
+    def _read_definition(self, page: LedgerEntry) -> DeclaredSchedule | None:
+        """Return a stored schedule, or None if it is deleted, moving or invalid."""
+        if page.entry.definition is None or page.entry.is_moving:
+            return None
+        declared = declare_definition(self._app, page.name, page.entry.definition)
+        if declared.fault is not None:
+            emit("schedule", "schedule.faulty", schedule=declared.name, error=declared.fault)
+        return None if declared.fault else declared
 
     def _advance_schedules_one_step(
         self, jobs: Iterable[DueSchedule], term: LeaseTerm, next_due_times: NextDueTimes
@@ -183,11 +196,12 @@ class ScheduleDispatcher:
         if (rewound := self._rewind_after_fast_clock(job, times, now)) is not None:
             return rewound
         if entry.paused_until is not None and now >= entry.paused_until:
-            settled = max(entry.settled, entry.paused_until)
+            settled = max(entry.settled, entry.paused_until - declared.offset_s)
             return replace(entry, paused_at=None, paused_until=None, settled=settled)
         if entry.paused_at is not None:
             is_open = entry.waiting or entry.claimed is not None
-            return now + _RECHECK_S if is_open else _timestamp_or_infinity(times.next_occurrence_after(now))
+            following = _timestamp_or_infinity(times.next_occurrence_after(now - declared.offset_s))
+            return now + _RECHECK_S if is_open else following + declared.offset_s
         if entry.claimed is not None:
             return self._next_action_for_claimed_occurrence(job, entry.claimed, term, now)
         if entry.waiting and self._has_previous_run_ended(declared, entry, now):
@@ -204,9 +218,11 @@ class ScheduleDispatcher:
         declared, ledger_entry = job
         entry = ledger_entry.entry
         occurrence = _timestamp_or_infinity(times.next_occurrence_after(entry.settled))
-        if occurrence > now:
-            return min(occurrence, now + _RECHECK_S) if entry.waiting else occurrence
-        missed = last_missed_occurrence(times, declared.catch_up, entry.settled, now, self._deadline_s)
+        if (due_at := occurrence + declared.offset_s) > now:
+            return min(due_at, now + _RECHECK_S) if entry.waiting else due_at
+        missed = last_missed_occurrence(
+            times, declared.catch_up, entry.settled, now - declared.offset_s, self._deadline_s
+        )
         if missed is not None:
             count = count_missed_occurrences(times, entry.settled, missed)
             emit(
@@ -216,7 +232,8 @@ class ScheduleDispatcher:
                 count=count,
                 slot=format_occurrence(missed),
             )
-            return replace(entry, settled=missed, missed=entry.missed + count)
+            recent = entry.recent_with(missed, "missed")
+            return replace(entry, settled=missed, missed=entry.missed + count, recent=recent)
         if declared.overlap != "allow" and (
             entry.waiting or not self._has_previous_run_ended(declared, entry, now)
         ):
@@ -253,7 +270,7 @@ class ScheduleDispatcher:
         # The store tells whether the other clock was fast, or this one is slow.
         if reached <= self._ledger.store_time() + _CLOCK_TOLERANCE_S:
             return None
-        following = times.next_occurrence_after(now)
+        following = times.next_occurrence_after(now - job.declared.offset_s)
         if isinstance(times, ConditionalTimes):
             is_only_one = (
                 following is not None and (times.next_occurrence_after(following) or math.inf) > reached
@@ -301,10 +318,7 @@ class ScheduleDispatcher:
         declared, ledger_entry = job
         if self._sent_but_unrecorded.get(ledger_entry.name) == occurrence:
             return ClaimedOccurrenceAction.SENT
-        assert declared.slots is not None
-        if _is_claimed_occurrence_too_late_to_send(
-            declared.slots, declared.catch_up, ledger_entry.entry, now, self._deadline_s
-        ):
+        if _is_claimed_occurrence_too_late_to_send(declared, ledger_entry.entry, now, self._deadline_s):
             emit(
                 "schedule",
                 "schedule.missed",
@@ -312,7 +326,7 @@ class ScheduleDispatcher:
                 count=1,
                 slot=format_occurrence(occurrence),
             )
-            missed = _mark_occurrence_handled(ledger_entry.entry, occurrence)
+            missed = _mark_occurrence_handled(ledger_entry.entry, occurrence, "missed")
             return replace(missed, missed=missed.missed + 1)
         if ledger_entry.entry.claimed_in != term.number:
             # A previous leader claimed it, and may have sent it.
@@ -378,7 +392,7 @@ class ScheduleDispatcher:
                 continue
             self._failures.pop(name, None)
             self._sent_but_unrecorded[name] = occurrence
-            late_s = self._clock.wall() - occurrence
+            late_s = self._clock.wall() - occurrence - call.declared.offset_s
             emit("schedule", "schedule.sent", **fields, task_id=call.task_id, late_s=late_s)
             sent.append(job)
         return sent
@@ -387,7 +401,7 @@ class ScheduleDispatcher:
         self, jobs: Sequence[DueSchedule], next_due_times: NextDueTimes
     ) -> list[DueSchedule]:
         """Record sent occurrences in the ledger, even if this beat is no longer the leader."""
-        now, settled = self._clock.wall(), []
+        now, settled, is_retry = self._clock.wall(), [], False
         self._on_sent([job.declared for job in jobs], now)
         while jobs:
             changes = [(job.page, self._ledger_entry_after_send(job, now)) for job in jobs]
@@ -399,10 +413,13 @@ class ScheduleDispatcher:
                 self._sent_but_unrecorded.pop(ledger_entry.name, None)
                 if job.declared.is_single:
                     next_due_times.append((job.declared, math.inf))
+                elif is_retry:
+                    # The conflict may have been an edit, so read the schedule again.
+                    next_due_times.append((job.declared, 0.0))
                 else:
                     settled.append(DueSchedule(job.declared, ledger_entry))
             reread = self._ledger.read_many([job.page.name for job in conflicts])
-            jobs = []
+            jobs, is_retry = [], True
             for job in conflicts:
                 current = reread.get(job.page.name)
                 if isinstance(current, LedgerEntry) and current.entry.claimed == job.page.entry.claimed:
@@ -420,7 +437,7 @@ class ScheduleDispatcher:
         assert occurrence is not None
         task_id = self._ledger.task_id(ledger_entry.name, occurrence, ledger_entry.entry.rewound_from)
         entry = replace(
-            _mark_occurrence_handled(ledger_entry.entry, occurrence),
+            _mark_occurrence_handled(ledger_entry.entry, occurrence, "sent"),
             sent=ledger_entry.entry.sent + 1,
             last_slot=occurrence,
             sent_at=now,
@@ -457,12 +474,14 @@ def _apply_overlap_policy(
     emit(
         "schedule", "schedule.skipped", schedule=declared.name, slot=format_occurrence(occurrence), why=reason
     )
-    return replace(entry, settled=occurrence, skipped=entry.skipped + 1)
+    recent = entry.recent_with(occurrence, "skipped")
+    return replace(entry, settled=occurrence, skipped=entry.skipped + 1, recent=recent)
 
 
-def _mark_occurrence_handled(entry: ScheduleState, occurrence: float) -> ScheduleState:
+def _mark_occurrence_handled(entry: ScheduleState, occurrence: float, outcome: str) -> ScheduleState:
     # A queued occurrence is already settled, and later occurrences may be too.
-    return replace(entry, claimed=None, claimed_at=0.0, settled=max(entry.settled, occurrence))
+    settled, recent = max(entry.settled, occurrence), entry.recent_with(occurrence, outcome)
+    return replace(entry, claimed=None, claimed_at=0.0, settled=settled, recent=recent)
 
 
 def _timestamp_or_infinity(occurrence: float | None) -> float:
@@ -470,12 +489,15 @@ def _timestamp_or_infinity(occurrence: float | None) -> float:
 
 
 def _is_claimed_occurrence_too_late_to_send(
-    times: ScheduleTimes, catch_up: CatchUp, entry: ScheduleState, now: float, deadline_s: float
+    declared: DeclaredSchedule, entry: ScheduleState, now: float, deadline_s: float
 ) -> bool:
     """Return whether a claimed occurrence has been unsent for so long that it counts as missed."""
+    times, catch_up = declared.slots, declared.catch_up
+    assert times is not None
     if catch_up == "all" or entry.claimed is None or now - entry.claimed_at <= deadline_s:
         return False
     return (
         catch_up == "none"
-        or times.latest_occurrence_in_range(now, max(entry.settled, entry.claimed)) is not None
+        or times.latest_occurrence_in_range(now - declared.offset_s, max(entry.settled, entry.claimed))
+        is not None
     )

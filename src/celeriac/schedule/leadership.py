@@ -29,17 +29,28 @@ _RENEW_EVERY = (0.25, 5.0)
 _ACQUIRE_EVERY = (0.1, 1.0)
 
 
-def beat_lease_name(project: str) -> str:
-    """Return the name of a project's beat lease."""
-    return f"{project}/beat"
+def beat_lease_name(project: str, *, is_stored: bool = False) -> str:
+    """Return the name of a project's beat lease.
+
+    Stored schedules have their own, because the other may be held by a beat of 0.3, which cannot send them.
+    """
+    return f"{project}/beat/stored" if is_stored else f"{project}/beat"
 
 
 class LeaderElection:
     """Acquires and renews the beat lease for one process."""
 
-    def __init__(self, store: Coordination, project: str, ttl: timedelta, clock: Clock = SYSTEM) -> None:
+    def __init__(
+        self,
+        store: Coordination,
+        project: str,
+        ttl: timedelta,
+        clock: Clock = SYSTEM,
+        *,
+        is_stored: bool = False,
+    ) -> None:
         self._store = store
-        self.name = beat_lease_name(project)
+        self.name = beat_lease_name(project, is_stored=is_stored)
         # The random part stops a restarted process with the same pid from inheriting the lease.
         self.holder = f"{socket.gethostname()}:{os.getpid()}:{uuid4().hex[:12]}"
         self._ttl = ttl

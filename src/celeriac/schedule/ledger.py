@@ -7,7 +7,9 @@ as sent afterwards. A new leader can therefore tell which occurrences may alread
 from __future__ import annotations
 
 from collections.abc import Sequence
+from datetime import timedelta
 from hashlib import sha256
+from typing import Any
 from uuid import UUID, uuid5
 
 import msgspec
@@ -19,6 +21,20 @@ _TASK_ID_NAMESPACE = UUID("0a3a9d0e-6d0b-5f0e-9d8e-5c6c1c8f1f57")
 _KEY_CHARACTERS_MAX = 200
 #: The `ScheduleState.text` of a disabled schedule.
 OFF = ""
+
+
+class Definition(msgspec.Struct, frozen=True):
+    """A schedule that was created at run time. See `celeriac.schedule.definitions`.
+
+    Attributes:
+        headers: The task's name, the schedule's other settings, and the headers of encryption and signing.
+        body: The arguments.
+        set_at: When it was stored.
+    """
+
+    headers: dict[str, Any]
+    body: bytes
+    set_at: float
 
 
 class ScheduleState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -38,6 +54,9 @@ class ScheduleState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
         paused_until: When the pause ends, or None if it must be resumed manually.
         written_at: When a leader last changed the entry, by that leader's clock.
         rewound_from: The time that a leader with a fast clock had reached before the schedule was moved back.
+        recent: The latest occurrences, oldest first, each with "sent", "skipped" or "missed".
+        definition: The schedule itself, if it was created at run time.
+        is_moving: Whether `celeriac move` has stopped this stored schedule, to transfer it to another store.
     """
 
     text: str
@@ -58,6 +77,13 @@ class ScheduleState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
     paused_until: float | None = None
     written_at: float = 0.0
     rewound_from: float = 0.0
+    recent: tuple[tuple[float, str], ...] = ()
+    definition: Definition | None = None
+    is_moving: bool = False
+
+    def recent_with(self, occurrence: float, outcome: str) -> tuple[tuple[float, str], ...]:
+        """Return `recent` with another occurrence, and without the oldest if it has ten."""
+        return (*self.recent[-9:], (occurrence, outcome))
 
 
 class LedgerEntry(msgspec.Struct, frozen=True):
@@ -71,8 +97,10 @@ class LedgerEntry(msgspec.Struct, frozen=True):
 class ScheduleLedger:
     """Reads and writes the stored progress of one project's schedules."""
 
-    def __init__(self, store: Coordination, project: str) -> None:
+    def __init__(self, store: Coordination, project: str, kind: str = "schedule") -> None:
+        """Create a ledger. Stored schedules have their own `kind`, whose entries earlier releases never rewrite."""
         self._store = store
+        self._kind = kind
         self._project = project
 
     def read(self, name: str) -> LedgerEntry | None:
@@ -114,23 +142,24 @@ class ScheduleLedger:
         return self.write_many([(page, entry)], under)[0]
 
     def write_many(
-        self, changes: Sequence[tuple[LedgerEntry, ScheduleState]], under: LeaseTerm | None = None
+        self,
+        changes: Sequence[tuple[LedgerEntry, ScheduleState]],
+        under: LeaseTerm | None = None,
+        *,
+        ttl: timedelta | None = None,
+        together_with: Sequence[ConditionalWrite] = (),
     ) -> list[LedgerEntry | None]:
-        """Replace up to 1,000 entries in one request, with the same conditions as `write`."""
-        written = self._store.compare_and_swap_many(
-            [
-                ConditionalWrite(
-                    self._store_key_for_schedule(ledger_entry.name),
-                    ledger_entry.version,
-                    msgspec.json.encode(entry),
-                )
-                for ledger_entry, entry in changes
-            ],
-            under=under,
-        )
+        """Replace up to 1,000 entries and other documents in one request, with the same conditions as `write`."""
+        writes = [
+            ConditionalWrite(
+                self._store_key_for_schedule(page.name), page.version, msgspec.json.encode(entry)
+            )
+            for page, entry in changes
+        ]
+        written = self._store.compare_and_swap_many([*writes, *together_with], ttl=ttl, under=under)
         return [
             LedgerEntry(ledger_entry.name, entry, version) if version else None
-            for (ledger_entry, entry), version in zip(changes, written, strict=True)
+            for (ledger_entry, entry), version in zip(changes, written, strict=False)
         ]
 
     def store_time(self) -> float:
@@ -150,8 +179,8 @@ class ScheduleLedger:
         return f"schedule:{self.task_id(name, slot, rewound_from)}"
 
     def _store_key_for_schedule(self, name: str) -> str:
-        key = f"{self._project}/schedule/{name}"
+        key = f"{self._project}/{self._kind}/{name}"
         if len(key) <= _KEY_CHARACTERS_MAX:
             return key
         # Without a name, `add_periodic_task` uses the repr of the whole call, which can be long.
-        return f"{self._project[:80]}/schedule/{sha256(name.encode()).hexdigest()}"
+        return f"{self._project[:80]}/{self._kind}/{sha256(name.encode()).hexdigest()}"

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from dataclasses import replace
+from datetime import timedelta
+from hashlib import sha256
 from typing import Any
 
 from celery import Celery
@@ -10,11 +13,13 @@ from celery.beat import ScheduleEntry, Scheduler
 
 from celeriac.errors import CeleriacError
 from celeriac.events import emit
-from celeriac.plan import Plan
+from celeriac.plan import Plan, Schedule
 from celeriac.schedule.planned import PlannedSchedule, times_from_celery_schedule
 from celeriac.schedule.sending import has_result_backend
-from celeriac.schedule.slots import DeclaredSchedule
+from celeriac.schedule.slots import Arguments, DeclaredSchedule, ScheduleTimes
 from celeriac.schedule.tables import find_django_beat_tables
+
+_MILLISECOND = timedelta(milliseconds=1)
 
 
 def app_plan_or_default(app: Any) -> Plan:
@@ -94,6 +99,33 @@ def read_enabled_schedules(app: Celery) -> list[DeclaredSchedule]:
     ]
 
 
+def declare_schedule(
+    app: Celery,
+    name: str,
+    schedule: Schedule,
+    times: ScheduleTimes | None,
+    load_arguments: Callable[[], Arguments] | None = None,
+) -> DeclaredSchedule:
+    """Describe a schedule of the plan or, with `load_arguments`, a stored one."""
+    offset_ms, fault = 0, None
+    if isinstance(schedule.jitter, timedelta):
+        offset_ms = int.from_bytes(sha256(name.encode()).digest()) % (schedule.jitter // _MILLISECOND or 1)
+    if schedule.overlap != "allow" and not has_result_backend(app):
+        fault = f'overlap = "{schedule.overlap}" requires a result backend, and the app has none'
+    return DeclaredSchedule(
+        name=name,
+        task=schedule.task,
+        slots=times,
+        source="plan" if load_arguments is None else "stored",
+        options={"queue": schedule.queue} if schedule.queue else {},
+        catch_up=schedule.catch_up,
+        overlap=schedule.overlap,
+        fault=fault,
+        offset_s=offset_ms / 1000,
+        load_arguments=load_arguments,
+    )
+
+
 def _declared_schedule_from_beat_entry(app: Celery, name: str, entry: ScheduleEntry) -> DeclaredSchedule:
     schedule: Any = entry.schedule
     planned = schedule.planned if isinstance(schedule, PlannedSchedule) else None
@@ -102,17 +134,16 @@ def _declared_schedule_from_beat_entry(app: Celery, name: str, entry: ScheduleEn
         times = times_from_celery_schedule(schedule) if planned is None else schedule.slots
     except CeleriacError as error:
         error_text = str(error)
-    if planned is not None and planned.overlap != "allow" and not has_result_backend(app):
-        error_text = f'overlap = "{planned.overlap}" requires a result backend, and the app has none'
-    return DeclaredSchedule(
-        name=name,
+    args, kwargs, options = entry.args or (), entry.kwargs or {}, entry.options or {}
+    if planned is None:
+        return DeclaredSchedule(name, entry.task, times, "code", args, kwargs, options, fault=error_text)
+    declared = declare_schedule(app, name, planned, times)
+    # The application may have changed the entry.
+    return replace(
+        declared,
         task=entry.task,
-        slots=times,
-        source="code" if planned is None else "plan",
-        args=entry.args or (),
-        kwargs=entry.kwargs or {},
-        options=entry.options or {},
-        catch_up="last" if planned is None else planned.catch_up,
-        overlap="allow" if planned is None else planned.overlap,
-        fault=error_text,
+        args=args,
+        kwargs=kwargs,
+        options=options,
+        fault=declared.fault or error_text,
     )

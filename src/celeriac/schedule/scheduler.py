@@ -7,7 +7,7 @@ use it through `beat_scheduler` or `celery beat -S celeriac`.
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from heapq import heappop, heappush
 from itertools import islice
 from typing import Any
@@ -27,6 +27,7 @@ from celeriac.schedule.planned import CUSTOM_RECHECK_S, CustomScheduleTimes, Pla
 from celeriac.schedule.reading import InMemoryBeatScheduler, ScheduleReader, app_plan_or_default
 from celeriac.schedule.sending import SchedulePublisher
 from celeriac.schedule.slots import DeclaredSchedule
+from celeriac.schedule.stored import StoredScheduleReader, StoredSchedules
 from celeriac.system.clock import SYSTEM, Clock
 from celeriac.transports.registry import probe_broker
 from celeriac.transports.settings import BrokerSettings
@@ -38,7 +39,7 @@ _READ_BATCH_SIZE = 500
 class DueTimeScheduleQueue:
     """The leader's schedules, ordered by when they are next due."""
 
-    def __init__(self, reader: ScheduleReader, clock: Clock = SYSTEM) -> None:
+    def __init__(self, reader: ScheduleReader | StoredScheduleReader, clock: Clock = SYSTEM) -> None:
         self._reader = reader
         self._clock = clock
         self._schedules: dict[str, DeclaredSchedule] = {}
@@ -93,7 +94,10 @@ class DueTimeScheduleQueue:
             if isinstance(declared.slots, CustomScheduleTimes):
                 self._enqueue_schedule_at(declared, min(due_at, self._clock.wall() + CUSTOM_RECHECK_S))
             elif due_at < math.inf:
-                self._enqueue_schedule_at(declared, due_at)
+                # A stored schedule is queued as its placeholder.
+                self._enqueue_schedule_at(self._schedules[declared.name], due_at)
+            elif declared.source == "stored":
+                del self._schedules[declared.name]
 
     def _enqueue_schedule_at(self, declared: DeclaredSchedule, due_at: float) -> None:
         waiting = self._schedules_by_due_time.get(due_at)
@@ -104,10 +108,10 @@ class DueTimeScheduleQueue:
 
 
 def _is_schedule_new_or_changed(declared: DeclaredSchedule, previous: DeclaredSchedule | None) -> bool:
+    if previous is None or declared.source == "stored":
+        return True
     # Only `since` changes when a one-off schedule is enabled again.
-    return (
-        previous is None or declared != previous or (declared.is_single and declared.since != previous.since)
-    )
+    return declared != previous or (declared.is_single and declared.since != previous.since)
 
 
 #: Short, so that a shutdown, an edit or a clock change is noticed quickly.
@@ -159,77 +163,43 @@ def is_celeriac_scheduler(scheduler: str) -> bool:
     )
 
 
-class Scheduler(InMemoryBeatScheduler):
-    """A Celery beat scheduler that sends tasks only while it holds the lease."""
-
-    Entry = ScheduleEntry
+class _LeaderLoop:
+    """Competes for one lease, and sends that lease's schedules while it is the leader."""
 
     def __init__(
-        self, app: Any, *args: Any, lazy: bool = False, clock: Clock = SYSTEM, **kwargs: Any
+        self,
+        leadership: LeaderElection,
+        dispatcher: ScheduleDispatcher,
+        open_reader: Callable[[], ScheduleReader | StoredScheduleReader],
+        is_broker_reachable: Callable[[], bool],
+        clock: Clock,
     ) -> None:
-        """Create the scheduler. With `lazy`, which Celery uses for its banner, no connection is opened."""
+        self.leadership = leadership
+        self._dispatcher = dispatcher
+        self._open_reader = open_reader
+        self._is_broker_reachable = is_broker_reachable
         self._clock = clock
-        self._store: Coordination | None = None
-        self._in_tick = False
         self._last_term_number: int | None = None
         self._schedule_queue: DueTimeScheduleQueue | None = None
         self._last_tick_at = 0.0
-        super().__init__(app, lazy=lazy, **kwargs)
-        # Celery's default of five minutes would delay shutdown.
-        self.max_interval = _LONGEST_SLEEP_S  # type: ignore[assignment] # Celery infers int from its default
-        if not lazy:
-            self._set_up_store_and_leader_election(app_plan_or_default(app))
 
-    def _set_up_store_and_leader_election(self, plan: Plan) -> None:
-        self._store = open_coordination(plan.coordination, plan.folder)
-        self._publisher = SchedulePublisher(self.app)
-        self._reader = ScheduleReader(self.app, self)
-        self._leadership = LeaderElection(self._store, plan.name, plan.beat.lease, self._clock)
-        self._dispatcher = ScheduleDispatcher(
-            self.app,
-            ScheduleLedger(self._store, plan.name),
-            self._publisher,
-            self._leadership,
-            plan.beat.deadline.total_seconds(),
-            self._update_last_run_of_sent_schedules,
-            self._clock,
-        )
-
-    @property
-    def info(self) -> str:
-        plan = app_plan_or_default(self.app)
-        return f"    . lease -> {plan.name}/beat, {plan.beat.lease.total_seconds():g}s"
-
-    def tick(self, *_: Any, **__: Any) -> float:
-        """Send the due tasks if this process is the leader. Return how many seconds to sleep."""
-        self._in_tick = True
-        try:
-            return min(self._send_due_tasks_if_leader(), _LONGEST_SLEEP_S)
-        finally:
-            self._in_tick = False
-
-    def _send_due_tasks_if_leader(self) -> float:
-        term = self._leadership.acquire_or_renew_lease()
+    def tick(self) -> float:
+        """Send one batch of due tasks if this process is the leader. Return how many seconds to sleep."""
+        term = self.leadership.acquire_or_renew_lease()
         if term is None:
             self._schedule_queue = None
-            return self._leadership.seconds_until_next_attempt
+            return self.leadership.seconds_until_next_attempt
         schedule_queue = self._get_or_rebuild_schedule_queue(term)
         schedule_queue.load_changed_schedules()
         due = schedule_queue.pop_due(DISPATCH_BATCH_SIZE)
         if due:
             schedule_queue.requeue_schedules(self._process_due_schedules(due))
             if self._dispatcher.has_failed_to_publish and not self._is_broker_reachable():
-                self._leadership.stand_aside_until(self._is_broker_reachable)
+                self.leadership.stand_aside_until(self._is_broker_reachable)
         return max(
             0.0,
-            min(schedule_queue.next_due_at - self._clock.wall(), self._leadership.seconds_until_next_attempt),
+            min(schedule_queue.next_due_at - self._clock.wall(), self.leadership.seconds_until_next_attempt),
         )
-
-    def _is_broker_reachable(self) -> bool:
-        failure = probe_broker(BrokerSettings.from_app(self.app, app_plan_or_default(self.app)))
-        if failure is not None:
-            emit("broker", "broker.trouble", error=f"this beat leaves the schedules to others: {failure}")
-        return failure is None
 
     def _get_or_rebuild_schedule_queue(self, term: LeaseTerm) -> DueTimeScheduleQueue:
         """Return the schedule queue. Rebuild it after a new leader election, or if the clock was set back."""
@@ -242,7 +212,7 @@ class Scheduler(InMemoryBeatScheduler):
         ):
             self._last_term_number = term.number
             self._dispatcher.reset_publish_backoff()
-            self._schedule_queue = DueTimeScheduleQueue(self._reader, self._clock)
+            self._schedule_queue = DueTimeScheduleQueue(self._open_reader(), self._clock)
         return self._schedule_queue
 
     def _process_due_schedules(
@@ -253,6 +223,69 @@ class Scheduler(InMemoryBeatScheduler):
         except CoordinationError as error:
             emit("schedule", "schedule.store_unavailable", error=error.message)
             return [(declared, self._clock.wall() + _STORE_RETRY_S) for declared in due]
+
+
+class Scheduler(InMemoryBeatScheduler):
+    """A Celery beat scheduler that sends tasks only while it holds the lease."""
+
+    Entry = ScheduleEntry
+
+    def __init__(
+        self, app: Any, *args: Any, lazy: bool = False, clock: Clock = SYSTEM, **kwargs: Any
+    ) -> None:
+        """Create the scheduler. With `lazy`, which Celery uses for its banner, no connection is opened."""
+        self._clock = clock
+        self._store: Coordination | None = None
+        self._in_tick = False
+        super().__init__(app, lazy=lazy, **kwargs)
+        # Celery's default of five minutes would delay shutdown.
+        self.max_interval = _LONGEST_SLEEP_S  # type: ignore[assignment] # Celery infers int from its default
+        if not lazy:
+            self._set_up_store_and_leader_election(app_plan_or_default(app))
+
+    def _set_up_store_and_leader_election(self, plan: Plan) -> None:
+        self._store = store = open_coordination(plan.coordination, plan.folder)
+        self._publisher = SchedulePublisher(self.app)
+        self._reader = ScheduleReader(self.app, self)
+        stored = StoredSchedules(store, plan.name)
+
+        def create_loop(
+            ledger: ScheduleLedger, open_reader: Callable[[], ScheduleReader | StoredScheduleReader]
+        ) -> _LeaderLoop:
+            leadership = LeaderElection(
+                store, plan.name, plan.beat.lease, self._clock, is_stored=ledger is stored.ledger
+            )
+            deadline_s, on_sent = plan.beat.deadline.total_seconds(), self._update_last_run_of_sent_schedules
+            dispatcher = ScheduleDispatcher(
+                self.app, ledger, self._publisher, leadership, deadline_s, on_sent, self._clock
+            )
+            return _LeaderLoop(leadership, dispatcher, open_reader, self._is_broker_reachable, self._clock)
+
+        self._loops = [create_loop(ScheduleLedger(store, plan.name), lambda: self._reader)]
+        # Compete for the second lease only after the first schedule has been stored.
+        self._stored_loop = create_loop(stored.ledger, lambda: StoredScheduleReader(stored, self._clock))
+        self._has_stored = StoredScheduleReader(stored, self._clock).may_have_changed_since_last_read
+
+    @property
+    def info(self) -> str:
+        plan = app_plan_or_default(self.app)
+        return f"    . lease -> {plan.name}/beat, {plan.beat.lease.total_seconds():g}s"
+
+    def tick(self, *_: Any, **__: Any) -> float:
+        """Send the due tasks if this process is the leader. Return how many seconds to sleep."""
+        self._in_tick = True
+        try:
+            if self._stored_loop not in self._loops and self._has_stored():
+                self._loops.append(self._stored_loop)
+            return min(_LONGEST_SLEEP_S, *(loop.tick() for loop in self._loops))
+        finally:
+            self._in_tick = False
+
+    def _is_broker_reachable(self) -> bool:
+        failure = probe_broker(BrokerSettings.from_app(self.app, app_plan_or_default(self.app)))
+        if failure is not None:
+            emit("broker", "broker.trouble", error=f"this beat leaves the schedules to others: {failure}")
+        return failure is None
 
     def _update_last_run_of_sent_schedules(self, sent: Sequence[DeclaredSchedule], at: float) -> None:
         rows = [declared.name for declared in sent if declared.source == "django"]
@@ -272,7 +305,8 @@ class Scheduler(InMemoryBeatScheduler):
         store, self._store = self._store, None
         if store is not None:
             try:
-                self._leadership.resign()
+                for loop in self._loops:
+                    loop.leadership.resign()
             except CeleriacError as error:
                 emit("schedule", "schedule.store_unavailable", error=error.message)
             self._publisher.close()

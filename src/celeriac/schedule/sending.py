@@ -107,8 +107,9 @@ class SchedulePublisher(SharedPublisher):
         if declared.overlap != "allow":
             # The overlap check reads the task's result, so the result must be stored.
             options["ignore_result"] = False
-        args = [_evaluate_lazy_beat_argument(argument) for argument in declared.args]
-        kwargs = {name: _evaluate_lazy_beat_argument(argument) for name, argument in declared.kwargs.items()}
+        given_args, given_kwargs = declared.arguments()
+        args = [_evaluate_lazy_beat_argument(argument) for argument in given_args]
+        kwargs = {name: _evaluate_lazy_beat_argument(argument) for name, argument in given_kwargs.items()}
         # Disable Celery's publish retry, which would resend after a lost reply without consulting the ledger.
         options |= {"task_id": task.task_id, "retry": False, "producer": publisher}
         registered_task = self._app.tasks.get(declared.task)

@@ -6,7 +6,7 @@ Occurrences are computed only from the schedule, never from when a task last ran
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta, tzinfo
 from functools import lru_cache
@@ -157,7 +157,8 @@ class TimesWithBinarySearchForLatest(TimesComparedByDescription):
         return None if found is None or found > moment else found
 
 
-Source = Literal["plan", "code", "django"]
+Source = Literal["plan", "code", "django", "stored"]
+Arguments = tuple[Sequence[Any], Mapping[str, Any]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -173,6 +174,8 @@ class DeclaredSchedule:
         since: When to start counting occurrences if no beat has seen the schedule. None means now. 0 also makes a past
             occurrence due after the schedule's time is changed.
         fault: Why the schedule is invalid.
+        offset_s: How long after each occurrence its task is sent, because of `jitter`.
+        load_arguments: Replaces `args` and `kwargs` for a stored schedule.
     """
 
     name: str
@@ -187,6 +190,18 @@ class DeclaredSchedule:
     is_single: bool = False
     since: float | None = field(default=None, compare=False)
     fault: str | None = None
+    offset_s: float = 0.0
+    load_arguments: Callable[[], Arguments] | None = field(default=None, compare=False)
+
+    def arguments(self) -> Arguments:
+        """Return the task's args and kwargs. Raises `CeleriacError` if stored ones cannot be verified or decrypted."""
+        return (self.args, self.kwargs) if self.load_arguments is None else self.load_arguments()
+
+
+def occurrences_after(times: ScheduleTimes | None, moment: float) -> Iterator[float]:
+    """Yield the occurrences after `moment` in order. There may be no last one."""
+    while times is not None and (following := times.next_occurrence_after(moment)) is not None:
+        yield (moment := following)
 
 
 _MAX_MISSED_COUNT = 10_000

@@ -96,6 +96,10 @@ class DjangoBeatTables:
             batch = list(rows.filter(pk__gt=batch[-1].pk)[:_ROWS_PER_QUERY])
         self._edited_at = edited_at
 
+    def has_row(self, name: str) -> bool:
+        """Return whether a row has this name."""
+        return bool(self._models.PeriodicTask.objects.filter(name=name).exists())
+
     def record_last_run(self, names: Sequence[str], at: float) -> None:
         """Record that the tasks of these rows were sent, and disable the one-off rows."""
         self._unrecorded += [

@@ -55,6 +55,8 @@ def plant_secret(client):
     app.backend.mark_as_failure("failed", ValueError(SECRET), traceback)
     waiting = [app.tasks["shop.import_row"].delay({"sku": 1}, source=SECRET).id for _ in range(2)]
     assert client.post("/pauses", json={"kind": "key", "name": SECRET}, auth=ADMIN).status_code == 200
+    schedule = {"name": "report", "task": "shop.import_row", "every": "1d", "args": [SECRET]}
+    assert client.post("/schedules", json=schedule, auth=ADMIN).status_code == 200
     search = {"q": SECRET, "queue": "other"}
     operation = client.post("/tasks/cancel", json=search, auth=ADMIN).json()["data"]["id"]
     eventually(
@@ -66,6 +68,7 @@ def plant_secret(client):
         "fault": [group["id"] for group in (*failures["faults"]["faults"], *failures["recorded"])],
         "operation": [operation],
         "root": ["group"],
+        "schedule": ["report"],
         "worker": ["web-1@host"],
     }
 

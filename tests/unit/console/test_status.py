@@ -103,3 +103,33 @@ def test_a_schedule_shows_its_outcomes_and_omits_a_skipped_run(console):
     assert page["outcomes"]["report"]["recent"] == {"failed": 2}
     assert page["upcoming"]["report"][0] == skipped + 100 * 86400
     assert client.get("/schedules").status_code == 200
+
+
+def test_stored_schedules_are_set_searched_paged_edited_and_deleted(console, monkeypatch):
+    monkeypatch.setattr("celeriac.console.pages.schedules._PAGE_SIZE", 2)
+    client = console(records=Records(arguments="none"))
+    fields = {
+        "task": "shop.import_row",
+        "cron": "0 9 * * mon",
+        "jitter": "10m",
+        "args": [{"to": "ann@example.org"}],
+    }
+    for name in ("eu/1", "eu/2", "eu/3", "us/1"):
+        assert client.post("/schedules", json={"name": name, **fields}).json()["data"] == {"is_changed": True}
+    assert (
+        client.post("/schedules", json={"name": "x", **fields, "cron": "9"}).json()["error"]["code"]
+        == "PLAN-051"
+    )
+    first = client.get("/schedules?q=EU", headers=JSON).json()
+    second = client.get(f"/schedules?q=EU&after={first['after']}", headers=JSON).json()
+    assert [row["name"] for row in first["schedules"] + second["schedules"]] == ["eu/1", "eu/2", "eu/3"]
+    for path in ("/schedules", "/schedules/eu/1", "/set-schedule?name=eu/1"):
+        for page in (client.get(path), client.get(path, headers=JSON)):
+            assert page.status_code == 200
+            assert "ann@" not in page.text
+    form = client.get("/set-schedule?name=eu/1", headers=JSON).json()["fields"]
+    assert client.post("/schedules", json=form).json()["data"] == {"is_changed": False}
+    assert client.post("/schedules", json={**form, "name": "copy"}).json()["error"]["code"] == "CONSOLE-038"
+    assert len(client.get("/schedules/eu/1", headers=JSON).json()["upcoming"]) == 10
+    assert client.post("/schedules/eu/1/delete", json={}).is_success
+    assert client.get("/schedules/eu/1").status_code == 404

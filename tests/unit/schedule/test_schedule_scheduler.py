@@ -67,7 +67,7 @@ def test_scheduler_sends_tasks_and_resigns_when_closed(make: Callable[..., Celer
     scheduler.close()
     other = Scheduler(app)
     other.tick()
-    assert other._leadership.unexpired_lease_term() is not None, "nothing to wait for"
+    assert other._loops[0].leadership.unexpired_lease_term() is not None, "nothing to wait for"
     other.close()
 
 
@@ -82,11 +82,11 @@ def test_leader_that_cannot_reach_the_broker_gives_way(redis_server: RedisServer
     redis_server.flush()
     proxy = Proxy(redis_server.port)
     with closing(start_beat(proxy.url)) as first, closing(start_beat(redis_server.url)) as second:
-        tick_until(first, first._leadership.unexpired_lease_term)
+        tick_until(first, first._loops[0].leadership.unexpired_lease_term)
         proxy.refuse()
-        tick_until(first, lambda: first._leadership.unexpired_lease_term() is None)
-        first._leadership.make_lease_renewal_due_now()
-        assert first._leadership.acquire_or_renew_lease() is None
+        tick_until(first, lambda: first._loops[0].leadership.unexpired_lease_term() is None)
+        first._loops[0].leadership.make_lease_renewal_due_now()
+        assert first._loops[0].leadership.acquire_or_renew_lease() is None
 
         take_all(second.app)
         tick_until(second, lambda: take_all(second.app))
@@ -105,7 +105,7 @@ def test_close_during_a_tick_waits_for_the_tick_to_end(
     def interrupted(*args: Any) -> None:
         send(*args)
         scheduler.close()
-        assert scheduler._leadership.unexpired_lease_term() is not None
+        assert scheduler._loops[0].leadership.unexpired_lease_term() is not None
         raise SystemExit
 
     take_all(app)  # on a slow machine the first tick has sent some already
@@ -114,7 +114,7 @@ def test_close_during_a_tick_waits_for_the_tick_to_end(
         tick_until(scheduler, lambda: False)
     assert len(take_all(app)) == 1
     scheduler.close()
-    assert scheduler._leadership.unexpired_lease_term() is None
+    assert scheduler._loops[0].leadership.unexpired_lease_term() is None
 
 
 def test_banner_opens_no_connection(make: Callable[..., Celery], tmp_path: Path) -> None:

@@ -1,11 +1,16 @@
-"""The schedules and their outcomes, with actions to run, skip and pause them."""
+"""The schedules and their outcomes, with actions to set, delete, run, skip and pause them."""
 
 from __future__ import annotations
 
+import json
 from collections import Counter
+from contextlib import suppress
+from datetime import timedelta
+from typing import Any
+from urllib.parse import quote
 
 import msgspec
-from celery.backends.base import DisabledBackend
+from kombu.utils import json as typed_json
 
 from celeriac.console import reads
 from celeriac.console.context import ConsoleContext
@@ -19,12 +24,18 @@ from celeriac.console.page import (
     PageRoute,
 )
 from celeriac.console.pages.task import task_page_path
+from celeriac.control.access.arguments import mask_arguments, restore_masked_values
+from celeriac.control.actions.submitting import app_task_names
 from celeriac.control.listing.search import lifecycle_state
+from celeriac.control.policies.occurrences import Occurrence, read_run_state
 from celeriac.control.policies.schedules import ScheduleReport, open_schedule_service
+from celeriac.errors import CeleriacError, ScheduleError, SecurityError
+from celeriac.message.description import TaskDescription
+from celeriac.plan import Schedule
 from celeriac.records import FINAL, RunFilter
+from celeriac.units import format_duration
 
-_UPCOMING, _RECENT_RUNS = 3, 10
-_RESULT_STATES = {"SUCCESS": "succeeded", "FAILURE": "failed", "REVOKED": "revoked", "STARTED": "running"}
+_UPCOMING, _RECENT_RUNS, _PAGE_SIZE = 3, 10, 50
 
 
 class Outcomes(msgspec.Struct, frozen=True, kw_only=True):
@@ -40,73 +51,180 @@ class Outcomes(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Schedules(msgspec.Struct, frozen=True, kw_only=True):
-    """The schedules, with those that need attention first.
+    """A page of schedules, with those that need attention first.
 
     Attributes:
         upcoming: The next times at which each schedule will run.
         outcomes: How each schedule's runs ended.
         is_led: Whether a beat process is running.
         trouble: Why the schedules could not be loaded.
+        after: The `after` parameter for the next page, or None if this is the last one.
     """
 
-    schedules: tuple[ScheduleReport, ...]
-    upcoming: dict[str, tuple[float, ...]]
-    outcomes: dict[str, Outcomes]
-    is_led: bool
+    schedules: tuple[ScheduleReport, ...] = ()
+    upcoming: dict[str, tuple[float, ...]] = {}
+    outcomes: dict[str, Outcomes] = {}
+    is_led: bool = True
+    trouble: str | None = None
+    after: str | None = None
+
+
+class ScheduleDetails(msgspec.Struct, frozen=True, kw_only=True):
+    """One schedule.
+
+    Attributes:
+        call: The task's arguments, as far as the user may see them.
+        upcoming: The next times at which it will run.
+        past: Its last ten occurrences, newest first.
+        trouble: Why its arguments cannot be verified or decrypted.
+    """
+
+    schedule: ScheduleReport
+    call: TaskDescription
+    upcoming: tuple[float, ...]
+    past: tuple[Occurrence, ...]
     trouble: str | None
 
 
-def list_schedules(context: ConsoleContext, _: PageRequest) -> PageContent:
-    """List the schedules with their next run times and recent outcomes."""
-    reading = reads.read_schedule_reports(context)
-    reports = reading.value or []
+class ScheduleForm(msgspec.Struct, frozen=True, kw_only=True):
+    """The choices for a stored schedule, and in `fields` its current values."""
 
-    def read_upcoming_runs_and_beat_status() -> tuple[dict[str, tuple[float, ...]], bool]:
+    tasks: tuple[str, ...]
+    queues: tuple[str, ...]
+    fields: dict[str, str]
+
+
+def list_schedules(context: ConsoleContext, request: PageRequest) -> PageContent:
+    """List one page of schedules with their next run times and recent outcomes."""
+    search, after = request.query.get("q", "").strip(), request.query.get("after", "")
+
+    def read_page() -> Schedules:
         with open_schedule_service(context.app()) as service:
+            names = service.find_names(search, after)
+            reports = service.existing_reports(names[:_PAGE_SIZE])
             # One extra, in case the next run is skipped.
-            times = {schedule.name: schedule.slots for schedule in service.upcoming_runs(count=_UPCOMING + 1)}
-            return times, service.beat_leader_lease() is not None
-
-    times, is_led = context.cached_read("upcoming", read_upcoming_runs_and_beat_status).value or ({}, True)
-    outcomes = context.cached_read(
-        ("outcomes", bool(reports)),
-        lambda: {report.name: _read_recent_run_outcomes(context, report) for report in reports},
-    )
-    return PageContent(
-        Schedules(
+            runs = service.upcoming_runs([it.name for it in reports], _UPCOMING + 1) if reports else []
+            is_stored = any(report.source == "stored" for report in reports)
+            is_led = service.beat_leader_lease(is_stored=is_stored) is not None
+        return Schedules(
             schedules=tuple(
-                sorted(
-                    reports,
-                    key=lambda row: (
-                        row.fault is None,
-                        row.due_slot is None,
-                        row.state != "paused",
-                        row.name,
-                    ),
-                )
+                sorted(reports, key=lambda it: (it.fault is None, it.due_slot is None, it.state != "paused"))
             ),
             upcoming={
-                report.name: _upcoming_run_times(report, times.get(report.name, ())) for report in reports
+                report.name: _upcoming_run_times(report, run.slots)[:_UPCOMING]
+                for report, run in zip(reports, runs, strict=True)
             },
-            outcomes=outcomes.value or {},
             is_led=is_led,
-            trouble=reading.error,
-        ),
+            after=names[_PAGE_SIZE - 1] if len(names) > _PAGE_SIZE else None,
+        )
+
+    reading = context.cached_read(("schedule page", search, after), read_page)
+    page = reading.value or Schedules(trouble=reading.error)
+    outcomes = context.cached_read(
+        ("outcomes", search, after, bool(page.schedules)),
+        lambda: {report.name: _read_recent_run_outcomes(context, report) for report in page.schedules},
+    )
+    notable = reads.read_schedule_reports(context).value if page.after or after else None
+    return PageContent(
+        msgspec.structs.replace(page, outcomes=outcomes.value or {}),
+        {"search": search, "notable": notable or page.schedules},
         status=503 if reading.error else 200,
     )
 
 
+def show_schedule(context: ConsoleContext, request: PageRequest) -> PageContent:
+    """Show a schedule with its next occurrences, its past ones and their outcomes."""
+    name, call, trouble = request.path["schedule"], TaskDescription(), None
+    with open_schedule_service(context.app()) as service:
+        (declared,), (report,) = service.get([name]), service.schedule_reports([name])
+        (runs,), past = service.upcoming_runs([name], _RECENT_RUNS), service.recent_occurrences(name)
+    try:
+        args, kwargs = declared.arguments()
+        call = TaskDescription(args=repr(tuple(args)), kwargs=repr(dict(kwargs)))
+    except CeleriacError as error:
+        trouble = error.message
+    privacy = context.privacy_rules_for(request.actor)
+    details = ScheduleDetails(
+        schedule=report,
+        call=privacy.visible(call, report.task),
+        upcoming=_upcoming_run_times(report, runs.slots),
+        past=tuple(past),
+        trouble=trouble,
+    )
+    return PageContent(details, {"arguments": privacy.format_recorded_call(report.task, call)})
+
+
+def show_schedule_form(context: ConsoleContext, request: PageRequest) -> PageContent:
+    """Show the form for a new schedule, or for the stored schedule that the query names."""
+    name, fields = request.query.get("name", ""), {}
+    if (schedule := _read_stored_schedule(context, name)) is not None:
+        values = {**msgspec.structs.asdict(schedule), "name": name}
+        for key, (masked, _) in _masked_arguments(context, request, schedule).items():
+            values[key] = json.dumps(masked, ensure_ascii=False)
+        fields = {
+            key: format_duration(value) if isinstance(value, timedelta) else value or ""
+            for key, value in values.items()
+        }
+    tasks, queues = tuple(app_task_names(context.app())), tuple(context.plan.queues)
+    return PageContent(ScheduleForm(tasks=tasks, queues=queues, fields=fields))
+
+
+def set_schedule(context: ConsoleContext, request: PageRequest) -> ActionResult:
+    """Create or replace a stored schedule. Hidden arguments that were left unchanged keep their values."""
+    keys: dict[str, Any] = {key: value.strip() for key, value in request.form.items() if value.strip()}
+    name, task = keys.pop("name", ""), keys.pop("task", "")
+    previous = _read_stored_schedule(context, name)
+    # Another task must not receive values that the user cannot see.
+    hidden = _masked_arguments(context, request, previous) if previous and previous.task == task else {}
+    given = {
+        "args": request.json_parameter("args", list) or [],
+        "kwargs": request.json_parameter("kwargs", dict) or {},
+    }
+    for key, edited in given.items():
+        restored = restore_masked_values(edited, *hidden.get(key, (None, False)), key)
+        keys[key] = typed_json.loads(json.dumps(restored))
+    with open_schedule_service(context.app()) as service:
+        is_changed = service.set(name, Schedule(task=task, **keys))
+    said = f'Saved schedule "{name}".' if is_changed else f'Schedule "{name}" is unchanged.'
+    return ActionResult(said, _page_path(name), {"is_changed": is_changed})
+
+
+def delete_schedule(context: ConsoleContext, request: PageRequest) -> ActionResult:
+    """Delete a stored schedule."""
+    name = request.path["schedule"]
+    with open_schedule_service(context.app()) as service:
+        if not service.delete(name):
+            raise service.unknown_schedule_error(name)
+    return ActionResult(f'Deleted schedule "{name}".', "/schedules")
+
+
+def _read_stored_schedule(context: ConsoleContext, name: str) -> Schedule | None:
+    # A schedule that cannot be verified or decrypted can only be replaced.
+    with open_schedule_service(context.app()) as service, suppress(SecurityError, ScheduleError):
+        return service.stored_schedule(name)
+    return None
+
+
+def _masked_arguments(
+    context: ConsoleContext, request: PageRequest, schedule: Schedule
+) -> dict[str, tuple[Any, Any]]:
+    """Return args and kwargs as JSON values, each as the user sees it and as it is."""
+    level = context.privacy_rules_for(request.actor).argument_visibility(schedule.task)
+    text = typed_json.dumps({"args": schedule.args, "kwargs": schedule.kwargs})
+    return {key: (mask_arguments(value, level), value) for key, value in json.loads(text).items()}
+
+
+def _page_path(name: str) -> str:
+    return f"/schedules/{quote(name, safe='')}"
+
+
 def _upcoming_run_times(report: ScheduleReport, times: tuple[float, ...]) -> tuple[float, ...]:
     first = report.next_slot
-    return () if first is None else (first, *(at for at in times if at > first))[:_UPCOMING]
+    return () if first is None else (first, *(at for at in times if at > first))
 
 
 def _read_recent_run_outcomes(context: ConsoleContext, report: ScheduleReport) -> Outcomes:
-    run = context.history.get(report.task_id) if report.task_id else None
-    last = lifecycle_state(run) if run else None
-    backend = context.app().backend
-    if report.task_id and last is None and not isinstance(backend, DisabledBackend):
-        last = _RESULT_STATES.get(backend.get_task_meta(report.task_id)["status"])
+    last = read_run_state(context.app(), context.history, report.task_id) if report.task_id else None
     # Filtered here, so that the query uses the index on the task name.
     runs = context.history.page(RunFilter(task=report.task), 2 * _RECENT_RUNS)
     finished = [lifecycle_state(run) for run in runs if run.outcome.state in FINAL][:_RECENT_RUNS]
@@ -125,7 +243,7 @@ def skip_next_run(context: ConsoleContext, request: PageRequest) -> ActionResult
     name = request.path["schedule"]
     with open_schedule_service(context.app()) as service:
         skipped_at = service.skip_next_run(name)
-    return ActionResult(f'Skipped the next run of "{name}".', "/schedules", {"skipped": skipped_at})
+    return ActionResult(f'Skipped the next run of "{name}".', _page_path(name), {"skipped": skipped_at})
 
 
 def pause_schedule(context: ConsoleContext, request: PageRequest) -> ActionResult:
@@ -133,7 +251,7 @@ def pause_schedule(context: ConsoleContext, request: PageRequest) -> ActionResul
     name, until = request.path["schedule"], request.requested_pause_end()
     with open_schedule_service(context.app()) as service:
         service.pause([name], until)
-    return ActionResult(f'Paused schedule "{name}".', "/schedules", {"until": until})
+    return ActionResult(f'Paused schedule "{name}".', _page_path(name), {"until": until})
 
 
 def resume_schedule(context: ConsoleContext, request: PageRequest) -> ActionResult:
@@ -141,9 +259,26 @@ def resume_schedule(context: ConsoleContext, request: PageRequest) -> ActionResu
     name = request.path["schedule"]
     with open_schedule_service(context.app()) as service:
         service.resume([name])
-    return ActionResult(f'Resumed schedule "{name}".', "/schedules")
+    return ActionResult(f'Resumed schedule "{name}".', _page_path(name))
 
 
+_FORM = PageRoute(
+    "/set-schedule",
+    "schedule_form.html",
+    show_schedule_form,
+    "The form for a stored schedule",
+    ScheduleForm,
+    "/schedules",
+    is_live=False,
+    query={"name": "The schedule to edit."},
+    permission="schedule",
+)
+_FIELDS = {
+    **{key: f"As `{key}` of a schedule in the plan." for key in Schedule.__struct_fields__},
+    "name": "The schedule's name.",
+    "args": "Positional arguments, as a JSON list.",
+    "kwargs": "Keyword arguments, as a JSON object.",
+}
 SECTION = ConsoleSection(
     [
         PageRoute(
@@ -153,9 +288,23 @@ SECTION = ConsoleSection(
             "The schedules and their outcomes",
             Schedules,
             "/schedules",
-        )
+            query={"q": "Text in the schedule's name.", "after": "The `after` of the previous page."},
+        ),
+        PageRoute(
+            "/schedules/{schedule}",
+            "schedule.html",
+            show_schedule,
+            "One schedule",
+            ScheduleDetails,
+            "/schedules",
+        ),
+        _FORM,
     ],
     [
+        ActionRoute(
+            "/schedules", "schedule", set_schedule, "Create or replace a stored schedule", _FIELDS, _FORM
+        ),
+        ActionRoute("/schedules/{schedule}/delete", "schedule", delete_schedule, "Delete a stored schedule"),
         ActionRoute(
             "/schedules/{schedule}/run",
             "run",

@@ -1,11 +1,16 @@
-"""Operator actions on schedules: list, preview, run now, skip, pause and resume."""
+"""Operator actions on schedules: list, preview, set, delete, run now, backfill, skip, pause and resume."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager
+import dataclasses
+import math
+from collections import ChainMap, defaultdict
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import closing, contextmanager, suppress
 from datetime import UTC, datetime
 from difflib import get_close_matches
+from heapq import nsmallest
+from itertools import islice
 from uuid import uuid4
 
 import msgspec
@@ -13,32 +18,45 @@ from celery import Celery
 from kombu.exceptions import OperationalError
 from msgspec.structs import replace
 
+from celeriac.compat.python import cached_property
 from celeriac.compat.sending import describe_argument_mismatch
 from celeriac.control.acting import audited_action
+from celeriac.control.policies.occurrences import Occurrence, OccurrenceRuns
 from celeriac.coordination import ABSENT, LeaseTerm, open_coordination
 from celeriac.errors import CeleriacError, ScheduleError
+from celeriac.plan import Schedule
+from celeriac.plan.check import verify_schedule
+from celeriac.plan.report import truncate_known_values
+from celeriac.plan.rules.queues import application_task_names
 from celeriac.redaction import shell_quote
+from celeriac.schedule.definitions import declare_definition, decode_definition, encode_definition
 from celeriac.schedule.dispatch import DISPATCH_BATCH_SIZE
 from celeriac.schedule.leadership import beat_lease_name
 from celeriac.schedule.ledger import OFF, LedgerEntry, ScheduleLedger, ScheduleState
 from celeriac.schedule.planned import ConditionalTimes
 from celeriac.schedule.reading import app_plan_or_default, read_enabled_schedules
-from celeriac.schedule.sending import SchedulePublisher, has_task_ended
-from celeriac.schedule.slots import DeclaredSchedule, count_missed_occurrences
+from celeriac.schedule.sending import ScheduledTask, SchedulePublisher, has_task_ended
+from celeriac.schedule.slots import Arguments, DeclaredSchedule, count_missed_occurrences, occurrences_after
+from celeriac.schedule.stored import StoredSchedules, conflict_error, retime_entry
+from celeriac.schedule.tables import find_django_beat_tables
 from celeriac.system.clock import SYSTEM, Clock
 from celeriac.transports.generic import broker_unreachable_error, summarize_error
+from celeriac.units import format_count
 
 #: Beat writes a ledger entry only a few times per occurrence, so this many conflicts in a row indicate another
 #: problem.
 _MAX_WRITE_ATTEMPTS = 50
-_Change = Callable[[ScheduleState], ScheduleState | None]
+_NOTABLE = 20
+_MOVING = "`celeriac move` has stopped it. If that command was interrupted, repeat it"
+_Change = Callable[[DeclaredSchedule, ScheduleState], ScheduleState | None]
 
 
 class ScheduleReport(msgspec.Struct, frozen=True, kw_only=True):
     """The current state of a schedule. Times are epoch seconds. A slot is one occurrence, identified by its time.
 
     Attributes:
-        source: "plan", "code" (`beat_schedule` or `add_periodic_task`) or "django" (the admin's tables).
+        source: "plan", "code" (`beat_schedule` or `add_periodic_task`), "django" (the admin's tables) or "stored"
+            (created at run time).
         when: A description of when it runs.
         state: "active", "paused", "new" (beat has not seen it yet) or "faulty" (`fault` has the reason).
         next_slot: The next occurrence. None if there is none, or if the schedule is paused indefinitely.
@@ -49,6 +67,7 @@ class ScheduleReport(msgspec.Struct, frozen=True, kw_only=True):
         zone: The name of the schedule's time zone.
         paused_until: When a paused schedule resumes automatically.
         held_up: The number of consecutive occurrences that were skipped or queued because `running` is unfinished.
+        offset_s: The delay that `jitter` gives this schedule. It is included in the slots.
     """
 
     name: str
@@ -72,6 +91,7 @@ class ScheduleReport(msgspec.Struct, frozen=True, kw_only=True):
     fault: str | None
     paused_until: float | None = None
     held_up: int = 0
+    offset_s: float = 0.0
 
 
 class UpcomingRuns(msgspec.Struct, frozen=True, kw_only=True):
@@ -98,7 +118,7 @@ def open_schedule_service(app: Celery, clock: Clock = SYSTEM) -> Iterator[Schedu
 
 
 class ScheduleService:
-    """Lists, runs, skips, pauses and resumes an app's schedules, whose state is in the coordination store."""
+    """Lists, changes, runs, skips, pauses and resumes an app's schedules, whose state is in the coordination store."""
 
     def __init__(self, app: Celery, clock: Clock = SYSTEM) -> None:
         plan = app_plan_or_default(app)
@@ -107,45 +127,244 @@ class ScheduleService:
         self._clock = clock
         self._store = open_coordination(plan.coordination, plan.folder)
         self._ledger = ScheduleLedger(self._store, plan.name)
-        self._lease = beat_lease_name(plan.name)
-        self.reload()
+        self._stored = StoredSchedules(self._store, plan.name)
+
+    @cached_property
+    def _declared(self) -> dict[str, DeclaredSchedule]:
+        return {declared.name: declared for declared in read_enabled_schedules(self._app)}
 
     def reload(self) -> None:
         """Read the declared schedules again. Those in a database can change while the service is open."""
-        self._declared = {declared.name: declared for declared in read_enabled_schedules(self._app)}
+        self.__dict__.pop("_declared", None)
 
     def close(self) -> None:
         """Close the coordination store."""
         self._store.close()
 
-    def beat_leader_lease(self) -> LeaseTerm | None:
-        """Return the lease of the leading beat process, or None if there is no leader."""
-        return self._store.current_lease(self._lease)
+    def beat_leader_lease(self, *, is_stored: bool = False) -> LeaseTerm | None:
+        """Return the lease of the beat that leads the declared or the stored schedules, or None if there is none."""
+        return self._store.current_lease(beat_lease_name(self._plan.name, is_stored=is_stored))
+
+    def find_names(self, search: str = "", after: str = "") -> list[str]:
+        """Return the sorted names of the schedules that contain `search` in any case, and come after `after`."""
+        names, wanted = {*self._declared, *self._stored.names()}, search.lower()
+        return sorted(name for name in names if name > after and wanted in name.lower())
 
     def schedule_reports(self, names: Iterable[str] = ()) -> list[ScheduleReport]:
         """Return the current state of the named schedules, or of all schedules sorted by name."""
-        selected, now = self._get_schedules_by_name(names), self._clock.wall()
-        reports = []
-        for start in range(0, len(selected), DISPATCH_BATCH_SIZE):
-            batch = selected[start : start + DISPATCH_BATCH_SIZE]
-            pages = self._ledger.read_many([declared.name for declared in batch])
-            reports += [
-                self._build_schedule_report(declared, pages.get(declared.name), now) for declared in batch
-            ]
-        return reports
+        named = list(names)
+        return self.existing_reports([it.name for it in self.get(named)] if named else self.find_names())
+
+    def existing_reports(self, names: Sequence[str]) -> list[ScheduleReport]:
+        """Return the current state of the named schedules, except those that have been deleted."""
+        now, reports = self._clock.wall(), {}
+        declared_names = [name for name in names if name in self._declared]
+        for start in range(0, len(declared_names), DISPATCH_BATCH_SIZE):
+            batch = declared_names[start : start + DISPATCH_BATCH_SIZE]
+            pages = self._ledger.read_many(batch)
+            for name in batch:
+                reports[name] = self._build_schedule_report(self._declared[name], pages.get(name), now)
+        for declared, page in self._read_stored([name for name in names if name not in reports]):
+            reports[page.name] = self._build_schedule_report(declared, page, now)
+        return [reports[name] for name in names if name in reports]
+
+    def notable_reports(self) -> list[ScheduleReport]:
+        """Return the state of all declared schedules, and of the stored ones that most need attention.
+
+        Those are up to 20 each of the invalid ones, those whose overlap rule applies, and those that are due first.
+        """
+        now, ranked = self._clock.wall(), defaultdict[str, list[tuple[float, str]]](list)
+        for declared, page in self._read_stored(self._stored.names()):
+            entry = page.entry
+            if declared.fault:
+                ranked["faulty"].append((0.0, page.name))
+            elif entry.paused_at is None:
+                following = next(occurrences_after(declared.slots, entry.settled), math.inf)
+                ranked["due"].append(((entry.claimed or following) + declared.offset_s, page.name))
+                if held_up := _count_held_up_occurrences(declared, entry):
+                    ranked["held up"].append((-held_up, page.name))
+        names = sorted({name for found in ranked.values() for _, name in nsmallest(_NOTABLE, found)})
+        stored = [
+            self._build_schedule_report(declared, page, now) for declared, page in self._read_stored(names)
+        ]
+        return [*self.existing_reports(sorted(self._declared)), *stored]
 
     def upcoming_runs(self, names: Iterable[str] = (), count: int = 5) -> list[UpcomingRuns]:
-        """Return the next occurrences of the named schedules, or of all schedules, even if they are paused."""
+        """Return the next send times of the named schedules, or of all schedules, even if they are paused."""
         now = self._clock.wall()
         return [
             UpcomingRuns(
                 name=declared.name,
                 task=declared.task,
                 zone=_time_zone_name(declared),
-                slots=tuple(_next_occurrences(declared, now, count)),
+                slots=tuple(
+                    occurrence + declared.offset_s
+                    for occurrence in islice(
+                        occurrences_after(declared.slots, now - declared.offset_s), count
+                    )
+                ),
             )
-            for declared in self._get_schedules_by_name(names)
+            for declared in self.get(names)
         ]
+
+    def set(self, name: str, schedule: Schedule) -> bool:
+        """Create or replace a stored schedule, and return whether that changed anything.
+
+        Raises:
+            PlanError: If its times, task or queue are invalid.
+            ScheduleError: If its name or arguments are invalid, or it would never be sent.
+            SecurityError: If this process lacks a key, or may not send the task.
+        """
+        with audited_action(self._plan, "schedule", f"schedule {name}") as action:
+            self._validate(name, schedule)
+            definition = encode_definition(self._app, name, schedule, self._ledger.store_time())
+            new, deadline_s = declare_definition(self._app, name, definition), self._plan.beat.deadline
+            if new.fault or new.slots is None:
+                raise _invalid_schedule_error(name, str(new.fault), "correct the schedule or the plan")
+            times = new.slots
+
+            def edit(entry: ScheduleState | None) -> ScheduleState | None:
+                now = self._ledger.store_time()
+                if (entry is None or entry.text != times.text) and times.next_occurrence_after(now) is None:
+                    raise _invalid_schedule_error(name, "its time has passed", "choose a time in the future")
+                if entry is None or entry.definition is None:
+                    action.outcome = "created"
+                    return ScheduleState(text=times.text, settled=now, definition=definition)
+                action.outcome = "changed"
+                with suppress(CeleriacError, ValueError):  # A definition that cannot be read is replaced.
+                    present, given = (
+                        decode_definition(self._app, name, it) for it in (entry.definition, definition)
+                    )
+                    action.outcome = "unchanged" if present == given else "changed"
+                # An unchanged schedule is still written if it is encrypted, so that it gets the newest key.
+                if (entry.definition.headers, entry.definition.body) == (definition.headers, definition.body):
+                    return None
+                old = declare_definition(self._app, name, entry.definition)
+                return replace(
+                    retime_entry(entry, old, new, now, deadline_s.total_seconds()), definition=definition
+                )
+
+            self._stored.write({name: edit})
+            return action.outcome != "unchanged"
+
+    def _validate(self, name: str, schedule: Schedule) -> None:
+        if not (
+            isinstance(name, str) and name.isprintable() and name == name.strip() and 0 < len(name) <= 200
+        ):
+            raise _invalid_schedule_error(name, "its name is invalid", "use 1 to 200 printable characters")
+        if not isinstance(schedule, Schedule):
+            raise _invalid_schedule_error(
+                name, f"it is a {type(schedule).__name__}", "pass a celeriac.Schedule"
+            )
+        self._require_not_declared(name)
+        if str(schedule.task) not in self._app.tasks:
+            self._app.loader.import_default_modules()
+        verify_schedule(self._plan, name, schedule, application_task_names(self._app.tasks))
+        if not (isinstance(schedule.args, tuple) and isinstance(schedule.kwargs, dict)):
+            raise _invalid_schedule_error(
+                name, "its arguments are invalid", "pass a list as args, a dict as kwargs"
+            )
+        self._check_arguments(name, schedule.task, (schedule.args, schedule.kwargs))
+
+    def _require_not_declared(self, name: str) -> None:
+        tables = find_django_beat_tables()
+        if name in self._app.conf.beat_schedule or (tables is not None and tables.has_row(name)):
+            raise ScheduleError(
+                "SCHED-012",
+                f'schedule "{name}" is declared in the plan, the code or the admin, so it is read-only.',
+                fix="change it there, or use another name",
+            )
+
+    def _check_arguments(self, name: str, task_name: str, arguments: Arguments) -> None:
+        task = self._app.tasks.get(task_name)
+        if task is not None and (why := describe_argument_mismatch(task, *arguments)):
+            raise ScheduleError(
+                "SCHED-008",
+                f'{task_name} does not take the arguments of schedule "{name}": {why}.',
+                fix="change its args and kwargs to match the task's signature",
+            )
+
+    def stored_schedule(self, name: str) -> Schedule | None:
+        """Return a stored schedule with its arguments, or None. Raises `CeleriacError` if it cannot be decrypted."""
+        page = next(self._stored.read([name]), None)
+        definition = page and page.entry.definition
+        return decode_definition(self._app, name, definition) if definition else None
+
+    def stored_schedules(self) -> list[DeclaredSchedule]:
+        """Return all stored schedules."""
+        return [declared for declared, _ in self._read_stored(self._stored.names())]
+
+    def delete(self, name: str) -> bool:
+        """Delete a stored schedule with its arguments and counts, and return whether it existed.
+
+        Raises:
+            ScheduleError: If the schedule is read-only.
+        """
+        with audited_action(self._plan, "schedule", f"schedule {name}") as action:
+            for _ in range(_MAX_WRITE_ATTEMPTS):
+                if not (pages := list(self._stored.read([name]))):
+                    self._require_not_declared(name)
+                    action.outcome = "not found"
+                    return False
+                if self._stored.delete(pages):
+                    action.outcome = "deleted"
+                    return True
+            raise conflict_error(name)
+
+    def recent_occurrences(self, name: str) -> list[Occurrence]:
+        """Return the last ten occurrences that beat handled, newest first, with the states of their runs."""
+        (declared,) = self.get([name])
+        with closing(
+            OccurrenceRuns(self._app, self._plan, self._store, declared, self._entry_of(declared))
+        ) as runs:
+            return runs.recent()
+
+    def backfill(
+        self,
+        name: str,
+        start: str,
+        end: str,
+        *,
+        dry_run: bool = False,
+        again: bool = False,
+        force: bool = False,
+    ) -> list[Occurrence]:
+        """Send the past occurrences of a range, except those that have succeeded or have not finished.
+
+        Args:
+            name: The schedule.
+            start: An ISO date or time. Without an offset, it is in the schedule's time zone.
+            end: The same for the end of the range, which is included. A date includes its whole day.
+            dry_run: Only report what would be sent.
+            again: Also send the occurrences that have succeeded.
+            force: Ignore the schedule's `overlap`.
+
+        Raises:
+            ScheduleError: If the range is invalid or too long, or the runs could overlap.
+            BrokerError: If a task cannot be published. The earlier ones have been sent.
+        """
+        (declared,) = self.get([name])
+        entry, now = self._entry_of(declared), self._clock.wall()
+        with closing(OccurrenceRuns(self._app, self._plan, self._store, declared, entry)) as runs:
+            found = runs.plan_backfill(start, end, now, again=again)
+            count = sum(occurrence.is_selected for occurrence in found)
+            if dry_run:
+                return found
+            with audited_action(self._plan, "run", f"schedule {name} from {start} to {end}") as action:
+                if declared.overlap != "allow" and count > 1 and not force:
+                    raise ScheduleError(
+                        "SCHED-014",
+                        f'schedule "{name}" has overlap = "{declared.overlap}", and {count} runs would overlap.',
+                        fix="send one occurrence at a time, or pass --force",
+                    )
+                with closing(SchedulePublisher(self._app)) as publisher:
+                    for index, occurrence in enumerate(found):
+                        if occurrence.is_selected:
+                            task = ScheduledTask(declared, runs.new_task_id(occurrence.slot), occurrence.slot)
+                            self._send_manual_run(publisher, task, force=force)
+                            found[index] = replace(occurrence, task_id=task.task_id)
+                action.outcome = f"sent {format_count(count, 'occurrence')}"
+            return found
 
     def run_now(self, name: str, *, force: bool = False) -> str:
         """Send a schedule's task now, in addition to its regular occurrences, and return the task id.
@@ -157,15 +376,19 @@ class ScheduleService:
                 arguments.
             BrokerError: If the task cannot be published.
         """
-        declared = self._get_schedules_by_name([name])[0]
-        with audited_action(self._plan, "run", f"schedule {name}") as entry:
-            task_id = self._send_manual_run(declared, force=force)
+        declared = self.get([name])[0]
+        with (
+            audited_action(self._plan, "run", f"schedule {name}") as entry,
+            closing(SchedulePublisher(self._app)) as publisher,
+        ):
+            task_id = str(uuid4())
+            self._send_manual_run(publisher, ScheduledTask(declared, task_id), force=force)
             entry.outcome = f"sent {task_id}"
             return task_id
 
-    def _send_manual_run(self, declared: DeclaredSchedule, *, force: bool) -> str:
-        name = declared.name
-        stored, now = self._ledger.read(name), self._clock.wall()
+    def _send_manual_run(self, publisher: SchedulePublisher, task: ScheduledTask, *, force: bool) -> None:
+        declared, name, task_id = task.declared, task.declared.name, task.task_id
+        stored, now = self._ledger_of(declared).read(name), self._clock.wall()
         running = stored.entry.running if stored is not None else None
         if declared.overlap != "allow" and stored is not None and running is not None and not force:
             since = stored.entry.running_since or now
@@ -175,29 +398,17 @@ class ScheduleService:
                     f'the last run of schedule "{name}" has not ended: {running}.',
                     fix=f"wait for it (celeriac why {shell_quote(running)}), or pass --force",
                 )
-        task = self._app.tasks.get(declared.task)
-        why = None if task is None else describe_argument_mismatch(task, declared.args, declared.kwargs)
-        if why:
-            raise ScheduleError(
-                "SCHED-008",
-                f'{declared.task} does not take the arguments of schedule "{name}": {why}.',
-                fix="change its args and kwargs to match the task's signature",
-            )
-        task_id = str(uuid4())
-        publisher = SchedulePublisher(self._app)
+        self._check_arguments(name, declared.task, declared.arguments())
         try:
-            publisher.send(declared, task_id)
+            publisher.send(*task)
         except OperationalError as error:
             if isinstance(error, CeleriacError):
                 raise
             raise broker_unreachable_error(self._plan.broker, summarize_error(error)) from error
-        finally:
-            publisher.close()
         if declared.overlap != "allow":
             self._update_ledger_entry(
-                declared, lambda entry: replace(entry, running=task_id, running_since=now)
+                declared, lambda _, entry: replace(entry, running=task_id, running_since=now)
             )
-        return task_id
 
     def pause(self, names: Iterable[str], until: float | None = None) -> list[str]:
         """Pause schedules, and return those whose pause is new or has changed.
@@ -207,7 +418,7 @@ class ScheduleService:
         """
         now = self._clock.wall()
 
-        def mark_paused(entry: ScheduleState) -> ScheduleState | None:
+        def mark_paused(_: DeclaredSchedule, entry: ScheduleState) -> ScheduleState | None:
             if entry.paused_at is not None and entry.paused_until == until:
                 return None
             return replace(entry, paused_at=entry.paused_at or now, paused_until=until)
@@ -220,11 +431,11 @@ class ScheduleService:
         Raises:
             ScheduleError: If the schedule has no next occurrence.
         """
-        declared = self._get_schedules_by_name([name])[0]
+        declared = self.get([name])[0]
         with audited_action(self._plan, "skip", f"schedule {name}") as entry:
             skipped: list[float] = []
 
-            def skip_next_occurrence(entry: ScheduleState) -> ScheduleState:
+            def skip_next_occurrence(_: DeclaredSchedule, entry: ScheduleState) -> ScheduleState:
                 slot = _next_occurrence_to_send(declared, entry, self._clock.wall())
                 if slot is None:
                     raise ScheduleError(
@@ -232,8 +443,9 @@ class ScheduleService:
                         f'schedule "{name}" has no future run to skip.',
                         fix="see celeriac schedule next",
                     )
-                skipped[:] = [slot]
-                return replace(entry, settled=slot, skipped=entry.skipped + 1)
+                skipped[:] = [slot + declared.offset_s]
+                recent = entry.recent_with(slot, "skipped")
+                return replace(entry, settled=slot, skipped=entry.skipped + 1, recent=recent)
 
             self._update_ledger_entry(declared, skip_next_occurrence)
             entry.outcome = f"skipped {datetime.fromtimestamp(skipped[0], UTC):%Y-%m-%d %H:%M:%S} UTC"
@@ -243,16 +455,18 @@ class ScheduleService:
         """Resume schedules, and return those that were paused. Occurrences that fell within the pause are not sent."""
         now = self._clock.wall()
 
-        def mark_resumed(entry: ScheduleState) -> ScheduleState | None:
+        def mark_resumed(declared: DeclaredSchedule, entry: ScheduleState) -> ScheduleState | None:
             if entry.paused_at is None:
                 return None
-            return replace(entry, paused_at=None, paused_until=None, settled=max(entry.settled, now))
+            return replace(
+                entry, paused_at=None, paused_until=None, settled=max(entry.settled, now - declared.offset_s)
+            )
 
         return self._update_schedules_with_audit("resume", names, mark_resumed)
 
     def _update_schedules_with_audit(self, verb: str, names: Iterable[str], change: _Change) -> list[str]:
         """Apply a change to several schedules under one audit entry, and return the names of those that changed."""
-        selected = self._get_schedules_by_name(names)
+        selected = self.get(names)
         with audited_action(
             self._plan, verb, f"schedule {', '.join(declared.name for declared in selected)}"
         ) as entry:
@@ -260,40 +474,60 @@ class ScheduleService:
             entry.outcome = f"changed {', '.join(changed) or 'none'}"
             return changed
 
-    def _get_schedules_by_name(self, names: Iterable[str]) -> list[DeclaredSchedule]:
+    def get(self, names: Iterable[str] = ()) -> list[DeclaredSchedule]:
+        """Return the named schedules, or all of them. Raises `ScheduleError` for an unknown name."""
         named = list(names)
+        wanted = named or self.find_names()
+        stored = self._read_stored([name for name in wanted if name not in self._declared])
+        found = ChainMap(self._declared, {declared.name: declared for declared, _ in stored})
         for name in named:
-            if name not in self._declared:
-                close = get_close_matches(name, self._declared, n=1)
-                raise ScheduleError(
-                    "SCHED-005",
-                    f'there is no schedule "{name}".',
-                    known=sorted(self._declared),
-                    fix=f'write "{close[0]}"' if close else "declare it in the plan, the code or the admin",
-                    is_not_found=True,
-                )
-        return [self._declared[name] for name in named or sorted(self._declared)]
+            if name not in found:
+                raise self.unknown_schedule_error(name)
+        return [found[name] for name in wanted if name in found]
+
+    def unknown_schedule_error(self, name: str) -> ScheduleError:
+        """Return the error for a name that no schedule has."""
+        known = self.find_names()
+        close = get_close_matches(name, known[:1000], n=1)
+        return ScheduleError(
+            "SCHED-005",
+            f'there is no schedule "{name}".',
+            known=truncate_known_values(known),
+            fix=f'write "{close[0]}"' if close else "declare it in the plan, or use celeriac schedule set",
+            is_not_found=True,
+        )
+
+    def _read_stored(self, names: Sequence[str]) -> Iterator[tuple[DeclaredSchedule, LedgerEntry]]:
+        for page in self._stored.read(names):
+            assert page.entry.definition is not None
+            declared = declare_definition(self._app, page.name, page.entry.definition)
+            yield dataclasses.replace(declared, fault=_MOVING) if page.entry.is_moving else declared, page
+
+    def _ledger_of(self, declared: DeclaredSchedule) -> ScheduleLedger:
+        return self._stored.ledger if declared.source == "stored" else self._ledger
+
+    def _entry_of(self, declared: DeclaredSchedule) -> ScheduleState:
+        page = self._ledger_of(declared).read(declared.name)
+        return page.entry if page else ScheduleState(text=OFF, settled=0.0)
 
     def _update_ledger_entry(self, declared: DeclaredSchedule, change: _Change) -> bool:
         """Update a ledger entry, retrying on conflicts with beat. Return False if there is nothing to change."""
         for _ in range(_MAX_WRITE_ATTEMPTS):
-            stored = self._ledger.read(declared.name)
+            stored = self._ledger_of(declared).read(declared.name)
+            if declared.source == "stored" and (stored is None or stored.entry.definition is None):
+                raise self.unknown_schedule_error(declared.name)
             if stored is None:
                 # Beat has not seen this schedule yet, so create its entry. Its occurrences count from now.
                 text = declared.slots.text if declared.slots is not None else OFF
                 stored = LedgerEntry(
                     declared.name, ScheduleState(text=text, settled=self._clock.wall()), ABSENT
                 )
-            changed = change(stored.entry)
+            changed = change(declared, stored.entry)
             if changed is None:
                 return False
-            if self._ledger.write(stored, changed) is not None:
+            if self._ledger_of(declared).write(stored, changed) is not None:
                 return True
-        raise ScheduleError(
-            "SCHED-006",
-            f'schedule "{declared.name}" is being changed by other processes.',
-            fix="try again",
-        )
+        raise conflict_error(declared.name)
 
     def _build_schedule_report(
         self, declared: DeclaredSchedule, stored: LedgerEntry | ScheduleError | None, now: float
@@ -313,12 +547,14 @@ class ScheduleService:
             state="faulty" if declared.fault else state,
             catch_up=declared.catch_up,
             overlap=declared.overlap,
-            next_slot=None if declared.fault else _next_occurrence_to_send(declared, entry, now),
+            next_slot=None
+            if declared.fault
+            else _send_time(declared, _next_occurrence_to_send(declared, entry, now)),
             paused_until=entry.paused_until,
-            due_slot=_overdue_occurrence(declared, entry, now)
+            due_slot=_send_time(declared, _overdue_occurrence(declared, entry, now - declared.offset_s))
             if state == "active" and not declared.fault
             else None,
-            last_slot=entry.last_slot,
+            last_slot=_send_time(declared, entry.last_slot),
             sent_at=entry.sent_at,
             task_id=entry.task_id,
             sent=entry.sent,
@@ -329,13 +565,16 @@ class ScheduleService:
             held_up=_count_held_up_occurrences(declared, entry) if running and state == "active" else 0,
             zone=_time_zone_name(declared),
             fault=declared.fault,
+            offset_s=declared.offset_s,
         )
 
 
 def _count_held_up_occurrences(declared: DeclaredSchedule, entry: ScheduleState) -> int:
     if declared.slots is None or entry.running_since is None:
         return 0
-    since_start = count_missed_occurrences(declared.slots, entry.running_since, entry.settled)
+    since_start = count_missed_occurrences(
+        declared.slots, entry.running_since - declared.offset_s, entry.settled
+    )
     # Occurrences that passed during a pause or an outage of beat are settled too.
     return min(since_start, entry.skipped + len(entry.waiting))
 
@@ -346,7 +585,9 @@ def _next_occurrence_to_send(declared: DeclaredSchedule, entry: ScheduleState, n
     if declared.slots is None or (is_paused and entry.paused_until is None):
         return None
     settled = entry.settled if entry.text == declared.slots.text else 0.0
-    return declared.slots.next_occurrence_after(max(now, settled, entry.paused_until or 0.0))
+    return declared.slots.next_occurrence_after(
+        max(settled, max(now, entry.paused_until or 0.0) - declared.offset_s)
+    )
 
 
 def _overdue_occurrence(declared: DeclaredSchedule, entry: ScheduleState, now: float) -> float | None:
@@ -360,13 +601,12 @@ def _overdue_occurrence(declared: DeclaredSchedule, entry: ScheduleState, now: f
     return following if following is not None and following <= now else None
 
 
-def _next_occurrences(declared: DeclaredSchedule, moment: float, count: int) -> Iterator[float]:
-    for _ in range(count):
-        following = declared.slots.next_occurrence_after(moment) if declared.slots is not None else None
-        if following is None:
-            return
-        yield following
-        moment = following
+def _send_time(declared: DeclaredSchedule, occurrence: float | None) -> float | None:
+    return None if occurrence is None else occurrence + declared.offset_s
+
+
+def _invalid_schedule_error(name: object, problem: str, fix: str) -> ScheduleError:
+    return ScheduleError("SCHED-011", f"schedule {name!r:.100} cannot be set: {problem}.", fix=fix)
 
 
 def _time_zone_name(declared: DeclaredSchedule) -> str:

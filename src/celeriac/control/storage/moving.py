@@ -23,7 +23,7 @@ from celeriac.app.pending.siblings import (
 from celeriac.control.acting import audited_action
 from celeriac.control.broker import LoadApp, queue_reports_without_dead_letter_counts
 from celeriac.control.fleet.worker_queries import require_reachable_broker
-from celeriac.coordination import ABSENT, open_coordination
+from celeriac.coordination import ABSENT, open_coordination, tables_exist
 from celeriac.errors import CommandError, redacted
 from celeriac.flow import get_flow_control
 from celeriac.flow.blocked.export import pause_limited_tasks_during_export
@@ -34,6 +34,7 @@ from celeriac.plan.brokers import find_broker_scheme
 from celeriac.plan.postgres import parse_broker_url
 from celeriac.plan.stores import stores_of
 from celeriac.schedule.ledger import LedgerEntry, ScheduleLedger
+from celeriac.schedule.stored import StoredSchedules
 from celeriac.steps.ending import copy_journals
 from celeriac.transports.settings import BrokerSettings
 from celeriac.units import format_count
@@ -48,7 +49,7 @@ class MoveResult(msgspec.Struct, frozen=True, kw_only=True):
     Attributes:
         queues: The number of moved messages, by queue.
         held: Tasks that workers of the old broker are still holding, or None if it does not report that.
-        schedules: The schedules whose position was moved.
+        schedules: The stored schedules that were moved, and those of the plan whose position was.
         scheduled: Scheduled tasks that the old broker only gives up when they are due.
         chords: Unfinished chords that are counted in the old result backend, if the move changes the backend.
         unseen: One sentence for each store whose tasks could not all be moved.
@@ -192,8 +193,8 @@ def _require_distinct_supported_brokers(plan: Plan, source: str, target: str) ->
 
 
 def _move_schedule_state(old: Plan, new: Plan) -> tuple[str, ...]:
-    """Copy the position of each schedule and pause the original, so that a beat on the old broker stops."""
-    if old.coordination == new.coordination or not old.schedules:
+    """Move the stored schedules. Copy the position of the plan's, and pause them so that the old beat stops."""
+    if old.coordination == new.coordination or not tables_exist(old.coordination, old.folder):
         return ()
     moved = []
     with (
@@ -209,4 +210,5 @@ def _move_schedule_state(old: Plan, new: Plan) -> tuple[str, ...]:
                     new_ledger.write(LedgerEntry(name, page.entry, ABSENT), page.entry)
                     moved.append(name)
                     break
+        moved += StoredSchedules(old_store, old.name).move_to(StoredSchedules(new_store, new.name))
     return tuple(moved)

@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import suppress
 
+from celeriac.control.policies.schedules import ScheduleReport
 from celeriac.doctor.finding import Finding, Remedy, Subject, format_short_name_list, round_to_ms, rule
-from celeriac.doctor.snapshot import SystemSnapshot
+from celeriac.doctor.snapshot import ReadingUnavailable, SystemSnapshot
 from celeriac.redaction import shell_quote
 from celeriac.schedule.scheduler import CELERIAC_SCHEDULER, is_celeriac_scheduler, scheduler_class
+from celeriac.schedule.slots import DeclaredSchedule
 from celeriac.system.alive import lease_holder_may_be_alive
 from celeriac.units import format_elapsed_seconds, format_local_time
 
@@ -28,7 +31,7 @@ def check_beat_is_running(snapshot: SystemSnapshot) -> Iterator[Finding]:
     paused = {schedule.name for schedule in known if schedule.state == "paused"}
     declared = [
         schedule
-        for schedule in snapshot.declared.result()
+        for schedule in _declared_and_stored(snapshot)
         if not schedule.fault and schedule.task != "celery.backend_cleanup"
     ]
     names = sorted(schedule.name for schedule in declared if schedule.name not in paused)
@@ -62,6 +65,12 @@ def check_beat_is_running(snapshot: SystemSnapshot) -> Iterator[Finding]:
             "leader": leader.holder if leader else None,
         },
     )
+
+
+def _declared_and_stored(snapshot: SystemSnapshot) -> Iterator[DeclaredSchedule | ScheduleReport]:
+    yield from snapshot.declared.result()
+    with suppress(ReadingUnavailable):  # Another rule reports the coordination store.
+        yield from (report for report in snapshot.schedules.result() if report.source == "stored")
 
 
 def _has_beat_just_started(snapshot: SystemSnapshot) -> bool:
@@ -135,14 +144,16 @@ def check_invalid_schedules(snapshot: SystemSnapshot) -> Iterator[Finding]:
 
     Its task does not run. Its cron expression, time zone or location is wrong, as `celeriac schedule list` shows.
     """
-    for schedule in snapshot.declared.result():
+    for schedule in _declared_and_stored(snapshot):
         if schedule.fault:
             yield Finding(
                 subject=Subject("schedule", schedule.name),
                 message=f"it is never sent: {schedule.fault.splitlines()[0]}",
-                fix={"django": "correct its row in the admin", "plan": "correct it in the plan"}.get(
-                    schedule.source, "correct it in the app's code"
-                ),
+                fix={
+                    "django": "correct its row in the admin",
+                    "plan": "correct it in the plan",
+                    "stored": "set it again, or delete it",
+                }.get(schedule.source, "correct it in the app's code"),
                 facts={"source": schedule.source, "task": schedule.task},
             )
 

@@ -2,12 +2,24 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from datetime import timedelta
-from typing import Annotated, Any, Literal
+from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 import msgspec
 
 from celeriac.plan.tables import Duration, RangeConstraint
+from celeriac.units import parse_duration
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    # Callers may pass a string and a list.
+    Jitter = timedelta | str
+    Arguments = Sequence[Any]
+else:
+    Jitter = Annotated[timedelta, RangeConstraint(0.001, 31 * 86_400)]
+    Arguments = tuple[Any, ...]
 
 CatchUp = Literal["none", "last", "all"]
 Overlap = Literal["skip", "queue", "allow"]
@@ -27,6 +39,7 @@ class Schedule(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     sun: A solar event at `place`. Requires the `sun` extra.
     place: The latitude and longitude for `sun`, in degrees, such as "52.52, 13.40".
     timezone: The time zone for `cron` and `at`, such as "Europe/Berlin".
+    jitter: Delays every occurrence by a fixed offset below this duration, which is derived from the schedule's name.
     catch_up: Which missed occurrences to send after the scheduler has been down.
     overlap: What to do if the previous run has not finished. "skip" omits the occurrence, "queue" sends it
         afterwards, and "allow" sends it anyway.
@@ -42,11 +55,21 @@ class Schedule(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     sun: SunEvent | None = None
     place: str | None = None
     timezone: str = "UTC"
+    jitter: Jitter | None = None
     catch_up: CatchUp = "last"
     overlap: Overlap = "allow"
-    args: tuple[Any, ...] = ()
+    args: Arguments = ()
     kwargs: dict[str, Any] = {}
     queue: str | None = None
+
+    def __post_init__(self) -> None:
+        if isinstance(self.args, list):
+            msgspec.structs.force_setattr(self, "args", tuple(self.args))
+        # Applications write durations as a plan file does. Validation reports the text that is not a duration.
+        for key in ("every", "jitter"):
+            if isinstance(text := getattr(self, key), str):
+                with suppress(ValueError):
+                    msgspec.structs.force_setattr(self, key, parse_duration(text))
 
 
 class Beat(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -55,7 +78,7 @@ class Beat(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
     lease: How long the leader may be unresponsive before another process takes over.
     deadline: How late an occurrence may be sent. After that, it counts as missed and `catch_up` applies.
     replicas: The number of beat processes that `celeriac up` starts. Defaults to 1 if the plan has schedules. Set it
-        to 1 if your schedules are defined only in code.
+        to 1 if your schedules are defined only in code, or created at run time.
     """
 
     lease: Annotated[timedelta, RangeConstraint(1, 3600)] = timedelta(seconds=10)

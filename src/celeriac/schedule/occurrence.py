@@ -1,0 +1,19 @@
+"""The occurrence for which the current task was sent."""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime
+
+from celeriac.compat.celery import current_task
+from celeriac.message import TaskMessage
+
+
+def occurrence() -> datetime | None:
+    """Return the scheduled time for which the current task was sent, in UTC.
+
+    It is the same in a retry, a late run and a backfill, and does not include `jitter`. It is None outside a task, and
+    in a task that was not sent for an occurrence, such as one from `celeriac schedule run NAME`.
+    """
+    task = current_task()
+    slot = TaskMessage(headers=task.request.headers or {}).slot if task else None
+    return None if slot is None else datetime.fromtimestamp(slot, UTC)

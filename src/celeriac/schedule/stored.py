@@ -1,0 +1,246 @@
+"""The schedules that were created at run time, in the coordination store.
+
+A schedule's definition is part of its ledger entry, so an edit or a deletion makes beat's next claim fail. An index
+lists the names in 256 shards, each with the revision of its last edit, and one small document has the revision of each
+shard. Beat polls only that document. Writers take a lock, and change the entry and the index in one atomic request.
+"""
+
+from __future__ import annotations
+
+import random
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from datetime import timedelta
+from itertools import islice
+from uuid import uuid4
+from zlib import crc32
+
+import msgspec
+from msgspec.structs import replace
+
+from celeriac.coordination import ABSENT, ConditionalWrite, Coordination, LeaseTerm
+from celeriac.errors import CoordinationError, CoordinationUnavailable, ScheduleError
+from celeriac.events import emit
+from celeriac.schedule.dispatch import DISPATCH_BATCH_SIZE, MAX_QUEUED_OCCURRENCES
+from celeriac.schedule.ledger import OFF, LedgerEntry, ScheduleLedger, ScheduleState
+from celeriac.schedule.slots import DeclaredSchedule, occurrences_after
+from celeriac.system.backoff import Backoff
+from celeriac.system.clock import Clock
+
+_SHARDS = 256
+_POLL_INTERVAL_S = 1.0
+#: A writer that dies with the lock delays the others by its TTL.
+_LOCK_TTL, _LOCK_TIMEOUT_S = timedelta(seconds=5), 30.0
+#: The store deletes a document by letting it expire.
+_AT_ONCE = timedelta(milliseconds=1)
+_DELETED = ScheduleState(text=OFF, settled=0.0)
+_MAX_WRITE_ATTEMPTS = 50
+#: Returns the new state for the current one, which is None for a new schedule. Returning None changes nothing.
+Edit = Callable[[ScheduleState | None], ScheduleState | None]
+
+
+class StoredSchedules:
+    """Lists, writes and deletes one project's stored schedules. Methods raise `CoordinationError` on failure."""
+
+    def __init__(self, store: Coordination, project: str) -> None:
+        self._store = store
+        self._index = f"{project}/schedule-index"
+        self.ledger = ScheduleLedger(store, project, kind="stored-schedule")
+
+    def revisions(self) -> list[int]:
+        """Return the revision of each shard. All are 0 until the first schedule is stored."""
+        found = self._store.load_document(self._index)
+        return msgspec.json.decode(found.value, type=list[int]) if found else [0] * _SHARDS
+
+    def names(self) -> list[str]:
+        """Return the names of all schedules, sorted."""
+        return sorted(self.changed_names([0] * _SHARDS, self.revisions()))
+
+    def changed_names(self, before: Sequence[int], after: Sequence[int]) -> list[str]:
+        """Return the schedules that were created or edited between two results of `revisions`."""
+        numbers = [number for number in range(_SHARDS) if before[number] != after[number]]
+        return [
+            name
+            for number, (shard, _) in self._load_shards(numbers).items()
+            for name, revision in shard.items()
+            # A store that was restored from a backup can have an older revision.
+            if revision > before[number] or after[number] < before[number]
+        ]
+
+    def read(self, names: Sequence[str]) -> Iterator[LedgerEntry]:
+        """Yield the entries of those schedules that exist. Raises `ScheduleError` if one cannot be decoded."""
+        for start in range(0, len(names), DISPATCH_BATCH_SIZE):
+            for page in self.ledger.read_many(names[start : start + DISPATCH_BATCH_SIZE]).values():
+                if isinstance(page, ScheduleError):
+                    raise page
+                if page.entry.definition is not None:
+                    yield page
+
+    def write(self, edits: Mapping[str, Edit]) -> None:
+        """Create or change up to 500 schedules. An edit is applied again if beat has changed the entry meanwhile."""
+        remaining = dict(edits)
+        for _ in range(_MAX_WRITE_ATTEMPTS):
+            with self._lock() as lock:
+                pages, changes = self.ledger.read_many(list(remaining)), []
+                for name, edit in remaining.items():
+                    page = pages.get(name) or LedgerEntry(name, _DELETED, ABSENT)
+                    if isinstance(page, ScheduleError):
+                        raise page
+                    if (entry := edit(page.entry if page.entry.definition else None)) is not None:
+                        changes.append((page, entry))
+                if not changes:
+                    return
+                index = self._index_writes([page.name for page, _ in changes], is_listed=True)
+                written = self.ledger.write_many(changes, lock, together_with=index)
+            failed = (page.name for (page, _), done in zip(changes, written, strict=True) if done is None)
+            if not (remaining := {name: edits[name] for name in failed}):
+                return
+        raise conflict_error(next(iter(remaining)))
+
+    def delete(self, pages: Sequence[LedgerEntry]) -> list[str]:
+        """Delete up to 500 schedules, except those that have changed since they were read. Return the deleted names."""
+        with self._lock() as lock:
+            written = self.ledger.write_many([(page, _DELETED) for page in pages], lock, ttl=_AT_ONCE)
+            deleted = [page.name for page in written if page is not None]
+            # If this is interrupted, the index has a name without an entry, which readers ignore.
+            self._store.compare_and_swap_many(self._index_writes(deleted, is_listed=False), under=lock)
+        return deleted
+
+    def move_to(self, target: StoredSchedules) -> list[str]:
+        """Move all schedules to another store, and return their names. After an interruption, call it again."""
+        names, moved = self.names(), list[str]()
+        for start in range(0, len(names), DISPATCH_BATCH_SIZE):
+            batch = names[start : start + DISPATCH_BATCH_SIZE]
+            for attempt in Backoff(0.05, 0.5).attempts(_MAX_WRITE_ATTEMPTS):
+                if not (pages := list(self.read(batch))):
+                    break
+                # Stop the old beat first, but give it two seconds to record what it is sending.
+                idle = [page for page in pages if page.entry.claimed is None or attempt >= 7]
+                marked = self.ledger.write_many(
+                    [(page, replace(page.entry, is_moving=True)) for page in idle]
+                )
+                stopped = [page for page in marked if page is not None]
+                target.write({page.name: _arrival_of(page.entry) for page in stopped})
+                moved += self.delete(stopped)
+            else:
+                raise conflict_error(batch[0])
+        return moved
+
+    def _load_shards(self, numbers: Sequence[int]) -> dict[int, tuple[dict[str, int], int]]:
+        """Return the content and the version of shards, by number."""
+        keys = [f"{self._index}/{number}" for number in numbers]
+        return {
+            number: (msgspec.json.decode(found.value), found.version) if found else ({}, ABSENT)
+            for number, found in zip(numbers, self._store.load_documents(keys) if keys else [], strict=True)
+        }
+
+    def _index_writes(self, names: Sequence[str], *, is_listed: bool) -> list[ConditionalWrite]:
+        numbers = {name: crc32(name.encode()) % _SHARDS for name in names}
+        shards, head = self._load_shards(list(set(numbers.values()))), self._store.load_document(self._index)
+        revisions = msgspec.json.decode(head.value) if head else [0] * _SHARDS
+        for name, number in numbers.items():
+            if is_listed:
+                shards[number][0][name] = revisions[number] = revisions[number] + 1
+            else:
+                shards[number][0].pop(name, None)
+        writes = [
+            ConditionalWrite(f"{self._index}/{number}", version, msgspec.json.encode(shard))
+            for number, (shard, version) in shards.items()
+        ]
+        version = head.version if head else ABSENT
+        return [*writes, ConditionalWrite(self._index, version, msgspec.json.encode(revisions))]
+
+    @contextmanager
+    def _lock(self) -> Iterator[LeaseTerm]:
+        holder, give_up_at = uuid4().hex, time.monotonic() + _LOCK_TIMEOUT_S
+        while (term := self._store.acquire(self._index, holder, _LOCK_TTL)) is None:
+            if time.monotonic() > give_up_at:
+                raise conflict_error("index")
+            time.sleep(random.uniform(0.002, 0.05))  # noqa: S311 - only spreads the writers
+        try:
+            yield term
+        finally:
+            with suppress(CoordinationUnavailable):  # The lock expires instead.
+                self._store.release(term)
+
+
+def conflict_error(name: str) -> ScheduleError:
+    """Return the error for a schedule that could not be written because of other writers."""
+    return ScheduleError(
+        "SCHED-006", f'schedule "{name}" is being changed by other processes.', fix="try again"
+    )
+
+
+def _arrival_of(moved: ScheduleState) -> Edit:
+    def keep_newest(present: ScheduleState | None) -> ScheduleState | None:
+        if present is None:
+            return replace(moved, is_moving=False)
+        assert present.definition is not None and moved.definition is not None
+        # The application has set the schedule in both stores, or an earlier move was interrupted.
+        newest = moved if moved.definition.set_at > present.definition.set_at else present
+        return replace(newest, is_moving=False, settled=max(moved.settled, present.settled))
+
+    return keep_newest
+
+
+def retime_entry(
+    entry: ScheduleState, old: DeclaredSchedule, new: DeclaredSchedule, now: float, deadline_s: float
+) -> ScheduleState:
+    """Return an entry for a schedule's new times, which count from now.
+
+    Occurrences of the old times that have passed, and that beat could still send in time, are queued.
+    """
+    assert new.slots is not None
+    is_same = entry.text == new.slots.text
+    if is_same and old.offset_s == new.offset_s:
+        return entry
+    is_paused = entry.paused_at is not None and (entry.paused_until is None or now < entry.paused_until)
+    pause_end = (entry.paused_until or 0.0) - old.offset_s
+    since = max(entry.settled, entry.claimed or 0.0, pause_end, now - old.offset_s - deadline_s)
+    upcoming = islice(occurrences_after(None if is_paused else old.slots, since), MAX_QUEUED_OCCURRENCES)
+    waiting = (*entry.waiting, *(occurrence for occurrence in upcoming if occurrence <= now))
+    # A skipped occurrence of other times no longer applies. A beat whose clock is ahead may have passed `now`.
+    reached = entry.settled if is_same else entry.last_slot or 0.0
+    return replace(
+        entry, text=new.slots.text, waiting=waiting, settled=max(now, reached, entry.claimed or 0.0, *waiting)
+    )
+
+
+class StoredScheduleReader:
+    """Tells a leading beat which stored schedules to look at: first all of them, and then those that were edited."""
+
+    #: A read lists only changes. The dispatcher notices a deletion when the schedule is next due.
+    was_last_read_complete = False
+
+    def __init__(self, schedules: StoredSchedules, clock: Clock) -> None:
+        self._schedules = schedules
+        self._clock = clock
+        self._seen = self._latest = [0] * _SHARDS
+        self._next_poll_at = 0.0
+
+    def may_have_changed_since_last_read(self) -> bool:
+        """Return whether a schedule was created or edited. Asks the store at most once a second."""
+        if self._clock.steady() < self._next_poll_at:
+            return False
+        self._next_poll_at = self._clock.steady() + _POLL_INTERVAL_S
+        with _logging_store_errors():
+            self._latest = self._schedules.revisions()
+        return self._latest != self._seen
+
+    def read(self) -> Iterator[DeclaredSchedule]:
+        """Yield a placeholder for each changed schedule. The dispatcher reads its definition from the ledger."""
+        names: list[str] = []
+        with _logging_store_errors():
+            names = self._schedules.changed_names(self._seen, self._latest)
+            self._seen = self._latest
+        empty: dict[str, object] = {}
+        yield from (DeclaredSchedule(name, "", None, "stored", (), empty, empty) for name in names)
+
+
+@contextmanager
+def _logging_store_errors() -> Iterator[None]:
+    try:
+        yield
+    except CoordinationError as error:
+        emit("schedule", "schedule.store_unavailable", error=error.message)

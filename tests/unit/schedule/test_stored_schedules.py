@@ -1,0 +1,393 @@
+"""Schedules that are created at run time: real stores and a real broker, on a clock that the test moves."""
+
+from __future__ import annotations
+
+import random
+from collections import Counter
+from datetime import UTC, datetime, timedelta
+from decimal import Decimal
+from types import SimpleNamespace
+from zoneinfo import ZoneInfo
+
+import pytest
+from msgspec.structs import replace
+
+import celeriac
+from celeriac import Schedule
+from celeriac.cli.metrics import read_schedule_states
+from celeriac.control.acting import ROLES, Actor, acting_as
+from celeriac.control.policies import schedules as service_module
+from celeriac.control.policies.schedules import ScheduleService
+from celeriac.coordination.sql import SqlCoordination
+from celeriac.errors import CeleriacError, NotAllowed
+from celeriac.plan import Beat, Plan, Pool, Queue, Security
+from celeriac.plan.tables.security import Sender
+from celeriac.schedule import scheduler as scheduler_module
+from celeriac.schedule.definitions import encode_definition
+from celeriac.schedule.ledger import ScheduleState
+from celeriac.schedule.scheduler import Scheduler
+from celeriac.schedule.stored import StoredSchedules
+from celeriac.security import message_guard_of, new_key, new_signing_pair
+from celeriac.system.clock import Clock
+from servers.messages import take_all
+
+START = datetime(2026, 5, 4, 12, 0, 30, tzinfo=UTC).timestamp()
+MINUTELY = Schedule(task="shop.report", every="1m", args=[1])
+
+
+def report(customer):
+    pass
+
+
+class Killed(BaseException):
+    """Ends a beat in the middle of a tick."""
+
+
+class Shop:
+    def __init__(self, folder, monkeypatch, **keys):
+        self.now = START
+        self.clock = Clock(wall=lambda: self.now, steady=lambda: self.now)
+        self.plan = Plan(
+            name="shop",
+            broker=f"sqlite:///{folder}/broker.db",
+            results=f"sqlite:///{folder}/results.db",
+            state=f"sqlite:///{folder}/state.db",
+            queues={"default": Queue()},
+            pools={"web": Pool(queues=("default",))},
+            folder=folder,
+            **keys,
+        )
+        self.app = celeriac.create_app(self.plan)
+        self.app.task(name="shop.report", shared=False)(report)
+        for module in (scheduler_module, service_module):
+            monkeypatch.setattr(module, "open_coordination", lambda *_: self.open_store())
+        self.opened = []
+        self.service = ScheduleService(self.app, self.clock)
+
+    def open_store(self, url=None):
+        self.opened.append(SqlCoordination(url or self.plan.coordination, clock=self.clock))
+        return self.opened[-1]
+
+    def beat(self):
+        self.opened.append(Scheduler(self.app, clock=self.clock))
+        return self.opened[-1]
+
+    def run(self, beat, seconds, step=2):
+        for _ in range(seconds // step):
+            self.now += step
+            while beat.tick() == 0:
+                pass
+        return self.sent()
+
+    def sent(self):
+        return [(it.headers["celeriac-schedule"], it.headers["celeriac-slot"]) for it in take_all(self.app)]
+
+
+@pytest.fixture
+def make_shop(tmp_path, monkeypatch):
+    shops = []
+    yield lambda **keys: shops.append(Shop(tmp_path, monkeypatch, **keys)) or shops[-1]
+    for shop in shops:
+        for opened in (*reversed(shop.opened), shop.app):
+            opened.close()
+
+
+def test_a_running_beat_follows_creation_edit_pause_and_deletion(make_shop):
+    shop = make_shop()
+    beat = shop.beat()
+    assert shop.run(beat, 26) == []
+    assert shop.service.set("a", MINUTELY)
+    assert shop.run(beat, 4, step=1) == [("a", START + 30)]
+    assert not shop.service.set("a", MINUTELY)
+    assert shop.service.set("a", replace(MINUTELY, args=[Decimal("1.5")]))
+    shop.now += 58
+    for _ in range(4):
+        shop.now += 1
+        beat.tick()
+    assert [message.payload[0] for message in take_all(shop.app)] == [[Decimal("1.5")]]
+    shop.service.pause(["a"])
+    shop.service.set("a", replace(MINUTELY, every="30s"))
+    assert shop.run(beat, 60) == []
+    shop.service.resume(["a"])
+    assert shop.run(beat, 30) == [("a", START + 180)]
+    assert [item.slot - START for item in shop.service.recent_occurrences("a")] == [180, 90, 30]
+    assert shop.service.delete("a")
+    assert not shop.service.delete("a")
+    assert shop.run(beat, 60) == []
+    assert shop.service.stored_schedules() == []
+
+
+@pytest.mark.parametrize(
+    ("name", "change", "code"),
+    [
+        ("a", {"every": None, "cron": "61 * * * *"}, "PLAN-051"),
+        ("a", {"every": None, "cron": "@daily", "timezone": "Mars/Base"}, "PLAN-056"),
+        ("a", {"every": None, "at": "2020-01-01T10:00"}, "SCHED-011"),
+        ("a", {"jitter": "soon"}, "PLAN-011"),
+        ("a", {"catch_up": "some"}, "PLAN-014"),
+        ("a", {"task": "shop.reprot"}, "PLAN-052"),
+        ("a", {"queue": "nowhere"}, "PLAN-053"),
+        ("a", {"args": [1, 2]}, "SCHED-008"),
+        ("a", {"args": "x"}, "SCHED-011"),
+        ("a", {"args": [object()]}, "SCHED-009"),
+        ("a", {"args": ["x" * 70_000]}, "SCHED-009"),
+        ("", {}, "SCHED-011"),
+        ("planned", {}, "SCHED-012"),
+    ],
+)
+def test_an_invalid_schedule_is_refused(make_shop, name, change, code):
+    shop = make_shop(schedules={"planned": MINUTELY})
+    with pytest.raises(CeleriacError) as raised:
+        shop.service.set(name, replace(MINUTELY, **change))
+    assert raised.value.code == code
+    assert shop.service.stored_schedules() == []
+
+
+def test_only_an_admin_may_set_and_nobody_may_delete_a_planned_schedule(make_shop):
+    shop = make_shop(schedules={"planned": MINUTELY})
+    with acting_as(Actor("ann", may=ROLES["operator"])), pytest.raises(NotAllowed):
+        shop.service.set("a", MINUTELY)
+    with pytest.raises(CeleriacError, match="read-only"):
+        shop.service.delete("planned")
+
+
+def test_jitter_delays_by_a_fixed_offset_and_changing_it_repeats_nothing(make_shop):
+    shop = make_shop()
+    hourly = replace(MINUTELY, every="1h", jitter="10m", catch_up="none")
+    for name in "abcdef":
+        shop.service.set(name, hourly)
+    offsets = {report.name: report.offset_s for report in shop.service.schedule_reports("abcdef")}
+    assert len(set(offsets.values())) == 6
+    beat, hour = shop.beat(), START + 3570
+    shop.now = hour - 5
+    for name in sorted(offsets, key=offsets.get):
+        shop.now = hour + offsets[name] - 1.5
+        for _ in range(3):
+            beat.tick()
+        assert shop.run(beat, 1, step=1) == []
+        assert shop.run(beat, 1, step=1) == [(name, hour)]
+        shop.service.set(name, replace(hourly, jitter="20m"))
+    assert shop.run(beat, 1200, step=60) == []
+
+
+def test_a_beat_of_an_earlier_release_does_not_keep_stored_schedules_from_being_sent(make_shop):
+    shop = make_shop(schedules={"planned": MINUTELY})
+    shop.open_store().acquire("shop/beat", "earlier", timedelta(hours=1))
+    shop.service.set("a", MINUTELY)
+    assert shop.run(shop.beat(), 40) == [("a", START + 30)]
+
+
+def test_arguments_are_encrypted_and_a_forged_schedule_does_not_stop_the_others(make_shop):
+    shop = make_shop(security=Security(encrypt=True, keys=new_key()))
+    secret = replace(MINUTELY, args=["ann@example.org"])
+    for name in "ab":
+        shop.service.set(name, secret)
+    assert not shop.service.set("a", secret)
+    assert shop.service.stored_schedule("a") == secret
+    stored = StoredSchedules(shop.open_store(), "shop")
+    (page,) = stored.read(["b"])
+    assert b"example" not in page.entry.definition.body
+    stored.write({"copy": lambda _: page.entry})
+    beat = shop.beat()
+    for _ in range(20):
+        shop.now += 2
+        beat.tick()
+    messages = take_all(shop.app)
+    for message in messages:
+        message_guard_of(shop.app).unprotect_in_place(message)
+    assert sorted(it.headers["celeriac-schedule"] for it in messages) == ["a", "b"]
+
+
+def test_a_signed_schedule_is_not_sent_with_other_arguments(make_shop):
+    private, public = new_signing_pair()
+    shop = make_shop(
+        security=Security(
+            senders={"web": Sender(key=public, tasks=("*",))}, sender="web", signing_key=private
+        )
+    )
+    for name in "ab":
+        shop.service.set(name, MINUTELY)
+    StoredSchedules(shop.open_store(), "shop").write(
+        {"b": lambda entry: replace(entry, definition=replace(entry.definition, body=b"[[2], {}, {}]"))}
+    )
+    assert shop.run(shop.beat(), 40) == [("a", START + 30)]
+
+
+def test_a_backfill_skips_what_has_succeeded_or_is_waiting(make_shop):
+    shop = make_shop()
+    shop.service.set("a", Schedule(task="shop.report", cron="0 9 * * *", timezone="Asia/Tokyo", args=[1]))
+
+    def backfill(**flags):
+        found = shop.service.backfill("a", "2026-05-01", "2026-05-03", **flags)
+        return [item.task_id for item in found], [(item.state, item.is_selected) for item in found]
+
+    assert backfill(dry_run=True)[1] == [("unknown", True)] * 3
+    assert shop.sent() == []
+    ids, _ = backfill()
+    assert backfill()[1] == [("ready", False)] * 3
+    first = datetime(2026, 5, 1, tzinfo=UTC).timestamp()
+    assert shop.sent() == [("a", first + day * 86_400) for day in range(3)]
+    shop.app.backend.mark_as_done(ids[0], None)
+    shop.app.backend.mark_as_failure(ids[1], ValueError())
+    shop.app.backend.mark_as_started(ids[2])
+    assert backfill(dry_run=True, again=True)[1] == [
+        ("succeeded", True),
+        ("failed", True),
+        ("running", False),
+    ]
+    assert backfill()[0][1] != ids[1]
+    assert shop.sent() == [("a", first + 86_400)]
+    for start, end in (("soon", "2026-05-03"), ("2026-05-03", "2026-05-01"), ("2001-01-01", "2026-05-03")):
+        with pytest.raises(CeleriacError, match="SCHED-013"):
+            shop.service.backfill("a", start, end)
+
+
+def test_an_interrupted_move_stops_the_schedule_and_can_be_repeated(make_shop, tmp_path, monkeypatch):
+    shop = make_shop()
+    shop.service.set("a", MINUTELY)
+    old = StoredSchedules(shop.open_store(), "shop")
+    new = StoredSchedules(shop.open_store(f"sqlite:///{tmp_path}/new.db"), "shop")
+    (before,) = old.read(["a"])
+    with monkeypatch.context() as patch:
+        patch.setattr(old, "delete", lambda _: 1 / 0)
+        with pytest.raises(ZeroDivisionError):
+            old.move_to(new)
+    assert shop.run(shop.beat(), 40) == []
+    assert "celeriac move" in shop.service.schedule_reports(["a"])[0].fault
+    assert old.move_to(new) == ["a"]
+    assert [page.entry for page in new.read(new.names())] == [before.entry]
+    assert old.names() == old.move_to(new) == []
+
+
+def test_idle_requests_and_the_cost_of_an_edit_do_not_depend_on_the_number_of_schedules(make_shop):
+    shop = make_shop()
+    rare = replace(MINUTELY, every="1000d")
+    stored, beat, requests = StoredSchedules(shop.open_store(), "shop"), shop.beat(), Counter()
+    entry = ScheduleState(
+        text="every 8.64e+07s", settled=START, definition=encode_definition(shop.app, "", rare, 0)
+    )
+    for method in ("load_document", "load_documents", "compare_and_swap_many", "document_keys", "renew"):
+        real = getattr(beat._store, method)
+
+        def counted(first, *others, method=method, real=real, **keys):
+            requests[method] += len(first) if isinstance(first, list) else 1
+            return real(first, *others, **keys)
+
+        setattr(beat._store, method, counted)
+    costs = []
+    for count in (10, 3000):
+        for start in range(0, count, 500):
+            stored.write({f"s{number}": lambda _: entry for number in range(start, min(count, start + 500))})
+        shop.run(beat, 6, step=3)
+        requests.clear()
+        shop.service.set("s1", replace(rare, args=[count]))
+        shop.run(beat, 30, step=3)
+        costs.append(dict(requests))
+    assert costs[0] == costs[1]
+    assert costs[1]["load_documents"] == 2, "one shard and one entry"
+    readings = read_schedule_states(SimpleNamespace(app=lambda **_: shop.app))
+    assert readings.keys() - {"celery.backend_cleanup"} == {"(stored)"}
+    assert len([it for it in shop.service.notable_reports() if it.source == "stored"]) == 20
+
+
+def _local_occurrences(schedule, marks):
+    """Compute the occurrences among half-hour marks, independently of the scheduler."""
+    minute, hour = schedule.cron.split()[:2]
+    zone, found = ZoneInfo(schedule.timezone), set()
+    for mark in marks:
+        local, before = datetime.fromtimestamp(mark, zone), datetime.fromtimestamp(mark - 1800, zone)
+        is_gap_end = local.utcoffset() > before.utcoffset() and hour == "2"
+        is_match = local.minute == int(minute) and (
+            hour == "*" or (local.hour == int(hour) and not local.fold)
+        )
+        if is_match or is_gap_end:
+            found.add(mark)
+    return found
+
+
+def _kill_at_a_write(beat, chance):
+    real, countdown = beat._store.compare_and_swap_many, [chance.randrange(1, 6)]
+
+    def write(changes, **keys):
+        countdown[0] -= bool(changes)
+        if countdown[0] == 0 and chance.random() < 0.5:
+            raise Killed
+        written = real(changes, **keys)
+        if countdown[0] == 0:
+            raise Killed
+        return written
+
+    beat._store.compare_and_swap_many = write
+    return beat
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.full) for seed in range(2, 12))]
+)
+def test_edits_clock_changes_and_failovers_lose_and_repeat_nothing(make_shop, seed):
+    # The deadline outlasts any series of failovers, so a missed occurrence is a lost one.
+    chance, shop = random.Random(seed), make_shop(beat=Beat(deadline=timedelta(minutes=10)))
+    midnight = datetime(2026, 3, 29, tzinfo=UTC) if seed % 2 else datetime(2026, 10, 25, tzinfo=UTC)
+    marks = [midnight.timestamp() + number * 1800 for number in range(-2, 7)]
+    service = shop.service
+    current, required, allowed, sent, kills = {}, set(), set(), Counter(), 0
+
+    def edit(name, is_deleted=False):
+        if name in current:
+            schedule, since = current.pop(name)
+            passed = {(name, at) for at in _local_occurrences(schedule, marks) if since < at <= shop.now}
+            required.update(passed)
+            allowed.update(passed)
+        if is_deleted:
+            service.delete(name)
+            required.difference_update({(name, at) for at in marks if at > shop.now - 200})
+            return
+        schedule = Schedule(
+            task="shop.report",
+            cron=f"{chance.choice([0, 30])} {chance.choice('**12')} * * *",
+            timezone=chance.choice(["Europe/Berlin", "UTC", "Asia/Kolkata"]),
+            jitter=chance.choice([None, "20s", "40s"]),
+            catch_up=chance.choice(["none", "last", "all"]),
+            args=[chance.randrange(2)],
+        )
+        service.set(name, schedule)
+        current[name] = schedule, shop.now
+
+    shop.now = marks[0] - 100
+    for name in "abcdefgh":
+        edit(name)
+    beats = [_kill_at_a_write(shop.beat(), chance) for _ in range(2)]
+    for mark in marks:
+        for second in (*range(-8, 48, 4), *range(48, 200, 12)):
+            shop.now = mark + second
+            if second < 48 and chance.random() < 0.4:
+                edit(chance.choice("abcdefgh"), is_deleted=chance.random() < 0.15)
+            for index in chance.sample(range(2), 2):
+                try:
+                    for _ in range(3):
+                        beats[index].tick()
+                except Killed:
+                    beats[index], kills = _kill_at_a_write(shop.beat(), chance), kills + 1
+        sent.update(shop.sent())
+    for name in list(current):
+        edit(name)
+    assert kills
+    assert len(required) > 10
+    assert required <= sent.keys() <= allowed
+    assert set(sent.values()) == {1}
+
+
+def test_send_many_spreads_calls_over_a_duration(make_shop):
+    shop = make_shop()
+    task = shop.app.tasks["shop.report"]
+    results = celeriac.send_many(
+        [task.s(0), (task, [1]), ("shop.report", [2]), task.s(3) | task.s()], over="1h"
+    )
+
+    due = sorted(it.due_at for it in celeriac.Operator(shop.app).pending(states=["scheduled"]).tasks)
+    assert len(results) == 4
+    assert [round(later - due[-3]) for later in due[-3:]] == [0, 900, 1800]
+    for calls, over in (([task.s(1)], "soon"), ([task.s(1)], 60), ([task.s(1).set(countdown=5)], "1h")):
+        with pytest.raises(CeleriacError, match="SEND-027"):
+            celeriac.send_many(calls, over=over)
