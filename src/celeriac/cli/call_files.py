@@ -211,6 +211,7 @@ class CallFile:
         if has_header:
             rows = list(self._rows_below(first, rows))
         else:
+            self._require_one_delimiter(text, delimiters)
             width = max(index for row in rows[:1] for index, cell in enumerate(row.cells, 1) if cell.strip())
             names = [f"column {index + 1}" for index in range(width)]
         skips_unnamed = "" in self.ignored
@@ -293,6 +294,17 @@ class CallFile:
         if not candidates:
             raise self._malformed("it has no header", None, "name the task's parameters in the first row")
         return max(candidates, key=lambda candidate: candidate[0])[1:]
+
+    def _require_one_delimiter(self, text: str, delimiters: str) -> None:
+        """Refuse rows such as `A1;2,5`, which only a header could tell how to split."""
+        first = re.sub(r'"[^"]*"', "", text).lstrip("\n").partition("\n")[0]
+        found = [each for each in delimiters if each in first]
+        if len(found) > 1:
+            raise self._malformed(
+                f"its columns could be separated by {' or '.join(map(repr, found))}",
+                None,
+                "add a header, start the file with a line such as sep=; or add --decimal , for decimal commas",
+            )
 
     def _is_header(self, row: _Row, rows: Sequence[_Row]) -> bool:
         """Return whether a row is the header, rather than the first call. Raise `CommandError` if that is unclear."""

@@ -208,6 +208,21 @@ def test_first_line_that_may_be_a_call_is_not_taken_for_a_header(content, functi
         read(content, function=function, target=target)
 
 
+@pytest.mark.parametrize("row", ["A1;2,5", "A1\t2,5", "Smith, John, Jr\t2", "a;b,2"])
+def test_unclear_delimiter_is_refused_without_a_header(row):
+    with pytest.raises(CommandError, match="could be separated by"):
+        read(f"{row}\n{row}\n", has_header=False)
+
+
+@pytest.mark.parametrize(
+    ("content", "decimal", "zip_code"),
+    [("A1;2;2,5\n", ",", "A1"), ("sep=;\nA,1;2;2,5\n", None, "A,1"), ('"A;1",2,2.5\n', None, "A;1")],
+)
+def test_delimiter_can_be_made_clear_without_a_header(content, decimal, zip_code):
+    calls = read(content, has_header=False, decimal=decimal)
+    assert calls == [{"zip_code": zip_code, "count": 2, "price": 2.5}]
+
+
 def test_options_say_whether_there_is_a_header():
     assert read("ann\nben\n", function=by_name, has_header=False) == [{"user": "ann"}, {"user": "ben"}]
     assert read("id\n17\n", function=by_id, target="user", has_header=True) == [{"user": 17}]
