@@ -39,6 +39,9 @@ class LoggedStream(LoggingProxy, io.TextIOBase):  # type: ignore[misc]
     def fileno(self) -> int:
         return self._descriptor
 
+    def close(self) -> None:
+        """Stay open, as after `with sys.stdout`. Celery would silently drop the output of every later task."""
+
     def reconfigure(self, **_: object) -> None:
         """Accept the options of a text file. None applies, because records are neither encoded nor buffered."""
 

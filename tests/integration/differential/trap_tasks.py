@@ -101,6 +101,7 @@ USES = {
     "reconfigure": lambda: print("mark-reconfigure", sys.stdout.reconfigure(encoding="utf-8")),
     "fileno": lambda: os.write(sys.stderr.fileno(), b"mark-fileno\n"),
     "command": lambda: subprocess.run(["echo", "mark-command"], stdout=sys.stdout, check=True),
+    "with": lambda: print("mark-with", sys.stdout.__enter__().__exit__(None, None, None)),
     "faulthandler": lambda: print("mark-faulthandler", faulthandler.enable()),
 }
 
