@@ -139,7 +139,7 @@ def test_failed_task_frees_its_variables(shop, ending):
 
 
 def test_standard_streams_are_real_streams(shop):
-    logged = ("print", "encoding", "wrapper", "buffer", "reconfigure", "faulthandler")
+    logged = ("print", "encoding", "wrapper", "buffer", "reconfigure", "with", "faulthandler")
     uses = (*logged, "fileno", "command")
     working = [name for name in uses if shop.run("use_stream", name)["status"] == "SUCCESS"]
     assert working == (["print"] if shop.is_stock else list(uses))
@@ -161,6 +161,17 @@ def test_stored_state_can_be_read_back(shop, state, meta, kind):
     assert (stored["status"], type(stored["result"]), stored["result"].args) == (state, kind, (meta,))
     if state == "FAILURE":
         assert "no stock" in shop.project.celeriac("why", stored["task_id"]).stdout
+
+
+def test_why_reports_a_custom_state(shop):
+    if shop.is_stock:
+        pytest.skip("Celery has no such command")
+    task_id = shop.client.send_task("store", ["PARKED", {"reason": "no stock"}], queue="default").id
+    eventually(lambda: shop.client.backend.get_state(task_id) == "PARKED", within=60)
+    answer = eventually(
+        lambda: "last seen" in (text := shop.project.celeriac("why", task_id).stdout) and text, within=60
+    )
+    assert "in the state PARKED" in answer
 
 
 def test_unreadable_state_is_refused(shop):

@@ -240,6 +240,12 @@ def _describe_unknown_task(
             "has no stored result.",
             "if the task ignores its result, it has probably succeeded",
         )
+    if outcome.state != "PENDING":
+        return (
+            "lost-sight",
+            f"It was last seen in the state {outcome.state}. It is no longer pending, and it has no final result.",
+            "a task keeps its own state if it raises Ignore or ignores its result",
+        )
     return (
         "unknown",
         "Nothing is known about this task. It is not pending, and it has no result and no dead letter.",
