@@ -15,7 +15,6 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from celeriac.control.access.audit import read_audit_log
-from celeriac.control.access.privacy import redact_audit_entry
 from celeriac.control.explaining.progress import inspect_running_task
 from celeriac.control.fleet.worker_queries import pool_of_worker
 from celeriac.control.fleet.workers import list_running_and_reserved_tasks
@@ -24,6 +23,7 @@ from celeriac.doctor.finding import RuleDisabled, format_short_name_list
 from celeriac.doctor.incidents import Evidence, Incident, place_of
 from celeriac.doctor.locations import SUBTASK_FIX, locate
 from celeriac.doctor.snapshot import LazyBackgroundReading, ReadingUnavailable, SystemSnapshot
+from celeriac.message.user_data import mask_user_data
 from celeriac.observe.vitals import Vitals
 from celeriac.records import AuditEntry, RunFilter
 from celeriac.records.activity import FINE, ActivityRow
@@ -223,7 +223,7 @@ class _Inquiry:
     def _operator_actions(self) -> Iterator[_Clue]:
         if not has_current_schema(self._plan.state, self._plan.folder):
             return
-        for entry in map(redact_audit_entry, read_audit_log(self._plan, _SAMPLE_SIZE)):
+        for entry in map(mask_user_data, read_audit_log(self._plan, _SAMPLE_SIZE)):
             if (
                 not entry.failed
                 and entry.verb not in ("mute", "reveal", "tell")

@@ -11,7 +11,7 @@ import msgspec
 
 from celeriac.history.calls import CALL_CHARS_MAX, decode_call
 from celeriac.message.description import TaskDescription
-from celeriac.message.user_data import HIDDEN, mask_user_data
+from celeriac.message.user_data import mask_user_data
 from celeriac.message.wire import parse_tags_header
 from celeriac.plan.tables.tasks import Arguments
 from celeriac.records import (
@@ -220,7 +220,7 @@ def _read_facts(facts: object, allowed: Arguments) -> TaskDescription | None:
     try:
         described = TaskDescription(**msgspec.convert(facts, TaskDescription).facts())
         if allowed != "full":
-            described = mask_user_data(described, lambda _, value: HIDDEN if isinstance(value, str) else None)
+            described = mask_user_data(described)
         encoded = redacted(msgspec.json.encode(described).decode())
         is_storable = len(encoded) <= _FACTS_CHARS_MAX and r"\u0000" not in encoded
         return msgspec.json.decode(encoded, type=TaskDescription) if is_storable else None

@@ -9,22 +9,26 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Mapping
 from functools import cache
-from typing import Annotated, Any, Literal, TypeVar, cast, get_type_hints
+from typing import Annotated, Any, Literal, Self, TypeVar, cast, get_type_hints
 
 import msgspec
 
 T = TypeVar("T")
 HIDDEN = "(hidden)"
-Kind = Literal["unmarked", "repr", "content", "keyed", "error", "message", "traceback"]
+Kind = Literal["unmarked", "repr", "content", "keyed", "target", "error", "message", "traceback"]
 
 #: Never users' data, such as an id, a task's name or a state.
 Public = Annotated[T, "public"]
+#: Masked already, under the rule of its own task, or built from masked data.
+Masked = Annotated[T, "public"]
 #: The `repr` of arguments or of a result, of which the numbers and the structure may be shown.
 Repr = Annotated[T, "repr"]
 #: What a task has written, such as logs, output and cursors.
 Content = Annotated[T, "content"]
 #: A name that may end with a key, as in "approval=KEY" or "key:KEY".
 Keyed = Annotated[T, "keyed"]
+#: What an operator acted on, which may end with a key or a search text, as in "key KEY" or "q=TEXT".
+Target = Annotated[T, "target"]
 #: An exception with its message, the message alone, and a traceback.
 Error = Annotated[T, "error"]
 ErrorMessage = Annotated[T, "message"]
@@ -32,6 +36,15 @@ Traceback = Annotated[T, "traceback"]
 
 #: The key at the end of a `Keyed` name, or the digest that replaces a long one.
 _KEY_IN_NAME = re.compile(r"(?:(?<==)|(?<=\bkey:)).+|[0-9a-f]{64}", re.DOTALL)
+_DATA_IN_TARGET = re.compile(r"(?:(?<=\bkey[ :=])|(?<=\bq=)).+", re.DOTALL)
+
+
+class Quoting(msgspec.Struct, frozen=True):
+    """A struct whose sentences quote the users' data in its other fields."""
+
+    def without_quotes(self, original: Self) -> Self:
+        """Return this masked copy of `original` without the quotes of whatever has been masked."""
+        raise NotImplementedError
 
 
 def hide_key(name: str) -> str:
@@ -39,7 +52,20 @@ def hide_key(name: str) -> str:
     return _KEY_IN_NAME.sub(HIDDEN, name)
 
 
-def mask_user_data(value: T, mask: Callable[[Kind, Any], object]) -> T:
+def hide(kind: Kind, item: object) -> object:
+    """Mask an item as for a user who may see no data."""
+    if not isinstance(item, str):
+        return None
+    return (
+        _DATA_IN_TARGET.sub(HIDDEN, item)
+        if kind == "target"
+        else hide_key(item)
+        if kind == "keyed"
+        else HIDDEN
+    )
+
+
+def mask_user_data(value: T, mask: Callable[[Kind, Any], object] = hide) -> T:
     """Return a copy of a struct or container in which `mask` has replaced each piece of users' data, at any depth."""
     masked: object
     if isinstance(value, msgspec.Struct):
@@ -49,6 +75,8 @@ def mask_user_data(value: T, mask: Callable[[Kind, Any], object]) -> T:
             if (item := getattr(value, name))
         }
         masked = msgspec.structs.replace(value, **fields)
+        if isinstance(masked, Quoting):
+            masked = masked.without_quotes(cast("Quoting", value))
     elif isinstance(value, Mapping):
         masked = {name: mask_user_data(item, mask) for name, item in value.items()}
     elif type(value) in (tuple, list):

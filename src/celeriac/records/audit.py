@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import re
 from datetime import timedelta
+from typing import Self
 from uuid import uuid4
 
 import msgspec
 from sqlalchemy import and_, insert, or_, select
 
+from celeriac.message.user_data import HIDDEN, Public, Quoting, Target
 from celeriac.records.database import RecordsDatabase
 from celeriac.records.letter import escape_for_storage
 from celeriac.records.schema import audit
@@ -16,7 +18,7 @@ from celeriac.records.schema import audit
 _TEXT_CHARS_MAX = 4000
 
 
-class AuditEntry(msgspec.Struct, frozen=True, kw_only=True):
+class AuditEntry(Quoting, frozen=True, kw_only=True):
     """One operator action.
 
     Attributes:
@@ -29,13 +31,18 @@ class AuditEntry(msgspec.Struct, frozen=True, kw_only=True):
     """
 
     at: float
-    who: str
-    via: str
-    verb: str
-    about: str
+    who: Public[str]
+    via: Public[str]
+    verb: Public[str]
+    about: Target[str]
     outcome: str
     failed: bool = False
-    id: str = msgspec.field(default_factory=lambda: uuid4().hex)
+    id: Public[str] = msgspec.field(default_factory=lambda: uuid4().hex)
+
+    def without_quotes(self, original: Self) -> Self:
+        """Keep the outcome, unless it is an error or may repeat a hidden target."""
+        summary = "failed" if self.failed else "done" if self.about != original.about else original.outcome
+        return msgspec.structs.replace(self, outcome=summary) if self.outcome == HIDDEN else self
 
 
 class AuditLog(RecordsDatabase):

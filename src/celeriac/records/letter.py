@@ -13,7 +13,7 @@ import msgspec
 
 from celeriac.message import TaskMessage
 from celeriac.message.description import TaskDescription, describe
-from celeriac.message.user_data import ErrorMessage, Public
+from celeriac.message.user_data import ErrorMessage, Public, Traceback
 
 State = Literal["waiting", "replaying", "replayed", "discarded"]
 STATES: tuple[State, ...] = get_args(State)
@@ -39,38 +39,38 @@ class Letter(msgspec.Struct, frozen=True, kw_only=True):
         replayed_to: The queue that the replay was sent to.
     """
 
-    id: str
-    reason: str
-    queue: str
+    id: Public[str]
+    reason: Public[str]
+    queue: Public[str]
     died_at: float
     body: bytes
-    content_type: str | None = None
-    content_encoding: str | None = None
+    content_type: Public[str | None] = None
+    content_encoding: Public[str | None] = None
     headers: dict[str, Any] = {}
     properties: dict[str, Any] = {}
-    task: str | None = None
-    task_id: str | None = None
-    root_id: str | None = None
-    parent_id: str | None = None
-    group_id: str | None = None
+    task: Public[str | None] = None
+    task_id: Public[str | None] = None
+    root_id: Public[str | None] = None
+    parent_id: Public[str | None] = None
+    group_id: Public[str | None] = None
     generation: int = 0
-    replay_of: str | None = None
-    exception: str | None = None
-    message: str | None = None
-    traceback: str | None = None
+    replay_of: Public[str | None] = None
+    exception: Public[str | None] = None
+    message: ErrorMessage[str | None] = None
+    traceback: Traceback[str | None] = None
     attempts: int = 1
     deliveries: int = 0
-    host: str | None = None
-    worker: str | None = None
+    host: Public[str | None] = None
+    worker: Public[str | None] = None
     digest: str = ""
-    state: State = "waiting"
+    state: Public[State] = "waiting"
     recorded_at: float | None = None
     edited_at: float | None = None
     original: dict[str, Any] | None = None
-    claim: str | None = None
+    claim: Public[str | None] = None
     claimed_at: float | None = None
     replayed_at: float | None = None
-    replayed_to: str | None = None
+    replayed_to: Public[str | None] = None
     discarded_at: float | None = None
 
     @property
@@ -116,6 +116,7 @@ class LetterFilter(msgspec.Struct, frozen=True, kw_only=True):
         fault: A fault id from `faults.fault_id`.
         task_ids: Only the dead letters of these tasks. An empty tuple matches nothing.
         is_in_group: Only the dead letters of the members of groups and chords.
+        lacks_run: Only the dead letters of tasks that are not in the history.
     """
 
     ids: tuple[str, ...] | None = None
@@ -131,6 +132,7 @@ class LetterFilter(msgspec.Struct, frozen=True, kw_only=True):
     fault: str | None = None
     task_ids: tuple[str, ...] | None = None
     is_in_group: bool = False
+    lacks_run: bool = False
 
 
 class LetterCount(msgspec.Struct, frozen=True, kw_only=True):

@@ -16,6 +16,7 @@ from typing import Any, Literal, get_args
 import msgspec
 
 from celeriac.message.description import TaskDescription
+from celeriac.message.user_data import Content, Error, Public, Repr, Traceback
 
 RunState = Literal[
     "sent", "received", "running", "returned", "retrying",
@@ -46,15 +47,15 @@ class PlannedStep(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """
 
     stage: int
-    task: str
-    task_id: str | None = None
+    task: Public[str]
+    task_id: Public[str | None] = None
     count: int = 1
 
 
 class Tag(msgspec.Struct, frozen=True):
     """A label of a task. It is stored as an object, so that a text search of the history matches it exactly."""
 
-    tag: str
+    tag: Public[str]
 
 
 class EventDetail(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
@@ -81,22 +82,22 @@ class EventDetail(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True,
         facts: The facts in the description of a received message.
     """
 
-    result: str | None = None
-    logs: tuple[tuple[float, str, str], ...] = ()
+    result: Repr[str | None] = None
+    logs: Content[tuple[tuple[float, str, str], ...]] = ()
     tags: tuple[Tag, ...] = ()
-    blocked: str | None = None
-    merged_into: str | None = None
+    blocked: Public[str | None] = None
+    merged_into: Public[str | None] = None
     steps: tuple[PlannedStep, ...] = ()
     cpu_s: float | None = None
     cpu_wait_s: float | None = None
     memory_bytes: int | None = None
     retained_bytes: int | None = None
     call: str | None = None
-    cause: str | None = None
+    cause: Public[str | None] = None
     crashes: int = 0
     draining: bool = False
-    retried_on: str | None = None
-    release: str | None = None
+    retried_on: Public[str | None] = None
+    release: Public[str | None] = None
     facts: TaskDescription | None = None
 
 
@@ -113,8 +114,8 @@ class RunEvent(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """
 
     at: float
-    state: RunState
-    worker: str | None = None
+    state: Public[RunState]
+    worker: Public[str | None] = None
     attempt: int | None = None
     generation: int = 0
     sent_at: float | None = None
@@ -153,24 +154,24 @@ class Description(msgspec.Struct, frozen=True, array_like=True):
 
     is_full: bool = False
     at: float = 0.0
-    task: str | None = None
-    queue: str | None = None
+    task: Public[str | None] = None
+    queue: Public[str | None] = None
     eta: float | None = None
     expires_at: float | None = None
-    root_id: str | None = None
-    parent_id: str | None = None
-    group_id: str | None = None
-    replay_of: str | None = None
-    args: str | None = None
-    kwargs: str | None = None
+    root_id: Public[str | None] = None
+    parent_id: Public[str | None] = None
+    group_id: Public[str | None] = None
+    replay_of: Public[str | None] = None
+    args: Repr[str | None] = None
+    kwargs: Repr[str | None] = None
 
 
 class RunError(msgspec.Struct, frozen=True, array_like=True):
     """The last exception of a run. `at` is in epoch seconds."""
 
     at: float
-    error: str | None = None
-    traceback: str | None = None
+    error: Error[str | None] = None
+    traceback: Traceback[str | None] = None
 
     @property
     def exception_name(self) -> str | None:
@@ -182,7 +183,7 @@ class RunError(msgspec.Struct, frozen=True, array_like=True):
 class Run(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     """The recorded data of one task. `history` is sorted, has no duplicates and is never empty."""
 
-    task_id: str
+    task_id: Public[str]
     history: tuple[RunEvent, ...]
     description: Description = Description()
     mishap: RunError | None = None
@@ -301,8 +302,8 @@ class RunOutcome(msgspec.Struct, frozen=True, kw_only=True):
         run_s: The run time of the last attempt.
     """
 
-    state: RunState
-    worker: str | None
+    state: Public[RunState]
+    worker: Public[str | None]
     attempts: int
     generation: int
     began_at: float

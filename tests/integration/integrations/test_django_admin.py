@@ -78,6 +78,8 @@ answer["by state"] = viewer.get(LIST, {"state": "replayed"}).content.decode().co
 answer["by queue"] = viewer.get(LIST, {"queue": "low"}).content.decode().count("field-short_id")
 shown = viewer.get(f"{LIST}{one}/change/").content.decode()
 answer["shown"] = "Traceback" in shown and "<script>alert" not in shown and 'name="_replay"' not in shown
+details = [viewer.get(f"{LIST}{each}/change/").content.decode() for each in ids()]
+answer["viewer sees no data"] = not any("alert(" in text for text in (page, *details))
 answer["inert"] = """
         + INERT
         + """
@@ -131,6 +133,7 @@ answer["makemigrations"] = call_command("makemigrations", "celeriac", check=True
         "by state": 0,
         "by queue": 3,
         "shown": True,
+        "viewer sees no data": True,
         "inert": [False, False],
         "buttons": True,
         "gone": 302,
@@ -220,9 +223,9 @@ def rows(**query):
 answer = [rows(p=1), rows(p=3), rows(state="failed"), rows(q="shop.n1"), rows(q="id-0007"), rows(q="[7,"),
           rows(queue="default"), rows(since="hour"), rows(since="week", state="succeeded", p=2)]
 page = looker.get(RUNS).content.decode()
-answer.append(["120 task runs" in page, "No runs are recorded" in page, "<script>alert" not in page])
+answer.append(["120 task runs" in page, "No runs are recorded" in page, "alert(" not in page])
 shown = looker.get(f"{RUNS}id-0006/change/").content.decode()
-answer.append(["web-1@here" in shown, "0.500 s" in shown, "<script>alert" not in shown, "succeeded" in shown,
+answer.append(["web-1@here" in shown, "0.500 s" in shown, "alert(" not in shown, "succeeded" in shown,
                "failed" in shown])
 answer.append("""
         + INERT

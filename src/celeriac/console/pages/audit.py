@@ -7,7 +7,7 @@ import msgspec
 from celeriac.console.context import ConsoleContext
 from celeriac.console.page import ConsoleSection, PageContent, PageRequest, PageRoute
 from celeriac.control.access.audit import read_audit_log
-from celeriac.control.access.privacy import redact_audit_entry
+from celeriac.message.user_data import Public
 from celeriac.records import AuditEntry
 
 _DEFAULT_LIMIT, _MAX_LIMIT = 100, 1000
@@ -17,7 +17,7 @@ class AuditPage(msgspec.Struct, frozen=True, kw_only=True):
     """Audit entries, newest first. `who` is the user that they are filtered by."""
 
     entries: tuple[AuditEntry, ...]
-    who: str | None
+    who: Public[str | None]
 
 
 def show_audit_log(context: ConsoleContext, request: PageRequest) -> PageContent:
@@ -25,10 +25,9 @@ def show_audit_log(context: ConsoleContext, request: PageRequest) -> PageContent
     who = request.query.get("who") or None
     limit = request.int_parameter("limit", maximum=_MAX_LIMIT) or _DEFAULT_LIMIT
     entries = read_audit_log(context.plan, limit, who)
-    if context.privacy_rules_for(request.actor).forbids_revealing_arguments():
-        entries = [redact_audit_entry(entry) for entry in entries]
     return PageContent(
-        AuditPage(entries=tuple(entries), who=who), {"has_more": len(entries) == limit < _MAX_LIMIT}
+        AuditPage(entries=context.privacy_rules_for(request.actor).visible(tuple(entries)), who=who),
+        {"has_more": len(entries) == limit < _MAX_LIMIT},
     )
 
 

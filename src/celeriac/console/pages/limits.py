@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import msgspec
-from msgspec.structs import replace
 
 from celeriac.console import reads
 from celeriac.console.context import ConsoleContext
@@ -21,7 +20,7 @@ from celeriac.console.problems import pause_id
 from celeriac.control.policies import limits, pausing
 from celeriac.control.policies.breakers import BreakerReport, reset_breaker
 from celeriac.control.policies.limits import LimitReport
-from celeriac.message.user_data import HIDDEN
+from celeriac.message.user_data import Masked, Public
 from celeriac.plan import matching_task_pattern
 
 _MAX_LIMITS = 100
@@ -30,9 +29,9 @@ _MAX_LIMITS = 100
 class PauseView(msgspec.Struct, frozen=True, kw_only=True):
     """A paused task or key. Times are epoch seconds. `id` identifies the pause without revealing its key."""
 
-    id: str
-    kind: str
-    name: str
+    id: Public[str]
+    kind: Public[str]
+    name: Masked[str]
     since: float
     until: float | None
 
@@ -50,9 +49,9 @@ class Limits(msgspec.Struct, frozen=True, kw_only=True):
 
     breakers: tuple[BreakerReport, ...]
     limits: tuple[LimitReport, ...]
-    rates: dict[str, str]
+    rates: Public[dict[str, str]]
     pauses: tuple[PauseView, ...]
-    trouble: str | None
+    trouble: Public[str | None]
 
 
 def show_limits(context: ConsoleContext, request: PageRequest) -> PageContent:
@@ -73,25 +72,19 @@ def show_limits(context: ConsoleContext, request: PageRequest) -> PageContent:
             breakers=tuple(
                 sorted(breakers.value or (), key=lambda breaker: (breaker.state == "closed", breaker.name))
             ),
-            limits=tuple(
-                replace(report, key=HIDDEN)
-                if report.key and privacy.forbids_revealing_arguments()
-                else report
-                for report in reports
-            ),
+            limits=privacy.visible(reports),
             rates={glob: policy.rate for glob, policy in plan.tasks.items() if policy.rate is not None},
             pauses=tuple(
                 PauseView(
                     id=pause_id(target, stored.since),
                     kind=kind,
-                    name=HIDDEN
-                    if kind == "key" and privacy.forbids_revealing_arguments()
-                    else target.partition(":")[2],
+                    name=privacy.visible(name) if kind == "key" else name,
                     since=stored.since,
                     until=stored.until,
                 )
                 for target, stored in (pauses.value or {}).items()
-                if (kind := target.partition(":")[0]) != "queue"
+                for kind, _, name in [target.partition(":")]
+                if kind != "queue"
             ),
             trouble=error,
         ),

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import msgspec
-from msgspec.structs import replace
 
 from celeriac.console.context import ConsoleContext
 from celeriac.console.page import (
@@ -14,53 +13,41 @@ from celeriac.console.page import (
     PageRequest,
     PageRoute,
 )
-from celeriac.control.access.privacy import redact_search_text
 from celeriac.control.actions.operations import Operation
-from celeriac.message.user_data import HIDDEN
+from celeriac.message.user_data import Masked
 
 
 class OperationList(msgspec.Struct, frozen=True, kw_only=True):
     """The most recent bulk actions, newest first."""
 
-    operations: tuple[Operation, ...]
+    operations: Masked[tuple[Operation, ...]]
 
 
 def list_bulk_operations(context: ConsoleContext, request: PageRequest) -> PageContent:
     """List the bulk actions."""
     operations = context.operations.list_recent()
     return PageContent(
-        OperationList(
-            operations=tuple(_redact_operation(context, request, operation) for operation in operations)
-        )
+        OperationList(operations=tuple(_visible(context, request, operation) for operation in operations))
     )
 
 
 def show_bulk_operation(context: ConsoleContext, request: PageRequest) -> PageContent:
     """Show one bulk action."""
-    return PageContent(_redact_operation(context, request, context.operations.get(request.path["operation"])))
+    return PageContent(_visible(context, request, context.operations.get(request.path["operation"])))
 
 
 def stop_bulk_operation(context: ConsoleContext, request: PageRequest) -> ActionResult:
     """Stop a bulk action after its current batch."""
     operation_id = request.path["operation"]
     context.operations.stop(operation_id)
-    operation = _redact_operation(context, request, context.operations.wait(operation_id, 2.0))
+    operation = _visible(context, request, context.operations.wait(operation_id, 2.0))
     message = "" if operation.is_over else "Stopping after the current batch."
     return ActionResult(message, f"/operations/{operation_id}", operation)
 
 
-def _redact_operation(context: ConsoleContext, request: PageRequest, operation: Operation) -> Operation:
-    if (
-        operation.who == request.actor.name
-        or not context.privacy_rules_for(request.actor).forbids_revealing_arguments()
-    ):
-        return operation
-    return replace(
-        operation,
-        about=redact_search_text(operation.about),
-        back=operation.back.partition("?")[0],
-        errors=tuple(HIDDEN for _ in operation.errors),
-    )
+def _visible(context: ConsoleContext, request: PageRequest, operation: Operation) -> Operation:
+    is_own = operation.who == request.actor.name
+    return operation if is_own else context.privacy_rules_for(request.actor).visible(operation)
 
 
 SECTION = ConsoleSection(

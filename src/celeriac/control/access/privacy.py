@@ -11,19 +11,18 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from celery import Celery
-from msgspec.structs import replace
 
-from celeriac.control.access.arguments import format_argument_values
+from celeriac.control.access.arguments import format_argument_values, join_formatted_arguments
 from celeriac.control.acting import Actor
 from celeriac.control.explaining.tracebacks import parse_traceback_frames
 from celeriac.deadletters import DecodedCall
 from celeriac.history.runs import mask_arguments_for_storage
 from celeriac.message import TaskMessage
 from celeriac.message.description import TaskDescription
-from celeriac.message.user_data import HIDDEN, Kind, hide_key, mask_user_data
+from celeriac.message.user_data import HIDDEN, Kind, hide, mask_user_data
 from celeriac.plan import Plan
 from celeriac.plan.tables.tasks import Arguments, Records
-from celeriac.records import AuditEntry, Letter
+from celeriac.records import Letter
 from celeriac.redaction import redacted
 from celeriac.runtime import effective_task_policy
 
@@ -31,26 +30,13 @@ if TYPE_CHECKING:
     from celeriac.control.explaining.why import Explanation
 
 T = TypeVar("T")
-_KEY = re.compile(r"\bkey[ :].*", re.DOTALL)
 _EXCEPTION_NAME = re.compile(r"[A-Za-z_][\w.]*(?=\(|: )")
 #: The facts of `celeriac why` that never contain users' data, and the verdicts whose sentences contain none.
 _SAFE_FACTS = frozenset(
     {"queue", "sent", "worker", "result", "history", "ran", "waited", "run time", "running for", "task id"}
-    | {"no checkpoint for", "cancelled by", "replayed by"}
+    | {"no checkpoint for", "batch", "cancelled by", "replayed by"}
 )
 _SAFE_VERDICTS = ("fetched", "running", "succeeded", "revoked", "expired", "unknown")
-
-
-def redact_search_text(description: str) -> str:
-    """Hide the search text in the description of a bulk action. Users search for argument values."""
-    return re.sub(r"\bq=.*", f"q={HIDDEN}", description, flags=re.DOTALL)
-
-
-def redact_audit_entry(entry: AuditEntry) -> AuditEntry:
-    """Hide limit keys, search texts and error messages, all of which can contain arguments."""
-    about = _KEY.sub(f"key {HIDDEN}", redact_search_text(entry.about))
-    outcome = "failed" if entry.failed else "done" if _KEY.search(entry.about) else entry.outcome
-    return replace(entry, about=about, outcome=outcome)
 
 
 def searchable_arguments(
@@ -93,16 +79,17 @@ class PrivacyRules:
                     item = mask_arguments_for_storage(item, level) or "…"
                 case "content" if level != "full":
                     item = "…" if isinstance(item, str) else () if isinstance(item, tuple) else None
-                case "keyed" if hides_keys:
-                    item = hide_key(item)
-                case "unmarked" if hides_keys:
-                    item = HIDDEN
+                case "keyed" | "target" | "unmarked" if hides_keys:
+                    item = hide(kind, item)
                 case "message" if hides_errors:
                     item = None
                 case "error":
                     item = self.redact_error(task, item)
-                case "traceback":
-                    item = self.redact_traceback(task, item)
+                case "traceback" if hides_errors:
+                    item = "".join(
+                        f'  File "{frame.file}", line {frame.line}, in {frame.function}\n    {frame.code}\n'
+                        for frame in reversed(parse_traceback_frames(item))
+                    )
             return item
 
         return mask_user_data(value, mask)
@@ -156,8 +143,12 @@ class PrivacyRules:
         """Format each argument of a call, by position or name."""
         return format_argument_values(call, self.argument_visibility(task))
 
-    def format_recorded_call(self, task: str | Letter | None, described: TaskDescription) -> str:
-        """Format a task's arguments on one line. They may have been recorded under a more permissive plan."""
+    def format_recorded_call(
+        self, task: str | Letter | None, described: TaskDescription, call: DecodedCall | None = None
+    ) -> str:
+        """Format a task's arguments on one line: the exact ones of `call`, or else the description's."""
+        if call is not None:
+            return join_formatted_arguments(self.format_arguments(task, call))
         level = self.argument_visibility(task)
         texts = (mask_arguments_for_storage(text, level) for text in (described.args, described.kwargs))
         return ", ".join(text[1:-1].rstrip(",") for text in texts if text and len(text) > 2)
@@ -168,15 +159,6 @@ class PrivacyRules:
             return error
         name = _EXCEPTION_NAME.match(error)
         return name[0].removeprefix("builtins.") if name else HIDDEN
-
-    def redact_traceback(self, task: str | Letter | None, traceback: str | None) -> str | None:
-        """Return a traceback, or only its stack frames."""
-        if not traceback or not self.hides_error_messages(task):
-            return traceback
-        return "".join(
-            f'  File "{frame.file}", line {frame.line}, in {frame.function}\n    {frame.code}\n'
-            for frame in reversed(parse_traceback_frames(traceback))
-        )
 
     def _is_task_encrypted(self, task: str | Letter | None) -> bool:
         if isinstance(task, Letter):

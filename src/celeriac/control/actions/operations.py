@@ -20,6 +20,7 @@ from msgspec.structs import replace
 from celeriac.control.acting import audited_action, current_actor, require_permission
 from celeriac.coordination import ABSENT, Coordination, open_coordination
 from celeriac.errors import CeleriacError, ConsoleError
+from celeriac.message.user_data import Public, Target
 from celeriac.plan import Plan
 
 OperationState = Literal["running", "done", "stopped", "failed", "broken off"]
@@ -47,18 +48,18 @@ class Operation(msgspec.Struct, frozen=True, kw_only=True):
         back: The page from which the operation was started.
     """
 
-    id: str
-    verb: str
-    about: str
-    who: str
+    id: Public[str]
+    verb: Public[str]
+    about: Target[str]
+    who: Public[str]
     began_at: float
     seen_at: float
-    state: OperationState = "running"
+    state: Public[OperationState] = "running"
     total: int | None = None
     done: int = 0
     failed: int = 0
     errors: tuple[str, ...] = ()
-    back: str = ""
+    back: Target[str] = ""
 
     @property
     def is_over(self) -> bool:

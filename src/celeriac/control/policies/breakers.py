@@ -12,6 +12,7 @@ from celeriac.coordination import Coordination, open_coordination
 from celeriac.errors import FlowError
 from celeriac.flow import SharedBreaker
 from celeriac.flow.throttling.breaker import State
+from celeriac.message.user_data import Public
 from celeriac.plan import Breaker, Plan
 
 
@@ -25,13 +26,13 @@ class BreakerReport(msgspec.Struct, frozen=True, kw_only=True):
         tasks: The plan's task patterns that use the breaker.
     """
 
-    name: str
-    state: State
+    name: Public[str]
+    state: Public[State]
     failures: int
     of: int
     cool_down_s: float
     since: float | None
-    tasks: tuple[str, ...]
+    tasks: Public[tuple[str, ...]]
 
 
 def list_breaker_reports(plan: Plan) -> list[BreakerReport]:

@@ -30,6 +30,7 @@ from celeriac.flow.interventions.overrides import (
 from celeriac.flow.key_names import Kind, StoreKeyNames
 from celeriac.flow.throttling.charges import LimitPauses
 from celeriac.flow.throttling.ledger import describe_rates
+from celeriac.message.user_data import Public
 from celeriac.pending import PendingTask, TaskFilter
 from celeriac.plan import Plan, Policy, SharedLimit, matching_task_pattern, policy_for
 
@@ -61,15 +62,15 @@ class LimitReport(msgspec.Struct, frozen=True, kw_only=True):
         may_omit_keys: So many keys are in use that others may have no report.
     """
 
-    name: str
+    name: Public[str]
     key: str | None = None
     concurrency: int | None = None
-    rate: str | None = None
+    rate: Public[str | None] = None
     is_changed: bool = False
     running: int = 0
     waiting: int = 0
     is_partial: bool = False
-    rates: dict[str, str] = {}
+    rates: Public[dict[str, str]] = {}
     paused_s: int = 0
     is_estimated: bool = False
     may_omit_keys: bool = False

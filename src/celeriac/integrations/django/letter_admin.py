@@ -14,7 +14,6 @@ from django.core.exceptions import PermissionDenied
 from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
 from django.utils.text import Truncator
 from django.utils.timesince import timesince
-from msgspec.structs import replace
 
 from celeriac.control.access.arguments import mask_arguments
 from celeriac.control.letters import OPEN
@@ -272,7 +271,7 @@ class DeadLetterAdmin(ReadOnlyRecordsAdmin):
     @admin.display(description="task and error")
     def task_and_error(self, row: Letter) -> str:
         """The task name and the first line of its error."""
-        return render_task_name_with_error(row.task, _format_dead_letter_exception(row).partition("\n")[0])
+        return render_task_name_with_error(row.task, row.letter.short_error.partition("\n")[0])
 
     @admin.display(description="died")
     def failed_at(self, row: Letter) -> str:
@@ -344,21 +343,17 @@ class DeadLetterAdmin(ReadOnlyRecordsAdmin):
         view = row.view
         if view.call is None:
             return redact_and_escape_text(f"cannot be read: {view.unreadable}")
-        level: Arguments = (
-            row.privacy.argument_visibility(row.letter)
-            if row.privacy.forbids_revealing_arguments(row.letter)
-            else "full"
-        )
+        level: Arguments = "full" if row.privacy.can_reveal else row.privacy.argument_visibility(row.stored)
         arguments = [mask_arguments(view.call.args, level), mask_arguments(view.call.kwargs, level)]
         return render_preformatted(json.dumps(arguments, indent=2, ensure_ascii=False, default=str))
 
     @admin.display(description="error")
     def error(self, row: Letter) -> str:
-        return render_preformatted(_format_dead_letter_exception(row) or "-")
+        return render_preformatted(row.letter.short_error or "-")
 
     @admin.display(description="traceback")
     def traceback(self, row: Letter) -> str:
-        return render_preformatted(row.privacy.redact_traceback(row.letter, row.letter.traceback) or "-")
+        return render_preformatted(row.letter.traceback or "-")
 
     def _confirm_then_apply_bulk_action(
         self, request: HttpRequest, rows: DeadLetterQuerySet, action: DeadLetterAdminAction
@@ -383,8 +378,3 @@ class DeadLetterAdmin(ReadOnlyRecordsAdmin):
         else:
             apply_action_to_dead_letters(self, request, rows, action, MAX_LETTERS_PER_ACTION)
         return HttpResponseRedirect(request.path)
-
-
-def _format_dead_letter_exception(row: Letter) -> str:
-    is_hidden = row.privacy.hides_error_messages(row.letter)
-    return str((replace(row.letter, message=None) if is_hidden else row.letter).short_error)

@@ -85,7 +85,7 @@ class DeadLetterQuerySet:
 
 
 def dead_letter_to_model_instance(letter: Recorded) -> Letter:
-    """Convert a stored dead letter to a model instance. The original is available as `row.letter`."""
+    """Convert a stored dead letter to a model instance."""
     row = Letter(
         id=letter.id,
         died_at=datetime.fromtimestamp(letter.died_at, UTC),
@@ -95,7 +95,7 @@ def dead_letter_to_model_instance(letter: Recorded) -> Letter:
         queue=sanitize_line(letter.queue),
         attempts=letter.attempts,
     )
-    row.letter = letter
+    row.stored = letter
     return row
 
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 from typing import Any
 
 from django.db import models
+from django.utils.functional import cached_property
 from django.utils.text import Truncator
 
 #: The maximum length of a task name in a heading.
@@ -49,6 +50,11 @@ class Letter(models.Model):
             f"{Truncator(self.task or 'a message that names no task').chars(_NAME_CHARS_MAX)} [{self.id[:8]}]"
         )
 
+    @cached_property
+    def letter(self) -> Any:
+        """The stored dead letter, as far as the user may see it."""
+        return self.privacy.visible(self.stored, self.stored)
+
 
 class Run(models.Model):
     """A task run, as the admin lists it. Permission: view_run."""
@@ -69,6 +75,11 @@ class Run(models.Model):
 
     def __str__(self) -> str:
         return f"{Truncator(self.task or 'a task').chars(_NAME_CHARS_MAX)} [{self.id[:36]}]"
+
+    @cached_property
+    def seen(self) -> Any:
+        """The recorded run, as far as the user may see it."""
+        return self.privacy.visible(self.stored, self.stored.run.description.task, is_revealed=True)
 
 
 class OutboxRow(models.Model):

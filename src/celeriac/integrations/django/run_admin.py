@@ -100,7 +100,7 @@ class RunIdSearchResults(list[Run]):
 
 
 def run_record_to_model_instance(seen: RunRecord) -> Run:
-    """Convert a recorded run to a model instance. The original is available as `row.seen`."""
+    """Convert a recorded run to a model instance."""
     outcome, description = seen.outcome, seen.run.description
     row = Run(
         id=seen.run.task_id,
@@ -110,7 +110,7 @@ def run_record_to_model_instance(seen: RunRecord) -> Run:
         queue=sanitize_line(description.queue or ""),
         attempts=outcome.attempts,
     )
-    row.seen = seen
+    row.stored = seen
     return row
 
 
@@ -274,7 +274,7 @@ class TaskRunAdmin(ReadOnlyRecordsAdmin):
     @admin.display(description="task and error")
     def task_and_error(self, row: Run) -> str:
         """The task name and the first line of its latest error."""
-        return render_task_name_with_error(row.task, _format_redacted_run_error(row).partition("\n")[0])
+        return render_task_name_with_error(row.task, _format_run_error(row).partition("\n")[0])
 
     @admin.display(description="last seen")
     def last_event_time(self, row: Run) -> str:
@@ -310,8 +310,7 @@ class TaskRunAdmin(ReadOnlyRecordsAdmin):
     @admin.display(description="arguments")
     def arguments(self, row: Run) -> str:
         """The arguments, to the extent that the plan allows them to be recorded."""
-        task = row.seen.run.description.task
-        described = row.privacy.visible(row.seen.described, task, is_revealed=True)
+        described = row.seen.described
         recorded = [text for text in (described.args, described.kwargs) if text is not None]
         return render_preformatted("\n".join(recorded) or "not kept")
 
@@ -341,20 +340,18 @@ class TaskRunAdmin(ReadOnlyRecordsAdmin):
     @admin.display(description="error")
     def error(self, row: Run) -> str:
         """The latest error."""
-        return render_preformatted(_format_redacted_run_error(row) or "-")
+        return render_preformatted(_format_run_error(row) or "-")
 
     @admin.display(description="traceback")
     def traceback(self, row: Run) -> str:
         """The last traceback."""
         run_error = row.seen.run.mishap
-        return render_preformatted(
-            row.privacy.redact_traceback(None, run_error.traceback if run_error else None) or "-"
-        )
+        return render_preformatted((run_error and run_error.traceback) or "-")
 
 
-def _format_redacted_run_error(row: Run) -> str:
+def _format_run_error(row: Run) -> str:
     run_error = row.seen.run.mishap
-    return row.privacy.redact_error(None, run_error.error if run_error else None) or ""
+    return (run_error and run_error.error) or ""
 
 
 def _format_duration(seconds: float | None) -> str:
