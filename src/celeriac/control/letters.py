@@ -40,7 +40,7 @@ from celeriac.runtime import make_dead_letter_callback
 from celeriac.steps.ending import delete_checkpoints_of_letters
 from celeriac.system.clock import SYSTEM, Clock
 from celeriac.system.deadlines import deadline
-from celeriac.tasks.pickled import pickle_mismatch
+from celeriac.tasks.pickled import has_pickled_arguments, pickle_mismatch
 from celeriac.units import format_count
 
 if TYPE_CHECKING:
@@ -205,7 +205,11 @@ class DeadLetterService:
         return get_letter_or_raise(self._records, letter_id)
 
     def decoded_call(self, letter: Letter) -> DecodedCall | None:
-        """Return a letter's call, or None if it cannot be decoded or is stored by reference. `show` loads it."""
+        """Return a letter's call, or None if it is unreadable, pickled or stored by reference. `show` loads it."""
+        call = self._inline_call(letter)
+        return None if call and has_pickled_arguments(call.args, call.kwargs, is_batch=True) else call
+
+    def _inline_call(self, letter: Letter) -> DecodedCall | None:
         try:
             call = decode_call(letter, self._app)
         except UnreadableTaskCall:
@@ -278,7 +282,7 @@ class DeadLetterService:
 
     def predict_failure(self, letter: Letter) -> str | None:
         """Return why this app would refuse a letter's call, or None if no reason is apparent."""
-        name, call = letter.task or "", self.decoded_call(letter)
+        name, call = letter.task or "", self._inline_call(letter)
         if self._app.tasks.get(name) is None:
             return f'task "{name}" is not registered in this app'
         task = self._app.tasks[name]

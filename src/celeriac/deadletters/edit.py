@@ -27,6 +27,7 @@ from celeriac.message import stubs
 from celeriac.message.codec import body_to_bytes
 from celeriac.records import Letter
 from celeriac.security import message_guard_of
+from celeriac.tasks.pickled import PICKLE_KEY, has_pickled_arguments
 
 if TYPE_CHECKING:
     from celery import Celery
@@ -90,7 +91,7 @@ def edit_letter_call(
         fate: The values for the `retries`, `eta` and `expires` headers.
 
     Raises:
-        LetterError: If a path does not exist, or the task name is unknown.
+        LetterError: If a path does not exist, the task name is unknown, or only a part of pickled arguments changes.
         SecurityError: If this process is not allowed to send the task.
     """
     call = load_call_or_empty(letter, app)
@@ -111,6 +112,14 @@ def edit_letter_call(
             _set_value_at_path(document, new_path, moved)
     for path, value in change.values:
         _set_value_at_path(document, path, value)
+    is_changed = document != {"args": call.args, "kwargs": call.kwargs}
+    is_replaced = None not in (change.args, change.kwargs) and PICKLE_KEY not in str(document)
+    if is_changed and not is_replaced and has_pickled_arguments(call.args, call.kwargs, is_batch=True):
+        raise LetterError(
+            "LETTER-051",
+            f"the arguments of task {letter.task_id} are pickled, so a part of them cannot be changed.",
+            fix="replace all of them, with both --args and --kwargs",
+        )
     task = change.task or call.task
     if not task:
         raise LetterError(

@@ -41,7 +41,7 @@ from celeriac.records.letter_totals import (
     may_be_in_chord,
 )
 from celeriac.records.runs import mark_runs_dead
-from celeriac.records.schema import letters
+from celeriac.records.schema import letters, runs
 
 #: The schema of 4b6b721, whose letters lack only the fault id. The next migration computes it for all rows.
 _BEFORE_FAULTS = "0002"
@@ -480,6 +480,8 @@ def letter_filter_to_sql(wanted: LetterFilter, dialect: str) -> ColumnElement[bo
         found.append(letters.c.died_at >= wanted.died_after)
     if wanted.is_in_group:
         found.append(letters.c.group_id.is_not(None))
+    if wanted.lacks_run:
+        found.append(~select(runs.c.task_id).where(runs.c.task_id == letters.c.task_id).exists())
     if wanted.mentions is not None:
         place = func.instr if dialect == "sqlite" else func.pg_catalog.position
         in_body = place(letters.c.body, wanted.mentions.encode()) > 0

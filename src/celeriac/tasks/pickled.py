@@ -20,8 +20,8 @@ from celeriac.errors import WrongCall
 from celeriac.protocols import Args, BoundTask, Kwargs
 from celeriac.tasks.stages import policy_of
 
-_KEY = "celeriac-pickle"
-_KEYS = {_KEY}
+PICKLE_KEY = "celeriac-pickle"
+_KEYS = {PICKLE_KEY}
 _RETRY_MARKER = "celeriac_unpacks"
 
 
@@ -30,7 +30,7 @@ def pickle_arguments(args: Args | None, kwargs: Kwargs | None) -> tuple[Args, Kw
     args, kwargs = tuple(args or ()), dict(kwargs or {})
     if _pickled_payload(args, kwargs) is not None:
         return args, kwargs
-    return ({_KEY: b64encode(pickle.dumps((args, kwargs), pickle.HIGHEST_PROTOCOL)).decode()},), {}
+    return ({PICKLE_KEY: b64encode(pickle.dumps((args, kwargs), pickle.HIGHEST_PROTOCOL)).decode()},), {}
 
 
 def unpickle_arguments(args: Args, kwargs: Kwargs) -> tuple[Args, Kwargs]:
@@ -69,7 +69,7 @@ def pickle_not_allowed_error(task: str) -> WrongCall:
 
 
 def unpack_changed_retries(task_class: type[Task]) -> None:
-    """Let `retry(args=...)` and `retry(kwargs=...)` keep the call's other arguments, and not their packed form."""
+    """Let `retry(args=...)` and `retry(kwargs=...)` keep the other arguments and their reprs, not the packed form."""
     retry: Callable[..., object] = task_class.retry
     if hasattr(retry, _RETRY_MARKER):
         return
@@ -86,6 +86,8 @@ def unpack_changed_retries(task_class: type[Task]) -> None:
         received = request.args, request.kwargs
         if (args is None) != (kwargs is None) and policy_of(self).pickle and request.args:
             request.args, request.kwargs = unpickle_arguments(*received)
+        elif args is None and policy_of(self).pickle:
+            options = {name: vars(request).get(name) for name in ("argsrepr", "kwargsrepr")} | options
         try:
             return retry(self, args, kwargs, *others, **options)
         finally:
@@ -97,4 +99,4 @@ def unpack_changed_retries(task_class: type[Task]) -> None:
 
 def _pickled_payload(args: Args, kwargs: Kwargs) -> str | None:
     is_packed = len(args) == 1 and not kwargs and isinstance(args[0], dict) and args[0].keys() == _KEYS
-    return str(args[0][_KEY]) if is_packed else None
+    return str(args[0][PICKLE_KEY]) if is_packed else None

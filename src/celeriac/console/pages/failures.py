@@ -21,7 +21,6 @@ from celeriac.console.page import (
 )
 from celeriac.console.reads import Faults
 from celeriac.console.rendering import format_failure_title, quote_path_segment
-from celeriac.control.access.arguments import join_formatted_arguments
 from celeriac.control.access.privacy import PrivacyRules
 from celeriac.control.actions.bulk import LetterVerb, make_letter_replay_or_discard_job
 from celeriac.control.explaining.tracebacks import Frame, parse_traceback_frames
@@ -178,15 +177,12 @@ def _view_of_failures_without_dead_letter(privacy: PrivacyRules, group: FailureG
 
 def _failed_task_row(context: ConsoleContext, privacy: PrivacyRules, letter: Letter) -> FailedTask:
     call = context.letters.decoded_call(letter)
+    arguments = privacy.format_recorded_call(letter, letter.described, call)
     return FailedTask(
         letter=letter.id,
         task_id=letter.task_id,
         died_at=letter.died_at,
-        arguments=join_formatted_arguments(privacy.format_arguments(letter, call))
-        if call
-        else "(unreadable)"
-        if letter.body
-        else "(not shown)",
+        arguments=arguments or ("" if call else "(not shown)"),
         attempts=letter.runs,
         worker=letter.worker,
         state=letter.state,

@@ -20,7 +20,6 @@ from celeriac.console.page import (
     PageRoute,
 )
 from celeriac.console.search_box import format_search, format_term, parse_search
-from celeriac.control.access.arguments import join_formatted_arguments
 from celeriac.control.access.privacy import PrivacyRules
 from celeriac.control.acting import require_permission
 from celeriac.control.actions.bulk import (
@@ -385,12 +384,9 @@ def _search_count_from_state_totals(
 def _build_task_list_row(context: ConsoleContext, privacy: PrivacyRules, match: TaskMatch) -> RunLine:
     run, pending, letter = match.recorded, match.pending, match.letter
     outcome = run.outcome if run else None
-    described = match.described
-    arguments = privacy.format_recorded_call(match.task, described)
+    described, call = match.described, context.letters.decoded_call(letter) if letter else None
     error = run.run.mishap.error if run and run.run.mishap and match.state != "succeeded" else None
     if letter is not None:
-        call = context.letters.decoded_call(letter)
-        arguments = join_formatted_arguments(privacy.format_arguments(letter, call)) if call else ""
         error = letter.error if letter.exception else None
     source = pending or letter or outcome
     is_resolved = match.state == "failed" and outcome is not None and outcome.state == "dead"
@@ -408,7 +404,7 @@ def _build_task_list_row(context: ConsoleContext, privacy: PrivacyRules, match: 
         wait_s=outcome.wait_s if outcome else None,
         run_s=outcome.run_s if outcome else None,
         running_s=match.elapsed_s if match.state == "running" else None,
-        arguments=arguments,
+        arguments=privacy.format_recorded_call(letter or match.task, described, call),
         result=run.detail("result") if run else None,
         error=error,
         blocked=pending.reason

@@ -343,8 +343,12 @@ class TaskSearch:
             held = map(_task_match_from_run, self._read_all_matching_runs(HELD_UNTIL_DUE))
         found.matches |= {match.id: match for match in held if self._satisfies(match, query)}
         # The history does not know which dead letters are unresolved, so it lists dead tasks only among others.
-        if "dead" in (query.states or ()) or (not is_recording and wanted & {"dead", "failed"}):
-            dead = list(islice(self._dead_letter_matches(query), limit))
+        # A dead letter can also outlive its run, and must still be found by its text.
+        is_named = "dead" in (query.states or ())
+        if wanted & {"dead", "failed"} and (is_named or not is_recording or query.text is not None):
+            dead = list(
+                islice(self._dead_letter_matches(query, lacks_run=is_recording and not is_named), limit)
+            )
             found.is_truncated |= len(dead) == limit
             found.matches |= {match.id: match for match in dead}
         return found
@@ -381,10 +385,11 @@ class TaskSearch:
         ):
             found.hides_arguments = True
 
-    def _dead_letter_matches(self, query: TaskQuery) -> Iterator[TaskMatch]:
+    def _dead_letter_matches(self, query: TaskQuery, *, lacks_run: bool = False) -> Iterator[TaskMatch]:
         wanted = LetterFilter(
             states=OPEN, task=query.task, queue=query.queue, died_after=query.since, died_before=query.until
         )
+        wanted = replace(wanted, lacks_run=lacks_run)
         needs_history = query.text is not None or query.min_run_s is not None or query.was_interrupted
         page = self._letters.page_for_list(wanted, _BATCH)
         while page:
