@@ -417,6 +417,9 @@ VOCABULARY: dict[str, tuple[int, str]] = {
     "up.stopped": (logging.INFO, "stopped {how}"),
     "up.reloading": (logging.INFO, "{edited} changed, restarting"),
     "task.ended": (logging.DEBUG, "{task}[{task_id}] ended as {state} after {run_s:.3f}s"),
+    "notifier.sent": (logging.INFO, "told {to} that an incident has {change}: {title}"),
+    "notifier.undelivered": (logging.WARNING, "sending to {to} failed, and will be retried: {error}"),
+    "notifier.store_unavailable": (logging.WARNING, "the notifier continues without a store: {error}"),
     "metrics.serving": (logging.INFO, "serving /metrics and /health on port {port}"),
     "metrics.unread": (
         logging.WARNING,
@@ -534,6 +537,7 @@ _THROTTLED_EVENTS = frozenset(
         "broker.acks_wait",
         "results.not_deleted",
         "recorder.waiting",
+        "notifier.store_unavailable",
         "sqs.waiting",
         "sqs.role_not_refreshed",
         "sqs.not_copied",

@@ -1,4 +1,4 @@
-"""A loopback HTTP server that records POST requests, as a stand-in for a trace collector or Sentry."""
+"""A loopback HTTP server that records requests, as a stand-in for a trace collector, Sentry or a webhook."""
 
 from __future__ import annotations
 
@@ -15,6 +15,7 @@ class HttpReceiver:
     """A running receiver. `posts` has the path and the decompressed body of each request."""
 
     port: int = 0
+    status: int = 200
     posts: list[tuple[str, bytes]] = field(default_factory=list)
 
     def bodies(self, path: str) -> list[bytes]:
@@ -39,9 +40,13 @@ def running_http_receiver() -> Iterator[HttpReceiver]:
             if self.headers.get("Content-Encoding") == "gzip":
                 body = gzip.decompress(body)
             receiver.posts.append((self.path, body))
-            self.send_response(200)
+            self.send_response(receiver.status)
+            self.send_header("Location", "/moved")
             self.send_header("Content-Length", "0")
             self.end_headers()
+
+        def do_GET(self) -> None:
+            self.do_POST()
 
         def log_message(self, *_: object) -> None:
             pass

@@ -49,6 +49,17 @@ def tick() -> None:
     work(0.2)
 
 
+@celeriac.task(name="digest")
+def digest() -> None:
+    work(0.2)
+
+
+@celeriac.task(name="fan_out")
+def fan_out() -> None:
+    for _ in range(40):
+        digest.delay()
+
+
 def send_calls() -> None:
     """Send about three calls a second, and now and then a backlog or a long export."""
     celeriac.create_app()

@@ -1,4 +1,4 @@
-"""Healthy mixed load with two rolling deploys raises no alarm.
+"""Healthy mixed load with periodic bursts and two rolling deploys raises no alarm, and notifies nobody.
 
 An alarm is an incident that `celeriac doctor` counts as a problem or as a change to review. Other advice and skipped
 rules are printed too; pass `-s` to see them as they occur. `CELERIAC_SOAK_SECONDS` sets the duration: an hour by
@@ -19,6 +19,7 @@ import celeriac
 from celeriac.doctor import run_rules
 from celeriac.records.activity import COARSE, Activity, ActivityStore
 from celeriac.runtime import find_runtime
+from servers.http_receiver import running_http_receiver
 from servers.redis_server import running_redis
 
 DURATION_S = max(int(os.environ.get("CELERIAC_SOAK_SECONDS", "3600")), 240)
@@ -46,7 +47,15 @@ rate = "60/m"
 task = "tick"
 every = "20s"
 
+[schedules.digests]
+task = "fan_out"
+every = "2m"
+
 [records]
+
+[alerts]
+notify = ["http://127.0.0.1:{port}/hook"]
+heartbeat = "http://127.0.0.1:{port}/heartbeat"
 """
 
 
@@ -55,7 +64,8 @@ every = "20s"
 def test_healthy_load_with_two_deploys_raises_no_alarm(project, tmp_path_factory, record_property):
     with (
         running_redis(tmp_path_factory.mktemp("redis")) as redis,
-        closing(project(plan=PLAN.format(broker=redis.url))) as shop,
+        running_http_receiver() as receiver,
+        closing(project(plan=PLAN.format(broker=redis.url, port=receiver.port))) as shop,
     ):
         shop.write(WORKLOAD.name, WORKLOAD.read_text())
         shop.start_celeriac("up").wait_for_log("ready:", within=300)
@@ -63,7 +73,7 @@ def test_healthy_load_with_two_deploys_raises_no_alarm(project, tmp_path_factory
         with closing(celeriac.create_app(shop.folder / "celeriac.toml")) as app:
             app.loader.import_default_modules()
             plan, began_at = find_runtime(app).plan, time.monotonic()
-            alarms, deploys, complete, advised = [], [], [], set()
+            alarms, sent, deploys, complete, advised = [], [], [], [], set()
 
             def say(text: str) -> str:
                 line = f"{time.strftime('%H:%M:%S')} +{time.monotonic() - began_at:.0f}s {text}"
@@ -77,6 +87,8 @@ def test_healthy_load_with_two_deploys_raises_no_alarm(project, tmp_path_factory
                     deploys.append(shop.start_celeriac("restart"))
                     say(f"deploy {len(deploys)}")
                 time.sleep(CHECK_EVERY_S)
+                for message in receiver.bodies("/hook")[len(sent) :]:
+                    sent.append(say(f"NOTIFIED {message.decode()}"))
                 report = run_rules(plan, lambda: app)
                 if skipped := (*report.unjudged, *report.disabled):
                     say(f"not checked: {', '.join(each.rule for each in skipped)}: {skipped[0].why}")
@@ -100,14 +112,18 @@ def test_healthy_load_with_two_deploys_raises_no_alarm(project, tmp_path_factory
         "checks": len(complete),
         "complete_checks": sum(complete),
         "alarms": len(alarms),
+        "notifications": len(receiver.bodies("/hook")),
+        "heartbeats": len(receiver.bodies("/heartbeat")),
         "succeeded": total.succeeded,
         "retried": total.retried,
     }
     for name, value in figures.items():
         record_property(name, value)
     say(str(figures))
+    assert receiver.bodies("/hook") == []
     assert alarms == []
     # Silence proves nothing unless the load and the checks have run.
+    assert figures["heartbeats"] >= DURATION_S / 60
     assert sum(complete) >= 0.8 * len(complete)
     assert {row.task for row in rows if row.activity.succeeded} >= {
         "order",
@@ -116,5 +132,6 @@ def test_healthy_load_with_two_deploys_raises_no_alarm(project, tmp_path_factory
         "export",
         "newsletter",
         "tick",
+        "digest",
     }
     assert len({row.release for row in rows if row.release}) == 3

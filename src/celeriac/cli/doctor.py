@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import signal
 import threading
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from celery import Celery
 
     from celeriac.doctor import DoctorReport, Incident
+    from celeriac.plan import Plan
 
 
 IMPORT_TIMEOUT_S = 30.0
@@ -87,20 +88,8 @@ def doctor_command(
     if as_checklist:
         return _print_production_checklist(project, rules, as_json)
     selected_rules = select_rules(rules)
-    problems = (
-        []
-        if project.declared_plan.observing
-        else _find_plan_problems(project, import_timeout_s or IMPORT_TIMEOUT_S)
-    )
-    import_errors = [problem for problem in problems if isinstance(problem, AppError)]
-
-    def load_app_or_raise_import_error() -> Celery:
-        if import_errors:
-            raise import_errors[0]
-        return project.app(with_tasks=True)
-
-    plan = project.plan_with_reachable_broker()
-    report = run_rules(plan, load_app_or_raise_import_error, problems, selected_rules)
+    plan, load, problems = prepare_examination(project, import_timeout_s or IMPORT_TIMEOUT_S)
+    report = run_rules(plan, load, problems, selected_rules)
     if mute:
         mute_incident(plan, report.incidents, mute, reason or "", until)
         return _print_mute(mute, until, as_json)
@@ -122,6 +111,21 @@ def doctor_command(
             echo(f"active fast paths: {', '.join(active) or 'none'}")
         print_findings(report)
     return 0 if report.is_healthy else 1
+
+
+def prepare_examination(
+    project: Project, import_timeout_s: float = IMPORT_TIMEOUT_S
+) -> tuple[Plan, Callable[[], Celery], list[CeleriacError]]:
+    """Return the arguments of `run_rules`, even if the app cannot be imported or no broker is reachable."""
+    problems = [] if project.declared_plan.observing else _find_plan_problems(project, import_timeout_s)
+    import_errors = [problem for problem in problems if isinstance(problem, AppError)]
+
+    def load_app_or_raise_import_error() -> Celery:
+        if import_errors:
+            raise import_errors[0]
+        return project.app(with_tasks=True)
+
+    return project.plan_with_reachable_broker(), load_app_or_raise_import_error, problems
 
 
 def _print_mute(incident: str, until: float | None, as_json: bool) -> int:

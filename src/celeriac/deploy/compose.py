@@ -120,6 +120,8 @@ def _yaml_comment_for_service(unit: DeploymentUnit) -> str:
         return "[deploy].release: the other services start when it has succeeded."
     if unit.kind == "web":
         return "[deploy.web]"
+    if unit.kind == "notifier":
+        return "[alerts]: records and reports incidents."
     if unit.kind == "console":
         return (
             "[console] needs auth or oidc, because requests to a published port do not come from localhost."

@@ -135,6 +135,14 @@ class Finding(msgspec.Struct, frozen=True, kw_only=True):
         """The finding's signal, or the name of its rule if it has no signal."""
         return self.signal or self.rule
 
+    @property
+    def fix_without_commands(self) -> str:
+        """The fix without its shell commands."""
+        fix = self.fix
+        for command in self.commands:
+            fix = fix.replace(f": {command}", "", 1)
+        return fix
+
 
 class RuleDisabled(Exception):
     """A rule cannot run, because the system does not collect its data. The message gives the reason."""

@@ -194,6 +194,10 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
         secrets = [self.security.signing_key, *self.security.keys.split(",")]
         secrets += [user.partition(":")[2] for auth in users for user in (auth, *auth.split(","))]
         secrets += [os.environ.get(name, "") for name in self.deploy.secrets]
+        # Any part of a notification address can be its token.
+        addresses = [*(self.alerts.notify or ()), self.alerts.heartbeat or ""]
+        urls += addresses
+        secrets += addresses
         redaction.register_secrets(urls, secrets, os.environ)
 
     @property

@@ -20,7 +20,7 @@ RELEASE, WEB_SERVER = "release", "web-server"
 _ADDRESS = re.compile(r"(?P<host>[A-Za-z0-9._-]+|\[[0-9A-Fa-f:.]+\]):(?P<port>[0-9]{1,5})\Z")
 
 
-ProcessKind = Literal["worker", "recorder", "beat", "metrics", "console", "flower"]
+ProcessKind = Literal["worker", "recorder", "beat", "notifier", "metrics", "console", "flower"]
 #: The grace period of processes other than workers.
 _SERVICE_GRACE = timedelta(seconds=10)
 #: The maximum length of a Kubernetes label or service name (RFC 1123).
@@ -63,7 +63,7 @@ class Process(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def list_plan_processes(plan: Plan) -> tuple[Process, ...]:
-    """Return the plan's workers and recorder, and its beat, metrics, console and Flower processes if it has any."""
+    """Return the plan's workers and recorder, and the other services that it enables."""
     return tuple(_iter_plan_processes(plan))
 
 
@@ -109,6 +109,8 @@ def _iter_plan_processes(plan: Plan) -> Iterator[Process]:
     for number in range(1, beat_count + 1):
         name = "beat" if beat_count == 1 else f"beat-{number}"
         yield Process(name=name, kind="beat", argv=("celeriac", "beat", *plan_option), env=env)
+    if plan.alerts.needs_notifier:
+        yield Process(name="notifier", kind="notifier", argv=("celeriac", "notifier", *plan_option), env=env)
     if plan.metrics is not None:
         yield Process(name="metrics", kind="metrics", argv=("celeriac", "metrics", *plan_option), env=env)
     if plan.console is not None:

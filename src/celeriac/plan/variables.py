@@ -29,6 +29,8 @@ _SECRET_KEYS = frozenset(
         "auth",
         "broker_api",
         "dsn",
+        "notify",
+        "heartbeat",
         "keys",
         "signing_key",
         "database",

@@ -30,8 +30,9 @@ from celeriac.supervise.process import SupervisedProcess
 from celeriac.supervise.restart import POLL_S, RestartRequest, RestartRequestAndStatusFiles, RestartStatus
 from celeriac_probe import heartbeats
 
-#: Stop producers first, the recorder after the workers' last dead letters, and monitoring last.
-DRAIN_ORDER = ("beat", "worker", "recorder", "metrics", "console", "flower")
+#: Stop the notifier before it can report the shutdown, then producers, the recorder after the workers' last dead
+#: letters, and monitoring last.
+DRAIN_ORDER = ("notifier", "beat", "worker", "recorder", "metrics", "console", "flower")
 
 FINISHED, FORCED = 0, 1
 

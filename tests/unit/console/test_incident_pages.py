@@ -7,12 +7,12 @@ import pytest
 
 from celeriac.app import create_app
 from celeriac.cli.doctor import print_findings
-from celeriac.console.pages.doctor import redact_findings
 from celeriac.console.search_box import format_search, parse_search
 from celeriac.console.values import format_value, name_arguments
 from celeriac.control.access.privacy import PrivacyRules
 from celeriac.control.acting import ROLES, Actor
 from celeriac.doctor import DoctorReport, Finding, Remedy, run_rules, select_rules
+from celeriac.doctor.privacy import redact_findings
 from celeriac.plan import Plan, Records
 from celeriac.records import Description, EventDetail, Run, RunError, RunEvent, RunFilter
 from celeriac.records.activity import COARSE, Activity, ActivityStore

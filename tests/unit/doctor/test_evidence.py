@@ -10,13 +10,13 @@ from datetime import timedelta
 import pytest
 from msgspec.structs import replace
 
-from celeriac.console.pages.doctor import redact_incidents
 from celeriac.control import broker
 from celeriac.control.access.privacy import PrivacyRules
 from celeriac.control.acting import ROLES, Actor
 from celeriac.control.explaining.progress import LiveTaskInfo
 from celeriac.doctor.detector import detect_changes
 from celeriac.doctor.locations import locate
+from celeriac.doctor.privacy import redact_incidents
 from celeriac.doctor.snapshot import SystemSnapshot
 from celeriac.doctor.traits import find_shared_tenant, find_trait, parse_call
 from celeriac.doctor.workers import WorkerReadings

@@ -15,18 +15,26 @@ from celeriac.console.page import (
     PageRequest,
     PageRoute,
 )
-from celeriac.console.problems import fix_without_commands, problems_from_incidents
-from celeriac.control.access.privacy import PrivacyRules
-from celeriac.doctor import DoctorReport, Evidence, Finding, Incident
+from celeriac.console.problems import problems_from_incidents
+from celeriac.doctor import DoctorReport
 from celeriac.doctor.muting import mute_incident, unmute_incident
-from celeriac.message.user_data import HIDDEN
+from celeriac.doctor.notifying.history import read_incidents
+from celeriac.doctor.privacy import redact_findings, redact_incidents
+from celeriac.records.incidents import IncidentRecord
+
+_MAX_HISTORY = 100
 
 
 class Findings(msgspec.Struct, frozen=True, kw_only=True):
-    """The result of the health checks. If they could not run, `trouble` contains the error message."""
+    """The result of the health checks. If they could not run, `trouble` contains the error message.
+
+    `history` has the open and the newest incidents that the notifier has recorded, unless there is a `history_error`.
+    """
 
     examination: DoctorReport | None
     trouble: str | None
+    history: tuple[IncidentRecord, ...] = ()
+    history_error: str | None = None
 
 
 def show_doctor_findings(context: ConsoleContext, request: PageRequest) -> PageContent:
@@ -34,55 +42,16 @@ def show_doctor_findings(context: ConsoleContext, request: PageRequest) -> PageC
     reading = reads.read_doctor_report(context, PAGE_TIMEOUT_S)
     privacy = context.privacy_rules_for(request.actor)
     findings, incidents = redact_findings(privacy, reading.value), redact_incidents(privacy, reading.value)
+    history = context.cached_read("incidents", lambda: read_incidents(context.plan))
+    shown = (it for rank, it in enumerate(history.value or ()) if rank < _MAX_HISTORY or it.ended_at is None)
     return PageContent(
         Findings(
             examination=reading.value and replace(reading.value, findings=findings, incidents=incidents),
             trouble=reading.error,
+            history=tuple(shown),
+            history_error=history.error,
         ),
         {"problems": problems_from_incidents(context, incidents)},
-    )
-
-
-def redact_findings(privacy: PrivacyRules, examination: DoctorReport | None) -> tuple[Finding, ...]:
-    """Return the findings without the details that the user may not see."""
-    return tuple(_redact(privacy, finding) for finding in (examination.findings if examination else ()))
-
-
-def redact_incidents(privacy: PrivacyRules, examination: DoctorReport | None) -> tuple[Incident, ...]:
-    """Return the incidents without the details that the user may not see."""
-    return tuple(
-        replace(
-            each,
-            cause=_redact(privacy, each.cause),
-            related=tuple(_redact(privacy, it) for it in each.related),
-            evidence=tuple(_redact_evidence(privacy, it) for it in each.evidence),
-        )
-        for each in (examination.incidents if examination else ())
-    )
-
-
-def _redact_evidence(privacy: PrivacyRules, evidence: Evidence) -> Evidence:
-    if not (error := evidence.quoted_error):
-        return evidence
-    shown = privacy.redact_error(None, error) or HIDDEN
-    return replace(evidence, text=evidence.text.replace(error, shown), quoted_error=shown)
-
-
-def _redact(privacy: PrivacyRules, finding: Finding) -> Finding:
-    # A message is also encrypted for a later task of its workflow, so the strictest rule applies.
-    if error := finding.quoted_error:
-        shown = privacy.redact_error(None, error) or HIDDEN
-        finding = replace(finding, message=finding.message.replace(error, shown), quoted_error=shown)
-    if not (finding.quoted_key and privacy.forbids_revealing_arguments()):
-        return finding
-    return replace(
-        finding,
-        message=finding.message.replace(f'"{finding.quoted_key}"', HIDDEN),
-        fix=fix_without_commands(finding),
-        facts={name: value for name, value in finding.facts.items() if value != finding.quoted_key},
-        commands=(),
-        remedies=(),
-        quoted_key="",
     )
 
 

@@ -12,7 +12,6 @@ from celeriac.console import reads
 from celeriac.console.context import ConsoleContext, ReadResult
 from celeriac.console.page import ConsoleSection, PageContent, PageRequest, PageRoute
 from celeriac.console.pages import metrics
-from celeriac.console.pages.doctor import redact_incidents
 from celeriac.console.problems import (
     Problem,
     buttons_for,
@@ -26,6 +25,7 @@ from celeriac.console.rendering import format_failure_title
 from celeriac.control.broker import QueueReport
 from celeriac.control.policies.schedules import ScheduleReport
 from celeriac.doctor import Finding, Incident, Remedy, Subject
+from celeriac.doctor.privacy import redact_incidents
 from celeriac.transports.admin import DELAYED
 from celeriac.units import format_count
 

@@ -19,7 +19,6 @@ from celeriac.console.page import (
     PageRequest,
     PageRoute,
 )
-from celeriac.console.pages.doctor import redact_findings
 from celeriac.console.problems import buttons_for, problems_from_findings
 from celeriac.control import cancelling
 from celeriac.control.actions.operations import OperationProgress
@@ -28,6 +27,7 @@ from celeriac.control.listing.backlog import Backlog, read_backlog
 from celeriac.control.listing.search import WAITING
 from celeriac.control.policies import pausing
 from celeriac.doctor import Remedy, Subject
+from celeriac.doctor.privacy import redact_findings
 from celeriac.units import format_count
 
 _DOCTOR_TIMEOUT_S = 0.5

@@ -21,7 +21,6 @@ from celeriac.console.page import (
     PageRequest,
     PageRoute,
 )
-from celeriac.console.pages.doctor import redact_findings
 from celeriac.console.problems import problems_from_findings
 from celeriac.console.rendering import quote_path_segment
 from celeriac.control.fleet.processes import ProcessState, read_supervisor_state
@@ -36,6 +35,7 @@ from celeriac.control.fleet.workers import (
     resize_worker,
 )
 from celeriac.doctor import Subject
+from celeriac.doctor.privacy import redact_findings
 from celeriac.observe.heartbeat import WorkerHealth, heartbeats_folder, read_worker_health
 from celeriac.transports.admin import ConsumerState
 from celeriac.units import format_count

@@ -53,6 +53,8 @@ def worker_rule_group(plan: Plan) -> RuleGroup:
 
 def _worker_and_pool_alerts(plan: Plan, select: PromqlSelectorBuilder) -> Iterator[AlertRule]:
     yield from _scrape_alerts(plan, select)
+    if plan.alerts.needs_notifier:
+        yield _incident_alert(plan, select)
     yield _hung_worker_alert(plan, select)
     yield _memory_growth_alert(plan, select)
     for name, pool in plan.pools.items():
@@ -91,6 +93,20 @@ def _scrape_alerts(plan: Plan, select: PromqlSelectorBuilder) -> Iterator[AlertR
         summary="Prometheus cannot scrape {{ $labels.instance }}",
         description=f"The tasks and workers of this host or pod are missing from the alerts of {plan.name}.",
         tests=(AlertTest({broker_up: "1x40", sidecar: ("0x40", "0x5 1x35")}, labels={"instance": "b:9540"}),),
+    )
+
+
+def _incident_alert(plan: Plan, select: PromqlSelectorBuilder) -> AlertRule:
+    labels = {"incident": "0a1b2c3d", "kind": "drop", "title": "mail has stopped"}
+    series = promtool_input_series(plan, names.INCIDENT_OPEN.name, "a", **labels)
+    return AlertRule(
+        name="IncidentOpen",
+        expr=f"max by (job, incident, kind, title) ({select(names.INCIDENT_OPEN)}) > 0",
+        wait=MINUTE,
+        severity="critical",
+        summary="{{ $labels.title }}",
+        description="`celeriac doctor` shows the cause and the fix of incident {{ $labels.incident }}.",
+        tests=(AlertTest({series: ("1x40", "1x20 stale")}, labels=labels),),
     )
 
 

@@ -135,6 +135,7 @@ class LiveMetricSources:
         outbox: Reads the outbox.
         paused: Returns the paused queues.
         chords: Counts the chords that have dead parts, by the task of their body.
+        incidents: Returns the labels of each open incident.
     """
 
     def __init__(
@@ -149,6 +150,7 @@ class LiveMetricSources:
         outbox: OutboxSource | None = None,
         paused: Callable[[], Collection[str]] | None = None,
         chords: Callable[[], Mapping[str, int]] | None = None,
+        incidents: Callable[[], Collection[tuple[str, ...]]] | None = None,
     ) -> None:
         self.plan = plan
         self._heartbeats = heartbeats_folder(plan)
@@ -161,6 +163,7 @@ class LiveMetricSources:
         self._schedules = TimeLimitedSource("schedules", schedules) if schedules is not None else None
         self._paused = TimeLimitedSource("pauses", paused) if paused is not None else None
         self._chords = TimeLimitedSource("chords", chords) if chords is not None else None
+        self._incidents = TimeLimitedSource("incidents", incidents) if incidents is not None else None
 
     def read_workers(self) -> list[WorkerHealth]:
         """Return the health of this host's workers."""
@@ -186,6 +189,7 @@ class LiveMetricSources:
             self._outbox,
             self._paused,
             self._chords,
+            self._incidents,
         ):
             if source is not None:
                 source.prefetch()
@@ -201,6 +205,8 @@ class LiveMetricSources:
         if self._chords is not None:
             chords = self._chords() or {}
             readings[names.CHORDS_WITH_DEAD_PARTS] = {(task,): (count,) for task, count in chords.items()}
+        if self._incidents is not None:
+            readings[names.INCIDENT_OPEN] = dict.fromkeys(self._incidents() or (), (1.0,))
         schedules = None
         if self._schedules is not None:
             schedules = self._schedules()

@@ -205,6 +205,12 @@ CHORDS_WITH_DEAD_PARTS = MetricFamily(
     ("task",),
     "Chords that are waiting for a dead letter to be replayed, by the task of their body.",
 )
+INCIDENT_OPEN = MetricFamily(
+    "celeriac_incident_open",
+    "gauge",
+    ("incident", "kind", "title"),
+    "1 for each incident that the notifier has opened and that is not muted.",
+)
 LETTERS = MetricFamily(
     "celeriac_letters", "gauge", ("queue",), "Recorded dead letters that have not been replayed or discarded."
 )
@@ -276,6 +282,7 @@ READ = (
     WORKER_LEAKED,
     TASK_RUNNING,
     CHORDS_WITH_DEAD_PARTS,
+    INCIDENT_OPEN,
     LETTERS,
     SCHEDULE_LAG,
     SCHEDULE_OVERDUE,

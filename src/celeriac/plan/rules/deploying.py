@@ -292,6 +292,7 @@ def _check_prometheus_url(report: ProblemReport, deploy: Deploy) -> None:
 
 def _check_custom_service_names(report: ProblemReport, plan: Plan) -> None:
     known = (*plan.pools, "recorder", "beat", "metrics", *flower_settings_by_process_name(plan))
+    known += ("notifier",) if plan.alerts.needs_notifier else ()
     known += (*([RELEASE] if plan.deploy.release else []), *([WEB_SERVER] if plan.deploy.web else []))
     for name, title in plan.deploy.names.items():
         path = ("deploy", "names", name)

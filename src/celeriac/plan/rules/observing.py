@@ -9,7 +9,7 @@ from celeriac.plan.model import Plan
 from celeriac.plan.needs import is_loopback
 from celeriac.plan.report import PlanPath, ProblemReport, spelling_suggestion_or_fix, truncate_text
 from celeriac.plan.rules.names import NAME
-from celeriac.plan.tables.observing import Flower, Metrics
+from celeriac.plan.tables.observing import Flower, Metrics, is_webhook
 from celeriac.plan.topology import parse_host_and_port
 
 _AUTH = re.compile(r"[^:,]+:[^,]+(,[^:,]+:[^,]+)*\Z")
@@ -22,12 +22,14 @@ _LABEL = re.compile(r"(?!__)[A-Za-z_][A-Za-z0-9_]*\Z")
 RESERVED_ALERT_LABELS = (
     "alertname", "instance", "job", "pool", "queue", "reason", "schedule", "severity", "state", "task", "worker",
 )  # fmt: skip
+_URL = re.compile(r"[A-Za-z0-9]+://\S+\Z")
 _ADDRESS = re.compile(r"(https?://)?[^\s:{}]+(:\d+)?[^\s{}]*\Z")
 
 
 def validate_observability_settings(plan: Plan, report: ProblemReport) -> None:
     """Report invalid observability settings, and endpoints that are exposed without authentication."""
     _check_alert_labels_and_runbook_url(plan, report)
+    _check_notification_addresses(plan, report)
     _check_broker_api_is_for_rabbitmq(plan, report, ("broker_api",), plan.broker_api)
     _check_flower_instances(plan, report)
     _check_metrics_tracing_and_log_files(plan, report)
@@ -181,6 +183,22 @@ def _check_broker_api_is_for_rabbitmq(plan: Plan, report: ProblemReport, path: P
             fix="remove broker_api, or use an amqp:// broker",
             needs=[("broker",)],
         )
+
+
+def _check_notification_addresses(plan: Plan, report: ProblemReport) -> None:
+    """Report malformed addresses without revealing them."""
+    alerts = plan.alerts
+    urls: dict[PlanPath, str] = {("notify", index): url for index, url in enumerate(alerts.notify or ())}
+    urls |= {("heartbeat",): alerts.heartbeat or "", ("console_url",): alerts.console_url}
+    for path, url in urls.items():
+        if url and not (_URL.match(url) and (path[0] == "notify" or is_webhook(url))):
+            other = ', or an Apprise URL like "slack://…"' if path[0] == "notify" else ""
+            report.add(
+                ("alerts", *path),
+                "PLAN-346",
+                f"{path[0]} has an address that is not a valid URL.",
+                fix=f'use a URL without spaces, like "https://ops.example.com/celeriac"{other}',
+            )
 
 
 def _check_alert_labels_and_runbook_url(plan: Plan, report: ProblemReport) -> None:

@@ -114,8 +114,13 @@ class Metrics(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
 
 
 class Alerts(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """Thresholds for the alerting rules that `celeriac render prometheus` generates.
+    """Notifications of incidents, and thresholds for the rules that `celeriac render prometheus` generates.
 
+    notify: The addresses to report incidents to, such as "${SLACK_URL}". An HTTP URL receives JSON. Any other is an
+        Apprise URL, and requires the `notify` extra. Empty strings are ignored. With an empty list, incidents are
+        only recorded.
+    heartbeat: An HTTP URL to request after each check, so that another service notices when the checks stop.
+    console_url: The console's public URL, for the links in messages. Defaults to the one in `[console]`.
     failures: The highest acceptable failure percentage for a task, measured over ten minutes.
     letters: The highest acceptable number of unresolved dead letters per queue.
     oldest_age: The longest acceptable wait in a queue that has no `max_wait`.
@@ -125,12 +130,25 @@ class Alerts(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     labels: Labels to add to every alert, such as the responsible team.
     """
 
+    notify: tuple[str, ...] | None = None
+    heartbeat: str | None = None
+    console_url: str = ""
     failures: Annotated[int, RangeConstraint(0, 100)] = 5
     letters: Annotated[int, RangeConstraint(0, 1_000_000_000)] = 0
     oldest_age: Duration = timedelta(hours=1)
     saturated: Duration = timedelta(minutes=15)
     runbooks: str = "docs/runbooks.md"
     labels: dict[str, str] = {}
+
+    @property
+    def needs_notifier(self) -> bool:
+        """Whether the plan has a notifier process. An address may be empty here, and set in a deployment."""
+        return self.notify is not None or self.heartbeat is not None
+
+
+def is_webhook(url: str) -> bool:
+    """Return whether an address is an HTTP URL, which needs no Apprise."""
+    return url.lower().startswith(("http://", "https://"))
 
 
 class LogFile(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):

@@ -1,0 +1,1 @@
+"""Notifications: `tracking` decides when an incident opens and ends, `delivery` sends, and `notifier` runs both."""

@@ -1,0 +1,151 @@
+"""The messages, and how they reach a webhook or one of Apprise's services."""
+
+from __future__ import annotations
+
+import base64
+import logging
+import re
+from typing import Literal
+from urllib.parse import unquote, urlsplit
+from urllib.request import HTTPRedirectHandler, Request, build_opener
+
+import msgspec
+
+from celeriac.plan import Plan
+from celeriac.plan.tables.observing import Console, is_webhook
+from celeriac.records.incidents import IncidentRecord
+from celeriac.redaction import sanitize_line
+from celeriac.system.deadlines import call_with_timeout
+from celeriac.units import format_elapsed_seconds, format_local_time, truncate
+
+TIMEOUT_S = 15.0
+#: What chat services read as a mention, a link, an entity or formatting. Names such as a_b and web-1@host are intact.
+_MARKUP = re.compile(
+    r"[<>`*~|]|(?<![^\W_])[@_]|@(?=everyone|here)|&(?=#?\w+;)|(?<=\])\(|(?:(?<=http)|(?<=https)):", re.I
+)
+_FULLWIDTH_OFFSET = 0xFEE0
+
+
+class Message(msgspec.Struct, frozen=True, kw_only=True):
+    """The JSON that a webhook receives. docs/how-to/alerts.md describes the fields."""
+
+    event: Literal["opened", "ended", "test"]
+    plan: str
+    environment: str | None
+    id: str = ""
+    incident: str = ""
+    kind: str = ""
+    title: str
+    detail: str = ""
+    impact: str = ""
+    fix: str = ""
+    url: str
+    opened_at: float | None = None
+    ended_at: float | None = None
+    text: str
+
+
+def addresses_of(plan: Plan) -> dict[str, str]:
+    """Return the plan's addresses, by a name that is not secret."""
+    numbered = enumerate(plan.alerts.notify or (), 1)
+    return {f"{url.partition(':')[0]} #{number}": url for number, url in numbered if url}
+
+
+def disarm_markup(text: str) -> str:
+    """Replace markup characters with their fullwidth forms. Services have no escape syntax in common."""
+    return _MARKUP.sub(lambda found: chr(ord(found[0]) + _FULLWIDTH_OFFSET), text)
+
+
+def describe_incident(plan: Plan, record: IncidentRecord, event: Literal["opened", "ended"]) -> Message:
+    """Return the message that announces the start or the end of an incident."""
+    title, detail, impact, fix = map(disarm_markup, (record.title, record.detail, record.impact, record.fix))
+    url = _console_url(plan) + (record.page or f"/doctor#incident-{record.id}")
+    since = f"It opened at {format_local_time(record.opened_at)}"
+    if event == "ended":
+        lasted = format_elapsed_seconds((record.ended_at or record.seen_at) - record.opened_at)
+        lines = [f"Ended: {title}", f"{since}, and lasted {lasted}."]
+    else:
+        again = ", soon after it had ended" if record.is_flapping else ""
+        lines = [title, impact, f"Seen: {detail}", f"Fix: {fix}", f"{since}{again}."]
+    return Message(
+        event=event,
+        plan=plan.name,
+        environment=plan.environment,
+        id=record.id,
+        incident=record.incident,
+        kind=record.kind,
+        title=title,
+        detail=detail,
+        impact=impact,
+        fix=fix,
+        url=url,
+        opened_at=record.opened_at,
+        ended_at=record.ended_at,
+        text=_join_lines(plan, *lines, url),
+    )
+
+
+def describe_test(plan: Plan) -> Message:
+    """Return the message of `celeriac notifier --test`."""
+    title, url = "Test message", f"{_console_url(plan)}/doctor"
+    text = _join_lines(plan, title, "Incidents will be reported to this address.", url)
+    return Message(
+        event="test", plan=plan.name, environment=plan.environment, title=title, url=url, text=text
+    )
+
+
+def deliver(url: str, message: Message | None) -> str:
+    """Send a message, or a GET request if there is none. Return the reason for a failure, or "" on success."""
+    try:
+        if message is None or is_webhook(url):
+            call_with_timeout(lambda: _request(url, message), TIMEOUT_S)
+        else:
+            call_with_timeout(lambda: _send_with_apprise(url, message), TIMEOUT_S)
+    except Exception as error:  # No address may stop the messages to the others.
+        reason = str(error) if isinstance(error, OSError) else type(error).__name__
+        return truncate(sanitize_line(reason or type(error).__name__), 200)
+    return ""
+
+
+def _console_url(plan: Plan) -> str:
+    console = plan.console or Console()
+    local = f"http://{console.address}/{console.url_prefix.strip('/')}"
+    return (plan.alerts.console_url or (console.oidc and console.oidc.url) or local).rstrip("/")
+
+
+def _join_lines(plan: Plan, *lines: str) -> str:
+    return f"[{' '.join(filter(None, (plan.name, plan.environment)))}] " + "\n".join(lines)
+
+
+class _NoRedirects(HTTPRedirectHandler):
+    """Makes a redirect an error. urllib would follow it without the body, and the message would seem delivered."""
+
+    def redirect_request(self, *_: object, **__: object) -> None:
+        return None
+
+
+def _request(url: str, message: Message | None) -> None:
+    parts = urlsplit(url)
+    login, _, host = parts.netloc.rpartition("@")
+    headers = {"User-Agent": "celeriac", "Content-Type": "application/json"}
+    if login:
+        headers["Authorization"] = f"Basic {base64.b64encode(unquote(login).encode()).decode()}"
+    body = None if message is None else msgspec.json.encode(message)
+    request = Request(parts._replace(netloc=host).geturl(), body, headers)  # noqa: S310 - the plan allows only HTTP
+    build_opener(_NoRedirects).open(request, timeout=TIMEOUT_S).close()
+
+
+def _send_with_apprise(url: str, message: Message) -> None:
+    import apprise  # noqa: PLC0415 - it is optional
+
+    # Its log can quote parts of an address.
+    logging.getLogger("apprise").propagate = False
+    if url.startswith("pagerduty:") and message.id:
+        url += f"{'&' if '?' in url else '?'}action=map&dedup={message.id}"  # The end resolves the page.
+    services = apprise.Apprise()
+    if not services.add(url):
+        raise OSError("Apprise does not accept this address")
+    title, _, body = message.text.partition("\n")
+    kind = {"opened": "failure", "ended": "success", "test": "info"}[message.event]
+    if not services.notify(body, title, kind, body_format="text"):
+        raise OSError("the service is unreachable or has refused the message")

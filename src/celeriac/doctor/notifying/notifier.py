@@ -1,0 +1,152 @@
+"""The notifier's check: run the rules, update the recorded incidents, and send their messages."""
+
+from __future__ import annotations
+
+import copy
+import secrets
+import time
+from collections.abc import Callable, Sequence
+from contextlib import closing
+from datetime import timedelta
+from functools import partial
+from typing import TypeVar
+
+from celery import Celery
+
+from celeriac.coordination import LeaseTerm, open_coordination
+from celeriac.doctor.examination import run_rules
+from celeriac.doctor.notifying.delivery import TIMEOUT_S, addresses_of, deliver, describe_incident
+from celeriac.doctor.notifying.history import read_incidents
+from celeriac.doctor.notifying.tracking import IncidentTracker
+from celeriac.doctor.rules import RULES
+from celeriac.errors import CeleriacError
+from celeriac.events import emit
+from celeriac.plan import Plan
+from celeriac.records import DeadLetterStore, FailureSummary
+from celeriac.records.incidents import DEAD_LETTERS, IncidentRecord, IncidentStore, Notification
+from celeriac.system.deadlines import call_with_timeout, start_call
+
+T = TypeVar("T")
+
+INTERVAL_S = 30.0
+#: A failed delivery is repeated at growing intervals, until its incident has been over for `RETRY_FOR_S`.
+RETRY_FOR_S, _LONGEST_RETRY_S = 86_400.0, 600.0
+_LEASE = timedelta(seconds=75)
+_STORE_TIMEOUT_S = 5.0
+#: After `celeriac restart`, it is this process whose code is outdated.
+_RULES = tuple(rule for rule in RULES if rule.name != "worker-outdated")
+
+
+class Notifier:
+    """Reports a plan's incidents. It works from memory while a store is unavailable, and saves its changes later.
+
+    The arguments are those of `run_rules`.
+    """
+
+    def __init__(
+        self, plan: Plan, load: Callable[[], Celery], problems: Sequence[CeleriacError] = ()
+    ) -> None:
+        self._plan = plan
+        self._examine = partial(run_rules, plan, load, problems, _RULES)
+        self._addresses = addresses_of(plan)
+        self._tracker = IncidentTracker(plan, load)
+        self._saved: dict[str, IncidentRecord] = {}
+        self._coordination = open_coordination(plan.coordination, plan.folder)
+        self._holder = secrets.token_hex(8)
+        self._term: LeaseTerm | None = None
+
+    def check(self) -> None:
+        """Run one check, unless another replica is known to be the leader."""
+        report = self._examine() if self._may_lead() else None
+        # Other replicas load the records too, so that they know what has been sent if the stores fail.
+        self._load()
+        if report is None or not self._may_lead():
+            return
+        has_letters = any(each.rule == "letters-waiting" for each in report.findings)
+        groups: list[FailureSummary] = _try_store(self._read_letter_groups, []) if has_letters else []
+        self._tracker.update(report, groups, time.time())
+        for record in self._tracker.records.values():
+            self._add_notifications(record)
+        self._save()
+        for sending in [start_call(partial(self._send_due, name)) for name in self._addresses]:
+            sending.result()
+        self._save()
+        if self._plan.alerts.heartbeat and (error := deliver(self._plan.alerts.heartbeat, None)):
+            emit("doctor", "notifier.undelivered", to="the heartbeat address", error=error)
+
+    def close(self) -> None:
+        """Let another replica take over."""
+        if self._term is not None:
+            _try_store(partial(self._coordination.release, self._term), False)
+        self._coordination.close()
+
+    def _may_lead(self) -> bool:
+        def acquire() -> bool:
+            self._term = self._coordination.acquire(f"{self._plan.name}:notifier", self._holder, _LEASE)
+            return self._term is not None
+
+        return _try_store(acquire, True)  # A duplicate is better than silence.
+
+    def _unsaved(self) -> list[IncidentRecord]:
+        return [each for each in self._tracker.records.values() if each != self._saved.get(each.id)]
+
+    def _load(self) -> None:
+        stored = _try_store(partial(read_incidents, self._plan, time.time() - RETRY_FOR_S), None)
+        if stored is not None:
+            self._tracker.records = {each.id: each for each in (*stored, *self._unsaved())}
+            self._saved = {each.id: copy.deepcopy(each) for each in stored}
+
+    def _save(self) -> None:
+        unsaved = copy.deepcopy(self._unsaved())
+
+        def save() -> bool:
+            with closing(IncidentStore(self._plan.state, self._plan.folder)) as store:
+                store.save(unsaved)
+            return True
+
+        is_saved = bool(unsaved) and _try_store(save, False)
+        if is_saved:
+            self._saved |= {each.id: each for each in unsaved}
+
+    def _read_letter_groups(self) -> list[FailureSummary]:
+        with closing(DeadLetterStore(self._plan.state, self._plan.folder)) as store:
+            return store.failure_groups(("waiting",))[0]
+
+    def _add_notifications(self, record: IncidentRecord) -> None:
+        """Announce an open incident once it is not muted, and its end to the addresses that were told of it."""
+        events, now = {each.event for each in record.notifications}, time.time()
+        if record.ended_at is None and record.quiet_since is None and not (events or record.is_muted):
+            record.notifications = [
+                Notification(event="opened", to=name, created_at=now) for name in self._addresses
+            ]
+        elif record.ended_at is not None and record.kind != DEAD_LETTERS and events == {"opened"}:
+            record.notifications += [
+                Notification(event="ended", to=each.to, created_at=now) for each in record.notifications
+            ]
+
+    def _send_due(self, name: str) -> None:
+        """Send the messages for one address, oldest first. An end never overtakes its start."""
+        stop_at = time.monotonic() + TIMEOUT_S
+        for record in sorted(self._tracker.records.values(), key=lambda each: each.opened_at):
+            for each in record.notifications:
+                if each.to != name or each.delivered_at is not None:
+                    continue
+                if each.retry_at > time.time() or time.monotonic() > stop_at:
+                    break
+                each.error = deliver(self._addresses[name], describe_incident(self._plan, record, each.event))
+                each.attempts += 1
+                if each.error:
+                    # Waiting for half of the message's age makes the intervals grow.
+                    each.retry_at = time.time() + min((time.time() - each.created_at) / 2, _LONGEST_RETRY_S)
+                    emit("doctor", "notifier.undelivered", to=name, error=each.error)
+                    break
+                each.delivered_at = time.time()
+                emit("doctor", "notifier.sent", to=name, title=record.title, change=each.event)
+
+
+def _try_store(call: Callable[[], T], fallback: T) -> T:
+    try:
+        return call_with_timeout(call, _STORE_TIMEOUT_S)
+    except Exception as error:  # The failure of a store is what the notifier must be able to report.
+        emit("doctor", "notifier.store_unavailable", error=error)
+        return fallback

@@ -1,0 +1,183 @@
+"""Follows incidents from one check to the next, and decides when they open and end. This does no I/O."""
+
+from __future__ import annotations
+
+import secrets
+from collections import deque
+from collections.abc import Callable, Iterator, Sequence
+
+from celery import Celery
+from msgspec.structs import replace
+
+from celeriac.control.access.privacy import PrivacyRules
+from celeriac.control.acting import Actor
+from celeriac.doctor.examination import DoctorReport
+from celeriac.doctor.incidents import Incident, short_digest
+from celeriac.doctor.privacy import redact_incidents
+from celeriac.plan import Plan
+from celeriac.plan.tables.tasks import Records
+from celeriac.records import FailureSummary
+from celeriac.records.incidents import DEAD_LETTERS, IncidentRecord
+from celeriac.redaction import sanitize_line
+from celeriac.units import format_count, truncate
+
+#: How long an incident must be absent to end: normally, and if it has come back within `RECENT_S`.
+QUIET_S, FLAPPING_QUIET_S = 50.0, 1800.0
+#: Dead letters are new for this long, and one cause is reported again only after a pause of this length.
+RECENT_S = 3600.0
+#: For this long, a symptom that outlasts its cause, or a failure rate that follows dead letters, is not news.
+_FOLLOW_UP_S = 300.0
+_MAX_CHARS = 600
+_FAILURE_KINDS = ("failures", "crashes", "task-unknown", "signature-changed", "chord-part-dead")
+
+
+class IncidentTracker:
+    """Updates the records of incidents from the results of checks.
+
+    Attributes:
+        records: The open and the recent incidents, by id.
+    """
+
+    def __init__(self, plan: Plan, load: Callable[[], Celery]) -> None:
+        self.records: dict[str, IncidentRecord] = {}
+        # Messages cannot be erased later, so they hide task data even if the plan shows it to viewers.
+        self._privacy = PrivacyRules(
+            replace(plan, records=Records(arguments="none")), load, Actor("", may=frozenset())
+        )
+        self._earlier_keys: deque[set[str]] = deque(maxlen=2)
+
+    def update(self, report: DoctorReport, groups: Sequence[FailureSummary], now: float) -> None:
+        """Apply one check. A problem opens an incident if one of the two previous checks found it too.
+
+        Args:
+            report: The result of the rules.
+            groups: The unresolved dead letters, by cause.
+            now: The time of the check.
+        """
+        problems = list(self._find_problems(report, groups, now))
+        for problem in problems:
+            if record := next((each for each in self._open() if _continues(each, problem)), None):
+                self._extend(record, problem)
+            elif any(problem.key in keys for keys in self._earlier_keys):
+                problem.is_flapping = any(
+                    each.key == problem.key and (each.ended_at or 0) > now - RECENT_S
+                    for each in self.records.values()
+                )
+                self.records[problem.id] = problem
+        present = {key for problem in problems for key in problem.keys}
+        self._earlier_keys.append(present)
+        unchecked = {each.rule for each in (*report.unjudged, *report.disabled)}
+        for record in self._open():
+            if record.key in present:  # It may have become the symptom of another incident.
+                record.seen_at = now
+            if record.seen_at == now or record.rules & unchecked:
+                record.quiet_since = None
+            elif record.quiet_since is None:
+                record.quiet_since = now
+            elif now - record.quiet_since >= _required_quiet_s(record):
+                record.ended_at = record.quiet_since
+
+    def _open(self) -> list[IncidentRecord]:
+        return [each for each in self.records.values() if each.ended_at is None]
+
+    def _extend(self, record: IncidentRecord, problem: IncidentRecord) -> None:
+        if record.kind == DEAD_LETTERS != problem.kind:
+            self.records[record.id] = replace(
+                problem, id=record.id, opened_at=record.opened_at, notifications=record.notifications
+            )
+            return
+        record.keys |= problem.keys
+        record.seen_at = problem.seen_at
+        if record.kind == problem.kind:
+            record.cause_seen_at = problem.seen_at
+            record.incident, record.is_muted = problem.incident, problem.is_muted
+
+    def _find_problems(
+        self, report: DoctorReport, groups: Sequence[FailureSummary], now: float
+    ) -> Iterator[IncidentRecord]:
+        """Yield a new record for each incident, and for each cause of new dead letters that no incident covers."""
+        incidents = redact_incidents(self._privacy, report)
+        new = [group for group in groups if group.last_died_at > self._reported_until(group, now)]
+        for incident in (each for each in incidents if each.level == "trouble"):
+            failing = {it.task for it in (incident.cause, *incident.related) if it.kind in _FAILURE_KINDS}
+            record = _describe_incident(incident, now)
+            record.keys |= {_key_of(group) for group in new if group.task in failing}
+            new = [group for group in new if group.task not in failing]
+            yield record
+        # The rule applies `[alerts].letters`, and its incident is the one to mute.
+        by_queue = {
+            finding.queues[0]: incident
+            for incident in incidents
+            for finding in (incident.cause, *incident.related)
+            if finding.rule == "letters-waiting"
+        }
+        for group in new:
+            if group.queue in by_queue:
+                count = sum(each.letters for each in groups if _key_of(each) == _key_of(group))
+                yield _describe_letters(replace(group, letters=count), by_queue[group.queue], now)
+
+    def _reported_until(self, group: FailureSummary, now: float) -> float:
+        key = _key_of(group)
+        seen = (each.seen_at for each in self.records.values() if key in each.keys and not each.is_muted)
+        return max(seen, default=now - RECENT_S)
+
+
+def _continues(record: IncidentRecord, problem: IncidentRecord) -> bool:
+    """Return whether a problem is part of an open incident. A new cause of known symptoms is not."""
+    if record.kind == problem.kind:
+        return record.key in problem.keys or problem.key in record.keys
+    if record.kind == DEAD_LETTERS:
+        return record.key in problem.keys and problem.seen_at - record.opened_at < _FOLLOW_UP_S
+    return problem.key in record.keys and problem.seen_at - record.cause_seen_at < _FOLLOW_UP_S
+
+
+def _required_quiet_s(record: IncidentRecord) -> float:
+    if record.kind == DEAD_LETTERS:
+        return RECENT_S
+    return FLAPPING_QUIET_S if record.is_flapping else QUIET_S
+
+
+def _key_of(group: FailureSummary) -> str:
+    # Without their messages, groups with the same exception class would look alike.
+    return short_digest(DEAD_LETTERS, group.task, group.reason, group.exception)
+
+
+def _clean(text: str) -> str:
+    return truncate(sanitize_line(text), _MAX_CHARS)
+
+
+def _describe_incident(incident: Incident, now: float) -> IncidentRecord:
+    return IncidentRecord(
+        id=secrets.token_hex(8),
+        incident=incident.id,
+        kind=incident.cause.kind,
+        key=incident.key,
+        keys={each.key for each in (incident.cause, *incident.related)},
+        rules={incident.cause.rule},
+        title=_clean(incident.title),
+        detail=_clean(incident.cause.message),
+        impact=_clean(incident.impact),
+        fix=_clean(incident.cause.fix),
+        opened_at=now,
+        seen_at=now,
+        cause_seen_at=now,
+        is_muted=incident.mute is not None,
+    )
+
+
+def _describe_letters(group: FailureSummary, incident: Incident, now: float) -> IncidentRecord:
+    cause = (group.exception or group.reason).removeprefix("builtins.")
+    return replace(
+        _describe_incident(incident, now),
+        kind=DEAD_LETTERS,
+        key=_key_of(group),
+        keys={_key_of(group)},
+        rules=set(),
+        title=_clean(f"{group.task or 'A message'} has new dead letters ({cause})"),
+        detail=_clean(
+            f"queue {group.queue} has {format_count(group.letters, 'dead letter')} with this cause"
+        ),
+        impact="Their work is not done until they are replayed.",
+        fix="fix the cause, then replay or discard them: celeriac dead list",
+        page=f"/failures/{group.id}",
+    )

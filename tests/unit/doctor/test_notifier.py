@@ -1,0 +1,258 @@
+"""The notifier: when incidents open and end, what their messages contain, and how they are delivered."""
+
+from __future__ import annotations
+
+import json
+import time
+from contextlib import closing
+
+import pytest
+from msgspec.structs import replace
+
+from celeriac.doctor import DoctorReport, Finding
+from celeriac.doctor.examination import SkippedRule
+from celeriac.doctor.incidents import join_findings
+from celeriac.doctor.muting import mute_incident, unmute_incident
+from celeriac.doctor.notifying.delivery import deliver, describe_incident, describe_test, disarm_markup
+from celeriac.doctor.notifying.history import read_incidents, read_open_incidents
+from celeriac.doctor.notifying.notifier import Notifier
+from celeriac.doctor.notifying.tracking import IncidentTracker
+from celeriac.plan import Plan, Pool, Queue, check, list_plan_processes
+from celeriac.plan.tables.observing import Alerts
+from celeriac.plan.tables.tasks import Records
+from celeriac.records import FailureSummary
+from celeriac.redaction import redacted
+from servers.http_receiver import running_http_receiver
+from servers.mail_receiver import running_mail_receiver
+
+SHOP = {"queues": {"default": Queue()}, "pools": {"web": Pool(queues=("default",))}}
+
+
+def finding(rule, **fields):
+    defaults = {"level": "trouble", "title": rule, "at": rule, "message": "", "fix": "", "key": rule}
+    return Finding(rule=rule, **(defaults | fields))
+
+
+UNREAD, AWAY = finding("queue-unread", queues=("default",)), finding("broker-away")
+STOPPED = finding("task-changed", signal="drop", task="mail", key="drop")
+FAILING = finding("task-changed", signal="failures", task="mail", key="failures")
+LETTERS = finding("letters-waiting", level="advice", task="mail", queues=("default",))
+
+
+class Checks:
+    """Feeds a tracker with one report every 30 s."""
+
+    def __init__(self, **fields):
+        self.plan, self.now = Plan(name="shop", **SHOP, **fields), 100_000.0
+        self.tracker = IncidentTracker(self.plan, None)
+
+    def run(self, count, *findings, dying=(), skipped=()):
+        """Return the kind of each record, and whether it is open."""
+        for _ in range(count):
+            self.now += 30
+            report = DoctorReport(
+                findings=findings,
+                incidents=join_findings(self.plan, findings, {}),
+                unjudged=tuple(SkippedRule(code="", rule=rule, look="", why="") for rule in skipped),
+                judged=1,
+                took_s=0,
+            )
+            self.tracker.update(report, [self.group(*each) for each in dying], self.now)
+        return [(each.kind, each.ended_at is None) for each in self.tracker.records.values()]
+
+    def group(self, exception, at=None):
+        return FailureSummary(
+            id="f",
+            letters=1,
+            first_died_at=0,
+            last_died_at=at or self.now,
+            letter="l",
+            reason="failed",
+            task="mail",
+            exception=exception,
+            message="hush",
+            queue="default",
+        )
+
+
+def test_advice_and_trouble_in_a_single_check_open_nothing():
+    checks = Checks()
+    assert checks.run(1, UNREAD) == checks.run(3) == checks.run(1, UNREAD) == []
+    assert checks.run(5, replace(STOPPED, level="advice")) == []
+
+
+def test_flapping_incident_opens_twice_and_ends_after_half_an_hour_of_quiet():
+    checks = Checks()
+    for _ in range(10):
+        checks.run(2, UNREAD)
+        records = checks.run(6)
+    assert records == [("queue-unread", False), ("queue-unread", True)]
+    assert checks.run(60) == [("queue-unread", False)] * 2
+
+
+def test_incident_does_not_end_while_its_rule_cannot_run():
+    checks = Checks()
+    checks.run(2, UNREAD)
+    assert checks.run(9, AWAY, skipped=["queue-unread"]) == [("queue-unread", True), ("broker-away", True)]
+    assert checks.run(3) == [("queue-unread", False), ("broker-away", False)]
+
+
+def test_new_cause_of_a_known_symptom_is_another_incident():
+    checks = Checks()
+    checks.run(2, STOPPED)
+    assert checks.run(5, AWAY, STOPPED) == [("drop", True), ("broker-away", True)]
+
+
+def test_symptom_becomes_an_incident_only_if_it_long_outlasts_its_cause():
+    checks = Checks()
+    checks.run(2, AWAY, STOPPED)
+    assert checks.run(5, STOPPED) == [("broker-away", True)]
+    assert checks.run(10, STOPPED) == [("broker-away", False), ("drop", True)]
+
+
+@pytest.mark.parametrize("letters_first", [True, False])
+def test_failing_task_and_its_dead_letters_are_one_incident(letters_first):
+    checks = Checks()
+    checks.run(2, LETTERS, dying=[["KeyError"]]) if letters_first else checks.run(2, FAILING)
+    assert checks.run(20, FAILING, LETTERS, dying=[["KeyError"]]) == [("failures", True)]
+    assert checks.run(200, LETTERS, dying=[["KeyError", checks.now]]) == [("failures", False)]
+
+
+def test_dead_letters_are_reported_once_for_each_cause_unless_they_are_old():
+    checks = Checks()
+    dying = [["KeyError"], ["KeyError"], ["OSError"], ["TypeError", checks.now - 7200]]
+    assert checks.run(20, LETTERS, dying=dying) == [("dead-letters", True)] * 2
+    assert "hush" not in repr(checks.tracker.records)
+    assert checks.run(2, FAILING, LETTERS, dying=dying)[2:] == [("failures", True)]
+
+
+def test_message_has_no_task_data_even_if_viewers_see_it():
+    checks = Checks(records=Records(arguments="full"))
+    quoting = {"quoted_error": "KeyError('hush')", "quoted_key": "hush", "commands": ("pause hush",)}
+    checks.run(2, replace(FAILING, message="KeyError('hush') for \"hush\"", fix="do: pause hush", **quoting))
+    [record] = checks.tracker.records.values()
+    assert "hush" not in repr(record)
+    text = describe_incident(checks.plan, replace(record, title="<!channel>"), "opened").text
+    assert "KeyError" in text
+    assert "<" not in text
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        *("<!here>", "<@U1>", "@ann", "a@everyone", "&lt;!here&gt;", "[a](b)"),
+        *("*a*", "_a_", "`a`", "~a~", "HTTPS://a.example"),
+    ],
+)
+def test_markup_is_disarmed(text):
+    assert disarm_markup(text) != text
+
+
+def test_names_and_commands_are_intact():
+    text = 'shop.send_mail on web-1@host (see [celeriac].broker): celeriac dead list --queue "a"'
+    assert disarm_markup(text) == text
+
+
+@pytest.fixture
+def hook():
+    with running_http_receiver() as receiver:
+        yield receiver
+
+
+@pytest.fixture
+def shop(system, hook):
+    """A system with a task that no worker consumes."""
+    url = f"http://127.0.0.1:{hook.port}"
+    made = system(**SHOP, alerts=Alerts(notify=("", f"{url}/hook"), heartbeat=f"{url}/beat"))
+    made.send("mail", "default")
+    return made
+
+
+def start_notifier(shop):
+    notifier = Notifier(shop.plan, lambda: shop.app)
+    notifier._examine = lambda: shop.examine("queue-unread")
+    return closing(notifier)
+
+
+def events(hook):
+    return [json.loads(body)["event"] for body in hook.bodies("/hook")]
+
+
+def test_replicas_and_successors_send_one_start_and_one_end(shop, hook, monkeypatch):
+    monkeypatch.setattr("celeriac.doctor.notifying.tracking.QUIET_S", 0)
+    with start_notifier(shop) as leader, start_notifier(shop) as follower:
+        for each in (leader, follower) * 3:
+            each.check()
+    assert len(hook.bodies("/beat")) == 3
+    assert [labels[1:] for labels in read_open_incidents(shop.plan)] == [
+        ("queue-unread", 'Queue "default" has no worker')
+    ]
+    with start_notifier(shop) as successor:
+        successor.check(), successor.check()
+        assert events(hook) == ["opened"]
+        shop.read("default")
+        for _ in range(3):
+            successor.check()
+    assert events(hook) == ["opened", "ended"]
+    assert read_open_incidents(shop.plan) == []
+
+
+def test_muted_incident_is_recorded_and_announced_when_its_mute_ends(shop, hook):
+    [incident] = incidents = shop.examine("queue-unread").incidents
+    mute_incident(shop.plan, incidents, incident.id, "planned", time.time() + 3600)
+    with start_notifier(shop) as notifier:
+        notifier.check(), notifier.check()
+        assert [each.is_muted for each in read_incidents(shop.plan)] == [True]
+        assert events(hook) == read_open_incidents(shop.plan) == []
+        unmute_incident(shop.plan, incident.id)
+        notifier.check()
+    assert events(hook) == ["opened"]
+
+
+@pytest.mark.parametrize("status", [500, 302])
+def test_failed_delivery_is_recorded_and_retried(status, shop, hook, eventually):
+    def summary():
+        return read_incidents(shop.plan)[0].notifications[0].summary
+
+    hook.status = status
+    with start_notifier(shop) as notifier:
+        notifier.check(), notifier.check()
+        assert summary().startswith(f"start to http #2 failed (attempt 1): HTTP Error {status}")
+        hook.status = 200
+        eventually(lambda: notifier.check() or summary() == "start to http #2 sent")
+    assert events(hook) == ["opened", "opened"]
+
+
+@pytest.mark.slow
+def test_other_addresses_go_through_apprise():
+    message = describe_test(Plan(name="shop"))
+    with running_mail_receiver() as mail:
+        assert deliver(mail.url, message) == ""
+    assert [each["Subject"] for each in mail.messages] == ["[shop] Test message"]
+    assert "unreachable" in deliver(mail.url, message)
+    assert "does not accept" in deliver("nonsense://127.0.0.1", message)
+
+
+def test_command_sends_a_test_message_and_reports_failures(project, hook):
+    shop = project()
+    assert "UP-121" in shop.celeriac("notifier", "--test").stderr
+    plan = (shop.folder / "celeriac.toml").read_text()
+    shop.write("celeriac.toml", f'{plan}[alerts]\nnotify = ["http://a:b@127.0.0.1:{hook.port}/hook"]')
+    assert shop.celeriac("notifier", "--test").stdout == "http #1: delivered\n"
+    assert events(hook) == ["test"]
+    hook.status = 404
+    assert shop.celeriac("notifier", "--test").returncode == 1
+
+
+def test_plan_has_a_notifier_only_on_request_and_hides_its_addresses():
+    def has_notifier(**alerts):
+        return "notifier" in [it.kind for it in list_plan_processes(Plan(name="a", alerts=Alerts(**alerts)))]
+
+    assert not has_notifier()
+    assert has_notifier(notify=())
+    assert has_notifier(heartbeat="")
+    plan = Plan(
+        name="shop", **SHOP, alerts=Alerts(notify=("127.0.0.1/T0/hush",), heartbeat="tcp://127.0.0.1")
+    )
+    assert [each.code for each in check(plan)] == ["PLAN-346"] * 2
+    assert redacted(plan.alerts.notify[0]) == "***"
