@@ -199,6 +199,7 @@ plugins:
         docs/runbooks/tasks-blocked.md: docs/runbooks.md#celeriactasksblocked
         docs/runbooks/tasks-fail.md: docs/runbooks.md#celeriactasksfail
         docs/runbooks/tasks-not-published.md: docs/runbooks.md#celeriactasksnotpublished
+        docs/runbooks/incident-open.md: docs/runbooks.md#celeriacincidentopen
         docs/runbooks/worker-hung.md: docs/runbooks.md#celeriacworkerhung
         docs/runbooks/worker-memory-growing.md: docs/runbooks.md#celeriacworkermemorygrowing
         docs/runbooks/workers-missing.md: docs/runbooks.md#celeriacworkersmissing

@@ -45,6 +45,7 @@ INVOCATIONS = [
     "dead replay --all --yes",
     "doctor",
     "drain",
+    "incidents",
     "limits",
     "limits shop.add --concurrency 2",
     "move --to sqlite:///other.db",
@@ -71,7 +72,7 @@ INVOCATIONS = [
     "why some-task-id",
 ]
 #: These wait for a server that is down, so they are only run with malformed URLs.
-SERVICES = ["beat", "console", "flower", "metrics", "recorder", "up", "worker web"]
+SERVICES = ["beat", "console", "flower", "metrics", "notifier", "recorder", "up", "worker web"]
 #: These do not read the plan's servers.
 OFFLINE = ["adopt", "completion", "init", "keys", "new", "tutorial"]
 full = pytest.mark.full

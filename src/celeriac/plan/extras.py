@@ -14,6 +14,7 @@ from celeriac.plan.brokers import capabilities_of, scheme_of
 from celeriac.plan.model import Plan, uses_message_security
 from celeriac.plan.report import PlanPath, ProblemReport
 from celeriac.plan.stores import stores_of
+from celeriac.plan.tables.observing import is_webhook
 from celeriac.plan.topology import flower_settings_by_process_name
 from celeriac.plan.workers import pool_with_profile_defaults
 
@@ -22,6 +23,7 @@ MODULES = {
     "eventlet": "eventlet",
     "flower": "flower",
     "gevent": "gevent",
+    "notify": "apprise",
     "oidc": "authlib",
     "otel": "opentelemetry.sdk",
     "postgres": "psycopg",
@@ -79,6 +81,8 @@ def _find_required_extras(plan: Plan) -> Iterator[RequiredExtra]:
         yield RequiredExtra("flower", ("flower",) if plan.flower else ("flowers",))
     if plan.console is not None and plan.console.oidc is not None:
         yield RequiredExtra("oidc", ("console", "oidc"), is_idle=not plan.console.oidc.issuer)
+    if others := [url for url in plan.alerts.notify or () if not is_webhook(url)]:
+        yield RequiredExtra("notify", ("alerts", "notify"), is_idle=not any(others))
     if uses_message_security(plan):
         yield RequiredExtra("security", ("security",))
     if plan.tracing is not None:

@@ -15,6 +15,7 @@ from celeriac.cli.main import cli
 from celeriac.deploy.prometheus import rule_groups
 from celeriac.deploy.prometheus.rules import AlertRule
 from celeriac.plan import Metrics, Plan, Pool, Queue, Schedule
+from celeriac.plan.tables.observing import Alerts
 from celeriac.plan.tables.queues import WhenFull
 from celeriac.units import format_duration
 
@@ -27,6 +28,7 @@ PLAN = Plan(
     pools={"p": Pool(queues=("a",), replicas=2)},
     schedules={"s": Schedule(task="t", every=SECOND)},
     metrics=Metrics(),
+    alerts=Alerts(notify=()),
 )
 
 

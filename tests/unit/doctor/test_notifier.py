@@ -197,6 +197,17 @@ def test_replicas_and_successors_send_one_start_and_one_end(shop, hook, monkeypa
     assert read_open_incidents(shop.plan) == []
 
 
+def test_incident_that_a_follower_opened_during_an_outage_is_handed_to_the_leader(shop, hook, monkeypatch):
+    with start_notifier(shop) as leader, start_notifier(shop) as follower:
+        leader.check()
+        with monkeypatch.context() as outage:
+            outage.setattr("celeriac.doctor.notifying.notifier._try_store", lambda _, fallback: fallback)
+            follower.check(), follower.check()
+        assert (events(hook), read_incidents(shop.plan)) == (["opened"], [])
+        follower.check(), leader.check()
+    assert (events(hook), len(read_incidents(shop.plan))) == (["opened"], 1)
+
+
 def test_muted_incident_is_recorded_and_announced_when_its_mute_ends(shop, hook):
     [incident] = incidents = shop.examine("queue-unread").incidents
     mute_incident(shop.plan, incidents, incident.id, "planned", time.time() + 3600)

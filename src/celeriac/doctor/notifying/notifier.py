@@ -61,6 +61,7 @@ class Notifier:
         # Other replicas load the records too, so that they know what has been sent if the stores fail.
         self._load()
         if report is None or not self._may_lead():
+            self._save()  # The leader must end the incidents that this replica opened during an outage.
             return
         has_letters = any(each.rule == "letters-waiting" for each in report.findings)
         groups: list[FailureSummary] = _try_store(self._read_letter_groups, []) if has_letters else []
