@@ -73,9 +73,11 @@ def _send_test_messages(plan: Plan) -> int:
 @pass_project
 def incidents_command(project: Project, as_json: bool) -> None:
     """List the incidents that the notifier has recorded in the last 30 days, newest first."""
-    from celeriac.doctor.notifying.history import read_incidents
+    from celeriac.records.incidents import IncidentStore
 
-    records = read_incidents(project.plan_with_reachable_broker())
+    plan = project.plan_with_reachable_broker()
+    with closing(IncidentStore(plan.state, plan.folder)) as store:
+        records = store.since(0.0)
     if as_json:
         print_json(records)
     elif not records:

@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 import json
+import re
 import time
 from contextlib import closing
+from urllib.parse import urlsplit
 
+import httpx
 import pytest
 from msgspec.structs import replace
 
+from celeriac.deploy.targets import read_plan_with_variable_defaults, render
 from celeriac.doctor import DoctorReport, Finding
 from celeriac.doctor.examination import SkippedRule
 from celeriac.doctor.incidents import join_findings
@@ -22,8 +26,10 @@ from celeriac.plan.tables.observing import Alerts
 from celeriac.plan.tables.tasks import Records
 from celeriac.records import FailureSummary
 from celeriac.redaction import redacted
+from servers.console import served
 from servers.http_receiver import running_http_receiver
 from servers.mail_receiver import running_mail_receiver
+from servers.waiting import eventually
 
 SHOP = {"queues": {"default": Queue()}, "pools": {"web": Pool(queues=("default",))}}
 
@@ -221,7 +227,7 @@ def test_muted_incident_is_recorded_and_announced_when_its_mute_ends(shop, hook)
 
 
 @pytest.mark.parametrize("status", [500, 302])
-def test_failed_delivery_is_recorded_and_retried(status, shop, hook, eventually):
+def test_failed_delivery_is_recorded_and_retried(status, shop, hook):
     def summary():
         return read_incidents(shop.plan)[0].notifications[0].summary
 
@@ -232,6 +238,33 @@ def test_failed_delivery_is_recorded_and_retried(status, shop, hook, eventually)
         hook.status = 200
         eventually(lambda: notifier.check() or summary() == "start to http #2 sent")
     assert events(hook) == ["opened", "opened"]
+
+
+@pytest.mark.slow
+def test_console_shows_incidents_with_their_failed_notifications(shop, hook):
+    hook.status = 500
+    with start_notifier(shop) as notifier:
+        notifier.check(), notifier.check()
+    link = urlsplit(json.loads(hook.bodies("/hook")[0])["url"])
+    with served(shop.plan, shop.app) as console:
+        page = eventually(
+            lambda: (text := httpx.get(console + link.path, timeout=60).text).count("attempt 1") and text
+        )
+    assert f'id="{link.fragment}"' in page
+    assert "start to http #2 failed" in page
+    assert f":{hook.port}/hook" not in page
+
+
+@pytest.mark.parametrize("target", ["compose", "systemd", "supervisor", "kubernetes", "helm"])
+def test_every_deployment_runs_the_notifier_without_copying_its_address(target, tmp_path, monkeypatch):
+    monkeypatch.setenv("HOOK", "http://127.0.0.1:1/hush")
+    (tmp_path / "celeriac.toml").write_text(
+        '[celeriac]\nname = "shop"\nbroker = "postgresql://127.0.0.1/shop"\n[queues.default]\n'
+        '[pools.web]\nqueues = ["default"]\n[alerts]\nnotify = ["${HOOK}"]\n'
+    )
+    text = "".join(render(read_plan_with_variable_defaults(tmp_path / "celeriac.toml"), target).values())
+    assert re.search(r"celeriac\W+notifier", text)
+    assert "hush" not in text
 
 
 @pytest.mark.slow

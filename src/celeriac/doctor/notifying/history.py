@@ -1,4 +1,4 @@
-"""Reading the recorded incidents, for the command line, the console and the metrics."""
+"""Reading the recorded incidents, for the notifier, the console and the metrics."""
 
 from __future__ import annotations
 
