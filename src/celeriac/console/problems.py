@@ -124,7 +124,7 @@ def problems_from_findings(context: ConsoleContext, findings: Iterable[Finding])
             since=finding.since,
             message=finding.message,
             fix=finding.fix,
-            short_fix=fix_without_commands(finding),
+            short_fix=finding.fix_without_commands,
             is_advice=finding.level != "trouble",
             code=finding.code,
             edit_form=edit_form_path(context, finding.subject),
@@ -133,14 +133,6 @@ def problems_from_findings(context: ConsoleContext, findings: Iterable[Finding])
         )
         for finding in findings
     ]
-
-
-def fix_without_commands(finding: Finding) -> str:
-    """Return the fix of a finding without its shell commands."""
-    fix = finding.fix
-    for command in finding.commands:
-        fix = fix.replace(f": {command}", "", 1)
-    return fix
 
 
 def link_to(context: ConsoleContext, subject: Subject) -> str:
