@@ -83,6 +83,9 @@ def check_schedule_arguments(plan: Plan, refused: Mapping[str, str]) -> list[Pla
 def verify_schedule(plan: Plan, name: str, schedule: Schedule, task_names: Collection[str]) -> None:
     """Raise `PlanError` unless a schedule would be valid in the plan. Its arguments are not checked."""
     report = ProblemReport(PythonPlanLocations("Operator"))
+    # Report text that is not a duration as a plan file would, with an example.
+    texts = {key: text for key in ("every", "jitter") if isinstance(text := getattr(schedule, key), str)}
+    PlanValueConverter(report, partial=True).convert_plan({"schedules": {name: texts}})
     values = {"schedules": {name: replace(schedule, args=(), kwargs={})}}
     typed = PlanValueConverter(report, partial=True, typed=True).convert_plan(values)
     schedules.validate_schedules(replace(plan, schedules=typed["schedules"]), report, task_names)

@@ -290,6 +290,16 @@ def test_idle_requests_and_the_cost_of_an_edit_do_not_depend_on_the_number_of_sc
     assert len([it for it in shop.service.notable_reports() if it.source == "stored"]) == 20
 
 
+def test_a_rolling_scan_finds_the_most_overdue_schedule_and_keeps_it(make_shop, monkeypatch):
+    monkeypatch.setattr(service_module, "_SCAN_SIZE", 2)
+    shop, scan = make_shop(), service_module.RollingScan()
+    for name in "abcde":
+        shop.service.set(name, MINUTELY if name == "e" else replace(MINUTELY, every="1000d"))
+    shop.now += 100
+    found = [[it.name for it in shop.service.notable_reports(scan) if it.due_slot] for _ in range(4)]
+    assert found == [[], [], ["e"], ["e"]]
+
+
 def _local_occurrences(schedule, marks):
     """Compute the occurrences among half-hour marks, independently of the scheduler."""
     minute, hour = schedule.cron.split()[:2]

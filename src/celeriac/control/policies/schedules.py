@@ -46,7 +46,7 @@ from celeriac.units import format_count
 #: Beat writes a ledger entry only a few times per occurrence, so this many conflicts in a row indicate another
 #: problem.
 _MAX_WRITE_ATTEMPTS = 50
-_NOTABLE = 20
+_NOTABLE, _SCAN_SIZE = 20, 10_000
 _MOVING = "`celeriac move` has stopped it. If that command was interrupted, repeat it"
 _Change = Callable[[DeclaredSchedule, ScheduleState], ScheduleState | None]
 
@@ -92,6 +92,13 @@ class ScheduleReport(msgspec.Struct, frozen=True, kw_only=True):
     paused_until: float | None = None
     held_up: int = 0
     offset_s: float = 0.0
+
+
+class RollingScan(msgspec.Struct):
+    """The progress of a caller that examines the stored schedules repeatedly, one part at a time."""
+
+    position: int = 0
+    notable: list[str] = []
 
 
 class UpcomingRuns(msgspec.Struct, frozen=True, kw_only=True):
@@ -168,13 +175,19 @@ class ScheduleService:
             reports[page.name] = self._build_schedule_report(declared, page, now)
         return [reports[name] for name in names if name in reports]
 
-    def notable_reports(self) -> list[ScheduleReport]:
+    def notable_reports(self, scan: RollingScan | None = None) -> list[ScheduleReport]:
         """Return the state of all declared schedules, and of the stored ones that most need attention.
 
         Those are up to 20 each of the invalid ones, those whose overlap rule applies, and those that are due first.
+        With `scan`, a call examines only 10,000 stored schedules, and those that the last call returned.
         """
+        names = self._stored.names()
+        if scan is not None:
+            start = scan.position if scan.position < len(names) else 0
+            scan.position = start + _SCAN_SIZE
+            names = list({*names[start : scan.position], *scan.notable})
         now, ranked = self._clock.wall(), defaultdict[str, list[tuple[float, str]]](list)
-        for declared, page in self._read_stored(self._stored.names()):
+        for declared, page in self._read_stored(names):
             entry = page.entry
             if declared.fault:
                 ranked["faulty"].append((0.0, page.name))
@@ -184,6 +197,8 @@ class ScheduleService:
                 if held_up := _count_held_up_occurrences(declared, entry):
                     ranked["held up"].append((-held_up, page.name))
         names = sorted({name for found in ranked.values() for _, name in nsmallest(_NOTABLE, found)})
+        if scan is not None:
+            scan.notable = names
         stored = [
             self._build_schedule_report(declared, page, now) for declared, page in self._read_stored(names)
         ]
