@@ -158,11 +158,11 @@ def _copy_message_for_target_broker(fetched: FetchedKombuMessage, *, deduplicate
     message = fetched.message
     headers = remove_delivery_history_headers(message.headers or {})
     body = body_to_bytes(message.body)
+    moved = TaskMessage(headers=headers)
+    # The copy is not marked as redelivered, so this is how a resumable task finds the checkpoints of a crashed run.
+    moved.moves = (moved.moves or 0) + 1
     if deduplicates:
-        moved, stored_as = TaskMessage(headers=headers), message.delivery_info.get("sent_as")
-        if stored_as is None:
-            moved.moves = (moved.moves or 0) + 1
-        identity = repr((fetched.queue, stored_as, repr(headers))).encode() + body
+        identity = repr((fetched.queue, message.delivery_info.get("sent_as"), repr(headers))).encode() + body
         moved.once = f"move:{sha1(identity, usedforsecurity=False).hexdigest()}"
     # kombu has decompressed the body, unless it reports an error.
     compression = None if message.errors else headers.get("compression")
