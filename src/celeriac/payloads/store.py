@@ -8,9 +8,12 @@ from __future__ import annotations
 
 import hashlib
 import re
+import socket
 import time
 from collections.abc import Callable
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
+from contextvars import Context
+from datetime import timedelta
 from functools import partial
 from typing import Any, Literal, NamedTuple, TypeVar
 from uuid import uuid4
@@ -20,6 +23,7 @@ from celery.exceptions import Reject
 from msgspec.structs import replace
 
 from celeriac.compat.celery import current_task
+from celeriac.coordination import ABSENT, open_coordination
 from celeriac.errors import PayloadError, PayloadsUnavailable, SecurityError
 from celeriac.events import emit
 from celeriac.origin import install_command
@@ -27,9 +31,10 @@ from celeriac.payloads.objects import Directory, ObjectStore
 from celeriac.plan import Payloads, Plan
 from celeriac.plan.app_urls import AppUrls
 from celeriac.plan.stores import stores_of
+from celeriac.redaction import redacted
 from celeriac.security.encryption import parse_key_ring
 from celeriac.system.backoff import Backoff
-from celeriac.system.deadlines import time_left_s
+from celeriac.system.deadlines import start_call, time_left_s
 from celeriac.system.forks import ProcessLocal
 from celeriac.system.pool_process import SLOT
 
@@ -41,6 +46,8 @@ _REFERENCE = re.compile(r"([0-9a-f]{48}):([0-9a-f]{64}):([0-9a-f]{0,32})")
 _CREDENTIALS = re.compile(r"(?<=://)[^/]*@")
 _FIRST_PAUSE_S, _LONGEST_PAUSE_S = 0.1, 2.0
 _ATTRIBUTE = "celeriac_payloads"
+#: After a plan's name, the coordination document with a worker's recent error. Other processes may have more access.
+OUTAGE_KEY, _OUTAGE_TTL_S = "/payloads-outage", 30.0
 
 #: "held": its owner may need it. "dead": its task has become a dead letter. "ended": its task no longer needs it.
 State = Literal["held", "dead", "ended"]
@@ -102,6 +109,7 @@ class PayloadStore:
         self._app, self._plan, self.settings = app, plan, settings
         self._deadline_s = plan.sending.deadline.total_seconds()
         self._objects = ProcessLocal(partial(open_objects, replace(plan, folder=plan.folder.absolute())))
+        self._next_report_at = 0.0
 
     def deployment(self, note: Note) -> str:
         """Return the plan's name and environment, and after "@" a digest of the store that has the note's owner.
@@ -188,7 +196,12 @@ class PayloadStore:
                     return request()
                 except OSError as error:
                     delay_s = backoff.next_delay_s()
-                    if not waits and time.monotonic() + delay_s >= gives_up_at:
+                    is_late = (now := time.monotonic()) + delay_s >= gives_up_at
+                    if is_late and now >= self._next_report_at and (waits or is_in_worker_task()):
+                        self._next_report_at = now + _OUTAGE_TTL_S / 3
+                        # The empty context leaves the caller's deadline behind.
+                        Context().run(start_call, partial(self._report_outage, error))
+                    if is_late and not waits:
                         raise PayloadsUnavailable(
                             "PAYLOAD-001",
                             f"the payload store {self.settings.store} is unavailable: {error}",
@@ -203,6 +216,13 @@ class PayloadStore:
                         SLOT.lift_time_limits()
                         emit("payloads", "payloads.waiting", error=str(error))
                 time.sleep(delay_s)
+
+    def _report_outage(self, error: OSError) -> None:
+        plan, text = self._plan, redacted(f"a worker on {socket.gethostname()} has just reported: {error}")
+        with closing(open_coordination(plan.coordination, plan.folder)) as store:
+            found = store.load_document(key := plan.name + OUTAGE_KEY)
+            version = found.version if found else ABSENT
+            store.compare_and_swap(key, version, text.encode(), timedelta(seconds=_OUTAGE_TTL_S))
 
 
 def open_objects(plan: Plan) -> ObjectStore:

@@ -2,13 +2,19 @@
 
 from __future__ import annotations
 
+from concurrent.futures import ThreadPoolExecutor
+from datetime import timedelta
 from typing import get_args
 
 import pytest
 
 from celeriac.control.storage.probing import PROBES, find_unavailable_stores
+from celeriac.payloads import Note, payload_store_of
+from celeriac.payloads.objects import Directory
 from celeriac.plan import Outbox, Payloads, Sending, Spool
 from celeriac.plan.stores import STORES, StoreName, stores_of
+from servers.failing import failing
+from servers.waiting import eventually
 
 #: For each store, a plan in which it is the file "damaged", which is neither a database nor a directory.
 DAMAGED = {
@@ -48,3 +54,12 @@ def test_empty_payload_directory_is_an_outage_only_if_a_task_refers_to_it(system
     (shop.plan.folder / "large").rename(shop.plan.folder / "unmounted")
     [found] = shop.found("store-away")
     assert "the payload store is unavailable" in found.message
+
+
+def test_worker_that_cannot_write_to_a_readable_store_is_reported(system):
+    shop = system(payloads=Payloads(store="large"), sending=Sending(deadline=timedelta(seconds=1)))
+    store = payload_store_of(shop.app)
+    with ThreadPoolExecutor() as worker, failing(Directory, "put", PermissionError("read-only key")):
+        worker.submit(store.save, b"result", Note("result", "any"), encrypts=False, waits=True)
+        [found] = eventually(lambda: shop.found("store-away"))
+    assert "read-only key" in found.message

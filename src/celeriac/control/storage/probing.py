@@ -15,7 +15,7 @@ from celeriac.control.storage.outbox import read_outbox_report
 from celeriac.control.storage.spool import read_spool_report
 from celeriac.coordination import LeaseTerm, open_coordination, tables_exist
 from celeriac.errors import AppError, CeleriacError
-from celeriac.payloads.store import open_objects
+from celeriac.payloads.store import OUTAGE_KEY, open_objects
 from celeriac.plan import Plan
 from celeriac.plan.brokers import capabilities_of
 from celeriac.plan.stores import Store, StoreName
@@ -100,7 +100,7 @@ def read_beat_lease(plan: Plan) -> LeaseTerm | None:
 
 
 def probe_payload_store(plan: Plan, load: LoadApp) -> None:
-    """List the store. An unmounted directory looks like an unused one, unless a pending task refers to it."""
+    """List the store, and read what workers report. An unmounted directory looks unused, unless a task refers to it."""
     objects, is_used = open_objects(plan), False
     if next(objects.list(), None) is None:
         with suppress(CeleriacError), PendingTasks(plan, load) as pending:
@@ -111,6 +111,11 @@ def probe_payload_store(plan: Plan, load: LoadApp) -> None:
         raise FileNotFoundError(
             "it is empty or not mounted here, although pending tasks have their arguments in it"
         )
+    with suppress(CeleriacError):  # The coordination store has its own probe.
+        if tables_exist(plan.coordination, plan.folder):
+            with closing(open_coordination(plan.coordination, plan.folder)) as store:
+                if report := store.load_document(plan.name + OUTAGE_KEY):
+                    raise OSError(report.value.decode())
 
 
 PROBES: dict[StoreName, Callable[[Plan, LoadApp], object]] = {
