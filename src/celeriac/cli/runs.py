@@ -124,6 +124,8 @@ def runs_command(
     selected_states: Any = FAILED if failed else states or None
     criteria = run_filter(states=selected_states, **options)
     with open_history(project) as history:
+        for gap in history.search_gaps(criteria.text):
+            echo(gap, err=True)
         if follow:
             _print_run_updates(history.follow_run_updates(criteria), as_json=as_json)
             return

@@ -97,6 +97,11 @@ class History:
         """Whether the plan records runs. Existing records are readable either way."""
         return self._plan.records is not None
 
+    def search_gaps(self, text: str | None) -> list[str]:
+        """Return a sentence for each place that a search for `text` does not read."""
+        gap = "Only the start of large arguments was searched. `celeriac dead export` shows dead letters in full."
+        return [gap] if text and self._plan.payloads else []
+
     def page(
         self, wanted: RunFilter, limit: int = 50, after: RunRecord | None = None, skip: int = 0
     ) -> list[RunRecord]:
