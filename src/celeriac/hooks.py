@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 from celery import Celery, signals
 
 from celeriac.events import emit
-from celeriac.message.stubs import STUB_ARGUMENT
+from celeriac.message.stubs import is_placeholder
 
 
 class _NotLoaded(dict[str, Any]):
@@ -102,7 +102,7 @@ def run_from_request(task: Any, request: Any) -> Run:
         task=task.name,
         task_id=str(request.id),
         args=request.args or (),
-        kwargs=_NotLoaded() if STUB_ARGUMENT in kwargs else kwargs,
+        kwargs=_NotLoaded() if is_placeholder(kwargs) else kwargs,
         queue=str(info.get("queue") or info.get("routing_key") or ""),
         attempt=(request.retries or 0) + 1,
     )

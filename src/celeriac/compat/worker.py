@@ -17,6 +17,8 @@ from celery.worker import state
 from celery.worker.request import Request as CeleryRequest
 from kombu.message import Message
 
+from celeriac.compat.python import cached_property
+
 _IS_BEFORE_5_7 = version_info < (5, 7)
 
 
@@ -38,6 +40,14 @@ class Request(CeleryRequest):
     def context(self) -> Any:
         """The task's view of the request, which result backends and signals require."""
         return self._context
+
+    @cached_property
+    def _context(self) -> Any:
+        return self.adapt_context(super()._context)
+
+    def adapt_context(self, context: Any) -> Any:
+        """Return the object that becomes `context`. This hook runs once, when that is first needed."""
+        return context
 
     @property
     def was_cancelled_by_worker(self) -> bool:

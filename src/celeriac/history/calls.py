@@ -14,7 +14,7 @@ from kombu.utils import json as kombu_json
 from kombu.utils.encoding import str_to_bytes
 
 from celeriac.flow.identity import key_from_task_arguments
-from celeriac.message import TaskMessage, wire
+from celeriac.message import TaskMessage, stubs, wire
 from celeriac.plan.tables.tasks import Arguments
 from celeriac.redaction import redacted, redacted_values
 
@@ -59,14 +59,15 @@ class ExactCall(NamedTuple):
 
 def encode_call(request: Any, allowed: Arguments) -> str | None:
     """Return the call of a Celery request as JSON, or None if it must not be recorded or cannot be reproduced."""
-    message = request.message
-    headers, args, kwargs = message.headers, request.args, request.kwargs
+    message, headers = request.message, request.message.headers
     if (
         allowed == "none"
+        or stubs.has_stored_body(headers)
         or message.content_type != "application/json"
         or TaskMessage(headers=headers).calls is not None
     ):
         return None
+    args, kwargs = request.args, request.kwargs
     if len(message.body) > _BODY_BYTES_MAX or (allowed != "full" and _contains_text((args, kwargs))):
         return None
     # A sender hides arguments by replacing these two headers. Celery also shortens them.

@@ -24,6 +24,7 @@ from celeriac.payloads.store import (
     payload_store_of,
     require_payload_store,
 )
+from celeriac.redaction import redacted
 from celeriac.security import message_guard_of
 from celeriac.security.guard import task_names_in_message
 from celeriac.system.deadlines import deadline
@@ -91,6 +92,11 @@ def load_call_briefly(
     """Like `load_call`, for a caller that has something better to do than to wait until the sending deadline."""
     with deadline(_RETRY_FOR_S):
         return load_call(app, message, waits=waits, note=note)
+
+
+def not_loaded(error: Exception) -> dict[str, str]:
+    """Return the keyword arguments that tell a handler why it does not get the real ones."""
+    return {stubs.NOT_LOADED: redacted(str(error).partition("\n")[0])}
 
 
 def require_declared_tasks(name: str, body: Any, stub_canvas: Mapping[str, Any]) -> None:

@@ -31,7 +31,7 @@ def serialize_or_store(
     if is_forwarded:
         serializer, compression = registry.type_to_name[body.content_type], body.compression
     try:
-        if stubs.STUB_ARGUMENT in body[1]:
+        if stubs.is_placeholder(body[1]):
             if is_forwarded and _may_keep_reference(message):
                 return body  # type: ignore[no-any-return]
             # The object may end with the message that it came from, so this one needs its own.

@@ -17,7 +17,7 @@ from celeriac.compat.celery import BODY_FIELD
 from celeriac.errors import PayloadError
 from celeriac.message import TaskMessage, stubs
 from celeriac.message.validation import validate_task
-from celeriac.payloads.calls import load_call_briefly, require_declared_tasks
+from celeriac.payloads.calls import load_call_briefly, not_loaded, require_declared_tasks
 from celeriac.payloads.store import Note, is_sole_owner, require_payload_store
 from celeriac.protocols import BoundTask, TaskRequest
 from celeriac.tasks.coroutines import DRIVER
@@ -29,6 +29,8 @@ _ERROR_FIELD = "celeriac_load_error"
 def load_calls_before_run() -> None:
     """Make this process load stored calls. Only plans with `[payloads]` pay for the signal."""
     signals.task_prerun.connect(_on_prerun, weak=False, dispatch_uid=__name__)
+    # Receivers are called in order, and the application may have connected its own before it created the app.
+    signals.task_prerun.receivers.sort(key=lambda entry: entry[1] is not _on_prerun)
 
 
 def is_unloaded(request: TaskRequest) -> bool:
@@ -42,7 +44,7 @@ def load_error(task: BoundTask) -> BaseException:
     try:
         require_payload_store(task.app)
     except PayloadError as unconfigured:
-        return unconfigured
+        _record_load_error(task.request, unconfigured)
     error: BaseException = vars(task.request)[_ERROR_FIELD]
     return error
 
@@ -52,7 +54,14 @@ def _on_prerun(task: BoundTask, args: list[Any], kwargs: dict[str, Any], **_: ob
         try:
             _load(task, args, kwargs)
         except Exception as error:  # A signal would only log it. The run path raises it.
-            vars(task.request)[_ERROR_FIELD] = error
+            _record_load_error(task.request, error)
+
+
+def _record_load_error(request: TaskRequest, error: Exception) -> None:
+    fields = vars(request)
+    fields[_ERROR_FIELD] = error
+    fields["kwargs"].clear()
+    fields["kwargs"].update(not_loaded(error))
 
 
 def _load(task: BoundTask, args: list[Any], kwargs: dict[str, Any]) -> None:

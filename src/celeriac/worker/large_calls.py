@@ -1,13 +1,16 @@
-"""What a worker's main process does with a call that is stored by reference, once its run has ended."""
+"""What a worker's main process does with a call that is stored by reference."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
+from celery.app.task import Context
+
 from celeriac.backends.buffer import BUFFER
+from celeriac.compat.python import cached_property
 from celeriac.events import emit
 from celeriac.message import TaskMessage
-from celeriac.payloads.calls import load_call_briefly
+from celeriac.payloads.calls import load_call_briefly, not_loaded
 from celeriac.payloads.store import Note, Reference, is_sole_owner, payload_store_of
 from celeriac.tasks.outcomes import Continued, Failed, Outcome, Revoked, Succeeded
 
@@ -16,13 +19,31 @@ if TYPE_CHECKING:
     from kombu.message import Message
 
 
-def load_for_handlers(app: Celery, received: Message) -> Any:
-    """Return a call's real args, kwargs and canvas, or None. The report of a failure must not depend on the store."""
-    message = TaskMessage(received.body, received.content_type, received.content_encoding, received.headers)
-    try:
-        return load_call_briefly(app, message)[0]
-    except Exception:
-        return None
+class StoredCallContext(Context):
+    """The request that handlers and signal receivers get. It loads the arguments only if one of them reads them."""
+
+    __slots__ = ("_app", "_received")
+
+    def __init__(self, app: Celery, received: Message, stub: Context) -> None:
+        vars(self).update({name: it for name, it in vars(stub).items() if name not in ("args", "kwargs")})
+        self._app, self._received = app, received
+
+    @cached_property
+    def args(self) -> Any:  # type: ignore[override]
+        return self._body[0]
+
+    @cached_property
+    def kwargs(self) -> Any:  # type: ignore[override]
+        return self._body[1]
+
+    @cached_property
+    def _body(self) -> Any:
+        stub = self._received
+        try:
+            message = TaskMessage(stub.body, stub.content_type, stub.content_encoding, stub.headers)
+            return load_call_briefly(self._app, message)[0]
+        except Exception as error:  # The report of a failure must not depend on the store.
+            return [], not_loaded(error)
 
 
 def note_outcome(app: Celery, message: TaskMessage, outcome: Outcome, *, is_trusted: bool) -> None:

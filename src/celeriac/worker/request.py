@@ -52,7 +52,7 @@ from celeriac.worker.crashes import (
     unwrap_pool_exception,
 )
 from celeriac.worker.finishing import finish, storing_failure
-from celeriac.worker.large_calls import load_for_handlers
+from celeriac.worker.large_calls import StoredCallContext
 from celeriac.worker.run_log import run_log_of
 from celeriac.worker.runs import RUNS
 
@@ -83,8 +83,6 @@ class Request(compat.Request):
     #: The error that the pool has reported.
     _error: BaseException | None = None
     _interruption: Interrupted | None = None
-    #: The real args and kwargs of a stored call, once a failure handler has needed them.
-    _loaded_call: tuple[Any, Any] | None = None
     _is_started = _is_finished = False
 
     def __init_subclass__(cls, **options: object) -> None:
@@ -217,15 +215,20 @@ class Request(compat.Request):
         except Exception as failure:
             self._requeue_after_error(failure)
 
+    def adapt_context(self, context: Any) -> Any:
+        """Give handlers and signal receivers the real arguments of a stored call."""
+        is_stored = stubs.has_stored_body(self.message.headers)
+        return StoredCallContext(self.app, self.message, context) if is_stored else context
+
     @property
     def args(self) -> Any:
         """The positional arguments for handlers and signals."""
-        return super().args if self._loaded_call is None else self._loaded_call[0]
+        return self.context.args if stubs.has_stored_body(self.message.headers) else super().args
 
     @property
     def kwargs(self) -> Any:
         """The keyword arguments for handlers and signals."""
-        return super().kwargs if self._loaded_call is None else self._loaded_call[1]
+        return self.context.kwargs if stubs.has_stored_body(self.message.headers) else super().kwargs
 
     @property
     def argsrepr(self) -> str | None:
@@ -460,9 +463,7 @@ class Request(compat.Request):
 
     @contextmanager
     def _calling_handlers(self) -> Iterator[None]:
-        """Let the failure handlers that run in the main process see the task's request and its real arguments."""
-        if stubs.STUB_ARGUMENT in self.kwargs and (body := load_for_handlers(self.app, self.message)):
-            self._loaded_call = self.context.args, self.context.kwargs = body[0], body[1]
+        """Let the failure handlers that run in the main process see the task's request."""
         self.task.request_stack.push(self.context)
         try:
             yield

@@ -8,7 +8,7 @@ from contextlib import closing
 from datetime import timedelta
 
 import pytest
-from celery import chain, chord, group
+from celery import chain, chord, group, signals
 from kombu import Exchange, Queue
 from msgspec.structs import replace
 
@@ -24,6 +24,8 @@ from celeriac.payloads import Note, Reference, calls, payload_store_of
 from celeriac.payloads.objects import FOLDER
 from celeriac.plan import Batch, Payloads, Security, Sending
 from celeriac.security.encryption import new_key
+from celeriac.tasks.policy import apply_policies_to_all_tasks
+from celeriac.testing.inline import InlineWorker
 from celeriac.transports.sqlite.admin import SQLiteAdmin
 
 LARGE = "confidential " * 1000
@@ -141,6 +143,24 @@ def test_moved_call_is_not_lost_and_passes_to_the_new_broker(shop, other_broker)
     assert sweep(other_broker, WEEK_S, WEEK_S) == 0
 
 
+def test_crashed_task_does_not_repeat_its_stored_step_after_a_move(shop, make_shop):
+    def resume():
+        celeriac.step("read", lambda: shop.ran.append("read") or LARGE * 100)
+        shop.ran.append("went on")
+        if len(shop.ran) == 2:
+            raise MemoryError
+
+    other_broker = make_shop(payloads=SETTINGS, broker="sqlite:///other/broker.db")
+    other_broker.task(resume)
+    shop.task(resume).delay()
+    apply_policies_to_all_tasks(shop.app)
+    with closing(InlineWorker(shop.app)) as worker:
+        worker._execute_message(worker._fetch_message(shop.app.conf.task_default_queue))
+    move_between_brokers(shop.plan, shop.plan.broker, other_broker.plan.broker)
+    other_broker.work()
+    assert shop.ran == ["read", "went on", "went on"]
+
+
 def test_result_of_the_previous_release_is_deleted_only_when_it_is_lost(shop):
     store = payload_store_of(shop.app)
     store.save(b"result", Note("result", "any", deployment=f"{shop.plan.name}/"), encrypts=False, waits=False)
@@ -172,6 +192,33 @@ def test_hook_can_tell_that_the_arguments_are_not_loaded(shop):
     shop.a.delay(LARGE)
     files(shop)[0].unlink()
     assert shop.work() == [(False, (), {})]
+
+
+def test_handler_is_told_why_the_arguments_are_not_loaded_and_cannot_send_that_on(shop):
+    class Watched(celeriac.Task):
+        def on_failure(self, error, task_id, args, kwargs, info):
+            shop.ran.append(kwargs)
+
+    task = shop.task(echo, base=Watched)
+    task.delay(LARGE)
+    files(shop)[0].unlink()
+    [kwargs] = shop.work()
+    assert list(kwargs) == ["arguments not loaded"]
+    assert "PAYLOAD-002" in kwargs["arguments not loaded"]
+    with pytest.raises(PayloadError, match="PAYLOAD-003"):
+        shop.app.send_task(task.name, kwargs=kwargs)
+
+
+def test_receiver_that_is_older_than_the_app_sees_the_real_arguments(make_shop, request):
+    def receive(args, **_):
+        shop.ran.append(list(args))
+
+    signals.task_prerun.disconnect(dispatch_uid="celeriac.tasks.large_calls")
+    signals.task_prerun.connect(receive)
+    request.addfinalizer(lambda: signals.task_prerun.disconnect(receive))
+    shop = make_shop(payloads=SETTINGS)
+    shop.a.delay(LARGE)
+    assert shop.work() == [[LARGE], LARGE]
 
 
 def test_dead_letter_keeps_its_call_until_it_is_discarded(shop, letters):

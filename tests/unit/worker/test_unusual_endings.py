@@ -8,6 +8,7 @@ from contextlib import ExitStack, closing
 from typing import Any
 
 import pytest
+from celery import signals
 from celery.concurrency.solo import TaskPool
 from celery.exceptions import Reject, WorkerLostError
 from celery.worker import state
@@ -92,6 +93,23 @@ def test_failure_hook_in_the_main_process_gets_the_real_call(
         request.on_failure(exception_info(WorkerLostError("signal 9")))
     assert shop.ran == [(request.id, ["x" * size], {}, True)]
     assert list(shop.take_dead_letters()) == [request.id]
+
+
+@pytest.mark.parametrize("is_missing", [False, True])
+def test_receivers_in_the_main_process_never_get_a_stub(
+    shop: Shop, start: Start, workers: ExitStack, is_missing: bool
+) -> None:
+    def receive(request: Any, **_: object) -> None:
+        shop.ran.append(request)
+
+    signals.task_revoked.connect(receive)
+    workers.callback(signals.task_revoked.disconnect, receive)
+    received = start(shop.a, "x" * 5000)
+    received.announce_terminated()
+    if is_missing:
+        (shop.plan.folder / "large").rename(shop.plan.folder / "unmounted")
+    expected = ([], ["arguments not loaded"]) if is_missing else (["x" * 5000], [])
+    assert [(list(it.args), list(it.kwargs)) for it in (received, *shop.ran)] == [expected] * 2
 
 
 def test_a_timeout_that_cannot_be_stored_is_requeued(shop: Shop, start: Start) -> None:
