@@ -36,7 +36,10 @@ if TYPE_CHECKING:
     from celery import Celery
 
 
-_MOVED_AT = "payloads-moved-at"
+#: When tasks last began to leave this deployment. With a `Note.deployment`, `_MOVED_FROM` is when all of that one's had
+#: left for this one, and `_MOVED_TO` is when that one, which may share this coordination store, was the target.
+_MOVED_AT, _MOVED_FROM, _MOVED_TO = "payloads-moved-at", "payloads-moved-from:", "payloads-moved-to:"
+_ANY_CALL = Note("call", "")
 
 
 class _Owner(Enum):
@@ -47,10 +50,21 @@ class _Owner(Enum):
     LOST = "no store has it, but another host's spool or an open transaction may"
 
 
-def record_move(context: FlowContext) -> None:
+def record_departure(source: FlowContext, target: PayloadStore, started_at: float) -> None:
     """Record that tasks are leaving a deployment, whose sweeps must not take them for lost."""
-    found = context.store.load_document(key := context.names.prefix + _MOVED_AT)
-    context.store.compare_and_swap(key, found.version if found else ABSENT, b"%d" % time.time())
+    _write_time(source, _MOVED_AT, started_at)
+    _write_time(source, _MOVED_TO + target.deployment(_ANY_CALL), started_at)
+
+
+def record_arrival(source: PayloadStore, target: FlowContext, started_at: float) -> None:
+    """Record that a move has left nothing behind, so that the target answers for the values that are older."""
+    for note in (_ANY_CALL, Note("step", "")):
+        _write_time(target, _MOVED_FROM + source.deployment(note), started_at)
+
+
+def _write_time(context: FlowContext, name: str, at: float) -> None:
+    found = context.store.load_document(key := context.names.prefix + name)
+    context.store.compare_and_swap(key, found.version if found else ABSENT, repr(at).encode())
 
 
 class PayloadSweeper:
@@ -116,13 +130,18 @@ class PayloadSweeper:
         is_search_due = age_s >= self._between_searches_s
         is_foreign = note.deployment != self._store.deployment(note)
         owner = self._find_owner(name, note, may_search=is_search_due or is_foreign)
-        if owner is _Owner.GONE and is_foreign and note.kind != "step":
+        is_movable = note.kind in ("call", "step")
+        written_at = time.time() - age_s
+        is_inherited = (
+            is_foreign and is_movable and self._read_time(_MOVED_FROM + note.deployment) > written_at
+        )
+        if owner is _Owner.GONE and is_foreign and not is_movable:
             owner = _Owner.LOST
-        # A note of release 0.3 names no store, so that any may conclude that its owner is lost.
-        if owner is _Owner.LOST and (
-            (is_foreign and "@" in note.deployment) or self._may_have_moved(note, age_s)
-        ):
-            owner = _Owner.UNKNOWN
+        if owner is _Owner.LOST and not is_inherited:
+            # A note of release 0.3 names no store, so that any may conclude that its owner is lost.
+            is_elsewhere = is_foreign and "@" in note.deployment
+            if is_elsewhere or (is_movable and self._has_moved_since(written_at - self._grace_s)):
+                owner = _Owner.UNKNOWN
         if (
             owner is _Owner.UNKNOWN
             or (owner is _Owner.LOST and not is_search_due)
@@ -133,16 +152,19 @@ class PayloadSweeper:
         if owner is _Owner.ENDED or (owner is not _Owner.FOUND and note.is_missed):
             objects.delete(name)
             objects.delete(name + NOTE)
-        elif owner is _Owner.FOUND:
-            self._store.write_note(name, replace(note, is_missed=False, deployment=""))
         else:
-            self._store.write_note(name, replace(note, is_missed=True))
+            deployment = "" if owner is _Owner.FOUND or is_inherited else note.deployment
+            self._store.write_note(
+                name, replace(note, is_missed=owner is not _Owner.FOUND, deployment=deployment)
+            )
 
-    def _may_have_moved(self, note: Note, age_s: float) -> bool:
-        """Return whether `celeriac move` has run since the owner was last seen. It takes no results with it."""
-        found = self._context.store.load_document(self._context.names.prefix + _MOVED_AT)
-        is_movable = note.kind in ("call", "step")
-        return is_movable and found is not None and time.time() - int(found.value) < age_s + self._grace_s
+    def _has_moved_since(self, since: float) -> bool:
+        moved_at = self._read_time(_MOVED_AT)
+        return moved_at > since and moved_at != self._read_time(_MOVED_TO + self._store.deployment(_ANY_CALL))
+
+    def _read_time(self, name: str) -> float:
+        found = self._context.store.load_document(self._context.names.prefix + name)
+        return 0.0 if found is None else float(found.value)
 
     def _find_owner(self, name: str, note: Note, *, may_search: bool) -> _Owner:
         if note.deployment.partition("@")[0] != self._store.deployment(note).partition("@")[0]:

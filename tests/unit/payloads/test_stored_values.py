@@ -35,7 +35,8 @@ HOUR_S, WEEK_S = 3700, 7 * 86400
 
 @pytest.fixture
 def shop(make_shop):
-    return make_shop(payloads=SETTINGS, sending=Sending(deadline=timedelta(seconds=2), max_size=8192))
+    sending = Sending(deadline=timedelta(seconds=2), max_size=8192)
+    return make_shop(payloads=SETTINGS, sending=sending, coordination="sqlite:///coordination.db")
 
 
 @pytest.fixture
@@ -119,8 +120,10 @@ def test_value_that_a_worker_uses_during_the_search_stays(shop, monkeypatch):
 
 @pytest.fixture
 def other_broker(shop, make_shop):
-    """The same plan and payload store as `shop`, with a broker, results and coordination of its own."""
-    return make_shop(payloads=SETTINGS, **dict.fromkeys(("broker", "coordination"), "sqlite:///other/all.db"))
+    """The same plan, coordination store and payload store as `shop`, with a broker and results of its own."""
+    return make_shop(
+        payloads=SETTINGS, broker="sqlite:///other/broker.db", coordination=shop.plan.coordination
+    )
 
 
 def test_sweep_beside_another_broker_deletes_neither_calls_nor_results(shop, other_broker):
@@ -159,6 +162,14 @@ def test_crashed_task_does_not_repeat_its_stored_step_after_a_move(shop, make_sh
     move_between_brokers(shop.plan, shop.plan.broker, other_broker.plan.broker)
     other_broker.work()
     assert shop.ran == ["read", "went on", "went on"]
+
+
+def test_new_broker_deletes_a_call_that_was_lost_before_a_complete_move(shop, other_broker):
+    shop.a.delay(LARGE)
+    shop.take_queued()
+    move_between_brokers(shop.plan, shop.plan.broker, other_broker.plan.broker)
+    assert sweep(other_broker, WEEK_S) == 1
+    assert sweep(other_broker, WEEK_S) == 0
 
 
 def test_result_of_the_previous_release_is_deleted_only_when_it_is_lost(shop):

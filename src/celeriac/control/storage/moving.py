@@ -13,7 +13,7 @@ from contextlib import closing
 
 import msgspec
 
-from celeriac.app.payload_sweeper import record_move
+from celeriac.app.payload_sweeper import record_arrival, record_departure
 from celeriac.app.pending import PendingTasks
 from celeriac.app.pending.siblings import (
     copy_plan_with_single_broker,
@@ -28,6 +28,7 @@ from celeriac.errors import CommandError, redacted
 from celeriac.flow import get_flow_control
 from celeriac.flow.blocked.export import pause_limited_tasks_during_export
 from celeriac.flow.context import FlowContext
+from celeriac.payloads.store import require_payload_store
 from celeriac.pending import TaskExportResult
 from celeriac.plan import Plan
 from celeriac.plan.brokers import find_broker_scheme
@@ -111,8 +112,9 @@ def move_between_brokers(
             lambda: _has_consumers(old, lambda: old_app),
         ) as has_workers,
     ):
+        started_at = time.time()
         if plan.payloads is not None:
-            record_move(old_flow)
+            record_departure(old_flow, require_payload_store(new_app), started_at)
         schedules = _move_schedule_state(old, new)
         new_flow = get_flow_control(new_app).context
         copy_journals(old_flow, new_flow)
@@ -128,6 +130,8 @@ def move_between_brokers(
             f"{format_count(len(schedules), 'schedule')}"
         )
         remaining = pending.count(["reserved", "scheduled"])
+        if plan.payloads is not None and not export.gaps and remaining.total() == 0:
+            record_arrival(require_payload_store(old_app), new_flow, started_at)
     return MoveResult(
         queues=dict(export.queues),
         held=remaining.total(state="reserved"),
