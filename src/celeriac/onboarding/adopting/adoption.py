@@ -50,6 +50,7 @@ from celeriac.onboarding.adopting.writing import (
 from celeriac.plan.brokers import BROKERS, scheme_of
 from celeriac.plan.reading import DJANGO_SETTINGS_VARIABLE
 from celeriac.system.children import kill_process_group, popen_options_for_detached_child
+from celeriac.system.posix import require_posix
 
 #: The default timeout for importing a project.
 DEADLINE_S = 60.0
@@ -77,6 +78,7 @@ def snapshot_app_in_subprocess(
     Raises:
         AdoptError: If the import fails, exits or times out.
     """
+    require_posix("`celeriac adopt`")
     request = SnapshotRequest(app=request) if isinstance(request, str) else request
     app_path = request.app
     read_end, write_end = os.pipe()
