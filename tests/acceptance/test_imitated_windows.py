@@ -132,5 +132,14 @@ def test_workers_and_the_embedded_broker_suggest_wsl(project, command):
     assert "Traceback" not in refused.stdout + refused.stderr
 
 
+def test_the_adopt_command_suggests_wsl(project):
+    shop = imitate_windows(project(plan=PLAN.format(broker=""), tasks=TASKS))
+    (shop.folder / "celeriac.toml").unlink()
+    shop.write("proj.py", "from celery import Celery\napp = Celery('proj')\n")
+    refused = shop.run(sys.executable, "-m", "celeriac", "adopt", "-A", "proj")
+    assert "APP-156" in refused.stderr, refused.stderr
+    assert "Traceback" not in refused.stderr
+
+
 def test_the_lock_of_the_spool_and_the_outbox_has_one_holder(project):
     assert imitate_windows(project()).run(sys.executable, "-c", LOCK_TWICE).stdout == "True False\n" * 2
