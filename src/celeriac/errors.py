@@ -154,6 +154,14 @@ class EventTimeout(StepError, TimeoutError):
     """The event of a `receive` did not arrive before its timeout."""
 
 
+class CallError(StepError):
+    """A child of a `call` has no result, because it was cancelled, purged or lost, or has expired."""
+
+
+class CallTimeout(CallError, TimeoutError):
+    """The children of a `call` did not end before its timeout."""
+
+
 class StreamError(TaskError):
     """A task's stream cannot be written or read."""
 

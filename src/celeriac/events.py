@@ -308,6 +308,8 @@ VOCABULARY: dict[str, tuple[int, str]] = {
         logging.INFO,
         "task {task}[{task_id}] has stopped at a checkpoint, because it was cancelled",
     ),
+    "task.holds_slot": (logging.WARNING, "task {task}[{task_id}] is still waiting for {awaited}. {advice}"),
+    "steps.children_left": (logging.WARNING, "could not cancel the children of task {task_id}: {error}"),
     "steps.waiting": (logging.WARNING, "task {task}[{task_id}] is waiting to store a checkpoint: {error}"),
     "stream.unstored": (logging.WARNING, "could not write to the stream of task {task_id}: {error}"),
     "steps.unstored": (logging.WARNING, "could not update the checkpoints of task {task_id}: {error}"),

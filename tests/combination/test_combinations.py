@@ -16,6 +16,7 @@ from simulation.scenario import (
     ACTIONS,
     FAULTS,
     FEATURES,
+    FIRST_SEED_WITH_CHILDREN,
     FIRST_SEED_WITH_ENCODINGS,
     FIRST_SEED_WITH_SENDERS,
     FIRST_SEED_WITH_STEPS,
@@ -147,6 +148,11 @@ def test_every_sender_keeps_the_guarantees(simulate):
 
 def test_resumable_calls_keep_the_guarantees(simulate):
     assert_no_violations("redis", simulate("redis", *range(FIRST_SEED_WITH_STEPS, FIRST_SEED_WITH_STEPS + 4)))
+
+
+def test_calls_with_children_keep_the_guarantees(simulate):
+    seeds = range(FIRST_SEED_WITH_CHILDREN, FIRST_SEED_WITH_CHILDREN + 3)
+    assert_no_violations("redis", simulate("redis", *seeds))
 
 
 def test_a_crash_in_replace_repeats_no_step_of_the_replacement(simulate):

@@ -21,7 +21,8 @@ from kombu.utils.objects import cached_property
 from celeriac.compat.validation import find_pydantic_wrapper
 
 #: The classes of chains and chords, for type checks. Calling the public names can return other types.
-CHAIN, CHORD = _chain, _chord
+CHAIN = _chain
+CHORD = _chord
 
 #: The request field that takes a message's `EncodedBody` to the task's slot. Celery treats every field as a custom
 #: header and sends it with retries, unless `Context` has an attribute of that name. It never reads this one.

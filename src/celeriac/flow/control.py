@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
 from datetime import timedelta
+from functools import partial
 from typing import Literal
 
 from celery import Celery, states
@@ -12,7 +13,7 @@ from celery.exceptions import Ignore, Reject, Retry
 
 from celeriac.coordination import Coordination, tables_exist
 from celeriac.coordination.permits import UNLIMITED
-from celeriac.errors import CeleriacError, NotNow
+from celeriac.errors import CeleriacError, CoordinationError, NotNow
 from celeriac.flow.admission import FlowAdmission
 from celeriac.flow.blocked.sweeper import BlockedTaskSweeper
 from celeriac.flow.context import FlowContext
@@ -159,6 +160,12 @@ class FlowControl:
         """
         task_ids = [message.id, *map(str, message.calls or ()), *successors]
         state = states.FAILURE if ending == "failed" else states.REVOKED
+        if message.caller is not None:
+            end = partial(self.end_children, task_ids, state)
+            try:
+                end()
+            except CoordinationError:
+                self.context.late_requests.add(end)
         self.outcomes.record_outcomes_now(task_ids, state)
         for task_id in task_ids:
             self.outcomes.add_finished_task(
@@ -174,6 +181,10 @@ class FlowControl:
                 with suppress(CeleriacError):  # The ledger drops a task that does not return.
                     SharedLedger(self.store, limit.name, {}).withdraw(message.id)
         self.unique.release_claim(message, "revoked" if ending == "revoked" else "failed")
+
+    def end_children(self, task_ids: Sequence[str], state: str) -> None:
+        """Record the end of tasks that a `call` waits for. Raises `CoordinationError` during an outage."""
+        self.dispatcher.publish_released_tasks(self.dependencies.record_ended_children(task_ids, state))
 
     def record_revoked(self, task_ids: Sequence[str]) -> None:
         """Keep new calls from joining unique tasks that have just been revoked."""

@@ -37,7 +37,7 @@ class Suspension(NotNow):
     """A resumable task has stopped at a checkpoint, and must be sent again.
 
     Attributes:
-        cause: "sleep", "receive", "shutdown", "pause", "age", "crash" or "test".
+        cause: "sleep", "receive", "call", "shutdown", "pause", "age", "crash" or "test".
         parked_for: How long it may be parked in the coordination store, instead of waiting at the broker.
         wakes: The key of the sleep that the next message ends.
         has_progressed: Whether it has stored a checkpoint since its last crash.

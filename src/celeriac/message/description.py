@@ -27,6 +27,7 @@ class TaskDescription(msgspec.Struct, frozen=True, omit_defaults=True):
         claim: The claim of a unique or debounced task, which may hold a newer call that replaces this message.
         root_id, parent_id, group_id: The task's place in its workflow.
         schedule: The name of the schedule that sent it.
+        caller: The id of the task that waits for it in `call`.
     """
 
     args: Repr[str | None] = None
@@ -38,6 +39,7 @@ class TaskDescription(msgspec.Struct, frozen=True, omit_defaults=True):
     parent_id: Public[str | None] = None
     group_id: Public[str | None] = None
     schedule: Public[str | None] = None
+    caller: Public[str | None] = None
 
     def known_fields(self) -> dict[str, Any]:
         """Return the fields that differ from their defaults."""
@@ -69,4 +71,5 @@ def describe(message: TaskMessage) -> TaskDescription:
         parent_id=text("parent_id") if text("parent_id") != message.id else None,
         group_id=text("group"),
         schedule=message.schedule,
+        caller=caller.task_id if (caller := message.caller) else None,
     )

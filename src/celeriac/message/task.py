@@ -192,6 +192,36 @@ class TaskMessage(msgspec.Struct):
         self.headers[wire.RESUME] = list(resume)
 
     @property
+    def caller(self) -> wire.Caller | None:
+        """The task that waits for this one in a `call`."""
+        return self._read_tuple(wire.CALLER, wire.Caller)
+
+    @caller.setter
+    def caller(self, caller: wire.Caller) -> None:
+        self.headers[wire.CALLER] = list(caller)
+
+    @property
+    def children(self) -> wire.Children | None:
+        """The tasks of the latest `call` in which this one has waited."""
+        return self._read_tuple(wire.CHILDREN, wire.Children)
+
+    def wait_for_child(self, children: wire.Children) -> None:
+        """Make the task wait for the current one of its children, which has been sent."""
+        self.headers[wire.CHILDREN] = list(children)
+        self.after, self.after_ignored = [f"after/{children.current}"], [children.current]
+
+    def end_wait(self) -> None:
+        """Remove the headers that remain from the wait of a resumable task."""
+        for name in (wire.UNTIL, wire.UNMET, wire.CHILDREN, wire.AFTER_IGNORED):
+            self.headers.pop(name, None)
+
+    def _read_tuple(self, name: str, kind: type[T]) -> T | None:
+        try:
+            return msgspec.convert(self.headers[name], kind, strict=False) if name in self.headers else None
+        except msgspec.ValidationError:
+            return None
+
+    @property
     def tags(self) -> tuple[str, ...]:
         """The labels that the sender chose, in lower case."""
         return wire.parse_tags_header(self.headers.get(wire.TAGS))

@@ -90,13 +90,17 @@ RESUME = "x-celeriac-resume"
 REWIND = "x-celeriac-rewind"
 #: On the replacement of a task that has checkpoints: a key that is the same if that task sends it again.
 REPLACES = "x-celeriac-replaces"
+#: On a task that a `call` waits for: a `Caller`.
+CALLER = "celeriac-caller"
+#: On a task that waits in a `call`: its `Children`.
+CHILDREN = "x-celeriac-children"
 
 #: Every header above starts with one of these.
 PREFIXES = ("celeriac-", "x-celeriac-")
 #: These describe one call. Its retries keep them, and no other task may inherit them.
 CALL_HEADERS = frozenset(
     {KEY, EQUAL, CLAIM, MERGE, EDITION, TICKET, PLACE, RESERVED, HELD, BLOCKED, DEATHS, CALLS, ALONE, UNMET}
-    | {DEFERRED_RUN, RESUME, REWIND}
+    | {DEFERRED_RUN, RESUME, REWIND, CHILDREN}
 )
 #: Together with its id and retries, these tell the messages of one task apart. Hand-off keys depend on their order.
 COUNTERS = (PLACE, EDITION, GENERATION, HELD, DEATHS)
@@ -130,6 +134,7 @@ class Queried:
 
 # Every plain task passes through these, so they take bare headers and run no Python code.
 has_limit_key: Callable[[Mapping[str, Any]], bool] = methodcaller("__contains__", KEY)
+has_caller: Callable[[Mapping[str, Any]], bool] = methodcaller("__contains__", CALLER)
 is_dead_letter: Callable[[Mapping[str, Any]], bool] = methodcaller("__contains__", DEATH)
 is_deferred: Callable[[Mapping[str, Any]], bool] = methodcaller("__contains__", HELD)
 is_replay: Callable[[Mapping[str, Any]], bool] = methodcaller("__contains__", GENERATION)
@@ -221,6 +226,42 @@ def resume_from_headers(headers: Mapping[str, Any]) -> Resume | None:
         case [str(journal), int(suspensions), str(wakes)] if suspensions >= 0:
             return Resume(journal, suspensions, wakes)
     return None
+
+
+class Caller(NamedTuple):
+    """The task that waits for a child.
+
+    Attributes:
+        wants_value: Whether the child's value is part of the call's result.
+        held: The limits in which that task and its own callers keep a permit.
+    """
+
+    task_id: str
+    journal: str
+    wants_value: bool
+    held: list[str]
+
+
+class Children(NamedTuple):
+    """The tasks of one `call`, whose ids derive from its key. Those before `position` have ended."""
+
+    key: str
+    size: int
+    position: int = 0
+
+    @property
+    def current(self) -> str:
+        """The id of the task at `position`."""
+        return child_id(self.key, self.position)
+
+    def ids(self, limit: int | None = None) -> list[str]:
+        """Return the ids from `position` on."""
+        return [child_id(self.key, position) for position in range(self.position, self.size)[:limit]]
+
+
+def child_id(key: str, position: int) -> str:
+    """Return the id of a task of a `call`. A single task has the step's key as its id."""
+    return str(uuid5(_LETTER_ID_NAMESPACE, f"child {position} of {key}")) if position else key
 
 
 def has_attempt_counters(request: Any) -> bool:

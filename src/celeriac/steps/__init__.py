@@ -1,7 +1,8 @@
 """Resumable tasks: steps, loops and waits store checkpoints, from which a task's next run continues."""
 
-from celeriac.errors import EventTimeout
+from celeriac.errors import CallError, CallTimeout, EventTimeout
 from celeriac.steps.api import astep, on_cancel, step, step_key
+from celeriac.steps.calls import acall, call
 from celeriac.steps.interruptions import CHECKPOINT_LISTENERS, Checkpoint
 from celeriac.steps.iterators import aeach, each
 from celeriac.steps.journal import START
@@ -12,16 +13,20 @@ from celeriac.steps.waits import areceive, asleep, receive, retrying, sleep
 __all__ = [
     "CHECKPOINT_LISTENERS",
     "START",
+    "CallError",
+    "CallTimeout",
     "Checkpoint",
     "EventTimeout",
     "Progress",
     "StepProgress",
+    "acall",
     "aeach",
     "afor_each",
     "afor_each_page",
     "areceive",
     "asleep",
     "astep",
+    "call",
     "each",
     "for_each",
     "for_each_page",

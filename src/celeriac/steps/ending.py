@@ -6,17 +6,19 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from datetime import timedelta
 
+from celery import states
 from msgspec.structs import replace
 
 from celeriac.coordination import ABSENT, tables_exist
 from celeriac.errors import CoordinationError
 from celeriac.events import emit
-from celeriac.flow import FlowControl
+from celeriac.flow import FlowControl, get_flow_control
 from celeriac.flow.blocked.export import is_same_store
 from celeriac.flow.context import FlowContext
 from celeriac.flow.identity import short_sha256_digest
 from celeriac.flow.waits.mailboxes import Mailboxes
 from celeriac.message import TaskMessage
+from celeriac.steps.children import ChildReports, copy_reports
 from celeriac.steps.claiming import DeliveredCall, find_journal
 from celeriac.steps.journal import Attempt, Head, JournalStore, Slot
 from celeriac.steps.progress import progress_of
@@ -54,6 +56,7 @@ def delete_checkpoints(flow: FlowControl, message: TaskMessage, *, is_cancelled:
         slot = journal_of(flow, message)
         if slot is not None and slot.head is not None and slot.head.attempt <= Attempt.of(message):
             JournalStore(flow.context).delete(slot, is_cancelled=is_cancelled)
+            _end_calls(flow.context, message.id, slot.head, is_cancelled=is_cancelled)
 
     try:
         delete()
@@ -73,6 +76,7 @@ def delete_checkpoints_of_letters(context: FlowContext, messages: Sequence[TaskM
         )
         if slot is not None and slot.head is not None and slot.head.attempt <= Attempt.of(message):
             store.delete(slot)
+            _end_calls(context, message.id, slot.head, is_cancelled=False)
 
 
 def cancel_journals(context: FlowContext, task_ids: Sequence[str]) -> list[str]:
@@ -85,6 +89,7 @@ def cancel_journals(context: FlowContext, task_ids: Sequence[str]) -> list[str]:
         for slot in slots:
             if slot.head is not None and slot.head.state in ("running", "suspended"):
                 store.delete(slot, is_cancelled=True)
+                _end_calls(context, task_id, slot.head, is_cancelled=True)
                 cancelled.append(task_id)
     return list(dict.fromkeys(cancelled))
 
@@ -107,16 +112,41 @@ def request_compensation(
                 # The journal does not show whether a failed task is being retried or is a dead letter.
                 if head.state != "suspended" and has_ended(task_id):
                     break
-                is_waiting = head.state == "suspended" and head.cause in ("sleep", "receive")
+                is_waiting = head.state == "suspended" and head.cause in ("sleep", "receive", "call")
                 if head.is_cancelling or store.write(
                     slot, replace(head, is_cancelling=True, must_wake=is_waiting)
                 ):
                     asked.append(task_id)
+                    if not head.is_cancelling:  # The calls of its compensation must not be cancelled.
+                        _end_calls(flow.context, task_id, head, is_cancelled=True)
                     if is_waiting:
                         flow.end_wait(task_id)
                     break
                 slot = store.reread(slot)
     return list(dict.fromkeys(asked))
+
+
+def _end_calls(context: FlowContext, task_id: str, head: Head, *, is_cancelled: bool) -> None:
+    """Delete the reports for a task's unfinished calls. If it was cancelled, cancel the children too."""
+    for entry in head.unfinished:
+        if entry.call is not None and entry.call.is_awaited and entry.finished_at is None:
+            if is_cancelled:
+                try:
+                    _cancel_children(get_flow_control(context.app), entry.call.children.ids())
+                except Exception as error:  # The parent must still end.
+                    emit("tasks", "steps.children_left", task_id=task_id, error=repr(error))
+            ChildReports(context, task_id, head.id).delete(entry.call.children)
+
+
+def _cancel_children(flow: FlowControl, task_ids: Sequence[str]) -> None:
+    app, recorded = flow.context.app, flow.dependencies.read_recorded_states(task_ids)
+    left = [item for item, state in zip(task_ids, recorded, strict=True) if state not in states.READY_STATES]
+    compensating = set(request_compensation(flow, left, lambda _: False, is_patient=True))
+    left = [task_id for task_id in left if task_id not in compensating]
+    if left and app.connection_for_write().supports_exchange_type("fanout"):
+        app.control.revoke(left, terminate=True)
+    else:
+        cancel_journals(flow.context, left)
 
 
 def wake_if_cancelled(flow: FlowControl, message: TaskMessage) -> None:
@@ -138,10 +168,11 @@ def wake_if_cancelled(flow: FlowControl, message: TaskMessage) -> None:
 
 
 def copy_journals(source: FlowContext, target: FlowContext) -> None:
-    """Copy checkpoints and events to the store of another broker. Raises `CoordinationError` during an outage."""
+    """Copy checkpoints, events and reports to another store. Raises `CoordinationError` during an outage."""
     if not tables_exist(source.plan.coordination, source.plan.folder) or is_same_store(source, target):
         return
     Mailboxes(source).copy_to(Mailboxes(target))
+    copy_reports(source, target)
     old, new = JournalStore(source), JournalStore(target)
     for slot in old.all_slots():
         # A repeated move must not bring back the journal of a task that has since finished there.

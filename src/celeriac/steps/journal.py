@@ -21,7 +21,7 @@ from celeriac.coordination import ABSENT, ConditionalWrite, Coordination, Versio
 from celeriac.flow.context import FlowContext
 from celeriac.flow.key_names import digest_if_too_long
 from celeriac.flow.waits.values import StoredValue
-from celeriac.message import TaskMessage
+from celeriac.message import TaskMessage, wire
 
 #: In place of a step's name: the start of the task.
 START = ""
@@ -78,6 +78,21 @@ class Batch(NamedTuple):
     last: StoredValue | None
 
 
+class Call(msgspec.Struct, frozen=True):
+    """The tasks that a `call` sends.
+
+    Attributes:
+        members: The size of its group, and digests of the members in order and in any order.
+        child: The id of the child that it last waited for, or that has failed.
+    """
+
+    children: wire.Children
+    members: tuple[int, str, str]
+    is_awaited: bool
+    is_sent: bool = False
+    child: str | None = None
+
+
 class Entry(msgspec.Struct, frozen=True, omit_defaults=True):
     """A step, a loop, a sleep or a `receive`, or the failure of one. Times are epoch seconds.
 
@@ -85,7 +100,7 @@ class Entry(msgspec.Struct, frozen=True, omit_defaults=True):
         name: For a failure, the name of its step, a tab, and the number of the attempt.
         finished_at: For a failure, when the task went on to another step.
         order: Its position among the entries, by when they started.
-        value: A step's result, a loop's cursor, or a failure's exception.
+        value: A step's result, a loop's cursor, a failure's exception, or the layout of an unfinished call.
         shown: The cursor or the exception's class, as operators see it.
         done: The number of finished items, or of a retried function's failed attempts.
         within: The loops in which it began, each with the number that identifies its current item.
@@ -115,6 +130,7 @@ class Entry(msgspec.Struct, frozen=True, omit_defaults=True):
     horizon: StoredValue | None = None
     batch: Batch | None = None
     output: Output | None = None
+    call: Call | None = None
 
     @property
     def step(self) -> str:

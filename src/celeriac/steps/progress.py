@@ -22,6 +22,7 @@ class StepProgress(msgspec.Struct, frozen=True, kw_only=True):
         done, total: The number of a loop's finished items, and of all its items if that is known.
         wake_at: When a sleep ends, or a `receive` times out.
         event: The event of a `receive`, followed by "=" and its key if it has one. Its kind is "sleep".
+        children, child: The number of a call's tasks, and the one that it last waited for or that has failed.
         error: The class of the exception, if the step has failed and the task has gone on.
     """
 
@@ -36,6 +37,8 @@ class StepProgress(msgspec.Struct, frozen=True, kw_only=True):
     wake_at: float | None
     event: Keyed[str | None] = None
     error: Public[str | None] = None
+    children: int | None = None
+    child: Public[str | None] = None
 
 
 class Progress(msgspec.Struct, frozen=True, kw_only=True):
@@ -44,7 +47,7 @@ class Progress(msgspec.Struct, frozen=True, kw_only=True):
     Attributes:
         steps: In the order in which they started.
         state: How the latest run has left them. A run that was killed leaves "running".
-        cause: Why the task is suspended: "sleep", "receive", "shutdown", "pause", "age", "crash" or "test".
+        cause: Why the task is suspended: "sleep", "receive", "call", "shutdown", "pause", "age", "crash" or "test".
             It is empty for `NotNow`.
         started_at, resumed_at: When the first run and the latest run opened the checkpoints.
         checkpoint_at: When the latest checkpoint was stored, or else `started_at`.
@@ -90,9 +93,14 @@ def progress_of(store: JournalStore, head: Head) -> Progress:
         for entry in (*store.finished_entries(head), *head.unfinished)
         if entry.finished_at or not entry.is_failure
     }
+    failed = {entry.step for entry in entries.values() if entry.is_failure}
+    # A call stays unfinished after the task has handled its failure.
+    shown = [
+        entry for entry in entries.values() if entry.finished_at or not (entry.call and entry.name in failed)
+    ]
     return Progress(
         task=head.task,
-        steps=tuple(map(_step_progress, sorted(entries.values(), key=lambda entry: entry.order))),
+        steps=tuple(map(_step_progress, sorted(shown, key=lambda entry: entry.order))),
         state=head.state,
         cause=head.cause,
         started_at=head.started_at,
@@ -116,4 +124,6 @@ def _step_progress(entry: Entry) -> StepProgress:
         wake_at=entry.wake_at,
         event=entry.event,
         error=entry.shown if entry.is_failure else None,
+        children=entry.call.children.size if entry.call else None,
+        child=(entry.call.child or entry.call.children.current) if entry.call else None,
     )

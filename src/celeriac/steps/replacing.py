@@ -1,4 +1,4 @@
-"""Marks the replacement of a resumable task, so that a copy of it continues the same checkpoints.
+"""Marks a task's replacement, so that a copy of it continues the same checkpoints, and it reports to the same caller.
 
 A task whose worker dies in `replace()` is redelivered, and sends its replacement a second time.
 """
@@ -18,26 +18,24 @@ def marking_replacement(send: Callable[..., Any]) -> Callable[..., Any]:
 
     @wraps(send)
     def send_replacement(sig: Any) -> Any:
-        run = CURRENT_RUN.get()
-        if (
-            run is not None
-            and run.steps is not None
-            and (origin := run.steps.session.origin_of_replacement())
-        ):
-            _mark(sig, run.request.id, origin)
+        if (run := CURRENT_RUN.get()) is not None:
+            marks = TaskMessage()
+            marks.replaces = run.steps.session.origin_of_replacement() if run.steps else None
+            if caller := TaskMessage(headers=run.request.headers or {}).caller:
+                marks.caller = caller
+            if marks.headers:
+                _mark(sig, run.request.id, marks)
         return send(sig)
 
     return send_replacement
 
 
-def _mark(signature: Any, task_id: str, origin: str) -> None:
+def _mark(signature: Any, task_id: str, marks: TaskMessage) -> None:
     """Mark the task that takes over the id. The other tasks of a workflow have new ids in each copy."""
     if signature.subtask_type == "chain":
         for part in signature.tasks:
-            _mark(part, task_id, origin)
+            _mark(part, task_id, marks)
     elif signature.subtask_type == "chord" and signature.body is not None:
-        _mark(signature.body, task_id, origin)
+        _mark(signature.body, task_id, marks)
     elif signature.subtask_type is None and signature.id == task_id:
-        message = TaskMessage(headers=dict(signature.options.get("headers") or {}))
-        message.replaces = origin
-        signature.set(headers=message.headers)
+        signature.set(headers={**(signature.options.get("headers") or {}), **marks.headers})

@@ -124,7 +124,8 @@ class Session:
             request.headers, request.expires = dict(request.headers or {}), None
             following = TaskMessage(headers=request.headers)
             following.resume = (self.message.resume or wire.Resume("", 0, ""))._replace(journal=head.id)
-            following.rewind = following.until = None
+            following.rewind = None
+            following.end_wait()
             if claimed.verdict == "resend":
                 self.has_progressed = head.has_progressed
                 self.stop = new_suspension("crash", "its previous run was cut short")

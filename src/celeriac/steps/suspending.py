@@ -1,15 +1,15 @@
-"""Turns the sleeps and the `receive` calls of a run into one suspension."""
+"""Turns the waits of a run into one suspension."""
 
 from __future__ import annotations
 
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import timedelta
 
 from celeriac.flow.exceptions import Suspension
-from celeriac.message import TaskMessage
+from celeriac.message import TaskMessage, wire
 from celeriac.steps.interruptions import (
     Interruption,
     new_suspension,
@@ -18,19 +18,22 @@ from celeriac.steps.scopes import Mode
 from celeriac.steps.session import Session
 from celeriac.steps.stopping import POLL_S, Stopper
 
+#: How often a `receive` or a `call` looks for its end while other steps keep the task running.
+LOOK_EVERY_S = 1.0
 #: A parked task wakes after this time at the latest, and so keeps its mailbox from expiring.
 _LONGEST_PARKING_S = 10 * 86400.0
-#: A task can be parked at only one event. It looks for the others at this interval.
+#: A task can be parked at only one event or call. It looks for the others at this interval.
 _OTHER_EVENTS_S = 60.0
 
 
 @dataclass(eq=False)
 class Wait:
-    """What a sleep or a `receive` is waiting for: a time on the store's clock, or an event before that time."""
+    """What a task is waiting for: a time on the store's clock, or an event or its children before that time."""
 
     name: str
     until: float
     event: str = ""
+    children: wire.Children | None = None
     #: Whether it has begun in this run, so that the message cannot be the one that ends it.
     is_new: bool = False
 
@@ -88,11 +91,12 @@ class Waits:
     def _suspension_for_waits(self) -> Suspension:
         waits, broker = sorted(self._waits, key=lambda wait: wait.until), self._session.broker
         first, left_s = waits[0], max(waits[0].until - self._session.now(), 0.0)
-        awaited = [wait for wait in waits if wait.event]
+        awaited = [wait for wait in waits if wait.event or wait.children]
         if awaited:
             left_s = min(left_s, _OTHER_EVENTS_S if len(awaited) > 1 else _LONGEST_PARKING_S)
-            suspension = new_suspension("receive", f'it waits in "{awaited[0].name}"')
-            self._parked_at = Wait(awaited[0].name, self._session.now() + left_s, awaited[0].event)
+            cause = "call" if awaited[0].children else "receive"
+            suspension = new_suspension(cause, f'it waits in "{awaited[0].name}"')
+            self._parked_at = replace(awaited[0], until=self._session.now() + left_s)
         elif self._session.journal.head.compensates and not broker.is_in_process:
             # A cancellation must wake it, and not every broker can deliver a delayed message early.
             suspension = new_suspension("sleep", f'it sleeps in "{first.name}"')
@@ -116,6 +120,8 @@ class Waits:
         elif suspension.parked_for and self._parked_at is not None:
             following = TaskMessage(headers=self._session.run.request.headers or {})
             following.after, following.until = [f"event/{self._parked_at.event}"], self._parked_at.until
+            if self._parked_at.children is not None:
+                following.wait_for_child(self._parked_at.children)
             following.key = following.key or ""
             if following.place is None:  # Flow control then takes the time to be on this host's clock.
                 following.until += time.time() - self._session.now()

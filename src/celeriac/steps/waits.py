@@ -24,15 +24,13 @@ from celeriac.steps.failures import is_final
 from celeriac.steps.journal import Entry
 from celeriac.steps.run import ResumableRun
 from celeriac.steps.scopes import ASYNC, BLOCKING, Mode, drive
-from celeriac.steps.suspending import Wait
+from celeriac.steps.suspending import LOOK_EVERY_S, Wait
 from celeriac.system.backoff import doubled_delay_s
 
 P = ParamSpec("P")
 R = TypeVar("R")
 Duration = str | timedelta | float
 
-#: How often a `receive` looks for its event while other steps keep the task running.
-_LOOK_EVERY_S = 1.0
 #: A shorter backoff is not worth a suspension.
 LONGEST_IN_PLACE_S = 5.0
 _LONGEST_BACKOFF_S = 600.0
@@ -149,7 +147,7 @@ async def _receive(mode: Mode, event: str, key: object, timeout: Duration | None
                         fix="catch celeriac.EventTimeout, or replay the task to let it wait again",
                     )
                 wait.event = found
-                await steps.waits.suspend_when_idle(mode, steps.now() + _LOOK_EVERY_S)
+                await steps.waits.suspend_when_idle(mode, steps.now() + LOOK_EVERY_S)
         value = found.value and event_codec(steps.session.flow.context.app, subject).decode(
             found.value, event
         )

@@ -9,7 +9,7 @@ from typing import Any
 from celeriac.errors import AppError, WrongCall
 from celeriac.flow.exceptions import Blocked
 from celeriac.flow.identity import is_unique_or_debounced
-from celeriac.message import TaskMessage
+from celeriac.message import TaskMessage, wire
 from celeriac.plan import Policy
 from celeriac.protocols import Args, BoundTask, Kwargs, TaskRequest
 from celeriac.tasks.pickled import unpickle_arguments
@@ -98,4 +98,5 @@ def keep_as_single_call(task: BoundTask, message: TaskMessage) -> None:
 
 
 def _is_awaited(request: TaskRequest) -> bool:
-    return bool(request.callbacks or request.errbacks or request.chord or request.chain)
+    is_linked = request.callbacks or request.errbacks or request.chord or request.chain
+    return bool(is_linked) or wire.has_caller(request.headers or {})

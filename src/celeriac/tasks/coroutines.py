@@ -17,7 +17,7 @@ from celeriac.errors import TaskError
 from celeriac.protocols import BoundTask
 from celeriac.steps.run import await_as_main_task
 from celeriac.tasks.event_loops import run_in_process_loop
-from celeriac.tasks.typed.waiting import wait_until_ready
+from celeriac.tasks.typed.waiting import wait_for_result
 
 #: The asyncio executor's greenlets have a method with this name, which runs a coroutine on the pool's loop.
 DRIVER = "celeriac_run_coroutine"
@@ -111,6 +111,8 @@ def is_event_loop_running() -> bool:
 async def result_of(result: Any, timeout: float | None = None) -> Any:
     """Wait for a task's result without blocking the event loop. This is the async version of `result.get()`.
 
+    A task keeps its slot during this wait, so it should use `acall` for the tasks that it sends.
+
     Args:
         result: An `AsyncResult` or a `GroupResult`.
         timeout: The maximum time to wait in seconds, or None for no limit.
@@ -118,16 +120,9 @@ async def result_of(result: Any, timeout: float | None = None) -> Any:
     Raises:
         TaskError: If the timeout expires (TASK-002). If the task failed, its exception is raised instead.
     """
-    try:
-        async with asyncio.timeout(timeout) as deadline:
-            await wait_until_ready(result)
-    except TimeoutError:
-        if not deadline.expired():
-            raise
+    if problem := await wait_for_result(result, timeout):
         raise TaskError(
-            "TASK-002",
-            f"task {result.id} has no result after {timeout:g} s",
-            fix="increase the timeout, or run `celeriac why` to see the task's state",
-        ) from None
+            "TASK-002", problem, fix="run `celeriac why` to see the task's state, or increase the timeout"
+        )
     # Celery forbids `get()` in a task because it could block, but this result is already available.
     return await asyncio.to_thread(result.get, disable_sync_subtasks=False)

@@ -38,6 +38,7 @@ from celeriac.plan import Policy
 from celeriac.protocols import Args, BoundTask, Kwargs, TaskRequest
 from celeriac.publish.continuations import continuing
 from celeriac.runtime import Runtime, find_runtime
+from celeriac.steps.children import report_exception, report_success
 from celeriac.steps.interruptions import Interruption
 from celeriac.steps.output import OutputLedger
 from celeriac.steps.replacing import marking_replacement
@@ -272,6 +273,8 @@ def wrap_task_run(task: BoundTask) -> None:  # noqa: PLR0915
                     returned = function(*positional, **named)
                     if type(returned) is CoroutineType:
                         returned = complete_task_coroutine(task, function, returned)
+                    if request.headers and wire.has_caller(request.headers):
+                        returned = _report_to_caller(run, returned)
                 except ExceptionGroup as group:
                     if (deferral := deferral_in(group)) is None:
                         raise
@@ -310,6 +313,14 @@ def wrap_task_run(task: BoundTask) -> None:  # noqa: PLR0915
     task.on_replace = continuing(marking_replacement(task.on_replace))
 
 
+def _report_to_caller(run: RunContext, returned: object) -> object:
+    """Give the value to the task that waits in `call`, unless this one has only caught its interruption."""
+    is_stopped = run.steps is not None and run.steps.session.stop is not None
+    if run.flow is None or is_stopped or not run.is_in_worker:
+        return returned
+    return report_success(run.flow, _message_of(run.task, run.request), returned)
+
+
 def _discard_outcome() -> None:
     """Keep an interrupted task that has caught its termination from succeeding, failing or being retried."""
     if isinstance(sys.exception(), Exception | None):
@@ -331,6 +342,9 @@ def _conclude(run: RunContext, error: Exception | SystemExit) -> None:
         if run.request.is_eager:
             setattr(error, INLINE, True)
     elif not isinstance(error, TaskPredicate | Unmet):
+        if run.flow is not None and run.is_in_worker:
+            # Only this process has the exception itself. Celery changes those that it cannot pickle.
+            report_exception(run.flow, _message_of(run.task, run.request), error)
         if not is_unloaded(run.request):
             retry_if_policy_allows(run.task, error)
         if isinstance(error, MemoryError) and run.is_in_worker:

@@ -53,7 +53,7 @@ class Call:
 
     Attributes:
         task_id: The id that the caller chose, if any.
-        is_awaited: Whether a callback, a chain or a chord waits for it.
+        is_awaited: Whether a callback, a chain, a chord or a `call` waits for it.
         message: Its headers, which are the ones in `options`.
     """
 
@@ -182,7 +182,7 @@ def send_with_policy(
     """Send a call under its task's policy. Return its result, or that of the task into which it was merged."""
     policy = policy_of(task)
     message = TaskMessage(headers=dict(options.get("headers") or {}))
-    is_awaited = has_links or bool(options.get("chord") or options.get("chain"))
+    is_awaited = has_links or bool(options.get("chord") or options.get("chain") or message.caller)
     call = Call(
         task, policy, args, kwargs, {**options, "headers": message.headers}, task_id, is_awaited, message
     )

@@ -161,12 +161,17 @@ class ResumptionCheck:
         return call
 
     def _answer_receive(self, task_id: str, values: dict[str, list[object]]) -> bool:
-        """Give the task the next value of an event that it is waiting for. Return False if it waits for none."""
+        """Give the task or a child the next value of an event that it waits for. Return False if there is none."""
         app = self._call.app
         flow = get_flow_control(app)
         store = JournalStore(flow.context)
         for slot in store.slots(task_id):
             entries = slot.head.unfinished if slot.head else ()
+            children = (
+                entry.call.children.ids() for entry in entries if entry.call and not entry.finished_at
+            )
+            if any(self._answer_receive(child, values) for ids in children for child in ids):
+                return True
             waiting = next((entry for entry in entries if entry.event and not entry.finished_at), None)
             if slot.head is None or waiting is None or not flow.is_task_blocked(task_id):
                 continue

@@ -14,6 +14,7 @@ from celeriac.message import TaskMessage, stubs, wire
 from celeriac.message.validation import PoisonTask
 from celeriac.runtime import flow_of, runtime_of
 from celeriac.security import message_before_decryption
+from celeriac.steps.children import report_exception
 from celeriac.steps.ending import delete_checkpoints
 from celeriac.streams.writing import end_stream
 from celeriac.system.retry_queue import RetryQueue
@@ -160,6 +161,7 @@ class _FailureEnding:
                 self._needs_letter = False
             # An untrusted message can name any task, and any task's claim and reservations.
             if flow is not None and holder.context is not None:
+                report_exception(flow, message, self._failure.error)
                 flow.release_waiters_of_unsuccessful_task(message, "failed", _later_steps(holder.context))
         except Exception as error:
             if not self._has_logged:
@@ -252,8 +254,11 @@ def _later_steps(context: Context | None) -> list[str]:
     pending: list[object] = [] if context is None else [context.chord, *(context.chain or ())]
     while pending:
         step = pending.pop()
-        options = step.get("options") if isinstance(step, dict) else None
-        if isinstance(options, dict):
+        if isinstance(step, list | tuple):
+            pending += step
+        elif isinstance(step, dict) and isinstance(options := step.get("options"), dict):
             ids += [options["task_id"]] if isinstance(options.get("task_id"), str) else []
-            pending += [options.get("chord"), *(options.get("chain") or ())]
-    return ids
+            pending += [options.get("chord"), options.get("chain")]
+            if step.get("subtask_type") and isinstance(parts := step.get("kwargs"), dict):
+                pending += map(parts.get, ("tasks", "header", "body"))
+    return list(dict.fromkeys(ids))

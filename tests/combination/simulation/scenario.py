@@ -29,6 +29,8 @@ FIRST_SEED_WITH_STEPS = 300
 FIRST_SEED_WITH_ENCODINGS = 400
 #: From this seed on, calls in two of three scenarios stream their output, and are charged under named rates.
 FIRST_SEED_WITH_STREAMS = 700
+#: From this seed on, some resumable calls wait for children.
+FIRST_SEED_WITH_CHILDREN = 800
 #: The named rate of each task, and of the shared limit.
 TOKENS_PER_S = 10
 #: These seeds of every thousand have arguments and step values that are stored by reference.
@@ -59,7 +61,7 @@ OUTCOME_REMEMBERED_S = 30.0
 
 @dataclass(frozen=True)
 class Send:
-    """Send one call, or several for a canvas. `resumes` is "steps" or "sleeps" for a call with checkpoints."""
+    """Send one call, or several for a canvas. With checkpoints, `resumes` is "steps", "sleeps" or "calls"."""
 
     task: str = "work"
     key: str = "a"
@@ -120,6 +122,10 @@ class Scenario:
         return any(isinstance(step, Send) and step.resumes for step in self.steps)
 
     @property
+    def has_removals(self) -> bool:
+        return any(isinstance(step, Act) and step.action in ("cancel", "purge") for step in self.steps)
+
+    @property
     def has_streams(self) -> bool:
         return self.seed >= FIRST_SEED_WITH_STREAMS and self.seed % 3 != 0
 
@@ -170,6 +176,8 @@ def generate(seed: int) -> Scenario:
             send = replace(send, form=rng.choice(("plain", "plain", *SENDERS)))
         if seed >= FIRST_SEED_WITH_STEPS:
             send = replace(send, resumes=rng.choice(("", "steps", "sleeps")))
+        if seed >= FIRST_SEED_WITH_CHILDREN and send.resumes == "steps":
+            send = replace(send, resumes="calls")
         if seed >= FIRST_SEED_WITH_ENCODINGS and send.form not in SENDERS:
             send = replace(send, is_pickled=rng.random() < 0.6)
         groups.append([send, *([Wait(pause_s)] if pause_s else [])])
@@ -195,6 +203,12 @@ def with_fault_at(policies: tuple[str, ...], kind: str, hand_off: int) -> Scenar
     fault = [Fault(kind, skip=hand_off, duration_s=7.0)] if kind else []
     sends = (Send(duration_s=0.5), Wait(0.2), Send(), Send())
     return Scenario(0, policies, steps=(*fault, *sends))
+
+
+def with_children_and_fault_at(kind: str, hand_off: int) -> Scenario:
+    """Return a scenario with a call that waits for children, and one fault at the given hand-off."""
+    fault = [Fault(kind, skip=hand_off, duration_s=7.0)] if kind else []
+    return Scenario(0, ("concurrency",), ("ignore_result",), (*fault, Send(resumes="calls")))
 
 
 def with_steps_and_fault_at(kind: str, hand_off: int) -> Scenario:
@@ -225,6 +239,9 @@ def parse(names: Iterable[str]) -> Iterator[tuple[str, Scenario]]:
             yield name, with_late_dependent(tuple(name.partition("/")[0].split("+")))
         elif name.endswith("/every sender"):
             yield name, with_every_sender(tuple(name.partition("/")[0].split("+")))
+        elif name.startswith("children/"):
+            _, kind, hand_off = name.split("/")
+            yield name, with_children_and_fault_at(kind, int(hand_off))
         elif name.startswith("steps/"):
             _, kind, hand_off = name.split("/")
             yield name, with_steps_and_fault_at(kind, int(hand_off))

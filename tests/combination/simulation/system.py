@@ -270,6 +270,11 @@ class Node:
             name: self.app.task(run, name=f"shop.{name}", bind=True, shared=False, **options)
             for name in names
         }
+
+        @self.app.task(name="child", shared=False, **options)
+        def child(value: Any) -> Any:
+            return value
+
         self.app.finalize()
 
     def run_worker(self, name: str, on_ready: Callable[[], object]) -> None:

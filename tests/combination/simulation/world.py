@@ -13,10 +13,10 @@ from dataclasses import replace
 from math import inf
 from typing import Any, TypeVar
 
-from celery import chain, chord, group
+from celery import chain, chord, current_task, group
 
 import celeriac
-from celeriac.errors import NotNow
+from celeriac.errors import CallError, NotNow
 from celeriac.steps.run import Interruption
 from simulation import properties
 from simulation.faults import INJECTOR, ArmedFault, Outage
@@ -242,6 +242,8 @@ class World:
                     celeriac.receive("approval", timeout=_SLEEP_S)
             elif call.send.resumes == "sleeps":
                 celeriac.sleep("settle", _SLEEP_S)
+            elif call.send.resumes == "calls":
+                self._call_children(run, argument.get("padding"))
             step("last")
         except Interruption as interruption:
             run.outcome, run.ended_at = "suspended", SCHEDULER.now
@@ -249,6 +251,14 @@ class World:
             if call.send.is_pickled:
                 argument["probe"].clear()  # The next run must receive what was sent.
             raise
+
+    def _call_children(self, run: Run, padding: str | None) -> None:
+        values = [[run.calls[0].number, position, padding] for position in range(2)]
+        children = group(current_task.app.tasks["child"].s(value) for value in values)
+        # An operator may have cancelled or purged a child.
+        with suppress(CallError) if self.history.scenario.has_removals else nullcontext():
+            if celeriac.call("children", children) != values:
+                self.history.violations.append(f"altered: {run} received other values from its children.")
 
     def _send(self, send: Send) -> None:
         if "remove task" in self._deployment.changes:

@@ -31,7 +31,8 @@ concurrency = {concurrency}
 
 TASKS = """\
 import asyncio, contextlib, itertools, os, signal, time
-from celery import shared_task
+from celery import group, shared_task
+from celery.signals import after_task_publish, before_task_publish
 import celeriac
 
 def note(what):
@@ -73,6 +74,35 @@ def fragile():
     for number in range(4):
         celeriac.step(str(number), die_once, number)
     return "done"
+
+@shared_task(name="shop.leaf")
+def leaf(number):
+    return note(number)
+
+@shared_task(name="shop.fan")
+def fan(first, size):
+    note("parent")
+    return sum(celeriac.call("leaves", group(leaf.s(first + number) for number in range(size))))
+
+@before_task_publish.connect
+def die_before_sending(sender, body, **_):
+    if sender == "shop.crawl" and body[0][0] == "ab":
+        die_once("sending")
+
+@after_task_publish.connect
+def die_after_sending(sender, body, **_):
+    if sender == "shop.crawl" and body[0][0] == "ba":
+        die_once("sent")
+
+@shared_task(name="shop.crawl")
+async def crawl(path):
+    await celeriac.astep("fetch", note, f"/{path}")
+    if len(path) == 2:
+        return [path]
+    pages = await celeriac.acall("links", group(crawl.s(path + link) for link in "ab"))
+    if not path:
+        die_once("resumed")
+    return sum(pages, [])
 """
 
 
@@ -81,9 +111,9 @@ def start(project) -> Iterator:
     """Create the project, and return it with an app that can send its tasks."""
     apps = []
 
-    def create(stores: dict[str, str], executor: str | None = None) -> tuple[Project, Celery]:
+    def create(stores: dict[str, str], executor: str | None = None, slots: int = 1) -> tuple[Project, Celery]:
         settings = stores | {"executor": executor or stores["executor"]}
-        shop = project(plan=PLAN.format(**settings, concurrency=1), tasks=TASKS)
+        shop = project(plan=PLAN.format(**settings, concurrency=slots), tasks=TASKS)
         apps.append(celeriac.adopt(Celery("shop", set_as_current=False), shop.folder / "celeriac.toml"))
         return shop, apps[-1]
 
@@ -158,3 +188,26 @@ def test_a_task_on_a_thread_can_be_cancelled(start, stores, eventually):
     assert read_progress(get_flow_control(app).context, result.id) is None
     worker.signal(signal.SIGTERM)
     assert worker.wait() == 0
+
+
+@pytest.mark.full
+def test_a_recursive_task_is_killed_around_its_calls(start, stores):
+    shop, app = start(stores, "processes")
+    shop.start_celeriac("worker", "web")
+    assert app.send_task("shop.crawl", [""]).get(timeout=120) == ["aa", "ab", "ba", "bb"]
+    assert sorted(run for run in runs(shop) if run[0] == "/") == ["/", "/a", "/aa", "/ab", "/b", "/ba", "/bb"]
+    assert len(list(shop.folder.glob("died-*"))) == 3
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(("parents", "size"), [(200, 20), (1, 10_000)])
+def test_two_slots_finish_any_number_of_parents_and_children(start, stores, parents, size, eventually):
+    shop, app = start(stores, slots=2)
+    results = [app.send_task("shop.fan", [number * size, size]) for number in range(parents)]
+    worker = shop.start_celeriac("worker", "web")
+    eventually(lambda: "0" in runs(shop), within=120)
+    assert worker.stop() == 0, worker.log
+    shop.start_celeriac("worker", "web")
+    assert sum(result.get(timeout=600) for result in results) == sum(range(parents * size))
+    assert runs(shop).count("parent") <= 2 * parents
+    assert len(runs(shop)) - runs(shop).count("parent") == parents * size

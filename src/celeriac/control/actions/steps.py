@@ -23,6 +23,7 @@ from celeriac.units import format_count, format_elapsed_seconds, format_local_ti
 SUSPENSION_CAUSES = {
     "sleep": "it went to sleep",
     "receive": "it began to wait for an event",
+    "call": "it began to wait for other tasks",
     "age": "its time limit was near",
     "shutdown": "its worker was shut down",
     "pause": "it was paused",
@@ -123,14 +124,15 @@ def step_rows(progress: Progress) -> list[StepRow]:
 
 
 def _is_asleep(step: StepProgress) -> bool:
-    return step.kind == "sleep" and step.finished_at is None
+    return (step.kind == "sleep" or step.children is not None) and step.finished_at is None
 
 
 def _describe_status(step: StepProgress) -> str:
     if step.error is not None:
         return f"failed with {step.error}"
-    if _is_asleep(step) and step.event is not None:
-        return f"waiting until {format_local_time(step.wake_at)}" if step.wake_at else "waiting"
+    if _is_asleep(step) and (step.event is not None or step.children is not None):
+        waiting = f"waiting for {format_count(step.children, 'task')}" if step.children else "waiting"
+        return f"{waiting} until {format_local_time(step.wake_at)}" if step.wake_at else waiting
     if _is_asleep(step):
         return f"sleeping until {format_local_time(step.wake_at or step.started_at)}"
     items = f"{step.done:,} {'item' if step.done == 1 else 'items'}"

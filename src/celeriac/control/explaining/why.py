@@ -449,13 +449,15 @@ def _add_checkpoints(plan: Plan, app: Celery, explanation: Explanation) -> Expla
         verdict: Verdict = "waiting" if progress.state == "suspended" else "unknown"
         said = f"{progress.task} has checkpoints, but the broker could not be searched for its message."
         explanation = _explanation_with_verdict(explanation, (verdict, said, None))
-    return _describe_checkpoints(plan, app, explanation, task_id, progress)
+    explanation = replace(explanation, checkpoints=progress)
+    return _describe_call(explanation, progress) or _describe_checkpoints(
+        plan, app, explanation, task_id, progress
+    )
 
 
 def _describe_checkpoints(
     plan: Plan, app: Celery, explanation: Explanation, task_id: str, progress: Checkpoints
 ) -> Explanation:
-    explanation = replace(explanation, checkpoints=progress)
     position = describe_position(progress)
     pending = explanation.pending
     # A task that can compensate sleeps in the coordination store.
@@ -497,6 +499,24 @@ def _describe_checkpoints(
         f"{format_elapsed_seconds(quiet_s)}, and its stall_after is {format_duration(limit)}.",
         next_step=f"see which line it is at: celeriac why --live {quoted_id}",
     )
+
+
+def _describe_call(explanation: Explanation, progress: Checkpoints) -> Explanation | None:
+    """Lead to the child of a task that waits in `call`, or that has failed there."""
+    step = next((step for step in progress.steps if step.child and step.finished_at is None), None)
+    pending = explanation.pending
+    if step is None or progress.is_cancelling:
+        return None
+    if explanation.verdict == "dead":
+        said = f"It stopped at its child {step.child}. If that is a dead letter too, replay it first."
+        return replace(explanation, sentence=f"{explanation.sentence} {said}")
+    if pending is None or pending.reason != "dependency":
+        return None
+    # It is parked for a limited time even if it has no timeout.
+    pending = replace(pending, due_at=step.wake_at)
+    _, sentence, next_step = describe_blocked_task(pending)
+    said = f"It is {describe_position(progress)}, and occupies no slot."
+    return replace(explanation, sentence=f"{sentence} {said}", next_step=next_step, pending=pending)
 
 
 def _describe_receive(explanation: Explanation, pending: PendingTask, progress: Checkpoints) -> Explanation:

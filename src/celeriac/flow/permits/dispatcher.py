@@ -376,7 +376,7 @@ class PermitDispatcher:
         handoffs: list[ParkedMessage] = []
         for message, limit in blocked:
             # A resumable task that waits has kept only the permits of limits that promise order.
-            if limit.kind not in PERMIT_KINDS and not (limit.kind == "event" and message.resume):
+            if limit.kind not in PERMIT_KINDS and not (limit.kind in ("after", "event") and message.resume):
                 handoffs += self._cancel_stored_reservations(message, message.reserved, message.position_us)
         for limit, message in {limit: message for message, limit in blocked}.items():
             if limit.kind == "batch":

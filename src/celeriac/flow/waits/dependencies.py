@@ -6,7 +6,7 @@ awaited task is recorded in the store, because the result backend may never have
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from datetime import timedelta
 
 from celery import states
@@ -29,7 +29,7 @@ from celeriac.flow.messages import (
     encode_stored_message,
     permit_ticket_of_task_id,
 )
-from celeriac.message import TaskMessage
+from celeriac.message import TaskMessage, wire
 from celeriac.message.dependencies import split_event
 
 #: How long an event also counts for tasks that start waiting after it.
@@ -132,6 +132,31 @@ class TaskDependencyTracker:
                     handoffs += store.permits.release_next_parked_tasks(queue.limit, UNLIMITED)
         return handoffs
 
+    def record_ended_children(self, task_ids: Sequence[str], state: str) -> list[ParkedMessage]:
+        """Record an outcome even if nothing is parked yet, and return the hand-offs of the dependents."""
+        for task_id in task_ids:
+            self._store_final_task_state(task_id, state)
+        return self.record_outcomes_and_release_dependents(dict.fromkeys(task_ids, state))
+
+    def read_recorded_states(self, task_ids: Sequence[str]) -> Iterator[str]:
+        """Yield the recorded final state of each task, or "" if it has none."""
+        for start in range(0, len(task_ids), _CHUNK):
+            keys = list(map(task_outcome_document_key, task_ids[start : start + _CHUNK]))
+            yield from (
+                item.value.decode() if item else "" for item in self._context.store.load_documents(keys)
+            )
+
+    def find_unfinished_child(self, children: wire.Children) -> wire.Children | None:
+        """Advance to the first child that has not ended. Return None if all have."""
+        while task_ids := children.ids(_CHUNK):
+            for task_id, recorded in zip(task_ids, self.read_recorded_states(task_ids), strict=True):
+                if not recorded:
+                    if (state := self._read_result_state_or_pending(task_id)) not in states.READY_STATES:
+                        return children
+                    self._store_final_task_state(task_id, state)
+                children = children._replace(position=children.position + 1)
+        return None
+
     def record_event(self, event: str) -> str:
         """Remember that an event has happened, and return the name of its queue."""
         limit = self._names.permit_queue_name("event", event)
@@ -161,7 +186,12 @@ class TaskDependencyTracker:
         if not finished:
             return
         kind, subject = parse_dependency_header_item(finished[0])
-        state = self._read_final_task_state(subject) if kind == "after" else states.SUCCESS
+        children = message.children if kind == "after" else None
+        if children is not None and (left := self.find_unfinished_child(children)) is not None:
+            message.wait_for_child(left)
+            return
+        # A parent raises its child's exception by itself.
+        state = self._read_final_task_state(subject) if kind == "after" and not children else states.SUCCESS
         if state in states.PROPAGATE_STATES:
             message.unmet = f"its dependency, the task {subject}, ended as {state}"
         message.after = [wait for wait in message.after if wait not in finished]
@@ -218,6 +248,14 @@ class TaskDependencyTracker:
         handoffs: list[ParkedMessage] = []
         for stored in self._context.permits.first_parked_messages(limit, MAX_HANDOFFS):
             message = decode_stored_message(stored.message)
+            if (children := message.children) is not None:
+                # The others may be lost too. One that is not records its own outcome when it ends.
+                ids = children.ids()
+                left = [
+                    item for item, state in zip(ids, self.read_recorded_states(ids), strict=True) if not state
+                ]
+                handoffs += self.record_ended_children(left, states.REVOKED)
+                continue
             failed = message.copy()
             failed.after, failed.until = [], None
             failed.unmet = (

@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import asyncio
 from functools import lru_cache, partial
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 from celery.exceptions import TimeoutError as CeleryTimeoutError
 
 from celeriac.system.threads import run_in_thread
-from celeriac.tasks.typed.waiting import wait_until_ready
+from celeriac.tasks.typed.waiting import wait_for_result
 
 if TYPE_CHECKING:
     from celery.result import AsyncResult as _Base
@@ -40,13 +39,8 @@ class TaskResult(_Base, Generic[R_co]):
         Raises:
             celery.exceptions.TimeoutError: If the task has not finished in time.
         """
-        try:
-            async with asyncio.timeout(timeout) as deadline:
-                await wait_until_ready(self)
-        except TimeoutError:
-            if not deadline.expired():
-                raise
-            raise CeleryTimeoutError(f"task {self.id} has no result after {timeout:g} s") from None
+        if problem := await wait_for_result(self, timeout):
+            raise CeleryTimeoutError(problem)
         # Celery forbids get() inside a task because it could block, but this one returns immediately.
         return await run_in_thread(partial(self.get, disable_sync_subtasks=False))
 

@@ -6,17 +6,52 @@ import asyncio
 import sys
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager, suppress
+from functools import partial
 from typing import Any
 
 from celery.backends.base import DisabledBackend
 from celery.result import AsyncResult, EagerResult
 
+from celeriac.events import emit
+from celeriac.steps.task_run import CURRENT_RUN
 from celeriac.system.threads import run_in_thread
 
 _FIRST_INTERVAL_S = 0.005
 _MAX_INTERVAL_S = 0.25
 #: A notification can be lost with its connection, so the result is also read at this interval.
 NOTIFIED_INTERVAL_S = 1.0
+_WARN_AFTER_S = 30.0
+_HELD_SLOT = (
+    "The task that is waiting keeps its slot. If such tasks occupy all slots of a pool, the tasks that they wait for "
+    "cannot start. Wait with celeriac.acall(), which frees the slot"
+)
+
+
+async def wait_for_result(result: Any, timeout_s: float | None) -> str | None:
+    """Wait until a result is ready. After the timeout, describe the problem instead. A task warns of a long wait."""
+    run, warning = CURRENT_RUN.get(), None
+    if run is not None and not run.request.is_eager:
+        fields = {
+            "task": run.task.name,
+            "task_id": run.request.id,
+            "awaited": result.id,
+            "advice": _HELD_SLOT,
+        }
+        warn = partial(emit, "tasks", "task.holds_slot", **fields)
+        warning = asyncio.get_running_loop().call_later(_WARN_AFTER_S, warn)
+    try:
+        async with asyncio.timeout(timeout_s) as deadline:
+            await wait_until_ready(result)
+    except TimeoutError:
+        if not deadline.expired():
+            raise
+        return f"task {result.id} has no result after {timeout_s:g} s" + (
+            f". {_HELD_SLOT}" if warning else ""
+        )
+    finally:
+        if warning is not None:
+            warning.cancel()
+    return None
 
 
 async def wait_until_ready(result: Any, is_ready: Callable[[], Awaitable[bool]] | None = None) -> None:

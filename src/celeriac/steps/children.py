@@ -1,0 +1,171 @@
+"""How the children of a `call` report their outcomes, and how their parent reads them.
+
+A child stores its value or its exception in the coordination store, and then its state, which `after=` waits for. The
+result backend could not be relied on: it may be disabled, its results expire, and it does not keep types.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from datetime import timedelta
+from typing import Any
+
+import msgspec
+from celery import states
+from celery.exceptions import Reject
+
+from celeriac.coordination import ABSENT, ConditionalWrite, VersionedValue
+from celeriac.errors import CallError, CoordinationError, CoordinationUnavailable
+from celeriac.events import emit
+from celeriac.flow import FlowControl
+from celeriac.flow.context import FlowContext
+from celeriac.flow.waits.dependencies import OUTCOME_TTL
+from celeriac.flow.waits.value_types import Flattener
+from celeriac.flow.waits.values import StoredValue, ValueCodec
+from celeriac.message import TaskMessage, wire
+from celeriac.steps.failures import encode_failure, rebuild_failure
+from celeriac.system.backoff import Backoff
+from celeriac.system.pool_process import SLOT
+
+_CHUNK = 500
+
+
+class _Report(msgspec.Struct, frozen=True):
+    """A child's value or exception. `attempt` is its generation and its retries."""
+
+    task: str
+    attempt: tuple[int, int]
+    value: StoredValue
+
+
+class ChildReports:
+    """The values and exceptions of the children of one journal. Methods raise `CoordinationError` in an outage."""
+
+    def __init__(self, context: FlowContext, parent_id: str, journal: str) -> None:
+        self._context, self._parent_id, self._journal = context, parent_id, journal
+
+    def codec(self, task: str) -> ValueCodec:
+        """Return the codec for the reports of a task. They are protected like its arguments."""
+        app, is_pickled = self._context.app, bool(self._context.policy_for_task(task).pickle)
+        serializer = app.tasks[task].serializer if task in app.tasks else app.conf.task_serializer
+        return ValueCodec(
+            app, task, self._journal, serializer, is_pickled=is_pickled, task_id=self._parent_id
+        )
+
+    def add(self, child: TaskMessage, state: str, value: StoredValue) -> None:
+        """Store a report, unless the same attempt has made one."""
+        store, key = self._context.store, self._key(child.id, state)
+        report, found = _Report(child.name, (child.generation, child.retries), value), None
+        while not store.compare_and_swap(
+            key, found.version if found else ABSENT, msgspec.msgpack.encode(report), OUTCOME_TTL
+        ):
+            if (found := store.load_document(key)) and _decode(found.value).attempt == report.attempt:
+                return
+
+    def read_values(self, task_ids: Sequence[str]) -> list[Any]:
+        """Return the values of children that have succeeded."""
+        found = self._load(task_ids, states.SUCCESS)
+        return [
+            self._read_result(task_id, states.SUCCESS) if item is None else self._decode(item, task_id)
+            for task_id, (_, item) in zip(task_ids, found, strict=True)
+        ]
+
+    def read_failure(self, ends: Mapping[str, str]) -> tuple[str, BaseException]:
+        """Choose among the children that have not succeeded, and return its id and its error.
+
+        Args:
+            ends: Their states by id, in the order of `Workflow.tasks`. The last one that has raised is preferred.
+        """
+        failed = [task_id for task_id in reversed(list(ends)) if ends[task_id] == states.FAILURE]
+        for task_id, (_, item) in zip(failed, self._load(failed, states.FAILURE), strict=True):
+            if item is not None:
+                return task_id, rebuild_failure(self._decode(item, task_id))
+        first = next(iter(ends))
+        try:
+            return first, self._read_result(first, states.FAILURE)
+        except CallError as error:
+            return first, error
+
+    def delete(self, children: wire.Children) -> None:
+        """Delete the reports of a call. After an error, they expire by themselves."""
+        with suppress(CoordinationError):
+            for state in (states.SUCCESS, states.FAILURE):
+                found = self._load(children.ids(), state)
+                writes = [ConditionalWrite(key, item.version, b"") for key, item in found if item]
+                for start in range(0, len(writes), _CHUNK):
+                    self._context.store.compare_and_swap_many(
+                        writes[start : start + _CHUNK], timedelta(milliseconds=1)
+                    )
+
+    def _read_result(self, task_id: str, state: str) -> Any:
+        """Ask the result backend about a child without a report. A worker of 0.3 makes none."""
+        if self._context.read_result_state(task_id) == state:
+            return self._context.app.backend.get_task_meta(task_id)["result"]
+        raise CallError(
+            "TASK-090",
+            f"the child task {task_id} has no result: it was cancelled, purged or lost, or it has expired",
+            fix=f"see `celeriac why {task_id}`. To send the children again, replay the parent with --from-step",
+        )
+
+    def _decode(self, item: VersionedValue, task_id: str) -> Any:
+        report = _decode(item.value)
+        return self.codec(report.task).decode(report.value, task_id)
+
+    def _load(self, task_ids: Sequence[str], state: str) -> Iterator[tuple[str, VersionedValue | None]]:
+        for start in range(0, len(task_ids), _CHUNK):
+            keys = [self._key(task_id, state) for task_id in task_ids[start : start + _CHUNK]]
+            yield from zip(keys, self._context.store.load_documents(keys), strict=True)
+
+    def _key(self, task_id: str, state: str) -> str:
+        return f"{_prefix(self._context)}{task_id}/{state}"
+
+
+_decode = msgspec.msgpack.Decoder(_Report).decode
+
+
+def _prefix(context: FlowContext) -> str:
+    return f"{context.names.prefix}step-children/"
+
+
+def report_success(flow: FlowControl, child: TaskMessage, value: object) -> object:
+    """Give a child's value to its parent, and return it in a form that the result backend can store.
+
+    During an outage, this waits for the store.
+    """
+    if (caller := child.caller) is None:
+        return value
+    reports, backoff = ChildReports(flow.context, caller.task_id, caller.journal), Backoff(0.1, 2.0)
+    codec = reports.codec(child.name)
+    stored = codec.encode(value, child.id) if caller.wants_value else None
+    while True:
+        try:
+            if stored is not None:
+                reports.add(child, states.SUCCESS, stored)
+            flow.end_children([child.id], states.SUCCESS)
+            break
+        except CoordinationUnavailable as error:
+            if SLOT.is_worker_draining:
+                raise Reject("the worker is stopping", requeue=True) from error
+            emit("tasks", "steps.waiting", task=child.name, task_id=child.id, error=error.message)
+        time.sleep(backoff.next_delay_s())
+    is_plain = stored is None or stored.shape is None or codec.can_serialize(value)
+    return value if is_plain else Flattener(codec.can_serialize).flatten(value)[0]
+
+
+def report_exception(flow: FlowControl, child: TaskMessage, error: BaseException | None) -> None:
+    """Store a child's exception, which its parent raises if the child fails for good. This never raises."""
+    if (caller := child.caller) is not None and isinstance(error, Exception):
+        reports = ChildReports(flow.context, caller.task_id, caller.journal)
+        try:
+            reports.add(child, states.FAILURE, encode_failure(reports.codec(child.name), error, child.id))
+        except Exception as problem:  # The parent then asks the result backend.
+            emit("tasks", "steps.unstored", task_id=child.id, error=repr(problem))
+
+
+def copy_reports(source: FlowContext, target: FlowContext) -> None:
+    """Add the reports of all children to another store."""
+    for key in source.store.document_keys(_prefix(source)):
+        if (found := source.store.load_document(key)) is not None:
+            target.store.compare_and_swap(key, ABSENT, found.value, OUTCOME_TTL)
