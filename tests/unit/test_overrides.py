@@ -20,6 +20,7 @@ THEIRS = ("amqp", "billiard", "botocore", "celery", "django", "flower", "kombu",
 BUILT_BY_US = {
     "Consumer",
     "DeliveringProducer",
+    "LoggedStream",
     "SupervisorLogHandler",
     "PlannedSchedule",
     "PostgresBackend",
