@@ -191,6 +191,7 @@ def test_a_task_on_a_thread_can_be_cancelled(start, stores, eventually):
 
 
 @pytest.mark.full
+@pytest.mark.parametrize("stores", ["sqlite", "redis", "postgres"], indirect=True)
 def test_a_recursive_task_is_killed_around_its_calls(start, stores):
     shop, app = start(stores, "processes")
     shop.start_celeriac("worker", "web")
@@ -201,6 +202,7 @@ def test_a_recursive_task_is_killed_around_its_calls(start, stores):
 
 @pytest.mark.full
 @pytest.mark.parametrize(("parents", "size"), [(200, 20), (1, 10_000)])
+@pytest.mark.parametrize("stores", ["sqlite", "redis", "postgres"], indirect=True)
 def test_two_slots_finish_any_number_of_parents_and_children(start, stores, parents, size, eventually):
     shop, app = start(stores, slots=2)
     results = [app.send_task("shop.fan", [number * size, size]) for number in range(parents)]
