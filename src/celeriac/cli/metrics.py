@@ -42,6 +42,7 @@ def metrics_command(project: Project, address: str | None, counts_only: bool) ->
     from celeriac.control.broker import count_dead_letters, read_paused_queues
     from celeriac.control.fleet.work import BrokerQueueStateReader, RunnableAndRunningTaskCounter
     from celeriac.control.listing.dead_parts import count_chords_with_dead_parts
+    from celeriac.doctor.notifying.history import read_open_incidents
     from celeriac.events import emit
     from celeriac.observe.logs import set_up_logs
     from celeriac.observe.metrics.counts import CounterFileDirectory, counter_files_folder
@@ -69,6 +70,7 @@ def metrics_command(project: Project, address: str | None, counts_only: bool) ->
             if plan.schedules or plan.beat.replicas
             else None,
             chords=lambda: count_chords_with_dead_parts(plan, project.app),
+            incidents=(lambda: read_open_incidents(plan)) if plan.alerts.needs_notifier else None,
             spool=spool,
             outbox=make_outbox_reader(project, plan),
             paused=lambda: read_paused_queues(plan) or (),

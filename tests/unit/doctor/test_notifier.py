@@ -12,6 +12,7 @@ import httpx
 import pytest
 from msgspec.structs import replace
 
+from celeriac.app import create_app
 from celeriac.deploy.targets import read_plan_with_variable_defaults, render
 from celeriac.doctor import DoctorReport, Finding
 from celeriac.doctor.examination import SkippedRule
@@ -26,9 +27,11 @@ from celeriac.plan.tables.observing import Alerts
 from celeriac.plan.tables.tasks import Records
 from celeriac.records import FailureSummary
 from celeriac.redaction import redacted
+from celeriac.runtime import find_runtime
 from servers.console import served
 from servers.http_receiver import running_http_receiver
 from servers.mail_receiver import running_mail_receiver
+from servers.redis_server import free_port
 from servers.waiting import eventually
 
 SHOP = {"queues": {"default": Queue()}, "pools": {"web": Pool(queues=("default",))}}
@@ -286,6 +289,19 @@ def test_command_sends_a_test_message_and_reports_failures(project, hook):
     assert events(hook) == ["test"]
     hook.status = 404
     assert shop.celeriac("notifier", "--test").returncode == 1
+
+
+@pytest.mark.slow
+def test_open_incident_is_exported(project):
+    shop, port = project(), free_port()
+    plan = (shop.folder / "celeriac.toml").read_text()
+    with closing(create_app(shop.write("celeriac.toml", f"{plan}[alerts]\nnotify = []"))) as app:
+        app.send_task("shop.add", queue="default")
+        with closing(Notifier(find_runtime(app).plan, lambda: app)) as notifier:
+            eventually(lambda: notifier.check() or read_incidents(find_runtime(app).plan))
+    shop.start_celeriac("metrics", "--address", f"127.0.0.1:{port}").wait_for_log("serving")
+    series = re.compile(r'^celeriac_incident_open{.*kind="queue-unread".*} 1.0$', re.M)
+    eventually(lambda: series.search(httpx.get(f"http://127.0.0.1:{port}/metrics", timeout=60).text))
 
 
 def test_plan_has_a_notifier_only_on_request_and_hides_its_addresses():
