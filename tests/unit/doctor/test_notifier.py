@@ -217,6 +217,20 @@ def test_incident_that_a_follower_opened_during_an_outage_is_handed_to_the_leade
     assert (events(hook), len(read_incidents(shop.plan))) == (["opened"], 1)
 
 
+def test_outdated_follower_does_not_reopen_an_ended_incident(shop, hook, monkeypatch):
+    with start_notifier(shop) as leader, start_notifier(shop) as follower:
+        leader.check(), leader.check(), follower.check()
+        shop.read("default")
+        with monkeypatch.context() as hurried:
+            hurried.setattr("celeriac.doctor.notifying.tracking.QUIET_S", 0)
+            leader.check(), leader.check()
+        with monkeypatch.context() as outage:
+            outage.setattr("celeriac.doctor.notifying.notifier._try_store", lambda _, fallback: fallback)
+            follower.check()
+        follower.check()
+    assert (events(hook), read_open_incidents(shop.plan)) == (["opened", "ended"], [])
+
+
 def test_muted_incident_is_recorded_and_announced_when_its_mute_ends(shop, hook):
     [incident] = incidents = shop.examine("queue-unread").incidents
     mute_incident(shop.plan, incidents, incident.id, "planned", time.time() + 3600)

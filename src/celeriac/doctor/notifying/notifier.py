@@ -51,6 +51,7 @@ class Notifier:
         self._addresses = addresses_of(plan)
         self._tracker = IncidentTracker(plan, load)
         self._saved: dict[str, IncidentRecord] = {}
+        self._is_loaded = False
         self._coordination = open_coordination(plan.coordination, plan.folder)
         self._holder = secrets.token_hex(8)
         self._term: LeaseTerm | None = None
@@ -93,8 +94,11 @@ class Notifier:
 
     def _load(self) -> None:
         stored = _try_store(partial(read_incidents, self._plan, time.time() - RETRY_FOR_S), None)
+        self._is_loaded = stored is not None
         if stored is not None:
-            self._tracker.records = {each.id: each for each in (*stored, *self._unsaved())}
+            # This replica's outdated copy must not reopen an incident that another one has ended.
+            ended = [each for each in stored if each.ended_at and each != self._saved.get(each.id)]
+            self._tracker.records = {each.id: each for each in (*stored, *self._unsaved(), *ended)}
             self._saved = {each.id: copy.deepcopy(each) for each in stored}
 
     def _save(self) -> None:
@@ -105,7 +109,7 @@ class Notifier:
                 store.save(unsaved)
             return True
 
-        is_saved = bool(unsaved) and _try_store(save, False)
+        is_saved = self._is_loaded and bool(unsaved) and _try_store(save, False)
         if is_saved:
             self._saved |= {each.id: each for each in unsaved}
 
