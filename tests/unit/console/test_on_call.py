@@ -10,7 +10,7 @@ from celeriac.control.cancelling import find_cancellable_task_ids, narrow_filter
 from celeriac.control.fleet.worker_queries import TaskOnWorker
 from celeriac.doctor import DoctorReport, Finding, Remedy, Subject
 from celeriac.doctor.incidents import join_findings
-from celeriac.plan import Console, Debounce, Plan, Policy, Records
+from celeriac.plan import Console, Debounce, Payloads, Plan, Policy, Records
 from celeriac.records import Description, Run, RunEvent
 from servers.console import app_of, keep, letter, record
 from servers.waiting import eventually
@@ -162,6 +162,14 @@ def test_arguments_of_waiting_tasks_are_searched_unless_they_are_masked(console)
     assert listed(client, "q=hunter22") == []
     masked = get(console(records=Records()), "/tasks?q=acme")
     assert (masked["count"], "Masked arguments" in masked["gaps"][0]) == (0, True)
+
+
+def test_search_says_that_it_does_not_read_stored_arguments(console):
+    client = console(records=FULL, payloads=Payloads(store="large", over=4096))
+    app_of(client.plan).send_task("shop.convert", ["x" * 5000 + "acme"])
+    found = get(client, "/tasks?q=acme")
+    assert (found["count"], "start of large arguments" in found["gaps"][0]) == (0, True)
+    assert get(client, "/tasks")["gaps"] == []
 
 
 def test_group_is_renamed_and_replayed_with_each_letters_own_values(console):

@@ -237,6 +237,7 @@ class TaskSearch:
             if runs and unlisted
             else 0
         )
+        others.gaps += self._history.search_gaps(query.text)
         return TaskSearchPage(
             tasks=tuple(shown),
             count=(COUNTED_MAX if found.count is None else found.count) + len(unlisted) - duplicates,

@@ -204,7 +204,7 @@ class TaskRunAdmin(ReadOnlyRecordsAdmin):
     search_fields = ("task",)
     search_help_text = (
         "A task id or its first eight characters, a task's name with * and ?,"
-        " or text in names, arguments and errors."
+        " or text in names, errors and the start of arguments."
     )
     fieldsets = (
         (
