@@ -70,7 +70,10 @@ class RedisBackend(stock.RedisBackend):
 
     def connection_parameters_for(self, url: str, defaults: dict[str, Any]) -> dict[str, Any]:
         """Return the connection parameters for a URL, starting from those in Celery's settings."""
-        return dict(super()._params_from_url(url, defaults))
+        # Before 5.7, Celery refuses TLS settings with a redis:// URL, although kombu accepts them for the broker.
+        tls = {name: value for name, value in defaults.items() if name.startswith("ssl_")}
+        others = {name: value for name, value in defaults.items() if name not in tls}
+        return {**tls, **super()._params_from_url(url, others)}
 
     def _params_from_url(self, url: str, defaults: dict[str, Any]) -> dict[str, Any]:
         return self.connection_parameters_for(url, defaults)

@@ -7,6 +7,7 @@ from typing import Any
 from kombu.transport import SQS as stock  # noqa: N811 - a module
 from kombu.transport import virtual
 
+from celeriac.compat.python import cached_property
 from celeriac.compat.transports import Channel as VirtualChannel
 
 
@@ -29,6 +30,12 @@ class Channel(VirtualChannel, stock.Channel):
 
     def _restore(self, message: Any, *args: Any, **kwargs: Any) -> None:
         self.requeue_message(message)
+
+    @cached_property
+    def _queue_cache(self) -> dict[str, str]:
+        # Before 5.7, kombu has one cache for all connections, which mixes up queues in different accounts or regions.
+        urls: dict[str, str] = vars(self.connection).setdefault("_queue_cache", {})
+        return urls
 
     @property
     def cached_queue_urls(self) -> dict[str, str]:

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import ssl
 import threading
 
 from celery import Celery, chain, chord, group
 from celery.schedules import crontab
+from redis import SSLConnection
 
+from celeriac import Plan, create_app
 from celeriac.compat.celery import (
     CHAIN,
     CHORD,
@@ -34,6 +37,14 @@ def test_current_apps_can_be_saved_and_restored():
         assert default_and_current_apps() == (None, None)
     finally:
         set_default_and_current_apps(*before)
+
+
+def test_results_on_the_brokers_server_use_its_tls_settings(tmp_path):
+    plan = Plan(broker="redis://cache/0", results="redis://cache/1", folder=tmp_path)
+    app = create_app(plan, broker_use_ssl={"ssl_cert_reqs": ssl.CERT_REQUIRED, "ssl_ca_certs": "ca.pem"})
+    parameters = app.backend.connparams
+    assert issubclass(parameters["connection_class"], SSLConnection)
+    assert (parameters["ssl_cert_reqs"], parameters["ssl_ca_certs"]) == (ssl.CERT_REQUIRED, "ca.pem")
 
 
 def test_canvas_classes_are_recognised():

@@ -78,9 +78,6 @@ def test_a_crash_becomes_a_dead_letter_although_its_failure_cannot_be_stored(
 def test_failure_hook_in_the_main_process_gets_the_real_call(
     shop: Shop, start: Start, ending: str, size: int
 ) -> None:
-    if ending == "timeout" and not hasattr(shop.a, "acks_on_timeout"):
-        pytest.skip("this version of Celery may send no signal for a timeout")
-
     class Watch(celeriac.Hooks):
         def on_failure(self, run: Any, error: BaseException) -> None:
             shop.ran.append((run.task_id, list(run.args), run.kwargs, bool(run.queue)))

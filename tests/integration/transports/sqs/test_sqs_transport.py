@@ -46,6 +46,19 @@ def test_each_message_is_delivered_once_and_deleted_on_ack(broker: Broker) -> No
     assert not reader.messages[0].delivery_info["redelivered"]
 
 
+def test_connections_keep_their_own_urls_for_queues_of_the_same_name(broker: Broker) -> None:
+    def connect_to(name: str) -> Any:
+        queues = {"jobs": {"url": broker.url(broker.create(name).name)}}
+        connection = broker.connect(queue_name_prefix="", predefined_queues=queues)
+        connection.default_channel.queue_declare("jobs")
+        return connection
+
+    old, new = connect_to("old"), connect_to("new")
+    send(old, 1)
+    send(new, 2)
+    assert (broker.counts("old"), broker.counts("new")) == ((1, 0, 0), (1, 0, 0))
+
+
 def test_prefetch_limit_applies_across_queues(broker: Broker) -> None:
     connection = broker.connect()
     for number in range(6):
