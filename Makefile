@@ -28,10 +28,11 @@ LOWEST := build/celery-lowest
 CELERY ?= 5.6
 APPLICATION_ENV := build/celery-$(CELERY)
 LOWEST_TESTS = tests/contract/test_queue_order.py tests/contract/test_records_letters.py \
-	tests/unit/app tests/unit/compat/test_compat_celery.py $(if $(CELERIAC_TEST_FULL),tests/unit/flow) tests/unit/tasks/test_tasks_retry.py tests/unit/schedule/test_schedule_slots.py \
+	tests/unit/app tests/unit/compat/test_compat_celery.py tests/unit/compat/test_prefork.py $(if $(CELERIAC_TEST_FULL),tests/unit/flow) tests/unit/tasks/test_tasks_retry.py tests/unit/schedule/test_schedule_slots.py \
 	$(addprefix tests/integration/,tasks/test_typed_tasks.py tasks/test_permanent_failures.py) \
 	$(addprefix tests/integration/,publish/test_sending_many.py backends/test_results_worker.py) \
 	tests/integration/transports/sqs/test_sqs_transport.py::test_unreadable_message_is_dead_lettered_and_the_next_is_delivered \
+	tests/integration/transports/sqs/test_sqs_transport.py::test_connections_keep_their_own_urls_for_queues_of_the_same_name \
 	tests/acceptance/test_adoption_is_reversible.py::test_revert_hands_delayed_tasks_to_stock_workers_with_their_eta
 FORMATTED := src tests benchmarks scripts $(wildcard examples)
 
