@@ -34,6 +34,7 @@ from celeriac.compat.configuration import (
     KNOWN_SETTINGS,
     add_entries,
     add_items,
+    call_later_configuration_handlers,
     is_set,
     replace_default,
     write_settings,
@@ -143,12 +144,10 @@ def adopt(app: Celery, plan: Plan | Path | str | None = None) -> Celery:
     # some without protection.
     stock_amqp = None if uses_message_security(resolved) else _pop_cached_celery_amqp_instance(app)
     install_celeriac_on_app(app, resolved)
-    if app.configured:
-        apply_policy_to_bound_tasks(app)
+    apply_policy_to_bound_tasks(app)
     if stock_amqp is not None:
         copy_amqp_options_and_queues(stock_amqp, app.amqp)
-        if app.configured:
-            clear_cached_pool_and_backend(app)
+        clear_cached_pool_and_backend(app)
     return app
 
 
@@ -212,11 +211,13 @@ def _enable_task_stack_and_log_inspection(**_: Any) -> None:
 
 
 def install_celeriac_on_app(app: Celery, plan: Plan) -> Celery:
-    """Install Celeriac's runtime on the app, and apply the settings once Celery has loaded its configuration."""
+    """Load the app's configuration, install Celeriac's runtime, and apply the plan's settings."""
     _reject_unknown_celery_settings(plan.celery, f"{plan.source}, [celery]" if plan.source else "Plan.celery")
     app.task_cls = _TASKS.get(app.task_cls, app.task_cls)
     _set_default_app_if_unset(app)
     register_celery_settings_source(plan, app, attrgetter("conf"))
+    was_configured = app.configured
+    app.conf.finalize()
     attach_runtime(
         app,
         Runtime(
@@ -269,8 +270,15 @@ def install_celeriac_on_app(app: Celery, plan: Plan) -> Celery:
     app.steps["worker"].add("celeriac.app.pending.predecessors:LostDependencyDetectorBootstep")
     if plan.records is not None:
         enable_task_events(app)
+    _keep_plan_applied(app, plan)
+    if not was_configured:
+        call_later_configuration_handlers(app)
+    return app
 
-    # Celery loads the app's own configuration on first use, which may be much later.
+
+def _keep_plan_applied(app: Celery, plan: Plan) -> None:
+    """Apply the plan now, and again if the app is finalized or `config_from_object` reloads its configuration."""
+
     def apply_plan_after_app_configured(**_: Any) -> None:
         _apply_plan_settings_to_app(app, plan)
         apply_policy_to_new_tasks(app)
@@ -281,12 +289,10 @@ def install_celeriac_on_app(app: Celery, plan: Plan) -> Celery:
     events: Any = app
     events.on_after_configure.connect(apply_plan_after_app_configured, weak=False)
     events.on_after_finalize.connect(apply_task_policies_on_finalize, weak=False)
-    if app.configured:
-        apply_plan_after_app_configured()
+    apply_plan_after_app_configured()
     if app.finalized:
         apply_task_policies_on_finalize()
         _warn_of_tasks_bound_before_adoption(app)
-    return app
 
 
 def _enable_payloads(app: Celery, plan: Plan) -> None:

@@ -13,9 +13,11 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, MutableMapping, Sequence
 from typing import Any
 
+from celery import signals
 from celery.app.base import PendingConfiguration
-from celery.app.defaults import _OLD_SETTING_KEYS, SETTING_KEYS
+from celery.app.defaults import _OLD_SETTING_KEYS, DEFAULTS, SETTING_KEYS
 from celery.utils.collections import ConfigurationView
+from celery.utils.dispatch import Signal
 from celery.utils.functional import maybe_list
 
 #: Every setting that Celery reads, including those that are missing from its own list.
@@ -46,6 +48,9 @@ _SEARCHES_BY_LAYER: bool = _View({"a": True}, [{"X_A": False}], prefix="X")["a"]
 def is_set(conf: Any, name: str) -> bool:
     """Return whether Celery takes a setting from anywhere but its defaults. This loads the app's configuration."""
     conf.finalize()
+    if isinstance(default := DEFAULTS.get(name), dict) and conf[name] != default:
+        # `conf.broker_transport_options["sep"] = ":"` changes the app's own copy of the default.
+        return True
     defaults = {_name_in_defaults(conf, name): _MARKER}
     return _look_up(conf, name, [*conf.maps[:-1], defaults]) is not _MARKER
 
@@ -98,6 +103,34 @@ def call_on_setting_change(conf: Any, on_change: Callable[[], None]) -> None:
     """
     # An assignment to `conf.changes` would create a setting of that name.
     conf.maps[0] = vars(conf)["changes"] = ChangeNotifyingDict(conf.changes, on_change)
+
+
+def call_later_configuration_handlers(app: Any) -> None:
+    """Call the `on_after_configure` handlers that are connected from now on, for an app that was configured early.
+
+    Celery would have loaded the configuration on first use. The handlers therefore run before the task modules are
+    imported, or when the app is finalized.
+    """
+    called: list[Any] = []
+
+    def note_called_handlers(**_: Any) -> None:
+        called[:] = app.on_after_configure._live_receivers(app)
+
+    def call_remaining_handlers(**_: Any) -> None:
+        if not signals.import_modules.disconnect(call_remaining_handlers, sender=app):
+            return
+        remaining = Signal(name="app.on_after_configure")
+        for handler in app.on_after_configure._live_receivers(app):
+            if handler not in called:
+                remaining.connect(handler, weak=False)
+        remaining.send(sender=app, source=app.conf)
+
+    app.on_after_configure.connect(note_called_handlers, weak=False)
+    app.on_after_finalize.connect(call_remaining_handlers, weak=False)
+    # It must precede autodiscovery, because Celery never calls the handlers that a discovered module connects.
+    signals.import_modules.connect(call_remaining_handlers, sender=app)
+    signals.import_modules.receivers.insert(0, signals.import_modules.receivers.pop())
+    note_called_handlers()
 
 
 def _names(conf: Any, name: str) -> list[str]:

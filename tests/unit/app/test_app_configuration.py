@@ -113,6 +113,43 @@ def test_defaults_do_not_hide_later_assignments(plan, style):
     assert (app.conf.task_acks_late, app.conf.worker_prefetch_multiplier) == (False, 9)
 
 
+@pytest.mark.parametrize("style", STYLES)
+def test_options_added_to_a_default_are_kept(tmp_path, style):
+    (tmp_path / "celeriac.toml").write_text(PLAN + 'broker_transport_options = { sep = ":" }')
+    app = configured(style)
+    app.conf.broker_transport_options["global_keyprefix"] = "shop:"
+    options = celeriac.adopt(app, tmp_path / "celeriac.toml").conf.broker_transport_options
+    assert (options["global_keyprefix"], options["sep"]) == ("shop:", ":")
+
+
+@pytest.mark.parametrize("has_plan", [False, True], ids=["stock", "adopted"])
+@pytest.mark.parametrize("first_use", ["worker", "sender", "reconfigured"])
+def test_configuration_handlers_run_as_on_stock_celery(plan, has_plan, first_use):
+    app, calls = Celery("shop", set_as_current=False, fixups=[]), []
+
+    def connect(name):
+        def add_schedule(sender, source, **_):
+            calls.append(name)
+            sender.add_periodic_task(5, sender.signature("shop.mail"), name=name)
+
+        app.on_after_configure.connect(add_schedule, weak=False)
+
+    app.autodiscover_tasks(lambda: connect("in a task module") or [])
+    connect("before")
+    if has_plan:
+        celeriac.adopt(app, plan)
+    connect("after")
+    if first_use == "reconfigured":
+        app.config_from_object({"task_ignore_result": True})
+    if not has_plan:
+        app.conf.finalize()
+    if first_use == "worker":
+        app.loader.import_default_modules()
+    app.finalize()
+    assert app.conf.beat_schedule.keys() - {"planned"} == {"before", "after"}
+    assert calls.count("after") == 1
+
+
 def test_fast_reader_agrees_with_celery_about_a_hidden_assignment():
     app = configured("namespace", task_default_queue="namespaced")
     app.conf.finalize().task_default_queue = "assigned"
