@@ -198,11 +198,13 @@ class RequestHandlerFactory:
             if not wants_json(http.headers):
                 self.context.prefetch_reads(lambda context: menu.menu_items(context, page.menu))
             view = page.read(self.context, request)
+            privacy = self.context.privacy_rules_for(request.actor)
+            data = view.data if view.is_masked else privacy.visible(view.data)
         if wants_json(http.headers):
-            return _json_response(view.data, view.status)
+            return _json_response(data, view.status)
         html = self._templates.get_template(page.template).render(
             **self._layout_template_variables(http, page),
-            data=view.data,
+            data=data,
             request=request,
             may=request.actor.allows,
             submitted=submitted,

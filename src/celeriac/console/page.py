@@ -156,11 +156,13 @@ class PageContent(NamedTuple):
         data: The page's JSON document, which the template receives as `data`.
         extra: Additional template variables.
         status: The HTTP status.
+        is_masked: The page has masked `data` itself. Otherwise it is masked under the rule for any task.
     """
 
     data: msgspec.Struct
     extra: Mapping[str, Any] = {}
     status: int = 200
+    is_masked: bool = False
 
 
 class ActionResult(NamedTuple):

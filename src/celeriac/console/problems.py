@@ -12,6 +12,7 @@ from celeriac.console import reads
 from celeriac.console.charts import Chart, chart_of_finding
 from celeriac.console.context import ConsoleContext
 from celeriac.console.rendering import quote_path_segment
+from celeriac.control.acting import Actor
 from celeriac.doctor import Evidence, Finding, Incident, Remedy, Subject
 from celeriac.records import FailureSummary
 from celeriac.records.mutes import Mute
@@ -19,6 +20,7 @@ from celeriac.redaction import sanitize
 from celeriac.units import format_count
 
 _MAX_CHARTS = 4
+_DOCTOR_TIMEOUT_S = 0.5
 #: For each remedy: the permission, the route, the button's label and the question that confirms it.
 _ACTIONS = {
     "terminate": (
@@ -113,6 +115,14 @@ def problems_from_incidents(context: ConsoleContext, incidents: Iterable[Inciden
             )
         )
     return problems
+
+
+def problems_about(context: ConsoleContext, actor: Actor, subject: Subject) -> list[Problem]:
+    """Return the problems for the page of a queue or a worker, if the health checks respond quickly."""
+    report = reads.read_doctor_report(context, _DOCTOR_TIMEOUT_S).value
+    findings = tuple(it for it in (report.findings if report else ()) if it.subject == subject)
+    problems = problems_from_findings(context, context.privacy_rules_for(actor).visible(findings))
+    return [replace(problem, link=None) for problem in problems]
 
 
 def problems_from_findings(context: ConsoleContext, findings: Iterable[Finding]) -> list[Problem]:

@@ -25,6 +25,7 @@ from celeriac.control.fleet.worker_queries import (
 )
 from celeriac.coordination import DocumentReader, open_document_reader
 from celeriac.errors import AppError, BrokerError, BrokerUnavailable, CeleriacError
+from celeriac.message.user_data import Public
 from celeriac.pending import BlockedReason, PendingCounts, UnavailableStore
 from celeriac.plan import Plan, Queue
 from celeriac.plan.brokers import capabilities_of
@@ -99,7 +100,7 @@ class QueueReport(msgspec.Struct, frozen=True, kw_only=True):
         is_estimated: Some counts come from a sample, because the queue is long.
     """
 
-    name: str
+    name: Public[str]
     ready: int
     delayed: int | None
     unacked: int | None
@@ -118,7 +119,7 @@ class QueueReport(msgspec.Struct, frozen=True, kw_only=True):
     oldest_blocked_s: float | None = None
     staged: int | None = 0
     staged_in: dict[str, int] = {}
-    unseen: tuple[str, ...] = ()
+    unseen: Public[tuple[str, ...]] = ()
     is_estimated: bool = False
 
     @property

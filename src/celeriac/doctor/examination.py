@@ -20,6 +20,7 @@ from celeriac.doctor.snapshot import (
     SystemSnapshot,
 )
 from celeriac.errors import CeleriacError, CommandError
+from celeriac.message.user_data import Public
 from celeriac.plan import Plan
 from celeriac.plan.report import closest_match
 
@@ -30,10 +31,10 @@ if TYPE_CHECKING:
 class SkippedRule(msgspec.Struct, frozen=True, kw_only=True):
     """A rule that was skipped because its data was unavailable. `look` names that data, and `why` is the error."""
 
-    code: str
-    rule: str
-    look: str
-    why: str
+    code: Public[str]
+    rule: Public[str]
+    look: Public[str]
+    why: Public[str]
 
 
 class DoctorReport(msgspec.Struct, frozen=True, kw_only=True):

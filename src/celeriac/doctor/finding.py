@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable, Iterator, Sequence
-from typing import Any, Literal
+from typing import Any, Literal, Self
 
 import msgspec
+from msgspec.structs import replace
 
 from celeriac.errors import redacted
+from celeriac.message.user_data import HIDDEN, Error, Public, Quoting
 from celeriac.plan import Plan
 from celeriac.units import format_count, format_names
 
@@ -44,15 +46,15 @@ RemedyAction = Literal[
 class Subject(msgspec.Struct, frozen=True):
     """The thing to look at for the details of a finding. The console links to its page."""
 
-    kind: SubjectKind
-    name: str = ""
+    kind: Public[SubjectKind]
+    name: Public[str] = ""
 
 
 class Remedy(msgspec.Struct, frozen=True):
     """An operator action that a finding recommends. The console shows it as a button."""
 
-    action: RemedyAction
-    target: str = ""
+    action: Public[RemedyAction]
+    target: Public[str] = ""
 
 
 class ChangeDetails(msgspec.Struct, frozen=True, kw_only=True):
@@ -67,19 +69,19 @@ class ChangeDetails(msgspec.Struct, frozen=True, kw_only=True):
     """
 
     now: float | None = None
-    release: str | None = None
-    error: str = ""
+    release: Public[str | None] = None
+    error: Public[str] = ""
     cpus: float = 0.0
-    former_queues: str = ""
-    sender: str | None = None
-    schedule: str = ""
-    example: str | None = None
-    waiting: str = ""
-    preceded_by: str = ""
-    preceding_call: str = ""
+    former_queues: Public[str] = ""
+    sender: Public[str | None] = None
+    schedule: Public[str] = ""
+    example: Public[str | None] = None
+    waiting: Public[str] = ""
+    preceded_by: Public[str] = ""
+    preceding_call: Public[str] = ""
 
 
-class Finding(msgspec.Struct, frozen=True, kw_only=True):
+class Finding(Quoting, frozen=True, kw_only=True):
     """A problem, its location, its evidence and its fix.
 
     `at`, `title`, `impact`, `message`, `fix` and `facts` are for people. Code that decides reads the other fields.
@@ -102,32 +104,32 @@ class Finding(msgspec.Struct, frozen=True, kw_only=True):
         quoted_error, quoted_key: Task data in the texts, which not every user of the console may see.
     """
 
-    code: str = ""
-    rule: str = ""
-    key: str = ""
-    level: Level | None = None
-    at: str = ""
-    message: str
-    facts: dict[str, Fact] = {}
-    fix: str
+    code: Public[str] = ""
+    rule: Public[str] = ""
+    key: Public[str] = ""
+    level: Public[Level | None] = None
+    at: Public[str] = ""
+    message: Public[str]
+    facts: Public[dict[str, Fact]] = msgspec.field(default_factory=dict)
+    fix: Public[str]
     subject: Subject | None = None
     remedies: tuple[Remedy, ...] = ()
-    commands: tuple[str, ...] = ()
-    title: str = ""
-    impact: str = ""
-    task: str | None = None
-    queues: tuple[str, ...] = ()
-    workers: tuple[str, ...] = ()
-    pools: tuple[str, ...] = ()
-    unknown_tasks: tuple[str, ...] = ()
+    commands: Public[tuple[str, ...]] = ()
+    title: Public[str] = ""
+    impact: Public[str] = ""
+    task: Public[str | None] = None
+    queues: Public[tuple[str, ...]] = ()
+    workers: Public[tuple[str, ...]] = ()
+    pools: Public[tuple[str, ...]] = ()
+    unknown_tasks: Public[tuple[str, ...]] = ()
     is_tenant: bool = False
     affected: int = 0
     busy_slots: float | None = None
     age_s: float | None = None
     since: float | None = None
-    signal: str | None = None
+    signal: Public[str | None] = None
     change: ChangeDetails = ChangeDetails()
-    quoted_error: str = ""
+    quoted_error: Error[str] = ""
     quoted_key: str = ""
 
     @property
@@ -142,6 +144,15 @@ class Finding(msgspec.Struct, frozen=True, kw_only=True):
         for command in self.commands:
             fix = fix.replace(f": {command}", "", 1)
         return fix
+
+    def without_quotes(self, original: Self) -> Self:
+        """Remove a hidden error from the message, and a hidden key from everything that names it."""
+        message, key = self.message.replace(original.quoted_error, self.quoted_error), original.quoted_key
+        if self.quoted_key == key:
+            return replace(self, message=message)
+        facts = {name: value for name, value in self.facts.items() if value != key}
+        message, fix = message.replace(f'"{key}"', HIDDEN), self.fix_without_commands
+        return replace(self, message=message, fix=fix, facts=facts, commands=(), remedies=())
 
 
 class RuleDisabled(Exception):

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Mapping, Sequence
+from typing import Self
 
 import msgspec
 from msgspec.structs import replace
 
 from celeriac.doctor.error_kinds import CONTENTION, CRASH, QUOTA, classify_error
 from celeriac.doctor.finding import Finding, Level, Subject
+from celeriac.message.user_data import Error, Public, Quoting
 from celeriac.plan import Plan, Pool
 from celeriac.records.mutes import Mute
 from celeriac.redaction import shell_quote
@@ -115,12 +117,16 @@ _MIN_SLOT_SHARE = 0.25
 _MIN_OVERLOAD_SLOTS, _ONSET_ERROR_S = 0.5, 20.0
 
 
-class Evidence(msgspec.Struct, frozen=True):
+class Evidence(Quoting, frozen=True):
     """An observation that may explain an incident. `quoted_error` is a part of `text` that may contain task data."""
 
-    source: str
-    text: str
-    quoted_error: str = ""
+    source: Public[str]
+    text: Public[str]
+    quoted_error: Error[str] = ""
+
+    def without_quotes(self, original: Self) -> Self:
+        """Remove a hidden error from the text."""
+        return msgspec.structs.replace(self, text=self.text.replace(original.quoted_error, self.quoted_error))
 
 
 class Incident(msgspec.Struct, frozen=True, kw_only=True):
@@ -135,11 +141,11 @@ class Incident(msgspec.Struct, frozen=True, kw_only=True):
         affected: An estimate of the number of calls that it affects, or 0 if there is none.
     """
 
-    id: str
-    key: str
-    title: str
-    impact: str
-    level: Level
+    id: Public[str]
+    key: Public[str]
+    title: Public[str]
+    impact: Public[str]
+    level: Public[Level]
     cause: Finding
     related: tuple[Finding, ...] = ()
     affected: int = 0

@@ -10,6 +10,7 @@ from typing import Any
 
 import msgspec
 
+from celeriac.message.user_data import Public
 from celeriac.plan import Pool, pool_with_profile_defaults
 from celeriac.plan.cpus import cpu_count
 from celeriac.plan.tables.queues import ProfileName, Replicas
@@ -74,16 +75,16 @@ class PoolAdvice(msgspec.Struct, frozen=True, kw_only=True):
         notes: The reasons, as sentences.
     """
 
-    pool: str
+    pool: Public[str]
     attempts: int
-    profile: ProfileName | None
+    profile: Public[ProfileName | None]
     concurrency: int
     replicas: int
     child_memory_bytes: int | None
     worker_memory_bytes: int | None
     grace_s: int
-    settings: dict[str, Any] = {}
-    notes: tuple[str, ...] = ()
+    settings: Public[dict[str, Any]] = {}
+    notes: Public[tuple[str, ...]] = ()
 
     @property
     def toml(self) -> str:

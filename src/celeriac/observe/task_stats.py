@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
+from celeriac.message.user_data import Public
 from celeriac.records.tally import AttemptTotals, Histogram
 
 if TYPE_CHECKING:
@@ -32,7 +33,7 @@ class TaskStats(msgspec.Struct, frozen=True, kw_only=True):
         peak_memory_bytes: The most memory that a process needed for an attempt, without what earlier tasks left in it.
     """
 
-    task: str
+    task: Public[str]
     count: int
     succeeded: int
     failed: int

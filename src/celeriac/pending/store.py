@@ -10,6 +10,7 @@ import msgspec
 from celeriac.errors import BrokerError
 from celeriac.message import TaskMessage
 from celeriac.message.description import TaskDescription, describe
+from celeriac.message.user_data import Keyed, Public
 from celeriac.message.wire import MessageFilter, Preview
 from celeriac.pending.states import BlockedReason, PendingState
 
@@ -47,22 +48,22 @@ class PendingTask(msgspec.Struct, frozen=True, kw_only=True):
         described: The description of its message. The arguments must be masked before they are shown.
     """
 
-    id: str
-    task: str | None
-    queue: str
-    state: PendingState
-    store: str
+    id: Public[str]
+    task: Public[str | None]
+    queue: Public[str]
+    state: Public[PendingState]
+    store: Public[str]
     sent_at: float | None = None
     due_at: float | None = None
     position: int | None = None
-    reason: BlockedReason | None = None
-    blocked_by: str | None = None
+    reason: Public[BlockedReason | None] = None
+    blocked_by: Keyed[str | None] = None
     key: str = ""
     capacity: int | None = None
     backlog: int | None = None
-    holders: tuple[str, ...] = ()
-    worker: str | None = None
-    worker_host: str | None = None
+    holders: Public[tuple[str, ...]] = ()
+    worker: Public[str | None] = None
+    worker_host: Public[str | None] = None
     worker_pid: int | None = None
     crashes: int = 0
     error: str | None = None

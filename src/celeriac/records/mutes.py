@@ -5,6 +5,7 @@ from __future__ import annotations
 import msgspec
 from sqlalchemy import Column, Float, MetaData, String, Table, Text, delete, insert, inspect, select
 
+from celeriac.message.user_data import Public
 from celeriac.records.database import RecordsDatabase
 
 incident_mutes = Table(
@@ -20,10 +21,10 @@ incident_mutes = Table(
 class Mute(msgspec.Struct, frozen=True):
     """An operator's decision to ignore an incident until a time, in epoch seconds."""
 
-    incident: str
+    incident: Public[str]
     until: float
-    reason: str
-    who: str
+    reason: Public[str]
+    who: Public[str]
 
 
 class MuteStore(RecordsDatabase):

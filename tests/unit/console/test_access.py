@@ -3,14 +3,22 @@
 import html
 import re
 import time
+from contextlib import closing, suppress
 
+import msgspec
 import pytest
 
+import celeriac
+from celeriac.console.page import ConsoleSection, PageContent, PageRoute
 from celeriac.console.pages import SECTIONS
 from celeriac.control.acting import VERBS
+from celeriac.control.actions.steps import tell_event
+from celeriac.doctor.rules import waiting as waiting_rules
 from celeriac.plan import Console, Policy, Records, Security
 from celeriac.records import Description, EventDetail, Run, RunError, RunEvent
 from celeriac.security.encryption import new_key
+from celeriac.tasks.policy import apply_policies_to_all_tasks
+from celeriac.testing.inline import InlineWorker
 from servers.console import TRACEBACK, app_of, keep, letter, record
 from servers.waiting import eventually
 
@@ -29,6 +37,39 @@ HIDING_PLANS = {
         "security": Security(keys=new_key(), encrypt=True),
     },
 }
+
+
+def run_until_suspended(app):
+    """Run a task that puts the secret in its progress, its stream, its steps and the key of an event."""
+
+    @app.task(name="shop.approve", bind=True, shared=False)
+    def approve(self, who):
+        self.update_state(state="PROGRESS", meta={"who": who})
+        celeriac.write_stream(who)
+        celeriac.step("load", str, who)
+        with suppress(ValueError):
+            celeriac.step("parse", int, who)
+        celeriac.for_each("people", lambda after: [] if after else [who], len, key=str)
+        celeriac.receive("approval", key=who)
+
+    app.set_current()
+    apply_policies_to_all_tasks(app)
+    task_id = approve.delay(SECRET).id
+    with closing(InlineWorker(app)) as worker:
+        worker.run_queued_tasks()
+    return task_id
+
+
+def hidden_values(full, masked, path=""):
+    """Yield the paths and values of a JSON document that are "(hidden)" in another."""
+    if isinstance(full, dict) and isinstance(masked, dict):
+        for name in full.keys() & masked.keys():
+            yield from hidden_values(full[name], masked[name], f"{path}.{name}")
+    elif isinstance(full, list) and isinstance(masked, list):
+        for items in zip(full, masked, strict=False):
+            yield from hidden_values(*items, path)
+    elif masked == "(hidden)" != full and ".key" not in path:  # The key of an encrypted call is a digest.
+        yield path, full
 
 
 def plant_secret(client):
@@ -57,6 +98,8 @@ def plant_secret(client):
     assert client.post("/pauses", json={"kind": "key", "name": SECRET}, auth=ADMIN).status_code == 200
     schedule = {"name": "report", "task": "shop.import_row", "every": "1d", "args": [SECRET]}
     assert client.post("/schedules", json=schedule, auth=ADMIN).status_code == 200
+    suspended = run_until_suspended(app)
+    tell_event(plan, app, "payment", SECRET, SECRET)
     search = {"q": SECRET, "queue": "other"}
     operation = client.post("/tasks/cancel", json=search, auth=ADMIN).json()["data"]["id"]
     eventually(
@@ -64,7 +107,7 @@ def plant_secret(client):
     )
     failures = client.get("/failures", headers=JSON, auth=ADMIN).json()
     return {
-        "task": ["task-0001", "letter-0001", "failed", "retrying", "succeeded", "group", *waiting],
+        "task": ["task-0001", "letter-0001", "failed", "retrying", "succeeded", "group", suspended, *waiting],
         "fault": [group["id"] for group in (*failures["faults"]["faults"], *failures["recorded"])],
         "operation": [operation],
         "root": ["group"],
@@ -76,7 +119,12 @@ def plant_secret(client):
 @pytest.mark.parametrize("hiding", HIDING_PLANS)
 @pytest.mark.full(except_for=["unrecorded", "redacted", "encrypted"])
 @pytest.mark.slow
-def test_no_page_shows_hidden_data_to_a_viewer(console, hiding):
+def test_no_page_shows_hidden_data_to_a_viewer(console, hiding, monkeypatch):
+    # The health checks then report the paused key at once.
+    monkeypatch.setattr(waiting_rules, "_LONG_BLOCKED_S", 0)
+    monkeypatch.setattr(
+        waiting_rules, "_find_paused_calls", lambda *_: waiting_rules._PausedCalls(1, None, "default")
+    )
     tasks = {"shop.import_row": Policy(key="source", concurrency=1)}
     client = console(console=USERS, tasks=tasks, **HIDING_PLANS[hiding]())
     examples = {"queue": ["default", "low"], **plant_secret(client)}
@@ -93,15 +141,39 @@ def test_no_page_shows_hidden_data_to_a_viewer(console, hiding):
             if names
             else [page.path]
         )
+    overhidden = set()
     for path in paths:
         for headers in ({}, JSON):
             response = client.get(path, headers=headers, auth=VIEWER)
             assert response.status_code in (200, 403, 404), path
             assert SECRET not in response.text, path
+        if "(hidden)" in response.text:
+            full = client.get(path, headers=JSON, auth=ADMIN).json()
+            overhidden |= {
+                (path, at) for at, it in hidden_values(full, response.json()) if SECRET not in str(it)
+            }
+    assert not overhidden, "these fields hold no task data, so mark them as Public"
     assert client.get(f"/tasks?q=bad+{SECRET}", headers=JSON, auth=VIEWER).json()["count"] == 0
     assert client.get(f"/tasks?q={SECRET}&state=blocked", headers=JSON, auth=VIEWER).json()["count"] == 0
-    for path in ("/failures", "/limits", "/audit", "/tasks/succeeded?reveal=true"):
+    for path in (
+        "/failures",
+        "/limits",
+        "/audit",
+        "/doctor",
+        "/operations",
+        "/queues/default",
+        "/tasks/succeeded?reveal=true",
+    ):
         assert SECRET in client.get(path, auth=ADMIN).text, path
+
+
+def test_a_new_page_hides_its_text_from_a_viewer(console, monkeypatch):
+    note = msgspec.defstruct("Note", [("text", str), ("count", int)])
+    page = PageRoute("/note", "", lambda *_: PageContent(note(SECRET, 3)), "A note", note, "")
+    monkeypatch.setattr("celeriac.console.application.SECTIONS", [ConsoleSection([page])])
+    client = console(console=USERS)
+    assert client.get("/note", headers=JSON, auth=VIEWER).json() == {"text": "(hidden)", "count": 3}
+    assert client.get("/note", headers=JSON, auth=ADMIN).json() == {"text": SECRET, "count": 3}
 
 
 def test_every_action_checks_its_permission_first_and_audits_the_attempt(console):

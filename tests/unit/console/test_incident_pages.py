@@ -11,8 +11,7 @@ from celeriac.console.search_box import format_search, parse_search
 from celeriac.console.values import format_value, name_arguments
 from celeriac.control.access.privacy import PrivacyRules
 from celeriac.control.acting import ROLES, Actor
-from celeriac.doctor import DoctorReport, Finding, Remedy, run_rules, select_rules
-from celeriac.doctor.privacy import redact_findings
+from celeriac.doctor import Finding, Remedy, run_rules, select_rules
 from celeriac.plan import Plan, Records
 from celeriac.records import Description, EventDetail, Run, RunError, RunEvent, RunFilter
 from celeriac.records.activity import COARSE, Activity, ActivityStore
@@ -128,7 +127,7 @@ def test_finding_hides_only_what_the_role_may_not_see(role, visible):
         quoted_key="acme",
     )
     privacy = PrivacyRules(Plan(records=Records()), None, Actor("bo", may=ROLES[role]))
-    shown = repr(redact_findings(privacy, DoctorReport(findings=(finding,), unjudged=(), judged=1, took_s=0)))
+    shown = repr(privacy.visible(finding))
     assert [text for text in ("total", "no route", "acme") if text in shown] == ["total", *visible]
 
 

@@ -16,7 +16,6 @@ from celeriac.control.acting import ROLES, Actor
 from celeriac.control.explaining.progress import LiveTaskInfo
 from celeriac.doctor.detector import detect_changes
 from celeriac.doctor.locations import locate
-from celeriac.doctor.privacy import redact_incidents
 from celeriac.doctor.snapshot import SystemSnapshot
 from celeriac.doctor.traits import find_shared_tenant, find_trait, parse_call
 from celeriac.doctor.workers import WorkerReadings
@@ -346,7 +345,7 @@ def test_viewer_sees_no_error_message_in_the_evidence(system, monkeypatch):
     record(shop.plan, run("last", time.time() - 50, error="KeyError('hush')"))
     report, viewer = shop.examine("task-changed"), Actor("viewer", may=ROLES["viewer"])
     assert ["hush" in text for text in evidence(report.incidents[0]).values()] == [True, True]
-    assert "hush" not in repr(redact_incidents(PrivacyRules(shop.plan, None, viewer), report))
+    assert "hush" not in repr(PrivacyRules(shop.plan, None, viewer).visible(report))
 
 
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")

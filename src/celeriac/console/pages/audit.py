@@ -26,7 +26,7 @@ def show_audit_log(context: ConsoleContext, request: PageRequest) -> PageContent
     limit = request.int_parameter("limit", maximum=_MAX_LIMIT) or _DEFAULT_LIMIT
     entries = read_audit_log(context.plan, limit, who)
     return PageContent(
-        AuditPage(entries=context.privacy_rules_for(request.actor).visible(tuple(entries)), who=who),
+        AuditPage(entries=tuple(entries), who=who),
         {"has_more": len(entries) == limit < _MAX_LIMIT},
     )
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import msgspec
-from msgspec.structs import replace
 
 from celeriac.console import reads
 from celeriac.console.context import PAGE_TIMEOUT_S, ConsoleContext
@@ -19,7 +18,7 @@ from celeriac.console.problems import problems_from_incidents
 from celeriac.doctor import DoctorReport
 from celeriac.doctor.muting import mute_incident, unmute_incident
 from celeriac.doctor.notifying.history import read_incidents
-from celeriac.doctor.privacy import redact_findings, redact_incidents
+from celeriac.message.user_data import Masked, Public
 from celeriac.records.incidents import IncidentRecord
 
 _MAX_HISTORY = 100
@@ -32,21 +31,22 @@ class Findings(msgspec.Struct, frozen=True, kw_only=True):
     """
 
     examination: DoctorReport | None
-    trouble: str | None
-    history: tuple[IncidentRecord, ...] = ()
-    history_error: str | None = None
+    trouble: Public[str | None]
+    history: Masked[tuple[IncidentRecord, ...]] = ()
+    history_error: Public[str | None] = None
 
 
 def show_doctor_findings(context: ConsoleContext, request: PageRequest) -> PageContent:
     """Run the health checks."""
     reading = reads.read_doctor_report(context, PAGE_TIMEOUT_S)
-    privacy = context.privacy_rules_for(request.actor)
-    findings, incidents = redact_findings(privacy, reading.value), redact_incidents(privacy, reading.value)
+    incidents = context.privacy_rules_for(request.actor).visible(
+        reading.value.incidents if reading.value else ()
+    )
     history = context.cached_read("incidents", lambda: read_incidents(context.plan))
     shown = (it for rank, it in enumerate(history.value or ()) if rank < _MAX_HISTORY or it.ended_at is None)
     return PageContent(
         Findings(
-            examination=reading.value and replace(reading.value, findings=findings, incidents=incidents),
+            examination=reading.value,
             trouble=reading.error,
             history=tuple(shown),
             history_error=history.error,

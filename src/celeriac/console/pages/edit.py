@@ -23,6 +23,7 @@ from celeriac.control.actions.steps import choose_replay_start
 from celeriac.control.letters import OPEN, LetterOperationResult
 from celeriac.deadletters import CallEdit
 from celeriac.errors import ConsoleError, LetterError
+from celeriac.message.user_data import Masked, Public
 from celeriac.plan.tables.tasks import Arguments
 from celeriac.records import Letter
 
@@ -30,11 +31,11 @@ from celeriac.records import Letter
 class EditView(msgspec.Struct, frozen=True, kw_only=True):
     """A dead task's call. Hidden values appear as "***", and keep their content if they are sent back unchanged."""
 
-    id: str
-    letter: str
-    task: str
-    args: Any
-    kwargs: Any
+    id: Public[str]
+    letter: Public[str]
+    task: Public[str]
+    args: Masked[Any]
+    kwargs: Masked[Any]
 
 
 def show_edit_form(context: ConsoleContext, request: PageRequest) -> PageContent:

@@ -49,7 +49,7 @@ class Failures(msgspec.Struct, frozen=True, kw_only=True):
 
     faults: Faults | None
     recorded: tuple[FailureSummary, ...]
-    trouble: str | None
+    trouble: Public[str | None]
 
 
 class FailedTask(msgspec.Struct, frozen=True, kw_only=True):
@@ -90,9 +90,8 @@ class FaultView(msgspec.Struct, frozen=True, kw_only=True):
     problem: Public[str | None] = None
 
 
-def list_failure_groups(context: ConsoleContext, request: PageRequest) -> PageContent:
+def list_failure_groups(context: ConsoleContext, _: PageRequest) -> PageContent:
     """List the failed tasks, grouped by error."""
-    privacy = context.privacy_rules_for(request.actor)
     context.prefetch_reads(reads.read_failures_without_dead_letter)
     faults, recorded = (
         reads.read_dead_letters_grouped_by_error(context),
@@ -101,8 +100,8 @@ def list_failure_groups(context: ConsoleContext, request: PageRequest) -> PageCo
     error = faults.error or recorded.error
     return PageContent(
         Failures(
-            faults=privacy.visible(faults.value),
-            recorded=privacy.visible(tuple(group.summary for group in recorded.value or ())[:50]),
+            faults=faults.value,
+            recorded=tuple(group.summary for group in recorded.value or ())[:50],
             trouble=error,
         ),
         {"recent": RECENT_FAILURES},
@@ -118,7 +117,7 @@ def show_failure_group(context: ConsoleContext, request: PageRequest) -> PageCon
     if not examples:
         for group in reads.read_failures_without_dead_letter(context).value_or_raise():
             if group.summary.id == fault_id:
-                return PageContent(privacy.visible(_view_of_failures_without_dead_letter(privacy, group)))
+                return PageContent(_view_of_failures_without_dead_letter(privacy, group))
         examples = context.letters.page(LetterFilter(fault=fault_id), 1)
     if not examples:
         raise not_found_error("This group of failures", "Failures page")
@@ -142,7 +141,7 @@ def show_failure_group(context: ConsoleContext, request: PageRequest) -> PageCon
         after=page[_PAGE_SIZE - 1].id if len(page) > _PAGE_SIZE else None,
         problem=reads.read_replay_problem(context, newest.id).value if newest.state in OPEN else None,
     )
-    return PageContent(privacy.visible(view, newest))
+    return PageContent(privacy.visible(view, newest), is_masked=True)
 
 
 def _view_of_failures_without_dead_letter(privacy: PrivacyRules, group: FailureGroup) -> FaultView:

@@ -23,6 +23,7 @@ from celeriac.control.letters import OPEN
 from celeriac.deadletters import CallEdit, parse_moves, parse_path_value_pairs
 from celeriac.doctor.calls import likely_new_name
 from celeriac.errors import ConsoleError
+from celeriac.message.user_data import Masked, Public
 from celeriac.records import Letter, LetterFilter
 
 
@@ -37,15 +38,15 @@ class GroupEditView(msgspec.Struct, frozen=True, kw_only=True):
         problem: Why the application does not accept the newest letter's call.
     """
 
-    id: str
+    id: Public[str]
     letters: int
     last_died_at: float
-    task: str | None
-    suggested_task: str | None
-    parameters: tuple[str, ...]
-    tasks: tuple[str, ...]
-    example: dict[str, str]
-    problem: str | None
+    task: Public[str | None]
+    suggested_task: Public[str | None]
+    parameters: Public[tuple[str, ...]]
+    tasks: Public[tuple[str, ...]]
+    example: Masked[dict[str, str]]
+    problem: Public[str | None]
 
 
 def show_group_edit_form(context: ConsoleContext, request: PageRequest) -> PageContent:

@@ -72,7 +72,7 @@ def show_limits(context: ConsoleContext, request: PageRequest) -> PageContent:
             breakers=tuple(
                 sorted(breakers.value or (), key=lambda breaker: (breaker.state == "closed", breaker.name))
             ),
-            limits=privacy.visible(reports),
+            limits=reports,
             rates={glob: policy.rate for glob, policy in plan.tasks.items() if policy.rate is not None},
             pauses=tuple(
                 PauseView(

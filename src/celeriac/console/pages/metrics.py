@@ -15,6 +15,7 @@ from celeriac.console.page import ConsoleSection, PageContent, PageRequest, Page
 from celeriac.doctor.advice import read_pool_advice
 from celeriac.errors import ConsoleError
 from celeriac.history.sizing import PoolAdvice
+from celeriac.message.user_data import Public
 from celeriac.observe.task_stats import TaskStats, compute_task_statistics
 from celeriac.records.stats import PERIODS
 from celeriac.records.tally import AttemptTotals
@@ -47,9 +48,9 @@ class Series(msgspec.Struct, frozen=True, kw_only=True):
 class Metrics(msgspec.Struct, frozen=True, kw_only=True):
     """The charts and statistics for a period, optionally limited to one queue or task."""
 
-    period: str
+    period: Public[str]
     series: Series
-    queues: tuple[str, ...]
+    queues: Public[tuple[str, ...]]
     tasks: tuple[TaskStats, ...]
     pools: tuple[PoolAdvice, ...]
 

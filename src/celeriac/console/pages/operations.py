@@ -33,7 +33,8 @@ def list_bulk_operations(context: ConsoleContext, request: PageRequest) -> PageC
 
 def show_bulk_operation(context: ConsoleContext, request: PageRequest) -> PageContent:
     """Show one bulk action."""
-    return PageContent(_visible(context, request, context.operations.get(request.path["operation"])))
+    operation = context.operations.get(request.path["operation"])
+    return PageContent(_visible(context, request, operation), is_masked=True)
 
 
 def stop_bulk_operation(context: ConsoleContext, request: PageRequest) -> ActionResult:

@@ -25,7 +25,7 @@ from celeriac.console.rendering import format_failure_title
 from celeriac.control.broker import QueueReport
 from celeriac.control.policies.schedules import ScheduleReport
 from celeriac.doctor import Finding, Incident, Remedy, Subject
-from celeriac.doctor.privacy import redact_incidents
+from celeriac.message.user_data import Masked, Public
 from celeriac.transports.admin import DELAYED
 from celeriac.units import format_count
 
@@ -51,18 +51,18 @@ class Overview(msgspec.Struct, frozen=True, kw_only=True):
         checked_at: When the health checks ran, in epoch seconds.
     """
 
-    sentence: str
-    problems: tuple[Problem, ...] = ()
-    findings: tuple[Finding, ...]
+    sentence: Masked[str]
+    problems: Masked[tuple[Problem, ...]] = ()
+    findings: Masked[tuple[Finding, ...]]
     queues: tuple[QueueReport, ...]
-    faults: Faults | None
+    faults: Masked[Faults | None]
     workers: int | None
     running: int | None
     blocked: dict[str, int]
     schedules: tuple[ScheduleReport, ...]
-    troubles: dict[str, str]
-    muted: tuple[Problem, ...] = ()
-    unchecked: dict[str, str] = {}
+    troubles: Public[dict[str, str]]
+    muted: Masked[tuple[Problem, ...]] = ()
+    unchecked: Public[dict[str, str]] = {}
     checked_at: float | None = None
 
 
@@ -95,8 +95,8 @@ def show_overview(context: ConsoleContext, request: PageRequest) -> PageContent:
     for gap in pending.value.gaps if pending.value else ():
         if not gap.is_unsupported:
             errors[gap.store] = str(gap)
-    report = doctor_report.value
-    incidents = redact_incidents(privacy, report)
+    report = privacy.visible(doctor_report.value)
+    incidents = report.incidents if report else ()
     findings = (finding for each in incidents if each.mute is None for finding in (each.cause, *each.related))
     overview = Overview(
         sentence="",

@@ -5,7 +5,6 @@ from __future__ import annotations
 import time
 
 import msgspec
-from msgspec.structs import replace
 
 from celeriac.console import reads
 from celeriac.console.context import ConsoleContext
@@ -19,7 +18,7 @@ from celeriac.console.page import (
     PageRequest,
     PageRoute,
 )
-from celeriac.console.problems import buttons_for, problems_from_findings
+from celeriac.console.problems import buttons_for, problems_about
 from celeriac.control import cancelling
 from celeriac.control.actions.operations import OperationProgress
 from celeriac.control.broker import QueueReport
@@ -27,10 +26,8 @@ from celeriac.control.listing.backlog import Backlog, read_backlog
 from celeriac.control.listing.search import WAITING
 from celeriac.control.policies import pausing
 from celeriac.doctor import Remedy, Subject
-from celeriac.doctor.privacy import redact_findings
+from celeriac.message.user_data import Public
 from celeriac.units import format_count
-
-_DOCTOR_TIMEOUT_S = 0.5
 
 
 class Queues(msgspec.Struct, frozen=True, kw_only=True):
@@ -44,10 +41,10 @@ class Queues(msgspec.Struct, frozen=True, kw_only=True):
     """
 
     queues: tuple[QueueReport, ...]
-    readers: dict[str, tuple[str, ...]]
+    readers: Public[dict[str, tuple[str, ...]]]
     empty_in_s: dict[str, float]
-    trouble: str | None
-    full_server: str | None = None
+    trouble: Public[str | None]
+    full_server: Public[str | None] = None
 
 
 class QueuePage(msgspec.Struct, frozen=True, kw_only=True):
@@ -55,7 +52,7 @@ class QueuePage(msgspec.Struct, frozen=True, kw_only=True):
 
     queue: QueueReport
     backlog: Backlog | None
-    trouble: str | None
+    trouble: Public[str | None]
 
 
 def list_queues(context: ConsoleContext, _: PageRequest) -> PageContent:
@@ -93,23 +90,15 @@ def show_queue(context: ConsoleContext, request: PageRequest) -> PageContent:
         ttl_s=5.0,
         stale_s=15.0,
     )
-    backlog = reading.value
-    hides_keys = backlog is not None and bool(backlog.keys) and privacy.forbids_revealing_arguments()
-    if backlog is not None and hides_keys:
-        backlog = replace(backlog, keys=())
-    findings = redact_findings(privacy, reads.read_doctor_report(context, _DOCTOR_TIMEOUT_S).value)
-    about_queue = (finding for finding in findings if finding.subject == Subject("queue", name))
     return PageContent(
-        QueuePage(queue=queue, backlog=backlog, trouble=reading.error),
+        QueuePage(queue=queue, backlog=reading.value, trouble=reading.error),
         {
-            "problems": [
-                replace(problem, link=None) for problem in problems_from_findings(context, about_queue)
-            ],
+            "problems": problems_about(context, request.actor, Subject("queue", name)),
             "pause_buttons": lambda target: buttons_for(
                 context, Remedy("pause", target), Remedy("resume", target)
             ),
             "waiting_states": ",".join(WAITING),
-            "hides_keys": hides_keys,
+            "hides_keys": privacy.forbids_revealing_arguments(),
             "as_of": as_of,
         },
     )

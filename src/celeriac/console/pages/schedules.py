@@ -31,6 +31,7 @@ from celeriac.control.policies.occurrences import Occurrence, read_run_state
 from celeriac.control.policies.schedules import ScheduleReport, open_schedule_service
 from celeriac.errors import CeleriacError, ScheduleError, SecurityError
 from celeriac.message.description import TaskDescription
+from celeriac.message.user_data import Masked, Public
 from celeriac.plan import Schedule
 from celeriac.records import FINAL, RunFilter
 from celeriac.units import format_duration
@@ -46,7 +47,7 @@ class Outcomes(msgspec.Struct, frozen=True, kw_only=True):
         recent: The last ten finished runs of the schedule's task by state, including those sent by other callers.
     """
 
-    last: str | None
+    last: Public[str | None]
     recent: dict[str, int]
 
 
@@ -65,8 +66,8 @@ class Schedules(msgspec.Struct, frozen=True, kw_only=True):
     upcoming: dict[str, tuple[float, ...]] = {}
     outcomes: dict[str, Outcomes] = {}
     is_led: bool = True
-    trouble: str | None = None
-    after: str | None = None
+    trouble: Public[str | None] = None
+    after: Public[str | None] = None
 
 
 class ScheduleDetails(msgspec.Struct, frozen=True, kw_only=True):
@@ -80,18 +81,18 @@ class ScheduleDetails(msgspec.Struct, frozen=True, kw_only=True):
     """
 
     schedule: ScheduleReport
-    call: TaskDescription
+    call: Masked[TaskDescription]
     upcoming: tuple[float, ...]
     past: tuple[Occurrence, ...]
-    trouble: str | None
+    trouble: Public[str | None]
 
 
 class ScheduleForm(msgspec.Struct, frozen=True, kw_only=True):
     """The choices for a stored schedule, and in `fields` its current values."""
 
-    tasks: tuple[str, ...]
-    queues: tuple[str, ...]
-    fields: dict[str, str]
+    tasks: Public[tuple[str, ...]]
+    queues: Public[tuple[str, ...]]
+    fields: Masked[dict[str, str]]
 
 
 def list_schedules(context: ConsoleContext, request: PageRequest) -> PageContent:

@@ -17,13 +17,14 @@ from celeriac.console.page import (
 )
 from celeriac.console.pages.task import task_page_path
 from celeriac.control.actions.submitting import TaskCall, app_task_names, send_new_task
+from celeriac.message.user_data import Public
 
 
 class SendForm(msgspec.Struct, frozen=True, kw_only=True):
     """The tasks that can be sent, and the queues that they can be sent to."""
 
-    tasks: tuple[str, ...]
-    queues: tuple[str, ...]
+    tasks: Public[tuple[str, ...]]
+    queues: Public[tuple[str, ...]]
 
 
 def show_send_form(context: ConsoleContext, _: PageRequest) -> PageContent:

@@ -282,6 +282,7 @@ def show_task(context: ConsoleContext, request: PageRequest) -> PageContent:
             "waits_for": _link_to_what_task_waits_for(context, task_data.pending),
             "workflow_id": view.id if is_member else None,
         },
+        is_masked=True,
     )
 
 

@@ -40,7 +40,7 @@ from celeriac.control.listing.search import (
 )
 from celeriac.errors import ConsoleError
 from celeriac.message.description import TaskDescription
-from celeriac.message.user_data import HIDDEN, Error, Public, Repr
+from celeriac.message.user_data import HIDDEN, Error, Masked, Public, Repr
 from celeriac.plan.brokers import capabilities_of
 from celeriac.records import COUNTED_MAX
 from celeriac.units import format_count, parse_duration
@@ -119,16 +119,16 @@ class RunList(msgspec.Struct, frozen=True, kw_only=True):
         gaps: The stores that could not be searched.
     """
 
-    runs: tuple[RunLine, ...]
+    runs: Masked[tuple[RunLine, ...]]
     count: int | None
     counted_max: int
     states: dict[str, int | None]
-    estimated_states: tuple[str, ...] = ()
+    estimated_states: Public[tuple[str, ...]] = ()
     looked_through: int | None
-    after: str | None
+    after: Public[str | None]
     skip: int | None
     are_kept: bool
-    gaps: tuple[str, ...]
+    gaps: Public[tuple[str, ...]]
 
 
 def list_tasks(context: ConsoleContext, request: PageRequest) -> PageContent:

@@ -21,7 +21,7 @@ from celeriac.console.page import (
     PageRequest,
     PageRoute,
 )
-from celeriac.console.problems import problems_from_findings
+from celeriac.console.problems import problems_about
 from celeriac.console.rendering import quote_path_segment
 from celeriac.control.fleet.processes import ProcessState, read_supervisor_state
 from celeriac.control.fleet.work import pool_of_worker
@@ -35,12 +35,12 @@ from celeriac.control.fleet.workers import (
     resize_worker,
 )
 from celeriac.doctor import Subject
-from celeriac.doctor.privacy import redact_findings
+from celeriac.message.user_data import Public
 from celeriac.observe.heartbeat import WorkerHealth, heartbeats_folder, read_worker_health
 from celeriac.transports.admin import ConsumerState
 from celeriac.units import format_count
 
-_SIZES_TIMEOUT_S, _DOCTOR_TIMEOUT_S = 3.5, 0.5
+_SIZES_TIMEOUT_S = 3.5
 _SLOTS = {"slots": "The number of slots. Defaults to 1."}
 
 
@@ -53,11 +53,11 @@ class WorkerView(msgspec.Struct, frozen=True, kw_only=True):
         is_draining: It is finishing its tasks before it exits. This is known only for workers on this host.
     """
 
-    name: str
-    pool: str
-    host: str
+    name: Public[str]
+    pool: Public[str]
+    host: Public[str]
     pids: tuple[int, ...]
-    queues: tuple[str, ...]
+    queues: Public[tuple[str, ...]]
     running: int
     held: int | None
     slots: int | None = None
@@ -77,7 +77,7 @@ class Workers(msgspec.Struct, frozen=True, kw_only=True):
     workers: tuple[WorkerView, ...]
     processes: tuple[ProcessState, ...]
     missing: dict[str, int]
-    trouble: str | None
+    trouble: Public[str | None]
 
 
 class WorkerPage(msgspec.Struct, frozen=True, kw_only=True):
@@ -85,7 +85,7 @@ class WorkerPage(msgspec.Struct, frozen=True, kw_only=True):
 
     worker: WorkerView
     details: WorkerDetails | None
-    trouble: str | None
+    trouble: Public[str | None]
 
 
 def list_workers(context: ConsoleContext, _: PageRequest) -> PageContent:
@@ -163,16 +163,10 @@ def show_worker(context: ConsoleContext, request: PageRequest) -> PageContent:
         stale_s=6.0,
     )
     worker = _add_details(worker, details.value, _read_local_worker_health(context).get(name))
-    findings = redact_findings(
-        context.privacy_rules_for(request.actor), reads.read_doctor_report(context, _DOCTOR_TIMEOUT_S).value
-    )
-    about_worker = (finding for finding in findings if finding.subject == Subject("worker", name))
     return PageContent(
         WorkerPage(worker=worker, details=details.value, trouble=details.error),
         {
-            "problems": [
-                replace(problem, link=None) for problem in problems_from_findings(context, about_worker)
-            ],
+            "problems": problems_about(context, request.actor, Subject("worker", name)),
             "charts": list(activity_charts(context, {"worker": name}).values()),
             "now": time.time(),
         },

@@ -20,6 +20,7 @@ from celeriac.control.listing.workflows import (
     has_unreceived_later_steps,
 )
 from celeriac.errors import ConsoleError
+from celeriac.message.user_data import Public
 from celeriac.records import RunRecord
 
 _MAX_WORKFLOWS = 50
@@ -33,9 +34,9 @@ _WIDTH, _HEIGHT, _GAP_X, _GAP_Y = 210, 46, 60, 18
 class WorkflowLine(msgspec.Struct, frozen=True, kw_only=True):
     """A workflow with its failed, unfinished or latest task. `state` is "waiting" if steps are left to run."""
 
-    root_id: str
-    task: str | None
-    state: str
+    root_id: Public[str]
+    task: Public[str | None]
+    state: Public[str]
     seen_at: float
 
 

@@ -1,7 +1,7 @@
 """Which task data a user may see.
 
 Arguments also appear in results, logs, exception messages and limit keys, so those are hidden along with them.
-A page passes what it shows through `PrivacyRules.visible`, which follows the marks of `message.user_data`.
+Every page passes through `PrivacyRules.visible`, which follows the marks of `message.user_data`.
 """
 
 from __future__ import annotations
@@ -83,8 +83,9 @@ class PrivacyRules:
                     item = hide(kind, item)
                 case "message" if hides_errors:
                     item = None
-                case "error":
-                    item = self.redact_error(task, item)
+                case "error" if hides_errors:
+                    name = _EXCEPTION_NAME.match(item)
+                    item = name[0].removeprefix("builtins.") if name else HIDDEN
                 case "traceback" if hides_errors:
                     item = "".join(
                         f'  File "{frame.file}", line {frame.line}, in {frame.function}\n    {frame.code}\n'
@@ -152,13 +153,6 @@ class PrivacyRules:
         level = self.argument_visibility(task)
         texts = (mask_arguments_for_storage(text, level) for text in (described.args, described.kwargs))
         return ", ".join(text[1:-1].rstrip(",") for text in texts if text and len(text) > 2)
-
-    def redact_error(self, task: str | Letter | None, error: str | None) -> str | None:
-        """Return an exception with its message, or only its class name."""
-        if error is None or not self.hides_error_messages(task):
-            return error
-        name = _EXCEPTION_NAME.match(error)
-        return name[0].removeprefix("builtins.") if name else HIDDEN
 
     def _is_task_encrypted(self, task: str | Letter | None) -> bool:
         if isinstance(task, Letter):

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import msgspec
 
+from celeriac.message.user_data import Public
 from celeriac.plan import Plan
 from celeriac.system.locks import is_locked
 
@@ -23,10 +24,10 @@ class ProcessState(msgspec.Struct, frozen=True, kw_only=True):
         since: When it last started, in epoch seconds. None if it is not running.
     """
 
-    name: str
-    kind: str
-    pool: str | None
-    state: str
+    name: Public[str]
+    kind: Public[str]
+    pool: Public[str | None]
+    state: Public[str]
     pid: int | None
     restarts: int
     since: float | None

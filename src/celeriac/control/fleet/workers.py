@@ -13,6 +13,7 @@ from celeriac.app.brokers import supports_remote_control
 from celeriac.control.acting import audited_action
 from celeriac.control.broker import list_live_consumers
 from celeriac.errors import ConsoleError
+from celeriac.message.user_data import Public
 from celeriac.pending import PendingState, PendingTask
 from celeriac.plan import Plan
 from celeriac.transports.admin import ConsumerState
@@ -43,12 +44,12 @@ class WorkerDetails(msgspec.Struct, frozen=True, kw_only=True):
         can_resize: Whether its executor can add and remove slots.
     """
 
-    executor: str | None
+    executor: Public[str | None]
     slots: int | None
     prefetch: int | None
     uptime_s: float | None
     memory_bytes: int | None
-    versions: dict[str, str]
+    versions: Public[dict[str, str]]
     accepted: dict[str, int]
     tasks: tuple[PendingTask, ...]
     can_resize: bool = True

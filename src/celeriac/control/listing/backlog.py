@@ -12,6 +12,7 @@ import msgspec
 from celeriac.app.pending import PendingTasks
 from celeriac.control.access.privacy import searchable_arguments
 from celeriac.control.broker import unknown_queue_error
+from celeriac.message.user_data import Masked, Public
 from celeriac.pending import PendingTask, TaskFilter
 from celeriac.plan import Plan
 
@@ -40,19 +41,19 @@ class Backlog(msgspec.Struct, frozen=True, kw_only=True):
     Attributes:
         total: The number of tasks that were read.
         is_truncated: The queue has more tasks than were read.
-        keys: By the key of the tasks' limits. Keys are task data, which not every user may see.
+        keys: By the key of the tasks' limits.
         arguments: By the argument values that several tasks share and that the plan does not mask.
         gaps: A sentence for each store that could not be read.
     """
 
-    queue: str
+    queue: Public[str]
     total: int
     is_truncated: bool
-    tasks: tuple[Share, ...]
+    tasks: Public[tuple[Share, ...]]
     keys: tuple[Share, ...]
-    tags: tuple[Share, ...]
-    arguments: tuple[Share, ...]
-    gaps: tuple[str, ...]
+    tags: Public[tuple[Share, ...]]
+    arguments: Masked[tuple[Share, ...]]
+    gaps: Public[tuple[str, ...]]
 
 
 def read_backlog(plan: Plan, load: Callable[[], Celery], queue: str, *, can_reveal: bool = True) -> Backlog:

@@ -14,6 +14,7 @@ from celeriac.app.pending import PendingTasks
 from celeriac.control.listing.chords import find_lost_chord
 from celeriac.control.runs import History
 from celeriac.errors import RecordsError
+from celeriac.message.user_data import Public
 from celeriac.pending import TaskFilter
 from celeriac.plan import Plan
 from celeriac.records import FINAL, PlannedStep, RunFilter, RunRecord
@@ -41,7 +42,7 @@ class StepTiming(msgspec.Struct, frozen=True):
     sent_at: float
     started_at: float | None
     ended_at: float | None
-    slowest_id: str
+    slowest_id: Public[str]
     slowest_s: float | None
 
 
@@ -58,9 +59,9 @@ class Node(msgspec.Struct, frozen=True, kw_only=True):
     """
 
     number: int
-    task: str
-    task_id: str
-    group_id: str | None
+    task: Public[str]
+    task_id: Public[str]
+    group_id: Public[str | None]
     count: int
     states: dict[str, int]
     after: tuple[int, ...]
@@ -80,14 +81,14 @@ class Workflow(msgspec.Struct, frozen=True, kw_only=True):
         lost: For each chord whose header tasks are lost, a sentence that names them.
     """
 
-    root_id: str
+    root_id: Public[str]
     nodes: tuple[Node, ...]
     count: int
     is_cut: bool
     began_at: float
     seen_at: float
     waiting_for: int | None = None
-    lost: tuple[str, ...] = ()
+    lost: Public[tuple[str, ...]] = ()
 
 
 @dataclass

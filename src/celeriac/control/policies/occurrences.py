@@ -15,6 +15,7 @@ from celeriac.control.listing.search import lifecycle_state
 from celeriac.control.runs import History
 from celeriac.coordination import ABSENT, Coordination
 from celeriac.errors import ScheduleError
+from celeriac.message.user_data import Public
 from celeriac.pending import TaskFilter
 from celeriac.plan import Plan
 from celeriac.schedule.ledger import ScheduleLedger, ScheduleState
@@ -44,8 +45,8 @@ class Occurrence(msgspec.Struct, frozen=True, kw_only=True):
     """
 
     slot: float
-    state: str
-    task_id: str | None = None
+    state: Public[str]
+    task_id: Public[str | None] = None
     is_selected: bool = False
 
 

@@ -24,6 +24,7 @@ from celeriac.control.acting import audited_action
 from celeriac.control.policies.occurrences import Occurrence, OccurrenceRuns
 from celeriac.coordination import ABSENT, LeaseTerm, open_coordination
 from celeriac.errors import CeleriacError, ScheduleError
+from celeriac.message.user_data import Public
 from celeriac.plan import Schedule
 from celeriac.plan.check import verify_schedule
 from celeriac.plan.report import truncate_known_values
@@ -70,25 +71,25 @@ class ScheduleReport(msgspec.Struct, frozen=True, kw_only=True):
         offset_s: The delay that `jitter` gives this schedule. It is included in the slots.
     """
 
-    name: str
-    task: str
-    source: str
-    when: str
-    state: str
-    catch_up: str
-    overlap: str
+    name: Public[str]
+    task: Public[str]
+    source: Public[str]
+    when: Public[str]
+    state: Public[str]
+    catch_up: Public[str]
+    overlap: Public[str]
     next_slot: float | None
     due_slot: float | None
     last_slot: float | None
     sent_at: float | None
-    task_id: str | None
+    task_id: Public[str | None]
     sent: int
     missed: int
     skipped: int
     waiting: int
-    running: str | None
-    zone: str
-    fault: str | None
+    running: Public[str | None]
+    zone: Public[str]
+    fault: Public[str | None]
     paused_until: float | None = None
     held_up: int = 0
     offset_s: float = 0.0

@@ -13,7 +13,6 @@ from celeriac.control.access.privacy import PrivacyRules
 from celeriac.control.acting import Actor
 from celeriac.doctor.examination import DoctorReport
 from celeriac.doctor.incidents import Incident, short_digest
-from celeriac.doctor.privacy import redact_incidents
 from celeriac.plan import Plan
 from celeriac.plan.tables.tasks import Records
 from celeriac.records import FailureSummary
@@ -96,7 +95,7 @@ class IncidentTracker:
         self, report: DoctorReport, groups: Sequence[FailureSummary], now: float
     ) -> Iterator[IncidentRecord]:
         """Yield a new record for each incident, and for each cause of new dead letters that no incident covers."""
-        incidents = redact_incidents(self._privacy, report)
+        incidents = self._privacy.visible(report.incidents)
         new = [group for group in groups if group.last_died_at > self._reported_until(group, now)]
         for incident in (each for each in incidents if each.level == "trouble"):
             failing = {it.task for it in (incident.cause, *incident.related) if it.kind in _FAILURE_KINDS}
