@@ -95,8 +95,11 @@ class DeferredFollowUps(Generic[Message]):
         if others := {entry.at for entry in entries} - {self._at}:
             raise LookupError(f"a follow-up is for the broker {others.pop()}")
 
+        # Each of the process's connections is a sender. A batch must go whole, because its receipt blocks the rest.
+        batch_of = attrgetter("sender", "number")
+
         def store() -> None:
-            for (sender, number), batch in groupby(entries, attrgetter("sender", "number")):
+            for (sender, number), batch in groupby(sorted(entries, key=batch_of), batch_of):
                 self._attempt([entry.message for entry in batch], DeferredSend(sender, number, is_retry=True))
 
         return store

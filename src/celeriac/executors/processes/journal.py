@@ -27,8 +27,10 @@ class SlotJournal(WriteJournal):
         self.is_complete = True
 
     def add(self, entry: object) -> None:
+        # Keep nothing after a gap. A stored success without its follow-up can make Celery skip the redelivered task.
         try:
-            self.is_complete &= self._writes.put(pickle.dumps(entry, pickle.HIGHEST_PROTOCOL))
+            if self.is_complete and not self._writes.put(pickle.dumps(entry, pickle.HIGHEST_PROTOCOL)):
+                self.is_complete = False
         except TypeError:  # A serializer may return any buffer.
             self.is_complete = False
 

@@ -66,7 +66,7 @@ class TaskOutcomeRecorder:
 
     def add_success_with_result(self, task_id: str) -> None:
         """Buffer the success of a task that is known to store its result. This never blocks."""
-        # Until outcomes are tracked, the main process may have yet to write the result. Only the backend can tell.
+        # Until outcomes are tracked, the result may still be buffered. Only the backend can tell.
         is_known = self._overrides.outcomes_are_tracked or not self._buffers_results
         self.add_finished_task(task_id, states.SUCCESS if is_known else None, has_result=True)
 
