@@ -161,7 +161,8 @@ def test_a_crash_in_replace_repeats_no_step_of_the_replacement(simulate):
 
 def test_streams_costs_serializers_and_stored_payloads_keep_the_guarantees(simulate):
     seeds = [first + n for first in (FIRST_SEED_WITH_STREAMS, FIRST_SEED_WITH_ENCODINGS) for n in range(2)]
-    assert_no_violations("redis", simulate("redis", *seeds, *SEEDS_WITH_PAYLOADS[:2]))
+    # In 618, the first worker crashes, and its resumable task is moved.
+    assert_no_violations("redis", simulate("redis", *seeds, *SEEDS_WITH_PAYLOADS[:2], 618))
 
 
 @pytest.mark.full

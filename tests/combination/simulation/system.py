@@ -49,7 +49,7 @@ from celeriac.steps import read_progress
 from celeriac.stores import postgres_connection, postgres_pool, redis_connection
 from celeriac.stores import redis as redis_store
 from celeriac.stores import sql as sql_store
-from celeriac.system import deadlines
+from celeriac.system import deadlines, janitor
 from celeriac.system.forks import ProcessLocal
 from celeriac.system.pool_process import SLOT
 from celeriac.system.retry_queue import RetryQueue
@@ -129,6 +129,7 @@ def install() -> None:
             state.requests.copy, lambda own: (state.requests.clear(), state.requests.update(own)), dict
         ),
         attribute(deadlines, "_threads", lambda: ProcessLocal(deadlines._DaemonThreadPool)),
+        attribute(janitor, "_janitor", lambda: ProcessLocal(janitor.Janitor)),
         attribute(postgres_pool, "_pools", WeakValueDictionary),
         attribute(host_clock, "_measurements", dict),
         attribute(postgres_notifier, "_notifiers", WeakValueDictionary),
