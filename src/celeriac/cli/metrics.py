@@ -9,7 +9,6 @@ import click
 from celeriac.cli.context import Project, pass_project
 
 if TYPE_CHECKING:
-    from celeriac.control.policies.schedules import RollingScan
     from celeriac.observe.metrics.sources import OutboxSource, ScheduleReading, SpoolSource
     from celeriac.plan import Plan
 
@@ -58,15 +57,12 @@ def metrics_command(project: Project, address: str | None, counts_only: bool) ->
     spool = make_spool_reader(plan)
     sources, scaling = LiveMetricSources(plan, spool=spool), None
     if not counts_only:
-        from celeriac.control.policies.schedules import RollingScan
-
-        scan = RollingScan()
         sources = LiveMetricSources(
             plan,
             broker=BrokerQueueStateReader(plan, project.app),
             pending=PendingTaskCounter(plan, project.app).count,
             letters=lambda: count_dead_letters(plan),
-            schedules=(lambda: read_schedule_states(project, scan))
+            schedules=(lambda: read_schedule_states(project))
             if plan.schedules or plan.beat.replicas
             else None,
             chords=lambda: count_chords_with_dead_parts(plan, project.app),
@@ -109,13 +105,13 @@ def make_outbox_reader(project: Project, plan: Plan) -> OutboxSource | None:
     return lambda: read_outbox_report(plan, project.app)
 
 
-def read_schedule_states(project: Project, scan: RollingScan | None = None) -> dict[str, ScheduleReading]:
+def read_schedule_states(project: Project) -> dict[str, ScheduleReading]:
     """Read the state of each declared schedule from the ledger, and the worst of the stored ones as "(stored)"."""
     from celeriac.control.policies.schedules import open_schedule_service
     from celeriac.observe.metrics.sources import ScheduleReading
 
     with open_schedule_service(project.app(with_tasks=True)) as schedules:
-        reports = schedules.notable_reports(scan)
+        reports = schedules.notable_reports()
     readings = {
         report.name: ScheduleReading(report.last_slot, report.sent_at, report.due_slot, report.held_up)
         for report in reports

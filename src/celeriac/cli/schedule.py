@@ -224,7 +224,9 @@ def show_next_runs(project: Project, names: Sequence[str], count: int, as_json: 
 @click.option("--force", is_flag=True, help="Send it even if the previous run has not finished.")
 @click.option("--from", "start", metavar="DATE", help="Send the occurrences since this date or time instead.")
 @click.option("--to", "end", metavar="DATE", help="The last date or time of the range. Default: now.")
-@click.option("--again", is_flag=True, help="With --from, also send the occurrences that have succeeded.")
+@click.option(
+    "--again", is_flag=True, help="With --from, also send those that succeeded or whose outcome is unknown."
+)
 @click.option("--dry-run", is_flag=True, help="With --from, only list the occurrences.")
 @json_option
 @pass_project
@@ -233,7 +235,7 @@ def run_schedule_now(
 ) -> None:
     """Send the task of the schedule NAME now, in addition to its scheduled runs.
 
-    With --from, send each past occurrence of a range, unless its run has succeeded or is unfinished. Dates such as
+    With --from, send each past occurrence of a range, unless it may have succeeded or is unfinished. Dates such as
     2026-11-20 and times such as 2026-11-20T18:00 are in the schedule's time zone.
     """
     if start is not None:
@@ -271,8 +273,9 @@ def _backfill(
     if rows:
         print_table(["slot", "earlier run", "action", "task id"], rows)
     echo(f"{done} {sum(it.is_selected for it in found)} of {format_count(len(found), 'past occurrence')}")
-    if any(it.state == "unknown" for it in found):
-        echo("unknown: neither the history nor the result backend has a run, but one may have expired")
+    if unknown := sum(it.state == "unknown" for it in found):
+        advice = "" if flags["again"] else "; pass --again to include them"
+        echo(f"{unknown} may have run already, but no history or result has the outcome{advice}", fg="yellow")
 
 
 @schedule_command.command("skip")

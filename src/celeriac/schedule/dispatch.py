@@ -9,6 +9,7 @@ import math
 from collections.abc import Callable, Iterable, Sequence
 from datetime import UTC, datetime
 from enum import Enum, auto
+from itertools import takewhile
 from typing import NamedTuple
 
 from celery import Celery
@@ -97,10 +98,14 @@ class ScheduleDispatcher:
         self._next_checks: dict[str, tuple[object, float]] = {}
         #: Whether a publish failed in the last call of `dispatch_due_schedules`.
         self.has_failed_to_publish = False
+        #: For each kind of trouble, the schedules that had it when they were last processed, with its severity.
+        self.troubled: dict[str, dict[str, int]] = {"faulty": {}, "failing": {}, "held up": {}}
 
     def reset_publish_backoff(self) -> None:
-        """Reset the publish backoff, because another beat may have been the leader in the meantime."""
+        """Forget earlier failures, because another beat may have been the leader in the meantime."""
         self._failures.clear()
+        for severities in self.troubled.values():
+            severities.clear()
 
     def dispatch_due_schedules(self, schedules: Sequence[DeclaredSchedule]) -> NextDueTimes:
         """Process one batch of schedules, and return when each is next due, in epoch seconds.
@@ -128,6 +133,8 @@ class ScheduleDispatcher:
         ledger_entries = self._ledger.read_many([declared.name for declared in schedules])
         jobs = []
         for declared in schedules:
+            for severities in self.troubled.values():
+                severities.pop(declared.name, None)
             ledger_entry = ledger_entries.get(declared.name) or LedgerEntry(
                 declared.name, ScheduleState(text=OFF, settled=0.0), ABSENT
             )
@@ -145,12 +152,27 @@ class ScheduleDispatcher:
 
     def _read_definition(self, page: LedgerEntry) -> DeclaredSchedule | None:
         """Return a stored schedule, or None if it is deleted, moving or invalid."""
-        if page.entry.definition is None or page.entry.is_moving:
+        if page.entry.definition is None:
             return None
         declared = declare_definition(self._app, page.name, page.entry.definition)
         if declared.fault is not None:
             emit("schedule", "schedule.faulty", schedule=declared.name, error=declared.fault)
-        return None if declared.fault else declared
+        if declared.fault or page.entry.is_moving:
+            self.troubled["faulty"][page.name] = 1
+            return None
+        return declared
+
+    def _note_trouble(self, page: LedgerEntry) -> None:
+        """Record whether a schedule with nothing left to do now has an unsent occurrence, or is held up."""
+        entry = page.entry
+        if entry.paused_at is not None:
+            return
+        if entry.claimed is not None:
+            self.troubled["failing"][page.name] = 1
+        elif entry.running is not None:
+            skipped = takewhile(lambda handled: handled[1] == "skipped", reversed(entry.recent))
+            if count := len(entry.waiting) + len(list(skipped)):
+                self.troubled["held up"][page.name] = count
 
     def _advance_schedules_one_step(
         self, jobs: Iterable[DueSchedule], term: LeaseTerm, next_due_times: NextDueTimes
@@ -168,6 +190,7 @@ class ScheduleDispatcher:
             if isinstance(step, ScheduleState):
                 changed.append((job, step))
             elif isinstance(step, float):
+                self._note_trouble(job.page)
                 next_due_times.append((job.declared, step))
             else:
                 (sent if step is ClaimedOccurrenceAction.SENT else to_send).append(job)
@@ -383,6 +406,7 @@ class ScheduleDispatcher:
             fields = {"schedule": name, "task": call.declared.task, "slot": format_occurrence(occurrence)}
             if error is not None:
                 self.has_failed_to_publish = True
+                self._note_trouble(job.page)
                 backoff, _ = self._failures.get(name) or (Backoff(_FIRST_PAUSE_S, _LONGEST_PAUSE_S), 0.0)
                 pause_s = backoff.next_delay_s()
                 self._failures[name] = backoff, self._clock.steady() + pause_s
@@ -450,6 +474,7 @@ class ScheduleDispatcher:
     def _log_error_and_return_retry_time(self, declared: DeclaredSchedule, error: Exception) -> float:
         reason = str(error) if isinstance(error, CeleriacError) else f"{type(error).__name__}: {error}"
         emit("schedule", "schedule.trouble", schedule=declared.name, error=reason)
+        self.troubled["failing"][declared.name] = 1
         return self._clock.wall() + _RECHECK_S
 
 

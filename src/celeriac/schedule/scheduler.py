@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from heapq import heappop, heappush
+from heapq import heappop, heappush, nsmallest
 from itertools import islice
 from typing import Any
 
@@ -28,6 +28,7 @@ from celeriac.schedule.reading import InMemoryBeatScheduler, ScheduleReader, app
 from celeriac.schedule.sending import SchedulePublisher
 from celeriac.schedule.slots import DeclaredSchedule
 from celeriac.schedule.stored import StoredScheduleReader, StoredSchedules
+from celeriac.schedule.watchlist import WatchlistWriter
 from celeriac.system.clock import SYSTEM, Clock
 from celeriac.transports.registry import probe_broker
 from celeriac.transports.settings import BrokerSettings
@@ -49,9 +50,14 @@ class DueTimeScheduleQueue:
         self._schedules_by_due_time: dict[float, list[DeclaredSchedule]] = {}
 
     @property
+    def is_loading(self) -> bool:
+        """Whether some new or changed schedules have not been read yet."""
+        return self._reading is not None
+
+    @property
     def next_due_at(self) -> float:
         """When work is next due, in epoch seconds. 0 means immediately, and infinity means never."""
-        return 0.0 if self._reading is not None else self._due_times[0] if self._due_times else math.inf
+        return 0.0 if self.is_loading else self._due_times[0] if self._due_times else math.inf
 
     def load_changed_schedules(self) -> None:
         """Read the next batch of added, changed or removed schedules."""
@@ -74,6 +80,13 @@ class DueTimeScheduleQueue:
                 for name in self._schedules.keys() - self._names_read:
                     del self._schedules[name]
             self._reading, self._names_read = None, set()
+
+    def first_due(self, limit: int) -> Iterator[str]:
+        """Yield the names of up to `limit` schedules that are due first."""
+        groups = (self._schedules_by_due_time[due_at] for due_at in nsmallest(limit, self._due_times))
+        return islice(
+            (it.name for group in groups for it in group if self._schedules.get(it.name) is it), limit
+        )
 
     def pop_due(self, limit: int) -> list[DeclaredSchedule]:
         """Remove and return up to `limit` due schedules, the most overdue first."""
@@ -173,8 +186,10 @@ class _LeaderLoop:
         open_reader: Callable[[], ScheduleReader | StoredScheduleReader],
         is_broker_reachable: Callable[[], bool],
         clock: Clock,
+        watchlist: WatchlistWriter | None,
     ) -> None:
         self.leadership = leadership
+        self._watchlist = watchlist
         self._dispatcher = dispatcher
         self._open_reader = open_reader
         self._is_broker_reachable = is_broker_reachable
@@ -196,6 +211,10 @@ class _LeaderLoop:
             schedule_queue.requeue_schedules(self._process_due_schedules(due))
             if self._dispatcher.has_failed_to_publish and not self._is_broker_reachable():
                 self.leadership.stand_aside_until(self._is_broker_reachable)
+        if self._watchlist is not None:
+            self._watchlist.is_outdated |= bool(due)
+            if not schedule_queue.is_loading:  # A new leader's list would be incomplete.
+                self._watchlist.update(term, schedule_queue.first_due)
         return max(
             0.0,
             min(schedule_queue.next_due_at - self._clock.wall(), self.leadership.seconds_until_next_attempt),
@@ -252,14 +271,16 @@ class Scheduler(InMemoryBeatScheduler):
         def create_loop(
             ledger: ScheduleLedger, open_reader: Callable[[], ScheduleReader | StoredScheduleReader]
         ) -> _LeaderLoop:
-            leadership = LeaderElection(
-                store, plan.name, plan.beat.lease, self._clock, is_stored=ledger is stored.ledger
-            )
+            is_stored = ledger is stored.ledger
+            leadership = LeaderElection(store, plan.name, plan.beat.lease, self._clock, is_stored=is_stored)
             deadline_s, on_sent = plan.beat.deadline.total_seconds(), self._update_last_run_of_sent_schedules
             dispatcher = ScheduleDispatcher(
                 self.app, ledger, self._publisher, leadership, deadline_s, on_sent, self._clock
             )
-            return _LeaderLoop(leadership, dispatcher, open_reader, self._is_broker_reachable, self._clock)
+            watchlist = WatchlistWriter(stored, dispatcher, self._clock) if is_stored else None
+            return _LeaderLoop(
+                leadership, dispatcher, open_reader, self._is_broker_reachable, self._clock, watchlist
+            )
 
         self._loops = [create_loop(ScheduleLedger(store, plan.name), lambda: self._reader)]
         # Compete for the second lease only after the first schedule has been stored.

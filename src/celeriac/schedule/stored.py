@@ -46,6 +46,7 @@ class StoredSchedules:
     def __init__(self, store: Coordination, project: str) -> None:
         self._store = store
         self._index = f"{project}/schedule-index"
+        self._watchlist = f"{project}/schedule-watchlist"
         self.ledger = ScheduleLedger(store, project, kind="stored-schedule")
 
     def revisions(self) -> list[int]:
@@ -56,6 +57,23 @@ class StoredSchedules:
     def names(self) -> list[str]:
         """Return the names of all schedules, sorted."""
         return sorted(self.changed_names([0] * _SHARDS, self.revisions()))
+
+    def watched_names(self, sample_size: int) -> list[str]:
+        """Return the names on beat's watchlist and, because no beat may have run yet, a sample of the others."""
+        found, sample = self._store.load_document(self._watchlist), list[str]()
+        numbers = [number for number, revision in enumerate(self.revisions()) if revision]
+        while numbers and len(sample) < sample_size:
+            shards, numbers = self._load_shards(numbers[:sample_size]), numbers[sample_size:]
+            sample += (name for shard, _ in shards.values() for name in shard)
+        return sorted({*sample[:sample_size], *(msgspec.json.decode(found.value) if found else ())})
+
+    def write_watchlist(self, names: Sequence[str], term: LeaseTerm) -> bool:
+        """Replace the watchlist. Return False if the term has ended."""
+        found, value = self._store.load_document(self._watchlist), msgspec.json.encode(names)
+        if found and found.value == value:
+            return True
+        write = ConditionalWrite(self._watchlist, found.version if found else ABSENT, value)
+        return all(self._store.compare_and_swap_many([write], under=term))
 
     def changed_names(self, before: Sequence[int], after: Sequence[int]) -> list[str]:
         """Return the schedules that were created or edited between two results of `revisions`."""
@@ -224,14 +242,14 @@ class StoredScheduleReader:
         if self._clock.steady() < self._next_poll_at:
             return False
         self._next_poll_at = self._clock.steady() + _POLL_INTERVAL_S
-        with _logging_store_errors():
+        with logging_store_errors():
             self._latest = self._schedules.revisions()
         return self._latest != self._seen
 
     def read(self) -> Iterator[DeclaredSchedule]:
         """Yield a placeholder for each changed schedule. The dispatcher reads its definition from the ledger."""
         names: list[str] = []
-        with _logging_store_errors():
+        with logging_store_errors():
             names = self._schedules.changed_names(self._seen, self._latest)
             self._seen = self._latest
         empty: dict[str, object] = {}
@@ -239,7 +257,8 @@ class StoredScheduleReader:
 
 
 @contextmanager
-def _logging_store_errors() -> Iterator[None]:
+def logging_store_errors() -> Iterator[None]:
+    """Log a failure of the coordination store instead of raising it."""
     try:
         yield
     except CoordinationError as error:

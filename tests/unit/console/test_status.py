@@ -105,6 +105,17 @@ def test_a_schedule_shows_its_outcomes_and_omits_a_skipped_run(console):
     assert client.get("/schedules").status_code == 200
 
 
+def test_the_first_page_has_all_schedules_of_the_plan(console, monkeypatch):
+    monkeypatch.setattr("celeriac.console.pages.schedules._PAGE_SIZE", 1)
+    client = console(schedules=dict.fromkeys("bdf", Schedule(task="shop.import_row", every="1h", args=[{}])))
+    for name in "ac":
+        client.post("/schedules", json={"name": name, "task": "shop.import_row", "every": "1h", "args": [{}]})
+    first = client.get("/schedules", headers=JSON).json()
+    second = client.get(f"/schedules?after={first['after']}", headers=JSON).json()
+    assert {row["name"] for row in first["schedules"]} - {"celery.backend_cleanup"} == set("abdf")
+    assert ([row["name"] for row in second["schedules"]], second["after"]) == (["c"], None)
+
+
 def test_stored_schedules_are_set_searched_paged_edited_and_deleted(console, monkeypatch):
     monkeypatch.setattr("celeriac.console.pages.schedules._PAGE_SIZE", 2)
     client = console(records=Records(arguments="none"))

@@ -221,12 +221,13 @@ def test_a_backfill_skips_what_has_succeeded_or_is_waiting(make_shop):
         found = shop.service.backfill("a", "2026-05-01", "2026-05-03", **flags)
         return [item.task_id for item in found], [(item.state, item.is_selected) for item in found]
 
-    assert backfill(dry_run=True)[1] == [("unknown", True)] * 3
+    assert backfill(dry_run=True)[1] == [("unsent", True)] * 3
     assert shop.sent() == []
     ids, _ = backfill()
     assert backfill()[1] == [("ready", False)] * 3
     first = datetime(2026, 5, 1, tzinfo=UTC).timestamp()
     assert shop.sent() == [("a", first + day * 86_400) for day in range(3)]
+    assert backfill()[1] == [("unknown", False)] * 3
     shop.app.backend.mark_as_done(ids[0], None)
     shop.app.backend.mark_as_failure(ids[1], ValueError())
     shop.app.backend.mark_as_started(ids[2])
@@ -282,22 +283,59 @@ def test_idle_requests_and_the_cost_of_an_edit_do_not_depend_on_the_number_of_sc
         requests.clear()
         shop.service.set("s1", replace(rare, args=[count]))
         shop.run(beat, 30, step=3)
+        assert requests.pop("compare_and_swap_many", 0) <= 1, "the watchlist"
         costs.append(dict(requests))
     assert costs[0] == costs[1]
     assert costs[1]["load_documents"] == 2, "one shard and one entry"
     readings = read_schedule_states(SimpleNamespace(app=lambda **_: shop.app))
     assert readings.keys() - {"celery.backend_cleanup"} == {"(stored)"}
-    assert len([it for it in shop.service.notable_reports() if it.source == "stored"]) == 20
+    assert len([it for it in shop.service.notable_reports() if it.source == "stored"]) <= 40
 
 
-def test_a_rolling_scan_finds_the_most_overdue_schedule_and_keeps_it(make_shop, monkeypatch):
-    monkeypatch.setattr(service_module, "_SCAN_SIZE", 2)
-    shop, scan = make_shop(), service_module.RollingScan()
-    for name in "abcde":
-        shop.service.set(name, MINUTELY if name == "e" else replace(MINUTELY, every="1000d"))
+def test_the_watchlist_has_the_schedules_that_need_attention(make_shop, monkeypatch):
+    monkeypatch.setattr(service_module, "WATCHLIST_SIZE", 0)  # no sample
+    monkeypatch.setattr("celeriac.schedule.watchlist.WATCHLIST_SIZE", 1)
+    shop = make_shop()
+    for name in ("bad1", "bad2", "failing", "quiet"):
+        shop.service.set(name, replace(MINUTELY, every="1m" if name == "failing" else "1000d"))
+    shop.service.set("held", replace(MINUTELY, overlap="skip"))
+    shop.service.set("next", replace(MINUTELY, every="1s"))
+
+    def damage(**fields):
+        return lambda entry: replace(entry, definition=replace(entry.definition, **fields))
+
+    StoredSchedules(shop.open_store(), "shop").write(
+        {"bad1": damage(headers={}), "bad2": damage(headers={}), "failing": damage(body=b"?")}
+    )
+
+    def notable():
+        return {it.name: it for it in shop.service.notable_reports() if it.source == "stored"}
+
+    beat = shop.beat()
+    shop.run(beat, 102, step=6)
+    found = notable()
+    (bad,) = found.keys() - {"failing", "held", "next"}
+    assert found[bad].fault
+    assert found["failing"].due_slot
+    assert found["held"].held_up == 1
+    for name in (bad, "failing", "held"):
+        shop.service.delete(name)
+    shop.run(beat, 72, step=6)
+    assert notable().keys() == {"bad1", "bad2", "next"} - {bad}
     shop.now += 100
-    found = [[it.name for it in shop.service.notable_reports(scan) if it.due_slot] for _ in range(4)]
-    assert found == [[], [], ["e"], ["e"]]
+    assert notable()["next"].due_slot, "beat has stopped"
+
+
+def test_a_backfill_resends_an_occurrence_with_an_unknown_outcome_only_on_request(make_shop):
+    shop = make_shop()
+    shop.service.set("a", replace(MINUTELY, catch_up="all"))
+    beat = shop.beat()
+    shop.now += 12 * 60
+    assert len(shop.run(beat, 6)) == 12
+    for again in (False, True):
+        found = shop.service.backfill("a", "2026-05-04T12:01", "2026-05-04T12:12", again=again)
+        assert [item.state for item in found] == ["unknown"] * 12
+        assert len(shop.sent()) == 12 * again
 
 
 def _local_occurrences(schedule, marks):

@@ -54,6 +54,8 @@ class Outcomes(msgspec.Struct, frozen=True, kw_only=True):
 class Schedules(msgspec.Struct, frozen=True, kw_only=True):
     """A page of schedules, with those that need attention first.
 
+    Only stored schedules are paged. The first page also has all the others.
+
     Attributes:
         upcoming: The next times at which each schedule will run.
         outcomes: How each schedule's runs ended.
@@ -102,7 +104,9 @@ def list_schedules(context: ConsoleContext, request: PageRequest) -> PageContent
     def read_page() -> Schedules:
         with open_schedule_service(context.app()) as service:
             names = service.find_names(search, after)
-            reports = service.existing_reports(names[:_PAGE_SIZE])
+            stored = [name for name in names if not service.is_declared(name)]
+            declared = [] if after else [name for name in names if service.is_declared(name)]
+            reports = service.existing_reports([*declared, *stored[:_PAGE_SIZE]])
             # One extra, in case the next run is skipped.
             runs = service.upcoming_runs([it.name for it in reports], _UPCOMING + 1) if reports else []
             is_stored = any(report.source == "stored" for report in reports)
@@ -116,7 +120,7 @@ def list_schedules(context: ConsoleContext, request: PageRequest) -> PageContent
                 for report, run in zip(reports, runs, strict=True)
             },
             is_led=is_led,
-            after=names[_PAGE_SIZE - 1] if len(names) > _PAGE_SIZE else None,
+            after=stored[_PAGE_SIZE - 1] if len(stored) > _PAGE_SIZE else None,
         )
 
     reading = context.cached_read(("schedule page", search, after), read_page)

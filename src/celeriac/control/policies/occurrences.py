@@ -27,7 +27,7 @@ _RESULT_STATES = {
     "SUCCESS": "succeeded", "FAILURE": "failed", "REVOKED": "revoked", "STARTED": "running", "RETRY": "retrying",
 }  # fmt: skip
 #: The states in which a backfill sends an occurrence.
-_UNDONE = ("unknown", "missed", "skipped", "failed", "dead", "discarded", "rejected", "revoked", "expired")
+_UNDONE = ("unsent", "missed", "skipped", "failed", "dead", "discarded", "rejected", "revoked", "expired")
 _MAX_BACKFILL, _MAX_PENDING = 1000, 100_000
 #: How long the task id of a backfilled occurrence is remembered.
 _BACKFILL_TTL = timedelta(days=90)
@@ -38,8 +38,8 @@ class Occurrence(msgspec.Struct, frozen=True, kw_only=True):
 
     Attributes:
         slot: Its time in epoch seconds, without jitter.
-        state: The state of its latest run, or "missed" or "skipped". It is "due" if beat will still send it, and
-            "unknown" if neither the history nor the result backend has a run.
+        state: The state of its latest run, or "missed" or "skipped". It is "due" if beat will still send it, "unknown"
+            if it may have been sent but neither the history nor the result backend has its run, and otherwise "unsent".
         task_id: The id of its latest run, if it is known to have one.
         is_selected: Whether the backfill sends it. `state` is then that of the earlier run.
     """
@@ -107,10 +107,9 @@ class OccurrenceRuns:
         for item in self._look_up(slots, {task.id: task.state for task in queued}):
             is_unsent = is_active and item.slot > (missed or entry.settled)
             is_due = is_unsent or item.slot in (entry.claimed, *entry.waiting)
-            state = "due" if is_due and item.state == "unknown" else item.state
-            found.append(
-                replace(item, state=state, is_selected=state in _UNDONE or (again and state == "succeeded"))
-            )
+            state = "due" if is_due and item.state == "unsent" else item.state
+            is_selected = state in _UNDONE or (again and state in ("succeeded", "unknown"))
+            found.append(replace(item, state=state, is_selected=is_selected))
         return found
 
     def new_task_id(self, slot: float) -> str:
@@ -133,8 +132,15 @@ class OccurrenceRuns:
             if state or backfill or handled.get(slot) == "sent":
                 found.append(Occurrence(slot=slot, state=state or "unknown", task_id=task_id))
             else:
-                found.append(Occurrence(slot=slot, state=handled.get(slot, "unknown")))
+                found.append(Occurrence(slot=slot, state=handled.get(slot, self._unrecorded_state(slot))))
         return found
+
+    def _unrecorded_state(self, slot: float) -> str:
+        """Return "unknown" if the occurrence can be among the sent ones that the ledger no longer lists."""
+        entry = self._entry
+        listed = [at for at, outcome in entry.recent if outcome == "sent"]
+        is_older = slot <= (entry.last_slot or 0.0) and all(slot < at for at in listed)
+        return "unknown" if is_older and entry.sent > len(listed) else "unsent"
 
     def _key(self, slot: float) -> str:
         return f"{self._plan.name}/backfill/{self._ledger.task_id(self._declared.name, slot)}"

@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 import dataclasses
-import math
-from collections import ChainMap, defaultdict
+from collections import ChainMap
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import closing, contextmanager, suppress
 from datetime import UTC, datetime
 from difflib import get_close_matches
-from heapq import nsmallest
 from itertools import islice
 from uuid import uuid4
 
@@ -40,6 +38,7 @@ from celeriac.schedule.sending import ScheduledTask, SchedulePublisher, has_task
 from celeriac.schedule.slots import Arguments, DeclaredSchedule, count_missed_occurrences, occurrences_after
 from celeriac.schedule.stored import StoredSchedules, conflict_error, retime_entry
 from celeriac.schedule.tables import find_django_beat_tables
+from celeriac.schedule.watchlist import WATCHLIST_SIZE
 from celeriac.system.clock import SYSTEM, Clock
 from celeriac.transports.generic import broker_unreachable_error, summarize_error
 from celeriac.units import format_count
@@ -47,7 +46,6 @@ from celeriac.units import format_count
 #: Beat writes a ledger entry only a few times per occurrence, so this many conflicts in a row indicate another
 #: problem.
 _MAX_WRITE_ATTEMPTS = 50
-_NOTABLE, _SCAN_SIZE = 20, 10_000
 _MOVING = "`celeriac move` has stopped it. If that command was interrupted, repeat it"
 _Change = Callable[[DeclaredSchedule, ScheduleState], ScheduleState | None]
 
@@ -93,13 +91,6 @@ class ScheduleReport(msgspec.Struct, frozen=True, kw_only=True):
     paused_until: float | None = None
     held_up: int = 0
     offset_s: float = 0.0
-
-
-class RollingScan(msgspec.Struct):
-    """The progress of a caller that examines the stored schedules repeatedly, one part at a time."""
-
-    position: int = 0
-    notable: list[str] = []
 
 
 class UpcomingRuns(msgspec.Struct, frozen=True, kw_only=True):
@@ -158,6 +149,10 @@ class ScheduleService:
         names, wanted = {*self._declared, *self._stored.names()}, search.lower()
         return sorted(name for name in names if name > after and wanted in name.lower())
 
+    def is_declared(self, name: str) -> bool:
+        """Return whether the plan, the code or Django's admin has an enabled schedule with this name."""
+        return name in self._declared
+
     def schedule_reports(self, names: Iterable[str] = ()) -> list[ScheduleReport]:
         """Return the current state of the named schedules, or of all schedules sorted by name."""
         named = list(names)
@@ -176,34 +171,13 @@ class ScheduleService:
             reports[page.name] = self._build_schedule_report(declared, page, now)
         return [reports[name] for name in names if name in reports]
 
-    def notable_reports(self, scan: RollingScan | None = None) -> list[ScheduleReport]:
-        """Return the state of all declared schedules, and of the stored ones that most need attention.
-
-        Those are up to 20 each of the invalid ones, those whose overlap rule applies, and those that are due first.
-        With `scan`, a call examines only 10,000 stored schedules, and those that the last call returned.
-        """
-        names = self._stored.names()
-        if scan is not None:
-            start = scan.position if scan.position < len(names) else 0
-            scan.position = start + _SCAN_SIZE
-            names = list({*names[start : scan.position], *scan.notable})
-        now, ranked = self._clock.wall(), defaultdict[str, list[tuple[float, str]]](list)
-        for declared, page in self._read_stored(names):
-            entry = page.entry
-            if declared.fault:
-                ranked["faulty"].append((0.0, page.name))
-            elif entry.paused_at is None:
-                following = next(occurrences_after(declared.slots, entry.settled), math.inf)
-                ranked["due"].append(((entry.claimed or following) + declared.offset_s, page.name))
-                if held_up := _count_held_up_occurrences(declared, entry):
-                    ranked["held up"].append((-held_up, page.name))
-        names = sorted({name for found in ranked.values() for _, name in nsmallest(_NOTABLE, found)})
-        if scan is not None:
-            scan.notable = names
-        stored = [
-            self._build_schedule_report(declared, page, now) for declared, page in self._read_stored(names)
+    def notable_reports(self) -> list[ScheduleReport]:
+        """Return the state of all declared schedules, and of the few stored ones on beat's watchlist."""
+        stored, now = self._read_stored(self._stored.watched_names(WATCHLIST_SIZE)), self._clock.wall()
+        return [
+            *self.existing_reports(sorted(self._declared)),
+            *(self._build_schedule_report(declared, page, now) for declared, page in stored),
         ]
-        return [*self.existing_reports(sorted(self._declared)), *stored]
 
     def upcoming_runs(self, names: Iterable[str] = (), count: int = 5) -> list[UpcomingRuns]:
         """Return the next send times of the named schedules, or of all schedules, even if they are paused."""
@@ -345,14 +319,14 @@ class ScheduleService:
         again: bool = False,
         force: bool = False,
     ) -> list[Occurrence]:
-        """Send the past occurrences of a range, except those that have succeeded or have not finished.
+        """Send the past occurrences of a range, except those that may have succeeded or have not finished.
 
         Args:
             name: The schedule.
             start: An ISO date or time. Without an offset, it is in the schedule's time zone.
             end: The same for the end of the range, which is included. A date includes its whole day.
             dry_run: Only report what would be sent.
-            again: Also send the occurrences that have succeeded.
+            again: Also send the occurrences that have succeeded, or whose outcome is unknown.
             force: Ignore the schedule's `overlap`.
 
         Raises:
@@ -376,8 +350,9 @@ class ScheduleService:
                 with closing(SchedulePublisher(self._app)) as publisher:
                     for index, occurrence in enumerate(found):
                         if occurrence.is_selected:
+                            self._check_manual_run(declared, force=force)
                             task = ScheduledTask(declared, runs.new_task_id(occurrence.slot), occurrence.slot)
-                            self._send_manual_run(publisher, task, force=force)
+                            self._send_manual_run(publisher, task)
                             found[index] = replace(occurrence, task_id=task.task_id)
                 action.outcome = f"sent {format_count(count, 'occurrence')}"
             return found
@@ -398,12 +373,13 @@ class ScheduleService:
             closing(SchedulePublisher(self._app)) as publisher,
         ):
             task_id = str(uuid4())
-            self._send_manual_run(publisher, ScheduledTask(declared, task_id), force=force)
+            self._check_manual_run(declared, force=force)
+            self._send_manual_run(publisher, ScheduledTask(declared, task_id))
             entry.outcome = f"sent {task_id}"
             return task_id
 
-    def _send_manual_run(self, publisher: SchedulePublisher, task: ScheduledTask, *, force: bool) -> None:
-        declared, name, task_id = task.declared, task.declared.name, task.task_id
+    def _check_manual_run(self, declared: DeclaredSchedule, *, force: bool) -> None:
+        name = declared.name
         stored, now = self._ledger_of(declared).read(name), self._clock.wall()
         running = stored.entry.running if stored is not None else None
         if declared.overlap != "allow" and stored is not None and running is not None and not force:
@@ -415,6 +391,9 @@ class ScheduleService:
                     fix=f"wait for it (celeriac why {shell_quote(running)}), or pass --force",
                 )
         self._check_arguments(name, declared.task, declared.arguments())
+
+    def _send_manual_run(self, publisher: SchedulePublisher, task: ScheduledTask) -> None:
+        declared, now = task.declared, self._clock.wall()
         try:
             publisher.send(*task)
         except OperationalError as error:
@@ -423,7 +402,7 @@ class ScheduleService:
             raise broker_unreachable_error(self._plan.broker, summarize_error(error)) from error
         if declared.overlap != "allow":
             self._update_ledger_entry(
-                declared, lambda _, entry: replace(entry, running=task_id, running_since=now)
+                declared, lambda _, entry: replace(entry, running=task.task_id, running_since=now)
             )
 
     def pause(self, names: Iterable[str], until: float | None = None) -> list[str]:
