@@ -360,9 +360,11 @@ def _apply_settings_not_set_by_app(conf: Any, settings: dict[str, Any], plan: Pl
         # The addresses belong to one cluster. Other code expects them as one string, in kombu's format.
         write_settings(conf, broker_url=";".join(conf.broker_url))
     for name, value in settings.items():
+        # Assigning an unchanged URL would hide a later change of the app's own, as by Django's `override_settings`.
         is_same_file = (
             name in ("broker_url", "result_backend")
             and plan.source is not None
+            and conf[name] != value
             and make_sqlite_url_absolute(str(conf[name] or ""), plan.folder) == value
         )
         if is_same_file or not is_set(conf, name):

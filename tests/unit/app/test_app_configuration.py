@@ -94,6 +94,15 @@ def test_plan_adds_to_the_settings_of_the_app(plan, style):
     assert find_unapplied_settings(app) == []
 
 
+def test_urls_follow_a_configuration_object_that_a_test_overrides(plan):
+    site = SimpleNamespace(CELERY_BROKER_URL=plan.broker, CELERY_RESULT_BACKEND=plan.results)
+    app = Celery("shop", set_as_current=False, fixups=[])
+    app.config_from_object(site, namespace="CELERY")
+    celeriac.adopt(app, plan)
+    site.CELERY_BROKER_URL = site.CELERY_RESULT_BACKEND = other = "redis://localhost:1/9"
+    assert (app.conf.broker_url, app.conf.result_backend) == (other, other)
+
+
 @pytest.mark.parametrize("style", STYLES)
 def test_every_setting_can_be_written_and_read(style):
     names = sorted(SETTING_KEYS - {"deprecated_settings"})
