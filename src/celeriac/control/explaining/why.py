@@ -211,10 +211,11 @@ class _TaskExplainer:
             verdict, sentence, next_step = self._describe_finished_task(
                 task_id, lookup, outcome, letters, run, facts
             )
-        # Reported progress outlives a killed worker, so only show it for a running task.
-        progress = parse_progress(outcome.state, outcome.result) if verdict == "running" else None
-        if progress is not None:
-            facts["progress"] = progress.said
+        # Reported progress outlives a killed worker, so only show it if nothing newer is known.
+        reported = parse_progress(outcome.state, outcome.result)
+        progress = reported if verdict == "running" else None
+        if reported is not None and verdict in ("running", "lost-sight"):
+            facts["progress"] = reported.said
         if verdict == "running" and run is not None and run.outcome.state == "running":
             facts |= _running_time_fact(run.outcome.started_at)
         last_worker = run.outcome.worker if run is not None and verdict == "running" else None
