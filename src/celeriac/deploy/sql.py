@@ -18,6 +18,7 @@ from celeriac.publish.outbox.table import TABLE, define_auto_created_outbox_tabl
 from celeriac.records import schema as records
 from celeriac.records import stats
 from celeriac.records.activity import task_activity
+from celeriac.records.incidents import incident_log
 from celeriac.records.letter_totals import installation_statements, letter_totals
 from celeriac.records.mutes import incident_mutes
 from celeriac.transports.registry import load_database_driver
@@ -106,6 +107,7 @@ def _create_tables_sql_for_store(plan: Plan, store: str, url: PostgresUrl) -> st
             letter_totals,
             task_activity,
             incident_mutes,
+            incident_log,
         ]
         return (
             f"{_create_tables_and_indexes_sql(tables, url)}"

@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import pkgutil
 import re
 import time
 from contextlib import closing
 from datetime import timedelta
+from importlib import import_module
 from uuid import uuid4
 
 import psycopg
 import pytest
+from sqlalchemy import Table
 
 from celeriac import Plan, Pool, Queue, create_app
 from celeriac.backends.postgres_database import PostgresDatabase
@@ -19,6 +22,7 @@ from celeriac.errors import DeployError
 from celeriac.publish.outbox.store import Outbox
 from celeriac.records import DeadLetterStore, Description, Run, RunEvent, RunStore, stats
 from celeriac.records.database import upgrade_schema
+from celeriac.records.incidents import incident_log
 from celeriac.records.mutes import MuteStore
 from celeriac.stores.sql import open_engine
 from servers.console import letter, record
@@ -45,6 +49,7 @@ def use_every_store(plan: Plan) -> None:
     upgrade_schema(engine)
     with engine.begin() as connection:
         stats.create_stats_tables(connection)
+        incident_log.create(connection, checkfirst=True)
     engine.dispose()
     record(plan)
     with closing(MuteStore(plan.state)) as mutes:
@@ -78,6 +83,15 @@ def test_rendered_tables_equal_those_of_first_use(postgres_server, tmp_path):
     )
     with closing(RunStore(plan.state)) as runs:
         assert runs.get("a") is not None
+
+
+def test_every_table_of_the_records_is_rendered():
+    modules = pkgutil.iter_modules(import_module("celeriac.records").__path__, "celeriac.records.")
+    values = [value for module in modules for value in vars(import_module(module.name)).values()]
+    tables = {value.name for value in values if isinstance(value, Table)}
+    (script,) = render(Plan(broker="postgresql://h/shop?schema=jobs"), "sql").values()
+    assert "letters" in tables
+    assert tables <= set(re.findall(r"CREATE TABLE jobs\.(\w+)", script))
 
 
 def test_each_database_has_its_own_file():
