@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterable, Sequence
-from typing import TYPE_CHECKING
 
 import msgspec
+from celery import Celery
 
 from celeriac.control.fleet.worker_queries import pool_of_worker
 from celeriac.control.storage.probing import first_line_of_error
@@ -14,18 +14,11 @@ from celeriac.doctor.evidence import add_evidence
 from celeriac.doctor.finding import DoctorRule, Finding, RuleDisabled, format_url_without_secrets
 from celeriac.doctor.incidents import Incident, join_findings, short_digest
 from celeriac.doctor.rules import RULES
-from celeriac.doctor.snapshot import (
-    READING_TIMEOUT_S,
-    ReadingUnavailable,
-    SystemSnapshot,
-)
+from celeriac.doctor.snapshot import READING_TIMEOUT_S, ReadingUnavailable, SystemSnapshot
 from celeriac.errors import CeleriacError, CommandError
 from celeriac.message.user_data import Public
 from celeriac.plan import Plan
 from celeriac.plan.report import closest_match
-
-if TYPE_CHECKING:
-    from celery import Celery
 
 
 class SkippedRule(msgspec.Struct, frozen=True, kw_only=True):
@@ -94,11 +87,8 @@ def run_rules(
         except ReadingUnavailable as unavailable:
             unjudged.append(_skipped_rule(rule, unavailable.look, unavailable.why))
         except Exception as error:  # A broken rule must not hide the findings of the others.
-            unjudged.append(
-                _skipped_rule(
-                    rule, "the rule itself", f"{type(error).__name__}: {first_line_of_error(error)}"
-                )
-            )
+            why = f"{type(error).__name__}: {first_line_of_error(error)}"
+            unjudged.append(_skipped_rule(rule, "the rule itself", why))
     try:
         mutes = snapshot.mutes.result()
     except ReadingUnavailable:  # Another rule reports the outage, and nothing is hidden.

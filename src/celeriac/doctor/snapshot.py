@@ -40,7 +40,7 @@ from celeriac.records.tally import AttemptTotals
 from celeriac.redaction import redacted
 from celeriac.schedule.reading import read_enabled_schedules
 from celeriac.system.deadlines import start_call
-from celeriac.transports.registry import load_driver, read_server
+from celeriac.transports.registry import open_admin, read_server
 from celeriac.transports.settings import BrokerSettings
 from celeriac_probe import heartbeats
 
@@ -109,8 +109,8 @@ class LazyBackgroundReading(Generic[T]):
 
     def _read(self) -> T:
         try:
-            # CPython 3.11 can raise this when two threads parse source at once, as `inspect.signature` may.
-            with suppress(SystemError):
+            # CPython can raise these when two threads parse source, or import a module, at the same time.
+            with suppress(SystemError, ImportError):
                 return self._read_value()
             return self._read_value()
         except (ReadingUnavailable, RuleDisabled):  # These already give their reason.
@@ -231,7 +231,7 @@ class SystemSnapshot:
         # Most readings import the broker's client, and concurrent imports of one package can deadlock.
         with suppress(Exception):  # The reading "broker" reports a missing client or a bad URL.
             BrokerSettings.from_plan(self.plan).create_connection(CONNECT_TIMEOUT_S).get_transport_cls()
-            load_driver(capabilities_of(self.plan.broker))
+            open_admin(BrokerSettings.from_plan(self.plan)).close()
         for name in dict.fromkeys(names):
             look: LazyBackgroundReading[Any] = getattr(self, name)
             look.start_in_background()

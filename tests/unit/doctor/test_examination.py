@@ -95,10 +95,14 @@ from celeriac.doctor.snapshot import SystemSnapshot
 from celeriac.plan import Plan
 SystemSnapshot(Plan(broker="redis://127.0.0.1:1/0"), None).start_readings([])
 assert {"kombu.transport.virtual.exchange", "celeriac.transports.redis.channel"} <= sys.modules.keys()
+assert "celeriac.transports.redis.admin" in sys.modules
 """
     subprocess.run([sys.executable, "-c", program], check=True)
 
 
-def test_reading_is_repeated_after_an_interpreter_error():
-    read = Mock(side_effect=[SystemError("AST constructor recursion depth mismatch"), 7])
+@pytest.mark.parametrize(
+    "error", [SystemError("AST constructor recursion depth mismatch"), ImportError("cannot import name")]
+)
+def test_reading_is_repeated_after_an_interpreter_error(error):
+    read = Mock(side_effect=[error, 7])
     assert LazyBackgroundReading("holders", read, within_s=60).result() == 7
