@@ -9,10 +9,10 @@ import pytest
 
 from celeriac.app import create_app
 from celeriac.doctor import run_rules, select_rules
-from celeriac.doctor.notifying.history import read_incidents
 from celeriac.doctor.notifying.notifier import Notifier
 from celeriac.plan import Plan, Pool, Queue
 from celeriac.plan.tables.observing import Alerts
+from celeriac.records.incidents import read_incidents
 from servers.http_receiver import running_http_receiver
 from servers.network_proxy import NetworkLink
 

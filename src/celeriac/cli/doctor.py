@@ -132,10 +132,8 @@ def _print_mute(incident: str, until: float | None, as_json: bool) -> int:
     if as_json:
         print_json({"incident": incident, "muted_until": until})
     else:
-        echo(
-            f"incident {incident} is "
-            + (f"muted until {format_local_time(until)}" if until else "no longer muted")
-        )
+        state = f"muted until {format_local_time(until)}" if until else "no longer muted"
+        echo(f"incident {incident} is {state}")
     return 0
 
 

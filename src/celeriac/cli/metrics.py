@@ -41,7 +41,6 @@ def metrics_command(project: Project, address: str | None, counts_only: bool) ->
     from celeriac.control.broker import count_dead_letters, read_paused_queues
     from celeriac.control.fleet.work import BrokerQueueStateReader, RunnableAndRunningTaskCounter
     from celeriac.control.listing.dead_parts import count_chords_with_dead_parts
-    from celeriac.doctor.notifying.history import read_open_incidents
     from celeriac.events import emit
     from celeriac.observe.logs import set_up_logs
     from celeriac.observe.metrics.counts import CounterFileDirectory, counter_files_folder
@@ -49,6 +48,7 @@ def metrics_command(project: Project, address: str | None, counts_only: bool) ->
     from celeriac.observe.metrics.scaling import PoolSizeCalculator
     from celeriac.observe.metrics.server import MetricsAndHealthEndpoints, MetricsServer
     from celeriac.plan.tables.observing import Metrics
+    from celeriac.records.incidents import read_open_incidents
     from celeriac.supervise.parent_link import notify_ready
     from celeriac.system.stopping import stop_on_signals
 

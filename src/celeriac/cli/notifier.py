@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import threading
 from contextlib import closing
-from typing import TYPE_CHECKING
 
 import click
 
@@ -13,9 +12,6 @@ from celeriac.cli.context import Project, pass_project
 from celeriac.cli.output import echo, json_option, print_json, print_table
 from celeriac.errors import CommandError
 from celeriac.units import format_local_time
-
-if TYPE_CHECKING:
-    from celeriac.plan import Plan
 
 #: How long the check in progress may take during shutdown.
 _STOP_TIMEOUT_S = 4.0
@@ -31,7 +27,7 @@ def notifier_command(project: Project, is_test: bool) -> int:
     and Ctrl-C stop it. CELERY_LOGLEVEL sets the log level.
     """
     if is_test:
-        return _send_test_messages(project.declared_plan)
+        return _send_test_messages(project)
     from celeriac.cli.doctor import prepare_examination
     from celeriac.doctor.notifying.notifier import INTERVAL_S, Notifier
     from celeriac.observe.logs import set_up_logs
@@ -50,9 +46,10 @@ def notifier_command(project: Project, is_test: bool) -> int:
     return 0
 
 
-def _send_test_messages(plan: Plan) -> int:
+def _send_test_messages(project: Project) -> int:
     from celeriac.doctor.notifying.delivery import addresses_of, deliver, describe_test
 
+    plan = project.declared_plan
     errors = {name: deliver(url, describe_test(plan)) for name, url in addresses_of(plan).items()}
     if plan.alerts.heartbeat:
         errors["heartbeat"] = deliver(plan.alerts.heartbeat, None)
@@ -90,7 +87,7 @@ def incidents_command(project: Project, as_json: bool) -> None:
                     format_local_time(each.opened_at),
                     format_local_time(each.ended_at) if each.ended_at else "open",
                     each.incident,
-                    each.title,
+                    f"{each.title} (no longer tracked)" if each.has_lapsed else each.title,
                     "; ".join(it.summary for it in each.notifications)
                     or ("muted" if each.is_muted else None),
                 )

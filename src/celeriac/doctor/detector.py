@@ -162,6 +162,12 @@ def detect_changes(rows: Sequence[ActivityRow], now: float, *, with_leads: bool 
     return sorted(found, key=lambda change: (-change.affected, change.task))
 
 
+def settling_time(signal: str | None, since: float) -> float:
+    """Return the time from which a change may go unreported although it lasts, because it has become the baseline."""
+    oldest_baseline_s = COARSE.interval_s * COARSE.intervals - _CURRENT_S
+    return since + (_VOLUME_SETTLES_S if signal in (SURGE.name, DROP.name) else oldest_baseline_s)
+
+
 def _find_change(
     signal: Signal,
     rows: Sequence[ActivityRow],

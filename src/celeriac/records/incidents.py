@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
+from contextlib import closing
 from typing import Literal
 
 import msgspec
 from sqlalchemy import Column, Float, MetaData, String, Table, Text, delete, insert, inspect, or_, select
 
-from celeriac.records.database import RecordsDatabase
+from celeriac.plan import Plan
+from celeriac.records.database import RecordsDatabase, has_current_schema
 
 KEEP_S = 30 * 86_400
 #: The `kind` of a record that reports new dead letters.
@@ -55,6 +58,7 @@ class IncidentRecord(msgspec.Struct, kw_only=True):
         page: The console's page about it.
         seen_at, cause_seen_at: When a check last found any part of it, and its cause.
         quiet_since: When the checks stopped finding it.
+        settles_at: For a change, when the detector begins to take it for normal.
         is_flapping: Whether it began soon after an earlier occurrence had ended.
     """
 
@@ -74,9 +78,15 @@ class IncidentRecord(msgspec.Struct, kw_only=True):
     cause_seen_at: float
     quiet_since: float | None = None
     ended_at: float | None = None
+    settles_at: float | None = None
     is_muted: bool = False
     is_flapping: bool = False
     notifications: list[Notification] = []
+
+    @property
+    def has_lapsed(self) -> bool:
+        """Whether it ended so late that the checks could no longer tell if its cause remained."""
+        return self.ended_at is not None and self.settles_at is not None and self.ended_at >= self.settles_at
 
 
 class IncidentStore(RecordsDatabase):
@@ -106,3 +116,20 @@ class IncidentStore(RecordsDatabase):
             incident_log.create(connection, checkfirst=True)
             connection.execute(delete(incident_log).where(or_(is_replaced, is_expired)))
             connection.execute(insert(incident_log), rows)
+
+
+def read_incidents(plan: Plan, since: float = 0.0) -> list[IncidentRecord]:
+    """Return the incidents that are open or ended after a time, newest first, without creating the records."""
+    if not has_current_schema(plan.state, plan.folder):
+        return []
+    with closing(IncidentStore(plan.state, plan.folder)) as store:
+        return store.since(since)
+
+
+def read_open_incidents(plan: Plan) -> list[tuple[str, str, str]]:
+    """Return the id, kind and title of each open incident that is not muted. Dead letters have their own metric."""
+    return [
+        (each.incident, each.kind, each.title)
+        for each in read_incidents(plan, math.inf)
+        if not each.is_muted and each.kind != DEAD_LETTERS
+    ]

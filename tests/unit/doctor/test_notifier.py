@@ -19,13 +19,13 @@ from celeriac.doctor.examination import SkippedRule
 from celeriac.doctor.incidents import join_findings
 from celeriac.doctor.muting import mute_incident, unmute_incident
 from celeriac.doctor.notifying.delivery import deliver, describe_incident, describe_test, disarm_markup
-from celeriac.doctor.notifying.history import read_incidents, read_open_incidents
 from celeriac.doctor.notifying.notifier import Notifier
 from celeriac.doctor.notifying.tracking import IncidentTracker
 from celeriac.plan import Plan, Pool, Queue, check, list_plan_processes
 from celeriac.plan.tables.observing import Alerts
 from celeriac.plan.tables.tasks import Records
 from celeriac.records import FailureSummary
+from celeriac.records.incidents import read_incidents, read_open_incidents
 from celeriac.redaction import redacted
 from celeriac.runtime import find_runtime
 from servers.console import served
@@ -104,6 +104,20 @@ def test_incident_does_not_end_while_its_rule_cannot_run():
     checks.run(2, UNREAD)
     assert checks.run(9, AWAY, skipped=["queue-unread"]) == [("queue-unread", True), ("broker-away", True)]
     assert checks.run(3) == [("queue-unread", False), ("broker-away", False)]
+
+
+@pytest.mark.parametrize(
+    ("change", "minutes", "event"),
+    [(STOPPED, 20, "ended"), (STOPPED, 30, "lapsed"), (FAILING, 60, "ended"), (FAILING, 178, "lapsed")],
+)
+def test_change_that_has_become_the_baseline_is_not_announced_as_a_recovery(change, minutes, event):
+    checks = Checks()
+    checks.run(2 * minutes, replace(change, since=checks.now))
+    checks.run(3)
+    [record] = checks.tracker.records.values()
+    message = describe_incident(checks.plan, record, "ended")
+    assert (message.event, "Ended" in message.text) == (event, event == "ended")
+    assert describe_incident(checks.plan, record, "opened").event == "opened"
 
 
 def test_new_cause_of_a_known_symptom_is_another_incident():
@@ -251,7 +265,7 @@ def test_failed_delivery_is_recorded_and_retried(status, shop, hook):
     hook.status = status
     with start_notifier(shop) as notifier:
         notifier.check(), notifier.check()
-        assert summary().startswith(f"start to http #2 failed (attempt 1): HTTP Error {status}")
+        assert summary().endswith(f"start to http #2 failed (attempt 1): HTTP Error {status}")
         hook.status = 200
         eventually(lambda: notifier.check() or summary() == "start to http #2 sent")
     assert events(hook) == ["opened", "opened"]
@@ -316,6 +330,24 @@ def test_open_incident_is_exported(project):
     shop.start_celeriac("metrics", "--address", f"127.0.0.1:{port}").wait_for_log("serving")
     series = re.compile(r'^celeriac_incident_open{.*kind="queue-unread".*} 1.0$', re.M)
     eventually(lambda: series.search(httpx.get(f"http://127.0.0.1:{port}/metrics", timeout=60).text))
+
+
+@pytest.mark.parametrize(
+    ("url", "is_valid"),
+    [
+        *(
+            (url, False)
+            for url in ("http://[::1/a", "http://127.0.0.1:x/a", "http:///a", "http://127.0.0.1/é")
+        ),
+        *(
+            (url, True)
+            for url in ("http://[::1]:80", "HTTPS://a:b@localhost/a@b?c=%20", "json://localhost/é")
+        ),
+    ],
+)
+def test_plan_refuses_a_webhook_that_could_never_be_requested(url, is_valid):
+    problems = check(Plan(name="shop", **SHOP, alerts=Alerts(notify=(url,))))
+    assert [each.code for each in problems] == ([] if is_valid else ["PLAN-346"])
 
 
 def test_plan_has_a_notifier_only_on_request_and_hides_its_addresses():

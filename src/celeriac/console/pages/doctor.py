@@ -17,9 +17,8 @@ from celeriac.console.page import (
 from celeriac.console.problems import problems_from_incidents
 from celeriac.doctor import DoctorReport
 from celeriac.doctor.muting import mute_incident, unmute_incident
-from celeriac.doctor.notifying.history import read_incidents
 from celeriac.message.user_data import Masked, Public
-from celeriac.records.incidents import IncidentRecord
+from celeriac.records.incidents import IncidentRecord, read_incidents
 
 _MAX_HISTORY = 100
 

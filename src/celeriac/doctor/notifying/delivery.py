@@ -6,6 +6,7 @@ import base64
 import logging
 import re
 from typing import Literal
+from urllib.error import HTTPError
 from urllib.parse import unquote, urlsplit
 from urllib.request import HTTPRedirectHandler, Request, build_opener
 
@@ -29,7 +30,7 @@ _FULLWIDTH_OFFSET = 0xFEE0
 class Message(msgspec.Struct, frozen=True, kw_only=True):
     """The JSON that a webhook receives. docs/how-to/alerts.md describes the fields."""
 
-    event: Literal["opened", "ended", "test"]
+    event: Literal["opened", "ended", "lapsed", "test"]
     plan: str
     environment: str | None
     id: str = ""
@@ -61,14 +62,17 @@ def describe_incident(plan: Plan, record: IncidentRecord, event: Literal["opened
     title, detail, impact, fix = map(disarm_markup, (record.title, record.detail, record.impact, record.fix))
     url = _console_url(plan) + (record.page or f"/doctor#incident-{record.id}")
     since = f"It opened at {format_local_time(record.opened_at)}"
-    if event == "ended":
+    has_lapsed = event == "ended" and record.has_lapsed
+    if has_lapsed:
+        lines = [f"No longer tracked: {title}", f"{since}. It may persist, but now counts as normal."]
+    elif event == "ended":
         lasted = format_elapsed_seconds((record.ended_at or record.seen_at) - record.opened_at)
         lines = [f"Ended: {title}", f"{since}, and lasted {lasted}."]
     else:
         again = ", soon after it had ended" if record.is_flapping else ""
         lines = [title, impact, f"Seen: {detail}", f"Fix: {fix}", f"{since}{again}."]
     return Message(
-        event=event,
+        event="lapsed" if has_lapsed else event,
         plan=plan.name,
         environment=plan.environment,
         id=record.id,
@@ -101,6 +105,8 @@ def deliver(url: str, message: Message | None) -> str:
             call_with_timeout(lambda: _request(url, message), TIMEOUT_S)
         else:
             call_with_timeout(lambda: _send_with_apprise(url, message), TIMEOUT_S)
+    except HTTPError as error:  # The server's own words can quote the address.
+        return f"HTTP Error {error.code}"
     except Exception as error:  # No address may stop the messages to the others.
         reason = str(error) if isinstance(error, OSError) else type(error).__name__
         return truncate(sanitize_line(reason or type(error).__name__), 200)
@@ -146,6 +152,6 @@ def _send_with_apprise(url: str, message: Message) -> None:
     if not services.add(url):
         raise OSError("Apprise does not accept this address")
     title, _, body = message.text.partition("\n")
-    kind = {"opened": "failure", "ended": "success", "test": "info"}[message.event]
+    kind = {"opened": "failure", "ended": "success", "lapsed": "warning", "test": "info"}[message.event]
     if not services.notify(body, title, kind, body_format="text"):
         raise OSError("the service is unreachable or has refused the message")

@@ -16,14 +16,13 @@ from celery import Celery
 from celeriac.coordination import LeaseTerm, open_coordination
 from celeriac.doctor.examination import run_rules
 from celeriac.doctor.notifying.delivery import TIMEOUT_S, addresses_of, deliver, describe_incident
-from celeriac.doctor.notifying.history import read_incidents
 from celeriac.doctor.notifying.tracking import IncidentTracker
 from celeriac.doctor.rules import RULES
 from celeriac.errors import CeleriacError
 from celeriac.events import emit
 from celeriac.plan import Plan
 from celeriac.records import DeadLetterStore, FailureSummary
-from celeriac.records.incidents import DEAD_LETTERS, IncidentRecord, IncidentStore, Notification
+from celeriac.records.incidents import IncidentRecord, IncidentStore, read_incidents
 from celeriac.system.deadlines import call_with_timeout, start_call
 
 T = TypeVar("T")
@@ -67,8 +66,6 @@ class Notifier:
         has_letters = any(each.rule == "letters-waiting" for each in report.findings)
         groups: list[FailureSummary] = _try_store(self._read_letter_groups, []) if has_letters else []
         self._tracker.update(report, groups, time.time())
-        for record in self._tracker.records.values():
-            self._add_notifications(record)
         self._save()
         for sending in [start_call(partial(self._send_due, name)) for name in self._addresses]:
             sending.result()
@@ -109,25 +106,12 @@ class Notifier:
                 store.save(unsaved)
             return True
 
-        is_saved = self._is_loaded and bool(unsaved) and _try_store(save, False)
-        if is_saved:
+        if self._is_loaded and unsaved and _try_store(save, False):
             self._saved |= {each.id: each for each in unsaved}
 
     def _read_letter_groups(self) -> list[FailureSummary]:
         with closing(DeadLetterStore(self._plan.state, self._plan.folder)) as store:
             return store.failure_groups(("waiting",))[0]
-
-    def _add_notifications(self, record: IncidentRecord) -> None:
-        """Announce an open incident once it is not muted, and its end to the addresses that were told of it."""
-        events, now = {each.event for each in record.notifications}, time.time()
-        if record.ended_at is None and record.quiet_since is None and not (events or record.is_muted):
-            record.notifications = [
-                Notification(event="opened", to=name, created_at=now) for name in self._addresses
-            ]
-        elif record.ended_at is not None and record.kind != DEAD_LETTERS and events == {"opened"}:
-            record.notifications += [
-                Notification(event="ended", to=each.to, created_at=now) for each in record.notifications
-            ]
 
     def _send_due(self, name: str) -> None:
         """Send the messages for one address, oldest first. An end never overtakes its start."""

@@ -11,12 +11,14 @@ from msgspec.structs import replace
 
 from celeriac.control.access.privacy import PrivacyRules
 from celeriac.control.acting import Actor
+from celeriac.doctor.detector import settling_time
 from celeriac.doctor.examination import DoctorReport
 from celeriac.doctor.incidents import Incident, short_digest
+from celeriac.doctor.notifying.delivery import addresses_of
 from celeriac.plan import Plan
 from celeriac.plan.tables.tasks import Records
 from celeriac.records import FailureSummary
-from celeriac.records.incidents import DEAD_LETTERS, IncidentRecord
+from celeriac.records.incidents import DEAD_LETTERS, IncidentRecord, Notification
 from celeriac.redaction import sanitize_line
 from celeriac.units import format_count, truncate
 
@@ -39,6 +41,7 @@ class IncidentTracker:
 
     def __init__(self, plan: Plan, load: Callable[[], Celery]) -> None:
         self.records: dict[str, IncidentRecord] = {}
+        self._plan = plan
         # Messages cannot be erased later, so they hide task data even if the plan shows it to viewers.
         self._privacy = PrivacyRules(
             replace(plan, records=Records(arguments="none")), load, Actor("", may=frozenset())
@@ -75,6 +78,20 @@ class IncidentTracker:
                 record.quiet_since = now
             elif now - record.quiet_since >= _required_quiet_s(record):
                 record.ended_at = record.quiet_since
+        for record in self.records.values():
+            self._add_notifications(record, now)
+
+    def _add_notifications(self, record: IncidentRecord, now: float) -> None:
+        """Announce an open incident once it is not muted, and its end to the addresses that were told of it."""
+        events = {each.event for each in record.notifications}
+        if record.ended_at is None and record.quiet_since is None and not (events or record.is_muted):
+            record.notifications = [
+                Notification(event="opened", to=name, created_at=now) for name in addresses_of(self._plan)
+            ]
+        elif record.ended_at is not None and record.kind != DEAD_LETTERS and events == {"opened"}:
+            record.notifications += [
+                Notification(event="ended", to=each.to, created_at=now) for each in record.notifications
+            ]
 
     def _open(self) -> list[IncidentRecord]:
         return [each for each in self.records.values() if each.ended_at is None]
@@ -88,7 +105,7 @@ class IncidentTracker:
         record.keys |= problem.keys
         record.seen_at = problem.seen_at
         if record.kind == problem.kind:
-            record.cause_seen_at = problem.seen_at
+            record.cause_seen_at, record.settles_at = problem.seen_at, problem.settles_at
             record.incident, record.is_muted = problem.incident, problem.is_muted
 
     def _find_problems(
@@ -146,36 +163,38 @@ def _clean(text: str) -> str:
 
 
 def _describe_incident(incident: Incident, now: float) -> IncidentRecord:
+    cause = incident.cause
     return IncidentRecord(
         id=secrets.token_hex(8),
         incident=incident.id,
-        kind=incident.cause.kind,
+        kind=cause.kind,
         key=incident.key,
-        keys={each.key for each in (incident.cause, *incident.related)},
-        rules={incident.cause.rule},
+        keys={each.key for each in (cause, *incident.related)},
+        rules={cause.rule},
         title=_clean(incident.title),
-        detail=_clean(incident.cause.message),
+        detail=_clean(cause.message),
         impact=_clean(incident.impact),
-        fix=_clean(incident.cause.fix),
+        fix=_clean(cause.fix),
         opened_at=now,
         seen_at=now,
         cause_seen_at=now,
+        settles_at=settling_time(cause.signal, cause.since) if cause.signal and cause.since else None,
         is_muted=incident.mute is not None,
     )
 
 
 def _describe_letters(group: FailureSummary, incident: Incident, now: float) -> IncidentRecord:
     cause = (group.exception or group.reason).removeprefix("builtins.")
+    letters = format_count(group.letters, "dead letter")
     return replace(
         _describe_incident(incident, now),
         kind=DEAD_LETTERS,
         key=_key_of(group),
         keys={_key_of(group)},
         rules=set(),
+        settles_at=None,
         title=_clean(f"{group.task or 'A message'} has new dead letters ({cause})"),
-        detail=_clean(
-            f"queue {group.queue} has {format_count(group.letters, 'dead letter')} with this cause"
-        ),
+        detail=_clean(f"queue {group.queue} has {letters} with this cause"),
         impact="Their work is not done until they are replayed.",
         fix="fix the cause, then replay or discard them: celeriac dead list",
         page=f"/failures/{group.id}",

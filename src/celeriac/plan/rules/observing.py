@@ -23,6 +23,7 @@ RESERVED_ALERT_LABELS = (
     "alertname", "instance", "job", "pool", "queue", "reason", "schedule", "severity", "state", "task", "worker",
 )  # fmt: skip
 _URL = re.compile(r"[A-Za-z0-9]+://\S+\Z")
+_HTTP_URL = re.compile(r"https?://([^\s/]*@)?([\w.-]+|\[[0-9a-f:.]+\])(:\d*)?([/?#][!-~]*)?\Z", re.I)
 _ADDRESS = re.compile(r"(https?://)?[^\s:{}]+(:\d+)?[^\s{}]*\Z")
 
 
@@ -191,13 +192,13 @@ def _check_notification_addresses(plan: Plan, report: ProblemReport) -> None:
     urls: dict[PlanPath, str] = {("notify", index): url for index, url in enumerate(alerts.notify or ())}
     urls |= {("heartbeat",): alerts.heartbeat or "", ("console_url",): alerts.console_url}
     for path, url in urls.items():
-        if url and not (_URL.match(url) and (path[0] == "notify" or is_webhook(url))):
+        if url and not (_URL if path[0] == "notify" and not is_webhook(url) else _HTTP_URL).match(url):
             other = ', or an Apprise URL like "slack://…"' if path[0] == "notify" else ""
             report.add(
                 ("alerts", *path),
                 "PLAN-346",
                 f"{path[0]} has an address that is not a valid URL.",
-                fix=f'use a URL without spaces, like "https://ops.example.com/celeriac"{other}',
+                fix=f'use a percent-encoded URL with a host, like "https://ops.example.com/celeriac"{other}',
             )
 
 
