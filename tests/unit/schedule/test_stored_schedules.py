@@ -123,6 +123,8 @@ def test_a_running_beat_follows_creation_edit_pause_and_deletion(make_shop):
         ("a", {"every": None, "cron": "61 * * * *"}, "PLAN-051"),
         ("a", {"every": None, "cron": "@daily", "timezone": "Mars/Base"}, "PLAN-056"),
         ("a", {"every": None, "at": "2020-01-01T10:00"}, "SCHED-011"),
+        ("a", {"every": None, "at": "9999-12-31T23:59", "timezone": "America/New_York"}, "SCHED-011"),
+        ("a", {"every": timedelta(days=3_000_000)}, "SCHED-011"),
         ("a", {"jitter": "soon"}, "PLAN-011"),
         ("a", {"catch_up": "some"}, "PLAN-014"),
         ("a", {"task": "shop.reprot"}, "PLAN-052"),

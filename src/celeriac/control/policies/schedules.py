@@ -46,6 +46,7 @@ from celeriac.units import format_count
 #: Beat writes a ledger entry only a few times per occurrence, so this many conflicts in a row indicate another
 #: problem.
 _MAX_WRITE_ATTEMPTS = 50
+_HORIZON_S = 36_525 * 86_400
 _MOVING = "`celeriac move` has stopped it. If that command was interrupted, repeat it"
 _Change = Callable[[DeclaredSchedule, ScheduleState], ScheduleState | None]
 
@@ -215,8 +216,8 @@ class ScheduleService:
 
             def edit(entry: ScheduleState | None) -> ScheduleState | None:
                 now = self._ledger.store_time()
-                if (entry is None or entry.text != times.text) and times.next_occurrence_after(now) is None:
-                    raise _invalid_schedule_error(name, "its time has passed", "choose a time in the future")
+                if entry is None or entry.text != times.text:
+                    _require_occurrence(name, times.next_occurrence_after(now), now)
                 if entry is None or entry.definition is None:
                     action.outcome = "created"
                     return ScheduleState(text=times.text, settled=now, definition=definition)
@@ -598,6 +599,14 @@ def _overdue_occurrence(declared: DeclaredSchedule, entry: ScheduleState, now: f
 
 def _send_time(declared: DeclaredSchedule, occurrence: float | None) -> float | None:
     return None if occurrence is None else occurrence + declared.offset_s
+
+
+def _require_occurrence(name: str, first: float | None, now: float) -> None:
+    if first is None:
+        raise _invalid_schedule_error(name, "its time has passed", "choose a time in the future")
+    # Dates end with the year 9999, and one time beyond that could not be shown on any page that lists it.
+    if first - now > _HORIZON_S:
+        raise _invalid_schedule_error(name, "it is over a hundred years away", "pause or delete it instead")
 
 
 def _invalid_schedule_error(name: object, problem: str, fix: str) -> ScheduleError:
