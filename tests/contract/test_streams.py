@@ -353,6 +353,13 @@ def test_unfinished_step_is_withdrawn_and_only_its_readers_restart(shop):
 
 
 @on_one_store
+def test_late_reader_skips_a_run_that_was_repeated_before_the_task_resumed(shop):
+    answer = saying("answer", "right")
+    task_id = run(shop, [saying("answer", "wrong", OSError())], [answer, OSError()], [answer], policy=RETRIED)
+    assert list(read(shop, task_id)) == ["right"]
+
+
+@on_one_store
 @pytest.mark.parametrize("is_interrupted", [False, True])
 def test_output_is_the_same_however_often_the_task_resumes(shop, is_interrupted):
     attempts = []

@@ -109,7 +109,12 @@ class StreamCursor:
         """Add the events up to the end of the stream, without withdrawn values. Return whether it had more entries."""
         if not (entries := self._read(self.position, wait_s)):
             return False
-        if self._offset and not self._follows(*entries[0]):
+        if self._is_joining:  # The latest run may continue one that has itself started again.
+            starts = (
+                at for at, entry in entries if entry.number == 1 and not (entry.continues or entry.ending)
+            )
+            self.position = max(starts, default=self.position + 1) - 1
+        elif self._offset and not self._follows(*entries[0]):
             entries = self._read(0)
             self._restart()
         elif self._told and any(entry.withdrawn for _, entry in entries):
@@ -178,10 +183,9 @@ class StreamCursor:
             if found and not (last := decode_entry(found[1])).continues:
                 # Skip the output of earlier runs. An ending by itself is not a run.
                 self.position = 0 if last.ending and last.number == 1 else max(found[0] - last.number, 0)
-            self._is_joining = False
-        return self.catch_up(min(wait_s, self.check_at - time.monotonic())) or (
-            time.monotonic() >= self.check_at and self._check_for_end()
-        )
+        has_more = self.catch_up(min(wait_s, self.check_at - time.monotonic()))
+        self._is_joining = False
+        return has_more or (time.monotonic() >= self.check_at and self._check_for_end())
 
     def _check_for_end(self) -> bool:
         state = ""
