@@ -116,7 +116,7 @@ def step_rows(progress: Progress) -> list[StepRow]:
     return [
         StepRow(
             step=step,
-            status=_describe_status(step),
+            status="stopped" if progress.state == "failed" and _is_asleep(step) else _describe_status(step),
             duration="-" if _is_asleep(step) else format_elapsed_seconds(step.duration_s),
         )
         for step in progress.steps[-_MAX_SHOWN_STEPS:]
