@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Iterator
 from contextlib import closing, suppress
 from dataclasses import dataclass
@@ -15,8 +16,10 @@ from celery.exceptions import Reject
 import celeriac
 from celeriac import Batch, Policy, Retry, Unique
 from celeriac.control import cancelling
+from celeriac.control.actions.steps import step_rows
 from celeriac.control.explaining.why import explain
 from celeriac.errors import CallError, CallTimeout, StepError
+from celeriac.flow.messages import decode_stored_message
 from celeriac.message import wire
 from celeriac.plan import Payloads, Security
 from celeriac.security.encryption import new_key
@@ -195,6 +198,7 @@ def test_a_dead_child_can_be_replayed_and_then_its_parent(shop, double, total, f
     shop.drain()
     assert "visa" in shop.ran
     shop.letters.record_queued_letters()
+    assert [row.status for row in step_rows(shop.progress(result))] == ["stopped"]
     child = shop.progress(result).steps[0].child
     assert child in explain(shop.plan, shop.app, result.id).sentence
     assert explain(shop.plan, shop.app, child).facts["caller"] == result.id
@@ -321,15 +325,52 @@ def test_children_under_a_policy_all_run(shop, policy, eventually):
 
     result = shop.task(lambda: call("work", group(work.s(1), work.s(1), work.s(2)))).delay()
     eventually(lambda: shop.drain() is not None and result.ready(), within=60)
-    assert result.get() == shop.ran == ([[1], [1], [2]] if policy.batch else [1, 1, 2])
+    assert result.get() == sorted(shop.ran) == ([[1], [1], [2]] if policy.batch else [1, 1, 2])
+
+
+def drain_with_deadlock_checks(shop, *results) -> None:
+    """Run tasks until these have ended. Wake each parent early that would wake by itself within an hour."""
+    for _ in range(10):
+        shop.drain()
+        if all(result.ready() for result in results):
+            return
+        for parked in list(shop.flow.context.permits.iter_parked_messages(shop.flow.context.names.prefix)):
+            message = decode_stored_message(parked.message)
+            if message.children and message.until < time.time() + 3600:
+                shop.flow.end_wait(message.id)
+                shop.drain()
+    raise AssertionError("they wait for ever")
 
 
 @on_one_store
 @pytest.mark.parametrize(
-    "policy", [Policy(unique=Unique()), Policy(concurrency=1), Policy(concurrency=2)], ids=str
+    "policy", [Policy(unique=Unique()), Policy(concurrency=1, key="page")], ids=["unique", "key"]
 )
-def test_a_wait_for_a_permit_that_a_caller_holds_is_refused(shop, policy, eventually):
+@pytest.mark.parametrize(
+    ("links", "is_refused"),
+    [
+        ({"a": "bc", "b": "d", "c": "d", "d": ""}, False),
+        ({"a": "a"}, True),
+        ({"a": "b", "b": "a"}, True),
+        ({"a": "bc", "b": "c", "c": "b"}, True),
+    ],
+    ids=["diamond", "itself", "caller", "siblings"],
+)
+def test_a_recursive_task_under_a_limit_is_refused_only_in_a_cycle(shop, policy, links, is_refused):
     @shop.task(policy=policy)
+    def crawl(page):
+        return page + "".join(call("links", group(map(crawl.s, links[page]))))
+
+    result = crawl.delay("a")
+    drain_with_deadlock_checks(shop, result)
+    assert "TASK-092" in str(failure_of(result)) if is_refused else result.get() == "abdcd"
+    assert not list(shop.flow.context.permits.iter_parked_messages(shop.flow.context.names.prefix))
+
+
+@on_one_store
+@pytest.mark.parametrize("concurrency", [1, 2])
+def test_a_wait_for_a_permit_that_an_indirect_caller_holds_is_refused(shop, concurrency):
+    @shop.task(policy=Policy(concurrency=concurrency))
     def outer(depth):
         return depth and call("middle", middle.s(depth - 1))
 
@@ -338,11 +379,24 @@ def test_a_wait_for_a_permit_that_a_caller_holds_is_refused(shop, policy, eventu
         return call("outer", outer.s(depth))
 
     result = outer.delay(3)
-    eventually(lambda: shop.drain() is not None and result.ready(), within=60)
-    if policy.concurrency == 2:
-        assert result.get() == 0
-    else:
-        assert "TASK-092" in str(failure_of(result))
+    drain_with_deadlock_checks(shop, result)
+    assert "TASK-092" in str(failure_of(result)) if concurrency == 1 else result.get() == 0
+
+
+def test_one_of_two_parents_that_wait_for_each_others_permit_is_refused(shop):
+    @shop.task(policy=Policy(concurrency=1))
+    def orders(is_parent):
+        return call("stock", stock.s(False)) if is_parent else "orders"
+
+    @shop.task(policy=Policy(concurrency=1))
+    def stock(is_parent):
+        return call("orders", orders.s(False)) if is_parent else "stock"
+
+    results = orders.delay(True), stock.delay(True)
+    drain_with_deadlock_checks(shop, *results)
+    refused, other = sorted(results, key=lambda result: result.successful())
+    assert "TASK-092" in str(failure_of(refused))
+    assert other.successful()
 
 
 @on_one_store

@@ -66,11 +66,9 @@ class TaskLimitResolver:
             *self.concurrency_limits_for(policy, message.name, message.key or ""),
         ]
 
-    def limits_held_while_waiting(self, task: str) -> list[str]:
-        """Return the limits in which a suspended call of a task keeps its permit, without their keys."""
-        message = TaskMessage(headers={"task": task})
-        message.identity = ""
-        limits = self.permit_limits_for(self._context.policy_for_task(task), message)
+    def limits_held_while_waiting(self, message: TaskMessage) -> list[str]:
+        """Return the limits in which a task keeps its permit while it waits, in the order of acquiring them."""
+        limits = self.permit_limits_for(self._context.policy_for_task(message.name), message)
         return [limit.name for limit in limits if limit.capacity == 1]
 
     def concurrency_limits_for(self, policy: Policy, task: str, key: str) -> list[PermitQueueSpec]:

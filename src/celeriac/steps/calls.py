@@ -17,16 +17,21 @@ from msgspec.structs import replace
 
 from celeriac.errors import CallTimeout
 from celeriac.flow.identity import digest_of_arguments
+from celeriac.flow.permits.deadlocks import is_deadlocked
 from celeriac.message import wire
 from celeriac.publish import PartlySent, send_many
 from celeriac.publish.continuations import continuing
 from celeriac.steps.arguments import current_steps, misuse, refusal, seconds_of
 from celeriac.steps.canvas import Layout, Workflow, map_layout
 from celeriac.steps.children import ChildReports
+from celeriac.steps.ending import cancel_children
 from celeriac.steps.journal import Call, Entry
 from celeriac.steps.run import ResumableRun
 from celeriac.steps.scopes import ASYNC, BLOCKING, Mode, drive
 from celeriac.steps.suspending import LOOK_EVERY_S, Wait
+
+#: A parent under a permit wakes after this time to look for a deadlock, and again whenever its wait has doubled.
+_DEADLOCK_CHECK_S = 60.0
 
 
 def call(
@@ -46,7 +51,7 @@ def call(
     Raises:
         CallError: If a child was cancelled, purged or lost, or has expired.
         CallTimeout: If the timeout has passed. It is a `TimeoutError`.
-        StepError: If the name is repeated, a child needs a permit that this task holds, or a transaction is open.
+        StepError: If the name is repeated, a child can never get its permit, or a transaction is open.
     """
     return drive(_call(BLOCKING, name, signature, wait=wait, timeout=timeout))
 
@@ -108,7 +113,10 @@ class _CallStep:
         self._name, self._signature, self._timeout_s, self._waits = name, signature, timeout_s, waits
         members = signature.tasks if isinstance(signature, group) else ()
         self._members = [digest_of_arguments(member) for member in members]
-        self._has_read_reports = False
+        self._has_sent = self._has_read_reports = False
+        message = steps.session.message
+        inherited = message.caller.held if message.caller else ()
+        self._held = [*inherited, *self._flow.rules.limits_held_while_waiting(message)]
 
     async def perform(self) -> Any:
         steps = self._steps
@@ -124,7 +132,7 @@ class _CallStep:
         if entry.call is not None:
             self._require_same_members(entry.call)
         if entry.call is None or not entry.call.is_sent:
-            entry = await self._send(entry)
+            entry, self._has_sent = await self._send(entry), True
         assert entry.call is not None and entry.value is not None
         layout = steps.codec.decode(entry.value, entry.name)
         if self._waits:
@@ -162,7 +170,7 @@ class _CallStep:
                 parent_id=request.id, root_id=vars(request).get("root_id") or request.id, add_to_parent=False
             )
         if self._waits:
-            held = self._require_free_permits({task.task for task in workflow.tasks})
+            held = self._held if self._timeout_s is None else []  # Children can outlast a timeout.
             workflow.address_to(wire.Caller(request.id, steps.journal.head.id, False, held))
         unsent = Call(workflow.children, self._digests(), is_awaited=self._waits)
         is_new, layout = entry.call is None, steps.codec.encode(workflow.layout, entry.name)
@@ -180,30 +188,33 @@ class _CallStep:
         await steps.write(self._mode)
         return entry
 
-    def _require_free_permits(self, children: set[str]) -> list[str]:
-        """Return the limits that this task and its callers hold while they wait, unless a child needs one."""
-        caller, held_by = self._steps.session.message.caller, self._flow.rules.limits_held_while_waiting
-        held = sorted({*(caller.held if caller else ()), *held_by(self._steps.task_name)})
-        for child in sorted(children):
-            if set(held).intersection(held_by(child)):
-                raise refusal(
-                    "TASK-092",
-                    f'the step "{self._name}" could wait for ever: {child} needs a permit of a limit that this task '
-                    "or one of its callers holds while it waits, because of `unique` or a concurrency of 1",
-                    fix="give the work a task of its own with that policy, and remove it from the task that waits",
-                )
-        return held
+    async def _refuse_deadlock(self, left: wire.Children) -> None:
+        flow, request = self._flow, partial(self._steps.request, self._mode)
+        check = partial(is_deadlocked, flow.context, flow.rules, left.current, self._held)
+        if await request(partial(check, follows_others=not self._has_sent)):
+            # Otherwise they would start when this task has failed, and a recursive one would never end.
+            await request(partial(cancel_children, flow, left.ids()))
+            raise refusal(
+                "TASK-092",
+                f'the step "{self._name}" would wait for ever, so its children were cancelled: {left.current} needs '
+                "a permit of `unique` or of a concurrency of 1, which is not free until this task has ended",
+                fix="move that policy from the task that waits to one that does the work, and replay with --from-step",
+            )
 
     async def _wait(self, entry: Entry, stored: Call) -> None:
         steps, timeout_s = self._steps, self._timeout_s
         until = entry.wake_at or (None if timeout_s is None else steps.now() + timeout_s)
         wait, left = Wait(entry.name, until or math.inf), stored.children
+        if self._held:
+            wait.until = min(wait.until, steps.now() + max(steps.now() - entry.started_at, _DEADLOCK_CHECK_S))
         with steps.waits.waiting(wait):
             while found := await steps.request(
                 self._mode, partial(self._flow.dependencies.find_unfinished_child, left)
             ):
                 wait.children = left = found
-                is_late = steps.now() >= wait.until
+                if self._held:
+                    await self._refuse_deadlock(left)
+                is_late = until is not None and steps.now() >= until
                 # After a timeout, a replay waits again.
                 steps.journal.note(
                     replace(

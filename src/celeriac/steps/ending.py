@@ -132,13 +132,14 @@ def _end_calls(context: FlowContext, task_id: str, head: Head, *, is_cancelled: 
         if entry.call is not None and entry.call.is_awaited and entry.finished_at is None:
             if is_cancelled:
                 try:
-                    _cancel_children(get_flow_control(context.app), entry.call.children.ids())
+                    cancel_children(get_flow_control(context.app), entry.call.children.ids())
                 except Exception as error:  # The parent must still end.
                     emit("tasks", "steps.children_left", task_id=task_id, error=repr(error))
             ChildReports(context, task_id, head.id).delete(entry.call.children)
 
 
-def _cancel_children(flow: FlowControl, task_ids: Sequence[str]) -> None:
+def cancel_children(flow: FlowControl, task_ids: Sequence[str]) -> None:
+    """Cancel those children of a call that have not ended."""
     app, recorded = flow.context.app, flow.dependencies.read_recorded_states(task_ids)
     left = [item for item, state in zip(task_ids, recorded, strict=True) if state not in states.READY_STATES]
     compensating = set(request_compensation(flow, left, lambda _: False, is_patient=True))

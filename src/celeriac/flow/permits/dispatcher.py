@@ -342,8 +342,9 @@ class PermitDispatcher:
             message
         ) or self._batches.batch_queue_for_message(policy, message):
             return [wait_queue]
-        # A claim already keeps duplicate calls apart. Only a call that a worker has deferred must queue.
-        limits = self._rules.uniqueness_limit_for(policy, message) if message.deferrals else []
+        # A claim already keeps duplicate calls apart. A child, which is never merged, and a deferred call must queue.
+        must_queue = message.deferrals or message.caller
+        limits = self._rules.uniqueness_limit_for(policy, message) if must_queue else []
         limits += self._rules.concurrency_limits_for(policy, task, key)
         if not message.deferrals:
             # While its rates have room, a backlog stays at the broker, where priorities and autoscaling apply.
