@@ -45,13 +45,11 @@ nav:
       - docs/how-to/send-many.md
       - docs/how-to/other-languages.md
       - docs/how-to/outbox.md
-      - docs/how-to/spool.md
-      - docs/how-to/dependencies.md
       - docs/how-to/full-queues.md
       - docs/how-to/pickle.md
       - docs/how-to/schedules.md
+      - docs/how-to/stored-schedules.md
       - docs/how-to/existing-schedules.md
-      - docs/how-to/several-beats.md
   - Control when tasks run:
       - docs/how-to/limits.md
       - docs/how-to/rate-limits.md
@@ -63,14 +61,11 @@ nav:
       - docs/how-to/circuit-breakers.md
   - Web frameworks:
       - docs/how-to/django.md
-      - docs/how-to/django-admin.md
-      - docs/how-to/django-tasks.md
       - docs/how-to/flask.md
       - docs/how-to/fastapi.md
   - Set up a broker:
       - docs/how-to/brokers.md
       - docs/how-to/postgresql.md
-      - docs/how-to/postgresql-migrations.md
       - docs/how-to/redis.md
       - docs/how-to/redis-cluster.md
       - docs/how-to/rabbitmq.md
@@ -79,11 +74,9 @@ nav:
       - docs/how-to/move-broker.md
   - Run and scale workers:
       - docs/how-to/workers.md
-      - docs/how-to/restart.md
       - docs/how-to/probes.md
       - docs/how-to/autoscaling.md
       - docs/how-to/keda.md
-      - docs/how-to/sizing.md
   - Deploy:
       - docs/how-to/deploy.md
       - docs/how-to/compose.md
@@ -91,28 +84,18 @@ nav:
       - docs/how-to/kubernetes.md
       - docs/how-to/helm.md
       - docs/how-to/deploy-requirements.md
-      - docs/how-to/volumes.md
-      - docs/how-to/purge-at-start.md
+      - docs/how-to/release-command.md
       - docs/how-to/releases.md
-      - docs/how-to/rename-task.md
       - docs/how-to/secure-tasks.md
-      - docs/how-to/sign-tasks.md
       - docs/upgrading.md
   - Manage tasks:
       - docs/how-to/cancel.md
-      - docs/how-to/reschedule.md
-      - docs/how-to/pause.md
       - docs/how-to/dead-letters.md
-      - docs/how-to/edit-dead-letters.md
-      - docs/how-to/discard-dead-letters.md
       - docs/how-to/erase-data.md
       - docs/how-to/dead-letter-handler.md
-      - docs/how-to/lost-chord.md
   - Monitor:
       - docs/how-to/console.md
       - docs/how-to/console-access.md
-      - docs/how-to/console-api.md
-      - docs/how-to/mount-console.md
       - docs/how-to/monitoring.md
       - docs/how-to/alerts.md
       - docs/how-to/logs.md
@@ -123,13 +106,10 @@ nav:
       - docs/how-to/troubleshoot.md
       - docs/how-to/doctor.md
       - docs/how-to/find-task.md
-      - docs/how-to/count-tasks.md
-      - docs/how-to/queue-breakdown.md
       - docs/how-to/history.md
       - docs/how-to/fast-paths.md
       - docs/runbooks.md
   - How it works:
-      - docs/lifecycle.md
       - docs/reliability.md
       - docs/performance.md
       - docs/architecture.md
@@ -146,7 +126,7 @@ nav:
       - docs/reference/flow-control.md
       - docs/reference/resumable-tasks.md
       - docs/reference/results.md
-      - docs/reference/dead-letters.md
+      - docs/reference/records.md
       - docs/reference/retention.md
       - docs/reference/beat.md
       - docs/reference/postgresql.md
@@ -159,7 +139,6 @@ nav:
       - docs/reference/security.md
       - docs/reference/web-frameworks.md
       - docs/reference/console.md
-      - docs/reference/history.md
       - docs/reference/large-systems.md
       - docs/reference/metrics.md
       - docs/reference/events.md
@@ -175,34 +154,6 @@ plugins:
   # Former addresses of pages and sections. Alert rules from earlier releases link to docs/runbooks/.
   - redirects:
       redirect_maps:
-        docs/how-to/web-frameworks.md: docs/index.md#web-frameworks
-        docs/runbooks/broker-down.md: docs/runbooks.md#celeriacbrokerdown
-        docs/runbooks/chord-part-dead.md: docs/runbooks.md#celeriacchordpartdead
-        docs/runbooks/letters-unrecorded.md: docs/runbooks.md#celeriaclettersunrecorded
-        docs/runbooks/letters-wait.md: docs/runbooks.md#celeriacletterswait
-        docs/runbooks/messages-refused.md: docs/runbooks.md#celeriacmessagesrefused
-        docs/runbooks/not-watched.md: docs/runbooks.md#celeriacnotwatched
-        docs/runbooks/pool-down.md: docs/runbooks.md#celeriacpooldown
-        docs/runbooks/pool-saturated.md: docs/runbooks.md#celeriacpoolsaturated
-        docs/runbooks/queue-backlog.md: docs/runbooks.md#celeriacqueuebacklog
-        docs/runbooks/queue-full.md: docs/runbooks.md#celeriacqueuefull
-        docs/runbooks/queue-late.md: docs/runbooks.md#celeriacqueuelate
-        docs/runbooks/queue-stuck.md: docs/runbooks.md#celeriacqueuestuck
-        docs/runbooks/queue-unread.md: docs/runbooks.md#celeriacqueueunread
-        docs/runbooks/schedule-late.md: docs/runbooks.md#celeriacschedulelate
-        docs/runbooks/schedule-overdue.md: docs/runbooks.md#celeriacscheduleoverdue
-        docs/runbooks/schedule-skipped.md: docs/runbooks.md#celeriacscheduleskipped
-        docs/runbooks/scrape-failing.md: docs/runbooks.md#celeriacscrapefailing
-        docs/runbooks/store-down.md: docs/runbooks.md#celeriacstoredown
-        docs/runbooks/task-kills-workers.md: docs/runbooks.md#celeriactaskkillsworkers
-        docs/runbooks/task-stuck.md: docs/runbooks.md#celeriactaskstuck
-        docs/runbooks/tasks-blocked.md: docs/runbooks.md#celeriactasksblocked
-        docs/runbooks/tasks-fail.md: docs/runbooks.md#celeriactasksfail
-        docs/runbooks/tasks-not-published.md: docs/runbooks.md#celeriactasksnotpublished
-        docs/runbooks/incident-open.md: docs/runbooks.md#celeriacincidentopen
-        docs/runbooks/worker-hung.md: docs/runbooks.md#celeriacworkerhung
-        docs/runbooks/worker-memory-growing.md: docs/runbooks.md#celeriacworkermemorygrowing
-        docs/runbooks/workers-missing.md: docs/runbooks.md#celeriacworkersmissing
         docs/getting-started.md#on-your-own-django-project: docs/how-to/tutorial.md#on-your-own-django-project
         docs/getting-started.md#start-a-project-from-a-template: docs/how-to/templates.md
         docs/getting-started.md#the-tutorial: docs/how-to/tutorial.md
@@ -225,22 +176,20 @@ plugins:
         docs/how-to/brokers.md#share-redis-with-stock-celery: docs/reference/redis.md#sharing-redis-with-stock-celery
         docs/how-to/brokers.md#transport-options: docs/reference/redis.md#transport-options
         docs/how-to/brokers.md#wait-for-a-replica: docs/how-to/redis.md#wait-for-a-replica
+        docs/how-to/console-api.md: docs/how-to/console.md#call-the-http-api
         docs/how-to/console.md#coming-from-flower: docs/reference/console.md#coming-from-flower
         docs/how-to/console.md#give-others-access: docs/how-to/console-access.md
         docs/how-to/console.md#hidden-data: docs/reference/console.md#hidden-data
-        docs/how-to/console.md#mount-it-in-your-application: docs/how-to/mount-console.md
-        docs/how-to/console.md#see-who-fills-a-queue: docs/how-to/queue-breakdown.md
+        docs/how-to/console.md#mount-it-in-your-application: docs/how-to/console-access.md#mount-the-console-in-your-application
+        docs/how-to/console.md#see-who-fills-a-queue: docs/how-to/find-task.md#see-who-fills-a-queue
         docs/how-to/console.md#single-sign-on: docs/how-to/console-access.md#single-sign-on
-        docs/how-to/console.md#size-your-pools: docs/how-to/sizing.md
-        docs/how-to/console.md#use-the-api: docs/how-to/console-api.md
+        docs/how-to/console.md#size-your-pools: docs/how-to/autoscaling.md#get-recommended-sizes
         docs/how-to/console.md#why-a-task-ran-again: docs/reference/console.md#why-a-task-ran-again
-        docs/how-to/dead-letters.md#a-chord-whose-parts-were-lost: docs/how-to/lost-chord.md
-        docs/how-to/dead-letters.md#discard-retain-and-export: docs/how-to/discard-dead-letters.md
-        docs/how-to/dead-letters.md#edit-a-letter: docs/how-to/edit-dead-letters.md
-        docs/how-to/dead-letters.md#edit-many-letters: docs/how-to/edit-dead-letters.md#edit-many-letters
+        docs/how-to/count-tasks.md: docs/how-to/find-task.md#count-pending-tasks
         docs/how-to/dead-letters.md#expected-failures: docs/how-to/retries.md#expected-failures
+        docs/how-to/dependencies.md: docs/how-to/sending.md#run-a-task-after-other-tasks-or-after-an-event
         docs/how-to/deploy.md#compose: docs/how-to/compose.md
-        docs/how-to/deploy.md#data-that-must-outlive-a-container: docs/how-to/volumes.md
+        docs/how-to/deploy.md#data-that-must-outlive-a-container: docs/how-to/deploy-requirements.md#data-that-must-outlive-a-container
         docs/how-to/deploy.md#declare-what-your-code-needs: docs/how-to/deploy-requirements.md
         docs/how-to/deploy.md#flower-requires-a-password: docs/reference/deployment.md#flower-requires-a-password
         docs/how-to/deploy.md#helm: docs/how-to/helm.md
@@ -248,7 +197,7 @@ plugins:
         docs/how-to/deploy.md#install-on-kubernetes: docs/how-to/kubernetes.md#install
         docs/how-to/deploy.md#install-on-systemd: docs/how-to/systemd.md#install
         docs/how-to/deploy.md#kubernetes: docs/how-to/kubernetes.md
-        docs/how-to/deploy.md#purge-a-queue-once-per-deployment: docs/how-to/purge-at-start.md
+        docs/how-to/deploy.md#purge-a-queue-once-per-deployment: docs/how-to/cancel.md#purge-a-queue-at-each-deployment
         docs/how-to/deploy.md#stop-on-compose: docs/how-to/compose.md#stop
         docs/how-to/deploy.md#stop-on-systemd: docs/how-to/systemd.md#stop
         docs/how-to/deploy.md#stops-and-upgrades: docs/reference/deployment.md#stops-and-upgrades
@@ -257,15 +206,20 @@ plugins:
         docs/how-to/deploy.md#upgrade-on-kubernetes: docs/how-to/kubernetes.md#upgrade
         docs/how-to/deploy.md#upgrade-on-systemd: docs/how-to/systemd.md#upgrade
         docs/how-to/deploy.md#what-has-been-tested: docs/reference/deployment.md#what-has-been-tested
+        docs/how-to/discard-dead-letters.md: docs/how-to/dead-letters.md#discard-or-export
+        docs/how-to/django-admin.md: docs/how-to/django.md#manage-failed-tasks-in-the-admin
+        docs/how-to/django-tasks.md: docs/how-to/django.md#use-djangos-tasks-framework
+        docs/how-to/edit-dead-letters.md: docs/how-to/dead-letters.md#edit
         docs/how-to/limits.md#batches: docs/how-to/batches.md
         docs/how-to/limits.md#call-a-limited-task-inline: docs/reference/flow-control.md#inline-calls-of-a-limited-task
         docs/how-to/limits.md#change-the-plan-while-tasks-are-waiting: docs/reference/flow-control.md#plan-changes-while-tasks-are-waiting
         docs/how-to/limits.md#circuit-breakers: docs/how-to/circuit-breakers.md
         docs/how-to/limits.md#debounce: docs/how-to/debounce.md
         docs/how-to/limits.md#headers-that-keep-calls-apart: docs/reference/flow-control.md#headers-that-keep-calls-apart
-        docs/how-to/limits.md#pause: docs/how-to/pause.md
+        docs/how-to/limits.md#pause: docs/how-to/cancel.md#pause
         docs/how-to/limits.md#unique-tasks: docs/how-to/unique-tasks.md
         docs/how-to/limits.md#where-workers-agree: docs/reference/flow-control.md#the-coordination-store
+        docs/how-to/lost-chord.md: docs/how-to/dead-letters.md#finish-a-chord-whose-tasks-were-lost
         docs/how-to/monitoring.md#alerts: docs/how-to/alerts.md
         docs/how-to/monitoring.md#autoscaling-data: docs/reference/autoscaling.md#which-tasks-count
         docs/how-to/monitoring.md#flower: docs/how-to/flower.md
@@ -273,14 +227,18 @@ plugins:
         docs/how-to/monitoring.md#logs: docs/how-to/logs.md
         docs/how-to/monitoring.md#traces-and-sentry: docs/how-to/tracing.md
         docs/how-to/monitoring.md#worker-health: docs/how-to/probes.md
+        docs/how-to/mount-console.md: docs/how-to/console-access.md#mount-the-console-in-your-application
+        docs/how-to/pause.md: docs/how-to/cancel.md#pause
+        docs/how-to/postgresql-migrations.md: docs/how-to/postgresql.md#create-the-tables-yourself
         docs/how-to/postgresql.md#connections: docs/reference/postgresql.md#connections
         docs/how-to/postgresql.md#how-it-works: docs/reference/postgresql.md#how-it-works
         docs/how-to/postgresql.md#keep-the-server-healthy: docs/reference/postgresql.md#keep-the-server-healthy
         docs/how-to/postgresql.md#pgbouncer: docs/reference/postgresql.md#pgbouncer
-        docs/how-to/postgresql.md#run-your-own-migrations: docs/how-to/postgresql-migrations.md
         docs/how-to/postgresql.md#server-settings: docs/reference/postgresql.md#server-settings
         docs/how-to/postgresql.md#timeouts: docs/reference/postgresql.md#timeouts
         docs/how-to/postgresql.md#transport-options: docs/reference/postgresql.md#transport-options
+        docs/how-to/purge-at-start.md: docs/how-to/cancel.md#purge-a-queue-at-each-deployment
+        docs/how-to/queue-breakdown.md: docs/how-to/find-task.md#see-who-fills-a-queue
         docs/how-to/rabbitmq.md#delayed-tasks: docs/reference/rabbitmq.md#delayed-tasks
         docs/how-to/rabbitmq.md#failures: docs/reference/rabbitmq.md#failures
         docs/how-to/rabbitmq.md#monitoring: docs/reference/rabbitmq.md#monitoring
@@ -290,44 +248,47 @@ plugins:
         docs/how-to/rabbitmq.md#redeliveries: docs/reference/rabbitmq.md#redeliveries
         docs/how-to/rabbitmq.md#share-queues-with-stock-celery: docs/reference/rabbitmq.md#sharing-queues-with-stock-celery
         docs/how-to/rabbitmq.md#tasks-that-crash-their-workers: docs/reference/rabbitmq.md#tasks-that-crash-their-workers
-        docs/how-to/releases.md#rename-a-task: docs/how-to/rename-task.md
-        docs/how-to/schedules.md#high-availability: docs/how-to/several-beats.md
-        docs/how-to/schedules.md#many-beats: docs/how-to/several-beats.md
+        docs/how-to/rename-task.md: docs/how-to/releases.md#rename-a-task
+        docs/how-to/reschedule.md: docs/how-to/cancel.md#reschedule
+        docs/how-to/restart.md: docs/how-to/workers.md#restart-workers-without-downtime
         docs/how-to/schedules.md#schedules-in-code-django-and-redbeat: docs/how-to/existing-schedules.md
         docs/how-to/secure-tasks.md#formats: docs/reference/security.md#formats
         docs/how-to/secure-tasks.md#overhead: benchmarks/README.md
-        docs/how-to/secure-tasks.md#restrict-who-can-send-each-task: docs/how-to/sign-tasks.md
         docs/how-to/secure-tasks.md#threat-model: docs/reference/security.md#threat-model
         docs/how-to/secure-tasks.md#who-can-still-do-what: docs/reference/security.md#threat-model
         docs/how-to/sending.md#cancel-purge-and-reschedule: docs/how-to/cancel.md
         docs/how-to/sending.md#deadline: docs/reference/sending.md#deadline
         docs/how-to/sending.md#full-queues: docs/how-to/full-queues.md
-        docs/how-to/sending.md#keep-tasks-during-a-broker-outage: docs/how-to/spool.md
         docs/how-to/sending.md#message-size: docs/reference/sending.md#message-size
         docs/how-to/sending.md#python-objects-as-arguments: docs/how-to/pickle.md
-        docs/how-to/sending.md#run-after-other-tasks-or-after-an-event: docs/how-to/dependencies.md
         docs/how-to/sending.md#send-many-tasks: docs/how-to/send-many.md
         docs/how-to/sending.md#send-with-the-transaction: docs/how-to/outbox.md
         docs/how-to/sending.md#web-servers-that-fork: docs/reference/sending.md#web-servers-that-fork
         docs/how-to/sending.md#which-broker-a-process-sends-to: docs/reference/sending.md#which-broker-a-process-sends-to
+        docs/how-to/several-beats.md: docs/how-to/schedules.md#run-several-schedulers
+        docs/how-to/sign-tasks.md: docs/how-to/secure-tasks.md#restrict-who-can-send-each-task
+        docs/how-to/sizing.md: docs/how-to/autoscaling.md#get-recommended-sizes
+        docs/how-to/spool.md: docs/how-to/sending.md#keep-tasks-during-a-broker-outage
         docs/how-to/tasks.md#a-task-for-each-dead-letter: docs/how-to/dead-letter-handler.md
         docs/how-to/tasks.md#expected-failures: docs/how-to/retries.md#expected-failures
         docs/how-to/tasks.md#hooks-for-every-task: docs/how-to/hooks.md
         docs/how-to/tasks.md#on_success-on_retry-on_failure: docs/how-to/hooks.md#handlers-of-one-task
         docs/how-to/tasks.md#results: docs/how-to/results.md
-        docs/how-to/troubleshoot.md#count-pending-tasks: docs/how-to/count-tasks.md
+        docs/how-to/troubleshoot.md#count-pending-tasks: docs/how-to/find-task.md#count-pending-tasks
         docs/how-to/troubleshoot.md#find-one-task: docs/how-to/find-task.md
-        docs/how-to/troubleshoot.md#limits-of-the-history: docs/reference/history.md#limits-of-the-history
+        docs/how-to/troubleshoot.md#limits-of-the-history: docs/reference/records.md#limits-of-the-history
         docs/how-to/troubleshoot.md#look-at-task-runs: docs/how-to/history.md
+        docs/how-to/volumes.md: docs/how-to/deploy-requirements.md#data-that-must-outlive-a-container
+        docs/how-to/web-frameworks.md: docs/index.md#web-frameworks
         docs/how-to/web-frameworks.md#django: docs/how-to/django.md
-        docs/how-to/web-frameworks.md#djangos-tasks-framework: docs/how-to/django-tasks.md
+        docs/how-to/web-frameworks.md#djangos-tasks-framework: docs/how-to/django.md#use-djangos-tasks-framework
         docs/how-to/web-frameworks.md#fastapi: docs/how-to/fastapi.md
         docs/how-to/web-frameworks.md#flask: docs/how-to/flask.md
         docs/how-to/web-frameworks.md#health: docs/reference/web-frameworks.md#health-endpoints
         docs/how-to/web-frameworks.md#how-django-and-flask-find-the-plan: docs/reference/web-frameworks.md#how-django-and-flask-find-the-plan
         docs/how-to/web-frameworks.md#other-asgi-applications: docs/how-to/fastapi.md#other-asgi-applications
         docs/how-to/web-frameworks.md#send-from-coroutines: docs/reference/web-frameworks.md#sender
-        docs/how-to/web-frameworks.md#the-admin: docs/how-to/django-admin.md
+        docs/how-to/web-frameworks.md#the-admin: docs/how-to/django.md#manage-failed-tasks-in-the-admin
         docs/how-to/workers.md#async-def-tasks: docs/how-to/async-tasks.md
         docs/how-to/workers.md#asyncio: docs/how-to/async-tasks.md#run-thousands-at-once
         docs/how-to/workers.md#autoscaling: docs/how-to/autoscaling.md
@@ -337,12 +298,12 @@ plugins:
         docs/how-to/workers.md#health-probes: docs/how-to/probes.md
         docs/how-to/workers.md#kubernetes-with-keda: docs/how-to/keda.md
         docs/how-to/workers.md#macos: docs/reference/executors.md#macos
-        docs/how-to/workers.md#multiprocessing-in-a-task: docs/reference/executors.md#multiprocessing-in-a-task
+        docs/how-to/workers.md#multiprocessing-in-a-task: docs/reference/executors.md#commands-that-a-task-starts
         docs/how-to/workers.md#other-data-sources: docs/reference/autoscaling.md#other-data-sources
         docs/how-to/workers.md#prefetch: docs/reference/executors.md#prefetch
         docs/how-to/workers.md#processes: docs/reference/executors.md#processes
         docs/how-to/workers.md#remap_sigterm: docs/reference/executors.md#remap_sigterm
-        docs/how-to/workers.md#restart-workers-without-downtime: docs/how-to/restart.md
+        docs/lifecycle.md: docs/reliability.md
         docs/performance.md#beats-with-many-schedules: benchmarks/README.md#beats
         docs/performance.md#concurrency-limits: benchmarks/README.md
         docs/performance.md#large-queues-and-groups: benchmarks/README.md
@@ -351,6 +312,8 @@ plugins:
         docs/performance.md#rabbitmq: benchmarks/README.md
         docs/performance.md#redis-cluster: benchmarks/README.md
         docs/performance.md#the-console: benchmarks/README.md
+        docs/reference/dead-letters.md: docs/reference/records.md
+        docs/reference/history.md: docs/reference/records.md
         docs/reliability.md#crashes-and-poison-tasks: docs/reference/faults.md#crashes-and-poison-tasks
         docs/reliability.md#delivery-on-sqlite-postgresql-and-redis: docs/reference/delivery.md#delivery-on-sqlite-postgresql-and-redis
         docs/reliability.md#keys: docs/reference/redis.md#keys
@@ -362,3 +325,30 @@ plugins:
         docs/reliability.md#test-results: benchmarks/soak.md#test-results
         docs/reliability.md#what-happens-after-a-fault: docs/reference/faults.md#what-happens-after-a-fault
         docs/reliability.md#when-the-broker-refuses-a-message: docs/reference/faults.md#when-the-broker-refuses-a-message
+        docs/runbooks/broker-down.md: docs/runbooks.md#celeriacbrokerdown
+        docs/runbooks/chord-part-dead.md: docs/runbooks.md#celeriacchordpartdead
+        docs/runbooks/incident-open.md: docs/runbooks.md#celeriacincidentopen
+        docs/runbooks/letters-unrecorded.md: docs/runbooks.md#celeriaclettersunrecorded
+        docs/runbooks/letters-wait.md: docs/runbooks.md#celeriacletterswait
+        docs/runbooks/messages-refused.md: docs/runbooks.md#celeriacmessagesrefused
+        docs/runbooks/not-watched.md: docs/runbooks.md#celeriacnotwatched
+        docs/runbooks/pool-down.md: docs/runbooks.md#celeriacpooldown
+        docs/runbooks/pool-saturated.md: docs/runbooks.md#celeriacpoolsaturated
+        docs/runbooks/queue-backlog.md: docs/runbooks.md#celeriacqueuebacklog
+        docs/runbooks/queue-full.md: docs/runbooks.md#celeriacqueuefull
+        docs/runbooks/queue-late.md: docs/runbooks.md#celeriacqueuelate
+        docs/runbooks/queue-stuck.md: docs/runbooks.md#celeriacqueuestuck
+        docs/runbooks/queue-unread.md: docs/runbooks.md#celeriacqueueunread
+        docs/runbooks/schedule-late.md: docs/runbooks.md#celeriacschedulelate
+        docs/runbooks/schedule-overdue.md: docs/runbooks.md#celeriacscheduleoverdue
+        docs/runbooks/schedule-skipped.md: docs/runbooks.md#celeriacscheduleskipped
+        docs/runbooks/scrape-failing.md: docs/runbooks.md#celeriacscrapefailing
+        docs/runbooks/store-down.md: docs/runbooks.md#celeriacstoredown
+        docs/runbooks/task-kills-workers.md: docs/runbooks.md#celeriactaskkillsworkers
+        docs/runbooks/task-stuck.md: docs/runbooks.md#celeriactaskstuck
+        docs/runbooks/tasks-blocked.md: docs/runbooks.md#celeriactasksblocked
+        docs/runbooks/tasks-fail.md: docs/runbooks.md#celeriactasksfail
+        docs/runbooks/tasks-not-published.md: docs/runbooks.md#celeriactasksnotpublished
+        docs/runbooks/worker-hung.md: docs/runbooks.md#celeriacworkerhung
+        docs/runbooks/worker-memory-growing.md: docs/runbooks.md#celeriacworkermemorygrowing
+        docs/runbooks/workers-missing.md: docs/runbooks.md#celeriacworkersmissing

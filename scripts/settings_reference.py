@@ -41,7 +41,7 @@ _FROM_THE_PLAN = """
 | `task_create_missing_queues` | `False` if the plan declares queues, because an undeclared queue has no consumer |
 | `include` | your own modules, and the plan's `imports` |
 | `beat_schedule` | the plan's schedules; your own entry with the same name takes precedence |
-| `broker_transport_options` | on the embedded broker: the dead-letter queue, `letters.after`, queue size limits |
+| `broker_transport_options` | on Celeriac's transports: the dead-letter queue and queue size limits |
 | `worker_soft_shutdown_timeout` | the shortest `grace` of the pools, 60 s without pools; none after a warm shutdown |
 | `worker_consumer` | the consumer that dead-letters invalid messages |
 | `worker_send_task_events` | `True` if the plan has `[records]`, because task history is built from events |

@@ -1,4 +1,4 @@
-"""No combination of policies, features, operator actions and faults breaks the guarantees of docs/lifecycle.md."""
+"""No combination of policies, features, operator actions and faults breaks the guarantees of docs/reliability.md."""
 
 from __future__ import annotations
 

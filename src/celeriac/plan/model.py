@@ -74,8 +74,8 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
         broker, to a file next to a SQLite broker, and otherwise to `.celeriac/records.db`.
     keep_audit: How long to retain an entry of the audit log. The recorder deletes older ones.
     coordination: The Redis, SQLite or PostgreSQL URL of the coordination store, which holds limits, unique keys and
-        the scheduler's lease. Defaults to the broker if that is Redis or PostgreSQL and `state` is a file, and
-        otherwise to `state`.
+        the scheduler's lease. Defaults to the broker if that is Redis or PostgreSQL and `state` is a file.
+        Otherwise, and with Sentinel or a failover list, it defaults to `state`.
     needs: URLs of services that must be reachable before `celeriac up` and workers start, such as mongodb://host,
         tcp://host:port or https://host/health. Empty strings are ignored.
     needs_within: How long to wait for the services in `needs` before exiting with an error.

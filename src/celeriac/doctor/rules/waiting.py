@@ -74,7 +74,7 @@ def check_unresolved_dead_letters(snapshot: SystemSnapshot) -> Iterator[Finding]
 def check_unrecorded_dead_letters(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """Dead letters are waiting in their queue, and no recorder is running.
 
-    They are safe there, but neither `celeriac dead` nor the metrics count them.
+    They are safe there, but the metrics do not count them until a recorder or `celeriac dead` records them.
     """
     for queue in snapshot.queues.result():
         if queue.name == snapshot.plan.letters.queue and queue.ready and queue.consumers == 0:
