@@ -22,7 +22,8 @@ class Queue(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
 
     max_wait: The target waiting time. `celeriac queues` and alerts report the queue as late if a message waits
         longer.
-    max_length: The maximum number of ready and delayed messages. Unlimited by default.
+    max_length: The maximum number of ready and delayed messages. The embedded broker also counts unacknowledged
+        ones. Unlimited by default.
     when_full: What sending to a full queue does. "block" waits until `[sending].deadline`, "reject" raises
         immediately, and "spool" stores the task on the sender's disk until there is space.
     type: The type of a new RabbitMQ queue. Defaults to `[celery].task_default_queue_type` if that is set. Otherwise,
@@ -97,8 +98,8 @@ class Pool(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
         prefork or processes.
     gossip: Whether workers subscribe to each other's events. Celeriac does not need this.
     mingle: Whether a starting worker fetches the list of revoked tasks from other workers.
-    grace: How long a stopping worker has to finish its running tasks, or twice their longest time limit if that is
-        longer. It then stops and requeues them.
+    grace: How long a stopping worker has to finish its running tasks. It then stops and requeues them. Except under
+        `celeriac up`, it waits for twice their longest time limit if that is longer.
     replicas: The number of workers, or a range to scale within. With 0, tasks stay in the queues.
     resources: CPU and memory limits, and GPUs, for each worker.
     queue_order: How a worker chooses between its queues on SQLite, PostgreSQL and Redis. "priority" empties them in
