@@ -26,7 +26,10 @@ queues = ["default"]
 [pools.mail]
 queues = ["default"]
 """
-VARIABLES = {"FLOWER_BASIC_AUTH": "ada:secret", "METRICS_BASIC_AUTH": "ada:secret"}
+VARIABLES = {
+    **dict.fromkeys(("FLOWER_BASIC_AUTH", "METRICS_BASIC_AUTH"), "ada:secret"),
+    **dict.fromkeys(("SLACK_URL", "HEARTBEAT_URL"), "http://127.0.0.1:1/hook"),
+}
 
 
 def blocks(language: str):
