@@ -10,7 +10,6 @@ from celery.exceptions import Retry
 
 import celeriac
 from celeriac.plan import Plan
-from celeriac.tasks.eager import MAX_EAGER_RETRIES
 
 KINDS = ["by_hand", "automatic", "own_base"]
 
@@ -99,9 +98,9 @@ def test_retry_is_raised_on_request(tmp_path):
         task.delay("done")
 
 
-@pytest.mark.slow
-def test_unlimited_retries_end(tmp_path):
+def test_unlimited_retries_end(tmp_path, monkeypatch):
+    monkeypatch.setattr("celeriac.tasks.eager.MAX_EAGER_RETRIES", 10)
     task, retried = flaky_task(tmp_path, "by_hand", float("inf"), max_retries=None)
     with pytest.raises(Retry):
         task.delay("done")
-    assert len(retried) == MAX_EAGER_RETRIES
+    assert len(retried) == 10
