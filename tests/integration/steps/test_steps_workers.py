@@ -211,5 +211,6 @@ def test_two_slots_finish_any_number_of_parents_and_children(start, stores, pare
     assert worker.stop() == 0, worker.log
     shop.start_celeriac("worker", "web")
     assert sum(result.get(timeout=600) for result in results) == sum(range(parents * size))
-    assert runs(shop).count("parent") <= 2 * parents
+    # Of many parents, the stop can suspend one on each slot before it has sent its children.
+    assert runs(shop).count("parent") <= 2 * parents + (2 if parents > 1 else 0)
     assert len(runs(shop)) - runs(shop).count("parent") == parents * size
