@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from urllib.parse import urlencode
 
 import msgspec
-from msgspec.structs import replace
+from msgspec.structs import asdict, replace
 
 from celeriac.console import reads
 from celeriac.console.charts import Chart, chart_of_finding
@@ -14,6 +14,7 @@ from celeriac.console.context import ConsoleContext
 from celeriac.console.rendering import quote_path_segment
 from celeriac.control.acting import Actor
 from celeriac.doctor import Evidence, Finding, Incident, Remedy, Subject
+from celeriac.doctor.finding import CallQuery
 from celeriac.records import FailureSummary
 from celeriac.records.mutes import Mute
 from celeriac.redaction import sanitize
@@ -65,6 +66,7 @@ class Problem(msgspec.Struct, frozen=True, kw_only=True):
         code: The code of the health check that found it, if one did.
         covers: The codes of the checks whose findings it replaces.
         link: The page that has the details, without the console's path prefix.
+        calls: The page that lists the affected calls.
         edit_form: The page on which its dead letters can be edited together, if they need that before a replay.
         at: Its location, unless the title has it.
         incident: The id by which it can be muted.
@@ -80,6 +82,7 @@ class Problem(msgspec.Struct, frozen=True, kw_only=True):
     code: str = ""
     covers: tuple[str, ...] = ()
     link: str | None = None
+    calls: str | None = None
     edit_form: str | None = None
     buttons: tuple[Button, ...] = ()
     at: str = ""
@@ -139,6 +142,7 @@ def problems_from_findings(context: ConsoleContext, findings: Iterable[Finding])
             code=finding.code,
             edit_form=edit_form_path(context, finding.subject),
             link=link_to(context, finding.subject) if finding.subject else None,
+            calls=_link_to_calls(finding.calls) if finding.calls else None,
             buttons=(*buttons_for(context, *finding.remedies), *replay_buttons(context, finding.subject)),
         )
         for finding in findings
@@ -162,6 +166,11 @@ def link_to(context: ConsoleContext, subject: Subject) -> str:
         "failure": f"/failures/{segment}",
         "workflow": f"/workflows/{segment}",
     }[subject.kind]
+
+
+def _link_to_calls(query: CallQuery) -> str:
+    filters = {name: "true" if it is True else sanitize(str(it)) for name, it in asdict(query).items() if it}
+    return f"/tasks?{urlencode(filters)}"
 
 
 def buttons_for(context: ConsoleContext, *remedies: Remedy) -> tuple[Button, ...]:

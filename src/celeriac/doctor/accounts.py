@@ -15,6 +15,7 @@ from celeriac.doctor.detector import Change
 from celeriac.doctor.error_kinds import CONTENTION, CRASH, STORAGE, classify_error
 from celeriac.doctor.fates import Fate
 from celeriac.doctor.finding import (
+    CallQuery,
     ChangeDetails,
     Fact,
     Finding,
@@ -208,6 +209,7 @@ def describe_change(
         queues=(waiting[0].queue,) if waiting else change.queues,
         workers=change.silent_workers or change.workers,
         affected=change.affected,
+        calls=_query_of(change, waiting),
         since=change.since,
         signal=signal,
         change=details,
@@ -232,6 +234,22 @@ def describe_change(
         quoted_key=explained.trait.value if explained.trait else "",
     )
     return _with_place(_with_pause(finding) if account.suggests_pause else finding, explained)
+
+
+def _query_of(change: Change, waiting: Sequence[PendingTask]) -> CallQuery:
+    if change.signal in ("capacity", "slots"):
+        return CallQuery(queue=change.queues[0], state="ready")
+    if waiting:
+        return CallQuery(task=change.task, state=waiting[0].state)
+    return CallQuery(
+        task=change.task,
+        state="expired" if change.signal == "expiries" else "",
+        worker=change.workers[0] if len(change.workers) == 1 else "",
+        errors=change.signal == "failures",
+        interrupted=change.signal == "crashes",
+        # The last calls before a drop show who sent them.
+        since=0 if change.signal == "drop" else int(change.since),
+    )
 
 
 def _details_of(explained: ExplainedChange, now: float, waiting: Sequence[PendingTask]) -> ChangeDetails:

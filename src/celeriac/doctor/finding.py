@@ -57,6 +57,18 @@ class Remedy(msgspec.Struct, frozen=True):
     target: Public[str] = ""
 
 
+class CallQuery(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """Selects the calls that a finding affects. Each field is a filter of the console's task list."""
+
+    task: Public[str] = ""
+    state: Public[str] = ""
+    queue: Public[str] = ""
+    worker: Public[str] = ""
+    errors: bool = False
+    interrupted: bool = False
+    since: int = 0
+
+
 class ChangeDetails(msgspec.Struct, frozen=True, kw_only=True):
     """What is known about a change. `Change` and `ExplainedChange` describe most of the fields.
 
@@ -97,7 +109,7 @@ class Finding(Quoting, frozen=True, kw_only=True):
         task, queues, workers, pools: What it concerns. By default they follow from the subject and the plan.
         unknown_tasks: The tasks that its workers would receive, but do not know.
         is_tenant: Whether it concerns the calls of one tenant, and not a whole task.
-        affected: The number of calls that it affects, if that is known.
+        affected, calls: The number of calls that it affects, and the search that lists them, if those are known.
         busy_slots: How many slots these calls occupy on average, if that is known.
         age_s: How long the oldest of these calls has been waiting or running.
         since, signal, change: When a change began, in epoch seconds, what has changed, and the details.
@@ -124,6 +136,7 @@ class Finding(Quoting, frozen=True, kw_only=True):
     unknown_tasks: Public[tuple[str, ...]] = ()
     is_tenant: bool = False
     affected: int = 0
+    calls: CallQuery | None = None
     busy_slots: float | None = None
     age_s: float | None = None
     since: float | None = None
