@@ -38,8 +38,10 @@ def recorder_command(project: Project) -> None:
         from celeriac.app.retention import chores_of
         from celeriac.deadletters import DeadLetterRecorder, LostChordMonitor
         from celeriac.deadletters.chord_retention import chord_renewal_chore
+        from celeriac.events import emit
         from celeriac.history.background import record_task_history_in_background
         from celeriac.observe.logs import set_up_logs
+        from celeriac.plan.check import check_disk_durability
         from celeriac.publish.shared import SharedPublisher
         from celeriac.records import AuditLog, DeadLetterStore
         from celeriac.runtime import make_dead_letter_callback
@@ -51,6 +53,8 @@ def recorder_command(project: Project) -> None:
     set_up_logs(project.declared_plan, (os.environ.get("CELERY_LOGLEVEL") or "").upper() or None)
     plan = project.lock_broker_choice()
     letters, app = plan.letters, project.app()
+    for warning in check_disk_durability(plan):
+        emit("deadletters", "app.misconfigured", problem=warning)
     # This imports the broker's client before the threads do. Concurrent imports of one package can deadlock.
     driver = driver_of(app.connection_for_write())
     with (

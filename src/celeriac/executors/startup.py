@@ -21,6 +21,7 @@ from celeriac.events import emit
 from celeriac.executors.executor_choice import executor_of_pool_class
 from celeriac.executors.fork_hazards import warn_of_fork_hazards
 from celeriac.executors.time_limits import unenforced_time_limit_warnings
+from celeriac.plan.check import check_disk_durability
 from celeriac.system.children import REPORT_EDITS_VARIABLE
 from celeriac.system.posix import require_posix
 from celeriac.system.task_commands import COMMANDS
@@ -53,6 +54,8 @@ def _on_worker_ready(sender: Any, **_: Any) -> None:
     if executor in ("gevent", "eventlet"):
         _run_cold_shutdown_in_greenlet(executor)
     _warn_of_unenforced_time_limits(worker, executor)
+    for warning in check_disk_durability(worker.app.celeriac.plan):
+        emit("worker", "app.misconfigured", problem=warning)
     if os.environ.get(REPORT_EDITS_VARIABLE):
         report_edits(worker.app.celeriac.plan.folder)
 

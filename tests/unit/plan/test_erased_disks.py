@@ -1,0 +1,53 @@
+"""A store that is a file gets a warning on a platform that erases its disk."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from celeriac.plan import check
+from celeriac.plan.reading import read_plan
+
+POOL = '[queues.default]\n[pools.web]\nqueues = ["default"]\n'
+REDIS = 'broker = "redis://redis.example/0"\n'
+POSTGRES = 'state = "postgresql://db.example/shop"\n'
+
+
+def erased(folder: Path, keys: str) -> list[str]:
+    (folder / "celeriac.toml").write_text(f"[celeriac]\n{keys}{POOL}")
+    problems = check(read_plan(folder / "celeriac.toml"), installed=True)
+    return [problem.message for problem in problems if problem.code == "PLAN-347"]
+
+
+@pytest.mark.parametrize(("variable", "platform"), [("DYNO", "Heroku"), ("RENDER_SERVICE_ID", "Render")])
+def test_default_records_database_is_reported(tmp_path, monkeypatch, variable, platform):
+    assert erased(tmp_path, REDIS) == []
+    monkeypatch.setenv(variable, "worker.1")
+    [message] = erased(tmp_path, REDIS)
+    assert platform in message
+    assert "dead letters" in message
+
+
+def test_servers_are_not_reported_but_every_file_is(tmp_path, monkeypatch):
+    monkeypatch.setenv("DYNO", "worker.1")
+    assert erased(tmp_path, REDIS + POSTGRES) == []
+    files = '[sending.spool]\npath = "spool/spool.db"\n[payloads]\nstore = "payloads"\n'
+    messages = " ".join(erased(tmp_path, REDIS + POSTGRES + files))
+    assert "unsent tasks" in messages
+    assert "large values" in messages
+
+
+def test_file_on_another_file_system_is_not_reported(tmp_path, monkeypatch):
+    monkeypatch.setenv("FLY_APP_NAME", "shop")
+    assert Path("/dev").stat().st_dev not in (Path("/").stat().st_dev, tmp_path.stat().st_dev)
+    assert erased(tmp_path, REDIS + 'state = "sqlite:////dev/volume/records.db"\n') == []
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("command", ["worker web", "recorder"])
+def test_processes_warn_when_they_start(project, command):
+    shop = project(environ={"DYNO": "worker.1"})
+    shop.start_celeriac(*command.split()).wait_for_log(
+        "PLAN-347 the records database is on a disk that Heroku"
+    )
