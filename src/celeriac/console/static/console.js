@@ -1,10 +1,14 @@
-// Live updates, local times, row selection and keyboard shortcuts. The pages also work without this script.
+// Live updates, local times, narrow layouts, row selection and the keyboard. The pages also work without this script.
 (() => {
   "use strict";
   const REFRESH_MS = 2000;
   const REQUEST_TIMEOUT_MS = 12000;
+  const AIMING_MS = 3000;
+  const CONTROLS = "a[href], button, summary, input, select, textarea, [tabindex]";
   const page = document.getElementById("page");
-  const all = (selector) => [...document.querySelectorAll(selector)];
+  const all = (selector, root = document) => [...root.querySelectorAll(selector)];
+  const create = (tag, properties) => Object.assign(document.createElement(tag), properties);
+  const isShown = (element) => element.getClientRects().length > 0;
 
   // The server interprets typed times in this zone.
   const zone = Intl.DateTimeFormat().resolvedOptions().timeZone;
@@ -34,16 +38,106 @@
     }
   };
 
+  // Browsers do not break a line at a dot or an underscore. Unlike a zero-width space, <wbr> is not copied.
+  const allowBreaksInNames = (root) => {
+    const walker = document.createTreeWalker(root, NodeFilter.SHOW_TEXT);
+    const texts = [];
+    while (walker.nextNode()) if (/\S{21}/.test(walker.currentNode.data)) texts.push(walker.currentNode);
+    for (const text of texts.filter((each) => !each.parentElement.closest("textarea, select, svg"))) {
+      const parts = text.data.replace(/\S{21,}/g, (name) => name.replace(/(\w[._/@(=])(?=[a-z'"])/gi, "$1\0")).split("\0");
+      if (parts.length === 1) continue;
+      // One element, so that a flex or grid container still has one item.
+      const span = create("span");
+      for (const part of parts) span.append(...(span.firstChild ? [create("wbr")] : []), part);
+      text.replaceWith(span);
+    }
+  };
+
+  // A phone has room for two columns. With more, each name gets a whole line, and the other cells follow with labels.
+  const stack = (table) => {
+    const headings = all("thead th", table);
+    if (headings.filter((heading) => !heading.matches(".wide")).length <= 2) return;
+    table.classList.add("stacked");
+    for (const cell of all("tbody td:not(.pick)", table)) {
+      if (cell.matches(".any, .name")) cell.classList.add("whole");
+      else if (!cell.querySelector(".row, .button, svg") && headings[cell.cellIndex]?.textContent !== "State") {
+        cell.dataset.label = headings[cell.cellIndex]?.textContent ?? "";
+      }
+    }
+  };
+
+  // An element's name, which stays the same when a live update changes the counts in it.
+  const nameOf = (element, text) => `${element.parentElement.closest("[id]").id}/${text.replace(/[^a-z]+/gi, "")}`;
+
+  // A phone shows the start of a long list. Of steps and events, it also shows those that failed and the latest.
+  const rowsShown = new Map();
+  const rowsAtOnce = (list) => (list.matches(".problems") ? 3 : 10);
+  const fold = (list) => {
+    const limit = rowsShown.get(list.id) ?? rowsAtOnce(list);
+    const rows = [...(list.tBodies?.[0] ?? list).children];
+    const isSequence = list.matches("ol, #steps, .waterfall");
+    const failed = isSequence ? rows.filter((row) => row.querySelector(".bad")).slice(-3) : [];
+    const kept = new Set([...rows.slice(0, limit), ...failed, ...(isSequence ? rows.slice(-3) : [])]);
+    for (const row of rows) row.classList.toggle("folded", !kept.has(row));
+    if (list.nextElementSibling?.matches(".unfold")) list.nextElementSibling.remove();
+    const left = rows.length - kept.size;
+    if (!left) return;
+    const textContent = left > rowsAtOnce(list) ? `Show more (${left} hidden)` : `Show ${left} more`;
+    list.after(create("button", { id: `${list.id}/more`, type: "button", className: "unfold narrow", textContent }));
+  };
+
+  const unfold = (list) => {
+    const next = list.querySelector(".folded");
+    rowsShown.set(list.id, (rowsShown.get(list.id) ?? rowsAtOnce(list)) + rowsAtOnce(list));
+    fold(list);
+    (next.querySelector("a[href]") ?? Object.assign(next, { tabIndex: -1 })).focus();
+  };
+
+  // Applied to the page, and to each update before it is merged in. An update keeps the elements that have an id.
+  const enhance = (main) => {
+    const lists = all("table, ol, .problems", main);
+    const names = new Set();
+    for (const element of [...lists, ...all("details", main)].filter((each) => !each.id)) {
+      element.id = nameOf(element, element.querySelector(":scope > :is(thead, summary)")?.textContent ?? element.className);
+      while (names.has(element.id)) element.id += "+";
+      names.add(element.id);
+    }
+    all("table", main).forEach(stack);
+    lists.forEach(fold);
+    allowBreaksInNames(main);
+  };
+
   let pointerMovedAt = 0;
+  let keyPressedAt = 0;
   document.addEventListener("pointermove", () => { pointerMovedAt = Date.now(); });
 
   // An update must not change what the user is about to submit, click or copy.
   const isInteracting = () => {
     if (page.querySelector(".confirm[open], input[type=checkbox]:checked")) return true;
-    if (page.querySelector("td:hover :is(button, summary, input)") && Date.now() - pointerMovedAt < 3000) return true;
+    if (page.querySelector("td:hover :is(button, summary, input)") && Date.now() - pointerMovedAt < AIMING_MS) return true;
+    if (page.querySelector("td :focus-visible") && Date.now() - keyPressedAt < AIMING_MS) return true;
     const selection = document.getSelection();
     if (selection && !selection.isCollapsed && page.contains(selection.anchorNode)) return true;
-    return all("#page input:not([type=checkbox]), #page textarea").some((field) => field.value !== field.defaultValue);
+    const fields = all("input:not([type=checkbox]), textarea", page);
+    return fields.some((field) => field.value !== field.defaultValue && !field.closest(".confirm"));
+  };
+
+  const purposeOf = (control) => {
+    const target = control.getAttribute("href") ?? control.form?.getAttribute("action") ?? "";
+    return control.id || `${nameOf(control, control.matches("button, summary") ? control.textContent : control.tagName)} ${target}`;
+  };
+
+  // Merging can remove the focused element, or reuse it for another link or action.
+  const merge = async (text) => {
+    const update = create("template", { innerHTML: text });
+    enhance(update.content.querySelector("main"));
+    const focused = page.contains(document.activeElement) ? document.activeElement : null;
+    const purpose = focused && purposeOf(focused);
+    await htmx.swap({ text: update.innerHTML, target: page, sourceElement: page, swap: "innerMorph" });
+    if (!focused || (document.activeElement === focused && purposeOf(focused) === purpose)) return;
+    const successor = all(CONTROLS, page).find((control) => purposeOf(control) === purpose);
+    successor?.closest(".folded")?.classList.remove("folded");
+    (successor ?? document.getElementById("main")).focus({ preventScroll: true });
   };
 
   const offline = document.getElementById("offline");
@@ -62,7 +156,7 @@
       if (!text.trimStart().startsWith("<nav")) throw new Error(`HTTP ${response.status}`);
       offline.hidden = true;
       if (isInteracting()) return;
-      await htmx.swap({ text, target: page, sourceElement: page, swap: "innerMorph" });
+      await merge(text);
       updatedAt = new Date();
       formatTimes();
       document.dispatchEvent(new Event("celeriac:refreshed"));
@@ -86,7 +180,7 @@
   };
 
   document.addEventListener("change", ({ target }) => {
-    if (target.matches("[data-select-all]")) for (const box of all("input[name=ids]")) box.checked = target.checked;
+    if (target.matches("[data-select-all]")) for (const box of all("input[name=ids]").filter(isShown)) box.checked = target.checked;
     countSelected();
   });
 
@@ -96,11 +190,15 @@
 
   document.addEventListener("click", ({ target }) => {
     if (!target.matches("input[type=checkbox]")) closeForms(target);
+    if (target.matches(".unfold")) unfold(target.previousElementSibling);
     countSelected();
   });
 
+  // An open form would cover the controls that follow it.
+  document.addEventListener("keyup", ({ key, target }) => { if (key === "Tab") closeForms(target); });
+
   // The browser matches suggestions against the whole field, so each one repeats the words before the last.
-  const suggestions = document.body.appendChild(Object.assign(document.createElement("datalist"), { id: "suggestions" }));
+  const suggestions = document.body.appendChild(create("datalist", { id: "suggestions" }));
   const suggest = ({ target }) => {
     if (!target.dataset?.suggestions) return;
     const [, before, word] = target.value.match(/^(.*?)(\S*)$/);
@@ -113,20 +211,24 @@
   document.addEventListener("focusin", suggest);
 
   const focusRow = (offset) => {
-    const links = all("main tbody tr").map((row) => row.querySelector("a")).filter(Boolean);
+    const links = all("main tbody tr").filter(isShown).map((row) => row.querySelector("a[href]")).filter(Boolean);
     const current = links.findIndex((link) => link.closest("tr").contains(document.activeElement));
     const first = offset > 0 ? 0 : links.length - 1;
     links[current < 0 ? first : Math.min(Math.max(current + offset, 0), links.length - 1)]?.focus();
   };
 
   document.addEventListener("keydown", (event) => {
-    const field = event.target.closest("input, textarea, select");
+    keyPressedAt = Date.now();
+    const field = event.target.closest("input:not([type=checkbox]), textarea, select");
     if (event.key === "Escape") {
-      field?.blur();
+      const opener = page.querySelector(".confirm[open] > summary");
       closeForms(null);
+      if (opener) opener.focus();
+      else field?.blur();
     }
     if (field || event.ctrlKey || event.metaKey || event.altKey) return;
     const help = document.getElementById("keys");
+    if (event.key !== "?" && (help.open || event.target.closest(".confirm[open]"))) return;
     if (event.key === "/") {
       const search = document.querySelector("[data-key='/']");
       if (search) search.focus();
@@ -138,12 +240,12 @@
     event.preventDefault();
   });
 
-  // In a narrow window, the menu and the tabs scroll sideways.
-  for (const current of all("nav [aria-current], .tabs [aria-current]")) {
-    const strip = current.closest("nav, .tabs");
-    strip.scrollLeft = current.offsetLeft - (strip.clientWidth - current.offsetWidth) / 2;
-  }
+  // A long workflow scrolls sideways.
+  const graph = page.querySelector(".graph");
+  const step = (graph?.querySelector("rect.bad") ?? graph?.querySelector("rect.late"))?.getBoundingClientRect();
+  if (step) graph.scrollLeft = step.right + 40 - graph.getBoundingClientRect().right;
 
+  enhance(document.getElementById("main"));
   formatTimes();
   setInterval(formatTimes, 1000);
   if (document.body.hasAttribute("data-live")) setTimeout(poll, REFRESH_MS);
