@@ -65,7 +65,7 @@ COMMAND_GROUPS: dict[str, dict[str, str]] = {
     "Manage tasks": {
         "send": "Send a task.",
         "cancel": "Cancel tasks by id or by filter.",
-        "reschedule": "Change the run time or arguments of a delayed task.",
+        "reschedule": "Change the run time or arguments of a scheduled task.",
         "tell": "Emit an event to release the tasks that are waiting for it.",
         "dead": "List, edit, replay and discard dead letters.",
         "schedule": "List, run, pause and resume schedules.",

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any
@@ -32,10 +32,10 @@ if TYPE_CHECKING:
     from celeriac.steps import Progress
 
 
-#: A copy of the states in `celeriac.records`, which is too slow to import for the help text.
+#: The states that a run can have, and their recorded names. Their modules are too slow to import for the help text.
 STATES = (
-    "sent", "received", "running", "returned", "retrying",
-    "rejected", "revoked", "expired", "failed", "dead", "succeeded",
+    "scheduled", "blocked", "ready", "reserved", "running", "succeeded", "failed", "dead", "revoked", "expired",
+    "merged", "sent", "received", "returned", "retrying", "rejected",
 )  # fmt: skip
 _ERROR_CHARS = 80
 
@@ -72,9 +72,9 @@ class PastTimeParam(click.ParamType):
     "states",
     type=click.Choice(STATES),
     multiple=True,
-    help="Only runs in this state. May be repeated.",
+    help="Only runs in this state, or with this `state` in JSON. May be repeated.",
 )
-@click.option("--failed", is_flag=True, help="Only permanent failures: failed, dead or rejected.")
+@click.option("--failed", is_flag=True, help="Only failed and dead runs.")
 @click.option(
     "--queue", metavar="QUEUE", help="Only runs sent to this queue.", shell_complete=complete_queue_names
 )
@@ -116,35 +116,38 @@ def runs_command(
     """
     if click.get_current_context().invoked_subcommand is not None:
         return
-    from celeriac.control.runs import FAILED, run_filter, run_to_json
+    from celeriac.control.runs import FAILED, candidate_states, run_filter, run_to_json
     from celeriac.records.run import COUNTED_MAX
 
     if failed and states:
         raise click.UsageError("--failed cannot be combined with --state")
-    selected_states: Any = FAILED if failed else states or None
-    criteria = run_filter(states=selected_states, **options)
+    states = FAILED if failed else states
+    criteria = run_filter(states=candidate_states(states), **options)
     with open_history(project) as history:
         for gap in history.search_gaps(criteria.text):
             echo(gap, err=True)
         if follow:
-            _print_run_updates(history.follow_run_updates(criteria), as_json=as_json)
+            updates = history.follow_run_updates(criteria)
+            _print_run_updates((it for it in updates if history.in_states([it], states)), as_json=as_json)
             return
-        page = history.page(criteria, limit)
+        page = history.page_in_states(criteria, states, limit)
         if as_json:
             print_json([run_to_json(record) for record in page])
             return
         if not page:
             _print_no_runs_message(
                 history,
-                is_filtered=selected_states is not None or any(v is not None for v in options.values()),
+                is_filtered=bool(states) or any(v is not None for v in options.values()),
             )
             return
-        print_run_table(page)
+        print_run_table(page, history.states_of(page))
         counted = max(COUNTED_MAX, len(page))
         total = history.count(criteria, counted + 1)
-        if total > len(page):
+        if total > len(page) == limit:
             shown = total if total <= counted else f"more than {counted}"
-            echo(f"\n{len(page)} of {shown}; --limit shows more")
+            # The count is of recorded states, which can stand for other states too.
+            bound = "" if set(states) == set(criteria.states or ()) else "up to "
+            echo(f"\n{len(page)} of {bound if total <= counted else ''}{shown}; --limit shows more")
 
 
 @runs_command.command("show")
@@ -160,6 +163,7 @@ def show_run(project: Project, task_id: str, as_json: bool) -> None:
 
     with open_history(project) as history:
         view = history.show(task_id)
+        states = history.states_of([view.seen, *view.family])
     if as_json:
         letters = [letter.id for letter in view.letters]
         family = [relative.run.task_id for relative in view.family]
@@ -172,12 +176,12 @@ def show_run(project: Project, task_id: str, as_json: bool) -> None:
             }
         )
         return
-    print_run_details(view.seen)
+    print_run_details(view.seen, states[view.seen.run.task_id])
     for letter in view.letters:
         echo(f"{'letter':<12} {letter.id} ({letter.reason}, {letter.state})")
     if view.family:
         echo(f"\nRuns with the same root task: {view.family_count}")
-        print_run_table(view.family)
+        print_run_table(view.family, states)
     if view.seen.run.mishap and view.seen.run.mishap.traceback:
         echo(f"\n{view.seen.run.mishap.traceback.rstrip()}")
 
@@ -205,8 +209,10 @@ def _print_run_updates(runs: Iterator[RunRecord], *, as_json: bool) -> None:
 
 
 def _format_run_line(record: RunRecord) -> str:
+    from celeriac.control.runs import lifecycle_state
+
     at = time.strftime("%H:%M:%S", time.localtime(record.outcome.seen_at))
-    parts = [at, f"{record.outcome.state:<9}", record.run.description.task or "?", record.run.task_id]
+    parts = [at, f"{lifecycle_state(record):<9}", record.run.description.task or "?", record.run.task_id]
     if record.outcome.run_s is not None:
         parts.append(format_elapsed_seconds(record.outcome.run_s))
     return "  ".join([*parts, _format_short_run_error(record) or ""]).rstrip()
@@ -219,15 +225,15 @@ def _print_no_runs_message(history: History, *, is_filtered: bool) -> None:
         echo("No runs match." if is_filtered else "No runs yet.")
 
 
-def print_run_table(runs: Iterable[RunRecord]) -> None:
-    """Print runs as a table."""
+def print_run_table(runs: Iterable[RunRecord], states: Mapping[str, str]) -> None:
+    """Print runs as a table, with their states by task id."""
     now = time.time()
     print_table(
         ["task id", "state", "task", "queue", "attempts", "waited", "ran", "seen", "error"],
         [
             (
                 record.run.task_id,
-                record.outcome.state,
+                states[record.run.task_id],
                 record.run.description.task,
                 record.run.description.queue,
                 record.outcome.attempts,
@@ -241,24 +247,26 @@ def print_run_table(runs: Iterable[RunRecord]) -> None:
     )
 
 
-def print_run_details(record: RunRecord) -> None:
+def print_run_details(record: RunRecord, state: str) -> None:
     """Print one run with all its states."""
     from celeriac.control.explaining.describing import format_facts
     from celeriac.control.explaining.repeats import explain_repeats
+    from celeriac.history.runs import label_masked_values
+    from celeriac.pending.states import state_word
 
     description, outcome = record.run.description, record.outcome
     facts: dict[str, Any] = {
         "task": description.task,
         "task id": record.run.task_id,
-        "state": outcome.state,
+        "state": state,
         "queue": description.queue,
         **format_facts(record.described),
         "worker": outcome.worker,
         "attempts": outcome.attempts,
         "waited": None if outcome.wait_s is None else format_elapsed_seconds(outcome.wait_s),
         "ran": None if record.elapsed_s is None else format_elapsed_seconds(record.elapsed_s),
-        "args": description.args,
-        "kwargs": description.kwargs,
+        "args": description.args and label_masked_values(description.args),
+        "kwargs": description.kwargs and label_masked_values(description.kwargs),
         "error": record.run.mishap.error if record.run.mishap else None,
         "root": description.root_id if description.root_id != record.run.task_id else None,
         "parent": description.parent_id,
@@ -278,7 +286,8 @@ def print_run_details(record: RunRecord) -> None:
         attempt = f" (attempt {event.attempt})" if event.attempt and event.attempt > 1 else ""
         if event.state == "running" and (repeat := repeats.get(event.at)):
             attempt = f" (attempt {repeat.number}), because {repeat.cause}"
-        echo(f"{_format_local_time_with_ms(event.at):<30} {event.state}{where}{attempt}")
+        word = f"blocked ({event.blocked})" if event.blocked else state_word(event.state)
+        echo(f"{_format_local_time_with_ms(event.at):<30} {word}{where}{attempt}")
 
 
 def _format_short_run_error(record: RunRecord) -> str | None:
@@ -319,6 +328,7 @@ def why_command(project: Project, task_id: str, *, live: bool, as_json: bool) ->
     TASK_ID can be the first 6 or more characters of an id, or the id of a dead letter, a group, or an unfinished chord
     or chain. The exit code is 1 if nothing is known about it.
     """
+    from celeriac.control.explaining.describing import readable_facts
     from celeriac.control.explaining.progress import inspect_running_task
     from celeriac.control.explaining.why import explain
 
@@ -333,7 +343,10 @@ def why_command(project: Project, task_id: str, *, live: bool, as_json: bool) ->
         print_json({**msgspec.structs.asdict(explanation), **({"live": live_info} if live else {})})
     else:
         echo(explanation.sentence, bold=True)
-        print_name_value_pairs({f"  {name} ": value for name, value in explanation.facts.items()})
+        if explanation.disagreement:
+            echo(explanation.disagreement, fg="yellow")
+        facts = readable_facts(explanation, explanation.sentence, explanation.facts)
+        print_name_value_pairs({f"  {name} ": value for name, value in facts.items()})
         if explanation.checkpoints is not None and explanation.checkpoints.steps:
             _print_steps(explanation.checkpoints)
         if explanation.next_step:

@@ -164,7 +164,7 @@ def _print_consumer_table(consumers: Sequence[ConsumerState], supervisor: Superv
     )
     echo()
     print_table(
-        ["consumer", "pid", "queues", "running", "unacked"],
+        ["consumer", "pid", "queues", "running", "in flight"],
         [
             (
                 names.get(consumer.pid, consumer.name),
@@ -187,8 +187,8 @@ def _print_consumer_table(consumers: Sequence[ConsumerState], supervisor: Superv
 def queues_command(project: Project, queue: str | None, as_json: bool, strict: bool) -> int:
     """Show the pending tasks, the workers and the dead letters of each queue.
 
-    Ready tasks are waiting for a worker, delayed tasks for a time, and blocked tasks for a limit, a batch, a
-    dependency or an event. Unacked tasks are held by workers. Staged tasks have not reached the broker.
+    Ready tasks are waiting for a worker, scheduled tasks for a time, and blocked tasks for a limit, a batch, a
+    dependency or an event. Tasks in flight are reserved or running. Staged tasks have not reached the broker.
 
     "-" means that the broker does not report a value, and "?" that a store is unavailable.
 
@@ -257,9 +257,9 @@ def _print_backlog(backlog: Backlog) -> None:
 def print_queue_table(reports: Sequence[QueueReport]) -> None:
     """Print the queues as a table, followed by notes on those that need attention."""
     has_staged = any(report.staged != 0 for report in reports)
-    headings = ["queue", "ready", "delayed", "unacked", "blocked", *["staged"] * has_staged]
+    headings = ["queue", "ready", "scheduled", "in flight", "blocked", *["staged"] * has_staged]
     print_table(
-        [*headings, "oldest", "max wait", "readers", "letters"],
+        [*headings, "oldest", "max wait", "readers", "dead"],
         [
             (
                 report.name,

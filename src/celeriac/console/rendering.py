@@ -16,6 +16,8 @@ from jinja2 import Environment, PackageLoader, StrictUndefined
 from markupsafe import Markup, escape
 
 from celeriac.console.values import format_value
+from celeriac.history.runs import label_masked_values
+from celeriac.pending.states import state_word
 from celeriac.records import FailureSummary, Letter
 from celeriac.redaction import escape_json_control_characters, sanitize, sanitize_line
 from celeriac.units import format_count, format_elapsed_seconds, format_latency, format_local_time, truncate
@@ -60,6 +62,8 @@ def jinja_environment() -> Environment:
         size=format_size,
         error_title=format_failure_title,
         value=format_value,
+        labelled=label_masked_values,
+        state_word=state_word,
         row_id=html_row_id,
     )
     templates.globals.update(

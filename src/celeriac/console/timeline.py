@@ -60,7 +60,7 @@ def _timeline_events_from_run(run: RunRecord, events: Iterable[RunEvent]) -> Ite
             case "sent":
                 yield TimelineEvent(at=event.at, said=f"Sent to {run.run.description.queue or 'its queue'}")
             case "received":
-                yield TimelineEvent(at=event.at, said=f"Received by {worker}")
+                yield TimelineEvent(at=event.at, said=f"Reserved by {worker}")
             case "running":
                 started_at = event.at
                 waited = (
@@ -82,9 +82,7 @@ def _timeline_events_from_run(run: RunRecord, events: Iterable[RunEvent]) -> Ite
             case "dead":
                 yield TimelineEvent(at=event.at, said="Failed permanently", kind="bad", error=error)
             case "failed" | "rejected":
-                yield TimelineEvent(
-                    at=event.at, said=f"{event.state.capitalize()}{after}", kind="bad", error=error
-                )
+                yield TimelineEvent(at=event.at, said=f"Failed{after}", kind="bad", error=error)
             case "returned" if event.suspension is not None:
                 why = SUSPENSION_CAUSES.get(event.suspension)
                 yield TimelineEvent(

@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from datetime import timedelta
 
 import msgspec
 
 from celeriac.compat.python import cached_property
+from celeriac.control.letters import OPEN
 from celeriac.errors import RecordsError
+from celeriac.pending.states import state_word
 from celeriac.plan import Plan
 from celeriac.records import (
+    RUN_STATES,
     DeadLetterStore,
     Letter,
     LetterFilter,
@@ -29,6 +32,8 @@ from celeriac.system.clock import SYSTEM, Clock
 
 #: The states that `--failed` selects.
 FAILED: tuple[RunState, ...] = ("failed", "dead", "rejected")
+#: The recorded states that can stand for a state, besides its other names.
+_ALSO_RECORDED_AS = {"blocked": "returned", "failed": "dead", "merged": "revoked"}
 #: How far back `follow` searches for late events, such as those from workers whose clocks are behind.
 _LATE_EVENT_WINDOW_S = 10.0
 _FOLLOW_EVERY_S = 0.5
@@ -85,6 +90,34 @@ def _age_or_time_to_timestamp(when: timedelta | float | None, clock: Clock) -> f
     return clock.wall() - when.total_seconds() if isinstance(when, timedelta) else when
 
 
+def lifecycle_state(run: RunRecord) -> str:
+    """Return the lifecycle state that a task's history implies."""
+    state = run.outcome.state
+    if state == "revoked" and run.detail("merged_into"):
+        return "merged"
+    if state == "returned" and run.run.history[-1].blocked:
+        return "blocked"
+    if state in ("sent", "received") and (run.run.description.eta or 0) > time.time():
+        return "scheduled"
+    return state_word(state)
+
+
+def recorded_states_of(states: Iterable[str]) -> list[RunState]:
+    """Return the recorded states that these lifecycle states or recorded states can come from."""
+    wanted = {name for state in states for name in (state, _ALSO_RECORDED_AS.get(state))}
+    # Most returned tasks are blocked, so a search for ready tasks leaves them out.
+    return [it for it in RUN_STATES if it in wanted or (state_word(it) in wanted and it != "returned")]
+
+
+def candidate_states(states: Sequence[str]) -> tuple[RunState, ...] | None:
+    """Return the recorded states of all runs that `History.in_states` may select."""
+    is_waiting = {"scheduled", "ready"} & {*states}
+    return (
+        tuple(recorded_states_of([*states, *(("sent", "received", "returned") if is_waiting else ())]))
+        or None
+    )
+
+
 class History:
     """A project's history of runs. Every method raises `RecordsError` if the records are unavailable."""
 
@@ -126,6 +159,34 @@ class History:
     def search(self, wanted: RunFilter, limit: int = 50, after: RunRecord | None = None) -> SearchPage:
         """Return a page like `page`, in bounded time. Conditions that have no index search only the newest runs."""
         return self._runs.search(wanted, limit, after)
+
+    def scan(self, wanted: RunFilter) -> Iterator[RunRecord]:
+        """Yield the runs on all pages of a `search`."""
+        page = self.search(wanted, _PAGE_SIZE).runs
+        while page:
+            yield from page
+            page = self.search(wanted, _PAGE_SIZE, page[-1]).runs
+
+    def page_in_states(self, wanted: RunFilter, states: Sequence[str], limit: int) -> list[RunRecord]:
+        """Return the newest matches that `in_states` selects."""
+        found: list[RunRecord] = []
+        page: list[RunRecord] = []
+        while len(found) < limit and (page := self.page(wanted, max(limit, 50), page[-1] if page else None)):
+            found += self.in_states(page, states)
+        return found[:limit]
+
+    def in_states(self, runs: list[RunRecord], states: Sequence[str]) -> list[RunRecord]:
+        """Return the runs whose state or recorded state is one of `states`, or all runs if that is empty."""
+        words = self.states_of(runs) if states else {}
+        return [it for it in runs if not states or {it.outcome.state, words[it.run.task_id]} & {*states}]
+
+    def states_of(self, runs: Sequence[RunRecord]) -> dict[str, str]:
+        """Return the state of each run by task id. One whose dead letter was discarded or replayed has only failed."""
+        states = {run.run.task_id: lifecycle_state(run) for run in runs}
+        if dead := tuple(task_id for task_id, state in states.items() if state == "dead"):
+            letters = self._letters.find_for_list(LetterFilter(task_ids=dead, states=OPEN), 2 * len(dead))
+            states |= dict.fromkeys(set(dead) - {letter.task_id for letter in letters}, "failed")
+        return states
 
     def recent_workflow_runs(self, limit: int) -> list[RunRecord]:
         """Return the most recently updated runs that were sent by another task or belong to a group."""

@@ -387,6 +387,18 @@ def redacted_arguments(written: str) -> str:
     return "".join(pieces)
 
 
+def label_masked_values(written: str) -> str:
+    """Return stored arguments or a result for people to read, saying what is hidden and whether the end is missing."""
+
+    def label(token: re.Match[str]) -> str:
+        content = _strip_quotes(token[0]) if token.lastgroup == "text" else token[0]
+        return "<hidden>" if content and _MASKED.fullmatch(content) else token[0]
+
+    if written.startswith(("(", "[", "{")) and written[-1] not in ")]}":
+        return f"{_TOKEN.sub(label, written.removesuffix('…'))} <shortened>"
+    return _TOKEN.sub(label, written) if "…" in written else written
+
+
 def _has_too_many_digits(literal: str) -> bool:
     return len(literal) > _DIGITS_MAX and sum(map(str.isdigit, literal)) > _DIGITS_MAX
 

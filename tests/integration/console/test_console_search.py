@@ -95,7 +95,7 @@ CASES = {
     "running": ("running", "web-1"),
     "concurrency": ("blocked", "concurrency"),
     "breaker": ("blocked|scheduled", "smtp"),
-    "retrying": ("retrying", "retr"),
+    "retrying": ("scheduled", "retr"),
     "dead": ("dead", "ValueError"),
     "expired": ("expired", "expired"),
     "paused": ("blocked", "paused"),

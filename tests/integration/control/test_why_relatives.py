@@ -101,7 +101,7 @@ def test_why_explains_ids_of_chains_chords_groups_and_dead_letters(shop):
     }
     assert f"sent once {died.parent.parent.id} has succeeded. shop.read is dead" in answers[died.id].sentence
     assert f"sent once {linked.id} has succeeded" in answers["linked-1"].sentence
-    assert "group. Of its 2 known tasks, 1 is dead, 1 is unfinished" in answers[together.id].sentence
+    assert "group with 2 known tasks: 1 dead, 1 unfinished" in answers[together.id].sentence
 
     def is_held():
         answer = explain(plan, app, held.id)

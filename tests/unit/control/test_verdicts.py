@@ -171,7 +171,7 @@ def test_a_discarded_letter_is_not_offered_for_replay():
         ),
         (BackendResult(state="REVOKED", result="expired", done=None), [], True, "expired", "expired"),
         (BackendResult(state="REVOKED", result="terminated", done=None), [], True, "revoked", "revoked"),
-        (BackendResult(state="STARTED", result=None, done=None), [], True, "lost-sight", "last seen started"),
+        (BackendResult(state="STARTED", result=None, done=None), [], True, "lost-sight", "last seen running"),
         (NO_RESULT, [letter(state="replayed")], True, "lost-sight", "last seen replayed"),
         (NO_RESULT, [], True, "unknown", "not pending, and it has no result and no dead letter"),
         (NO_RESULT, [], False, "unknown", "not every store could be searched"),

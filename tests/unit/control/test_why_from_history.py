@@ -45,7 +45,7 @@ RAN_TWICE = (("running", "a"), ("retrying", "a"), ("running", "b"))
         ((("revoked", "a"),), "revoked", "was revoked at"),
         ((("expired", "a"),), "expired", "no worker had started it in time"),
         ((("received", "a"), ("running", "a")), "lost-sight", "started on a"),
-        ((("running", "a"), ("retrying", "a")), "lost-sight", "has been retrying since"),
+        ((("running", "a"), ("retrying", "a")), "lost-sight", "was scheduled for a retry at"),
     ],
 )
 def test_every_recorded_state_has_an_explanation(states, verdict, said):

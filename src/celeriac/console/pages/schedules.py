@@ -26,9 +26,9 @@ from celeriac.console.page import (
 from celeriac.console.pages.task import task_page_path
 from celeriac.control.access.arguments import mask_arguments, restore_masked_values
 from celeriac.control.actions.submitting import app_task_names
-from celeriac.control.listing.search import lifecycle_state
 from celeriac.control.policies.occurrences import Occurrence, read_run_state
 from celeriac.control.policies.schedules import ScheduleReport, open_schedule_service
+from celeriac.control.runs import lifecycle_state
 from celeriac.errors import CeleriacError, ScheduleError, SecurityError
 from celeriac.message.description import TaskDescription
 from celeriac.message.user_data import Masked, Public

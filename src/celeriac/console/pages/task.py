@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
 from typing import TypeVar
 
@@ -25,11 +26,12 @@ from celeriac.console.timeline import TimelineEvent, build_timeline
 from celeriac.console.values import name_arguments
 from celeriac.control import cancelling
 from celeriac.control.access.arguments import format_argument_values
+from celeriac.control.access.privacy import PrivacyRules
 from celeriac.control.acting import audited_action
 from celeriac.control.actions import rerunning, rescheduling
 from celeriac.control.actions.steps import parse_event_value, step_rows, tell_event
 from celeriac.control.explaining.delay_reasons import find_open_breaker_of_task
-from celeriac.control.explaining.describing import describe_task, format_facts
+from celeriac.control.explaining.describing import describe_task, format_facts, readable_facts
 from celeriac.control.explaining.output import TaskOutput, read_output
 from celeriac.control.explaining.progress import LiveTaskInfo, Progress, inspect_running_task
 from celeriac.control.explaining.repeats import UNPLANNED, explain_repeats
@@ -37,8 +39,9 @@ from celeriac.control.explaining.results import BackendResult, read_backend_resu
 from celeriac.control.explaining.tracebacks import Frame, parse_traceback_frames
 from celeriac.control.explaining.why import explain
 from celeriac.control.letters import OPEN
-from celeriac.control.listing.search import LIFECYCLE, UNFINISHED, lifecycle_state
-from celeriac.deadletters import CallEdit
+from celeriac.control.listing.approvals import Approval, describe_approval
+from celeriac.control.runs import lifecycle_state
+from celeriac.deadletters import CallEdit, DecodedCall
 from celeriac.doctor import Remedy, Subject
 from celeriac.errors import ConsoleError
 from celeriac.flow.throttling.ledger import describe_rates
@@ -46,7 +49,9 @@ from celeriac.message.description import TaskDescription
 from celeriac.message.user_data import Content, Public, Repr, Traceback
 from celeriac.observe.task_lines import LogLine
 from celeriac.pending import PendingTask
+from celeriac.pending.states import UNFINISHED
 from celeriac.plan import Plan, policy_for
+from celeriac.plan.tables.tasks import Arguments
 from celeriac.records import Letter, LetterFilter
 from celeriac.steps import Progress as Checkpoints
 from celeriac.units import format_duration, format_elapsed_seconds
@@ -58,6 +63,8 @@ _EMPTY = ("()", "[]", "{}")
 _RESULT_MAX_CHARS = 16 * 1024
 #: A page that refreshes itself adds one audit entry in this period, not one per refresh.
 _REVEAL_AUDIT_S = 300.0
+#: A next step that only shows another task or dead letter.
+_SHOW_COMMAND = re.compile(r"celeriac (?:why|dead show) (?!--)(?:'([^']+)'|([^\s,]+))")
 
 
 class TaskView(msgspec.Struct, frozen=True, kw_only=True):
@@ -153,6 +160,8 @@ class _StoredTaskData:
         self.task: str | None = (named.task if named else None) or self.outcome.task
         if self.task is None and self.output is not None:
             self.task = self.output.task
+        self.subject = letter or self.task
+        self.state = self.answer.state if self.answer else lifecycle_state(self.run) if self.run else None
 
     def read_running_task_info(self) -> LiveTaskInfo | None:
         explanation = self.answer
@@ -163,17 +172,22 @@ class _StoredTaskData:
         )
 
     @property
-    def state(self) -> str | None:
-        verdict = self.answer.verdict if self.answer else None
-        if self.pending is not None:
-            return verdict if verdict in ("expired", "revoked") else self.pending.state
-        recorded = lifecycle_state(self.run) if self.run else None
-        if self.answer is not None and "comes after" in self.answer.facts:
-            # The step has not been sent. The verdict is that of the task which it is waiting for.
-            return recorded
-        if recorded != "merged" and verdict in LIFECYCLE:
-            return verdict
-        return "dead" if verdict == "discarded" else recorded
+    def result(self) -> str | None:
+        if self.outcome.state == "SUCCESS":
+            return str(saferepr(self.outcome.result, _RESULT_MAX_CHARS))
+        return self.run.detail("result") if self.run else None
+
+    @property
+    def traceback(self) -> str | None:
+        failure = self.letter or (self.run.run.mishap if self.run else None)
+        return failure.traceback if failure else self.outcome.traceback
+
+    @property
+    def exact_call(self) -> DecodedCall | None:
+        """The call in its dead letter, unless the task was replayed and has been changed since."""
+        newest, stored = self.described, self.letter.described if self.letter else None
+        is_replaced = stored and self.pending and (newest.args, newest.kwargs) != (stored.args, stored.kwargs)
+        return None if is_replaced else self.call or None
 
     def _read(self, part: str, key: str, read: Callable[[], T]) -> T | None:
         """Return the value of a cached read, or record its error."""
@@ -190,100 +204,112 @@ def show_task(context: ConsoleContext, request: PageRequest) -> PageContent:
     if is_revealed:
         authorize_and_audit_reveal(context, request, request.path["task"])
     task_data = _StoredTaskData(context, request.path["task"])
-    run, letter, explanation = task_data.run, task_data.letter, task_data.answer
-    subject = letter or task_data.task
-    are_hidden = privacy.argument_visibility(subject) != "full" and not is_revealed
-    described = privacy.visible(task_data.described, subject, is_revealed=is_revealed)
-    # A replayed task may have been changed since its dead letter was written.
-    reprs = task_data.described.args, task_data.described.kwargs
-    is_replaced = letter and task_data.pending and reprs != (letter.described.args, letter.described.kwargs)
-    if call := None if is_replaced else task_data.call:
-        arguments = format_argument_values(
-            call, privacy.argument_visibility(subject) if are_hidden else "full"
-        )
-    else:
-        shown = zip(("args", "kwargs"), reprs, (described.args, described.kwargs), strict=True)
-        arguments = {name: masked for name, text, masked in shown if masked and text not in _EMPTY}
-    result = run.detail("result") if run else None
-    if task_data.outcome.state == "SUCCESS":
-        result = saferepr(task_data.outcome.result, _RESULT_MAX_CHARS)
-    logs = (run.detail("logs") if run else None) or ()
-    current = task_data.read_running_task_info()
-    failure = letter or (run.run.mishap if run else None)
-    traceback = failure.traceback if failure else task_data.outcome.traceback
+    unmasked = _build_view(context, task_data, privacy, is_revealed=is_revealed)
+    view = privacy.visible(unmasked, task_data.subject, is_revealed=is_revealed)
+    has_logs = bool(unmasked.logs or (unmasked.live and unmasked.live.lines))
+    extra = {**_sections(context, task_data, view), **_actions(context, task_data, view)}
+    return PageContent(view, {**extra, "has_hidden_logs": view.are_hidden and has_logs}, is_masked=True)
+
+
+def _build_view(
+    context: ConsoleContext, task_data: _StoredTaskData, privacy: PrivacyRules, *, is_revealed: bool
+) -> TaskView:
+    run, letter, explanation, output = task_data.run, task_data.letter, task_data.answer, task_data.output
+    level = "full" if is_revealed else privacy.argument_visibility(task_data.subject)
+    described = privacy.visible(task_data.described, task_data.subject, is_revealed=is_revealed)
     sentence, next_step, facts = (
-        privacy.visible_explanation(explanation, subject, task_data.state)
+        privacy.visible_explanation(explanation, task_data.subject)
         if explanation
         else ("The task's state could not be determined.", None, {})
     )
-    if are_hidden:
+    if level != "full":
         facts.pop("progress", None)
     # After `replace()`, the stream can belong to another task than the page does.
-    output = task_data.output
-    is_output_hidden = (
-        output and not is_revealed and (are_hidden or privacy.argument_visibility(output.task) != "full")
-    )
-    state = task_data.state
-    is_open = letter is not None and letter.state in OPEN
-    view = TaskView(
+    if output and not is_revealed and {level, privacy.argument_visibility(output.task)} != {"full"}:
+        output = None
+    verdict = explanation.verdict if explanation else "unknown"
+    logs = (run.detail("logs") if run else None) or ()
+    return TaskView(
         id=task_data.id,
         task=task_data.task,
-        state=state,
-        verdict=explanation.verdict if explanation else "unknown",
+        state="dead" if verdict == "discarded" else task_data.state,
+        verdict=verdict,
         sentence=sentence,
         next_step=next_step,
         facts=facts | format_facts(described) | _retry_or_eta_facts(context, task_data),
         attempts=run.outcome.attempts if run else letter.runs if letter else None,
         steps=build_timeline(run, task_data.letters),
-        arguments=arguments,
-        result=result,
+        arguments=_format_arguments(task_data, described, level),
+        result=task_data.result,
         logs=tuple(LogLine(at=at, level=level, said=message) for at, level, message in logs),
-        output=None if is_output_hidden else output,
-        are_hidden=are_hidden,
-        traceback=traceback,
-        frames=parse_traceback_frames(traceback),
+        output=output,
+        are_hidden=level != "full",
+        traceback=task_data.traceback,
+        frames=parse_traceback_frames(task_data.traceback),
         rules=_describe_task_policy(context.plan, task_data.task),
         progress=explanation.progress if explanation else None,
         checkpoints=explanation.checkpoints if explanation else None,
         is_stalled=explanation is not None and explanation.is_stalled,
-        live=current,
+        live=task_data.read_running_task_info(),
         described=task_data.described,
         tags=described.tags,
-        letter=letter.id if letter and is_open else None,
+        letter=letter.id if letter and letter.state in OPEN else None,
         root_id=described.root_id,
         parent_id=described.parent_id,
         group_id=described.group_id,
         troubles=task_data.errors,
     )
-    view = privacy.visible(view, subject, is_revealed=is_revealed)
-    is_member = view.group_id or view.parent_id or (run and run.detail("steps")) or "comes after" in facts
-    return PageContent(
-        view,
-        {
-            "can_cancel": state in UNFINISHED,
-            "can_reschedule": state == "scheduled" and task_data.pending is not None,
-            "awaited_event": _awaited_event(task_data),
-            "can_rerun": state not in (None, *UNFINISHED)
-            and not is_open
-            and rerunning.find_original_call(context.app(), run) is not None,
-            "argument_rows": name_arguments(
-                arguments, _parameter_names(context, task_data.task), is_repr=call is None
-            ),
-            "has_no_arguments": task_data.call is not None or described.args is not None,
-            "is_output_hidden": is_output_hidden,
-            "has_hidden_logs": are_hidden and bool(logs or (current and current.lines)),
-            "step_rows": step_rows(view.checkpoints) if view.checkpoints else [],
-            "stack_frames": parse_traceback_frames(current.stack if current else None),
-            "repeat": next(
-                (item for item in reversed(explain_repeats(run) if run else []) if item.kind in UNPLANNED),
-                None,
-            ),
-            "buttons": _unblocking_buttons(context, task_data.pending) if next_step else (),
-            "waits_for": _link_to_what_task_waits_for(context, task_data.pending),
-            "workflow_id": view.id if is_member else None,
-        },
-        is_masked=True,
+
+
+def _format_arguments(
+    task_data: _StoredTaskData, masked: TaskDescription, level: Arguments
+) -> dict[str, str]:
+    if call := task_data.exact_call:
+        return format_argument_values(call, level)
+    reprs = {
+        "args": (task_data.described.args, masked.args),
+        "kwargs": (task_data.described.kwargs, masked.kwargs),
+    }
+    return {name: shown for name, (text, shown) in reprs.items() if shown and text not in _EMPTY}
+
+
+def _sections(context: ConsoleContext, task_data: _StoredTaskData, view: TaskView) -> dict[str, object]:
+    """Return the template variables that describe a task."""
+    run, explanation = task_data.run, task_data.answer
+    repeats = reversed(explain_repeats(run) if run else [])
+    is_member = (
+        view.group_id or view.parent_id or (run and run.detail("steps")) or "comes after" in view.facts
     )
+    return {
+        "state": task_data.state,
+        "details": readable_facts(explanation, view.sentence, view.facts) if explanation else view.facts,
+        "disagreement": explanation and explanation.disagreement,
+        "argument_rows": name_arguments(
+            view.arguments, _parameter_names(context, view.task), is_repr=task_data.exact_call is None
+        ),
+        "has_no_arguments": task_data.call is not None or view.described.args is not None,
+        "is_output_hidden": task_data.output is not None and view.output is None,
+        "step_rows": step_rows(view.checkpoints) if view.checkpoints else [],
+        "stack_frames": parse_traceback_frames(view.live.stack if view.live else None),
+        "repeat": next((item for item in repeats if item.kind in UNPLANNED), None),
+        "workflow_id": view.id if is_member else None,
+    }
+
+
+def _actions(context: ConsoleContext, task_data: _StoredTaskData, view: TaskView) -> dict[str, object]:
+    """Return the template variables for what can be done with a task."""
+    state, pending = task_data.state, task_data.pending
+    next_step = task_data.answer.next_step if task_data.answer and view.letter is None else None
+    return {
+        "can_cancel": state in UNFINISHED,
+        "can_reschedule": state == "scheduled" and pending is not None,
+        "can_rerun": state not in (None, *UNFINISHED)
+        and view.letter is None
+        and rerunning.find_original_call(context.app(), task_data.run) is not None,
+        "approval": _awaited_approval(task_data),
+        "buttons": _unblocking_buttons(context, pending) if next_step else (),
+        "waits_for": _link_to_what_task_waits_for(context, pending, next_step or ""),
+    }
 
 
 def authorize_and_audit_reveal(context: ConsoleContext, request: PageRequest, task_id: str) -> None:
@@ -343,26 +369,31 @@ def reschedule_task(context: ConsoleContext, request: PageRequest) -> ActionResu
     return ActionResult("Rescheduled.", task_page_path(task_id), outcome)
 
 
-def _awaited_event(task_data: _StoredTaskData) -> str | None:
-    """Return the name of the event that the task is waiting for, if it is."""
+def _awaited_approval(task_data: _StoredTaskData) -> Approval | None:
     pending, explanation = task_data.pending, task_data.answer
-    is_waiting = explanation is not None and explanation.verdict == "waiting"
-    return pending.blocked_by if is_waiting and pending and pending.reason == "event" else None
+    if explanation and explanation.verdict == "waiting" and pending and pending.reason == "event":
+        return describe_approval(pending, explanation.checkpoints)
+    return None
 
 
 def tell_task(context: ConsoleContext, request: PageRequest) -> ActionResult:
     """Report the event that a task is waiting for, with its key."""
-    value = parse_event_value(request.form.get("value"))
+    value, since = parse_event_value(request.form.get("value")), request.past_time_parameter("since")
     context.invalidate_cache()
     task_data = _StoredTaskData(context, request.path["task"])
-    event = _awaited_event(task_data)
-    if event is None or task_data.pending is None or request.form.get("event", event) != event:
+    approval = _awaited_approval(task_data)
+    # Someone else may have answered, and the task may have asked its next question.
+    if (
+        approval is None
+        or request.form.get("event", approval.event) != approval.event
+        or (approval.takes_value and since not in (None, approval.since))
+    ):
         raise ConsoleError(
             "CONSOLE-060",
             "The task is not waiting for this event. Nothing was sent.",
             fix="reload the page, or report the event with `celeriac tell`",
         )
-    released = tell_event(context.plan, context.app(), event, task_data.pending.key or "", value)
+    released = tell_event(context.plan, context.app(), approval.event, approval.key, value)
     return ActionResult("The event was reported.", task_page_path(task_data.id), {"sent": released})
 
 
@@ -409,9 +440,13 @@ def _unblocking_buttons(context: ConsoleContext, pending: PendingTask | None) ->
 
 
 def _link_to_what_task_waits_for(
-    context: ConsoleContext, pending: PendingTask | None
+    context: ConsoleContext, pending: PendingTask | None, next_step: str
 ) -> tuple[str, str] | None:
     """Return the label and the path of the page on which a waiting task's obstacle can be dealt with."""
+    if other := _SHOW_COMMAND.search(next_step):
+        return "Show the task that holds it up", task_page_path(other[1] or other[2])
+    if "celeriac doctor" in next_step:
+        return "Show the health checks", "/doctor"
     if pending is not None and pending.reason in ("concurrency", "rate"):
         return "Show the limits", link_to(context, Subject("limit"))
     if pending is not None and pending.state == "ready" and pending.position:
@@ -481,6 +516,7 @@ SECTION = ConsoleSection(
             {
                 "value": "What `receive` returns. It is parsed as JSON if possible, and is otherwise a string.",
                 "event": "If given, nothing is sent unless the task is waiting for an event of this name.",
+                "since": "If given, nothing is sent unless a `receive` is still the wait that began at this time.",
             },
         ),
         ActionRoute("/tasks/{task}/rerun", "rerun", rerun_task, "Send a finished task again under a new id"),

@@ -31,9 +31,7 @@ from celeriac.control.actions.bulk import (
 from celeriac.control.actions.submitting import app_task_names
 from celeriac.control.listing.search import (
     HELD_UNTIL_DUE,
-    LIFECYCLE,
     STATES,
-    UNFINISHED,
     WAITING,
     TaskMatch,
     TaskQuery,
@@ -41,6 +39,7 @@ from celeriac.control.listing.search import (
 from celeriac.errors import ConsoleError
 from celeriac.message.description import TaskDescription
 from celeriac.message.user_data import HIDDEN, Error, Masked, Public, Repr
+from celeriac.pending.states import LIFECYCLE, UNFINISHED
 from celeriac.plan.brokers import capabilities_of
 from celeriac.records import COUNTED_MAX
 from celeriac.units import format_count, parse_duration

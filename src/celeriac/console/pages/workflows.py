@@ -11,7 +11,6 @@ import msgspec
 
 from celeriac.console.context import ConsoleContext
 from celeriac.console.page import ConsoleSection, PageContent, PageRequest, PageRoute
-from celeriac.control.listing.search import UNFINISHED, lifecycle_state
 from celeriac.control.listing.workflows import (
     Node,
     Workflow,
@@ -19,8 +18,10 @@ from celeriac.control.listing.workflows import (
     build_workflow,
     has_unreceived_later_steps,
 )
+from celeriac.control.runs import lifecycle_state
 from celeriac.errors import ConsoleError
 from celeriac.message.user_data import Public
+from celeriac.pending.states import UNFINISHED
 from celeriac.records import RunRecord
 
 _MAX_WORKFLOWS = 50

@@ -96,7 +96,7 @@ class PrivacyRules:
         return mask_user_data(value, mask)
 
     def visible_explanation(
-        self, explanation: Explanation, task: str | Letter | None, state: str | None
+        self, explanation: Explanation, task: str | Letter | None
     ) -> tuple[str, str | None, dict[str, str]]:
         """Return the sentence, next step and facts of `celeriac why`, without those that may quote hidden data."""
         if not self.forbids_revealing_arguments(task):
@@ -112,7 +112,7 @@ class PrivacyRules:
         is_safe = not self.hides_error_messages(task) if has_failed else pending is not None
         if not has_key and (is_safe or explanation.verdict in _SAFE_VERDICTS):
             return explanation.sentence, explanation.next_step, facts
-        state = state or ("failed" if has_failed else "waiting")
+        state = explanation.state or ("failed" if has_failed else "unknown")
         reason = f" ({pending.reason})" if pending is not None and pending.reason else ""
         return (
             f"The task's state is {state}{reason}. Details that may contain its arguments are hidden.",
@@ -152,7 +152,9 @@ class PrivacyRules:
             return join_formatted_arguments(self.format_arguments(task, call))
         level = self.argument_visibility(task)
         texts = (mask_arguments_for_storage(text, level) for text in (described.args, described.kwargs))
-        return ", ".join(text[1:-1].rstrip(",") for text in texts if text and len(text) > 2)
+        # A text that was cut off has no closing bracket.
+        inner = (text[1:-1] if text[-1] in ")]}" else text[1:] for text in texts if text and len(text) > 2)
+        return ", ".join(text.rstrip(",") for text in inner)
 
     def _is_task_encrypted(self, task: str | Letter | None) -> bool:
         if isinstance(task, Letter):

@@ -2,9 +2,21 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING
+
+from celeriac.control.explaining.results import BackendResult
+from celeriac.control.runs import lifecycle_state
 from celeriac.message.description import TaskDescription
 from celeriac.pending import PendingTask
+from celeriac.pending.states import LIFECYCLE, UNFINISHED, state_word
 from celeriac.records import Letter, RunRecord
+
+if TYPE_CHECKING:
+    from celeriac.control.explaining.why import Explanation
+
+#: The result backend has one state for each of these pairs.
+_SAME_OUTCOME = {"dead": "failed", "expired": "revoked"}
 
 
 def describe_task(
@@ -21,3 +33,37 @@ def describe_task(
 def format_facts(described: TaskDescription) -> dict[str, str]:
     """Return the facts of a description as labels and text."""
     return {name.replace("_", " "): str(value) for name, value in described.facts().items()}
+
+
+def describe_disagreement(
+    state: str | None, result: BackendResult, run: RunRecord | None, letters: Sequence[Letter]
+) -> str | None:
+    """Name the stores in which a task has ended differently. One that is only behind does not disagree."""
+    reported = {"the result backend": state_word(result.state), "the history": run and lifecycle_state(run)}
+    if state is None or "merged" in reported.values():
+        return None
+    # A replay does not remove the earlier failure.
+    expected = {_SAME_OUTCOME.get(state, state), "failed" if letters else None, *UNFINISHED}
+    others = [
+        f"{store} has it as {other}"
+        for store, other in reported.items()
+        if other and other in LIFECYCLE and _SAME_OUTCOME.get(other, other) not in expected
+    ]
+    return f"Its state is {state}, but {' and '.join(others)}." if others else None
+
+
+def readable_facts(explanation: Explanation, sentence: str, facts: Mapping[str, str]) -> dict[str, str]:
+    """Return a task's state, followed by the facts that repeat neither it nor `sentence`. JSON has them all."""
+    shown = dict(facts)
+    state, reason = explanation.state, shown.pop("blocked", None)
+    shown.pop("history", None)
+    if state_word(shown.get("result", "")) in LIFECYCLE or "progress" in shown:
+        shown.pop("result", None)
+    if shown.get("error", "").rstrip(".") in sentence:
+        shown.pop("error", None)
+    if "retrying since" in shown:
+        shown["first retry"] = shown.pop("retrying since")
+    if state is None:
+        return shown
+    seen = "last seen " if explanation.verdict in ("lost-sight", "unknown") else ""
+    return {"state": seen + state + (f" ({reason})" if reason else ""), **shown}

@@ -44,7 +44,7 @@ def describe_recorded_state(record: RunRecord, *, is_broker_seen: bool) -> Verdi
         case "dead":
             return (
                 "failed",
-                f"{name} died at {when}, {describe_attempts_and_workers(record)}{error}. "
+                f"{name} failed at {when}, {describe_attempts_and_workers(record)}{error}. "
                 "Its dead letter has been handled.",
                 None,
             )
@@ -62,8 +62,8 @@ def _describe_unfinished_run(name: str, record: RunRecord, *, is_broker_seen: bo
     state: RunState = record.outcome.state
     descriptions = {
         "running": f"{name} started on {worker} at {since}",
-        "retrying": f"{name} has been retrying since {since}, after it ran {describe_attempts_and_workers(record)}",
-        "received": f"{name} was received by {worker} at {since}",
+        "retrying": f"{name} ran {describe_attempts_and_workers(record)}, and was scheduled for a retry at {since}",
+        "received": f"{name} was reserved by {worker} at {since}",
         "returned": f"{name} was requeued at {since}",
     }.get(state, f"{name} was sent at {since}")
     if state == "returned" and (reason := record.run.history[-1].blocked) and not is_broker_seen:

@@ -14,6 +14,7 @@ from celeriac.control.broker import open_searchable_admin
 from celeriac.control.explaining.results import read_backend_result
 from celeriac.control.explaining.verdict import Verdict, VerdictText, dead_letter_replay_hint
 from celeriac.errors import BrokerError
+from celeriac.pending.states import state_word
 from celeriac.plan import Plan
 from celeriac.records import DeadLetterStore, Letter, LetterFilter, RunFilter, RunStore
 from celeriac.redaction import shell_quote
@@ -91,9 +92,7 @@ def describe_group_progress(plan: Plan, app: Celery, members: dict[str, Letter |
     states = {task_id: _group_member_state(app, task_id, letter) for task_id, letter in members.items()}
     counts = Counter(states.values())
     known = format_count(len(members), "known task")
-    summary = ", ".join(
-        f"{count} {'is' if count == 1 else 'are'} {state}" for state, count in counts.most_common()
-    )
+    summary = ", ".join(f"{count} {state}" for state, count in counts.most_common())
     dead = next((letter for letter in members.values() if letter is not None), None)
     verdict: Verdict = "dead" if dead else "waiting" if counts["unfinished"] else "succeeded"
     if verdict == "succeeded" and (counts["failed"] or counts["revoked"]):
@@ -109,15 +108,14 @@ def describe_group_progress(plan: Plan, app: Celery, members: dict[str, Letter |
         if plan.records is not None
         else " Without [records], its finished tasks are only known if they are dead."
     )
-    return verdict, f"It is a group. Of its {known}, {summary}.{gap}", next_step
+    return verdict, f"It is a group with {known}: {summary}.{gap}", next_step
 
 
 def _group_member_state(app: Celery, task_id: str, letter: Letter | None) -> str:
     if letter is not None:
         return "dead"
     state = read_backend_result(app, task_id).state
-    labels = {"SUCCESS": "done", "FAILURE": "failed", "REVOKED": "revoked"}
-    return labels.get(state, "over") if state in READY_STATES else "unfinished"
+    return state_word(state) if state in READY_STATES else "unfinished"
 
 
 def _canvas_part_containing_id(body: bytes, name: str) -> str | None:

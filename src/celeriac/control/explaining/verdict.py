@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any, Literal
 
 from celeriac.control.explaining.results import BackendResult
 from celeriac.pending import PendingTask
+from celeriac.pending.states import state_word
 from celeriac.redaction import shell_quote
 from celeriac.system.alive import process_may_be_alive
 from celeriac.units import format_count, format_local_time, format_names, parse_timestamp
@@ -191,7 +192,11 @@ def describe_dead_task(letter: Letter) -> VerdictText:
     }.get(letter.reason, letter.reason)
     error = f": {strip_final_punctuation(letter.error or '')}" if letter.exception else ""
     if letter.state == "discarded":
-        return "discarded", f"{name} is dead because {cause}{error}. Its dead letter was discarded.", None
+        return (
+            "discarded",
+            f"{name} failed, and its dead letter was discarded. It died because {cause}{error}.",
+            None,
+        )
     return "dead", f"{name} is dead because {cause}{error}.", dead_letter_replay_hint(letter.id)
 
 
@@ -231,12 +236,16 @@ def _describe_unknown_task(
     outcome: BackendResult, letters: list[Letter], *, is_search_complete: bool
 ) -> VerdictText:
     if not is_search_complete or outcome.unseen is not None:
-        last = f"was last seen {outcome.state.lower()}" if outcome.state != "PENDING" else "was not found"
+        last = (
+            f"was last seen {state_word(outcome.state).lower()}"
+            if outcome.state != "PENDING"
+            else "was not found"
+        )
         return "unknown", f"It {last}, but not every store could be searched.", None
     if outcome.state in ("STARTED", "RETRY") or letters:
         return (
             "lost-sight",
-            f"It was last seen {'replayed' if letters else outcome.state.lower()}. It is no longer pending, and it "
+            f"It was last seen {'replayed' if letters else state_word(outcome.state)}. It is no longer pending, and it "
             "has no stored result.",
             "if the task ignores its result, it has probably succeeded",
         )

@@ -25,7 +25,7 @@ from celeriac.control.explaining.delay_reasons import (
     find_open_breaker_of_task,
     find_rate_limit_reservation,
 )
-from celeriac.control.explaining.describing import describe_task, format_facts
+from celeriac.control.explaining.describing import describe_disagreement, describe_task, format_facts
 from celeriac.control.explaining.last_recorded import describe_recorded_state, explanation_facts_from_history
 from celeriac.control.explaining.progress import Progress, parse_progress
 from celeriac.control.explaining.relatives import (
@@ -48,11 +48,13 @@ from celeriac.control.explaining.verdict import (
 )
 from celeriac.control.fleet.worker_queries import find_task_on_workers
 from celeriac.control.listing.chords import explain_lost_chord
+from celeriac.control.runs import lifecycle_state
 from celeriac.control.storage.probing import find_unavailable_stores
 from celeriac.errors import BrokerError, CommandError, CoordinationError, RecordsError, ResultsError
 from celeriac.message.description import describe
 from celeriac.message.wire import UNAUTHENTICATED_REASONS
 from celeriac.pending import PendingTask, TaskFilter, TaskLookupResult
+from celeriac.pending.states import LIFECYCLE, state_word
 from celeriac.plan import Plan
 from celeriac.plan.stores import stores_of
 from celeriac.records import AuditLog, DeadLetterStore, Letter, LetterFilter, RunRecord, RunStore
@@ -89,6 +91,8 @@ class Explanation(msgspec.Struct, frozen=True, kw_only=True):
         pending: The task's entry in a store of pending tasks.
         checkpoints: The steps of a resumable task that is unfinished or dead.
         is_stalled: Whether it has been running without a checkpoint for longer than its `stall_after`.
+        state: Its state, or the last one that was seen if the verdict is "lost-sight" or "unknown".
+        disagreement: A sentence about the stores that report another outcome.
     """
 
     task_id: str
@@ -102,6 +106,8 @@ class Explanation(msgspec.Struct, frozen=True, kw_only=True):
     pending: PendingTask | None = None
     checkpoints: Checkpoints | None = None
     is_stalled: bool = False
+    state: str | None = None
+    disagreement: str | None = None
 
 
 def explain(plan: Plan, app: Celery, task_id: str, *, with_preview: bool = False) -> Explanation:
@@ -219,8 +225,15 @@ class _TaskExplainer:
         if verdict == "running" and run is not None and run.outcome.state == "running":
             facts |= _running_time_fact(run.outcome.started_at)
         last_worker = run.outcome.worker if run is not None and verdict == "running" else None
+        state = lifecycle_state(run) if run else None
+        if task is not None:
+            state = verdict if verdict in ("expired", "revoked") else task.state
+        elif state != "merged":
+            state = _state_in(verdict) or state
         return Explanation(
             task_id=task_id,
+            state=state,
+            disagreement=describe_disagreement(state, outcome, run, letters),
             verdict=verdict,
             sentence=sentence,
             facts=facts,
@@ -394,6 +407,7 @@ class _TaskExplainer:
         verdict, sentence, next_step = describe_dead_task(letter)
         return Explanation(
             task_id="",
+            state=_state_in(verdict),
             verdict=verdict,
             sentence=sentence,
             facts=dict([_fact_about_dead_letter(letter)]),
@@ -475,7 +489,7 @@ def _describe_checkpoints(
     if due_at and (progress.state, progress.cause) == ("suspended", "sleep"):
         sentence = f"{progress.task} is sleeping {position} until {format_local_time(due_at)}."
         next_step = None if pending and pending.reason == "event" else explanation.next_step
-        return replace(explanation, verdict="delayed", sentence=sentence, next_step=next_step)
+        return _explanation_with_verdict(explanation, ("delayed", sentence, next_step))
     if explanation.verdict != "running":
         cause = SUSPENSION_CAUSES.get(progress.cause) if progress.state == "suspended" else None
         because = f", because {cause}" if cause else ""
@@ -534,9 +548,14 @@ def _describe_receive(explanation: Explanation, pending: PendingTask, progress: 
     )
 
 
+def _state_in(verdict: Verdict) -> str | None:
+    return state if (state := state_word(verdict)) in LIFECYCLE else None
+
+
 def _explanation_with_verdict(explanation: Explanation, verdict_text: VerdictText) -> Explanation:
     verdict, sentence, next_step = verdict_text
-    return replace(explanation, verdict=verdict, sentence=sentence, next_step=next_step)
+    state = explanation.state if explanation.pending else _state_in(verdict) or explanation.state
+    return replace(explanation, verdict=verdict, state=state, sentence=sentence, next_step=next_step)
 
 
 def _explain_batched_call(call: Explanation, batch: Explanation) -> Explanation:

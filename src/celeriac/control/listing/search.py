@@ -11,7 +11,7 @@ import time
 from collections.abc import Callable, Collection, Iterable, Iterator
 from fnmatch import fnmatchcase
 from itertools import islice
-from typing import TYPE_CHECKING, get_args
+from typing import TYPE_CHECKING
 
 import msgspec
 from msgspec.structs import replace
@@ -21,9 +21,10 @@ from celeriac.control.access.privacy import searchable_arguments
 from celeriac.control.explaining.describing import describe_task
 from celeriac.control.fleet.workers import list_running_and_reserved_tasks
 from celeriac.control.letters import OPEN, DeadLetterService
-from celeriac.control.runs import History
+from celeriac.control.runs import History, lifecycle_state, recorded_states_of
 from celeriac.message.description import TaskDescription
-from celeriac.pending import FinishedState, PendingState, PendingTask, TaskFilter
+from celeriac.pending import PendingState, PendingTask, TaskFilter
+from celeriac.pending.states import LIFECYCLE
 from celeriac.plan import Plan
 from celeriac.records import (
     COUNTED_MAX,
@@ -32,37 +33,17 @@ from celeriac.records import (
     LetterFilter,
     RunFilter,
     RunRecord,
-    RunState,
 )
 from celeriac.system.deadlines import start_call
 
 if TYPE_CHECKING:
     from celery import Celery
 
-UNFINISHED: tuple[str, ...] = get_args(PendingState)
-LIFECYCLE: tuple[str, ...] = (*UNFINISHED, *get_args(FinishedState))
 #: Filters accept the lifecycle states, and the states that the history records.
 STATES: tuple[str, ...] = tuple(dict.fromkeys([*LIFECYCLE, *RUN_STATES]))
 #: The states in which a store, and not a worker, holds the task.
 WAITING: tuple[PendingState, ...] = ("staged", "scheduled", "blocked", "ready")
 
-#: The recorded states that a lifecycle state can come from.
-_RECORDED_AS: dict[str, tuple[RunState, ...]] = {
-    "staged": (),
-    "scheduled": ("retrying",),
-    "blocked": ("returned",),
-    "ready": ("sent",),
-    "reserved": ("received",),
-    "failed": ("failed", "rejected", "dead"),
-    "merged": ("revoked",),
-}
-_LIFECYCLE_OF = {
-    "sent": "ready",
-    "returned": "ready",
-    "received": "reserved",
-    "retrying": "scheduled",
-    "rejected": "failed",
-}
 #: A page reads at most this many pending tasks or dead letters beyond those that it skips.
 _SCAN_MAX = 500
 #: A list of all states has no action on all matches, so it can stop counting sooner.
@@ -174,18 +155,6 @@ class _MatchesOutsideHistory(msgspec.Struct):
     hides_arguments: bool = False
 
 
-def lifecycle_state(run: RunRecord) -> str:
-    """Return the lifecycle state that a task's history implies."""
-    state = run.outcome.state
-    if state == "revoked" and run.detail("merged_into"):
-        return "merged"
-    if state == "returned" and run.run.history[-1].blocked:
-        return "blocked"
-    if state in ("sent", "received") and (run.run.description.eta or 0) > time.time():
-        return "scheduled"
-    return _LIFECYCLE_OF.get(state, state)
-
-
 class TaskSearch:
     """Searches the tasks of one plan. Methods raise RecordsError if the records are unavailable."""
 
@@ -270,7 +239,7 @@ class TaskSearch:
                 else _MatchesOutsideHistory()
             )
             run_filter = _task_query_to_run_filter(query, others.covered)
-            relevant = _lifecycle_states_to_run_states(states)
+            relevant = recorded_states_of(states)
             narrowed = tuple(
                 state for state in RUN_STATES if state in relevant and state in (run_filter.states or ())
             )
@@ -279,9 +248,7 @@ class TaskSearch:
                 run_filter = replace(
                     run_filter, states=tuple(relevant) if run_filter.states is None else narrowed
                 )
-            recorded = {
-                run.run.task_id: _task_match_from_run(run) for run in self._read_all_matching_runs(run_filter)
-            }
+            recorded = {run.run.task_id: _task_match_from_run(run) for run in self._history.scan(run_filter)}
             matches, gaps = list((recorded | others.matches).values()), others.gaps
         selected = [
             match.id
@@ -341,7 +308,7 @@ class TaskSearch:
                 _task_match_from_pending_task, list_running_and_reserved_tasks(self._plan, self._load())
             )
         elif self._plan.observing and "scheduled" in (query.states or ()):
-            held = map(_task_match_from_run, self._read_all_matching_runs(HELD_UNTIL_DUE))
+            held = map(_task_match_from_run, self._history.scan(HELD_UNTIL_DUE))
         found.matches |= {match.id: match for match in held if self._satisfies(match, query)}
         # The history does not know which dead letters are unresolved, so it lists dead tasks only among others.
         # A dead letter can also outlive its run, and must still be found by its text.
@@ -400,16 +367,8 @@ class TaskSearch:
             page = self._letters.page_for_list(wanted, _BATCH, page[-1])
 
     def _matches_from_runs(self, runs: list[RunRecord]) -> list[TaskMatch]:
-        """Convert runs to matches. A task whose dead letter has been discarded or replayed is only "failed"."""
-        matches = [_task_match_from_run(run) for run in runs]
-        dead = tuple(match.id for match in matches if match.state == "dead")
-        letters = (
-            self._letters.page_for_list(LetterFilter(task_ids=dead, states=OPEN), 2 * len(dead))
-            if dead
-            else []
-        )
-        resolved = set(dead) - {letter.task_id for letter in letters}
-        return [replace(match, state="failed") if match.id in resolved else match for match in matches]
+        states = self._history.states_of(runs)
+        return [replace(_task_match_from_run(run), state=states[run.run.task_id]) for run in runs]
 
     def _satisfies(self, match: TaskMatch, query: TaskQuery) -> bool:
         """Return whether a task meets all conditions of a query. This is for tasks that SQL has not filtered."""
@@ -425,12 +384,6 @@ class TaskSearch:
     def _arguments_of(self, query: TaskQuery, task: str | None, described: TaskDescription | None) -> str:
         return searchable_arguments(self._plan, self._load, can_reveal=query.can_reveal)(task, described)
 
-    def _read_all_matching_runs(self, run_filter: RunFilter) -> Iterator[RunRecord]:
-        page = self._history.search(run_filter, _BATCH).runs
-        while page:
-            yield from page
-            page = self._history.search(run_filter, _BATCH, page[-1]).runs
-
     def _attach_run_records(self, matches: list[TaskMatch]) -> list[TaskMatch]:
         ids = tuple(match.id for match in matches)
         runs = (
@@ -441,19 +394,12 @@ class TaskSearch:
         return [replace(match, recorded=runs.get(match.id)) for match in matches]
 
 
-def _lifecycle_states_to_run_states(states: Iterable[str]) -> list[RunState]:
-    wanted = {recorded for state in states for recorded in _RECORDED_AS.get(state, (state,))}
-    return [state for state in RUN_STATES if state in wanted]
-
-
 def _task_query_to_run_filter(query: TaskQuery, covered: Collection[str]) -> RunFilter:
     states = query.states
     is_merged = None
     if states is not None and ("merged" in states) != ("revoked" in states):
         is_merged = True if set(states) == {"merged"} else False if "revoked" in states else None
-    recorded = (
-        None if states is None else tuple(_lifecycle_states_to_run_states({*states} - {*covered, "dead"}))
-    )
+    recorded = None if states is None else tuple(recorded_states_of({*states} - {*covered, "dead"}))
     return RunFilter(
         text=query.text,
         task=query.task,

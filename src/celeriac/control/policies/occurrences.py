@@ -11,8 +11,7 @@ from celery import Celery
 from msgspec.structs import replace
 
 from celeriac.app.pending import PendingTasks
-from celeriac.control.listing.search import lifecycle_state
-from celeriac.control.runs import History
+from celeriac.control.runs import History, lifecycle_state
 from celeriac.coordination import ABSENT, Coordination
 from celeriac.errors import ScheduleError
 from celeriac.message.user_data import Public
