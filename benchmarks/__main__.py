@@ -16,7 +16,7 @@ from benchmarks import measures, ordinary, publish, report, tables
 from benchmarks import systems as tuned
 from benchmarks.defaults import systems as defaults
 from benchmarks.defaults.servers import SharedServers
-from benchmarks.defaults.workloads import WORKLOADS
+from benchmarks.defaults.workloads import ALL_WORKLOADS, WORKLOADS
 from benchmarks.publish import IDLE_LOAD_PER_CORE
 
 # The timeout and polling interval for becoming idle. A load of 8 falls to 0.5 within three minutes.
@@ -42,7 +42,7 @@ Measurers = dict[str, Callable[[], dict[str, Any]]]
     "--workload",
     "workloads",
     multiple=True,
-    type=click.Choice(list(WORKLOADS)),
+    type=click.Choice(list(ALL_WORKLOADS)),
     help="Run only these default workloads.",
 )
 @click.option("--stored/--ignored", default=True, help="Whether the tuned systems store results.")

@@ -20,6 +20,7 @@ from redis import Redis
 from tests.servers.redis_server import RedisServer, running_redis
 
 from benchmarks import report
+from benchmarks.__main__ import load_when_quiet
 from benchmarks.publish import publish_results
 from benchmarks.systems import PROGRAMS
 
@@ -307,32 +308,23 @@ def _measure_in_scratch_directory(
         return measure(beat, schedules, Path(directory))
 
 
-def write_beats(rows: list[tuple[str, int, dict[str, float]]]) -> Path:
-    """Write the measurements to a results file, and return its path."""
-    beats = [{"name": name, "schedules": schedules, **figures} for name, schedules, figures in rows]
-    environment = report.describe_machine(os.getloadavg()[0])
-    return report.write_run(
-        "beats", {**environment, "unit": "seconds, MB, bytes; idle: share of a core", "beats": beats}
-    )
-
-
 @click.command()
 @click.option(
     "--only", default="", metavar="TEXT", help="Only beats whose name contains this; writes no result file."
 )
-@click.option(
-    "--stored", is_flag=True, help="Measure stored schedules and a failover, and publish the table."
-)
-def main(only: str, stored: bool) -> None:
-    """Measure beats with many schedules."""
+@click.option("--stored", is_flag=True, help="Measure stored schedules and a failover.")
+@click.option("--loaded", is_flag=True, help="Measure even if the machine is busy.")
+def main(only: str, stored: bool, loaded: bool) -> None:
+    """Measure beats with many schedules. A complete run saves and publishes its measurements."""
+    environment = report.describe_machine(load_when_quiet(loaded=loaded, load_now=lambda: os.getloadavg()[0]))
     if stored:
-        environment, failovers = report.describe_machine(os.getloadavg()[0]), measure_failovers(only)
-        if not only:
-            publish_results(report.write_run("failovers", {**environment, "beats": failovers}))
-        return
-    rows = measure_beats(only)
+        kind, rows = "failovers", measure_failovers(only)
+    else:
+        environment["unit"] = "seconds, MB, bytes; idle: share of a core"
+        kind = "beats"
+        rows = [{"name": name, "schedules": size, **figures} for name, size, figures in measure_beats(only)]
     if not only:
-        click.echo(f"Wrote {write_beats(rows)}")
+        publish_results(report.write_run(kind, {**environment, "beats": rows}))
 
 
 if __name__ == "__main__":

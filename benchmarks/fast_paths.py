@@ -64,7 +64,7 @@ def main(rounds: int, paths: Sequence[str]) -> None:
     if "follow-ups" in paths:
         print_gains("postgres", ["follow-ups"], ["chain", "retry"], rounds)
     if "amqp" in paths:
-        print_gains("rabbitmq", ["amqp"], list(ALL_WORKLOADS), rounds)
+        print_gains("rabbitmq", ["amqp"], [*WORKLOADS, "backlog"], rounds)
 
 
 if __name__ == "__main__":

@@ -9,8 +9,9 @@ from __future__ import annotations
 
 import json
 import sys
+from collections.abc import Callable
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from benchmarks import tables
 from benchmarks.defaults import systems as defaults
@@ -19,28 +20,40 @@ from benchmarks.report import RESULTS
 
 #: The highest load average per core at which the machine counts as idle.
 IDLE_LOAD_PER_CORE = 0.25
-PERFORMANCE_PAGE = Path("docs/performance.md")
-BEATS_PAGE = Path("benchmarks/README.md")
-# The software that is named below each kind of table.
-_SOFTWARE = {
-    "ordinary": ("python", "redis-server", "celery", "redis", "hiredis", "dramatiq"),
-    "defaults": (
-        "python",
-        "redis-server",
-        "postgresql",
-        "rabbitmq",
-        "celery",
-        "redis",
-        "hiredis",
-        "dramatiq",
-        "taskiq",
-        "huey",
+README, PERFORMANCE_PAGE = Path("README.md"), Path("docs/performance.md")
+BENCHMARKS_PAGE = Path("benchmarks/README.md")
+#: The target of the link below the README's table.
+PERFORMANCE_LINK = "docs/performance.md"
+
+
+class Publication(NamedTuple):
+    """How one kind of run is published.
+
+    Attributes:
+        software: The programs whose versions are named below the table, if the run has recorded them.
+    """
+
+    page: Path
+    format_table: Callable[[Any], str]
+    software: tuple[str, ...]
+
+
+_ON_REDIS = ("python", "redis-server", "celery", "redis", "hiredis", "dramatiq")
+_SCHEDULERS = ("celery", "celery-redbeat", "django-celery-beat")
+#: A kind ends the name of its results files, and marks its section of the page.
+KINDS = {
+    "ordinary": Publication(PERFORMANCE_PAGE, tables.ordinary_table, _ON_REDIS),
+    "defaults": Publication(
+        PERFORMANCE_PAGE, tables.defaults_table, (*_ON_REDIS, "taskiq", "huey", "postgresql", "rabbitmq")
     ),
-    "tuned": ("python", "redis-server", "celery", "redis", "hiredis", "dramatiq", "taskiq", "huey", "saq"),
-    "beats": ("celery", "celery-redbeat", "django-celery-beat"),
-    "failovers": ("celery", "celery-redbeat", "django-celery-beat"),
+    "tuned": Publication(PERFORMANCE_PAGE, tables.tuned_table, (*_ON_REDIS, "taskiq", "huey", "saq")),
+    "postgres": Publication(
+        BENCHMARKS_PAGE, tables.postgres_table, ("postgresql", "celery", "pgqueuer", "procrastinate")
+    ),
+    "steps": Publication(BENCHMARKS_PAGE, tables.steps_table, ("postgresql", "dbos")),
+    "beats": Publication(BENCHMARKS_PAGE, tables.beats_table, _SCHEDULERS),
+    "failovers": Publication(BENCHMARKS_PAGE, tables.failovers_table, _SCHEDULERS),
 }
-_BEAT_TABLES = {"beats": tables.beats_table, "failovers": tables.failovers_table}
 
 
 def publish_results(path: Path, root: Path = ROOT) -> None:
@@ -56,34 +69,27 @@ def render_sections(path: Path) -> dict[tuple[Path, str], str]:
     """Return the text that a results file contributes to the documentation, by page and marker."""
     run: dict[str, Any] = json.loads(path.read_text())
     kind = _kind(path)
-    table = _BEAT_TABLES[kind](run["beats"]) if kind in _BEAT_TABLES else tables.BY_KIND[kind](run["rounds"])
-    page = BEATS_PAGE if kind in _BEAT_TABLES else PERFORMANCE_PAGE
+    page, format_table, _ = KINDS[kind]
+    table = format_table(run["rounds"] if "rounds" in run else run["beats"])
     sections = {(page, kind): f"{table}\n\n{_describe_run(path, run)}"}
     if kind == "defaults":
-        sections[Path("README.md"), "figures"] = _render_readme_figures(run)
-    elif kind == "ordinary":
-        sections[Path("README.md"), kind] = f"{table}\n\n{_load_warning(run).strip()}".strip()
+        sections[README, "figures"] = _render_readme_figures(run)
     return sections
 
 
 def _render_readme_figures(run: dict[str, Any]) -> str:
-    omitted = {system.name for system in defaults.SYSTEMS if not system.is_in_readme}
-    rounds = {name: measurements for name, measurements in run["rounds"].items() if name not in omitted}
-    notes = ["† Not at-least-once with these settings: killing a worker can lose tasks."]
-    if defaults.QUICK_START.name in rounds:
-        notes.append("The quick start's plan uses SQLite and keeps task history.")
-    if defaults.STOCK_ON_RABBITMQ.name in rounds:
-        notes.append(
-            "The RabbitMQ rows are multiples of stock Celery on RabbitMQ, and store results in Redis."
-        )
-    notes += [
-        "The last column is low for taskiq and huey because they poll for results.",
-        "[Performance](docs/performance.md) has the method, tuned results and tuning advice.",
-    ]
+    rounds = run["rounds"]
+    shown = {
+        system.name
+        for system in defaults.SYSTEMS
+        if system.is_in_readme or (system.plan and tables.is_slower_than_baseline(rounds, system.name))
+    }
     return (
-        "Every system here uses its default settings and stores results. The figures are end-to-end\n"
-        f"throughput on {run['machine']['cores']} cores, as multiples of stock Celery on Redis in the same run."
-        f"{_load_warning(run)}\n\n{tables.defaults_table(rounds)}\n\n" + "\n".join(notes)
+        f"Throughput on {run['machine']['cores']} cores, as multiples of stock Celery † on Redis, "
+        f"or on RabbitMQ for those rows.{_load_warning(run)}\n\n"
+        f"{tables.defaults_table(rounds, shown)}\n\n"
+        "† Killing a worker can lose tasks. taskiq and huey poll for results, which slows `get()`.\n"
+        f"[Performance]({PERFORMANCE_LINK}) has the method and more figures."
     )
 
 
@@ -99,22 +105,22 @@ def replace_section(page: Path, marker: str, text: str) -> None:
 
 def newest_runs() -> list[Path]:
     """Return the newest results file of each kind that has one."""
-    return [max(paths) for kind in _SOFTWARE if (paths := list(RESULTS.glob(f"*-{kind}.json")))]
+    return [max(paths) for kind in KINDS if (paths := list(RESULTS.glob(f"*-{kind}.json")))]
 
 
 def _kind(path: Path) -> str:
     kind = path.stem.rpartition("-")[2]
-    if kind not in _SOFTWARE:
-        raise SystemExit(
-            f"{path} cannot be published. Its name must end with one of: {', '.join(_SOFTWARE)}."
-        )
+    if kind not in KINDS:
+        raise SystemExit(f"{path} cannot be published. Its name must end with one of: {', '.join(KINDS)}.")
     return kind
 
 
 def _describe_run(path: Path, run: dict[str, Any]) -> str:
     machine, versions = run["machine"], run["versions"]
     rounds = max(map(len, run["rounds"].values())) if "rounds" in run else 1
-    software = ", ".join(f"{name} {versions[name]}" for name in _SOFTWARE[_kind(path)] if name in versions)
+    software = ", ".join(
+        f"{name} {versions[name]}" for name in KINDS[_kind(path)].software if name in versions
+    )
     return (
         f"[{f'Medians of {rounds} rounds' if rounds > 1 else 'One round'}](../benchmarks/results/{path.name}) on "
         f"{run['measured_at'][:10]}, on {machine['cores']} cores ({machine['cpu']}), with {software}."

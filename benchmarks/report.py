@@ -11,11 +11,12 @@ from importlib.metadata import distributions
 from pathlib import Path
 from typing import Any
 
+import celeriac
 from benchmarks.systems import SAQ_PROGRAMS
 
 RESULTS = Path(__file__).parent / "results"
 _PACKAGES = (
-    "celeriac", "celery", "kombu", "redis", "hiredis", "gevent", "taskiq", "taskiq-redis", "taskiq-pipelines",
+    "celery", "kombu", "redis", "hiredis", "gevent", "taskiq", "taskiq-redis", "taskiq-pipelines",
     "dramatiq", "huey", "django-celery-beat", "celery-redbeat",
 )  # fmt: skip
 
@@ -35,6 +36,8 @@ def describe_machine(load_before: float) -> dict[str, Any]:
         "versions": {
             "python": platform.python_version(),
             "redis-server": server.stdout.partition("v=")[2].split()[0],
+            # An editable install keeps the version with which it was installed.
+            "celeriac": celeriac.__version__,
             **{name: installed[name] for name in _PACKAGES if name in installed},
             **{package.name: package.version for package in distributions(name="saq", path=saq_path)},
         },

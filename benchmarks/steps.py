@@ -3,24 +3,26 @@
 Each system has one process, which runs workflows of 100 empty steps, first one at a time and then on eight threads.
 Celeriac's tasks come from its broker and store a result. DBOS's workflows are called directly, without a queue.
 
-python -m benchmarks.steps [ROUNDS]
+python -m benchmarks.steps [--rounds N]
 """
 
 from __future__ import annotations
 
 import os
-import statistics
 import sys
 from pathlib import Path
 
+import click
 from tests.servers.postgres_server import PostgresServer
 
-from benchmarks import report, ticks
+from benchmarks import report, tables, ticks
+from benchmarks.__main__ import load_when_quiet
 from benchmarks.postgres.systems import describe_environment, running_server
 from benchmarks.processes import child_environ, log_tail, running_processes, scratch_directory
+from benchmarks.publish import publish_results
 from celeriac import create_app
 
-ROUNDS, STEPS = 2, 100
+ROUNDS, STEPS = 3, 100
 #: The number of workflows for each number of threads.
 WORKFLOWS = {1: 16, 8: 24}
 
@@ -109,26 +111,28 @@ def measure_steps_per_s(system: str, server: PostgresServer, threads: int) -> fl
     return (total - 1) / (progress.last - progress.first)
 
 
-def main(rounds: int) -> None:
-    """Print a table of medians, and save all measurements."""
-    load = os.getloadavg()[0]
-    rates: dict[str, dict[int, list[float]]] = {
-        name: {threads: [] for threads in WORKFLOWS} for name in SYSTEMS
-    }
+@click.command()
+@click.option(
+    "--rounds", default=ROUNDS, show_default=True, type=click.IntRange(1), help="Medians are reported."
+)
+@click.option("--loaded", is_flag=True, help="Measure even if the machine is busy.")
+def main(rounds: int, loaded: bool) -> None:
+    """Print a table of medians, and save and publish the measurements."""
+    load = load_when_quiet(loaded=loaded, load_now=lambda: os.getloadavg()[0])
+    measured: tables.Rounds = {name: [{} for _ in range(rounds)] for name in SYSTEMS}
     with running_server() as server:
         environment = describe_environment(server, load)
-        for round_number in range(rounds):
+        for number in range(rounds):
             for threads in WORKFLOWS:
+                column = f"{threads} threads" if threads > 1 else "1 thread"
                 # Alternate the order, so that neither system always runs after the other's writes.
-                for name in sorted(SYSTEMS, reverse=bool(round_number % 2)):
-                    rates[name][threads].append(measure_steps_per_s(name, server, threads))
-    print("| Steps per second | 1 thread | 8 threads |\n|---|---:|---:|")
-    for name, by_threads in rates.items():
-        print(
-            f"| {name} | {' | '.join(f'{statistics.median(found):,.0f}' for found in by_threads.values())} |"
-        )
-    print(report.write_run("steps", {**environment, "steps_per_workflow": STEPS, "steps_per_s": rates}))
+                for name in sorted(SYSTEMS, reverse=bool(number % 2)):
+                    measured[name][number][column] = measure_steps_per_s(name, server, threads)
+    click.echo(tables.steps_table(measured))
+    publish_results(
+        report.write_run("steps", {**environment, "steps_per_workflow": STEPS, "rounds": measured})
+    )
 
 
 if __name__ == "__main__":
-    main(int(sys.argv[1]) if len(sys.argv) > 1 else ROUNDS)
+    main()

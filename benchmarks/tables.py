@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 import statistics
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from typing import Any
 
 from benchmarks import systems as tuned
 from benchmarks.defaults import systems as defaults
-from benchmarks.defaults.workloads import WORKLOADS
+from benchmarks.defaults.workloads import ALL_WORKLOADS
 
 #: Maps a system's name to its measurements, one per round. A measurement that failed is empty.
 Rounds = dict[str, list[dict[str, Any]]]
+
+EQUAL_GUARANTEES_ROW = "Celeriac on RabbitMQ, against Celery with equal guarantees"
 
 # Each tuned measurement's column heading, and whether it is a rate.
 _TUNED_COLUMNS = {
@@ -37,33 +39,50 @@ _CAN_LOSE_TASKS = {system.name for system in defaults.SYSTEMS if system.can_lose
 }
 
 
-def defaults_table(rounds: Rounds) -> str:
-    """Return the median of each round's ratio to its baseline, whose own row has its absolute rates."""
+def defaults_table(rounds: Rounds, shown: Collection[str] | None = None) -> str:
+    """Return the median of each round's ratio to its baseline, whose own row has its absolute rates.
+
+    `shown` selects systems by name. Celeriac on RabbitMQ has a second row, whose baseline has the same guarantees.
+    """
     workloads = _measured_workloads(rounds)
+
+    def row(label: str, name: str, baseline: str) -> list[str]:
+        return [label, *(_compare_rates(rounds, name, baseline, workload) for workload in workloads)]
+
     rows = []
-    for name, measurements in rounds.items():
-        baseline = defaults.baseline_of(name)
-        stock_rounds = rounds.get(baseline, [])
-        cells = []
-        for workload in workloads:
-            rates = [measurement[workload]["rate"] for measurement in measurements if workload in measurement]
-            ratios = [
-                measurement[workload]["rate"] / stock[workload]["rate"]
-                for measurement, stock in zip(measurements, stock_rounds, strict=False)
-                if workload in measurement and workload in stock
-            ]
-            if not rates:
-                cells.append("not supported" if any(measurements) else "failed")
-            elif not ratios:
-                cells.append(f"{statistics.median(rates):,.0f}/s")
-            elif name == baseline:
-                cells.append(f"1× ({statistics.median(rates):,.0f}/s)")
-            else:
-                cells.append(_format_ratio(statistics.median(ratios)))
-        rows.append([_label(name), *cells])
+    for name in rounds:
+        if shown is None or name in shown:
+            rows.append(row(_label(name), name, defaults.baseline_of(name)))
+            if name == defaults.CELERIAC_ON_RABBITMQ.name and defaults.STOCK_WITH_GUARANTEES.name in rounds:
+                rows.append(row(EQUAL_GUARANTEES_ROW, name, defaults.STOCK_WITH_GUARANTEES.name))
     return _markdown_table(
-        ["Default settings", *(WORKLOADS[workload].heading for workload in workloads)], rows
+        ["Default settings", *(ALL_WORKLOADS[workload].heading for workload in workloads)], rows
     )
+
+
+def is_slower_than_baseline(rounds: Rounds, name: str) -> bool:
+    """Return whether a system's row in `defaults_table` shows a ratio below 1."""
+    ratios = (_median_ratio(rounds, name, defaults.baseline_of(name), workload) for workload in ALL_WORKLOADS)
+    return any(ratio is not None and round(ratio, 1) < 1 for ratio in ratios)
+
+
+def _compare_rates(rounds: Rounds, name: str, baseline: str, workload: str) -> str:
+    rates = [measurement[workload]["rate"] for measurement in rounds[name] if workload in measurement]
+    if not rates:
+        return "not supported" if any(rounds[name]) else "failed"
+    rate, ratio = f"{statistics.median(rates):,.0f}/s", _median_ratio(rounds, name, baseline, workload)
+    if ratio is None:
+        return rate
+    return f"1× ({rate})" if name == baseline else _format_ratio(ratio)
+
+
+def _median_ratio(rounds: Rounds, name: str, baseline: str, workload: str) -> float | None:
+    ratios = [
+        own[workload]["rate"] / other[workload]["rate"]
+        for own, other in zip(rounds.get(name, ()), rounds.get(baseline, ()), strict=False)
+        if workload in own and workload in other
+    ]
+    return statistics.median(ratios) if ratios else None
 
 
 def cpu_table(rounds: Rounds) -> str:
@@ -77,7 +96,7 @@ def cpu_table(rounds: Rounds) -> str:
             parts = ("sender_us", "worker_us", "server_us") if samples else ()
             cells.append(" + ".join(f"{statistics.median(s[part] for s in samples):,.0f}" for part in parts))
         rows.append([name, *cells])
-    headings = (WORKLOADS[workload].heading for workload in workloads)
+    headings = (ALL_WORKLOADS[workload].heading for workload in workloads)
     return _markdown_table(["CPU µs: sender + workers + servers", *headings], rows)
 
 
@@ -117,6 +136,32 @@ def tuned_table(rounds: Rounds) -> str:
                 cells.append(f"{figures[column]:,.0f}")
         rows.append([_label(name), *cells])
     return _markdown_table(["Tuned settings", *(heading for heading, _ in _TUNED_COLUMNS.values())], rows)
+
+
+def postgres_table(rounds: Rounds) -> str:
+    """Return the medians of the rounds. The latency is the median of all rounds' samples together."""
+    rows = []
+    for name, measurements in rounds.items():
+        drain, end_to_end, worker_us, server_us = (
+            f"{statistics.median(each[figure] for each in measurements):,.0f}"
+            for figure in ("drain", "end_to_end", "worker_us", "server_us")
+        )
+        idle_ms = statistics.median(latency for each in measurements for latency in each["idle_ms"])
+        rows.append(
+            [name, f"{drain}/s", f"{end_to_end}/s", f"{idle_ms:.1f} ms", f"{worker_us} + {server_us}"]
+        )
+    headings = ["System", "Drain", "End to end", "Idle latency", "CPU µs per drained task: workers + server"]
+    return _markdown_table(headings, rows)
+
+
+def steps_table(rounds: Rounds) -> str:
+    """Return each system's median number of durable steps per second, for each number of threads."""
+    columns = list(next(iter(rounds.values()))[0])
+    rows = [
+        [name, *(f"{statistics.median(each[column] for each in measurements):,.0f}" for column in columns)]
+        for name, measurements in rounds.items()
+    ]
+    return _markdown_table(["Steps per second", *columns], rows)
 
 
 def beats_table(rows: Sequence[dict[str, Any]]) -> str:
@@ -174,7 +219,7 @@ def failovers_table(rows: Sequence[dict[str, Any]]) -> str:
 
 def _measured_workloads(rounds: Rounds) -> list[str]:
     measured = {workload for measurements in rounds.values() for taken in measurements for workload in taken}
-    return [workload for workload in WORKLOADS if workload in measured]
+    return [workload for workload in ALL_WORKLOADS if workload in measured]
 
 
 def _label(name: str) -> str:

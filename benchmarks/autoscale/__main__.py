@@ -12,8 +12,8 @@ from benchmarks.autoscale.arrivals import DAYS
 from benchmarks.autoscale.drawing import draw_slots_and_backlog
 from benchmarks.autoscale.rules import create_scaling_rules
 from benchmarks.autoscale.simulation import SimulationResult, simulate
+from benchmarks.processes import ROOT
 
-_RESULTS = Path(__file__).parent.parent / "results"
 # The hours to plot for each workload. Plotting the full duration would hide the detail.
 _DRAWN_HOURS = {"steady": 0.5, "bursty": 2.0, "daily": 24.0, "patient": 4.0}
 
@@ -23,9 +23,10 @@ def main() -> None:
     parser.add_argument(
         "--seeds", type=int, default=5, help="the number of runs of each workload, with different arrivals"
     )
-    parser.add_argument("--output", type=Path, default=_RESULTS)
+    parser.add_argument("--output", type=Path, default=ROOT / "build" / "autoscale")
     parser.add_argument("--only", help="one day; writes no result file")
     options = parser.parse_args()
+    options.output.mkdir(parents=True, exist_ok=True)
     written: dict[str, dict[str, dict[str, float]]] = {}
     stem = f"{datetime.now(UTC):%Y-%m-%d-%H%M}-autoscale"
     for day in (item for item in DAYS if options.only in (None, item.name)):

@@ -55,7 +55,8 @@ class DefaultConfigSystem:
         share: The share of each workload's units that the system runs. A slow system runs fewer, so that all
             measurements take a similar time.
         can_lose_tasks: Whether killing a worker can lose tasks with this configuration.
-        is_in_readme: Whether the README shows the row. The performance page shows all rows.
+        is_in_readme: Whether the README always shows the row. It also shows each row in which Celeriac is slower
+            than its baseline. The performance page shows all rows.
     """
 
     key: str
@@ -68,7 +69,7 @@ class DefaultConfigSystem:
     packages: str = ""
     share: float = 1.0
     can_lose_tasks: bool = False
-    is_in_readme: bool = True
+    is_in_readme: bool = False
 
     @property
     def worker_command(self) -> list[str]:
@@ -79,39 +80,55 @@ class DefaultConfigSystem:
 _CELERY_WORKER = ("celery", "-A", f"{_APPS}.with_celery", "worker", "--loglevel=INFO")
 STOCK = DefaultConfigSystem("celery", "Stock Celery", command=_CELERY_WORKER, share=0.3, can_lose_tasks=True)
 STOCK_ON_RABBITMQ = replace(STOCK, key="celery-rabbitmq", name="Stock Celery on RabbitMQ", server="rabbitmq")
-QUICK_START = DefaultConfigSystem(
-    "quickstart", "Celeriac, the quick start's plan", plan=_SQLITE_PLAN + _RECORDS, share=0.4
+STOCK_WITH_GUARANTEES = DefaultConfigSystem(
+    "celery-quorum",
+    "Stock Celery on RabbitMQ, with confirms, quorum queues and late acks",
+    command=_CELERY_WORKER,
+    server="rabbitmq",
+    variables={"BENCH_AT_LEAST_ONCE": "1"},
+    share=0.15,
 )
-# Each baseline is measured between the systems that are compared with it.
+CELERIAC_ON_RABBITMQ = DefaultConfigSystem(
+    "rabbitmq", "Celeriac on RabbitMQ", plan=_RABBITMQ_PLAN, server="rabbitmq", share=0.25, is_in_readme=True
+)
+# Each system is measured close to its baselines, because the machine's speed drifts.
 SYSTEMS = (
-    QUICK_START,
+    DefaultConfigSystem(
+        "quickstart",
+        "Celeriac, the quick start's plan",
+        plan=_SQLITE_PLAN + _RECORDS,
+        share=0.4,
+        is_in_readme=True,
+    ),
     DefaultConfigSystem("sqlite", "Celeriac on SQLite", plan=_SQLITE_PLAN, share=0.5),
     DefaultConfigSystem(
-        "postgres", "Celeriac on PostgreSQL", plan=_SERVER_PLAN, server="postgresql", share=0.4
+        "postgres",
+        "Celeriac on PostgreSQL",
+        plan=_SERVER_PLAN,
+        server="postgresql",
+        share=0.4,
+        is_in_readme=True,
     ),
-    DefaultConfigSystem("redis", "Celeriac on Redis", plan=_SERVER_PLAN),
+    DefaultConfigSystem("redis", "Celeriac on Redis", plan=_SERVER_PLAN, is_in_readme=True),
     DefaultConfigSystem(
         "history", "Celeriac on Redis, with history", plan=_SERVER_PLAN + _RECORDS, share=0.75
     ),
     DefaultConfigSystem(
-        "limit",
-        "Celeriac on Redis, with `concurrency = 8`",
-        plan=_SERVER_PLAN + _LIMIT,
-        share=0.4,
-        is_in_readme=False,
+        "limit", "Celeriac on Redis, with `concurrency = 8`", plan=_SERVER_PLAN + _LIMIT, share=0.4
     ),
     DefaultConfigSystem(
-        "5.6",
-        "Celeriac on Redis, with Celery 5.6",
-        plan=_SERVER_PLAN,
-        packages="celery-5.6",
-        share=0.6,
-        is_in_readme=False,
+        "5.6", "Celeriac on Redis, with Celery 5.6", plan=_SERVER_PLAN, packages="celery-5.6", share=0.6
     ),
     STOCK,
-    DefaultConfigSystem("dramatiq", "dramatiq", "with_dramatiq", ("dramatiq", f"{_APPS}.with_dramatiq")),
     DefaultConfigSystem(
-        "taskiq", "taskiq", "with_taskiq", ("taskiq", "worker", f"{_APPS}.with_taskiq:broker")
+        "dramatiq", "dramatiq", "with_dramatiq", ("dramatiq", f"{_APPS}.with_dramatiq"), is_in_readme=True
+    ),
+    DefaultConfigSystem(
+        "taskiq",
+        "taskiq",
+        "with_taskiq",
+        ("taskiq", "worker", f"{_APPS}.with_taskiq:broker"),
+        is_in_readme=True,
     ),
     DefaultConfigSystem(
         "huey",
@@ -119,20 +136,11 @@ SYSTEMS = (
         "with_huey",
         ("huey_consumer", f"{_APPS}.with_huey.huey", "-k", "process", "-w", "4"),
         can_lose_tasks=True,
-    ),
-    DefaultConfigSystem(
-        "rabbitmq", "Celeriac on RabbitMQ", plan=_RABBITMQ_PLAN, server="rabbitmq", share=0.25
+        is_in_readme=True,
     ),
     STOCK_ON_RABBITMQ,
-    DefaultConfigSystem(
-        "celery-quorum",
-        "Stock Celery on RabbitMQ, with confirms, quorum queues and late acks",
-        command=_CELERY_WORKER,
-        server="rabbitmq",
-        variables={"BENCH_AT_LEAST_ONCE": "1"},
-        share=0.15,
-        is_in_readme=False,
-    ),
+    CELERIAC_ON_RABBITMQ,
+    STOCK_WITH_GUARANTEES,
 )
 
 

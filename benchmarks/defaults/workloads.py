@@ -1,4 +1,4 @@
-"""The five workloads, with their sizes and expected results."""
+"""The workloads, with their sizes and expected results."""
 
 from __future__ import annotations
 
@@ -52,6 +52,9 @@ WORKLOADS = {
         "`delay().get()`", "send_order", 1000, 1, make_order, expected_order_summary, is_sequential=True
     ),
 }
-#: Not a column of the published table. `benchmarks.backlog` measures it.
-BACKLOG = replace(WORKLOADS["delay"], heading="Backlog", units=10_000, is_backlog=True)
-ALL_WORKLOADS = {**WORKLOADS, "backlog": BACKLOG}
+#: The further workloads are not columns of the published table.
+ALL_WORKLOADS = {
+    **WORKLOADS,
+    "backlog": replace(WORKLOADS["delay"], heading="Backlog", units=10_000, is_backlog=True),
+    "chain-get": replace(WORKLOADS["chain"], heading="One chain at a time", is_sequential=True),
+}

@@ -15,17 +15,18 @@ import click
 from tests.servers.postgres_server import PostgresServer
 from tests.servers.redis_server import running_redis
 
-from benchmarks import report, ticks
+from benchmarks import report, tables, ticks
 from benchmarks.__main__ import load_when_quiet
 from benchmarks.postgres import systems
 from benchmarks.processes import cpu_time_s, scratch_directory, suspended
+from benchmarks.publish import publish_results
 from benchmarks.runner import BenchmarkRunner
 from benchmarks.systems import STOCK, environ_of
 
 STOCK_NAME = "Celery on Redis, results stored"
 WARM_UP_TASKS, SINGLE_SENDS = 200, 1_500
-#: The latency samples per round. Only Celeriac with results stored gets enough for a 99th percentile.
-IDLE_SAMPLES, PEER_IDLE_SAMPLES = 100, 25
+#: The latency samples per round.
+IDLE_SAMPLES = 25
 SHALLOW, DEEP = 10_000, 1_000_000
 #: The share of the deep backlog whose drain is timed.
 DEEP_SHARE = 0.2
@@ -38,49 +39,42 @@ Measurement = dict[str, Any]
 @click.option(
     "--scale", default=1.0, type=click.FloatRange(0.01, 2), help="A multiplier for the task counts."
 )
-@click.option(
-    "--only", default="", metavar="TEXT", help='Measure the systems with this in their name, or "backlog".'
-)
+@click.option("--only", default="", metavar="TEXT", help="Measure the systems with this in their name.")
+@click.option("--backlog", "has_backlog", is_flag=True, help="Also drain a backlog of a million tasks.")
 @click.option("--loaded", is_flag=True, help="Measure even if the machine is busy.")
-def main(rounds: int, scale: float, only: str, loaded: bool) -> None:
-    """Print Markdown tables. A complete run writes its measurements to benchmarks/results/."""
-    names = [entry.system.name for entry in systems.SYSTEMS] + [STOCK_NAME, "backlog"]
+def main(rounds: int, scale: float, only: str, has_backlog: bool, loaded: bool) -> None:
+    """Print Markdown tables. A complete run saves and publishes its measurements."""
+    names = [entry.system.name for entry in systems.SYSTEMS] + [STOCK_NAME]
     selected = [name for name in names if only.lower() in name.lower()]
     if not selected:
         raise click.UsageError(f"--only matches none of: {'; '.join(names)}")
     load = load_when_quiet(loaded=loaded, load_now=lambda: os.getloadavg()[0])
     # Convert SIGTERM to SystemExit, so that an interrupted run stops its workers.
     signal.signal(signal.SIGTERM, lambda number, _: sys.exit(128 + number))
-    measured: dict[str, list[Measurement]] = {name: [] for name in selected if name != "backlog"}
+    measured: dict[str, list[Measurement]] = {name: [] for name in selected}
     with systems.running_server() as server:
         environment = systems.describe_environment(server, load)
         for number in range(1, rounds + 1):
             for name, measurements in measured.items():
                 measurements.append(measure_system(name, server, scale))
                 click.echo(f"Round {number}: {name} drains {measurements[-1]['drain']:,.0f}/s", err=True)
-        backlog = measure_backlogs(server, scale) if "backlog" in selected else {}
-    click.echo(f"\n{systems_table(measured)}\n\n{ratios_table(measured, backlog)}\n")
+        backlog = measure_backlogs(server, scale) if has_backlog else {}
+    click.echo(f"\n{tables.postgres_table(measured)}\n\n{ratios_table(measured, backlog)}\n")
     if not only and scale == 1:
-        click.echo(
-            f"Wrote {report.write_run('postgres', {**environment, 'rounds': measured, 'backlog': backlog})}"
-        )
+        publish_results(report.write_run("postgres", {**environment, "rounds": measured, "backlog": backlog}))
 
 
 def measure_system(name: str, server: PostgresServer, scale: float) -> Measurement:
     if name == STOCK_NAME:
         with scratch_directory() as directory, running_redis(directory) as redis:
             runner = BenchmarkRunner(STOCK, directory, environ_of(STOCK, directory, redis, stored=True))
-            return _measure_drain_and_latency(runner, redis.pid, scale, PEER_IDLE_SAMPLES)
+            return _measure_drain_and_latency(runner, redis.pid, scale)
     [entry] = [entry for entry in systems.SYSTEMS if entry.system.name == name]
     with systems.open_runner(entry, server) as runner:
-        return _measure_drain_and_latency(
-            runner, server.pid, scale, IDLE_SAMPLES if entry is systems.STORED else PEER_IDLE_SAMPLES
-        )
+        return _measure_drain_and_latency(runner, server.pid, scale)
 
 
-def _measure_drain_and_latency(
-    runner: BenchmarkRunner, server_pid: int, scale: float, idle_samples: int
-) -> Measurement:
+def _measure_drain_and_latency(runner: BenchmarkRunner, server_pid: int, scale: float) -> Measurement:
     """Measure the drain of a backlog, single sends to running workers, and the latency of idle workers."""
     with _warm_workers(runner) as workers:
         measurement = _measure_backlog_drain(runner, workers, server_pid, int(runner.system.tasks * scale))
@@ -88,7 +82,7 @@ def _measure_drain_and_latency(
         sent = runner.send("one_by_one", count)
         measurement["end_to_end"] = count / (runner.wait().last - sent["started"])
         measurement["sender_us"] = sent["processor_s"] / count * 1e6
-        latencies = runner.send("one_by_one", max(int(idle_samples * scale), 5) + 1, what="idle")["latencies"]
+        latencies = runner.send("one_by_one", max(int(IDLE_SAMPLES * scale), 5) + 1, what="idle")["latencies"]
         measurement["idle_ms"] = [latency_s * 1000 for latency_s in latencies]
     runner.check()
     return measurement
@@ -155,32 +149,6 @@ def _time_drain(
     }
 
 
-def _median(measurements: Sequence[Measurement], figure: str) -> float:
-    return statistics.median(measurement[figure] for measurement in measurements)
-
-
-def systems_table(measured: dict[str, list[Measurement]]) -> str:
-    """Return the medians of the rounds. The latency percentiles are those of all rounds' samples together."""
-    lines = [
-        "| System | Drain, tasks/s | End to end, tasks/s | Idle latency p50 | p99 "
-        "| Drain CPU µs per task: workers + server | CPU µs per send |",
-        "|---|---:|---:|---:|---:|---:|---:|",
-    ]
-    for name, measurements in measured.items():
-        samples = [latency for measurement in measurements for latency in measurement["idle_ms"]]
-        p99 = statistics.quantiles(samples, n=100, method="inclusive")[98]
-        cells = (
-            f"{_median(measurements, 'drain'):,.0f}",
-            f"{_median(measurements, 'end_to_end'):,.0f}",
-            f"{statistics.median(samples):.1f} ms",
-            f"{p99:.1f} ms" if len(samples) >= 100 else "–",
-            f"{_median(measurements, 'worker_us'):,.0f} + {_median(measurements, 'server_us'):,.0f}",
-            f"{_median(measurements, 'sender_us'):,.0f}",
-        )
-        lines.append(f"| {name} | {' | '.join(cells)} |")
-    return "\n".join(lines)
-
-
 def ratios_table(measured: dict[str, list[Measurement]], backlog: Measurement) -> str:
     """Return the median of each round's ratio of Celeriac's rate to another system's."""
     stored, ignored = systems.STORED.system.name, systems.IGNORED.system.name
@@ -197,7 +165,10 @@ def ratios_table(measured: dict[str, list[Measurement]], backlog: Measurement) -
             ratio = statistics.median(own[figure] / other[figure] for own, other in pairs)
             lines.append(f"| {figure.replace('_', ' ').capitalize()} | {ours} | {peer} | {ratio:.2f}× |")
     if backlog:
-        deep, shallow = backlog["deep"]["drain"], _median(backlog["shallow"], "drain")
+        deep, shallow = (
+            backlog["deep"]["drain"],
+            statistics.median(each["drain"] for each in backlog["shallow"]),
+        )
         lines.append(
             f"| Drain | The first {DEEP_SHARE:.0%} of a backlog of {backlog['depth']:,} ({deep:,.0f}/s) "
             f"| A backlog of {SHALLOW:,} ({shallow:,.0f}/s) | {deep / shallow:.2f}× |"

@@ -135,6 +135,8 @@ def describe_environment(server: PostgresServer, load: float) -> dict[str, Any]:
     with psycopg.connect(server.url) as connection:
         query = "SELECT name, setting FROM pg_settings WHERE name = ANY(%s)"
         environment["server"] = dict(connection.execute(query, (["server_version", *DURABLE],)).fetchall())
+        major, minor = divmod(connection.info.server_version, 10_000)
+    environment["versions"]["postgresql"] = f"{major}.{minor}"
     environment["versions"] |= {
         package.name: package.version for package in distributions() if package.name in _PACKAGES
     }

@@ -7,7 +7,7 @@ import json
 import pytest
 from benchmarks import publish, tables
 from benchmarks.__main__ import measure_rounds
-from benchmarks.defaults.systems import SYSTEMS
+from benchmarks.defaults.systems import CELERIAC_ON_RABBITMQ, STOCK_WITH_GUARANTEES, SYSTEMS
 from benchmarks.processes import ROOT
 
 
@@ -54,22 +54,71 @@ def test_rabbitmq_rows_are_compared_with_stock_celery_on_rabbitmq():
     ]
 
 
-def test_performance_page_shows_every_system_and_the_readme_shows_every_broker(tmp_path):
+def test_celeriac_on_rabbitmq_is_also_compared_with_equal_guarantees():
+    rounds = {
+        "Stock Celery on RabbitMQ": [rates(chain=200)],
+        CELERIAC_ON_RABBITMQ.name: [rates(chain=150)],
+        STOCK_WITH_GUARANTEES.name: [rates(chain=100)],
+    }
+    assert tables.defaults_table(rounds, {CELERIAC_ON_RABBITMQ.name}).splitlines()[2:] == [
+        "| Celeriac on RabbitMQ | 0.8× |",
+        f"| {tables.EQUAL_GUARANTEES_ROW} | 1.5× |",
+    ]
+
+
+def render_run(tmp_path, kind, rounds):
     run = {
         "measured_at": "2030-01-02T00:00:00+00:00",
         "machine": {"cores": 2, "cpu": "a CPU", "load_before": 0.0},
         "versions": {},
-        "rounds": {system.name: [rates(delay=100)] for system in SYSTEMS},
+        "rounds": rounds,
     }
-    path = tmp_path / "2030-01-02-0000-defaults.json"
+    path = tmp_path / f"2030-01-02-0000-{kind}.json"
     path.write_text(json.dumps(run))
+    return {page: text for (page, _), text in publish.render_sections(path).items()}
 
-    sections = {page.name: text for (page, _), text in publish.render_sections(path).items()}
 
-    assert all(f"| {system.name} " in sections["performance.md"] for system in SYSTEMS)
-    for row in ("quick start's plan", "on SQLite", "on PostgreSQL", "on Redis", "on RabbitMQ", "dramatiq"):
-        assert f"{row} |" in sections["README.md"]
-    assert "concurrency = 8" not in sections["README.md"]
+def test_performance_page_shows_every_system_and_the_readme_shows_every_broker(tmp_path):
+    sections = render_run(tmp_path, "defaults", {system.name: [rates(delay=100)] for system in SYSTEMS})
+
+    assert all(f"| {system.name} " in sections[publish.PERFORMANCE_PAGE] for system in SYSTEMS)
+    for row in (
+        "quick start's plan",
+        "on PostgreSQL",
+        "on Redis",
+        "on RabbitMQ",
+        "equal guarantees",
+        "dramatiq",
+    ):
+        assert f"{row} |" in sections[publish.README]
+    assert "concurrency = 8" not in sections[publish.README]
+
+
+@pytest.mark.parametrize("name", [system.name for system in SYSTEMS if system.plan])
+def test_readme_shows_each_row_in_which_celeriac_loses(name, tmp_path):
+    rounds = {system.name: [rates(delay=100, get=100)] for system in SYSTEMS}
+    sections = render_run(tmp_path, "defaults", rounds | {name: [rates(delay=200, get=90)]})
+
+    assert f"| {name} | 2.0× | 0.9× |" in sections[publish.README]
+
+
+def test_postgres_and_steps_tables_show_medians(tmp_path):
+    figures = {"end_to_end": 500, "worker_us": 400, "server_us": 100}
+    drains = [{**figures, "drain": rate, "idle_ms": [rate / 1000]} for rate in (1000, 9000, 2000)]
+    steps = [{"1 thread": rate, "8 threads": 2 * rate} for rate in (100, 900, 200)]
+
+    [postgres_text] = render_run(tmp_path, "postgres", {"Celeriac": drains}).values()
+    [steps_text] = render_run(tmp_path, "steps", {"Celeriac": steps}).values()
+
+    assert "| Celeriac | 2,000/s | 500/s | 2.0 ms | 400 + 100 |" in postgres_text
+    assert "| Celeriac | 200 | 400 |" in steps_text
+
+
+@pytest.mark.parametrize("kind", publish.KINDS)
+def test_every_kind_of_run_has_a_section_to_be_published_in(kind):
+    text = (ROOT / publish.KINDS[kind].page).read_text()
+    assert f"<!-- {kind} -->" in text
+    assert f"<!-- end of {kind} -->" in text
 
 
 def test_publish_updates_both_pages_and_deletes_superseded_results(tmp_path):
@@ -90,7 +139,7 @@ def test_publish_updates_both_pages_and_deletes_superseded_results(tmp_path):
     publish.publish_results(tmp_path / names[2], root=tmp_path)
 
     for page in pages:
-        assert tables.defaults_table(ROUNDS) in (tmp_path / page).read_text()
+        assert "| Celeriac on Redis | 4.0× | 3.0× |" in (tmp_path / page).read_text()
         assert "may be unreliable" in (tmp_path / page).read_text()
     assert sorted(path.name for path in tmp_path.glob("*.json")) == names[1:]
 

@@ -2,7 +2,8 @@
 
 A task continues with its retry, or with its chain's next step. If such a message is lost before the task's result is
 stored, the task is redelivered and sends it again. It therefore only has to be durable before that result and the
-acknowledgement, and a batch of tasks can share one commit.
+acknowledgement, and a batch of tasks can share one commit. On RabbitMQ, each is still confirmed at once: during a
+resource alarm, a shared confirmation would hold back the acknowledgements that end the alarm.
 
 Every other message, including one that a task's own code sends, is durable before the send returns.
 """
