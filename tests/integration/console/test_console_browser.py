@@ -19,6 +19,7 @@ from celeriac.control.broker import open_searchable_admin
 from celeriac.plan import Plan, Schedule
 from celeriac.records import DeadLetterStore, LetterFilter, Run, RunEvent
 from servers.browser import Browser, running_browser
+from servers.busy_console import BusyConsole, busy_console
 from servers.console import app_of, keep, letter, made_in, record, relax_timeouts, serving
 from servers.project import Project
 from servers.redis_server import free_port
@@ -55,6 +56,15 @@ window.setTimeout = (callback, ms, ...rest) =>
   ms === 2000 ? (window.poll = callback, 0) : realTimeout(callback, ms, ...rest);
 AbortSignal.timeout = () => new AbortController().signal;
 """
+#: Loads another page as a live update. After a navigation, axe would have to be compiled again, which doubles the time.
+SHOW_PAGE = """path => {
+  history.replaceState(null, "", path);
+  document.getElementById("page").replaceChildren();
+  return window.poll();
+}"""
+#: Each width, and the colour scheme in which axe checks it.
+VIEWS = ((1280, "light"), (390, "dark"), (320, None))
+PAGE_FAULTS = Path(__file__).with_name("page_faults.js").read_text()
 
 
 class Site(NamedTuple):
@@ -93,6 +103,12 @@ def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Site]:
     console = asgi(plan, app_of(plan))
     with serving(console) as url:
         yield Site(url, plan, console.state.site.context)
+
+
+@pytest.fixture
+def busy(tmp_path: Path) -> Iterator[BusyConsole]:
+    with busy_console(tmp_path) as console:
+        yield console
 
 
 def open_page(browser: Browser, url: str, zone: str | None = None, **options: Any) -> Page:
@@ -300,23 +316,80 @@ def test_no_page_is_wider_than_its_window_and_hostile_text_runs_nothing(
         assert page.title() != "gone"
 
 
-@pytest.mark.parametrize(("pages", "scheme"), [("main", "light"), ("all", "light"), ("all", "dark")])
-@pytest.mark.full(except_for=["main-light"])
-def test_axe_finds_no_accessibility_violations(site: Site, browser: Browser, pages: str, scheme: str) -> None:
-    from axe_playwright_python.sync_playwright import Axe
+@pytest.mark.timeout(900)
+def test_every_page_is_accessible_and_fits_a_phone(busy: BusyConsole, browser: Browser) -> None:
+    from axe_playwright_python.base import AXE_SCRIPT
 
-    keep(site.plan, letter(1), letter(2, message="'price'"))
-    page = open_page(browser, f"{site.url}/failures", is_dark=scheme == "dark")
-    paths = ["/failures", "/tasks/task-0001"]
-    if pages == "all":
-        links = [*page.locator("nav a").all(), page.locator("td a").first]
-        paths += [*(link.get_attribute("href") or "" for link in links), "/tasks/task-0001/edit", "/send"]
-    for path in dict.fromkeys(paths):
-        page.goto(f"{site.url}{path}")
-        # Preloading copies stylesheets into inline styles, which the content security policy blocks.
-        options = {"resultTypes": ["violations"], "preload": False}
-        violations = Axe().run(page, options=options).response["violations"]
-        assert [(violation["id"], violation["nodes"][0]["html"]) for violation in violations] == [], path
+    page = open_page(browser, busy.url)
+    page.evaluate(AXE_SCRIPT)
+    faults = []
+    for path in busy.paths:
+        page.evaluate(SHOW_PAGE, path)
+        assert page.locator("h1").count() == 1, path
+        for width, scheme in VIEWS:
+            page.set_viewport_size({"width": width, "height": 844})
+            page.emulate_media(color_scheme=scheme)
+            found = page.evaluate(PAGE_FAULTS, {"runsAxe": scheme is not None})
+            faults += [f"{path} at {width} px: {fault}" for fault in found]
+    assert not faults, "\n".join(faults)
+
+
+def test_phone_shows_a_long_list_in_parts_and_selects_only_what_it_shows(
+    site: Site, browser: Browser
+) -> None:
+    keep(site.plan, *map(letter, range(1, 26)))
+    page = open_page(browser, f"{site.url}/tasks?state=dead", width=390)
+    rows = page.locator("tbody tr:visible")
+    assert rows.count() == 10
+    page.get_by_role("button", name="Show more (15 hidden)").press("Enter")
+    assert rows.nth(10).locator("a:focus").count() == 1
+    page.mouse.click(1, 1)
+    site.add_dead_task(0)
+    refresh_until(page, "Show 6 more")
+    assert rows.count() == 20
+    page.get_by_label("Select all rows").check()
+    assert page.locator("[name=ids]:checked").count() == 20
+
+
+def test_confirmation_works_by_keyboard(site: Site, browser: Browser) -> None:
+    page = open_page(browser, f"{site.url}/queues", width=390)
+
+    def press(*keys: str) -> str:
+        for key in keys:
+            page.keyboard.press(key)
+        assert page.evaluate("getComputedStyle(document.activeElement).outlineStyle") == "solid"
+        return page.locator(":focus").inner_text()
+
+    assert press("Tab") == "Skip to content"
+    assert press("Enter", "Tab") == "default"
+    while press("Tab") != "Pause…":
+        pass
+    assert press("Enter", "Tab", "2", "h", "Escape") == "Pause…"
+    assert page.locator("details[open]").count() == 0
+    assert press("Enter", "Tab", "Tab", "Tab") == "low"
+    assert page.locator("details[open]").count() == 0
+    assert press("Shift+Tab", "Enter", "Tab", "Tab") == "Pause"
+    with page.expect_navigation():
+        page.keyboard.press("Enter")
+    refresh_until(page, "paused until")
+
+
+def test_live_update_keeps_the_focus_and_what_is_open(site: Site, browser: Browser) -> None:
+    site.add_dead_task(5)
+    page = open_page(browser, f"{site.url}/tasks?state=dead")
+    page.get_by_text("Filters you can type").click()
+    page.get_by_text("Discard selected…").focus()
+    site.add_dead_task(1)
+    refresh_until(page, "2 tasks match")
+    assert page.locator(":focus").inner_text() == "Discard selected…"
+    page.focus("a[href$=task-0005]")
+    site.add_dead_task(2)
+    refresh_until(page, "3 tasks match")
+    assert page.locator(":focus").get_attribute("href") == "/tasks/task-0005"
+    assert page.locator("#filters[open]").count() == 1
+    page.request.post(f"{site.url}/tasks/task-0005/discard", data={})
+    refresh_until(page, "2 tasks match")
+    assert page.locator("main:focus").count() == 1
 
 
 @pytest.mark.full
