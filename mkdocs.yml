@@ -112,13 +112,11 @@ nav:
   - How it works:
       - docs/reliability.md
       - docs/performance.md
-      - docs/architecture.md
   - Reference:
       - docs/reference/plan.md
       - docs/reference/cli.md
       - docs/reference/api.md
       - docs/reference/renamed.md
-      - docs/reference/upgrading-from-git.md
       - docs/reference/settings.md
       - docs/reference/sending.md
       - docs/reference/delivery.md
@@ -144,16 +142,17 @@ nav:
       - docs/reference/events.md
       - docs/reference/errors.md
       - docs/reference/doctor.md
-      - docs/reference/conformance.md
   - Project:
       - CHANGELOG.md
       - CONTRIBUTING.md
+      - ARCHITECTURE.md
       - SECURITY.md
 plugins:
   - search
   # Former addresses of pages and sections. Alert rules from earlier releases link to docs/runbooks/.
   - redirects:
       redirect_maps:
+        docs/architecture.md: ARCHITECTURE.md
         docs/getting-started.md#on-your-own-django-project: docs/how-to/tutorial.md#on-your-own-django-project
         docs/getting-started.md#start-a-project-from-a-template: docs/how-to/templates.md
         docs/getting-started.md#the-tutorial: docs/how-to/tutorial.md
@@ -312,8 +311,10 @@ plugins:
         docs/performance.md#rabbitmq: benchmarks/README.md
         docs/performance.md#redis-cluster: benchmarks/README.md
         docs/performance.md#the-console: benchmarks/README.md
+        docs/reference/conformance.md: tests/celery_suite/README.md
         docs/reference/dead-letters.md: docs/reference/records.md
         docs/reference/history.md: docs/reference/records.md
+        docs/reference/upgrading-from-git.md: CHANGELOG.md#upgrading-from-an-early-commit
         docs/reliability.md#crashes-and-poison-tasks: docs/reference/faults.md#crashes-and-poison-tasks
         docs/reliability.md#delivery-on-sqlite-postgresql-and-redis: docs/reference/delivery.md#delivery-on-sqlite-postgresql-and-redis
         docs/reliability.md#keys: docs/reference/redis.md#keys

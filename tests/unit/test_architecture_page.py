@@ -1,4 +1,4 @@
-"""docs/architecture.md lists every package."""
+"""ARCHITECTURE.md lists every package."""
 
 import re
 from pathlib import Path
@@ -7,7 +7,7 @@ ROOT = Path(__file__).resolve().parents[2]
 
 
 def test_every_package_is_listed():
-    table = (ROOT / "docs/architecture.md").read_text().partition("## Packages")[2].partition("\n## ")[0]
+    table = (ROOT / "ARCHITECTURE.md").read_text().partition("## Packages")[2].partition("\n## ")[0]
     listed = {
         name for row in table.splitlines() for name in re.findall(r"`(\w+)`", row[1:].partition("|")[0])
     }

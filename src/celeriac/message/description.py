@@ -1,7 +1,7 @@
 """`TaskDescription`: what operators are told about a task's message, wherever the task is.
 
 A field that is added here and set in `describe` is recorded in the history, and shown by `celeriac why`, `celeriac runs
-show`, the task's page and the API. See "From a message to a page" in docs/architecture.md.
+show`, the task's page and the API. See "From a message to a page" in ARCHITECTURE.md.
 """
 
 from __future__ import annotations

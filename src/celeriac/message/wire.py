@@ -14,7 +14,7 @@ from operator import methodcaller
 from typing import Any, NamedTuple
 from uuid import UUID, uuid5
 
-#: On a dead letter: why, where and when the task failed, as a JSON object. See docs/architecture.md.
+#: On a dead letter: why, where and when the task failed, as a JSON object. See ARCHITECTURE.md.
 DEATH = "celeriac-death"
 #: On a publish: an idempotency key. The embedded broker stores at most one message per key, and does not store the
 #: header itself.

@@ -18,9 +18,7 @@ WITHIN_S = 60.0
 def skip_unless(shop: Any, *abilities: str) -> None:
     missing = set(abilities) - shop.keeps
     if missing:
-        pytest.skip(
-            f"{shop.executor.name} has no {', '.join(sorted(missing))}: docs/reference/conformance.md"
-        )
+        pytest.skip(f"{shop.executor.name} has no {', '.join(sorted(missing))}: docs/reference/executors.md")
 
 
 def told_of(shop: Any, name: str, task_id: str, wanted: set[str]) -> list[str]:
@@ -52,7 +50,7 @@ def test_worker_replies_to_inspect_commands(shop: Any) -> None:
 
 def test_inspect_active_lists_the_running_task(shop: Any) -> None:
     if "parallel" not in shop.keeps:
-        pytest.skip("a solo worker cannot answer while it runs a task: docs/reference/conformance.md")
+        pytest.skip("a solo worker cannot answer while it runs a task: docs/reference/executors.md")
     key = shop.key()
     result = shop.send("hold", key, 5)
     shop.wait_until_running(key)
@@ -87,7 +85,7 @@ def test_add_consumer_and_cancel_consumer_change_the_queues(shop: Any) -> None:
 def test_pool_grows_and_shrinks(shop: Any) -> None:
     skip_unless(shop, "parallel")
     if shop.executor.name == "threads":
-        pytest.skip("Celery's threads cannot grow: docs/reference/conformance.md")
+        pytest.skip("Celery's threads cannot grow: docs/reference/executors.md")
     if shop.executor.name in ("gevent", "eventlet") and celery.version_info < (5, 7):
         pytest.skip("Celery's green pools cannot grow before 5.7")
     assert "ok" in shop.control("pool_grow", 1)

@@ -19,9 +19,7 @@ WITHIN_S = 60.0
 def skip_unless(shop: Any, *abilities: str) -> None:
     missing = set(abilities) - shop.keeps
     if missing:
-        pytest.skip(
-            f"{shop.executor.name} has no {', '.join(sorted(missing))}: docs/reference/conformance.md"
-        )
+        pytest.skip(f"{shop.executor.name} has no {', '.join(sorted(missing))}: docs/reference/executors.md")
 
 
 def test_extended_result_names_the_task_worker_and_time(shop: Any) -> None:
@@ -225,7 +223,7 @@ def test_a_task_past_its_expiry_is_revoked_and_not_run(shop: Any) -> None:
 
 def test_a_late_ack_holds_the_message_while_it_runs_and_an_early_one_does_not(shop: Any) -> None:
     if "parallel" not in shop.keeps:
-        pytest.skip("a solo worker cannot answer while it runs a task: docs/reference/conformance.md")
+        pytest.skip("a solo worker cannot answer while it runs a task: docs/reference/executors.md")
     late, early = shop.key(), shop.key()
     sent = [shop.send("hold", late), shop.send("hold_early", early)]
     for key in (late, early):

@@ -13,7 +13,7 @@ from celery_suite.running import LEFT_OUT, SETTINGS, Outcome, run_suite
 from celery_suite.source import NoSource
 from servers.redis_server import running_redis
 
-PAGE = Path(__file__).resolve().parents[3] / "docs" / "reference" / "conformance.md"
+PAGE = Path(__file__).resolve().parents[2] / "celery_suite" / "README.md"
 QUICK_WITHIN_S = 240
 WHOLE_WITHIN_S = 3300
 
