@@ -38,6 +38,7 @@ from celeriac import Plan, Policy, Retry, Unique
 from celeriac.app.pending import PendingTasks
 from celeriac.control import cancelling
 from celeriac.control.explaining.why import explain
+from celeriac.control.listing.approvals import find_event_waits
 from celeriac.deadletters.edit import CallEdit
 from celeriac.errors import CoordinationUnavailable, NotNow, StepError
 from celeriac.flow.context import FlowContext
@@ -1439,6 +1440,8 @@ def test_a_cancelled_task_compensates_from_the_inside_out(shop, interrupting, wa
     result = order.delay()
     shop.drain()
     if wait:
+        awaited = [task.blocked_by for task in find_event_waits(shop.plan, lambda: shop.app)]
+        assert awaited == (["approval"] if shop.progress(result).cause == "receive" else [])
         cancel()
         shop.drain()
     assert (shop.ran, result.state) == (["charge", "release", "refund", "apologize"], "REVOKED")

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import html
 import json
+import re
 import threading
 import time
 from collections.abc import Iterator
@@ -96,6 +98,13 @@ def keep(plan: Plan, *letters: Letter) -> None:
     """Store dead letters in the records."""
     with closing(DeadLetterStore(plan.state, plan.folder)) as records:
         records.insert_letters(letters)
+
+
+def press(client: Any, page: str, label: str) -> Any:
+    """Submit the form that a page's first button with this label opens, and return the response."""
+    form = page[page.index(f">{label}…</summary>") :].partition("</form>")[0]
+    fields = {name: html.unescape(value) for name, value in re.findall(r'name="(\w+)" value="([^"]*)"', form)}
+    return client.post(re.findall(r'action="([^"]*)"', form)[0], data=fields)
 
 
 def relax_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -14,6 +14,7 @@ ENTRIES: dict[str, str] = {
     "/": "Overview",
     "/failures": "Failures",
     "/tasks": "Tasks",
+    "/approvals": "Approvals",
     "/metrics": "Metrics",
     "/queues": "Queues",
     "/workers": "Workers",

@@ -15,13 +15,14 @@ from celeriac.control.broker import (
 )
 from celeriac.control.fleet.workers import live_workers
 from celeriac.control.letters import OPEN
+from celeriac.control.listing.approvals import find_event_waits
 from celeriac.control.listing.failures import FailureGroup, group_failed_runs_by_error
 from celeriac.control.policies.breakers import BreakerReport
 from celeriac.control.policies.breakers import list_breaker_reports as read_breakers
 from celeriac.control.policies.schedules import ScheduleReport
 from celeriac.doctor import DoctorReport, run_rules
 from celeriac.flow.interventions.overrides import Pause, read_pauses_in_force
-from celeriac.pending import PendingCounts
+from celeriac.pending import PendingCounts, PendingTask
 from celeriac.plan import check
 from celeriac.records import FailureSummary, LetterFilter
 from celeriac.transports.admin import ConsumerState
@@ -152,6 +153,11 @@ def read_pending_counts(context: ConsoleContext) -> ReadResult[PendingCounts]:
     """Return the number of pending tasks by queue and state."""
     overview, error = _read_queue_overview(context)
     return ReadResult(overview.census if overview else None, error)
+
+
+def read_event_waits(context: ConsoleContext) -> ReadResult[list[PendingTask]]:
+    """Return the tasks that are waiting for an approval or another event."""
+    return context.cached_read("events", lambda: find_event_waits(context.plan, context.app), ttl_s=_TTL_S)
 
 
 def read_schedule_reports(context: ConsoleContext) -> ReadResult[list[ScheduleReport]]:

@@ -156,6 +156,7 @@ def test_no_page_shows_hidden_data_to_a_viewer(console, hiding, monkeypatch):
     assert client.get(f"/tasks?q=bad+{SECRET}", headers=JSON, auth=VIEWER).json()["count"] == 0
     assert client.get(f"/tasks?q={SECRET}&state=blocked", headers=JSON, auth=VIEWER).json()["count"] == 0
     for path in (
+        "/approvals",
         "/failures",
         "/limits",
         "/audit",

@@ -14,7 +14,8 @@ from celeriac.history.runs import label_masked_values, mask_arguments_for_storag
 from celeriac.pending.states import LIFECYCLE, OTHER_NAMES, state_word
 from celeriac.plan import Records
 from celeriac.records import RUN_STATES, Description, EventDetail, Run, RunEvent, RunFilter
-from servers.console import app_of, keep, letter, record
+from servers.console import app_of, keep, letter, press, record
+from servers.waiting import eventually
 
 JSON = {"accept": "application/json"}
 
@@ -139,3 +140,34 @@ def test_a_next_step_is_a_button_where_one_exists(console):
     client.post("/queues/default/pause", json={})
     page = client.get(f"/tasks/{first.id}").text
     assert "/queues/default/resume" in page and "celeriac resume" not in page
+
+
+def test_a_search_for_failed_tasks_offers_to_replay_the_dead_ones(console):
+    client = console(records=Records())
+    record(client.plan, run("task-0001", "running"), run("task-0002", "running"))
+    keep(client.plan, letter(1), letter(2))
+
+    def tabs():
+        return re.findall(r'href="\?state=\w+">([^<]*)<', client.get("/tasks").text)
+
+    assert tabs() == ["dead 2"]
+    record(client.plan, run("broken", "failed"))
+    client.app.state.site.context.invalidate_cache()
+    assert tabs() == ["failed or dead 3", "dead 2"]
+    for query in ("search=state:failed", "search=since:1h+import_row", "state=dead"):
+        assert "Replay 2 dead tasks matching" in client.get(f"/tasks?{query}").text, query
+    operation = client.post("/tasks/replay", json={"state": "failed"}).json()["at"]
+    eventually(lambda: client.get(operation, headers=JSON).json()["done"] == 2)
+
+
+def test_the_last_hour_of_one_error_is_replayed_with_a_button(console):
+    client = console()
+    keep(client.plan, letter(1), letter(2, died_at=time.time() - 7200))
+    (group,) = client.get("/failures", headers=JSON).json()["faults"]["faults"]
+    path = f"/failures/{group['id']}"
+    assert f'href="{path}"' in client.get("/").text
+    press(client, client.get(path).text, "Replay last hour")
+    eventually(
+        lambda: [it["task_id"] for it in client.get(path, headers=JSON).json()["tasks"]] == ["task-0002"]
+    )
+    assert "Replay last hour" not in client.get(path).text

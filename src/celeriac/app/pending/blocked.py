@@ -25,7 +25,7 @@ from celeriac.flow.merging.unique import claim_name_of_marker
 from celeriac.flow.messages import decode_stored_message
 from celeriac.flow.permits.legacy import group_and_position_of_legacy_message
 from celeriac.flow.waits.dependencies import dependency_wait_deadline, parse_dependency_header_item
-from celeriac.message.dependencies import split_event
+from celeriac.message.dependencies import ROUND_SEPARATOR, split_event
 from celeriac.pending import BlockedReason, PendingCount, PendingState, PendingTask, TaskFilter
 from celeriac.plan import matching_task_pattern
 
@@ -122,6 +122,21 @@ class BlockedTaskStore(BlockedTasks):
     def scan(self, selection: TaskFilter, queue: str | None = None) -> Iterator[PendingTask]:
         """Yield the selected tasks."""
         return map(self._to_pending_task, self._select_tasks(selection, queue))
+
+    def scan_event_waits(self) -> Iterator[PendingTask]:
+        """Yield the tasks that are waiting in `receive` or `wait_for`, without reading the other blocked tasks."""
+        if not self._coordination_store_exists():
+            return
+        groups = self._groups_where(lambda group: group.kind == "event")
+        parked = self._context.permits.iter_parked_messages(self._names.prefix, groups)
+        for task in self._decode_parked_messages(parked):
+            pending, message = self._to_pending_task(task), task.message
+            # A task that can compensate sleeps at an event of its own, which has no rounds.
+            is_asleep = (
+                pending.blocked_by == "sleep" and message.resume and ROUND_SEPARATOR not in message.after[0]
+            )
+            if pending.reason == "event" and not is_asleep:
+                yield pending
 
     def export(self, target: Celery) -> Iterator[Mapping[str, int]]:
         """Hand the blocked tasks, pauses and overrides over to an app with another coordination store."""

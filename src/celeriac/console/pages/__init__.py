@@ -2,6 +2,7 @@
 
 from celeriac.console.page import ConsoleSection
 from celeriac.console.pages import (
+    approvals,
     audit,
     doctor,
     edit,
@@ -26,6 +27,7 @@ SECTIONS: tuple[ConsoleSection, ...] = (
     group_edit.SECTION,
     tasks.SECTION,
     task.SECTION,
+    approvals.SECTION,
     edit.SECTION,
     send.SECTION,
     metrics.SECTION,

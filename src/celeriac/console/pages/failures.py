@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import time
 from functools import partial
 
 import msgspec
@@ -141,7 +142,13 @@ def show_failure_group(context: ConsoleContext, request: PageRequest) -> PageCon
         after=page[_PAGE_SIZE - 1].id if len(page) > _PAGE_SIZE else None,
         problem=reads.read_replay_problem(context, newest.id).value if newest.state in OPEN else None,
     )
-    return PageContent(privacy.visible(view, newest), is_masked=True)
+    hour_ago = int(time.time()) - 3600
+    recent = (
+        context.letters.count(replace(wanted, died_after=hour_ago)) if (first or hour_ago) < hour_ago else 0
+    )
+    return PageContent(
+        privacy.visible(view, newest), {"recent": recent, "hour_ago": hour_ago}, is_masked=True
+    )
 
 
 def _view_of_failures_without_dead_letter(privacy: PrivacyRules, group: FailureGroup) -> FaultView:
@@ -198,7 +205,10 @@ def replay_or_discard_failure_group(
 ) -> ActionResult:
     """Start the bulk action on a group's dead letters. The caller must check the permission to apply `change`."""
     wanted = LetterFilter(
-        fault=request.path["fault"], states=OPEN, died_before=_bulk_action_cutoff_time(request)
+        fault=request.path["fault"],
+        states=OPEN,
+        died_after=request.past_time_parameter("since"),
+        died_before=_bulk_action_cutoff_time(request),
     )
     newest = next(iter(context.letters.page(wanted, 1)), None)
     if newest is None:
@@ -259,7 +269,11 @@ SECTION = ConsoleSection(
             "replay",
             partial(replay_or_discard_failure_group, "replay"),
             "Replay a group's dead letters in the background",
-            {"to": "A queue to use instead of the original one.", **AS_OF_FIELD},
+            {
+                "to": "A queue to use instead of the original one.",
+                "since": 'Skip tasks that failed before this time or duration, such as "1h".',
+                **AS_OF_FIELD,
+            },
         ),
         ActionRoute(
             "/failures/{fault}/try",

@@ -129,6 +129,7 @@ def show_overview(context: ConsoleContext, request: PageRequest) -> PageContent:
         {
             "charts": metrics.chart_definitions(last_hour, {})[:2] if last_hour else [],
             "report": report,
+            "approvals": reads.read_event_waits(context).value if "event" in overview.blocked else None,
             "silent": reads.find_workers_not_sending_events(context),
         },
     )

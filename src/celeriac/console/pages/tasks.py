@@ -35,6 +35,7 @@ from celeriac.control.listing.search import (
     WAITING,
     TaskMatch,
     TaskQuery,
+    TaskSearchPage,
 )
 from celeriac.errors import ConsoleError
 from celeriac.message.description import TaskDescription
@@ -141,17 +142,35 @@ def list_tasks(context: ConsoleContext, request: PageRequest) -> PageContent:
     after, skip = request.query.get("after") or None, request.int_parameter("skip", maximum=100_000) or 0
     as_of = time.time()
     context.prefetch_reads(_count_tasks_by_state)
-    found = context.cached_read(
-        ("search", *filters.values(), request.zone, query.searches_errors, query.can_reveal, after, skip),
-        lambda: context.search.search_page(query, _PAGE_SIZE, after=after, skip=skip),
-        ttl_s=0.0,
-    ).value_or_raise()
+
+    def search(query: TaskQuery, after: str | None = None, skip: int = 0) -> TaskSearchPage:
+        return context.cached_read(
+            (
+                "search",
+                *filters.values(),
+                request.zone,
+                query.states,
+                query.searches_errors,
+                query.can_reveal,
+                after,
+                skip,
+            ),
+            lambda: context.search.search_page(query, _PAGE_SIZE, after=after, skip=skip),
+            ttl_s=0.0,
+        ).value_or_raise()
+
+    found = search(query, after, skip)
     totals = _count_tasks_by_state(context)
     estimated = _find_estimated_states(context, totals)
     used = {name: value for name, value in filters.items() if value}
     count = found.count if found.is_exact else _search_count_from_state_totals(context, used, totals)
     if not found.is_exact and used.get("state") in estimated:
         count = None
+    # A list with other states too still offers to replay all of its dead tasks.
+    has_dead = "failed" in (query.states or ()) or any(match.state == "dead" for match in found.tasks)
+    dead = found if query.states == ("dead",) else None
+    if dead is None and used and has_dead and any(map(request.actor.allows, ("replay", "discard"))):
+        dead = search(msgspec.structs.replace(query, states=("dead",)))
     return PageContent(
         RunList(
             runs=tuple(_build_task_list_row(context, privacy, match) for match in found.tasks),
@@ -172,6 +191,7 @@ def list_tasks(context: ConsoleContext, request: PageRequest) -> PageContent:
             "suggestions": _suggest_search_terms(context),
             "filter_help": {name: text for name, text in _FILTERS.items() if name != "q"},
             "as_of": as_of,
+            "dead": dead,
             "silent": reads.find_workers_not_sending_events(context),
             "unfinished": UNFINISHED,
             "needs_sent_events": not capabilities_of(context.plan.broker).withdraws
@@ -193,7 +213,7 @@ def _with_readable_times(request: PageRequest, filters: dict[str, str]) -> dict[
 
 def _suggest_search_terms(context: ConsoleContext) -> list[str]:
     values: dict[str, Collection[str]] = {
-        "state": (*LIFECYCLE, "retrying"),
+        "state": LIFECYCLE,
         "task": context.cached_read("task names", lambda: app_task_names(context.app()), ttl_s=60.0).value
         or (),
         "queue": context.plan.queues,

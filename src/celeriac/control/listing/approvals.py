@@ -2,12 +2,22 @@
 
 from __future__ import annotations
 
-import msgspec
+from collections.abc import Callable, Sequence
+from contextlib import closing
+from itertools import islice
 
+import msgspec
+from celery import Celery
+
+from celeriac.app.pending.blocked import BlockedTaskStore
+from celeriac.control.actions.steps import read_checkpoints
 from celeriac.message.dependencies import split_event
 from celeriac.message.user_data import Public
 from celeriac.pending import PendingTask
+from celeriac.plan import Plan
 from celeriac.steps import Progress
+
+MAX_LISTED = 5000
 
 
 class Approval(msgspec.Struct, frozen=True, kw_only=True):
@@ -25,6 +35,18 @@ class Approval(msgspec.Struct, frozen=True, kw_only=True):
     since: float | None
     until: float | None
     takes_value: bool
+
+
+def find_event_waits(plan: Plan, load: Callable[[], Celery]) -> list[PendingTask]:
+    """Return up to `MAX_LISTED` tasks that are waiting for an event, oldest first."""
+    with closing(BlockedTaskStore(plan, load)) as store:
+        return sorted(islice(store.scan_event_waits(), MAX_LISTED), key=lambda task: task.sent_at or 0.0)
+
+
+def read_approvals(plan: Plan, tasks: Sequence[PendingTask]) -> list[Approval]:
+    """Describe some of the tasks that `find_event_waits` has returned."""
+    checkpoints = read_checkpoints(plan, [task.id for task in tasks])
+    return [describe_approval(task, checkpoints.get(task.id)) for task in tasks]
 
 
 def describe_approval(task: PendingTask, progress: Progress | None) -> Approval:

@@ -22,6 +22,7 @@ from celeriac.flow.control import FlowControl
 from celeriac.flow.key_names import (
     PERMIT_KINDS,
     Kind,
+    ParkedTaskGroup,
     PermitQueueSpec,
     digest_if_too_long,
 )
@@ -112,8 +113,9 @@ class BlockedTasks:
                 if (found := self._find_task_and_queue_position(task_id, lambda: leaving))
             ]
         else:
+            groups = None if queue is None else self._groups_where(lambda group: group.queue == queue)
             parked = self._decode_parked_messages(
-                self._context.permits.iter_parked_messages(self._names.prefix, self._groups_of(queue))
+                self._context.permits.iter_parked_messages(self._names.prefix, groups)
             )
             tasks = chain(
                 filter(self._is_call_still_in_claim, parked),
@@ -129,13 +131,11 @@ class BlockedTasks:
             if is_selected and queue in (None, task.message.queue):
                 yield task
 
-    def _groups_of(self, queue: str | None) -> list[str] | None:
-        if queue is None:
-            return None
+    def _groups_where(self, is_wanted: Callable[[ParkedTaskGroup], bool]) -> list[str]:
         return [
             label
             for label in self._context.permits.groups_with_parked_tasks()
-            if label.startswith(self._names.prefix) and self._names.parse_group_label(label).queue == queue
+            if label.startswith(self._names.prefix) and is_wanted(self._names.parse_group_label(label))
         ]
 
     def _find_task_and_queue_position(

@@ -19,6 +19,7 @@ from django.utils import timezone
 from django.utils.html import format_html, format_html_join
 from django.utils.timezone import localtime
 
+from celeriac.control.runs import lifecycle_state
 from celeriac.errors import CeleriacError
 from celeriac.integrations.django.permissions import privacy_rules_for_user
 from celeriac.records import Letter, RunRecord
@@ -131,7 +132,7 @@ class AdminLinkRenderer:
 
     def run_link_with_state(self, seen: RunRecord) -> str:
         """Render a link to a run, with its task name and state."""
-        name, state = seen.run.description.task or "-", seen.outcome.state
+        name, state = seen.run.description.task or "-", lifecycle_state(seen)
         return self.run_link(seen.run.task_id, f"{seen.run.task_id[:ID_CHARS]} {name}, {state}")
 
     def celery_result_row_link(self, task_id: str) -> str | None:

@@ -12,8 +12,9 @@ from django.contrib.admin.views.main import ChangeList
 from django.http import HttpRequest, HttpResponse
 from msgspec.structs import replace
 
-from celeriac.control.runs import History, workers_that_ran_task
+from celeriac.control.runs import History, lifecycle_state, workers_that_ran_task
 from celeriac.errors import RecordsError
+from celeriac.history.runs import label_masked_values
 from celeriac.integrations.django.admin_pages import (
     ID_CHARS,
     SINCE,
@@ -33,6 +34,7 @@ from celeriac.integrations.django.admin_pages import (
 from celeriac.integrations.django.models import Run
 from celeriac.integrations.django.permissions import privacy_rules_for_user
 from celeriac.integrations.django.project import project_app, project_plan
+from celeriac.pending.states import state_word
 from celeriac.records import RunFilter, RunRecord
 from celeriac.records.run import RUN_STATES
 from celeriac.redaction import sanitize_line
@@ -105,7 +107,7 @@ def run_record_to_model_instance(seen: RunRecord) -> Run:
     row = Run(
         id=seen.run.task_id,
         seen_at=datetime.fromtimestamp(outcome.seen_at, UTC),
-        state=outcome.state,
+        state=lifecycle_state(seen),
         task=sanitize_line(description.task or ""),
         queue=sanitize_line(description.queue or ""),
         attempts=outcome.attempts,
@@ -122,10 +124,10 @@ class RunStateFilter(admin.SimpleListFilter):
     title = parameter_name = "state"
 
     def lookups(self, request: Any, model_admin: Any) -> list[tuple[str, str]]:
-        return [(state, state.capitalize()) for state in RUN_STATES]
+        return [(word, word.capitalize()) for word in dict.fromkeys(map(state_word, RUN_STATES))]
 
     def queryset(self, request: Any, queryset: TaskRunQuerySet) -> TaskRunQuerySet:
-        states = tuple(state for state in RUN_STATES if state == self.value())
+        states = tuple(state for state in RUN_STATES if self.value() in (state, state_word(state)))
         return queryset.with_filter_fields(states=states) if states else queryset
 
 
@@ -311,15 +313,18 @@ class TaskRunAdmin(ReadOnlyRecordsAdmin):
     def arguments(self, row: Run) -> str:
         """The arguments, to the extent that the plan allows them to be recorded."""
         described = row.seen.described
-        recorded = [text for text in (described.args, described.kwargs) if text is not None]
+        recorded = [
+            label_masked_values(text) for text in (described.args, described.kwargs) if text is not None
+        ]
         return render_preformatted("\n".join(recorded) or "not kept")
 
     @admin.display(description="history")
     def state_history(self, row: Run) -> str:
         """The history of state changes, in the site's time zone."""
         lines = (
-            f"{format_time(event.at, 3)}  {event.state:<9}  {event.worker or ''}".rstrip()
+            f"{format_time(event.at, 3)}  {word:<9}  {event.worker or ''}".rstrip()
             for event in row.seen.run.history
+            for word in ["blocked" if event.blocked else state_word(event.state)]
         )
         return render_preformatted("\n".join(lines))
 

@@ -1,0 +1,72 @@
+"""The list of tasks that are waiting for an event, and its buttons."""
+
+import time
+from contextlib import closing
+
+import pytest
+
+import celeriac
+from celeriac.plan import Records
+from celeriac.tasks.policy import apply_policies_to_all_tasks
+from celeriac.testing.inline import InlineWorker
+from servers.console import app_of, press
+
+JSON = {"accept": "application/json"}
+
+
+@pytest.fixture
+def shop(console):
+    client = console(records=Records())
+    app, client.answers = app_of(client.plan), []
+
+    @app.task(name="shop.refund", shared=False)
+    def refund():
+        client.answers.append(celeriac.receive("approval", key="first", timeout="30d"))
+        client.answers.append(celeriac.receive("approval", key="second"))
+
+    @app.task(name="shop.ship", shared=False)
+    def ship():
+        client.answers.append("shipped")
+
+    app.set_current()
+    apply_policies_to_all_tasks(app)
+    with closing(InlineWorker(app)) as worker:
+
+        def work():
+            worker.run_queued_tasks()
+            client.app.state.site.context.invalidate_cache()
+            return client.get("/approvals", headers=JSON).json()["approvals"]
+
+        client.tasks, client.work = app.tasks, work
+        yield client
+
+
+def test_a_receive_is_listed_with_its_own_times_and_answered_without_typing(shop):
+    task_id = shop.tasks["shop.refund"].delay().id
+    (first,) = shop.work()
+    assert (first["id"], first["event"], first["key"]) == (task_id, "approval", "first")
+    assert first["until"] == pytest.approx(first["since"] + 30 * 86400)
+    assert "celeriac tell" not in shop.get(f"/tasks/{task_id}").text
+    stale = shop.get("/approvals").text
+    press(shop, stale, "Approve")
+    (second,) = shop.work()
+    assert (second["key"], second["until"]) == ("second", None) and second["since"] > first["since"]
+    assert "CONSOLE-060" in press(shop, stale, "Approve").text
+    press(shop, shop.get(f"/tasks/{task_id}").text, "Reject")
+    assert shop.work() == []
+    assert shop.answers[-2:] == [{"approved": True}, {"approved": False}]
+
+
+def test_a_task_of_wait_for_can_be_approved_but_not_rejected(shop, monkeypatch):
+    monkeypatch.setattr("celeriac.console.pages.approvals._PAGE_SIZE", 1)
+    for key in (1, 2):
+        celeriac.wait_for("paid", key=key, then=shop.tasks["shop.ship"].s(), timeout="1h")
+    (first,) = shop.work()
+    assert first["key"] == "1" and first["until"] > time.time()
+    assert [it["key"] for it in shop.get("/approvals?skip=1", headers=JSON).json()["approvals"]] == ["2"]
+    assert '<a href="/approvals"><b>2</b>' in shop.get("/").text
+    page = shop.get("/approvals").text
+    assert "Reject" not in page
+    press(shop, page, "Approve")
+    assert [it["key"] for it in shop.work()] == ["2"]
+    assert shop.answers == ["shipped"]
