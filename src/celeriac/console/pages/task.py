@@ -208,6 +208,7 @@ def show_task(context: ConsoleContext, request: PageRequest) -> PageContent:
     view = privacy.visible(unmasked, task_data.subject, is_revealed=is_revealed)
     has_logs = bool(unmasked.logs or (unmasked.live and unmasked.live.lines))
     extra = {**_sections(context, task_data, view), **_actions(context, task_data, view)}
+    extra["approval"] = privacy.visible(_awaited_approval(task_data), task_data.subject)
     return PageContent(view, {**extra, "has_hidden_logs": view.are_hidden and has_logs}, is_masked=True)
 
 
@@ -306,7 +307,6 @@ def _actions(context: ConsoleContext, task_data: _StoredTaskData, view: TaskView
         "can_rerun": state not in (None, *UNFINISHED)
         and view.letter is None
         and rerunning.find_original_call(context.app(), task_data.run) is not None,
-        "approval": _awaited_approval(task_data),
         "buttons": _unblocking_buttons(context, pending) if next_step else (),
         "waits_for": _link_to_what_task_waits_for(context, pending, next_step or ""),
     }
