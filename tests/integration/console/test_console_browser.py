@@ -20,7 +20,7 @@ from celeriac.plan import Plan, Schedule
 from celeriac.records import DeadLetterStore, LetterFilter, Run, RunEvent
 from servers.browser import Browser, running_browser
 from servers.busy_console import BusyConsole, busy_console
-from servers.console import app_of, keep, letter, made_in, record, relax_timeouts, serving
+from servers.console import TRACEBACK, app_of, keep, letter, made_in, record, relax_timeouts, serving
 from servers.project import Project
 from servers.redis_server import free_port
 from servers.waiting import eventually
@@ -323,7 +323,8 @@ def test_every_page_is_accessible_and_fits_a_phone(busy: BusyConsole, browser: B
     page = open_page(browser, busy.url)
     page.evaluate(AXE_SCRIPT)
     faults = []
-    for path in busy.paths:
+    browser.forgive("/nowhere")
+    for path in [*busy.paths, "/nowhere"]:
         page.evaluate(SHOW_PAGE, path)
         assert page.locator("h1").count() == 1, path
         for width, scheme in VIEWS:
@@ -390,6 +391,20 @@ def test_live_update_keeps_the_focus_and_what_is_open(site: Site, browser: Brows
     page.request.post(f"{site.url}/tasks/task-0005/discard", data={})
     refresh_until(page, "2 tasks match")
     assert page.locator("main:focus").count() == 1
+
+
+def test_live_update_keeps_the_place_in_a_long_traceback(site: Site, browser: Browser) -> None:
+    keep(site.plan, letter(1, traceback=TRACEBACK * 30))
+    page = open_page(browser, f"{site.url}/failures")
+    follow(page, "td >> text=KeyError")
+    page.click("text=Full traceback")
+    traceback = page.locator("details[open] pre")
+    traceback.evaluate("element => element.scrollTo(0, 200)")
+    # The newer traceback has fewer frames above the open one.
+    keep(site.plan, letter(0, traceback=TRACEBACK + "detail\n" * 200))
+    site.context.invalidate_cache()
+    refresh_until(page, "failed 2 times")
+    assert traceback.evaluate("element => element.scrollTop") == 200
 
 
 @pytest.mark.full
