@@ -188,9 +188,9 @@ class History:
             states |= dict.fromkeys(set(dead) - {letter.task_id for letter in letters}, "failed")
         return states
 
-    def recent_workflow_runs(self, limit: int) -> list[RunRecord]:
-        """Return the most recently updated runs that were sent by another task or belong to a group."""
-        return self._runs.recent_workflow_runs(limit)
+    def recent_workflow_runs(self, limit: int, wanted: RunFilter = RunFilter()) -> list[RunRecord]:  # noqa: B008 - frozen
+        """Return a sample of the recent runs that match `wanted` and may be part of a workflow."""
+        return self._runs.recent_workflow_runs(limit, wanted)
 
     def runs_with_id_prefix(self, prefix: str, limit: int = 50) -> list[RunRecord]:
         """Return the runs whose task id starts with `prefix`, in the order of their ids."""

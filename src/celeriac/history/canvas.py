@@ -2,30 +2,53 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from typing import Any
 
-#: The stage, task name, id and count of a `records.PlannedStep`.
-Step = tuple[int, str, str | None, int]
+#: The fields of a `records.PlannedStep`.
+Step = tuple[int, str, str | None, int] | tuple[int, str, str | None, int, str]
 
 _MAX_STEPS = 30
+_MALFORMED = (TypeError, LookupError, AttributeError, RecursionError)
 
 
 def upcoming_canvas_tasks(body: object) -> list[Step]:
     """Return the tasks that will be sent after this one succeeds. A malformed canvas gives an empty list."""
-    canvas = body[2] if isinstance(body, (list, tuple)) and len(body) == 3 else None
-    if not isinstance(canvas, dict) or not (canvas.get("chain") or canvas.get("chord")):
-        return []
     steps: dict[tuple[int, str], Step] = {}
     try:
-        # Celery stores the rest of a chain in reverse order.
-        following = [*reversed((canvas.get("chain") or [])[-_MAX_STEPS:]), canvas.get("chord")]
         stage = 0
-        for signature in filter(None, following):
+        for signature in _following_signatures(_canvas_of(body))[:_MAX_STEPS]:
             stage = _add_signature_steps(signature, stage, steps)
-    except (TypeError, LookupError, AttributeError, RecursionError):
+    except _MALFORMED:
         return []
     return list(steps.values())[:_MAX_STEPS]
+
+
+def upcoming_task_ids(body: object) -> set[str]:
+    """Return the ids of all tasks that will be sent after this one succeeds, without a limit."""
+    try:
+        return set(_task_ids(_following_signatures(_canvas_of(body))))
+    except _MALFORMED:
+        return set()
+
+
+def _canvas_of(body: Any) -> Mapping[str, Any]:
+    return body[2] or {} if isinstance(body, (list, tuple)) and len(body) == 3 else {}
+
+
+def _following_signatures(canvas: Mapping[str, Any]) -> list[Any]:
+    # Celery stores the rest of a chain in reverse order. If the chain is in a chord, its last step has the body.
+    following = [part for part in (*reversed(canvas.get("chain") or ()), canvas.get("chord")) if part]
+    return following and following + _following_signatures(following[-1].get("options") or {})
+
+
+def _task_ids(signatures: Any) -> Iterator[str]:
+    for signature in [signatures] if isinstance(signatures, Mapping) else signatures or ():
+        if signature.get("subtask_type") in ("chain", "group", "chord"):
+            for part in ("tasks", "header", "body"):
+                yield from _task_ids(signature["kwargs"].get(part))
+        elif isinstance(task_id := (signature.get("options") or {}).get("task_id"), str):
+            yield task_id
 
 
 def _add_signature_steps(signature: Mapping[str, Any], stage: int, steps: dict[tuple[int, str], Step]) -> int:
@@ -41,9 +64,10 @@ def _add_signature_steps(signature: Mapping[str, Any], stage: int, steps: dict[t
         case "chord":
             stage = _add_group_member_steps(parts["header"], stage, steps)
             return _add_signature_steps(parts["body"], stage, steps) if parts.get("body") else stage
-    name, task_id = str(signature["task"]), (signature.get("options") or {}).get("task_id")
-    _, _, first_id, count = steps.get((stage, name), (stage, name, task_id, 0))
-    steps[stage, name] = (stage, name, first_id if isinstance(first_id, str) else None, count + 1)
+    name, options = str(signature["task"]), signature.get("options") or {}
+    first = steps.get((stage, name), (stage, name, options.get("task_id"), 0))
+    step = (stage, name, first[2] if isinstance(first[2], str) else None, first[3] + 1)
+    steps[stage, name] = (*step, group) if isinstance(group := options.get("group_id"), str) else step
     return stage + 1
 
 

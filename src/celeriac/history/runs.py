@@ -158,8 +158,9 @@ def _read_task_description(
     event: Mapping[str, Any], at: float, allowed: Arguments, *, is_full: bool
 ) -> Description:
     task, queue = _storable_name_or_none(event.get("name")), _storable_name_or_none(event.get("queue"))
+    group_id = _storable_name_or_none(event.get("group_id"))
     if not is_full:
-        return Description(False, at if task else 0.0, task, queue)
+        return Description(False, at if task else 0.0, task, queue, group_id=group_id)
     replay_of = _storable_name_or_none(event.get("replay_of"))
     return Description(
         is_full=True,
@@ -173,7 +174,7 @@ def _read_task_description(
         parent_id=_storable_name_or_none(event.get("parent_id"))
         if event.get("parent_id") != event.get("uuid")
         else None,
-        group_id=_storable_name_or_none(event.get("group_id")),
+        group_id=group_id,
         replay_of=replay_of if replay_of and len(replay_of) <= LETTER_CHARS_MAX else None,
         args=mask_arguments_for_storage(
             _truncate_and_escape_for_storage(event.get("args"), ERROR_CHARS_MAX), allowed
@@ -257,6 +258,7 @@ def _read_planned_steps(value: object) -> tuple[PlannedStep, ...]:
             _storable_name_or_none(step.task) or "?",
             _storable_name_or_none(step.task_id),
             step.count,
+            _storable_name_or_none(step.group_id),
         )
         for step in _validate_list_items_or_empty(value, PlannedStep, STEPS_MAX)
     )

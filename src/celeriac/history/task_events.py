@@ -327,6 +327,7 @@ class TaskEventDispatcher(EventDispatcher):
             fields = {
                 "name": getattr(sender, "name", None),
                 "queue": _queue_of_request(request),
+                "group_id": vars(request).get("group"),
                 "retries": request.retries or 0,
                 "generation": message.generation,
                 "facts": describe(message).facts(),

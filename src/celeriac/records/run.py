@@ -44,12 +44,14 @@ class PlannedStep(msgspec.Struct, frozen=True, array_like=True, gc=False):
         task: The task name.
         task_id: The id of the first of these tasks, if it has been assigned.
         count: The number of tasks.
+        group_id: The group that they belong to.
     """
 
     stage: int
     task: Public[str]
     task_id: Public[str | None] = None
     count: int = 1
+    group_id: Public[str | None] = None
 
 
 class Tag(msgspec.Struct, frozen=True):
@@ -260,6 +262,7 @@ class RunFilter(msgspec.Struct, frozen=True, kw_only=True):
         root_id: Only this task and its descendants.
         searches_errors: Whether `text` is also matched against errors and tracebacks.
         task_ids: Only these tasks.
+        root_ids: Like `root_id`, for several tasks.
         is_merged: Whether another task ran instead.
         planned_id: Only runs whose workflow announces a later step with this id.
         tag: Only runs that have this tag, in lower case.
@@ -286,6 +289,7 @@ class RunFilter(msgspec.Struct, frozen=True, kw_only=True):
     was_interrupted: bool | None = None
     has_error: bool | None = None
     has_future_eta: bool | None = None
+    root_ids: tuple[str, ...] | None = None
 
 
 class RunOutcome(msgspec.Struct, frozen=True, kw_only=True):

@@ -199,21 +199,31 @@ class RunStore(RecordsDatabase):
             looked_through=SEARCHED_MAX if window_size == SEARCHED_MAX else None,
         )
 
-    def recent_workflow_runs(self, limit: int) -> list[RunRecord]:
-        """Return the most recently updated runs that are part of a workflow, out of the newest `SEARCHED_MAX`."""
-        window = self._newest_runs_query(RunFilter(), *_WORKFLOW_COLUMNS).subquery()
+    def recent_workflow_runs(self, limit: int, wanted: RunFilter = RunFilter()) -> list[RunRecord]:  # noqa: B008 - frozen
+        """Return runs that may be part of a workflow, out of the newest `SEARCHED_MAX` that match `wanted`.
+
+        One run stands for the members of a group that have its task and state. Every task and state gets an equal
+        share of `limit`, so that a frequent workflow cannot displace a rare one.
+        """
+        window = self._newest_runs_query(wanted, *_WORKFLOW_COLUMNS, runs.c.task, runs.c.state).subquery()
         is_part = or_(
-            window.c.parent_id.is_not(None),
+            # Only its predecessor shows that a task is the last step of a chain.
+            window.c.parent_id.is_not(None) & (window.c.state != "succeeded"),
             window.c.group_id.is_not(None),
-            window.c.history.contains('"steps":'),
+            *map(window.c.history.contains, ('"steps":', '"caller":', '"checkpoint-call"')),
         )
-        parts = (
-            select(window.c.task_id)
-            .where(is_part)
-            .order_by(*_newest_first_order(window.c))
-            .limit(limit)
-            .subquery()
+
+        def ranked(source: Columns, *partition: ColumnElement[Any]) -> Select[Any]:
+            rank = func.row_number().over(
+                partition_by=(source.task, source.state, *partition), order_by=_newest_first_order(source)
+            )
+            return select(source.task_id, source.seen_at, source.task, source.state, rank.label("rank"))
+
+        members = (
+            ranked(window.c, func.coalesce(window.c.group_id, window.c.task_id)).where(is_part).subquery()
         )
+        shares = ranked(members.c).where(members.c.rank == 1).subquery()
+        parts = select(shares).order_by(shares.c.rank, *_newest_first_order(shares.c)).limit(limit).subquery()
         query = (
             select(*RUN_COLUMNS)
             .join(parts, parts.c.task_id == runs.c.task_id)
@@ -336,6 +346,8 @@ def _run_filter_to_sql(wanted: RunFilter, dialect: str, columns: Columns = runs.
         found.append(or_(*(sql_substring_condition(column, wanted.text, dialect) for column in texts)))
     if wanted.task_ids is not None:
         found.append(columns.task_id.in_(wanted.task_ids))
+    if wanted.root_ids is not None:
+        found.append(columns.root_id.in_(wanted.root_ids))
     if wanted.is_merged is not None:
         is_merged = and_(columns.state == "revoked", columns.history.contains(_MERGED_MARK))
         found.append(is_merged if wanted.is_merged else ~is_merged)

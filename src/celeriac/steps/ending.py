@@ -138,6 +138,22 @@ def _end_calls(context: FlowContext, task_id: str, head: Head, *, is_cancelled: 
             ChildReports(context, task_id, head.id).delete(entry.call.children)
 
 
+def awaited_children(flow: FlowControl, task_ids: Sequence[str]) -> dict[str, list[str]]:
+    """Return the children of each task's unfinished calls. Raises `CoordinationError` during an outage."""
+    if not task_ids or not flow.coordination_store_exists():
+        return {}
+    return {
+        task_id: [
+            child
+            for slot in slots
+            for entry in (slot.head.unfinished if slot.head else ())
+            if entry.call is not None and entry.call.is_awaited and entry.finished_at is None
+            for child in entry.call.children.ids()
+        ]
+        for task_id, slots in zip(task_ids, JournalStore(flow.context).slots_of_each(task_ids), strict=True)
+    }
+
+
 def cancel_children(flow: FlowControl, task_ids: Sequence[str]) -> None:
     """Cancel those children of a call that have not ended."""
     app, recorded = flow.context.app, flow.dependencies.read_recorded_states(task_ids)

@@ -232,6 +232,7 @@ class _WithdrawnMessage:
             uuid=task.id,
             name=task.name,
             queue=self.message.delivery_info.get("routing_key"),
+            group_id=self.message.headers.get("group"),
             retries=task.retries,
             generation=task.generation,
             facts=describe(TaskMessage.without_body(self.message.headers, self.message.properties)).facts(),

@@ -1,40 +1,56 @@
-"""Chains, groups and chords, drawn as graphs."""
+"""Chains, groups, chords and parents with children, drawn as graphs, with actions to replay and cancel them."""
 
 from __future__ import annotations
 
 import time
-from collections import Counter, defaultdict
-from itertools import islice
+from collections import Counter
+from functools import partial
 from typing import NamedTuple
 
 import msgspec
 
 from celeriac.console.context import ConsoleContext
-from celeriac.console.page import ConsoleSection, PageContent, PageRequest, PageRoute
+from celeriac.console.errors import not_found_error
+from celeriac.console.page import (
+    ActionResult,
+    ActionRoute,
+    ConsoleSection,
+    PageContent,
+    PageRequest,
+    PageRoute,
+)
+from celeriac.console.rendering import quote_path_segment
+from celeriac.control.actions.workflows import make_workflow_cancellation_job, make_workflow_replay_job
+from celeriac.control.listing.membership import first_run, recent_workflows, upcoming_steps, workflow_name
 from celeriac.control.listing.workflows import (
+    NOT_SENT,
     Node,
     Workflow,
     add_queued_and_lost_tasks,
     build_workflow,
-    has_unreceived_later_steps,
+    find_recorded_members,
 )
-from celeriac.control.runs import lifecycle_state
 from celeriac.errors import ConsoleError
 from celeriac.message.user_data import Public
 from celeriac.pending.states import UNFINISHED
-from celeriac.records import RunRecord
+from celeriac.records import FINAL, RunRecord
 
 _MAX_WORKFLOWS = 50
-#: A filter searches this many of the newest tasks that are part of a workflow.
-_FILTERED_RUNS = 5000
+#: The number of tasks that the list is built from, without and with a filter.
+_SAMPLED_RUNS, _FILTERED_RUNS = 500, 2000
 _STATES = ("failed", "unfinished", "succeeded")
 #: The size and spacing of the boxes, in pixels.
 _WIDTH, _HEIGHT, _GAP_X, _GAP_Y = 210, 46, 60, 18
 
 
 class WorkflowLine(msgspec.Struct, frozen=True, kw_only=True):
-    """A workflow with its failed, unfinished or latest task. `state` is "waiting" if steps are left to run."""
+    """A workflow with its failed, unfinished or latest task. `state` is "waiting" if steps are left to run.
 
+    `id` is that of its first task. Several workflows can have the same `root_id`.
+    """
+
+    id: Public[str]
+    name: Public[str | None]
     root_id: Public[str]
     task: Public[str | None]
     state: Public[str]
@@ -42,7 +58,7 @@ class WorkflowLine(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class WorkflowList(msgspec.Struct, frozen=True, kw_only=True):
-    """The most recently active workflows. `are_kept` is whether the plan records history."""
+    """Recent workflows, those with dead letters first. `are_kept` is whether the plan records history."""
 
     workflows: tuple[WorkflowLine, ...]
     are_kept: bool
@@ -72,37 +88,52 @@ def list_workflows(context: ConsoleContext, request: PageRequest) -> PageContent
         raise ConsoleError("CONSOLE-018", f'Unknown state "{state}".', known=_STATES, fix="use one of these")
 
     def read_recent_workflows() -> tuple[WorkflowLine, ...]:
-        members: defaultdict[str, list[RunRecord]] = defaultdict(list)
-        for run in context.history.recent_workflow_runs(
-            _FILTERED_RUNS if text or state else _MAX_WORKFLOWS * 4
-        ):
-            description = run.run.description
-            is_root = description.root_id in (None, run.run.task_id)
-            members[(description.group_id if is_root else description.root_id) or run.run.task_id].append(run)
-        lines = (
-            _summarize_workflow(context, root_id, runs)
-            for root_id, runs in members.items()
-            if any(text in (run.run.description.task or "").lower() for run in runs)
-        )
-        return tuple(islice((line for line in lines if state in ("", _tab_of(line.state))), _MAX_WORKFLOWS))
+        found = recent_workflows(context.history, _FILTERED_RUNS if text or state else _SAMPLED_RUNS)
+        states = context.history.states_of([run for runs in found for run in runs])
+        lines = [
+            line
+            for runs in found
+            if state in ("", _tab_of((line := _summarize_workflow(runs, states)).state))
+            and any(
+                text in (name or "").lower()
+                for name in (line.name, *(it.run.description.task for it in runs))
+            )
+        ]
+        lines.sort(key=lambda line: (line.state != "dead", -line.seen_at))
+        # Each name and state gets an equal share of the page.
+        seen, ranks = Counter[object](), {}
+        for line in lines:
+            ranks[line] = seen[line.name, line.state] = seen[line.name, line.state] + 1
+        shown = set(sorted(lines, key=ranks.__getitem__)[:_MAX_WORKFLOWS])
+        return tuple(line for line in lines if line in shown)
 
     lines = context.cached_read(
         ("workflows", text, state), read_recent_workflows, stale_s=5.0
     ).value_or_raise()
     return PageContent(
         WorkflowList(workflows=lines, are_kept=context.history.is_recording_enabled),
-        {"filters": {"task": text, "state": state}, "states": _STATES, "searched": _FILTERED_RUNS},
+        {"filters": {"task": text, "state": state}, "states": _STATES},
     )
 
 
-def _summarize_workflow(context: ConsoleContext, root_id: str, runs: list[RunRecord]) -> WorkflowLine:
+def _summarize_workflow(runs: list[RunRecord], states: dict[str, str]) -> WorkflowLine:
     """Describe a workflow by a task that has failed, or else by an unfinished one, or else by the latest."""
-    run = min(runs, key=lambda run: _STATES.index(_tab_of(lifecycle_state(run))))
-    is_waiting = run.outcome.state == "succeeded" and has_unreceived_later_steps(context.history, run)
+    runs = sorted(runs, key=lambda run: -run.outcome.seen_at)
+    run = min(
+        runs,
+        key=lambda it: (states[it.run.task_id] != "dead", _STATES.index(_tab_of(states[it.run.task_id]))),
+    )
+    first = first_run(runs)
+    last = max(upcoming_steps(run), key=lambda step: step.stage, default=None)
+    is_waiting = last is not None and last.task_id not in (None, *(each.run.task_id for each in runs))
+    described = first.run.description
+    is_root = described.root_id in (None, first.run.task_id)
     return WorkflowLine(
-        root_id=root_id,
+        id=first.run.task_id,
+        name=workflow_name(runs),
+        root_id=(described.group_id if is_root else described.root_id) or first.run.task_id,
         task=run.run.description.task,
-        state="waiting" if is_waiting else lifecycle_state(run),
+        state="waiting" if is_waiting and run.outcome.state == "succeeded" else states[run.run.task_id],
         seen_at=runs[0].outcome.seen_at,
     )
 
@@ -140,8 +171,25 @@ def show_workflow(context: ConsoleContext, request: PageRequest) -> PageContent:
             "height": max(box.y for box in boxes.values()) + _HEIGHT + 2,
             "box_size": (_WIDTH, _HEIGHT),
             "live_error": current.error,
+            "dead": sum(node.states.get("dead", 0) for node in graph.nodes),
+            "is_unfinished": any(node.states.keys() - {*FINAL, NOT_SENT} for node in graph.nodes),
         },
     )
+
+
+def _act_on_workflow(verb: str, context: ConsoleContext, request: PageRequest) -> ActionResult:
+    member_id, plan, history = request.path["root"], context.plan, context.history
+    name = workflow_name(find_recorded_members(history, member_id).runs)
+    if name is None:
+        raise not_found_error(f'A workflow that includes the task "{member_id}"', "Workflows page")
+    job = (
+        make_workflow_replay_job(plan, context.app(), history, context.letters, member_id)
+        if verb == "replay"
+        else make_workflow_cancellation_job(plan, context.app(), history, member_id)
+    )
+    back = f"/workflows/{quote_path_segment(member_id)}"
+    started = context.operations.start(verb, f"workflow {name}, {member_id}", job, back)
+    return ActionResult("", f"/operations/{started.id}", context.operations.wait(started.id, 1.0))
 
 
 def _lay_out_time_bars(nodes: tuple[Node, ...], now: float) -> list[StepBar]:
@@ -195,5 +243,12 @@ SECTION = ConsoleSection(
             Workflow,
             "/workflows",
         ),
-    ]
+    ],
+    [
+        ActionRoute(f"/workflows/{{root}}/{verb}", verb, partial(_act_on_workflow, verb), summary)
+        for verb, summary in (
+            ("replay", "Replay a workflow's dead tasks in the background"),
+            ("cancel", "Cancel a workflow's unfinished tasks and later steps in the background"),
+        )
+    ],
 )

@@ -100,6 +100,21 @@ def make_task_cancellation_job(plan: Plan, load: Callable[[], Celery], select: T
     return cancel_in_batches
 
 
+def selection(task_ids: list[str]) -> TaskIdSelector:
+    """Return a selector for known ids."""
+    return lambda: (task_ids, [])
+
+
+def audited(plan: Plan, job: BulkJob) -> BulkJob:
+    """Return an operation that has one audit entry for all the operations that `job` runs."""
+
+    def run(progress: OperationProgress) -> None:
+        with _audit_bulk_operation(plan, progress):
+            job(progress)
+
+    return run
+
+
 @contextmanager
 def _audit_bulk_operation(plan: Plan, progress: OperationProgress) -> Iterator[None]:
     """Write one audit entry for an operation, with its target and how far it got."""
@@ -127,7 +142,7 @@ def _select_ids_and_record_store_errors(select: TaskIdSelector, progress: Operat
 
 
 def _batches_until_stopped(ids: Sequence[str], progress: OperationProgress) -> Iterator[Sequence[str]]:
-    progress.set_total(len(ids))
+    progress.set_total((progress.operation.total or 0) + len(ids))
     for start in range(0, len(ids), _BATCH):
         progress.raise_if_stop_requested()
         yield ids[start : start + _BATCH]

@@ -12,12 +12,20 @@ from msgspec.structs import replace
 
 from celeriac.app.pending import PendingTasks
 from celeriac.control.listing.chords import find_lost_chord
+from celeriac.control.listing.membership import (
+    MAX_RUNS,
+    Members,
+    find_members,
+    first_run,
+    upcoming_steps,
+    workflow_name,
+)
 from celeriac.control.runs import History
 from celeriac.errors import RecordsError
 from celeriac.message.user_data import Public
 from celeriac.pending import TaskFilter
 from celeriac.plan import Plan
-from celeriac.records import FINAL, PlannedStep, RunFilter, RunRecord
+from celeriac.records import FINAL, RunRecord
 from celeriac.records.run import without_blocked_starts
 
 if TYPE_CHECKING:
@@ -27,7 +35,6 @@ if TYPE_CHECKING:
 NOT_SENT = "not sent"
 #: The state of a step that should have been sent, if the broker's queues cannot be searched.
 NOT_RECEIVED = "not received"
-_MAX_RUNS = 5000
 _MAX_GROUPS = 20
 _MAX_LOOKUPS = 50
 
@@ -79,6 +86,7 @@ class Workflow(msgspec.Struct, frozen=True, kw_only=True):
         is_cut: Whether it has more tasks than were read.
         waiting_for: The number of the earliest step that has failed or is unfinished.
         lost: For each chord whose header tasks are lost, a sentence that names them.
+        name: Its first task and its last step. None means that the tasks have only sent each other with `delay()`.
     """
 
     root_id: Public[str]
@@ -89,6 +97,7 @@ class Workflow(msgspec.Struct, frozen=True, kw_only=True):
     seen_at: float
     waiting_for: int | None = None
     lost: Public[tuple[str, ...]] = ()
+    name: Public[str | None] = None
 
 
 @dataclass
@@ -108,48 +117,42 @@ def build_workflow(history: History, member_id: str) -> Workflow:
     Raises:
         RecordsError: If no part of it has been recorded.
     """
-    start = history.get(member_id) or next(
-        iter(history.search(RunFilter(planned_id=member_id), 1).runs), None
-    )
-    root_id = (start.run.description.root_id or start.run.task_id) if start else member_id
-    runs = {run.run.task_id: run for run in history.page(RunFilter(root_id=root_id), _MAX_RUNS)}
-    if start is not None:
-        runs[start.run.task_id] = start
-    # The tasks of a group that was sent from outside a task may share only the group id.
-    for group_id in list({run.run.description.group_id for run in runs.values()} - {None} or {member_id})[
-        :_MAX_GROUPS
-    ]:
-        runs |= {run.run.task_id: run for run in history.search(RunFilter(group_id=group_id), _MAX_RUNS).runs}
-    for task_id in {
-        step.task_id for run in runs.values() for step in _upcoming_steps_of_run(run)
-    } - runs.keys():
-        if task_id is not None and (later := history.get(task_id)) is not None:
-            runs[task_id] = later
-    if not runs:
-        raise RecordsError(
-            "RECORD-012",
-            f'no part of workflow "{member_id}" has been recorded.',
-            fix="use the id of one of its tasks or groups, after a worker has received its first task",
-            is_not_found=True,
-        )
-    ordered = sorted(runs.values(), key=lambda run: run.outcome.began_at)[:_MAX_RUNS]
+    members = find_recorded_members(history, member_id)
+    name, runs = workflow_name(members.runs), list(members.relatives.values())
+    if name is not None:
+        # The task that sent the workflow is drawn too, if no action can seem to apply to it.
+        sender = members.relatives.get(first_run(members.runs).run.description.parent_id or "")
+        is_drawn = sender and sender.outcome.state == "succeeded" and sender not in members.runs
+        runs = [sender, *members.runs] if sender and is_drawn else members.runs
+    start = members.relatives.get(member_id)
+    root_id = (start.run.description.root_id or member_id) if start else member_id
+    if not any(member_id in (run.run.task_id, run.run.description.group_id) for run in runs):
+        root_id = runs[0].run.description.root_id or runs[0].run.task_id
+    ordered = sorted(runs, key=lambda run: run.outcome.began_at)[:MAX_RUNS]
     nodes = _build_graph_nodes(_group_runs_into_steps(ordered))
     return Workflow(
         root_id=root_id,
+        name=name,
         nodes=nodes,
         count=len(ordered),
-        is_cut=len(runs) >= _MAX_RUNS,
+        is_cut=len(runs) >= MAX_RUNS,
         began_at=ordered[0].outcome.began_at,
         seen_at=max(run.outcome.seen_at for run in ordered),
         waiting_for=_first_failed_or_unfinished_step(nodes),
     )
 
 
-def has_unreceived_later_steps(history: History, run: RunRecord) -> bool:
-    """Return whether a task has succeeded and the last step of its workflow has not been received yet."""
-    steps = _upcoming_steps_of_run(run)
-    last_id = max(steps, key=lambda step: step.stage).task_id if steps else None
-    return run.outcome.state == "succeeded" and last_id is not None and history.get(last_id) is None
+def find_recorded_members(history: History, member_id: str) -> Members:
+    """Like `find_members`, but raise `RecordsError` if no part of the workflow has been recorded."""
+    members = find_members(history, member_id)
+    if not members.runs:
+        raise RecordsError(
+            "RECORD-012",
+            f'no part of workflow "{member_id}" has been recorded.',
+            fix="use the id of one of its tasks or groups, after a worker has received its first task",
+            is_not_found=True,
+        )
+    return members
 
 
 def add_queued_and_lost_tasks(plan: Plan, app: Celery, recorded: Workflow) -> Workflow:
@@ -218,10 +221,6 @@ def _add_queued_group_members(pending: PendingTasks, group_id: str, nodes: list[
         )
 
 
-def _upcoming_steps_of_run(run: RunRecord) -> tuple[PlannedStep, ...]:
-    return run.detail("steps") or ()
-
-
 def _group_runs_into_steps(runs: list[RunRecord]) -> list[_WorkflowStep]:
     steps: list[_WorkflowStep] = []
     by_key: dict[tuple[str, str], int] = {}
@@ -240,9 +239,9 @@ def _group_runs_into_steps(runs: list[RunRecord]) -> list[_WorkflowStep]:
         if run.run.description.parent_id in by_id:
             steps[number].after.add(by_id[run.run.description.parent_id])
         previous = {number}
-        for stage in sorted({planned.stage for planned in _upcoming_steps_of_run(run)}):
+        for stage in sorted({planned.stage for planned in upcoming_steps(run)}):
             current = set()
-            for planned in (planned for planned in _upcoming_steps_of_run(run) if planned.stage == stage):
+            for planned in (planned for planned in upcoming_steps(run) if planned.stage == stage):
                 planned_id = planned.task_id or f"\0{planned.task}"
                 if planned_id not in by_id:
                     started = [

@@ -1,0 +1,147 @@
+"""Decides which recorded tasks make up a workflow.
+
+Tasks belong together if they share a group, if one announces the other as a later step, or if one waits for the other
+in `call`. A common root is not enough, because every task that calls `delay()` passes its root on.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable, Sequence
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from celeriac.control.runs import History
+from celeriac.records import RUN_STATES, PlannedStep, RunFilter, RunRecord
+
+MAX_RUNS = 5000
+#: The most searches without an index that one workflow may need.
+_MAX_SEARCHES = 40
+#: Few runs have these states, so a search for them reaches much further back.
+_UNSETTLED = tuple(state for state in RUN_STATES if state not in ("succeeded", "revoked", "expired"))
+
+
+class Members(NamedTuple):
+    """The recorded tasks of a workflow.
+
+    Attributes:
+        runs: The tasks. A task that is part of no workflow is the only one.
+        relatives: All runs that were read by id, including the others with the same root.
+        is_cut: Whether more tasks are unfinished or dead than were read.
+    """
+
+    runs: list[RunRecord]
+    relatives: dict[str, RunRecord]
+    is_cut: bool
+
+
+def upcoming_steps(run: RunRecord) -> tuple[PlannedStep, ...]:
+    """Return the steps that a task has announced."""
+    return run.detail("steps") or ()
+
+
+def linked_ids(run: RunRecord) -> set[str]:
+    """Return the ids of a task, its group, its caller, and the tasks and groups that follow it."""
+    later = (name for step in upcoming_steps(run) for name in (step.task_id, step.group_id))
+    return set(filter(None, (run.run.task_id, run.run.description.group_id, run.described.caller, *later)))
+
+
+def first_run(runs: Sequence[RunRecord]) -> RunRecord:
+    """Return the task with which a workflow began."""
+    ids = {run.run.task_id for run in runs}
+    return min(
+        runs,
+        key=lambda run: (
+            not run.run.description.is_full or run.run.description.parent_id in ids,
+            run.outcome.began_at,
+        ),
+    )
+
+
+def workflow_name(runs: Sequence[RunRecord]) -> str | None:
+    """Name a workflow after its first task and its last step. Return None if the runs are no workflow."""
+    first = first_run(runs)
+    if all(len(linked_ids(run)) == 1 for run in runs) and not any(
+        event.suspension == "call" for event in first.run.history
+    ):
+        return None
+    last = sorted(upcoming_steps(first), key=lambda step: step.stage)[-1:]
+    return " → ".join([first.run.description.task or "?", *(step.task for step in last)])
+
+
+def recent_workflows(history: History, limit: int) -> list[list[RunRecord]]:
+    """Return a sample of the tasks of each recent workflow, and of older ones that are dead or unfinished."""
+    sample = [
+        run
+        for wanted in (RunFilter(), RunFilter(states=_UNSETTLED))
+        for run in history.recent_workflow_runs(limit, wanted)
+    ]
+    known = {run.run.task_id: run for run in sample}
+    ids = tuple(_neighbour_ids(sample) - known.keys())[:MAX_RUNS]
+    known |= {run.run.task_id: run for run in history.page(RunFilter(task_ids=ids), MAX_RUNS)}
+    return [runs for runs in _split(known.values()) if workflow_name(runs)]
+
+
+def find_members(history: History, member_id: str) -> Members:
+    """Return the workflow that has a task, a group or a later step with this id."""
+    known: dict[str, RunRecord] = {}
+    runs: list[RunRecord] = []
+    read_ids, read_roots, searched, is_cut = set[str](), set[str](), set[RunFilter](), False
+    while True:
+        ids = {member_id, *_neighbour_ids(runs)} - read_ids - known.keys()
+        roots = {run.run.description.root_id or run.run.task_id for run in runs} - read_roots
+        searches = [it for it in _searches(member_id, runs) if it not in searched]
+        filters = searches[: _MAX_SEARCHES - len(searched)]
+        searched.update(filters)
+        filters += [RunFilter(task_ids=tuple(ids)[: 2 * MAX_RUNS])] if ids else []
+        filters += [RunFilter(root_ids=tuple(roots)[: 2 * MAX_RUNS])] if roots else []
+        if not filters:
+            return Members(runs, known, is_cut)
+        read_ids, read_roots = read_ids | ids, read_roots | roots
+        for wanted in filters:
+            page = history.search(wanted, MAX_RUNS)
+            known |= {run.run.task_id: run for run in page.runs}
+            if page.looked_through or len(page.runs) == MAX_RUNS:
+                page = history.search(replace(wanted, states=_UNSETTLED), MAX_RUNS)
+                known |= {run.run.task_id: run for run in page.runs}
+                is_cut |= bool(page.looked_through) or len(page.runs) == MAX_RUNS
+        parts = _split(known.values())
+        runs = next((part for part in parts if any(member_id in linked_ids(run) for run in part)), [])
+
+
+def _searches(member_id: str, runs: Sequence[RunRecord]) -> list[RunFilter]:
+    """Return the filters for the members of groups, which share no root if they were sent from outside a task."""
+    outside = [run for run in runs if not run.described.caller]
+    groups = [
+        *(step.group_id for run in outside for step in upcoming_steps(run)),
+        *(run.run.description.group_id for run in outside),
+    ]
+    if not runs:
+        return [RunFilter(group_id=member_id), RunFilter(planned_id=member_id)]
+    names = filter(None, dict.fromkeys(groups))
+    return [it for name in names for it in (RunFilter(group_id=name), RunFilter(planned_id=name))]
+
+
+def _neighbour_ids(runs: Sequence[RunRecord]) -> set[str]:
+    earlier = (name for run in runs for name in (run.run.description.parent_id, run.run.description.root_id))
+    return set(filter(None, earlier)).union(*map(linked_ids, runs))
+
+
+def _split(runs: Iterable[RunRecord]) -> list[list[RunRecord]]:
+    """Partition runs into the sets that are linked to each other."""
+    leaders: dict[str, str] = {}
+
+    def leader_of(name: str) -> str:
+        while (above := leaders.setdefault(name, name)) != name:
+            leaders[name] = name = leaders[above]
+        return name
+
+    runs = list(runs)
+    for run in runs:
+        for name in linked_ids(run):
+            leaders[leader_of(name)] = leader_of(run.run.task_id)
+    parts: defaultdict[str, list[RunRecord]] = defaultdict(list)
+    for run in runs:
+        parts[leader_of(run.run.task_id)].append(run)
+    return list(parts.values())

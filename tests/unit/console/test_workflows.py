@@ -1,0 +1,82 @@
+"""Which tasks are listed as workflows, and which of them an action reaches."""
+
+import time
+
+import pytest
+
+from celeriac.app.pending.broker import BrokerPendingStore
+from celeriac.history.canvas import upcoming_canvas_tasks, upcoming_task_ids
+from celeriac.plan import Records
+from celeriac.records import Description, EventDetail, PlannedStep, Run, RunEvent
+from servers.console import app_of, keep, letter, record
+from servers.waiting import eventually
+
+JSON = {"accept": "application/json"}
+
+
+def run(task_id, task, state="succeeded", ago=0.0, steps=(), **description):
+    at = time.time() - ago
+    detail = EventDetail(steps=tuple(PlannedStep(*step) for step in steps)) if steps else None
+    described = Description(True, at, task, "low", **description)
+    return Run(task_id=task_id, history=(RunEvent(at, state, detail=detail),), description=described)
+
+
+def finished(client, path):
+    at = client.post(path, json={}).json()["at"]
+    return eventually(lambda: (state := client.get(at, headers=JSON).json())["state"] != "running" and state)
+
+
+@pytest.mark.parametrize("store", ["sqlite", pytest.param("postgres", marks=pytest.mark.full)])
+def test_frequent_schedule_hides_neither_a_dead_chord_nor_its_tasks(console, monkeypatch, store, request):
+    monkeypatch.setattr("celeriac.records.runs.SEARCHED_MAX", 200)
+    state = {"state": request.getfixturevalue("postgres_url")} if store == "postgres" else {}
+    client = console(records=Records(), **state)
+    for number in range(2):
+        keep(client.plan, letter(number, task_id=f"row-{number}"))
+        steps = [(0, "shop.total", "total")]
+        record(client.plan, run(f"row-{number}", "shop.import_row", "dead", 900, steps, group_id="rows"))
+    record(
+        client.plan,
+        run("rare", "shop.rare", ago=60, group_id="one"),
+        *(run(f"tick-{number}", "shop.tick", ago=number, group_id=f"{number}") for number in range(120)),
+        *(run(f"mail-{number}", "shop.mail", parent_id="tick-0", root_id="tick-0") for number in range(100)),
+        run("plain", "shop.mail", "dead", parent_id="row-0", root_id="row-0"),
+    )
+    keep(client.plan, letter(9, task_id="plain"))
+    lines = client.get("/workflows", headers=JSON).json()["workflows"]
+    assert [line["name"] for line in lines] == [
+        "shop.import_row → shop.total",
+        *["shop.tick"] * 48,
+        "shop.rare",
+    ]
+    path = f"/workflows/{lines[0]['id']}"
+    assert "Replay workflow" in client.get(path).text
+    assert finished(client, f"{path}/replay")["done"] == 2
+    assert [it["id"] for it in client.get("/tasks?state=dead", headers=JSON).json()["runs"]] == ["plain"]
+
+
+def test_cancel_removes_queued_members_of_a_group(console):
+    client = console(records=Records())
+    record(client.plan, run("done", "shop.import_row", group_id="rows", root_id="root"))
+    app = app_of(client.plan)
+    app.send_task("shop.import_row", task_id="member", group_id="rows", root_id="root")
+    app.send_task("shop.import_row", ["rows", "done"], task_id="bystander", root_id="root", parent_id="done")
+    assert "Cancel workflow" in client.get("/workflows/rows").text
+    operation = finished(client, "/workflows/rows/cancel")
+    assert (operation["done"], operation["total"], operation["errors"]) == (1, 1, [])
+    assert [it["id"] for it in client.get("/tasks?state=ready", headers=JSON).json()["runs"]] == ["bystander"]
+
+
+def test_cancel_says_that_it_could_not_search_for_members(console, monkeypatch):
+    client = console(records=Records())
+    monkeypatch.setattr(type(BrokerPendingStore(client.plan, dict).admin), "is_searchable", False)
+    record(client.plan, run("done", "shop.import_row", group_id="rows"))
+    (error,) = finished(client, "/workflows/rows/cancel")["errors"]
+    assert "queued members of a group may still run" in error
+
+
+def test_chain_in_a_chord_announces_its_group_and_the_body():
+    body = {"task": "total", "options": {"task_id": "2"}}
+    canvas = [[], {}, {"chain": [{"task": "b", "options": {"task_id": "1", "group_id": "g", "chord": body}}]}]
+    assert upcoming_canvas_tasks(canvas) == [(0, "b", "1", 1, "g"), (1, "total", "2", 1)]
+    assert upcoming_task_ids(canvas) == {"1", "2"}
