@@ -41,7 +41,8 @@ JSON = """
 | `findings[].remedies` | The `action` and `target` of each operator action that the fix recommends |
 | `findings[].key` | Identifies the problem from one run to the next, whatever its level and figures |
 | `findings[].title`, `.impact` | A summary, and one sentence on what it means for tasks |
-| `findings[].task`, `.queues`, `.workers`, `.pools`, `.affected` | What it concerns, and the number of calls |
+| `findings[].task`, `.queues`, `.workers`, `.pools` | What it concerns |
+| `findings[].affected`, `.unit`, `.calls` | A count, what it counts, and the console's filters for those calls |
 | `findings[].signal`, `.since` | For the rule `task-changed`: what has changed, and when, in epoch seconds |
 | `incidents` | The findings by cause: `id`, `key`, `title`, `impact`, `level`, `cause`, `related`, `affected`, `mute` |
 | `incidents[].evidence` | The `source` and `text` of each [observation](../how-to/doctor.md#evidence) |

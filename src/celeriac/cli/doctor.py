@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from celery import Celery
 
     from celeriac.doctor import DoctorReport, Incident
+    from celeriac.doctor.cards import Text
     from celeriac.plan import Plan
 
 
@@ -176,17 +177,19 @@ def _find_plan_problems(project: Project, timeout_s: float) -> list[CeleriacErro
 
 
 def print_findings(report: DoctorReport) -> None:
-    """Print the incidents as a table, followed by the evidence, the fix and the symptoms of each."""
+    """Print the incidents as a table, followed by the impact, the fix and the evidence of each."""
+    from celeriac.doctor.cards import card_of
+
     if report.incidents:
         print_table(
-            ["", "incident", "rule", "what is wrong", "tasks"],
+            ["", "incident", "rule", "what is wrong", "affects"],
             [
                 (
                     "muted" if each.mute else each.level,
                     each.id,
                     f"{each.cause.code} {each.cause.rule}",
                     each.title,
-                    each.affected or None,
+                    card_of(each).count or None,
                 )
                 for each in report.incidents
             ],
@@ -216,26 +219,28 @@ def print_findings(report: DoctorReport) -> None:
 
 
 def _print_incident(incident: Incident) -> None:
-    cause = incident.cause
-    echo(f"\n{cause.code} {cause.at}")
-    echo(f"  {cause.message}")
+    from celeriac.doctor.cards import as_sentences, card_of, plain
+
+    def show(label: str, *texts: Text) -> None:
+        for line in "\n".join(plain(text) for text in texts if text).splitlines():
+            echo(f"  {label:<10}{line}")
+            label = ""
+
+    cause, card = incident.cause, card_of(incident)
+    echo(f"\n{plain(card.title)}", bold=True)
     if mute := incident.mute:
         echo(f"  muted by {mute.who} until {format_local_time(mute.until)}: {mute.reason}")
         return
-    if cause.facts:
-        echo(
-            "  seen: "
-            + ", ".join(f"{name} {'-' if value is None else value}" for name, value in cause.facts.items())
-        )
-    for evidence in incident.evidence:
-        echo(f"  {evidence.source}: {evidence.text}")
-    echo(f"  fix: {cause.fix}")
-    for finding in incident.symptoms:
-        echo(f"  also: {finding.code} {finding.at}: {finding.message}")
-        if finding.commands:
-            echo(f"    fix: {finding.fix}")
+    show("impact:", card.impact)
+    show("fix:", card.fix, card.more)
+    show("evidence:", *card.evidence)
+    facts = ", ".join(f"{name} {'-' if value is None else value}" for name, value in cause.facts.items())
+    show("seen:", (f"{cause.code} {cause.at}", facts and f": {facts}"))
+    for each in incident.symptoms:
+        message = as_sentences(each.message, each.quoted_error, each.task)
+        show("also:", (f"{each.code} {each.at}: ", *message), as_sentences(each.fix) if each.commands else ())
     if codes := sorted({finding.code for finding in incident.superseded}):
-        echo(f"  covers: {', '.join(codes)}")
+        show("covers:", (", ".join(codes),))
 
 
 def _group_skipped_rules_by_reason(report: DoctorReport) -> dict[str, list[str]]:

@@ -1,4 +1,4 @@
-"""Problems as the console shows them: each with a link to its details, and buttons that fix it."""
+"""The incidents of `celeriac doctor` as the console shows them: cards with links, a chart and buttons."""
 
 from __future__ import annotations
 
@@ -13,14 +13,16 @@ from celeriac.console.charts import Chart, chart_of_finding
 from celeriac.console.context import ConsoleContext
 from celeriac.console.rendering import quote_path_segment
 from celeriac.control.acting import Actor
-from celeriac.doctor import Evidence, Finding, Incident, Remedy, Subject
+from celeriac.doctor import Evidence, Incident, Remedy, Subject
+from celeriac.doctor.cards import Card, card_of, counted_finding
 from celeriac.doctor.finding import CallQuery
 from celeriac.records import FailureSummary
 from celeriac.records.mutes import Mute
 from celeriac.redaction import sanitize
 from celeriac.units import format_count
 
-_MAX_CHARTS = 4
+#: The number of cards on the overview.
+MAX_CARDS = 12
 _DOCTOR_TIMEOUT_S = 0.5
 #: For each remedy: the permission, the route, the button's label and the question that confirms it.
 _ACTIONS = {
@@ -59,22 +61,24 @@ class Button(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Problem(msgspec.Struct, frozen=True, kw_only=True):
-    """Something that needs attention.
+    """An incident, or one of its related findings.
 
     Attributes:
+        card: Its words, as the page shows them. Each text alternates between prose and code.
         short_fix: The fix without its shell commands, for users who are offered the buttons.
-        code: The code of the health check that found it, if one did.
+        code: The code of the health check that found it.
         covers: The codes of the checks whose findings it replaces.
         link: The page that has the details, without the console's path prefix.
         calls: The page that lists the affected calls.
         edit_form: The page on which its dead letters can be edited together, if they need that before a replay.
         at: Its location, unless the title has it.
         incident: The id by which it can be muted.
-        affected: An estimate of the number of calls that it affects.
+        affected: The largest count of its findings. `card.count` has the count of its cause, with the unit.
         related: Its symptoms, and the problems that have the same cause.
     """
 
     title: str
+    card: Card
     message: str = ""
     fix: str = ""
     short_fix: str = ""
@@ -95,23 +99,29 @@ class Problem(msgspec.Struct, frozen=True, kw_only=True):
     mute: Mute | None = None
 
 
-def problems_from_incidents(context: ConsoleContext, incidents: Iterable[Incident]) -> list[Problem]:
-    """Return one problem for each incident. The first few that need attention or a review get a chart."""
+def problems_from_incidents(
+    context: ConsoleContext, actor: Actor, incidents: Iterable[Incident], *, max_charts: int = MAX_CARDS
+) -> list[Problem]:
+    """Return one problem for each incident, in the same order. The incidents must be masked for the user."""
     problems = []
     for rank, incident in enumerate(incidents):
-        cause, *related = problems_from_findings(context, [incident.cause, *incident.symptoms])
-        has_chart = rank < _MAX_CHARTS and (incident.needs_attention or incident.needs_review)
+        problem = _problem_of(context, actor, incident)
+        symptoms = (
+            _problem_of(context, actor, replace(incident, cause=it, title=it.title, related=(), evidence=()))
+            for it in incident.symptoms
+        )
+        has_chart = rank < max_charts and (incident.needs_attention or incident.needs_review)
         problems.append(
             replace(
-                cause,
+                problem,
                 incident=incident.id,
                 covers=tuple(sorted({each.code for each in incident.superseded})),
                 is_advice=incident.level != "trouble",
                 affected=incident.affected,
                 evidence=incident.evidence,
                 related=tuple(
-                    replace(each, buttons=tuple(it for it in each.buttons if it not in cause.buttons))
-                    for each in related
+                    replace(each, buttons=tuple(it for it in each.buttons if it not in problem.buttons))
+                    for each in symptoms
                 ),
                 chart=chart_of_finding(context, incident.cause) if has_chart else None,
                 mute=incident.mute,
@@ -121,32 +131,38 @@ def problems_from_incidents(context: ConsoleContext, incidents: Iterable[Inciden
 
 
 def problems_about(context: ConsoleContext, actor: Actor, subject: Subject) -> list[Problem]:
-    """Return the problems for the page of a queue or a worker, if the health checks respond quickly."""
+    """Return the incidents that involve a queue or a worker, if the health checks respond quickly."""
     report = reads.read_doctor_report(context, _DOCTOR_TIMEOUT_S).value
-    findings = tuple(it for it in (report.findings if report else ()) if it.subject == subject)
-    problems = problems_from_findings(context, context.privacy_rules_for(actor).visible(findings))
-    return [replace(problem, link=None) for problem in problems]
+    incidents = tuple(
+        each
+        for each in (report.incidents if report else ())
+        if any(it.subject == subject for it in (each.cause, *each.related))
+    )
+    visible = context.privacy_rules_for(actor).visible(incidents)
+    return problems_from_incidents(context, actor, visible, max_charts=0)
 
 
-def problems_from_findings(context: ConsoleContext, findings: Iterable[Finding]) -> list[Problem]:
-    """Give each finding the link to its subject, and the buttons of its remedies."""
-    return [
-        Problem(
-            title=finding.title or finding.at,
-            at="" if finding.subject else finding.at,
-            since=finding.since,
-            message=finding.message,
-            fix=finding.fix,
-            short_fix=finding.fix_without_commands,
-            is_advice=finding.level != "trouble",
-            code=finding.code,
-            edit_form=edit_form_path(context, finding.subject),
-            link=link_to(context, finding.subject) if finding.subject else None,
-            calls=_link_to_calls(finding.calls) if finding.calls else None,
-            buttons=(*buttons_for(context, *finding.remedies), *replay_buttons(context, finding.subject)),
-        )
-        for finding in findings
-    ]
+def _problem_of(context: ConsoleContext, actor: Actor, incident: Incident) -> Problem:
+    finding, calls = incident.cause, counted_finding(incident).calls
+    # The fix for a failing task ends with the replay of its dead letters.
+    has_letters = finding.task and finding.signal in ("failures", "crashes")
+    letters = Subject("dead-letters", finding.task or "") if has_letters else finding.subject
+    buttons = (*buttons_for(context, *finding.remedies), *replay_buttons(context, letters))
+    return Problem(
+        title=finding.title or finding.at,
+        card=card_of(incident, with_commands=not any(actor.allows(each.permission) for each in buttons)),
+        at="" if finding.subject else finding.at,
+        since=finding.since,
+        message=finding.message,
+        fix=finding.fix,
+        short_fix=finding.fix_without_commands,
+        is_advice=finding.level != "trouble",
+        code=finding.code,
+        edit_form=edit_form_path(context, letters),
+        link=link_to(context, finding.subject) if finding.subject else None,
+        calls=_link_to_calls(calls) if calls else None,
+        buttons=buttons,
+    )
 
 
 def link_to(context: ConsoleContext, subject: Subject) -> str:

@@ -51,6 +51,17 @@ _IMPACTS = {
     "drop": "Little or none of the task's work is being done.",
     **dict.fromkeys(("wait", "capacity", "slots", "throttled"), "Calls are starting later than usual."),
 }
+#: What the detector counts for each signal.
+_UNITS = {
+    "failures": "failing call",
+    "crashes": "crashed attempt",
+    "unfinished": "unfinished attempt",
+    "expiries": "expired call",
+    "surge": "extra call",
+    "drop": "missing call",
+    **dict.fromkeys(("slower", "faster"), "attempt"),
+    **dict.fromkeys(("wait", "capacity", "slots"), "delayed call"),
+}
 _KEY_FIX = "a key and a concurrency limit keep them from taking every slot"
 _HOST_FIX = "check the connections, settings and load of that host"
 
@@ -101,14 +112,15 @@ def _with_occupant(account: _Account, explained: ExplainedChange) -> _Account:
     if explained.occupant is None:
         return account
     task, calls = explained.occupant
-    message = f"{account.message}; {task} has held {format_count(calls, 'slot')} for over {LONG_RUN_S}s"
+    name = "this task" if task == explained.change.task and explained.change.signal != "slots" else task
+    message = f"{account.message}; task {task} has held {format_count(calls, 'slot')} for over {LONG_RUN_S}s"
     if explained.is_hanging:
         return account._replace(
             message=f"{message}, far longer than it usually runs",
-            fix=f"see in the stack of a running call what {task} is waiting for, and give that a timeout",
+            fix=f"see in the stack of a running call what {name} is waiting for, and give that a timeout",
         )
     return account._replace(
-        message=message, fix=f"give {task} its own pool or a concurrency limit, or {account.fix}"
+        message=message, fix=f"give {name} its own pool or a concurrency limit; otherwise {account.fix}"
     )
 
 
@@ -119,7 +131,7 @@ def _account_of_rate_limit(explained: ExplainedChange) -> _Account:
         f"{_account_of(explained).message}; its workers apply Celery's rate_limit of {limit}, "
         "and the calls that they hold back can block other tasks",
         f"if the limit is no longer needed, lift it with app.control.rate_limit({task!r}, 0), and remove it from the "
-        f'code if it is there; otherwise replace it with a rate in [tasks."{task}"]; more slots would not help',
+        "code if it is there; otherwise replace it with a rate in the task's policy; more slots would not help",
     )
 
 
@@ -158,7 +170,7 @@ def _fix_for_workers(explained: ExplainedChange, workers: str) -> str:
         fix = f"stop {workers}, because the other workers are healthy, and {STORAGE.fix} of that host"
     elif change.has_new_workers:
         fix = (
-            f"stop {workers}, which joined when this began, and compare its settings and code with the others"
+            f"stop {workers}, which joined when this began, and compare the settings and code with the others"
         )
     elif change.signal == "slower" and change.recent.cpu_wait_s > change.recent.run_s / 3:
         fix = f"find what else uses or limits the CPUs of {workers}, or move the work to another host"
@@ -209,6 +221,7 @@ def describe_change(
         queues=(waiting[0].queue,) if waiting else change.queues,
         workers=change.silent_workers or change.workers,
         affected=change.affected,
+        unit="call" if explained.fate else _UNITS[change.signal],
         calls=_query_of(change, waiting),
         since=change.since,
         signal=signal,
@@ -297,7 +310,7 @@ def _with_place(finding: Finding, explained: ExplainedChange) -> Finding:
         return replace(
             finding,
             title=f"{finding.title} since release {change.release}",
-            fix=f"roll back release {change.release} unless this is intended, or {finding.fix}",
+            fix=f"roll back the release unless this is intended; if you keep it, {finding.fix}",
         )
     if not change.workers:
         return finding
@@ -306,7 +319,7 @@ def _with_place(finding: Finding, explained: ExplainedChange) -> Finding:
         finding,
         title=f"{finding.title} on {workers}",
         subject=Subject("worker", change.workers[0]),
-        fix=_fix_for_workers(explained, workers),
+        fix=_fix_for_workers(explained, "these workers" if change.workers[1:] else "this worker"),
         remedies=() if change.has_new_workers else (Remedy("recycle-worker", change.workers[0]),),
         commands=(),
     )
@@ -413,7 +426,7 @@ def _account_of_failures(explained: ExplainedChange) -> _Account:
         )
     message = (
         f"{change.after:.0%} of the attempts of {task} have failed{compared} "
-        f"(in all, {recent.retried} retried, {recent.failed} failed permanently, {recent.succeeded} succeeded)"
+        f"(of {recent.attempts} attempts, {recent.retried} were retried and {recent.failed} failed permanently)"
     )
     if change.affected < _MIN_FAILING_CALLS:
         return _Account(
@@ -485,7 +498,8 @@ def _account_of_time(change: Change) -> _Account:
 
 def _account_of_volume(explained: ExplainedChange) -> _Account:
     change = explained.change
-    sender = explained.sender or (explained.schedule and f'schedule "{explained.schedule}"')
+    caller = "the task itself" if explained.sender == change.task else explained.sender
+    sender = caller or (explained.schedule and f'schedule "{explained.schedule}"')
     rate = f"{format_count(round(60 * change.after), 'time')} a minute" + _compared(
         change, f"{60 * (change.before or 0):.0f}"
     )
@@ -494,19 +508,19 @@ def _account_of_volume(explained: ExplainedChange) -> _Account:
         if explained.is_total and not sender:
             return _Account(
                 title,
-                f"{change.task} has started {rate}",
-                "no task is running at all, so unless the work is done, check that the senders are running, "
-                "and that they can reach this broker and have not been pointed at another",
+                f"{change.task} has started {rate}; no other task is running either",
+                "unless the work is done, check that the senders are running, can reach this broker, "
+                "and have not been pointed at another",
             )
         return _Account(
             title,
-            f"{change.task} has started {rate}" + (f"; {sender} used to send it" if sender else ""),
+            f"{change.task} has started {rate}" + (f"; it used to be sent by {sender}" if sender else ""),
             f"unless it is paused or its work is done, check {sender or 'the process that sends it'}",
         )
     # Calls that are still in the queue have not been recorded yet.
     message = f"{change.task} has been sent at least {rate}"
     if explained.is_loop:
-        route = "" if sender == change.task else f" through {sender}"
+        route = "" if explained.sender == change.task else f" through {sender}"
         return _Account(
             "keeps sending itself",
             f"{message}; each call comes from an earlier one{route}",
@@ -515,12 +529,12 @@ def _account_of_volume(explained: ExplainedChange) -> _Account:
             True,
         )
     # The extra calls of a scheduled task may come from anywhere.
-    sender, is_flood = explained.sender or "", change.after >= 4 * (change.before or 0)
+    sender, is_flood = caller or "", change.after >= 4 * (change.before or 0)
     fix = f"check {sender or 'the process that sends it'}; "
     fix += "if the calls are expected, add slots, or give the task a limit or its own queue"
     return _Account(
         "is being sent much more often" if is_flood else "is being sent more often",
-        message + (f"; {sender} sends it" if sender else ""),
+        message + (f"; it is sent by {sender}" if sender else ""),
         fix,
         suggests_pause=is_flood,
     )

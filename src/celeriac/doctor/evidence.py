@@ -300,9 +300,8 @@ class _Inquiry:
         if (common := most_common_error(records)) is None:
             return
         tasks = sorted({each.run.description.task or "a task" for each in common.records})
-        text = (
-            f"{format_count(len(common.records), 'recent call')} of {format_short_name_list(tasks)} raised "
-        )
+        whose = "" if tasks == [self._cause.task] else f" of {format_short_name_list(tasks)}"
+        text = f"{format_count(len(common.records), 'recent call')}{whose} raised "
         is_quoted = any(each.quoted_error == common.text for each in self._findings)
         text += (is_quoted and common.name) or common.text
         if place := common.location.text:

@@ -11,7 +11,7 @@ from celery import Celery
 from celeriac.control.fleet.worker_queries import pool_of_worker
 from celeriac.control.storage.probing import first_line_of_error
 from celeriac.doctor.evidence import add_evidence
-from celeriac.doctor.finding import DoctorRule, Finding, RuleDisabled, format_url_without_secrets
+from celeriac.doctor.finding import CallQuery, DoctorRule, Finding, RuleDisabled, format_url_without_secrets
 from celeriac.doctor.incidents import Incident, join_findings, short_digest
 from celeriac.doctor.rules import RULES
 from celeriac.doctor.snapshot import READING_TIMEOUT_S, ReadingUnavailable, SystemSnapshot
@@ -117,8 +117,10 @@ def _with_defaults(plan: Plan, finding: Finding, rule: DoctorRule) -> Finding:
     pools = [pool for pool in plan.pools if pool in (*finding.pools, *map(pool_of_worker, workers))]
     served = sorted({queue for pool in pools for queue in plan.pools[pool].queues})
     queues = finding.queues or ((name,) if kind == "queue" else tuple(served))
+    about = {"task": finding.task} if finding.task else {kind: name} if kind in ("queue", "worker") else {}
     return msgspec.structs.replace(
         finding,
+        calls=finding.calls or (msgspec.convert(about, CallQuery) if about else None),
         code=finding.code or rule.code,
         rule=rule.name,
         key=short_digest(finding.code or rule.code, finding.signal, place),

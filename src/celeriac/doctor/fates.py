@@ -43,9 +43,9 @@ BLOCKED = {
         (
             "duplicate",
             "an earlier call with the same key",
-            "find that call with celeriac why, and finish or cancel it",
+            "find that call with `celeriac why`, and finish or cancel it",
         ),
-        ("dependency", "another task", "find that task with celeriac why, and see why it has not ended"),
+        ("dependency", "another task", "find that task with `celeriac why`, and see why it has not ended"),
         ("event", "an event", "check the process that reports the event, and the name and key that it uses"),
     )
 }

@@ -97,6 +97,7 @@ class Finding(Quoting, frozen=True, kw_only=True):
     """A problem, its location, its evidence and its fix.
 
     `at`, `title`, `impact`, `message`, `fix` and `facts` are for people. Code that decides reads the other fields.
+    `message` and `fix` are clauses that are joined by semicolons, the most important first. See `cards`.
 
     Attributes:
         code, rule, level, title, impact: Those of the rule, unless the finding sets its own.
@@ -105,11 +106,12 @@ class Finding(Quoting, frozen=True, kw_only=True):
         facts: The measurements that the finding is based on.
         subject: Where the details are, if that is one task, queue, worker or the like.
         remedies: The actions that `fix` recommends, if an operator can perform them directly.
-        commands: The commands, each after a colon in `fix`, that the console replaces with its link and buttons.
+        commands: The commands, each after a colon in `fix`, that the console replaces with its buttons.
         task, queues, workers, pools: What it concerns. By default they follow from the subject and the plan.
         unknown_tasks: The tasks that its workers would receive, but do not know.
         is_tenant: Whether it concerns the calls of one tenant, and not a whole task.
-        affected, calls: The number of calls that it affects, and the search that lists them, if those are known.
+        affected, unit: How much it affects, if that is known, and what that number counts.
+        calls: The search that lists the affected calls. By default, those of its task, worker or queue.
         busy_slots: How many slots these calls occupy on average, if that is known.
         age_s: How long the oldest of these calls has been waiting or running.
         since, signal, change: When a change began, in epoch seconds, what has changed, and the details.
@@ -136,6 +138,7 @@ class Finding(Quoting, frozen=True, kw_only=True):
     unknown_tasks: Public[tuple[str, ...]] = ()
     is_tenant: bool = False
     affected: int = 0
+    unit: Public[str] = "call"
     calls: CallQuery | None = None
     busy_slots: float | None = None
     age_s: float | None = None

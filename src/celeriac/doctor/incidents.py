@@ -102,6 +102,7 @@ _CAUSES: dict[str, tuple[str, ...]] = {
     "task-repeated": ("crashes", "memory-growing"),
     "worker-memory": ("memory-growing",),
     "chord-part-dead": (*_BAD_CALLS, "failures"),
+    "tasks-failed": (*_BAD_CALLS, "failures", "crashes"),
     "letters-waiting": (*_BAD_CALLS, "failures", "crashes", "unfinished", "chord-part-dead", "drop"),
 }
 #: These can be caused by any task that uses the same workers. The others need a cause in the same task.
@@ -138,7 +139,7 @@ class Incident(msgspec.Struct, frozen=True, kw_only=True):
         impact: That of the first finding that makes it trouble, or else of the cause.
         cause: It has the fix, and the task, queues, workers and pools.
         related: The symptoms, and the findings that have the same cause.
-        affected: An estimate of the number of calls that it affects, or 0 if there is none.
+        affected: The largest count of its findings, by which incidents are ranked.
     """
 
     id: Public[str]
@@ -399,7 +400,7 @@ def _begin_together(one: Finding, other: Finding) -> bool:
 
 def _speak_for_peers(finding: Finding, tasks: int) -> Finding:
     """Reword the finding of one task for all the tasks that have changed with it."""
-    shared = f"{tasks} tasks changed together, so look for a service or a setting that they share; "
+    shared = "look for a service or a setting that these tasks share; "
     return replace(
         finding,
         title=f"{finding.title}, like {format_count(tasks - 1, 'other task')}",
@@ -417,9 +418,9 @@ def _with_overload(surge: Finding, related: Sequence[Finding]) -> Finding:
     worst = max(harmed, key=lambda each: (each.task != surge.task, each.affected))
     return replace(
         surge,
-        title=f"{surge.title}, and {worst.title}",
+        title=f"{surge.title}, and {worst.title.removeprefix(f'{surge.task} ')}",
         message=f"{surge.message}; the changes began together, so these calls probably overload a database or service",
-        fix=f"give {surge.task} a rate or a concurrency limit, and do not add slots; if its calls are not expected, "
+        fix="give the busier task a rate or a concurrency limit, and do not add slots; if its calls are not expected, "
         f"check {surge.change.sender or 'the process that sends them'}"
         + "".join(f"; until then, pause the task: {command}" for command in surge.commands),
     )
@@ -435,8 +436,8 @@ def _with_forerunner(cause: Finding, related: Sequence[Finding]) -> Finding:
     return replace(
         cause,
         title=f"{cause.title}, since {task} started",
-        message=f"{cause.message}; {task}, which rarely runs, started just before and is still running",
-        fix=f"check whether {task} holds a lock or loads a service that these calls need: {command}; "
+        message=f"{cause.message}; task {task}, which rarely runs, started just before and is still running",
+        fix=f"check whether that call holds a lock or loads a service that these calls need: {command}; "
         f"if so, let it finish or stop it; otherwise {cause.fix}",
         commands=(command, *cause.commands),
         subject=Subject("task", task_id),
@@ -473,7 +474,7 @@ def _with_victim(cause: Finding, related: Sequence[Finding]) -> Finding:
     return replace(
         cause,
         title=f"{cause.title}, and {victim.title}",
-        fix=f"check whether {cause.task} holds the locks or connections that {victim.task} needs; {cause.fix}",
+        fix=f"check whether the first task holds the locks or connections that the second needs; {cause.fix}",
     )
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import threading
 import time
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import Future, wait
 from contextlib import closing, suppress
@@ -15,6 +15,7 @@ from celeriac.control import broker
 from celeriac.control.explaining.repeats import Repeat, find_unplanned_repeats
 from celeriac.control.fleet import processes
 from celeriac.control.listing import chords, dead_parts
+from celeriac.control.listing.failures import RECENT_FAILURES
 from celeriac.control.policies import breakers
 from celeriac.control.policies.schedules import ScheduleReport, open_schedule_service
 from celeriac.control.runs import History
@@ -33,7 +34,7 @@ from celeriac.plan import Plan
 from celeriac.plan.brokers import capabilities_of
 from celeriac.plan.stores import stores_of
 from celeriac.publish.spool import Spool
-from celeriac.records import DeadLetterStore, FailureSummary, Letter, RunRecord
+from celeriac.records import DeadLetterStore, FailureSummary, Letter, RunFilter, RunRecord
 from celeriac.records.database import has_current_schema
 from celeriac.records.stats import PERIODS, StatsStore
 from celeriac.records.tally import AttemptTotals
@@ -215,6 +216,7 @@ class SystemSnapshot:
         self.breakers = self._reading("breakers", self._read_breaker_reports)
         self.recent_totals = self._reading("recent_totals", self._read_recent_totals)
         self.repeats = self._reading("repeats", self._find_repeats)
+        self.failures = self._reading("failures", self._count_failed_calls)
         self.type_errors = self._reading("type_errors", self._read_type_errors)
         self.overlaps = self._reading(
             "overlaps", lambda: stuck.find_held_up_schedules(plan, load, self.schedules.result())
@@ -343,6 +345,16 @@ class SystemSnapshot:
             return []
         with closing(History(self.plan)) as history:
             return find_unplanned_repeats(history, self.now - _RECENT_S)
+
+    def _count_failed_calls(self) -> Counter[str]:
+        """Count by task the recent failures without a dead letter. The others are recorded as "dead"."""
+        if self.plan.records is None or not has_current_schema(self.plan.state, self.plan.folder):
+            return Counter()
+        with closing(History(self.plan)) as history:
+            runs = history.page(
+                RunFilter(states=("failed",), seen_after=self.now - _RECENT_S), RECENT_FAILURES
+            )
+        return Counter(task for each in runs if (task := each.run.description.task))
 
     def _read_type_errors(self) -> list[tuple[FailureSummary, Letter]]:
         """Return the most recent groups of unresolved dead letters with a TypeError, each with its newest letter."""

@@ -11,12 +11,13 @@ from celeriac.console.search_box import format_search, parse_search
 from celeriac.console.values import format_value, name_arguments
 from celeriac.control.access.privacy import PrivacyRules
 from celeriac.control.acting import ROLES, Actor
-from celeriac.doctor import Finding, Remedy, run_rules, select_rules
+from celeriac.doctor import DoctorReport, Finding, Remedy, run_rules, select_rules
+from celeriac.doctor.incidents import join_findings
 from celeriac.plan import Plan, Records
 from celeriac.records import Description, EventDetail, Run, RunError, RunEvent, RunFilter
 from celeriac.records.activity import COARSE, Activity, ActivityStore
 from celeriac.records.runs import RunStore
-from servers.console import record
+from servers.console import app_of, keep, letter, record
 from servers.waiting import eventually
 
 TASK = "shop.import_row"
@@ -93,7 +94,11 @@ def test_incident_has_a_chart_that_leads_to_its_runs_and_can_be_muted(console):
     record(client.plan, *outage())
     (problem,) = eventually(lambda: changes(client))
     assert problem["title"] == f"{TASK} is failing and retrying since release v2"
-    assert "recent calls of" in client.get("/").text
+    assert "recent calls raised" in client.get("/").text.partition('class="evidence')[2]
+    assert problem["card"]["count"] == "about 60 failing calls"
+    assert (
+        abs(client.get(problem["calls"], headers={"accept": "application/json"}).json()["count"] - 60) <= 10
+    )
     chart, since = problem["chart"], problem["since"] + 20
     assert (
         get(client, "/tasks", **chart["filters"], since=since, until=since + chart["interval"])["count"] == 10
@@ -168,6 +173,47 @@ def test_workflow_names_its_longest_part(console):
         attempt("b", began + 2, run_s=40, root_id="a", parent_id="a"),
     )
     assert f"Of 43s, the longest part was {TASK}: 40s." in client.get("/workflows/a").text
+
+
+def test_overview_lists_the_incidents_of_doctor_and_each_can_be_muted(console):
+    client = console(records=Records())
+    keep(client.plan, letter(1, task="<b>`a`"), letter(2, died_at=time.time() - 86_400))
+    record(client.plan, attempt("lost", time.time() - 5, "failed"))
+
+    def problems():
+        page, report = get(client, "/"), run_rules(client.plan, lambda: app_of(client.plan), within_s=60)
+        assert [(it["incident"], it["is_advice"]) for it in page["problems"]] == [
+            (it.id, it.level == "advice") for it in report.incidents
+        ]
+        return {it["code"]: it for it in page["problems"]}
+
+    found = eventually(problems)
+    for code, count in (("DOC-501", "2 dead letters"), ("DOC-512", "1 failed call")):
+        calls = client.get(found[code]["calls"], headers={"accept": "application/json"}).json()
+        assert (found[code]["card"]["count"], len(calls["runs"])) == (count, int(count[0]))
+    for each in found.values():
+        assert client.post(
+            f"/incidents/{each['incident']}/mute", json={"reason": "a", "until": "1h"}
+        ).is_success
+    eventually(lambda: len((page := get(client, "/"))["muted"]) == len(found) and not page["problems"])
+
+
+def test_card_escapes_its_prose_and_its_code(console, monkeypatch):
+    name = "<i>.`x`"
+    hostile = Finding(
+        level="trouble",
+        title=f"{name} <i>",
+        task=name,
+        message="<i>",
+        fix="run `<i>`; or: celeriac why '<i>'",
+    )
+    incidents = join_findings(Plan(), [hostile], {})
+    report = DoctorReport(findings=(), incidents=incidents, unjudged=(), judged=1, took_s=0.0)
+    monkeypatch.setattr("celeriac.console.reads.run_rules", lambda *_, **__: report)
+    html = console().get("/doctor").text
+    assert "<i>" not in html
+    assert "<code>&lt;i&gt;.`x`</code> &lt;i&gt;" in html
+    assert "Run <code>&lt;i&gt;</code>." in html
 
 
 def test_missing_workers_are_one_problem(console):

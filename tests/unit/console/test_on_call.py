@@ -5,6 +5,7 @@ import time
 from datetime import timedelta
 
 import pytest
+from msgspec.structs import replace
 
 from celeriac.control.cancelling import find_cancellable_task_ids, narrow_filter_to_key, task_filter
 from celeriac.control.fleet.worker_queries import TaskOnWorker
@@ -231,12 +232,14 @@ def test_overview_links_each_problem_and_its_buttons_fix_it(console, monkeypatch
         subject=Subject("task", "a/b"),
         remedies=(Remedy("cancel", "a/b"),),
     )
-    report = report_of(stuck)
+    paused = replace(
+        stuck, at="paused", subject=Subject("queue", "low"), remedies=(Remedy("resume", "queue:low"),)
+    )
+    report = report_of(stuck, paused, replace(stuck, at="dead", subject=Subject("dead-letters"), remedies=()))
     monkeypatch.setattr("celeriac.console.reads.run_rules", lambda *_, **__: report)
     problems = eventually(lambda: not (page := get(client, "/"))["troubles"] and page["problems"])
     assert [problem["link"] for problem in problems] == [
         "/tasks/a%2Fb",
-        "/workers",
         "/queues/low",
         only_group(client),
     ]
@@ -251,7 +254,8 @@ def test_overview_links_each_problem_and_its_buttons_fix_it(console, monkeypatch
 
 
 @pytest.mark.parametrize(
-    ("remedies", "fix"), [((Remedy("cancel", "a"),), "stop it;"), ((), "stop it: celeriac cancel a;")]
+    ("remedies", "fix"),
+    [((Remedy("cancel", "a"),), "Stop it. "), ((), "Stop it: <code>celeriac cancel a</code><br>")],
 )
 def test_fix_has_its_shell_command_only_if_there_is_no_button(console, monkeypatch, remedies, fix):
     stuck = Finding(
@@ -264,7 +268,7 @@ def test_fix_has_its_shell_command_only_if_there_is_no_button(console, monkeypat
     )
     report = report_of(stuck)
     monkeypatch.setattr("celeriac.console.reads.run_rules", lambda *_, **__: report)
-    assert f"Fix: {fix} then add a timeout" in console().get("/doctor").text
+    assert f"{fix}Then add a timeout." in console().get("/doctor").text
 
 
 def test_workflows_are_filtered_by_task_and_state(console):

@@ -33,7 +33,7 @@ def test_the_overview_has_the_doctors_findings_and_names_pauses(console):
 
     overview = eventually(matching_overview, every=0.5)
     assert "No workers are running." in overview["sentence"]
-    assert "1 task or key pause is active." in overview["sentence"]
+    assert "1 pause is active." in overview["sentence"]
 
 
 def test_only_workers_are_listed_as_workers(console, monkeypatch):

@@ -185,7 +185,7 @@ def test_hang_is_traced_to_the_rare_call_just_before_it(system, monkeypatch, age
         system, monkeypatch, *running("bill", 100, 99), *running("migrate", age_s, queue="bulk")
     )
     assert incident.title.endswith("since migrate started") == is_named
-    assert "what bill is waiting for" in incident.cause.fix
+    assert "what this task is waiting for" in incident.cause.fix
 
 
 @pytest.mark.parametrize(("ages_s", "is_named"), [((120,), True), ((120, 140, 170, 200), False)])

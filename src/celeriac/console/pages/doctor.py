@@ -16,6 +16,7 @@ from celeriac.console.page import (
 )
 from celeriac.console.problems import problems_from_incidents
 from celeriac.doctor import DoctorReport
+from celeriac.doctor.cards import as_sentences
 from celeriac.doctor.muting import mute_incident, unmute_incident
 from celeriac.message.user_data import Masked, Public
 from celeriac.records.incidents import IncidentRecord, read_incidents
@@ -50,7 +51,7 @@ def show_doctor_findings(context: ConsoleContext, request: PageRequest) -> PageC
             history=tuple(shown),
             history_error=history.error,
         ),
-        {"problems": problems_from_incidents(context, incidents)},
+        {"problems": problems_from_incidents(context, request.actor, incidents), "sentences": as_sentences},
     )
 
 

@@ -12,6 +12,7 @@ from urllib.request import HTTPRedirectHandler, Request, build_opener
 
 import msgspec
 
+from celeriac.doctor.cards import as_sentences, plain
 from celeriac.plan import Plan
 from celeriac.plan.tables.observing import Console, is_webhook
 from celeriac.records.incidents import IncidentRecord
@@ -59,7 +60,8 @@ def disarm_markup(text: str) -> str:
 
 def describe_incident(plan: Plan, record: IncidentRecord, event: Literal["opened", "ended"]) -> Message:
     """Return the message that announces the start or the end of an incident."""
-    title, detail, impact, fix = map(disarm_markup, (record.title, record.detail, record.impact, record.fix))
+    title, impact = disarm_markup(record.title), disarm_markup(record.impact)
+    fix, detail = (disarm_markup(plain(as_sentences(each))) for each in (record.fix, record.detail))
     url = _console_url(plan) + (record.page or f"/doctor#incident-{record.id}")
     since = f"It opened at {format_local_time(record.opened_at)}"
     has_lapsed = event == "ended" and record.has_lapsed
@@ -70,7 +72,7 @@ def describe_incident(plan: Plan, record: IncidentRecord, event: Literal["opened
         lines = [f"Ended: {title}", f"{since}, and lasted {lasted}."]
     else:
         again = ", soon after it had ended" if record.is_flapping else ""
-        lines = [title, impact, f"Seen: {detail}", f"Fix: {fix}", f"{since}{again}."]
+        lines = [title, impact, f"Fix: {fix}", f"Evidence: {detail}", f"{since}{again}."]
     return Message(
         event="lapsed" if has_lapsed else event,
         plan=plan.name,

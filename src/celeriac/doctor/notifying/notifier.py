@@ -32,8 +32,8 @@ INTERVAL_S = 30.0
 RETRY_FOR_S, _LONGEST_RETRY_S = 86_400.0, 600.0
 _LEASE = timedelta(seconds=75)
 _STORE_TIMEOUT_S = 5.0
-#: After `celeriac restart`, it is this process whose code is outdated.
-_RULES = tuple(rule for rule in RULES if rule.name != "worker-outdated")
+#: After `celeriac restart`, it is this process whose code is outdated. "tasks-failed" never leads to a message.
+_RULES = tuple(rule for rule in RULES if rule.name not in ("worker-outdated", "tasks-failed"))
 
 
 class Notifier:

@@ -26,7 +26,7 @@ _REFUSALS = {
         "check whether its password has changed, and correct the URL in [celeriac].broker or CELERY_BROKER_URL"
     ),
     r"NOPERM|no permissions": "restore the permissions of the broker's user",
-    r"busy running": "find the client whose script blocks Redis, and end the script with SCRIPT KILL",
+    r"busy running": "find the client whose script blocks Redis, and end the script with `SCRIPT KILL`",
     r"certificate": "check the expiry and the trust chain of the broker's certificate",
     r"no answer|timed? ?out": (
         "check that it is running and not frozen or overloaded, the network to it, and its URL in [celeriac].broker"
@@ -99,7 +99,8 @@ def check_redis_eviction_policy(snapshot: SystemSnapshot) -> Iterator[Finding]:
         yield Finding(
             message="Redis evicts keys, including tasks, "
             f"by {server.policy} at {format_size(server.max_bytes)}{evicted}",
-            fix="CONFIG SET maxmemory-policy noeviction, and the same in redis.conf; keep caches in another Redis",
+            fix="run `CONFIG SET maxmemory-policy noeviction`, and set the same in redis.conf; "
+            "keep caches in another Redis",
             facts={
                 "maxmemory_policy": server.policy,
                 "maxmemory": server.max_bytes,
@@ -119,7 +120,7 @@ def check_redis_persistence(snapshot: SystemSnapshot) -> Iterator[Finding]:
     if server is not None and not server.appends and server.saves == "":
         yield Finding(
             message="Redis saves nothing to disk, so pending tasks are lost when it stops",
-            fix="CONFIG SET appendonly yes, and the same in redis.conf",
+            fix="run `CONFIG SET appendonly yes`, and set the same in redis.conf",
             facts={"appendonly": "no", "save": ""},
         )
 
@@ -162,7 +163,7 @@ def check_redis_disk_writes(snapshot: SystemSnapshot) -> Iterator[Finding]:
     operation = "write to its append-only file" if server.append_failed else "snapshot"
     yield Finding(
         message=f"the last {operation} of Redis failed",
-        fix="check its log; usually its disk is full, or its directory (CONFIG GET dir) is not writable",
+        fix="check its log; usually its disk is full, or its directory (`CONFIG GET dir`) is not writable",
         facts={
             "rdb_last_bgsave_status": "err" if server.save_failed else "ok",
             "aof_last_write_status": "err" if server.append_failed else "ok",
@@ -201,9 +202,9 @@ def check_redis_latency(snapshot: SystemSnapshot) -> Iterator[Finding]:
         yield Finding(
             message=f"Redis answered no client for {share:.0%} of {watched_s:.0f}s"
             + (f", and ran the slow command {command}" if command else ""),
-            fix=f"find the client that sends {command} with SLOWLOG GET, and stop it or move it to another Redis"
+            fix=f"find the client that sends {command} with `SLOWLOG GET`, and stop it or move it to another Redis"
             if command
-            else "check SLOWLOG GET and LATENCY DOCTOR, the disk, swap and CPUs of its host, and the network to it",
+            else "check `SLOWLOG GET` and `LATENCY DOCTOR`, the disk, swap and CPUs of its host, and the network to it",
             facts={"share": round(share, 2), "command": command or None},
         )
 
@@ -255,7 +256,7 @@ def check_disk_space(snapshot: SystemSnapshot) -> Iterator[Finding]:
 def check_queue_arguments_match_plan(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """A RabbitMQ queue has other arguments than the plan specifies.
 
-    The queue keeps the type, length limit and priorities that it was created with until `celeriac rebuild` recreates
+    The queue keeps the type, length limit and priorities that it was created with. `celeriac rebuild` recreates
     it. Tasks are still sent to it and consumed from it.
     """
     for queue, difference in snapshot.differing.result().items():
@@ -280,7 +281,7 @@ def check_cluster_replicas(snapshot: SystemSnapshot) -> Iterator[Finding]:
             yield Finding(
                 at=f"node {node.address}",
                 message="this master has no working replica, so it cannot fail over",
-                fix="restart its replica, or add a node to the cluster and run CLUSTER REPLICATE on it",
+                fix="restart its replica, or add a node to the cluster and run `CLUSTER REPLICATE` on it",
                 facts={"node": node.id},
             )
 
@@ -299,7 +300,7 @@ def check_cluster_nodes_up(snapshot: SystemSnapshot) -> Iterator[Finding]:
                 at=f"node {node.address}",
                 level="trouble" if node.has_slots else "advice",
                 message=f"the cluster reports this node as failed{effect}",
-                fix="restart the node, or replace it and remove it with CLUSTER FORGET",
+                fix="restart the node, or replace it and remove it with `CLUSTER FORGET`",
                 facts={"node": node.id},
             )
 
@@ -322,7 +323,7 @@ def check_queue_expiry_policies(snapshot: SystemSnapshot) -> Iterator[Finding]:
             level="trouble" if after_s < _SAFE_EXPIRY_S else "advice",
             message=f"RabbitMQ deletes a queue and its tasks after {period} without use: "
             f"{format_short_name_list(expiry.queues)}",
-            fix="limit the policy's pattern to temporary queues, for example with 'pidbox|^celeryev'",
+            fix="limit the policy's pattern to temporary queues, for example with `pidbox|^celeryev`",
             facts={"expires_s": after_s, "queues": len(expiry.queues)},
         )
 
@@ -338,7 +339,7 @@ def check_delay_queue_permissions(snapshot: SystemSnapshot) -> Iterator[Finding]
     if names := snapshot.permissions.result():
         yield Finding(
             message=f"the user lacks permissions for {format_short_name_list(names)}, which delayed tasks need",
-            fix="add '^celery_delayed_' to the user's configure, write and read patterns",
+            fix="add `^celery_delayed_` to the user's configure, write and read patterns",
             facts={"refused": ", ".join(names)},
         )
 

@@ -10,7 +10,14 @@ from contextlib import suppress
 from celeriac.deadletters import UnreadableTaskCall, load_letter_call
 from celeriac.doctor import fast_paths
 from celeriac.doctor.calls import argument_doubt, argument_mismatch, likely_new_name
-from celeriac.doctor.finding import Finding, Subject, format_once_or_n_times, format_short_name_list, rule
+from celeriac.doctor.finding import (
+    CallQuery,
+    Finding,
+    Subject,
+    format_once_or_n_times,
+    format_short_name_list,
+    rule,
+)
 from celeriac.doctor.snapshot import ReadingUnavailable, SystemSnapshot
 from celeriac.errors import PayloadError, PlanError
 from celeriac.redaction import shell_quote
@@ -34,6 +41,7 @@ def check_plan_is_valid(snapshot: SystemSnapshot) -> Iterator[Finding]:
             yield Finding(
                 code=problem.code,
                 at=problem.at or "the plan",
+                title=problem.message[:1].upper() + problem.message[1:].partition(". ")[0].rstrip("."),
                 message=problem.message,
                 fix=problem.fix or "correct the plan at this location",
                 facts={"known": ", ".join(problem.known)} if problem.known else {},
@@ -73,6 +81,8 @@ def check_unregistered_tasks(snapshot: SystemSnapshot) -> Iterator[Finding]:
                 title=f"Workers do not know the task {count.task}",
                 task=count.task,
                 affected=count.letters,
+                unit="dead letter",
+                calls=CallQuery(task=count.task or "", queue=count.queue, state="dead"),
                 subject=Subject("dead-letters", count.task or ""),
                 message=f"no worker knew {name}, which was sent {format_once_or_n_times(count.letters)}",
                 fix=f"{_suggest_fix_for_unknown_task(snapshot, count.task or '')}, then replay the calls: {replay}",
@@ -127,13 +137,15 @@ def check_calls_match_signatures(snapshot: SystemSnapshot) -> Iterator[Finding]:
             fix="the code on this host takes them, so make sure that the workers run that code, "
             f"then replay the calls: {replay}"
             if is_fixed
-            else "the senders' code is older or newer than the workers', so deploy a task that accepts both forms, "
+            else "deploy a task that accepts both the old and the new arguments, "
             f"then replay the calls: {replay}; or edit them as you replay them: {edit}. "
-            "celeriac check --pending lists the waiting calls that will fail too",
+            "Run `celeriac check --pending` to list the waiting calls that will fail too",
             facts={"letters": group.letters, "last": format_local_time(group.last_died_at)},
             title=f"{task.name} does not take the arguments of its calls",
             task=task.name,
             affected=group.letters,
+            unit="dead letter",
+            calls=CallQuery(task=task.name, state="dead"),
             subject=Subject("failure", group.id),
             commands=(replay,) if is_fixed else (replay, edit),
         )
@@ -163,7 +175,7 @@ def check_plan_changed_since_start(snapshot: SystemSnapshot) -> Iterator[Finding
             at=str(source),
             message=f"the plan was changed {format_elapsed_seconds(snapshot.now - written_at)} ago, "
             f"after {format_short_name_list(older)} started",
-            fix="restart them; celeriac up --reload does that automatically",
+            fix="restart them, which `celeriac up --reload` does automatically",
             facts={"written": format_local_time(written_at), "started before": ", ".join(older)},
         )
 
@@ -207,7 +219,7 @@ def check_senders_use_plan(snapshot: SystemSnapshot) -> Iterator[Finding]:
     for queue, tasks in snapshot.unplanned.result().items():
         yield Finding(
             at=f"queue {queue}",
-            message=f"{format_short_name_list(tasks)} came from a process that does not use the plan, "
+            message=f"calls of {format_short_name_list(tasks)} came from a process that does not use the plan, "
             "so the plan's routes, "
             "max_wait and sending limits do not apply",
             fix="call celeriac.adopt(app) in every process that sends tasks, after the app is configured",

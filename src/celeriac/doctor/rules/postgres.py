@@ -82,7 +82,7 @@ def _describe_vacuum_blocker_and_fix(blocker: VacuumBlocker) -> tuple[str, str]:
     if blocker.kind == "prepared":
         return (
             f'the prepared transaction "{blocker.name}"',
-            f"COMMIT PREPARED {literal}; or ROLLBACK PREPARED",
+            f"COMMIT PREPARED {literal}; or `ROLLBACK PREPARED`",
         )
     who = f'{blocker.pid} (application "{blocker.name}", user {blocker.user})'
     if blocker.kind == "replica":
@@ -93,7 +93,7 @@ def _describe_vacuum_blocker_and_fix(blocker: VacuumBlocker) -> tuple[str, str]:
     return (
         f"backend {who}",
         f"end its transaction, or run: SELECT pg_terminate_backend({blocker.pid}); "
-        "idle_in_transaction_session_timeout ends forgotten transactions",
+        "to end forgotten transactions, set idle_in_transaction_session_timeout",
     )
 
 
@@ -143,7 +143,7 @@ def check_postgres_read_only(snapshot: SystemSnapshot) -> Iterator[Finding]:
             message="the server is a read-only standby"
             if server.is_standby
             else "transactions are read-only",
-            fix="use the primary's address, or list all hosts with ?target_session_attrs=read-write"
+            fix="use the primary's address, or list all hosts with `?target_session_attrs=read-write`"
             if server.is_standby
             else "free disk space if it is short, and turn off default_transaction_read_only",
         )
@@ -171,7 +171,8 @@ def check_postgres_connections(snapshot: SystemSnapshot) -> Iterator[Finding]:
             message=f"{server.connections} of {server.max_connections} connections are in use"
             if is_full
             else f"the plan can need {needed} connections at full scale, but only {available} are available",
-            fix="raise max_connections or the user's CONNECTION LIMIT, connect through PgBouncer, or run fewer workers",
+            fix="raise max_connections or the user's `CONNECTION LIMIT`, connect through PgBouncer, "
+            "or run fewer workers",
             facts={
                 "needed": needed,
                 "in_use": server.connections,
@@ -191,7 +192,7 @@ def check_postgres_pooler(snapshot: SystemSnapshot) -> Iterator[Finding]:
     if server is not None and server.is_pooled:
         yield Finding(
             message="connections pass through a pooler, so idle workers poll instead of being notified",
-            fix="nothing, unless latency matters more than connections; then give workers the server's own address",
+            fix="do nothing, unless latency matters more than connections; then give workers the server's own address",
         )
 
 
@@ -220,6 +221,7 @@ def check_postgres_schema_shared(snapshot: SystemSnapshot) -> Iterator[Finding]:
     if server is not None and others:
         yield Finding(
             message=f'the schema "{server.schema}" is also used by another plan: {format_short_name_list(others)}',
-            fix="give each plan its own ?schema= in the broker's URL; after renaming a plan, restart its old processes",
+            fix="give each plan its own `?schema=` in the broker's URL; "
+            "after renaming a plan, restart its old processes",
             facts={"plans": ", ".join(others)},
         )

@@ -8,6 +8,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from celeriac.control.explaining.repeats import Repeat, RepeatKind
 from celeriac.control.fleet.worker_queries import pool_of_worker
 from celeriac.doctor.finding import (
+    CallQuery,
     Finding,
     Level,
     Remedy,
@@ -146,11 +147,13 @@ def _stuck_task_finding(
         title=f"{run.task} is stuck" if level == "trouble" else f"{run.task} is running for unusually long",
         task=run.task,
         affected=count,
+        unit="running call",
+        calls=CallQuery(task=run.task, state="running"),
         busy_slots=count,
         age_s=run.running_s,
         workers=tuple(sorted({call.worker for call in calls})),
         level=level,
-        message=f"{run.task} {problem}" + (f"; it is at {where.text}" if where.text else ""),
+        message=f"task {run.task} {problem}" + (f"; it is at {where.text}" if where.text else ""),
         fix=f"{SUBTASK_FIX}; to free a slot now, {stop}"
         if where.awaits_task
         else f"{stop}; then give the call that it is waiting in a timeout"
@@ -192,7 +195,7 @@ def check_memory_growth(snapshot: SystemSnapshot) -> Iterator[Finding]:
             message=f"its process {growth.pid} has grown from {format_size(growth.from_bytes)} to "
             f"{format_size(growth.to_bytes)} in {format_elapsed_seconds(growth.over_s)}"
             f"{_describe_cause(culprit, vitals)}",
-            fix=f"find what {culprit[0] if culprit else 'these tasks'} {'keeps' if culprit else 'keep'} in global "
+            fix=f"find what {'the task keeps' if culprit else 'its tasks keep'} in global "
             f"variables or caches{_suggest_containment(snapshot.plan, worker, vitals)}",
             facts={
                 "process": growth.pid,
@@ -262,6 +265,7 @@ def check_unplanned_repeats(snapshot: SystemSnapshot) -> Iterator[Finding]:
             title=f"{task} ran more than once",
             task=task,
             affected=len(repeats),
+            calls=CallQuery(task=task, interrupted=True, since=int(snapshot.now) - 3600),
             fix=repeat.advice,
             facts={"task": task, "calls": len(repeats), "cause": kind, "last": format_local_time(repeat.at)},
             subject=Subject("task", record.run.task_id),

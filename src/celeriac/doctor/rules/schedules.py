@@ -6,7 +6,15 @@ from collections.abc import Iterator
 from contextlib import suppress
 
 from celeriac.control.policies.schedules import ScheduleReport
-from celeriac.doctor.finding import Finding, Remedy, Subject, format_short_name_list, round_to_ms, rule
+from celeriac.doctor.finding import (
+    CallQuery,
+    Finding,
+    Remedy,
+    Subject,
+    format_short_name_list,
+    round_to_ms,
+    rule,
+)
 from celeriac.doctor.snapshot import ReadingUnavailable, SystemSnapshot
 from celeriac.redaction import shell_quote
 from celeriac.schedule.scheduler import CELERIAC_SCHEDULER, is_celeriac_scheduler, scheduler_class
@@ -101,7 +109,7 @@ def check_duplicate_beats(snapshot: SystemSnapshot) -> Iterator[Finding]:
         yield Finding(
             at=f"process {beat.pid}",
             message=f"this beat uses {beat.scheduler} and ignores {others}, so scheduled tasks are duplicated",
-            fix=f"stop process {beat.pid}, and use celeriac beat, or celery beat without -S",
+            fix=f"stop process {beat.pid}, and use `celeriac beat`, or `celery beat` without `-S`",
             facts={
                 "command": beat.command,
                 "scheduler": beat.scheduler,
@@ -126,8 +134,9 @@ def check_overdue_schedules(snapshot: SystemSnapshot) -> Iterator[Finding]:
         if late_s > deadline_s:
             yield Finding(
                 subject=Subject("schedule", schedule.name),
-                message=f"{schedule.task} has been due for {format_elapsed_seconds(late_s)} and was not sent, "
+                message=f"task {schedule.task} has been due for {format_elapsed_seconds(late_s)} and was not sent, "
                 "although a beat is leading",
+                calls=CallQuery(task=schedule.task),
                 fix="check the log of the leading beat, and CeleriacScheduleOverdue in docs/runbooks.md",
                 facts={
                     "due": format_local_time(schedule.due_slot),
@@ -195,6 +204,7 @@ def check_skipped_schedules(snapshot: SystemSnapshot) -> Iterator[Finding]:
             title=f'Schedule "{schedule.name}" is held up by its last run',
             task=schedule.task,
             affected=schedule.held_up,
+            unit="missed occurrence",
             queues=(run.queue,) if run else (),
             subject=Subject("task", task_id),
             remedies=(Remedy("cancel" if is_waiting else "terminate", task_id),) if is_trouble else (),

@@ -9,6 +9,7 @@ from typing import NamedTuple
 from celeriac.app.pending.fallback import inactive_broker_store_name
 from celeriac.control.listing.dead_parts import ChordWithDeadParts
 from celeriac.doctor.finding import (
+    CallQuery,
     Fact,
     Finding,
     Remedy,
@@ -22,7 +23,6 @@ from celeriac.doctor.finding import (
 from celeriac.doctor.floods import Flood
 from celeriac.doctor.snapshot import ReadingUnavailable, SystemSnapshot
 from celeriac.pending import BlockedReason
-from celeriac.plan import matching_task_pattern
 from celeriac.records import LetterCount
 from celeriac.redaction import redacted, shell_quote
 from celeriac.units import format_count, format_elapsed_seconds, format_local_time
@@ -35,6 +35,7 @@ _LONG_BLOCKED_S = 60.0
 #: In a queue without `max_wait`, a pause without an end may have been forgotten after this long.
 _FORGOTTEN_S = 900.0
 _MAX_LISTED_LETTERS = 5
+_STAGED = CallQuery(state="staged")
 _LIMITS: tuple[BlockedReason, ...] = ("concurrency", "rate")
 
 
@@ -61,12 +62,35 @@ def check_unresolved_dead_letters(snapshot: SystemSnapshot) -> Iterator[Finding]
             task=largest.task,
             queues=(queue,),
             affected=total,
+            unit="dead letter",
+            calls=CallQuery(queue=queue, state="dead"),
             subject=Subject("dead-letters"),
             message=f"{format_waiting_count(total, 'dead letter')} for a decision, "
             f"most of {largest.task or 'no task'} ({largest.reason})",
-            fix=f"look at them: {command}; then replay or discard them",
+            fix=f"look at their errors: {command}; then replay or discard them",
             commands=(command,),
             facts={"letters": total, "last": format_local_time(max(count.last_died_at for count in counts))},
+        )
+
+
+@rule(code="DOC-512", name="tasks-failed", level="advice", reads=("failures",), needs_plan=False)
+def check_failures_without_dead_letter(snapshot: SystemSnapshot) -> Iterator[Finding]:
+    """Calls failed in the last hour, and left no dead letter.
+
+    Their work is not done, and they cannot be replayed. Stock Celery workers keep no dead letters. This needs
+    `[records]`.
+    """
+    for task, count in snapshot.failures.result().most_common():
+        yield Finding(
+            at=f"task {task}",
+            title=f"{task} failed without a dead letter",
+            task=task,
+            affected=count,
+            unit="failed call",
+            calls=CallQuery(task=task, state="failed", since=int(snapshot.now) - 3600),
+            subject=Subject("dead-letters", task),
+            message=f"{format_count(count, 'call')} failed permanently in the last hour",
+            fix="fix the cause of the error, then send the calls again",
         )
 
 
@@ -74,7 +98,7 @@ def check_unresolved_dead_letters(snapshot: SystemSnapshot) -> Iterator[Finding]
 def check_unrecorded_dead_letters(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """Dead letters are waiting in their queue, and no recorder is running.
 
-    They are safe there, but the metrics do not count them until a recorder or `celeriac dead` records them.
+    They are safe there, but the metrics do not count them until they are recorded. `celeriac dead` records them too.
     """
     for queue in snapshot.queues.result():
         if queue.name == snapshot.plan.letters.queue and queue.ready and queue.consumers == 0:
@@ -127,8 +151,8 @@ def check_open_breakers(snapshot: SystemSnapshot) -> Iterator[Finding]:
                 subject=Subject("breaker", breaker.name),
                 remedies=(Remedy("reset-breaker", breaker.name),),
                 commands=(reset,),
-                message=f"open for {format_elapsed_seconds(open_s)} after repeated failures; "
-                f"{format_short_name_list(breaker.tasks)} cannot run",
+                message=f"it has been open for {format_elapsed_seconds(open_s)} after repeated failures; "
+                f"calls of {format_short_name_list(breaker.tasks)} cannot run",
                 fix="fix the service that it guards; it is retried after "
                 f"{format_elapsed_seconds(breaker.cool_down_s)}, or as soon as you close the breaker: {reset}",
                 facts={
@@ -160,6 +184,7 @@ def check_spool_backlog(snapshot: SystemSnapshot) -> Iterator[Finding]:
         yield Finding(
             at=spool.path,
             affected=spool.tasks,
+            calls=_STAGED,
             message=f"{format_waiting_count(spool.tasks)} for the broker, "
             f"the oldest for {format_elapsed_seconds(spool.oldest_age_s)}",
             fix="once the broker is back, start any process of the plan on this host, or run: celeriac spool --send",
@@ -171,6 +196,7 @@ def check_spool_backlog(snapshot: SystemSnapshot) -> Iterator[Finding]:
             at=spool.path,
             message=f"{format_count(spool.aside, 'task')} cannot be sent: {error}",
             affected=spool.aside,
+            calls=_STAGED,
             quoted_error=spool.troubles[0] if spool.troubles else "",
             fix="fix the cause, then run: celeriac spool --send --aside",
             facts=facts,
@@ -207,6 +233,7 @@ def check_outbox_backlog(snapshot: SystemSnapshot) -> Iterator[Finding]:
         yield Finding(
             at=outbox.database,
             affected=outbox.tasks,
+            calls=_STAGED,
             message=f"{format_waiting_count(outbox.tasks)} in the outbox, "
             f"the oldest for {format_elapsed_seconds(age_s)}",
             fix="check that a worker is running and that the broker responds, or run: celeriac outbox --send",
@@ -218,6 +245,7 @@ def check_outbox_backlog(snapshot: SystemSnapshot) -> Iterator[Finding]:
             message=f"{format_count(outbox.aside, 'task')} of the outbox cannot be sent: "
             f"{outbox.troubles[0] if outbox.troubles else 'see celeriac outbox'}",
             affected=outbox.aside,
+            calls=_STAGED,
             quoted_error=outbox.troubles[0] if outbox.troubles else "",
             fix="fix the cause, then run: celeriac outbox --send --aside",
             facts=facts,
@@ -244,19 +272,20 @@ def check_limit_backlog(snapshot: SystemSnapshot) -> Iterator[Finding]:
             if age_s > (max_wait_s or _LONG_BLOCKED_S):
                 objective = f", and max_wait is {format_elapsed_seconds(max_wait_s)}" if max_wait_s else ""
                 task = _most_blocked_task(snapshot, name, reason)
-                entry = task and matching_task_pattern(snapshot.plan, task)
                 yield Finding(
                     title=f"{task or f'Queue {name}'} has a backlog behind a {reason} limit",
                     task=task,
                     affected=count,
+                    unit="blocked call",
+                    calls=CallQuery(queue=name, state="blocked"),
                     age_s=age_s,
                     subject=Subject("queue", name),
                     level="trouble" if max_wait_s and reason == "concurrency" else "advice",
                     message=f"{format_waiting_count(count)} for a {reason} limit, "
                     f"the oldest for {format_elapsed_seconds(age_s)}{objective}"
                     + (f"; most are calls of {task}" if task else ""),
-                    fix=(f'see the limits of [tasks."{entry}"]' if entry else "find the limit")
-                    + " with `celeriac limits`, then raise it or send fewer tasks; more workers would not help",
+                    fix="find the limit with `celeriac limits`, then raise it or send fewer tasks; "
+                    "more workers would not help",
                     facts={"blocked": count, "oldest_age_s": round_to_ms(age_s), "max_wait_s": max_wait_s},
                 )
 
@@ -289,6 +318,7 @@ def check_fallback_broker_backlog(snapshot: SystemSnapshot) -> Iterator[Finding]
                 message=f"{format_waiting_count(count)} in this broker, which is not in use",
                 fix=f"celeriac move --from {shell_quote(redacted(url))} --to {shell_quote(redacted(plan.broker))}",
                 facts={"tasks": count},
+                calls=_STAGED,
             )
         elif (gap := gaps.get(inactive_broker_store_name(url))) is not None:
             yield Finding(
@@ -328,6 +358,8 @@ def check_chords_with_dead_parts(snapshot: SystemSnapshot) -> Iterator[Finding]:
             title=f"{body} is waiting for a dead part of its chord",
             task=letter.task,
             affected=len(chords),
+            unit="chord",
+            calls=CallQuery(task=letter.task or "", state="dead"),
             quoted_error=error if letter.message else "",
             subject=Subject("task", letter.task_id or letter.id),
             remedies=tuple(Remedy("replay", part.id) for part in chord.letters[:1]),
@@ -357,6 +389,8 @@ def check_flooded_queues(snapshot: SystemSnapshot) -> Iterator[Finding]:
             task=flood.task,
             is_tenant=flood.kind != "task",
             affected=queue.ready,
+            unit="ready call",
+            calls=CallQuery(queue=queue.name, state="ready"),
             quoted_key=flood.name if flood.kind == "key" else "",
             facts={flood.kind: flood.name, "tasks": flood.tasks, "ready": queue.ready},
             subject=Subject("queue", queue.name),
@@ -377,7 +411,7 @@ def _describe_flood(flood: Flood) -> tuple[str, str, str | None]:
     if flood.kind == "task":
         return (
             f"are calls of {name}",
-            f"give the task a concurrency limit or its own queue in {entry}",
+            "give the task a concurrency limit or its own queue",
             name,
         )
     details = f"see who it is: celeriac queues {shell_quote(flood.queue.name)}"
@@ -425,6 +459,8 @@ def check_paused_backlog(snapshot: SystemSnapshot) -> Iterator[Finding]:
             fix=f"resume it if the pause is no longer needed: {command}",
             task=held.task,
             affected=held.calls,
+            unit="waiting call",
+            calls=CallQuery(queue=held.queue, state="ready" if kind == "queue" else "blocked"),
             since=pause.since,
             quoted_key=name if kind == "key" else "",
             subject=Subject("queue", held.queue),

@@ -6,8 +6,10 @@ from collections import defaultdict
 from collections.abc import Iterator
 
 from celeriac.control.fleet.worker_queries import pool_of_worker
+from celeriac.control.listing.search import WAITING
 from celeriac.doctor.error_kinds import classify_error
 from celeriac.doctor.finding import (
+    CallQuery,
     Finding,
     Subject,
     format_once_or_n_times,
@@ -42,7 +44,7 @@ def check_any_process_running(snapshot: SystemSnapshot) -> Iterator[Finding]:
     if not snapshot.is_any_process_running() and snapshot.coordination.result() is None:
         yield Finding(
             at=f"plan {snapshot.plan.name}",
-            message="nothing is running: no worker, no beat and no celeriac up",
+            message="nothing is running: no worker, no beat and no `celeriac up`",
             fix="celeriac up",
             facts={"consumers": 0, "up": False, "beat leads": False},
         )
@@ -74,6 +76,8 @@ def check_backlog_without_workers(snapshot: SystemSnapshot) -> Iterator[Finding]
                 subject=Subject("queue", queue.name),
                 title=f'Queue "{queue.name}" has no worker',
                 affected=queue.waiting,
+                unit="waiting call",
+                calls=CallQuery(queue=queue.name, state=",".join(WAITING)),
                 age_s=queue.oldest_age_s,
                 level="advice" if is_starting else "trouble",
                 message=f"{format_waiting_count(queue.waiting)}, and no worker consumes from this queue{draining}",
@@ -116,10 +120,12 @@ def check_queue_max_wait(snapshot: SystemSnapshot) -> Iterator[Finding]:
                 subject=Subject("queue", queue.name),
                 title=f'Queue "{queue.name}" is late',
                 affected=queue.ready,
+                unit="ready call",
+                calls=CallQuery(queue=queue.name, state="ready"),
                 age_s=queue.oldest_age_s,
                 message=f"its oldest task has waited {waited}, and max_wait is {limit}",
                 fix=f"give the pool {format_short_name_list(pools)} more slots or workers; "
-                "celeriac stats says how many. See CeleriacQueueLate in docs/runbooks.md",
+                "run `celeriac stats` to learn how many. See CeleriacQueueLate in docs/runbooks.md",
                 facts={
                     "oldest_age_s": round_to_ms(queue.oldest_age_s),
                     "max_wait_s": queue.max_wait_s,
@@ -168,8 +174,9 @@ def check_hung_workers(snapshot: SystemSnapshot) -> Iterator[Finding]:
                 subject=Subject("worker", worker.name),
                 title=f"Worker {worker.name} is unresponsive",
                 affected=worker.busy,
+                calls=CallQuery(worker=worker.name, state="running"),
                 message=problem,
-                fix=f"inspect it with py-spy dump --pid {worker.pid}, then kill process {worker.pid}; "
+                fix=f"inspect it with `py-spy dump --pid {worker.pid}`, then kill process {worker.pid}; "
                 "its tasks are requeued",
                 facts={
                     "process": worker.pid,
@@ -197,12 +204,13 @@ def check_tasks_held_by_dead_workers(snapshot: SystemSnapshot) -> Iterator[Findi
             at=f"worker {consumer.name}",
             level="advice" if is_covered else "trouble",
             affected=consumer.unacked,
+            calls=CallQuery(worker=consumer.name, state="reserved,running"),
             queues=consumer.queues,
             workers=(consumer.name,),
             message=f"its process {consumer.pid} {fate} while holding {format_count(consumer.unacked, 'task')}",
             fix="check again in a few seconds; a live worker will requeue them"
             if alive
-            else "start any worker of the plan (celeriac up), which will requeue them",
+            else "start any worker of the plan (`celeriac up`), which will requeue them",
             facts={
                 "process": consumer.pid,
                 "holds": consumer.unacked,
@@ -321,6 +329,8 @@ def check_stalled_queues(snapshot: SystemSnapshot) -> Iterator[Finding]:
             subject=Subject("queue", stall.queue),
             title=f'Queue "{stall.queue}" has stalled',
             affected=stall.ready,
+            unit="ready call",
+            calls=CallQuery(queue=stall.queue, state="ready"),
             age_s=stall.oldest_age_s,
             message=f"{format_waiting_count(stall.ready)} and none is being started, "
             f"although {format_short_name_list(stall.idle_workers)} "

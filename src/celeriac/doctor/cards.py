@@ -1,0 +1,154 @@
+"""An incident as the console, the terminal and the notifications present it: title, impact, fix, then evidence.
+
+Findings are written as clauses that are joined by semicolons. Here they become sentences, with their code marked.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable
+
+import msgspec
+
+from celeriac.doctor.finding import Finding
+from celeriac.doctor.incidents import Incident
+from celeriac.redaction import sanitize_line
+from celeriac.units import format_count, truncate
+
+#: Prose and code in turn, so that the items at odd positions are code.
+Text = tuple[str, ...]
+#: The later sentences of a fix are folded if the title, the impact and the fix would have more words.
+MAX_WORDS = 50
+_MAX_CHARS = 1000
+#: A command is a whole text or follows a colon, and runs to the end of its clause.
+_COMMAND = r"""(?:^|(?<=: ))(?:celeriac|celery|timedatectl)(?: (?:'[^']*'|"'"|[^\s;,'(])+)+"""
+_SQL = r"\b(?:ALTER|COMMIT|GRANT|SELECT) [^;]+;(?: SELECT [^;]+;)?"
+_NAMES = (
+    r"\w+://\S*[\w/]",  # redis://host/0
+    r"""\w+ = (?:"[^"]*"|\[[^]]*]|\{[^}]*}|\w+)""",  # key = "tenant"
+    r"""\[[a-z]\w*(?:\.(?:\w+|"[^"]*"))*](?:\.\w+)*""",  # [celeriac].broker
+    r"/?[A-Za-z][\w-]*(?:[._@/:][\w-]+)+(?:\([^()]*\))?",  # shop.bill, max_wait, tasks.py:31
+    r"--[a-z-]+|\w+\(\)",
+)
+_TOKENS = (
+    rf"(?P<command>{_COMMAND}|{_SQL})",
+    r"`(?P<marked>[^`]+)`",
+    rf"(?P<name>(?<![\w./-])(?:{'|'.join(_NAMES)}))",
+    r"(?P<end>; |\. (?=[A-Z]))",
+    r'"[^"]*"',
+)
+
+
+class Card(msgspec.Struct, frozen=True, kw_only=True):
+    """The words of an incident, in the order in which they are read.
+
+    Attributes:
+        place: Its location, unless the title has it.
+        count: How much it affects, with the unit, such as "about 28 failing calls".
+        error: The class of the most common exception, if calls are failing.
+        more: The rest of a long fix.
+        evidence: What was observed, one observation each.
+    """
+
+    title: Text
+    place: str
+    count: str
+    error: str
+    impact: Text
+    fix: Text
+    more: Text
+    evidence: tuple[Text, ...]
+
+
+def card_of(incident: Incident, *, with_commands: bool = True) -> Card:
+    """Put an incident into words. A fix needs no commands where buttons replace them."""
+    cause = incident.cause
+    title, impact = as_title(incident.title, cause.task), as_sentences(incident.impact)
+    steps = _split(cause.fix if with_commands else cause.fix_without_commands, cause.task)
+    shown = len(steps)
+    while shown > 1 and sum(len(plain(it).split()) for it in (title, impact, *steps[:shown])) > MAX_WORDS:
+        shown -= 1
+    counted = counted_finding(incident)
+    is_named = cause.at.rpartition(" ")[2] in incident.title or (
+        cause.subject and cause.subject.kind == "task"
+    )
+    return Card(
+        title=title,
+        place="" if is_named else cause.at,
+        count=("about " if counted.signal else "") + format_count(counted.affected, counted.unit)
+        if counted.affected
+        else "",
+        error=cause.change.error.rpartition(".")[2],
+        impact=impact,
+        fix=_join(steps[:shown]),
+        more=_join(steps[shown:]),
+        evidence=(
+            as_sentences(cause.message, cause.quoted_error, cause.task),
+            *(as_sentences(f"{it.source}: {it.text}", it.quoted_error) for it in incident.evidence),
+        ),
+    )
+
+
+def counted_finding(incident: Incident) -> Finding:
+    """Return the finding whose calls a card counts and links to. Symptoms count other calls than their cause."""
+    return next((it for it in (incident.cause, *incident.related) if it.affected), incident.cause)
+
+
+def as_sentences(clauses: str, *quotes: str | None) -> Text:
+    """Turn clauses into sentences. `quotes` are errors and names, which are code and stay as they are."""
+    return _join(_split(clauses, *quotes))
+
+
+def as_title(title: str, task: str | None = None) -> Text:
+    """Mark the code in a title, which may begin with the name of a task."""
+    if task and title.startswith(f"{task} "):
+        return ("", sanitize_line(task), *_mark_code(title.removeprefix(task), is_title=True)[0])
+    return tuple(_mark_code(title, task, is_title=True)[0])
+
+
+def plain(text: Text) -> str:
+    """Return a text without its formatting."""
+    return "".join(text)
+
+
+def _split(clauses: str, *quotes: str | None) -> list[Text]:
+    return [_complete(parts) for parts in _mark_code(clauses, *quotes) if any(parts)]
+
+
+def _mark_code(text: str, *quotes: str | None, is_title: bool = False) -> list[list[str]]:
+    """Return each clause as prose and code in turn. One that ends with a command ends with a line break."""
+    text = truncate(sanitize_line(text), _MAX_CHARS)
+    # A name that is an ordinary word cannot be told from the prose around it.
+    quoted = "|".join(re.escape(sanitize_line(it)) for it in quotes if it and not it.isalpha()) or "(?!)"
+    clauses, position = [[""]], 0
+    for token in re.finditer("|".join((rf"(?<!\w)(?P<quote>{quoted})(?![\w.]?\w)", *_TOKENS)), text):
+        clauses[-1][-1] += text[position : token.start()]
+        position = token.end()
+        if token.lastgroup == "end" and not is_title:
+            clauses.append([""])
+        elif token.lastgroup in ("end", None):
+            clauses[-1][-1] += token[0]
+        else:
+            is_last = token["command"] and text[position : position + 1] in ("", ";")
+            clauses[-1] += [token[token.lastgroup], "\n" if is_last else ""]
+    clauses[-1][-1] += text[position:]
+    return clauses
+
+
+def _complete(parts: list[str]) -> Text:
+    if not parts[0] and re.match(f"{_COMMAND}|{_SQL}", parts[1]):
+        parts[0] = "run "
+    parts[0] = parts[0][:1].upper() + parts[0][1:]
+    # A full stop after a command would be copied with it.
+    if not parts[-1].endswith(("\n", ".", "?", "…")):
+        parts[-1] += "."
+    return tuple(parts)
+
+
+def _join(sentences: Iterable[Text]) -> Text:
+    parts = [""]
+    for first, *rest in sentences:
+        parts[-1] += f" {first}" if any(parts) and not parts[-1].endswith("\n") else first
+        parts += rest
+    parts[-1] = parts[-1].rstrip()
+    return tuple(parts) if any(parts) else ()
