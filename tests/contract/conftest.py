@@ -58,7 +58,7 @@ def records_url(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[str]
     engine = open_engine(url, tmp_path)
     upgrade_schema(engine)
     with engine.begin() as connection:
-        connection.execute(text("TRUNCATE letters, runs"))
+        connection.execute(text("TRUNCATE letters, runs CASCADE"))
     engine.dispose()
     yield url
 

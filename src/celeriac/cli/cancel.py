@@ -42,7 +42,7 @@ _UUID_PREFIX = re.compile(r"[0-9a-f]{6,8}|(?=.{9,35}$)[0-9a-f]{8}-[0-9a-f-]*")
 @click.option(
     "--queue", metavar="QUEUE", help="Select the tasks of this queue.", shell_complete=complete_queue_names
 )
-@click.option("--key", help="Select the waiting tasks that have this limit key, such as a tenant's id.")
+@click.option("--key", help="Select the tasks that have this key, such as a customer's id.")
 @click.option(
     "--older-than",
     type=DurationParam(),
@@ -94,7 +94,8 @@ def cancel_command(
         return 1 if cancelled.ended or cancelled.unknown else 0
     choice = cancelling.task_filter(task=task, older_than=older_than, newer_than=newer_than)
     if key is not None:
-        choice = cancelling.narrow_filter_to_key(project.plan, app, choice, queue, key)
+        choice, gaps = cancelling.narrow_filter_to_key(project.plan, app, choice, queue, key, running=running)
+        _print_warnings(gaps)
     if dry_run or not yes:
         matches = cancelling.find_cancellable_tasks(app, choice, queue, running=running)
         _print_warnings(matches.unseen)

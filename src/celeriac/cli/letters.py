@@ -9,7 +9,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from datetime import timedelta
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -64,6 +64,7 @@ add_filter_options = combine_options(
     click.option(
         "--queue", metavar="QUEUE", help="Filter by original queue.", shell_complete=complete_queue_names
     ),
+    click.option("--key", help="Filter by the task's key, such as a customer's id."),
     click.option("--reason", type=click.Choice(REASONS), help="Filter by reason."),
     click.option("--older-than", type=DurationParam(), help="Only failures older than this, such as 2h."),
     click.option("--newer-than", type=DurationParam(), help="Only failures newer than this, such as 7d."),
@@ -79,10 +80,17 @@ add_state_option = click.option(
 
 def letter_filter_from_options(state: str | None = None, **options: Any) -> LetterFilter:
     """Build a filter from command-line options."""
-    from celeriac.control.letters import OPEN, letter_filter
+    from celeriac.control.letters import OPEN
 
-    states: Any = OPEN if state is None else None if state == "all" else (state,)
-    return letter_filter(states=states, **options)
+    return _letter_filter(OPEN if state is None else None if state == "all" else (state,), **options)
+
+
+def _letter_filter(states: Any, key: str | None = None, **options: Any) -> LetterFilter:
+    from celeriac.control.letters import letter_filter
+    from celeriac.control.runs import History
+
+    with closing(History(click.get_current_context().find_root().ensure_object(Project).plan)) as history:
+        return letter_filter(states=states, key=None if key is None else history.match_key(key), **options)
 
 
 @contextmanager
@@ -116,8 +124,6 @@ def select_letter_ids(
         UsageError: If both or neither are given.
         LetterError: If an id is unknown or ambiguous.
     """
-    from celeriac.control.letters import letter_filter
-
     has_filter = any(value is not None for value in options.values())
     if ids and (has_filter or everything):
         raise click.UsageError("give either letter IDs, or filters or --all, not both")
@@ -127,7 +133,7 @@ def select_letter_ids(
         raise click.UsageError(
             "no letters selected: give their IDs, a filter such as --task, --queue or --reason, or --all"
         )
-    return letters.matching(letter_filter(states=states, **options))  # type: ignore[arg-type]
+    return letters.matching(_letter_filter(states, **options))
 
 
 #: Longest first, because the UTF-16 mark is a prefix of the UTF-32 mark.

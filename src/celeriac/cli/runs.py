@@ -28,7 +28,7 @@ from celeriac.units import parse_duration, truncate
 
 if TYPE_CHECKING:
     from celeriac.control.runs import History
-    from celeriac.records import RunRecord
+    from celeriac.records import RunFilter, RunRecord
     from celeriac.steps import Progress
 
 
@@ -89,6 +89,7 @@ class PastTimeParam(click.ParamType):
     "--slow", type=DurationParam(), metavar="SPAN", help="Only runs that took at least this long, such as 5s."
 )
 @click.option("--text", help="Only runs with this text in the task name, arguments, error or traceback.")
+@click.option("--key", help="List the pending, running, finished and dead tasks with this key.")
 @click.option(
     "--limit",
     type=click.IntRange(min=1),
@@ -104,6 +105,7 @@ def runs_command(
     *,
     states: tuple[str, ...],
     failed: bool,
+    key: str | None,
     limit: int,
     follow: bool,
     as_json: bool,
@@ -123,6 +125,11 @@ def runs_command(
         raise click.UsageError("--failed cannot be combined with --state")
     states = FAILED if failed else states
     criteria = run_filter(states=candidate_states(states), **options)
+    if key is not None:
+        if follow:
+            raise click.UsageError("--key cannot be combined with --follow")
+        _print_tasks_with_key(project, key, states, criteria, limit, as_json=as_json)
+        return
     with open_history(project) as history:
         for gap in history.search_gaps(criteria.text):
             echo(gap, err=True)
@@ -148,6 +155,48 @@ def runs_command(
             # The count is of recorded states, which can stand for other states too.
             bound = "" if set(states) == set(criteria.states or ()) else "up to "
             echo(f"\n{len(page)} of {bound if total <= counted else ''}{shown}; --limit shows more")
+
+
+def _print_tasks_with_key(
+    project: Project, key: str, states: tuple[str, ...], wanted: RunFilter, limit: int, *, as_json: bool
+) -> None:
+    from celeriac.control.listing.search import TaskQuery, open_search
+    from celeriac.control.runs import run_to_json
+
+    same = {name: getattr(wanted, name) for name in ("text", "task", "queue", "worker")}
+    query = TaskQuery(
+        key=key,
+        states=states or None,
+        since=wanted.seen_after,
+        until=wanted.seen_before,
+        min_run_s=wanted.ran_s,
+        **same,
+    )
+    with open_search(project.plan, lambda: project.app(with_tasks=True)) as search:
+        page = search.search_page(query, limit)
+    for gap in page.gaps:
+        echo(gap, err=True)
+    tasks, now = page.tasks[:limit], time.time()
+    if as_json:
+        print_json(
+            [
+                (run_to_json(it.recorded) if it.recorded else {})
+                | {"task_id": it.id, "state": it.state, "task": it.task, "queue": it.queue}
+                for it in tasks
+            ]
+        )
+    elif not tasks:
+        echo("No tasks were found, but the search is incomplete." if page.gaps else "No tasks match.")
+    else:
+        print_table(
+            ["task id", "state", "task", "queue", "seen"],
+            [
+                (it.id, it.state, it.task, it.queue, it.at and f"{format_elapsed_seconds(now - it.at)} ago")
+                for it in tasks
+            ],
+        )
+        if page.count > len(tasks):
+            echo(f"\n{len(tasks)} of {'' if page.is_exact else 'at least '}{page.count}; --limit shows more")
 
 
 @runs_command.command("show")

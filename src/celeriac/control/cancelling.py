@@ -22,13 +22,15 @@ from celeriac.control.broker import (
 )
 from celeriac.control.explaining.results import read_backend_result
 from celeriac.control.fleet.worker_queries import open_remote_control, query_running_and_reserved_tasks
+from celeriac.control.listing.search import KEYS_UNKNOWN, TaskQuery, open_search
+from celeriac.control.runs import key_headers
 from celeriac.errors import BrokerError, CoordinationError
 from celeriac.events import emit
 from celeriac.flow import get_flow_control
 from celeriac.pending import TaskFilter, TaskLookupResult, UnavailableStore
 from celeriac.plan import Plan
 from celeriac.plan.brokers import capabilities_of, connection_capabilities
-from celeriac.runtime import runtime_of
+from celeriac.runtime import effective_task_policy, runtime_of
 from celeriac.steps.ending import cancel_journals, request_compensation
 from celeriac.transports.admin import DELAYED
 from celeriac.units import format_count
@@ -121,15 +123,30 @@ def task_filter(
 
 
 def narrow_filter_to_key(
-    plan: Plan, app: Celery, choice: TaskFilter, queue: str | None, key: str
-) -> TaskFilter:
-    """Return a filter for those tasks of `choice` that are waiting now and whose limits count by this key."""
+    plan: Plan, app: Celery, choice: TaskFilter, queue: str | None, key: object, *, running: bool = False
+) -> tuple[TaskFilter, list[str]]:
+    """Return a filter for those tasks of `choice` that have this key now, and a sentence for each gap.
+
+    Unlike a search, this reads every waiting task, and needs the records only for those that workers are holding.
+    """
+    headers = key_headers(key)
     with PendingTasks(plan, lambda: app) as pending:
         listing = pending.scan(choice, queue)
     for gap in listing.gaps:
         if not gap.is_unsupported:
             raise gap.error
-    return choice._replace(ids=frozenset(task.id for task in listing.tasks if task.key == key))
+    keys = [(task, task.described and task.described.key) for task in listing.tasks]
+    ids = {task.id for task, header in keys if header in headers}
+    keyless = {task.task for task, header in keys if header is None}
+    gaps = [KEYS_UNKNOWN] if any(effective_task_policy(plan, app, name).key for name in keyless) else []
+    if running:
+        states = ("reserved", "running")
+        with open_search(plan, lambda: app) as search:
+            held, unseen = search.matching_ids(
+                TaskQuery(key=headers[0], task=choice.task, states=states), states
+            )
+        ids, gaps = ids.union(held), gaps or unseen
+    return choice._replace(ids=frozenset(ids)), gaps
 
 
 def cancel(plan: Plan, app: Celery, ids: Sequence[str]) -> CancelResult:

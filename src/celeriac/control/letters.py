@@ -36,6 +36,7 @@ from celeriac.message.stubs import has_stored_body
 from celeriac.message.wire import UNAUTHENTICATED_REASONS
 from celeriac.plan import Plan
 from celeriac.records import DeadLetterStore, FailureSummary, Letter, LetterCount, LetterFilter, State
+from celeriac.records.run_keys import KeyMatch
 from celeriac.runtime import make_dead_letter_callback
 from celeriac.steps.ending import delete_checkpoints_of_letters
 from celeriac.system.clock import SYSTEM, Clock
@@ -91,6 +92,7 @@ def letter_filter(
     states: Sequence[State] | None = OPEN,
     older_than: timedelta | None = None,
     newer_than: timedelta | None = None,
+    key: KeyMatch | None = None,
     clock: Clock = SYSTEM,
 ) -> LetterFilter:
     """Build a filter for dead letters.
@@ -103,6 +105,7 @@ def letter_filter(
         task=task,
         queue=queue,
         reason=reason,
+        key=key,
         states=None if states is None else tuple(states),
         died_before=None if older_than is None else now - older_than.total_seconds(),
         died_after=None if newer_than is None else now - newer_than.total_seconds(),

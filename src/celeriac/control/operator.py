@@ -7,13 +7,16 @@ from contextlib import closing, suppress
 from datetime import timedelta
 from typing import TYPE_CHECKING, TypeVar, get_args
 
+from msgspec.structs import replace
+
 from celeriac.app.pending import PendingTasks
 from celeriac.control import broker, cancelling
 from celeriac.control.broker import QueueReport
 from celeriac.control.cancelling import CancelResult
 from celeriac.control.letters import OPEN, DeadLetterService, LetterOperationResult
+from celeriac.control.listing.search import TaskQuery, TaskSearchPage, open_search
 from celeriac.control.policies.schedules import ScheduleReport, ScheduleService
-from celeriac.control.runs import History, run_filter
+from celeriac.control.runs import History, key_headers, run_filter
 from celeriac.errors import AppError, BrokerError
 from celeriac.pending import PendingState, TaskFilter, TaskLookupResult, TaskScanResult
 from celeriac.plan import Plan, Schedule
@@ -79,6 +82,20 @@ class Operator:
         with PendingTasks.of(self._app) as pending:
             return pending.find(task_id)
 
+    def search(
+        self, *, key: object, task: str | None = None, queue: str | None = None, limit: int = 50
+    ) -> TaskSearchPage:
+        """List the pending, running, finished and dead tasks that have a key, most recently updated first.
+
+        Returns:
+            The `tasks`, each with its `id`, `task` and `state`, their total `count`, and in `gaps` a sentence for
+            whatever could not be searched.
+        """
+        query = TaskQuery(key=key_headers(key)[0], task=task, queue=queue)
+        with open_search(self._plan, lambda: self._app) as search:
+            page = search.search_page(query, _checked_limit(limit))
+        return replace(page, tasks=page.tasks[:limit], after=None, skip=None)
+
     def history(
         self,
         *,
@@ -100,6 +117,7 @@ class Operator:
         task_id: str | None = None,
         queue: str | None = None,
         reason: str | None = None,
+        key: object = None,
         limit: int = 50,
     ) -> list[Letter]:
         """List the dead letters that have been neither replayed nor discarded, newest first.
@@ -107,6 +125,9 @@ class Operator:
         While the broker is unavailable, the list lacks those that are still in the dead-letter queue.
         """
         wanted = LetterFilter(task=task, task_id=task_id, queue=queue, reason=reason, states=OPEN)
+        if key is not None:
+            with closing(History(self._plan)) as history:
+                wanted = replace(wanted, key=history.match_key(key))
         with self._open_letters() as letters:
             with suppress(BrokerError):
                 letters.record_queued_letters()
@@ -135,18 +156,24 @@ class Operator:
         task: str,
         *,
         queue: str | None = None,
+        key: object = None,
         older_than: timedelta | None = None,
         running: bool = False,
     ) -> CancelResult:
-        """Cancel the waiting tasks whose name matches. With `running`, also cancel those that workers hold.
+        """Cancel the waiting tasks whose name and `key` match. With `running`, also those that workers hold.
 
         Raises:
             BrokerError: If the queue does not exist, or the broker cannot be searched.
         """
         if not task:
             raise _argument_error("the task name is empty", 'pass "*" to cancel all tasks')
-        choice = cancelling.task_filter(task=task, older_than=older_than)
-        return cancelling.cancel_matching(self._plan, self._app, choice, queue, running=running)
+        plan, choice, gaps = self._plan, cancelling.task_filter(task=task, older_than=older_than), list[str]()
+        if key is not None:
+            choice, gaps = cancelling.narrow_filter_to_key(
+                plan, self._app, choice, queue, key, running=running
+            )
+        cancelled = cancelling.cancel_matching(plan, self._app, choice, queue, running=running)
+        return replace(cancelled, unseen=(*gaps, *cancelled.unseen))
 
     def schedules(self, *, search: str = "", after: str = "", limit: int = 100) -> list[ScheduleReport]:
         """List the schedules whose name contains `search`. For the next page, pass the last name as `after`."""

@@ -11,6 +11,7 @@ import msgspec
 from celeriac.compat.python import cached_property
 from celeriac.control.letters import OPEN
 from celeriac.errors import RecordsError
+from celeriac.flow.identity import key_text, short_sha256_digest
 from celeriac.pending.states import state_word
 from celeriac.plan import Plan
 from celeriac.records import (
@@ -28,6 +29,7 @@ from celeriac.records import (
     latest_generation,
     without_blocked_starts,
 )
+from celeriac.records.run_keys import KeyMatch, digest_key
 from celeriac.system.clock import SYSTEM, Clock
 
 #: The states that `--failed` selects.
@@ -118,6 +120,13 @@ def candidate_states(states: Sequence[str]) -> tuple[RunState, ...] | None:
     )
 
 
+def key_headers(key: object) -> tuple[str, str]:
+    """Return the forms in which a key travels: its text, or a digest if it is long or the plan encrypts or signs."""
+    if not (text := key_text(key)):
+        raise RecordsError("RECORD-013", "the key is empty.", fix="give the exact value of a task's key")
+    return text, short_sha256_digest(text)
+
+
 class History:
     """A project's history of runs. Every method raises `RecordsError` if the records are unavailable."""
 
@@ -134,6 +143,24 @@ class History:
         """Return a sentence for each place that a search for `text` does not read."""
         gap = "Only the start of large arguments was searched. `celeriac dead export` shows dead letters in full."
         return [gap] if text and self._plan.payloads else []
+
+    def match_key(self, key: object) -> KeyMatch:
+        """Return what finds the messages, runs and dead letters with a key."""
+        headers, salt = key_headers(key), self._runs.key_salt()
+        return KeyMatch(salt, frozenset(digest_key(salt, header) for header in headers), headers)
+
+    def key_digests(self, task_ids: list[str]) -> dict[str, int]:
+        """Return the digest of the key of each of these tasks that was recorded with one."""
+        return self._runs.key_digests(task_ids)
+
+    def recorded_key(self, task_id: str) -> KeyMatch | None:
+        """Return the key with which a task was recorded, if any."""
+        digests = frozenset(self.key_digests([task_id]).values())
+        return KeyMatch(self._runs.key_salt(), digests) if digests else None
+
+    def tasks_recorded_without_key(self, wanted: RunFilter) -> list[str]:
+        """Return the names of the tasks that may have runs which a search by key cannot judge."""
+        return self._runs.tasks_recorded_without_key(wanted)
 
     def page(
         self, wanted: RunFilter, limit: int = 50, after: RunRecord | None = None, skip: int = 0

@@ -21,6 +21,7 @@ from celeriac.records.activity import task_activity
 from celeriac.records.incidents import incident_log
 from celeriac.records.letter_totals import installation_statements, letter_totals
 from celeriac.records.mutes import incident_mutes
+from celeriac.records.run_keys import run_key_salt, run_keys
 from celeriac.transports.registry import load_database_driver
 
 _DIALECT = make_url("postgresql+psycopg://").get_dialect()()
@@ -108,6 +109,8 @@ def _create_tables_sql_for_store(plan: Plan, store: str, url: PostgresUrl) -> st
             task_activity,
             incident_mutes,
             incident_log,
+            run_keys,
+            run_key_salt,
         ]
         return (
             f"{_create_tables_and_indexes_sql(tables, url)}"

@@ -97,16 +97,19 @@ def short_sha256_digest(text: str) -> str:
     return hashlib.sha256(text.encode(errors="surrogatepass")).hexdigest()[:32]
 
 
-def canonical_limit_key(task: BoundTask, value: object) -> str:
-    """Return the form of a key that travels in headers. A value and its text, such as 42 and "42", are one key."""
+def key_text(value: object) -> str:
+    """Return the text of a key. A value and its text, such as 42 and "42", are one key."""
     if isinstance(value, Enum):
         value = value.value
     if isinstance(value, date | time):
-        text = value.isoformat()
-    elif value is None or isinstance(value, int | float | list | tuple | dict):
-        text = _canonical_json(value)
-    else:
-        text = str(value)
+        return value.isoformat()
+    is_json = value is None or isinstance(value, int | float | list | tuple | dict)
+    return _canonical_json(value) if is_json else str(value)
+
+
+def canonical_limit_key(task: BoundTask, value: object) -> str:
+    """Return the form of a key that travels in headers."""
+    text = key_text(value)
     # Headers are not encrypted, so they must not reveal an argument that is.
     is_readable = fits_in_key(text, _MAX_KEY_LENGTH) and message_guard_of(task.app) is None
     return text if is_readable else short_sha256_digest(text)

@@ -138,6 +138,7 @@ def run_from_event(event: object, allowed: Arguments) -> Run | None:
         mishap=_read_exception_from_event(event, at)
         if "exception" in event or "traceback" in event
         else None,
+        key=key if allowed != "none" and isinstance(key := event.get("key"), str) else None,
     )
 
 

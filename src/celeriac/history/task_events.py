@@ -23,6 +23,7 @@ from kombu.serialization import dumps
 from kombu.utils.encoding import str_to_bytes
 
 from celeriac.errors import MessageTooBig
+from celeriac.flow.identity import key_from_task_arguments
 from celeriac.history.calls import encode_call
 from celeriac.history.canvas import upcoming_canvas_tasks
 from celeriac.message import TaskMessage, wire
@@ -30,7 +31,7 @@ from celeriac.message.description import describe
 from celeriac.observe import task_lines, usage
 from celeriac.observe.release_name import release_name
 from celeriac.observe.sent_time import enable_sent_time_header
-from celeriac.plan.tables.tasks import Arguments
+from celeriac.plan.tables.tasks import Arguments, Policy
 from celeriac.security.guard import HIDDEN as _ENCRYPTED_ARGUMENTS
 
 #: How long events are buffered. A start or an outcome is sent immediately if nothing was sent for this long.
@@ -291,6 +292,8 @@ class TaskEventDispatcher(EventDispatcher):
             details["generation"] = generation
         if headers.get("argsrepr") == _ENCRYPTED_ARGUMENTS:
             details["encrypted"] = True
+        if (key := _key_of_request(request, message)) is not None:
+            details["key"] = key
         if len(self._details_by_task_id) >= CACHED_TASKS_MAX:
             oldest = next(iter(self._details_by_task_id))
             self._details_by_task_id.pop(oldest, None)
@@ -331,6 +334,7 @@ class TaskEventDispatcher(EventDispatcher):
                 "retries": request.retries or 0,
                 "generation": message.generation,
                 "facts": describe(message).facts(),
+                "key": message.key,
             }
             event.update({name: value for name, value in fields.items() if name not in event})
 
@@ -354,6 +358,17 @@ def _encode_event(event: dict[str, Any]) -> bytes:
         # kombu's encoder is slower, but also accepts values such as lone surrogates.
         encoded: bytes = str_to_bytes(dumps(event, serializer="json")[2])
         return encoded.strip()
+
+
+def _key_of_request(request: Any, message: TaskMessage) -> str | None:
+    """Return a call's key. If its sender did not know the policy, the key is taken from its arguments."""
+    policy: Policy | None = getattr(request.task, "policy", None)
+    if message.key or policy is None or policy.key is None:
+        return message.key or None
+    try:
+        return key_from_task_arguments(request.task, request.args, request.kwargs)
+    except Exception:  # A glob also matches Celery's own tasks, and no argument may stop the consumer.
+        return ""
 
 
 def _queue_of_request(request: Any) -> str | None:

@@ -14,7 +14,9 @@ from celeriac.message.task import TaskMessage
 from celeriac.message.user_data import Public, Repr
 
 #: The fields that the history and the pages have a place for. Every other field is listed as a fact.
-_NOT_FACTS = frozenset({"args", "kwargs", "expires", "tags", "claim", "root_id", "parent_id", "group_id"})
+_NOT_FACTS = frozenset(
+    {"args", "kwargs", "expires", "tags", "key", "claim", "root_id", "parent_id", "group_id"}
+)
 
 
 class TaskDescription(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -24,6 +26,7 @@ class TaskDescription(msgspec.Struct, frozen=True, omit_defaults=True):
         args, kwargs: The arguments as the sender formatted them.
         expires: When the task expires, in ISO 8601.
         tags: The labels that the sender chose.
+        key: The value of its policy's `key`, or the digest that travels in its place. It is "" if there is none.
         claim: The claim of a unique or debounced task, which may hold a newer call that replaces this message.
         root_id, parent_id, group_id: The task's place in its workflow.
         schedule: The name of the schedule that sent it.
@@ -40,6 +43,7 @@ class TaskDescription(msgspec.Struct, frozen=True, omit_defaults=True):
     group_id: Public[str | None] = None
     schedule: Public[str | None] = None
     caller: Public[str | None] = None
+    key: str | None = None
 
     def known_fields(self) -> dict[str, Any]:
         """Return the fields that differ from their defaults."""
@@ -65,6 +69,7 @@ def describe(message: TaskMessage) -> TaskDescription:
         kwargs=text("kwargsrepr"),
         expires=text("expires"),
         tags=message.tags,
+        key=message.key,
         claim=message.claim,
         root_id=text("root_id"),
         # A retry names itself as its parent.

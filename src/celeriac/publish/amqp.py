@@ -376,4 +376,6 @@ class TaskMessageSender:
             event.update(queue=route.queue, exchange=exchange, routing_key=route.routing_key)
             if sent.sent is not None:
                 event["sent_at"] = sent.sent
+            if sent.key:
+                event["key"] = sent.key
             (dispatcher or self._amqp.event_dispatcher).publish("task-sent", event, producer, **retry_options)

@@ -7,13 +7,16 @@ from __future__ import annotations
 
 import hashlib
 import re
-from typing import Any, Literal, get_args
+from typing import TYPE_CHECKING, Any, Literal, get_args
 
 import msgspec
 
 from celeriac.message import TaskMessage
 from celeriac.message.description import TaskDescription, describe
 from celeriac.message.user_data import ErrorMessage, Public, Traceback
+
+if TYPE_CHECKING:
+    from celeriac.records.run_keys import KeyMatch
 
 State = Literal["waiting", "replaying", "replayed", "discarded"]
 STATES: tuple[State, ...] = get_args(State)
@@ -117,6 +120,8 @@ class LetterFilter(msgspec.Struct, frozen=True, kw_only=True):
         task_ids: Only the dead letters of these tasks. An empty tuple matches nothing.
         is_in_group: Only the dead letters of the members of groups and chords.
         lacks_run: Only the dead letters of tasks that are not in the history.
+        key: Only the dead letters whose message or run has this key.
+        keyed_tasks: With `key`, also the dead letters of these tasks whose key the database cannot compare.
     """
 
     ids: tuple[str, ...] | None = None
@@ -133,6 +138,8 @@ class LetterFilter(msgspec.Struct, frozen=True, kw_only=True):
     task_ids: tuple[str, ...] | None = None
     is_in_group: bool = False
     lacks_run: bool = False
+    key: KeyMatch | None = None
+    keyed_tasks: tuple[str, ...] = ()
 
 
 class LetterCount(msgspec.Struct, frozen=True, kw_only=True):

@@ -20,6 +20,7 @@ from sqlalchemy import (
     case,
     cast,
     desc,
+    false,
     func,
     or_,
     select,
@@ -29,9 +30,16 @@ from sqlalchemy import (
 )
 
 from celeriac.errors import RecordsError
+from celeriac.message.wire import KEY
 from celeriac.records.database import RecordsDatabase, sql_glob_condition, sql_prefix_condition
 from celeriac.records.letter import FailureSummary, Letter, LetterCount, LetterFilter, State
-from celeriac.records.letter_rows import insert_letters_if_new, letter_from_row, letter_to_row, settled_at
+from celeriac.records.letter_rows import (
+    headers_to_json,
+    insert_letters_if_new,
+    letter_from_row,
+    letter_to_row,
+    settled_at,
+)
 from celeriac.records.letter_totals import (
     ALL_TIMES,
     PERIOD_S,
@@ -40,6 +48,7 @@ from celeriac.records.letter_totals import (
     letter_totals,
     may_be_in_chord,
 )
+from celeriac.records.run_keys import run_keys
 from celeriac.records.runs import mark_runs_dead
 from celeriac.records.schema import letters, runs
 
@@ -482,10 +491,21 @@ def letter_filter_to_sql(wanted: LetterFilter, dialect: str) -> ColumnElement[bo
         found.append(letters.c.group_id.is_not(None))
     if wanted.lacks_run:
         found.append(~select(runs.c.task_id).where(runs.c.task_id == letters.c.task_id).exists())
+    place = func.instr if dialect == "sqlite" else func.pg_catalog.position
     if wanted.mentions is not None:
-        place = func.instr if dialect == "sqlite" else func.pg_catalog.position
         in_body = place(letters.c.body, wanted.mentions.encode()) > 0
         found.append(or_(letters.c.group_id == wanted.mentions, in_body))
+    if (key := wanted.key) is not None:
+        # Unlike LIKE, this is case-sensitive on SQLite.
+        headers = [place(letters.c.headers, headers_to_json({KEY: it})[1:-1]) > 0 for it in key.headers]
+        digest = select(run_keys.c.digest).where(run_keys.c.task_id == letters.c.task_id).scalar_subquery()
+        is_recorded = digest.in_(key.digests) if key.salt else false()
+        is_unknown = and_(
+            letters.c.task.in_(wanted.keyed_tasks),
+            place(letters.c.headers, f'"{KEY}"') == 0 if headers else true(),
+            digest.is_(None) if key.salt else true(),
+        )
+        found.append(or_(*headers, is_recorded, is_unknown))
     return and_(*found)
 
 

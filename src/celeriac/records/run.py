@@ -11,12 +11,15 @@ import re
 import time
 from collections.abc import Sequence
 from operator import attrgetter
-from typing import Any, Literal, get_args
+from typing import TYPE_CHECKING, Any, Literal, get_args
 
 import msgspec
 
 from celeriac.message.description import TaskDescription
 from celeriac.message.user_data import Content, Error, Public, Repr, Traceback
+
+if TYPE_CHECKING:
+    from celeriac.records.run_keys import KeyMatch
 
 RunState = Literal[
     "sent", "received", "running", "returned", "retrying",
@@ -183,12 +186,16 @@ class RunError(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Run(msgspec.Struct, frozen=True, kw_only=True, gc=False):
-    """The recorded data of one task. `history` is sorted, has no duplicates and is never empty."""
+    """The recorded data of one task. `history` is sorted, has no duplicates and is never empty.
+
+    `key` is the key that an event has reported. Only its digest is stored, so it is None after merging or reading.
+    """
 
     task_id: Public[str]
     history: tuple[RunEvent, ...]
     description: Description = Description()
     mishap: RunError | None = None
+    key: str | None = None
 
 
 def merge_runs(one: Run, other: Run, *more: Run) -> Run:
@@ -266,6 +273,7 @@ class RunFilter(msgspec.Struct, frozen=True, kw_only=True):
         is_merged: Whether another task ran instead.
         planned_id: Only runs whose workflow announces a later step with this id.
         tag: Only runs that have this tag, in lower case.
+        key: Only runs that were recorded with this key.
         was_interrupted: If true, only runs with an attempt that ended without an outcome.
         has_error: If true, only runs with a failed attempt. The time bounds then apply to that failure.
         has_future_eta: Whether the task is due later.
@@ -286,6 +294,7 @@ class RunFilter(msgspec.Struct, frozen=True, kw_only=True):
     is_merged: bool | None = None
     planned_id: str | None = None
     tag: str | None = None
+    key: KeyMatch | None = None
     was_interrupted: bool | None = None
     has_error: bool | None = None
     has_future_eta: bool | None = None

@@ -55,6 +55,7 @@ from celeriac.records.run import (
     compute_run_outcome,
     merge_runs,
 )
+from celeriac.records.run_keys import read_salt, run_keys, store_keys
 from celeriac.records.schema import letters, runs
 from celeriac.records.stats import add_attempts_to_stats, create_stats_tables
 from celeriac.stores.sampling import FORCE_INDEXES, estimate_counts
@@ -114,11 +115,13 @@ class RunStore(RecordsDatabase):
 
     def store_runs(self, batch: Iterable[Run]) -> int:
         """Merge runs into the history and the statistics in one transaction. Return the number of tasks."""
+        batch = list(batch)
         with self._transaction_with_merge_lock() as connection:
             if not self._has_stats_tables:
                 create_stats_tables(connection)
             merged, stored = _merge_with_stored_runs_and_letters(connection, batch)
             _upsert_runs(connection, merged)
+            store_keys(connection, batch)
             now = self._clock.wall()
             add_attempts_to_stats(connection, merged, stored, now)
             if now // 60 != self._maintained_minute:
@@ -140,6 +143,32 @@ class RunStore(RecordsDatabase):
         with self._read_connection() as connection:
             row = connection.execute(select(*RUN_COLUMNS).where(runs.c.task_id == task_id)).mappings().first()
         return None if row is None else _row_to_run_record(row)
+
+    def key_salt(self) -> str:
+        """Return the salt of the keys' digests, or "" if no key has been recorded."""
+        with self._read_connection() as connection:
+            return read_salt(connection)
+
+    def key_digests(self, task_ids: Sequence[str]) -> dict[str, int]:
+        """Return the digest of the key of each of these tasks that was recorded with one."""
+        with self._read_connection() as connection:
+            columns, ids = (run_keys.c.task_id, run_keys.c.digest), list(task_ids)
+            rows = _select_by_task_ids(connection, columns, ids) if read_salt(connection) else ()
+            return {row["task_id"]: row["digest"] for row in rows if row["digest"] is not None}
+
+    def tasks_recorded_without_key(self, wanted: RunFilter) -> list[str]:
+        """Return the names of the tasks that may have runs which match a filter, except that their key is unknown.
+
+        If the filter leaves `SEARCHED_MAX` runs or more, all runs are considered, because indexes can count those.
+        """
+        window = self._newest_runs_query(replace(wanted, key=None), runs.c.task_id, runs.c.task).subquery()
+        with self._read_connection() as connection:
+            is_small = connection.scalar(_build_count_query(select(window))) != SEARCHED_MAX
+            task = window.c.task if is_small else runs.c.task
+            recorded = select(task, func.count()).where(task.is_not(None)).group_by(task)
+            keyed = select(run_keys.c.task, func.count()).group_by(run_keys.c.task)
+            keyed = keyed.where(run_keys.c.task_id.in_(select(window.c.task_id))) if is_small else keyed
+            return list(connection.scalars(recorded.except_(keyed) if read_salt(connection) else recorded))
 
     def ids_with_prefix(self, prefix: str, limit: int = 10) -> list[str]:
         """Return up to `limit` task ids that start with `prefix`."""
@@ -369,7 +398,12 @@ def _run_filter_to_sql(wanted: RunFilter, dialect: str, columns: Columns = runs.
         for value in in_history
         if value is not None
     ]
-    return and_(*found)
+    if wanted.key is None:
+        return and_(*found)
+    with_key = select(run_keys.c.task_id).where(run_keys.c.digest.in_(wanted.key.digests))
+    # Without statistics, SQLite prefers the index of a task or a state to that of the keys, unless it cannot use them.
+    others = func.coalesce(and_(*found), false()) if dialect == "sqlite" else and_(*found)
+    return and_(columns.task_id.in_(with_key), others) if wanted.key.salt else false()
 
 
 def _failed_between(start: float, end: float, dialect: str, columns: Columns) -> ColumnElement[bool]:

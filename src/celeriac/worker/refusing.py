@@ -9,6 +9,7 @@ from celery.app.task import Context
 from celery.utils.log import get_logger
 
 from celeriac.backends.chords import ChordBackend
+from celeriac.message import TaskMessage
 from celeriac.redaction import sanitize
 from celeriac.tasks.outcomes import Failed, Outcome
 from celeriac.worker.crashes import unfinished_delivery_count
@@ -53,7 +54,8 @@ class RefusedMessage(BareMessage):
         with storing_failure(name, task_id):
             backend.mark_as_failure(task_id, error, request=self.context)
         if events := self._consumer.event_dispatcher:
-            events.send("task-failed", uuid=task_id, name=name, exception=sanitize(repr(error)))
+            key = TaskMessage(headers=self._fields).key
+            events.send("task-failed", uuid=task_id, name=name, exception=sanitize(repr(error)), key=key)
         # Without a readable body, only the headers name the tasks that are waiting for this one.
         if (
             "chord" not in self._fields

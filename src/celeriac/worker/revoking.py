@@ -235,6 +235,7 @@ class _WithdrawnMessage:
             group_id=self.message.headers.get("group"),
             retries=task.retries,
             generation=task.generation,
+            key=task.key,
             facts=describe(TaskMessage.without_body(self.message.headers, self.message.properties)).facts(),
             **how,
         )

@@ -20,7 +20,7 @@ from celeriac.coordination import open_coordination
 from celeriac.deploy.targets import render
 from celeriac.errors import DeployError
 from celeriac.publish.outbox.store import Outbox
-from celeriac.records import DeadLetterStore, Description, Run, RunEvent, RunStore, stats
+from celeriac.records import DeadLetterStore, Description, Run, RunEvent, RunFilter, RunStore, stats
 from celeriac.records.database import upgrade_schema
 from celeriac.records.incidents import incident_log
 from celeriac.records.mutes import MuteStore
@@ -51,7 +51,7 @@ def use_every_store(plan: Plan) -> None:
         stats.create_stats_tables(connection)
         incident_log.create(connection, checkfirst=True)
     engine.dispose()
-    record(plan)
+    record(plan, Run(task_id="keyed", history=(RunEvent(time.time(), "received"),), key="acme"))
     with closing(MuteStore(plan.state)) as mutes:
         mutes.replace("incident", None)
     with closing(DeadLetterStore(plan.state)) as records:
@@ -74,15 +74,21 @@ def test_rendered_tables_equal_those_of_first_use(postgres_server, tmp_path):
 
     with psycopg.connect(automatic) as first, psycopg.connect(migrated) as second:
         assert second.execute(_LAYOUT).fetchall() == first.execute(_LAYOUT).fetchall()
-        second.execute("DROP TABLE jobs.task_activity")
+        second.execute("DROP TABLE jobs.task_activity, jobs.run_keys, jobs.run_key_salt")
 
-    # The SQL of an earlier release lacks this table, and the role cannot create it.
+    # The SQL of an earlier release lacks these tables, and the role cannot create them.
     record(
         plan,
-        Run(task_id="a", history=(RunEvent(time.time(), "succeeded"),), description=Description(task="add")),
+        Run(
+            task_id="a",
+            history=(RunEvent(time.time(), "succeeded"),),
+            description=Description(task="add"),
+            key="7",
+        ),
     )
     with closing(RunStore(plan.state)) as runs:
         assert runs.get("a") is not None
+        assert runs.tasks_recorded_without_key(RunFilter()) == ["add"]
 
 
 def test_every_table_of_the_records_is_rendered():

@@ -147,7 +147,7 @@ def test_backlog_is_broken_down_and_one_key_is_paused_and_cancelled(console):
     client.post("/pauses", json={"kind": "key", "name": "acme"})
     assert "Resume key" in client.get("/queues/default").text
     app = app_of(client.plan)
-    of_key = narrow_filter_to_key(client.plan, app, task_filter(), None, "acme")
+    of_key, _ = narrow_filter_to_key(client.plan, app, task_filter(), None, "acme")
     assert sorted(find_cancellable_task_ids(app, of_key)) == listed(client, "key=acme") == sorted(ids[:5])
     operation = finished(client, "/tasks/cancel", {"queue": "default", "key": "acme"})
     assert (operation["done"], "acme" in json.dumps(operation)) == (5, False)

@@ -47,6 +47,7 @@ def worker(app, monkeypatch):
 
 def received(worker, task_id="a", **headers):
     request = SimpleNamespace(
+        task=None,
         id=task_id,
         name="shop.add",
         message=SimpleNamespace(

@@ -163,6 +163,11 @@ class _StoredTaskData:
         self.subject = letter or self.task
         self.state = self.answer.state if self.answer else lifecycle_state(self.run) if self.run else None
 
+    def has_key(self) -> bool:
+        if self.described.key or self.run is None:
+            return bool(self.described.key)
+        return self._read("key", self.id, lambda: self._context.history.recorded_key(self.id)) is not None
+
     def read_running_task_info(self) -> LiveTaskInfo | None:
         explanation = self.answer
         if explanation is None or explanation.verdict != "running" or self._context.plan.observing:
@@ -293,6 +298,7 @@ def _sections(context: ConsoleContext, task_data: _StoredTaskData, view: TaskVie
         "step_rows": step_rows(view.checkpoints) if view.checkpoints else [],
         "stack_frames": parse_traceback_frames(view.live.stack if view.live else None),
         "repeat": next((item for item in repeats if item.kind in UNPLANNED), None),
+        "has_key": task_data.has_key(),
         "workflow_id": view.id if is_member else None,
     }
 
@@ -312,12 +318,14 @@ def _actions(context: ConsoleContext, task_data: _StoredTaskData, view: TaskView
     }
 
 
-def authorize_and_audit_reveal(context: ConsoleContext, request: PageRequest, task_id: str) -> None:
-    """Check the permission to see a task's hidden data, and record its use."""
+def authorize_and_audit_reveal(
+    context: ConsoleContext, request: PageRequest, subject: str, about: str = ""
+) -> None:
+    """Check the permission to see hidden data, and record its use. `subject` is a task id, unless `about` is given."""
     if not request.actor.allows("reveal") or context.is_first_call_in_period(
-        ("reveal", request.actor.name, task_id), _REVEAL_AUDIT_S
+        ("reveal", request.actor.name, subject), _REVEAL_AUDIT_S
     ):
-        with audited_action(context.plan, "reveal", f"task {task_id}"):
+        with audited_action(context.plan, "reveal", about or f"task {subject}"):
             pass
 
 

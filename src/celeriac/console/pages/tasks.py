@@ -19,9 +19,9 @@ from celeriac.console.page import (
     PageRequest,
     PageRoute,
 )
+from celeriac.console.pages.task import authorize_and_audit_reveal
 from celeriac.console.search_box import format_search, format_term, parse_search
 from celeriac.control.access.privacy import PrivacyRules
-from celeriac.control.acting import require_permission
 from celeriac.control.actions.bulk import (
     BulkJob,
     TaskIdSelector,
@@ -54,7 +54,8 @@ _FILTERS = {
     "queue": "A queue name.",
     "worker": 'A worker name, or a glob such as "web-*".',
     "tag": "A tag from the task's celeriac-tags header.",
-    "key": "The key of a waiting task's limits.",
+    "key": "The exact value of the argument that a task's policy names as its key.",
+    "samekey": "A task id. Finds the tasks that have the same key, without showing it.",
     "interrupted": "If true, only tasks with an attempt that a crash or a shutdown ended.",
     "errors": "If true, only tasks with a failed attempt. The times then select those that were failing.",
     "since": 'Last active since this duration or time, such as "2h" or "11:00".',
@@ -318,10 +319,11 @@ def _build_task_query(context: ConsoleContext, request: PageRequest, filters: Ma
             fix='use a value such as "5s"',
         ) from error
     privacy = context.privacy_rules_for(request.actor)
-    if filters["key"] and privacy.forbids_revealing_arguments():
-        require_permission("reveal")  # A search would confirm a guess of a hidden key.
+    if filters["key"] and privacy.argument_visibility(None) != "full":
+        # A search confirms a guess of a hidden key.
+        authorize_and_audit_reveal(context, request, filters["key"], about=f"tasks matching key={HIDDEN}")
     worker = filters["worker"]
-    return TaskQuery(
+    query = TaskQuery(
         text=filters["q"] or None,
         task=_expand_short_task_name(context, filters["task"]) if filters["task"] else None,
         states=states,
@@ -332,11 +334,14 @@ def _build_task_query(context: ConsoleContext, request: PageRequest, filters: Ma
         min_run_s=min_run_s,
         tag=filters["tag"].lower() or None,
         key=filters["key"] or None,
+        same_key_as=filters["samekey"] or None,
+        hides_keys=privacy.forbids_revealing_arguments(),
         has_error=request.bool_parameter("errors"),
         was_interrupted=request.bool_parameter("interrupted"),
         searches_errors=not privacy.hides_error_messages(),
         can_reveal=privacy.can_reveal,
     )
+    return context.search.resolve_key(query)
 
 
 def _expand_short_task_name(context: ConsoleContext, name: str) -> str:

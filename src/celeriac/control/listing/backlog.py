@@ -77,7 +77,7 @@ def read_backlog(plan: Plan, load: Callable[[], Celery], queue: str, *, can_reve
         total=len(tasks),
         is_truncated=listing.is_truncated,
         tasks=_largest_shares(tasks, lambda task: [task.task or ""]),
-        keys=_largest_shares(tasks, lambda task: [task.key]),
+        keys=_largest_shares(tasks, lambda task: [task.described.key or ""] if task.described else ()),
         tags=_largest_shares(tasks, lambda task: task.described.tags if task.described else ()),
         # A value that few tasks share is an id or a coincidence.
         arguments=tuple(share for share in by_argument if share.count >= max(len(tasks) / 20, 3)),

@@ -9,6 +9,7 @@ from __future__ import annotations
 import glob
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator
+from contextlib import closing, contextmanager, suppress
 from fnmatch import fnmatchcase
 from itertools import islice
 from typing import TYPE_CHECKING
@@ -22,6 +23,7 @@ from celeriac.control.explaining.describing import describe_task
 from celeriac.control.fleet.workers import list_running_and_reserved_tasks
 from celeriac.control.letters import OPEN, DeadLetterService
 from celeriac.control.runs import History, lifecycle_state, recorded_states_of
+from celeriac.errors import BrokerError, NotAllowed, RecordsError
 from celeriac.message.description import TaskDescription
 from celeriac.pending import PendingState, PendingTask, TaskFilter
 from celeriac.pending.states import LIFECYCLE
@@ -34,6 +36,8 @@ from celeriac.records import (
     RunFilter,
     RunRecord,
 )
+from celeriac.records.run_keys import KeyMatch
+from celeriac.runtime import effective_task_policy
 from celeriac.system.deadlines import start_call
 
 if TYPE_CHECKING:
@@ -54,6 +58,10 @@ _CONTENT_SCAN_MAX = 10_000
 _BATCH = 500
 _MIN_PREFIX_CHARS = 6
 _ARGUMENTS_HIDDEN = 'Masked arguments were not searched. To search them, set [records].arguments = "full".'
+KEYS_UNKNOWN = (
+    "Tasks whose key is unknown were not searched. They were sent without the plan's key, were run or recorded by an "
+    'earlier release, or have no history, or [records].arguments is "none".'
+)
 #: The tasks that stock workers hold in memory until they are due. Brokers report them as reserved.
 HELD_UNTIL_DUE = RunFilter(states=("received",), has_future_eta=True)
 
@@ -71,7 +79,10 @@ class TaskQuery(msgspec.Struct, frozen=True, kw_only=True):
         until: The exclusive upper bound of that time.
         min_run_s: The minimum run time, which a running task may have reached already.
         tag: A tag, in lower case.
-        key: The key of a task's limits. Only waiting tasks have one.
+        key: The exact text of a task's key.
+        same_key_as: The id of a task whose key is sought.
+        hides_keys: Whether the user may not learn or confirm keys.
+        key_match: The key that the search has resolved from `key` and `same_key_as`.
         was_interrupted: Only tasks with an attempt that a crash or a shutdown ended.
         has_error: Only tasks with a failed attempt. `since` and `until` then select those that were failing.
         ids: Only these tasks.
@@ -89,6 +100,9 @@ class TaskQuery(msgspec.Struct, frozen=True, kw_only=True):
     min_run_s: float | None = None
     tag: str | None = None
     key: str | None = None
+    same_key_as: str | None = None
+    hides_keys: bool = False
+    key_match: KeyMatch | None = None
     was_interrupted: bool = False
     has_error: bool = False
     ids: tuple[str, ...] | None = None
@@ -170,7 +184,7 @@ class TaskSearch:
         self, query: TaskQuery, limit: int, *, after: str | None = None, skip: int = 0
     ) -> TaskSearchPage:
         """Return a page of matches. Pass the previous page's `after` or `skip` to get the next one."""
-        query = self._resolve_text_to_task_ids(query)
+        query = self.resolve_key(self._resolve_text_to_task_ids(query))
         if query.ids is not None:
             matches, gaps = self._search_by_id(query)
             return TaskSearchPage(
@@ -187,7 +201,7 @@ class TaskSearch:
             else None
         )
         others = self._search_outside_history(
-            query, skip + (_SCAN_MAX if query.states else _ALL_STATES_SCAN_MAX)
+            query, skip + max(limit, _SCAN_MAX if query.states else _ALL_STATES_SCAN_MAX)
         )
         run_filter = _task_query_to_run_filter(query, others.covered)
         found = (
@@ -206,7 +220,10 @@ class TaskSearch:
             if runs and unlisted
             else 0
         )
-        others.gaps += self._history.search_gaps(query.text)
+        gaps = [*others.gaps, *self._history.search_gaps(query.text), *self._key_gaps(run_filter)]
+        if query.key_match and not self._history.is_recording_enabled:
+            gaps.append("Finished tasks were not searched, because the plan has no [records] table.")
+        gaps += [_ARGUMENTS_HIDDEN] if others.hides_arguments and not shown else []
         return TaskSearchPage(
             tasks=tuple(shown),
             count=(COUNTED_MAX if found.count is None else found.count) + len(unlisted) - duplicates,
@@ -214,7 +231,7 @@ class TaskSearch:
             window=found.looked_through,
             after=runs[-1].run.task_id if len(found.runs) > limit and not skip else None,
             skip=skip + limit if len(unlisted) > skip + limit and not after else None,
-            gaps=(*others.gaps, *([_ARGUMENTS_HIDDEN] if others.hides_arguments and not shown else [])),
+            gaps=tuple(dict.fromkeys(gaps)),
         )
 
     def matching_ids(
@@ -227,11 +244,12 @@ class TaskSearch:
             states: The lifecycle states that the action applies to.
             sent_before: Exclude tasks that were sent after this time, when the user saw the list.
         """
-        query = self._resolve_text_to_task_ids(query)
+        query = self.resolve_key(self._resolve_text_to_task_ids(query))
         if query.ids is not None:
             matches, gaps = self._search_by_id(query)
         elif {*states} == {"dead"}:
-            matches, gaps = list(self._dead_letter_matches(query)), []
+            gaps = []
+            matches = list(self._dead_letter_matches(query, gaps))
         else:
             others = (
                 self._search_outside_history(query, None)
@@ -250,13 +268,55 @@ class TaskSearch:
                 )
             recorded = {run.run.task_id: _task_match_from_run(run) for run in self._history.scan(run_filter)}
             matches, gaps = list((recorded | others.matches).values()), others.gaps
+            gaps += self._key_gaps(run_filter)
         selected = [
             match.id
             for match in matches
             if match.state in states
             and (sent_before is None or _first_event_time_of_task(match) <= sent_before)
         ]
-        return selected, gaps
+        return selected, list(dict.fromkeys(gaps))
+
+    def resolve_key(self, query: TaskQuery) -> TaskQuery:
+        """Set the query's `key_match`, if it has a condition on the key. A search does this itself if necessary.
+
+        Raises:
+            RecordsError: If the key of `same_key_as` is unknown.
+            NotAllowed: If keys are hidden, and the query would relate the keys of different task names.
+        """
+        if query.key_match is not None:
+            return query
+        key = None if query.key is None else self._history.match_key(query.key)
+        if query.same_key_as is None:
+            return replace(query, key_match=key)
+        example = next(iter(self._search_by_id(TaskQuery(ids=(query.same_key_as,)))[0]), None)
+        header = example and example.described.key
+        shared = self._history.match_key(header) if header else self._history.recorded_key(query.same_key_as)
+        if example is None or shared is None:
+            raise RecordsError(
+                "RECORD-014",
+                f'no key is known for the task "{query.same_key_as}".',
+                fix="give the full id of a task whose policy has a key",
+                is_not_found=True,
+            )
+        if query.hides_keys and query.task != example.task:
+            # One task can show an argument that is the hidden key of another.
+            raise NotAllowed(
+                "CONSOLE-061",
+                "without the permission to reveal, samekey searches only the calls of one task.",
+                fix=f"add the filter task:{example.task}",
+            )
+        if key is not None and key.digests.isdisjoint(shared.digests):
+            return replace(query, ids=())
+        return replace(query, key_match=shared)
+
+    def _key_gaps(self, wanted: RunFilter) -> list[str]:
+        names = self._history.tasks_recorded_without_key(wanted) if wanted.key else ()
+        is_missing = any(self._is_keyed(name) and fnmatchcase(name, wanted.task or "*") for name in names)
+        return [KEYS_UNKNOWN] if is_missing else []
+
+    def _is_keyed(self, task: str | None) -> bool:
+        return effective_task_policy(self._plan, self._load(), task).key is not None
 
     def _resolve_text_to_task_ids(self, query: TaskQuery) -> TaskQuery:
         """Turn the search text into ids if it identifies any tasks."""
@@ -287,7 +347,8 @@ class TaskSearch:
                     matches.append(replace(_task_match_from_dead_letter(letters[0]), recorded=run))
                 elif run is not None:
                     matches += self._matches_from_runs([run])
-        return [match for match in matches if self._satisfies(match, query)], list(gaps.values())
+        unseen = list(gaps.values())
+        return list(self._filter(matches, query, unseen)), unseen
 
     def _search_outside_history(self, query: TaskQuery, limit: int | None) -> _MatchesOutsideHistory:
         found = _MatchesOutsideHistory()
@@ -309,14 +370,14 @@ class TaskSearch:
             )
         elif self._plan.observing and "scheduled" in (query.states or ()):
             held = map(_task_match_from_run, self._history.scan(HELD_UNTIL_DUE))
-        found.matches |= {match.id: match for match in held if self._satisfies(match, query)}
+        found.matches |= {match.id: match for match in self._filter(held, query, found.gaps)}
         # The history does not know which dead letters are unresolved, so it lists dead tasks only among others.
         # A dead letter can also outlive its run, and must still be found by its text.
         is_named = "dead" in (query.states or ())
-        if wanted & {"dead", "failed"} and (is_named or not is_recording or query.text is not None):
-            dead = list(
-                islice(self._dead_letter_matches(query, lacks_run=is_recording and not is_named), limit)
-            )
+        # Its message can also have a key that its run was recorded without.
+        needs_all = is_named or not is_recording or query.key_match is not None
+        if wanted & {"dead", "failed"} and (needs_all or query.text is not None):
+            dead = list(islice(self._dead_letter_matches(query, found.gaps, lacks_run=not needs_all), limit))
             found.is_truncated |= len(dead) == limit
             found.matches |= {match.id: match for match in dead}
         return found
@@ -325,7 +386,9 @@ class TaskSearch:
         self, found: _MatchesOutsideHistory, query: TaskQuery, states: list[PendingState], limit: int | None
     ) -> None:
         selection = TaskFilter(task=query.task, sent_after=query.since, sent_before=query.until)
-        sought = "the tag" if query.tag else "the key" if query.key else "arguments" if query.text else None
+        sought = (
+            "the tag" if query.tag else "the key" if query.key_match else "arguments" if query.text else None
+        )
         with PendingTasks(self._plan, self._load) as pending:
             counts = pending.count(states)
             # Scanning for a state that has no tasks would read every message.
@@ -339,7 +402,7 @@ class TaskSearch:
                 by_name = selection._replace(task=f"*{glob.escape(query.text)}*")
                 tasks += pending.scan(by_name, query.queue, limit=limit, states=occupied).tasks
         matches = map(_task_match_from_pending_task, tasks)
-        found.matches |= {match.id: match for match in matches if self._satisfies(match, query)}
+        found.matches |= {match.id: match for match in self._filter(matches, query, found.gaps)}
         found.is_truncated = listing.is_truncated
         found.gaps += map(str, listing.gaps)
         if listing.is_truncated and sought:
@@ -353,25 +416,42 @@ class TaskSearch:
         ):
             found.hides_arguments = True
 
-    def _dead_letter_matches(self, query: TaskQuery, *, lacks_run: bool = False) -> Iterator[TaskMatch]:
+    def _dead_letter_matches(
+        self, query: TaskQuery, gaps: list[str], *, lacks_run: bool = False
+    ) -> Iterator[TaskMatch]:
         wanted = LetterFilter(
             states=OPEN, task=query.task, queue=query.queue, died_after=query.since, died_before=query.until
         )
-        wanted = replace(wanted, lacks_run=lacks_run)
+        keyed_tasks = tuple(filter(self._is_keyed, self._letters.task_names())) if query.key_match else ()
+        wanted = replace(wanted, lacks_run=lacks_run, key=query.key_match, keyed_tasks=keyed_tasks)
         needs_history = query.text is not None or query.min_run_s is not None or query.was_interrupted
         page = self._letters.page_for_list(wanted, _BATCH)
         while page:
             matches = [_task_match_from_dead_letter(letter) for letter in page]
             matches = self._attach_run_records(matches) if needs_history else matches
-            yield from (match for match in matches if self._satisfies(match, query))
+            yield from self._filter(matches, query, gaps)
             page = self._letters.page_for_list(wanted, _BATCH, page[-1])
 
     def _matches_from_runs(self, runs: list[RunRecord]) -> list[TaskMatch]:
         states = self._history.states_of(runs)
         return [replace(_task_match_from_run(run), state=states[run.run.task_id]) for run in runs]
 
+    def _filter(self, matches: Iterable[TaskMatch], query: TaskQuery, gaps: list[str]) -> Iterator[TaskMatch]:
+        """Yield the tasks that meet a query, and add a gap if a key is unknown. SQL has not filtered these tasks."""
+        key, matches = query.key_match, [match for match in matches if self._satisfies(match, query)]
+        if key is None:
+            yield from matches
+            return
+        headers = {match.id: match.described.key for match in matches}
+        digests = self._history.key_digests([name for name, header in headers.items() if header is None])
+        for match in matches:
+            if key.matches(headers[match.id]) or digests.get(match.id) in key.digests:
+                yield match
+            elif headers[match.id] is None and match.id not in digests and self._is_keyed(match.task):
+                gaps += [] if KEYS_UNKNOWN in gaps else [KEYS_UNKNOWN]
+
     def _satisfies(self, match: TaskMatch, query: TaskQuery) -> bool:
-        """Return whether a task meets all conditions of a query. This is for tasks that SQL has not filtered."""
+        """Return whether a task meets the conditions of a query other than its key."""
         if not _has_wanted_properties(match, query):
             return False
         if query.text is None:
@@ -394,6 +474,15 @@ class TaskSearch:
         return [replace(match, recorded=runs.get(match.id)) for match in matches]
 
 
+@contextmanager
+def open_search(plan: Plan, load: Callable[[], Celery]) -> Iterator[TaskSearch]:
+    """Open a search with its own connections, after recording the dead letters that are still queued."""
+    with closing(History(plan)) as history, closing(DeadLetterService(plan, load)) as letters:
+        with suppress(BrokerError):  # The search reports an unavailable broker.
+            letters.record_queued_letters()
+        yield TaskSearch(plan, load, history, letters)
+
+
 def _task_query_to_run_filter(query: TaskQuery, covered: Collection[str]) -> RunFilter:
     states = query.states
     is_merged = None
@@ -403,7 +492,7 @@ def _task_query_to_run_filter(query: TaskQuery, covered: Collection[str]) -> Run
     return RunFilter(
         text=query.text,
         task=query.task,
-        states=recorded if query.key is None else (),
+        states=recorded,
         has_error=query.has_error or None,
         was_interrupted=query.was_interrupted or None,
         has_future_eta=False if states == ("reserved",) else None,
@@ -413,6 +502,7 @@ def _task_query_to_run_filter(query: TaskQuery, covered: Collection[str]) -> Run
         seen_before=query.until,
         ran_s=query.min_run_s,
         tag=query.tag,
+        key=query.key_match,
         searches_errors=query.searches_errors,
         is_merged=is_merged,
     )
@@ -431,7 +521,6 @@ def _has_wanted_properties(match: TaskMatch, query: TaskQuery) -> bool:
             query.tag is None or query.tag in match.described.tags,
             query.task is None or fnmatchcase(match.task or "", query.task),
             query.worker is None or fnmatchcase((source and source.worker) or "", query.worker),
-            query.key is None or (match.pending is not None and match.pending.key == query.key),
             not query.was_interrupted or (match.recorded is not None and match.recorded.was_interrupted),
             not query.has_error or bool(match.letter or (match.recorded and match.recorded.run.mishap)),
             query.since is None or (match.at is not None and match.at >= query.since),

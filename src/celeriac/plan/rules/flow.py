@@ -179,12 +179,12 @@ def _check_concurrency_and_shared_limits(plan: Plan, report: ProblemReport) -> N
                 fix=f"add [limits.{truncate_text(policy.limit)}], or use a declared limit",
             )
         uses = policy.concurrency, policy.rate, policy.rates, policy.unique, policy.debounce, policy.batch
-        if policy.key is not None and not any(uses):
+        if policy.key is not None and not any(uses) and plan.records is None:
             report.add(
                 ("tasks", glob, "key"),
                 "PLAN-207",
-                "key only lets you pause, cancel and count tasks by key, because no setting of this policy uses it.",
-                fix="to limit each key, add concurrency, rate, unique, debounce or batch",
+                "key only lets you find, pause and cancel waiting tasks, because no setting of this policy uses it.",
+                fix="add concurrency, rate, unique, debounce or batch to limit each key, or [records] to search by it",
                 severity="warning",
             )
     for name, limit in plan.limits.items():

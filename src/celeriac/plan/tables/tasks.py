@@ -143,7 +143,7 @@ class Policy(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     concurrency: The maximum number of concurrent runs of each task across all workers. With 1, calls run in order.
     key: An argument name, or a path such as "order.customer". `rate`, `concurrency`, `unique` and `debounce` then
         apply per value instead of per task, across all tasks that match this entry. Batches are also grouped by this
-        value.
+        value. Operators can find tasks by it.
     limit: The name of a shared limit declared under `[limits]`.
     on_lease_loss: What happens to a running task whose worker is cut off. By default it is stopped before its permit
         for `concurrency`, `limit` or `unique` expires, or once the broker has delivered its message again. "stop" also
