@@ -37,9 +37,9 @@ def measure_ordinary_use(system: systems.DefaultConfigSystem, scale: float) -> d
                 "commands": redis.info("stats")["total_commands_processed"],
             }
 
-        _run_steadily(sender, WARM_UP_TASKS)
+        run_steadily(sender, WARM_UP_TASKS)
         before, count = totals(), int(TASKS * scale)
-        _run_steadily(sender, count)
+        run_steadily(sender, count)
         return idle | {name: (total - before[name]) / count for name, total in totals().items()}
 
 
@@ -55,7 +55,8 @@ def _measure_idle(worker_pid: int, port: int, duration_s: float) -> dict[str, fl
     }
 
 
-def _run_steadily(sender: SingleSender, count: int) -> None:
+def run_steadily(sender: SingleSender, count: int) -> None:
+    """Send tasks at the ordinary rate, and wait until they have run."""
     started = time.monotonic()
     for number in range(1, count + 1):
         sender.send("delay")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import mmap
 import os
 import time
@@ -15,6 +16,9 @@ CHORD_SIZE = 20
 RESULT_TIMEOUT_S = 60
 #: How long `process_order` waits, as if for a database or an API.
 _WAIT_S = float(os.environ.get("BENCH_WAIT_S", "0"))
+#: How many lines of about 80 characters it logs.
+_LOG_LINES = int(os.environ.get("BENCH_LOG_LINES", "0"))
+_logger = logging.getLogger(__name__)
 
 Order = dict[str, Any]
 
@@ -52,6 +56,12 @@ def expected_order_summary(order: Order) -> dict[str, int]:
 def process_order(order: Order) -> dict[str, int]:
     if _WAIT_S:
         time.sleep(_WAIT_S)
+    for line in range(_LOG_LINES):
+        _logger.info(
+            "order %06d: line %02d is in stock, and has been reserved in the warehouse in Leeds",
+            order["number"],
+            line,
+        )
     tick(order["number"])
     return expected_order_summary(order)
 

@@ -205,9 +205,9 @@ def _record_release(sender: Any, **_: Any) -> None:
     symbol_by_name("celeriac.app.releases:record_in_background")(sender)
 
 
-def _enable_task_stack_and_log_inspection(**_: Any) -> None:
+def _enable_task_stack_and_log_inspection(sender: Any, **_: Any) -> None:
     # Only workers need these control commands and their imports.
-    symbol_by_name("celeriac.app.live:enable_stack_dumps_and_log_buffering")()
+    symbol_by_name("celeriac.app.live:enable_stack_dumps_and_log_buffering")(sender.app)
 
 
 def install_celeriac_on_app(app: Celery, plan: Plan) -> Celery:

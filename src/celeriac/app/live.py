@@ -8,24 +8,32 @@ from typing import Any
 
 import celery
 import msgspec
+from celery.worker import state
 from celery.worker.control import inspect_command
 
 from celeriac import __version__, events
+from celeriac.compat.worker import snapshot_request_set
 from celeriac.executors import stacks
-from celeriac.observe import task_lines, worker_errors
+from celeriac.observe import worker_errors
+from celeriac.worker import task_lines
 
 
-def enable_stack_dumps_and_log_buffering(**_: Any) -> None:
+def enable_stack_dumps_and_log_buffering(app: celery.Celery) -> None:
     """Enable stack dumps and log buffering for this worker's tasks. Call this before the pool forks."""
     stacks.install_stack_dump_handler()
-    task_lines.start_buffering_log_lines()
+    task_lines.start_buffering_log_lines(app)
     events.add_listener("worker-errors", worker_errors.remember_error)
 
 
 def report_task_stack_and_log_lines(panel: Any, task_id: str, **_: Any) -> dict[str, Any]:
     """Report the current stack and the latest log lines of one of this worker's tasks."""
-    lines = msgspec.to_builtins(task_lines.recent_task_log_lines(task_id))
-    return {"stack": stacks.running_task_stack(panel.consumer.pool, task_id), "lines": lines}
+    starts = [it.time_start for it in snapshot_request_set(state.active_requests) if it.id == task_id]
+    lines, omitted = task_lines.read_attempt_log(task_id, max(starts)) if starts else ((), 0)
+    return {
+        "stack": stacks.running_task_stack(panel.consumer.pool, task_id),
+        "lines": [{"at": at, "level": level, "said": said} for at, level, said in lines],
+        "omitted": omitted,
+    }
 
 
 def report_worker_versions_and_memory(panel: Any, vitals: bool = False, **_: Any) -> dict[str, Any]:

@@ -14,7 +14,7 @@ from celeriac.compat.celery import import_path_of, signal_receivers
 _SIGNALS: tuple[Any, ...] = (signals.task_success, signals.task_retry, signals.task_postrun)
 _METHODS = ("on_success", "on_retry", "after_return")
 #: Receivers in these modules never tell anyone that a task has finished.
-_SILENT_MODULES = ("celery.", "celeriac.observe.")
+_SILENT_MODULES = ("celery.", "celeriac.observe.", "celeriac.worker.task_lines")
 
 
 class OutcomeObservers:

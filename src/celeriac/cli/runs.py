@@ -368,11 +368,11 @@ def _print_steps(progress: Progress) -> None:
 
 @click.command()
 @click.argument("task_id")
-@click.option("--live", is_flag=True, help="For a running task, also show its log and stack.")
+@click.option("--live", is_flag=True, help="For a running task, also show its current log and stack.")
 @json_option
 @pass_observing_project
 def why_command(project: Project, task_id: str, *, live: bool, as_json: bool) -> int:
-    """Explain where the task TASK_ID is, or how it ended.
+    """Explain where the task TASK_ID is, or how it ended, and show the recorded log of each attempt.
 
     TASK_ID can be the first 6 or more characters of an id, or the id of a dead letter, a group, or an unfinished chord
     or chain. The exit code is 1 if nothing is known about it.
@@ -400,9 +400,11 @@ def why_command(project: Project, task_id: str, *, live: bool, as_json: bool) ->
             _print_steps(explanation.checkpoints)
         if explanation.next_step:
             echo(f"  {explanation.next_step}")
-        if live:
-            for line in live_info.lines if live_info else ():
+        for log in (*explanation.attempt_logs, *(live_info.logs if live_info else ())):
+            echo(f"\n{log.title}", bold=True)
+            for line in log.lines:
                 echo(f"{_format_local_time_with_ms(line.at)} {line.level} {line.said}")
+        if live:
             echo(
                 live_info.stack
                 if live_info and live_info.stack

@@ -153,7 +153,7 @@ class RunRecorder:
 
     def _buffer_event(self, event: object) -> None:
         try:
-            run = run_from_event(event, self._settings.arguments)
+            run = run_from_event(event, self._settings.arguments, logs=self._settings.logs)
         except UnreadableEvent as reason:
             self._dropped[str(reason)] += 1
             return

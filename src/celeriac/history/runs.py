@@ -13,7 +13,7 @@ from celeriac.history.calls import CALL_CHARS_MAX, decode_call
 from celeriac.message.description import TaskDescription
 from celeriac.message.user_data import mask_user_data
 from celeriac.message.wire import parse_tags_header
-from celeriac.plan.tables.tasks import Arguments
+from celeriac.plan.tables.tasks import Arguments, Records
 from celeriac.records import (
     Description,
     EventDetail,
@@ -27,13 +27,13 @@ from celeriac.records import (
 )
 from celeriac.redaction import redacted, sanitize
 from celeriac.units import parse_timestamp, truncate, valid_timestamp
+from celeriac.worker.task_lines import LINES_MAX, Line, last_lines
 
 ID_CHARS_MAX = 512
 NAME_CHARS_MAX = 512
 LETTER_CHARS_MAX = 64
 ERROR_CHARS_MAX = 4 * 1024
 TRACEBACK_CHARS_MAX = 16 * 1024
-LOG_LINES_MAX, LOG_CHARS_MAX = 20, 500
 STEPS_MAX = 30
 _FACTS_CHARS_MAX = 4 * 1024
 _NO_DETAIL = EventDetail()
@@ -89,8 +89,10 @@ def decode_event_batch(body: bytes | str) -> Iterator[object]:
     yield from decoded if isinstance(decoded, list) else [decoded]
 
 
-def run_from_event(event: object, allowed: Arguments) -> Run | None:
+def run_from_event(event: object, allowed: Arguments, *, logs: bool | None = None) -> Run | None:
     """Convert a task event into a run, omitting invalid optional fields. Return None for any other kind of event.
+
+    `allowed` and `logs` are the plan's `[records]` keys `arguments` and `logs`.
 
     Raises:
         UnreadableEvent: If the event lacks a type, a task id or a timestamp.
@@ -129,7 +131,7 @@ def run_from_event(event: object, allowed: Arguments) -> Run | None:
         _non_negative_float_or_none(event["runtime"]) if "runtime" in event else None,
         None
         if kind not in _ATTEMPT_ENDS and event.keys().isdisjoint(_DETAIL_FIELDS)
-        else _read_optional_event_fields(event, allowed),
+        else _read_optional_event_fields(event, allowed, logs=logs),
     )
     return Run(
         task_id=escape_for_storage(task_id)[:ID_CHARS_MAX],
@@ -186,9 +188,13 @@ def _read_task_description(
     )
 
 
-def _read_optional_event_fields(event: Mapping[str, Any], allowed: Arguments) -> EventDetail | None:
+def _read_optional_event_fields(
+    event: Mapping[str, Any], allowed: Arguments, *, logs: bool | None
+) -> EventDetail | None:
     if event.get("encrypted"):
-        allowed = "none"
+        allowed, logs = "none", False
+    has_log = "logs" in event and Records(arguments=allowed, logs=logs).keeps_logs
+    lines, omitted = _read_log(event) if has_log else ((), 0)
     result = event.get("result")
     memory = _non_negative_float_or_none(event.get("memory_bytes"))
     retained = event.get("retained_bytes")
@@ -196,8 +202,9 @@ def _read_optional_event_fields(event: Mapping[str, Any], allowed: Arguments) ->
         result=mask_arguments_for_storage(escape_for_storage(sanitize(result)), allowed)
         if isinstance(result, str)
         else None,
-        # A log line is a string that may quote any argument, so nothing useful would remain after masking it.
-        logs=_read_log_lines(event["logs"]) if allowed == "full" and "logs" in event else (),
+        logs=lines,
+        logs_omitted=omitted,
+        log_began_at=valid_timestamp(event.get("log_began_at")) if lines else None,
         tags=tuple(map(Tag, parse_tags_header(event["tags"]))) if "tags" in event else (),
         blocked=_storable_name_or_none(event.get("blocked")),
         merged_into=_storable_name_or_none(event.get("merged_into")),
@@ -244,12 +251,16 @@ def _read_exact_call(event: Mapping[str, Any], allowed: Arguments) -> str | None
     return text if mask_arguments_for_storage(arguments, allowed) == arguments else None
 
 
-def _read_log_lines(value: object) -> tuple[tuple[float, str, str], ...]:
-    return tuple(
-        (at, escape_for_storage(level[:16]), escape_for_storage(sanitize(message)[:LOG_CHARS_MAX]))
-        for at, level, message in _validate_list_items_or_empty(value, tuple[float, str, str], LOG_LINES_MAX)
+def _read_log(event: Mapping[str, Any]) -> tuple[tuple[Line, ...], int]:
+    """Return the lines that may be stored, and the number of earlier ones."""
+    lines = [
+        (at, escape_for_storage(sanitize(level[:16])), escape_for_storage(sanitize(message)))
+        for name in ("earlier_logs", "logs")
+        for at, level, message in _validate_list_items_or_empty(event.get(name), Line, LINES_MAX)
         if valid_timestamp(at)
-    )
+    ]
+    kept = tuple(last_lines(lines))
+    return kept, _count_or_zero(event.get("logs_omitted")) + len(lines) - len(kept)
 
 
 def _read_planned_steps(value: object) -> tuple[PlannedStep, ...]:

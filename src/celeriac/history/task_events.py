@@ -28,11 +28,12 @@ from celeriac.history.calls import encode_call
 from celeriac.history.canvas import upcoming_canvas_tasks
 from celeriac.message import TaskMessage, wire
 from celeriac.message.description import describe
-from celeriac.observe import task_lines, usage
+from celeriac.observe import usage
 from celeriac.observe.release_name import release_name
 from celeriac.observe.sent_time import enable_sent_time_header
 from celeriac.plan.tables.tasks import Arguments, Policy
 from celeriac.security.guard import HIDDEN as _ENCRYPTED_ARGUMENTS
+from celeriac.worker.task_lines import FINAL_EVENTS
 
 #: How long events are buffered. A start or an outcome is sent immediately if nothing was sent for this long.
 GATHER_S = 0.25
@@ -45,12 +46,8 @@ TRACEBACK_CHARS_MAX = 16 * 1024
 #: The number of received tasks whose details are remembered for their later events.
 CACHED_TASKS_MAX = 10_000
 
-_FINAL_EVENTS = frozenset(
-    {"task-succeeded", "task-failed", "task-retried", "task-revoked", "task-rejected", "task-cancelled"}
-)
 #: Events that precede a run, and therefore never need to be sent immediately.
 _PRE_RUN_EVENTS = frozenset({"task-received", "task-revoked"})
-_LOG_LINES_MAX, _LOG_CHARS_MAX = 20, 500
 _encode = msgspec.json.Encoder().encode
 _EVENTS = "celeriac.history.task_events:TaskEvents"
 _FLUSH_EVENTS = "celeriac.history.task_events:FlushEvents"
@@ -104,7 +101,6 @@ class TaskEventDispatcher(EventDispatcher):
         #: The events that `relay` adds are already JSON.
         self._buffered_events: list[dict[str, Any] | bytes] = []
         self._details_by_task_id: dict[str, dict[str, Any]] = {}
-        self._received_at_by_task_id: dict[str, float] = {}
         self._received: Any = None
         self._is_flush_scheduled = False
         self._flushed_at = 0.0
@@ -250,28 +246,14 @@ class TaskEventDispatcher(EventDispatcher):
         if kind == "task-cancelled":
             is_stopping = state.should_stop is not None or state.should_terminate is not None
             fields.setdefault("cause", "shutdown" if is_stopping else "disconnected")
-        if kind in _FINAL_EVENTS:
-            details = self._details_by_task_id.pop(task_id, None)
-            received_at = self._received_at_by_task_id.pop(task_id, 0.0)
-            fields.update(details or ())
-            if (
-                kind in ("task-failed", "task-retried")
-                and details is not None
-                and self._may_attach_task_logs(details)
-            ):
-                lines = task_lines.recent_task_log_lines(task_id, received_at)[-_LOG_LINES_MAX:]
-                if lines:
-                    fields["logs"] = [(line.at, line.level, line.said[:_LOG_CHARS_MAX]) for line in lines]
+        if kind in FINAL_EVENTS:
+            fields.update(self._details_by_task_id.pop(task_id, ()))
             fields.update(usage.pop_task_resource_usage(task_id) or ())
         else:
             fields.update(self._details_by_task_id.get(task_id, ()))
         traceback = fields.get("traceback")
         if isinstance(traceback, str) and len(traceback) > TRACEBACK_CHARS_MAX:
             fields["traceback"] = "…" + traceback[-TRACEBACK_CHARS_MAX:]
-
-    def _may_attach_task_logs(self, task: dict[str, Any]) -> bool:
-        """Return whether arguments are stored in full. Logs often contain them, so otherwise they are not sent."""
-        return self._recorded_arguments(task) == "full"
 
     def _recorded_arguments(self, task: dict[str, Any]) -> Arguments:
         """Return how much of a task's arguments the history may contain."""
@@ -295,11 +277,7 @@ class TaskEventDispatcher(EventDispatcher):
         if (key := _key_of_request(request, message)) is not None:
             details["key"] = key
         if len(self._details_by_task_id) >= CACHED_TASKS_MAX:
-            oldest = next(iter(self._details_by_task_id))
-            self._details_by_task_id.pop(oldest, None)
-            self._received_at_by_task_id.pop(oldest, None)
-        # A retry can arrive before the pool has reported the end of the previous attempt.
-        self._received_at_by_task_id.setdefault(request.id, time.time())
+            self._details_by_task_id.pop(next(iter(self._details_by_task_id)), None)
         self._details_by_task_id[request.id] = details
         fields.update(details)
         if steps := upcoming_canvas_tasks(request.message.payload):

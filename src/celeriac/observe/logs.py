@@ -22,7 +22,6 @@ from celery.utils.log import ColorFormatter
 
 from celeriac.compat.celery import current_task
 from celeriac.events import emit
-from celeriac.observe import task_lines
 from celeriac.observe.log_files import MultiprocessRotatingFileHandler
 from celeriac.observe.stdio import install_logged_streams
 from celeriac.plan import LogFile, Logs, Plan
@@ -34,6 +33,7 @@ from celeriac.redaction import (
     sanitize,
     sanitize_line,
 )
+from celeriac.worker.task_lines import buffer_log_line
 
 __all__ = ["set_up_logs"]
 
@@ -199,16 +199,25 @@ def install_log_record_factory() -> None:
     def create_redacted_record_with_task(*args: Any, **kwargs: Any) -> logging.LogRecord:
         record, task = previous_factory(*args, **kwargs), current_task_log_context()
         setattr(record, TASK_ATTRIBUTE, task)
-        # The buffer is read only for tasks that are running or have failed.
-        is_success = record.msg is trace.LOG_SUCCESS
-        sanitize_log_record(record)
-        if task is not None and not is_success:
-            task_lines.buffer_log_record(task.id, record)
+        template, message = record.msg, sanitize_log_record(record)
+        if message is not None and not _only_reports_state(record, template):
+            # The history has the traceback of a failure.
+            if record.exc_text and template is not trace.LOG_FAILURE:
+                message = f"{message}\n{record.exc_text}"
+            buffer_log_line(task.id if task else None, record, message)
         return record
 
     setattr(create_redacted_record_with_task, TASK_ATTRIBUTE, True)
     # A filter on each handler would miss handlers that are added later.
     logging.setLogRecordFactory(create_redacted_record_with_task)
+
+
+def _only_reports_state(record: logging.LogRecord, template: object) -> bool:
+    """Return whether a record would add nothing to a task's history."""
+    # `makeLogRecord` creates a record without a name, and fills it in afterwards.
+    if not record.name or template is trace.LOG_SUCCESS or template is trace.LOG_IGNORED:
+        return True
+    return record.name.startswith("celeriac.") and record.levelno < logging.WARNING
 
 
 def current_task_log_context() -> LogTaskContext | None:
@@ -223,12 +232,16 @@ def current_task_log_context() -> LogTaskContext | None:
     )
 
 
-def sanitize_log_record(record: logging.LogRecord) -> None:
-    """Redact credentials in a record, and indent its continuation lines so that they cannot pass as records."""
+def sanitize_log_record(record: logging.LogRecord) -> str | None:
+    """Redact credentials in a record, and indent its continuation lines so that they cannot pass as records.
+
+    Returns:
+        Its message, or None if that cannot be formatted.
+    """
     try:
         text = record.getMessage()
     except Exception:  # logging reports a bad format string itself when it writes the record
-        return
+        return None
     cleaned = _indent_continuation_lines(sanitize(text))
     if cleaned != text:
         record.msg, record.args = cleaned, ()
@@ -238,6 +251,7 @@ def sanitize_log_record(record: logging.LogRecord) -> None:
         record.exc_text = "".join(
             _indent_continuation_lines(sanitize(part)) for part in traceback.format_exception(error)
         ).rstrip("\n")
+    return cleaned
 
 
 def _indent_continuation_lines(text: str) -> str:

@@ -68,7 +68,9 @@ class EventDetail(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True,
 
     Attributes:
         result: The return value, masked in the same way as arguments.
-        logs: The last log lines of a failed attempt, as (time, level, message).
+        logs: The last log lines of the attempt that has ended, as (time, level, message).
+        logs_omitted: The number of its earlier lines.
+        log_began_at: When that attempt started.
         tags: The labels that the sender gave the task.
         blocked: Why the worker put the task back without running it.
         merged_into: The id of the task that ran instead.
@@ -89,6 +91,8 @@ class EventDetail(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True,
 
     result: Repr[str | None] = None
     logs: Content[tuple[tuple[float, str, str], ...]] = ()
+    logs_omitted: int = 0
+    log_began_at: float | None = None
     tags: tuple[Tag, ...] = ()
     blocked: Public[str | None] = None
     merged_into: Public[str | None] = None

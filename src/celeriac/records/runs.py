@@ -392,12 +392,11 @@ def _run_filter_to_sql(wanted: RunFilter, dialect: str, columns: Columns = runs.
     if wanted.has_future_eta is not None:
         is_due_later = func.coalesce(columns.eta, 0) > time.time()
         found.append(is_due_later if wanted.has_future_eta else ~is_due_later)
-    in_history = (wanted.planned_id, None if wanted.tag is None else Tag(wanted.tag))
-    found += [
-        columns.history.contains(_encode(value).decode(), autoescape=True)
-        for value in in_history
-        if value is not None
-    ]
+    if wanted.planned_id is not None:
+        # Without the commas, this would also match a log line, and let a viewer confirm a guess of it.
+        found.append(columns.history.contains(f",{_encode(wanted.planned_id).decode()},", autoescape=True))
+    if wanted.tag is not None:
+        found.append(columns.history.contains(_encode(Tag(wanted.tag)).decode(), autoescape=True))
     if wanted.key is None:
         return and_(*found)
     with_key = select(run_keys.c.task_id).where(run_keys.c.digest.in_(wanted.key.digests))

@@ -25,6 +25,7 @@ from celeriac.flow import get_flow_control
 from celeriac.message import TaskMessage, stubs
 from celeriac.redaction import redacted, sanitize
 from celeriac.runtime import runtime_of
+from celeriac.security.guard import HIDDEN as _ENCRYPTED_ARGUMENTS
 from celeriac.steps.ending import has_started
 from celeriac.system.pool_process import SLOT
 from celeriac.tasks.outcomes import (
@@ -55,6 +56,7 @@ from celeriac.worker.finishing import finish, storing_failure
 from celeriac.worker.large_calls import StoredCallContext
 from celeriac.worker.run_log import run_log_of
 from celeriac.worker.runs import RUNS
+from celeriac.worker.task_lines import FINAL_EVENTS, log_event_fields
 
 if TYPE_CHECKING:
     from celery import Celery
@@ -83,7 +85,7 @@ class Request(compat.Request):
     #: The error that the pool has reported.
     _error: BaseException | None = None
     _interruption: Interrupted | None = None
-    _is_started = _is_finished = False
+    _is_started = _is_finished = _is_log_sent = False
 
     def __init_subclass__(cls, **options: object) -> None:
         """Finish a success that Celery does not acknowledge. Its strategy overrides `on_success` in a subclass."""
@@ -263,6 +265,10 @@ class Request(compat.Request):
             fields["cause"] = (
                 self._interruption.cause if self._interruption else requeue_cause(self._requeued_after)
             )
+        if type in FINAL_EVENTS and self.time_start and not self._is_log_sent:
+            self._is_log_sent = True
+            if self.request_dict.get("argsrepr") != _ENCRYPTED_ARGUMENTS:
+                fields |= log_event_fields(self.app, self.id, self.time_start)
         super().send_event(type, **fields)
 
     def acknowledge(self) -> None:

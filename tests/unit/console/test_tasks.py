@@ -254,3 +254,27 @@ def test_a_malformed_canvas_has_no_steps(canvas):
 def test_a_chords_nested_callback_is_flattened():
     callback = chain(signature("a", task_id="1"), signature("b", task_id="2"))
     assert upcoming_canvas_tasks([[], {}, {"chord": callback}]) == [(0, "a", "1", 1), (1, "b", "2", 1)]
+
+
+def test_task_page_shows_each_attempts_log_with_its_levels(busy):
+    def logged(kind, level, said, **fields):
+        return kind, {"logs": [[time.time(), level, said]], **fields}
+
+    first = logged("retried", "ERROR", "<b>down</b>")
+    second = logged("succeeded", "INFO", "done", logs_omitted=1200)
+    record(busy.plan, events("logged", "received", "started", first, "started", second))
+    html = busy.get("/tasks/logged").text
+    assert "<summary>Log of attempt 1</summary>" in html
+    assert "ERROR</b> &lt;b&gt;down" in html
+    assert " open><summary>Log of attempt 2 (1,200 earlier lines omitted)</summary>" in html
+    assert "INFO</b> done" in html
+    page = busy.get("/tasks/logged", headers=JSON).json()
+    assert [log["state"] for log in page["attempt_logs"]] == ["retrying", "succeeded"]
+    assert [line["said"] for line in page["logs"]] == ["<b>down</b>"]
+
+
+@pytest.mark.parametrize("path", ["/tasks?q=zoe.private", "/workflows/zoe.private"])
+def test_no_search_matches_a_log_line(busy, path):
+    logs = [[time.time(), "INFO", "zoe.private"]]
+    record(busy.plan, events("logged", "received", "started", ("succeeded", {"logs": logs}), group_id="g"))
+    assert "/logged" not in busy.get(path).text

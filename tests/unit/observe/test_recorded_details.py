@@ -3,17 +3,13 @@
 import os
 import sys
 import time
-from types import SimpleNamespace
 
 import pytest
 
 from celeriac.history.runs import run_from_event
-from celeriac.history.task_events import TaskEventDispatcher
 from celeriac.message import TaskMessage, wire
 from celeriac.message.description import TaskDescription, describe
 from celeriac.observe import usage
-from celeriac.observe.task_lines import LogLine
-from celeriac.plan import Plan, Records
 from celeriac.records import Tag
 from celeriac.records.run import compute_run_outcome
 from celeriac.records.runs import _to_column_values
@@ -31,18 +27,24 @@ def test_recorder_stores_text_only_with_full_arguments(arguments, is_encrypted, 
     assert run.history[0].detail.tags == (Tag("eu"),)
 
 
-@pytest.mark.parametrize(("arguments", "is_encrypted", "is_sent"), RULES)
-def test_worker_sends_logs_only_with_full_arguments(monkeypatch, arguments, is_encrypted, is_sent):
-    line = LogLine(at=5.0, level="INFO", said=SECRET)
-    monkeypatch.setattr("celeriac.observe.task_lines.recent_task_log_lines", lambda *_: [line])
-    dispatcher = object.__new__(TaskEventDispatcher)
-    plan = Plan(records=Records(arguments=arguments))
-    dispatcher.app = SimpleNamespace(celeriac=SimpleNamespace(plan=plan))
-    dispatcher._details_by_task_id = {"a": {"encrypted": is_encrypted}}
-    dispatcher._received_at_by_task_id = {}
-    fields = {"uuid": "a"}
-    dispatcher._enrich_event("task-failed", fields)
-    assert (SECRET in str(fields)) == is_sent
+@pytest.mark.parametrize("arguments", ["none", "redacted", "full"])
+@pytest.mark.parametrize("logs", [False, True])
+@pytest.mark.parametrize("is_encrypted", [False, True])
+def test_logs_key_overrides_arguments_but_not_encryption(arguments, logs, is_encrypted):
+    event = {"type": "task-succeeded", "uuid": "a", "timestamp": 5.0, "encrypted": is_encrypted}
+    run = run_from_event(event | {"logs": [[5.0, "INFO", SECRET]]}, arguments, logs=logs)
+    assert (SECRET in str(run)) == (logs and not is_encrypted)
+
+
+def test_recorder_bounds_and_redacts_a_log_and_counts_what_it_drops():
+    lines = [[5.0, "INFO", f"{number} redis://app:hunter2@cache\0"] for number in range(120)]
+    event = {"type": "task-succeeded", "uuid": "a", "timestamp": 5.0, "logs_omitted": 7}
+    detail = (
+        run_from_event(event | {"earlier_logs": lines[:100], "logs": lines[100:]}, "full").history[0].detail
+    )
+    assert [int(said.split()[0]) for _, _, said in detail.logs] == list(range(20, 120))
+    assert detail.logs_omitted == 27
+    assert not any("hunter2" in said or "\0" in said for _, _, said in detail.logs)
 
 
 @pytest.mark.parametrize(

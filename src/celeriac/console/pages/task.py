@@ -32,6 +32,7 @@ from celeriac.control.actions import rerunning, rescheduling
 from celeriac.control.actions.steps import parse_event_value, step_rows, tell_event
 from celeriac.control.explaining.delay_reasons import find_open_breaker_of_task
 from celeriac.control.explaining.describing import describe_task, format_facts, readable_facts
+from celeriac.control.explaining.logs import AttemptLog, LogLine, recorded_logs
 from celeriac.control.explaining.output import TaskOutput, read_output
 from celeriac.control.explaining.progress import LiveTaskInfo, Progress, inspect_running_task
 from celeriac.control.explaining.repeats import UNPLANNED, explain_repeats
@@ -47,7 +48,6 @@ from celeriac.errors import ConsoleError
 from celeriac.flow.throttling.ledger import describe_rates
 from celeriac.message.description import TaskDescription
 from celeriac.message.user_data import Content, Public, Repr, Traceback
-from celeriac.observe.task_lines import LogLine
 from celeriac.pending import PendingTask
 from celeriac.pending.states import UNFINISHED
 from celeriac.plan import Plan, policy_for
@@ -78,6 +78,7 @@ class TaskView(msgspec.Struct, frozen=True, kw_only=True):
         result: The return value, as Python would print it.
         output: The end of its stream. It is omitted if the arguments are hidden.
         logs: The last log lines of the most recent failed attempt.
+        attempt_logs: The log of each attempt, oldest first.
         are_hidden: Whether arguments, result and logs are masked.
         rules: The task's settings in the plan.
         progress: What a running task reported through `update_state`.
@@ -103,6 +104,7 @@ class TaskView(msgspec.Struct, frozen=True, kw_only=True):
     result: Repr[str | None]
     output: TaskOutput | None
     logs: Content[tuple[LogLine, ...]]
+    attempt_logs: tuple[AttemptLog, ...]
     are_hidden: bool
     traceback: Traceback[str | None]
     frames: Public[tuple[Frame, ...]]
@@ -211,10 +213,9 @@ def show_task(context: ConsoleContext, request: PageRequest) -> PageContent:
     task_data = _StoredTaskData(context, request.path["task"])
     unmasked = _build_view(context, task_data, privacy, is_revealed=is_revealed)
     view = privacy.visible(unmasked, task_data.subject, is_revealed=is_revealed)
-    has_logs = bool(unmasked.logs or (unmasked.live and unmasked.live.lines))
     extra = {**_sections(context, task_data, view), **_actions(context, task_data, view)}
     extra["approval"] = privacy.visible(_awaited_approval(task_data), task_data.subject)
-    return PageContent(view, {**extra, "has_hidden_logs": view.are_hidden and has_logs}, is_masked=True)
+    return PageContent(view, extra, is_masked=True)
 
 
 def _build_view(
@@ -234,7 +235,9 @@ def _build_view(
     if output and not is_revealed and {level, privacy.argument_visibility(output.task)} != {"full"}:
         output = None
     verdict = explanation.verdict if explanation else "unknown"
-    logs = (run.detail("logs") if run else None) or ()
+    live = task_data.read_running_task_info()
+    # For a call in a batch, only the explanation has the batch's log.
+    logs = recorded_logs(run) or (explanation.attempt_logs if explanation else ())
     return TaskView(
         id=task_data.id,
         task=task_data.task,
@@ -247,7 +250,8 @@ def _build_view(
         steps=build_timeline(run, task_data.letters),
         arguments=_format_arguments(task_data, described, level),
         result=task_data.result,
-        logs=tuple(LogLine(at=at, level=level, said=message) for at, level, message in logs),
+        logs=next((log.lines for log in reversed(logs) if log.state in ("failed", "retrying")), ()),
+        attempt_logs=(*logs, *(live.logs if live else ())),
         output=output,
         are_hidden=level != "full",
         traceback=task_data.traceback,
@@ -256,7 +260,7 @@ def _build_view(
         progress=explanation.progress if explanation else None,
         checkpoints=explanation.checkpoints if explanation else None,
         is_stalled=explanation is not None and explanation.is_stalled,
-        live=task_data.read_running_task_info(),
+        live=live,
         described=task_data.described,
         tags=described.tags,
         letter=letter.id if letter and letter.state in OPEN else None,

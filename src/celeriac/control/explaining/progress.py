@@ -9,8 +9,8 @@ import msgspec
 from celery.states import ALL_STATES
 
 from celeriac.app.brokers import supports_remote_control
+from celeriac.control.explaining.logs import AttemptLog, LogLine
 from celeriac.message.user_data import Content, Public
-from celeriac.observe.task_lines import LogLine
 from celeriac.redaction import sanitize_line
 
 if TYPE_CHECKING:
@@ -43,10 +43,18 @@ class LiveTaskInfo(msgspec.Struct, frozen=True, kw_only=True):
     Attributes:
         stack: Its stack, formatted like a traceback. None if the executor cannot provide it.
         lines: Its most recent log lines, oldest first.
+        omitted: The number of earlier lines.
     """
 
     stack: Public[str | None] = None
     lines: Content[tuple[LogLine, ...]] = ()
+    omitted: int = 0
+
+    @property
+    def logs(self) -> tuple[AttemptLog, ...]:
+        """The log of the running attempt, if it has one."""
+        log = AttemptLog(attempt=None, state="running", lines=self.lines, omitted=self.omitted)
+        return (log,) if self.lines else ()
 
 
 def parse_progress(state: str, meta: Any) -> Progress | None:

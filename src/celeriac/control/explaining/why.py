@@ -27,6 +27,7 @@ from celeriac.control.explaining.delay_reasons import (
 )
 from celeriac.control.explaining.describing import describe_disagreement, describe_task, format_facts
 from celeriac.control.explaining.last_recorded import describe_recorded_state, explanation_facts_from_history
+from celeriac.control.explaining.logs import AttemptLog, recorded_logs
 from celeriac.control.explaining.progress import Progress, parse_progress
 from celeriac.control.explaining.relatives import (
     GroupMembersAndPredecessors,
@@ -93,6 +94,7 @@ class Explanation(msgspec.Struct, frozen=True, kw_only=True):
         is_stalled: Whether it has been running without a checkpoint for longer than its `stall_after`.
         state: Its state, or the last one that was seen if the verdict is "lost-sight" or "unknown".
         disagreement: A sentence about the stores that report another outcome.
+        attempt_logs: The recorded log of each attempt, oldest first.
     """
 
     task_id: str
@@ -108,6 +110,7 @@ class Explanation(msgspec.Struct, frozen=True, kw_only=True):
     is_stalled: bool = False
     state: str | None = None
     disagreement: str | None = None
+    attempt_logs: tuple[AttemptLog, ...] = ()
 
 
 def explain(plan: Plan, app: Celery, task_id: str, *, with_preview: bool = False) -> Explanation:
@@ -242,7 +245,20 @@ class _TaskExplainer:
             worker=(task.worker if task is not None else None) or last_worker,
             progress=progress,
             pending=task,
+            attempt_logs=recorded_logs(self._find_run_with_logs(task_id, run, verdict, facts)),
         )
+
+    def _find_run_with_logs(
+        self, task_id: str, run: RunRecord | None, verdict: Verdict, facts: dict[str, str]
+    ) -> RunRecord | None:
+        """Return the task's run, or that of its batch if it has succeeded without running. Add the batch to `facts`."""
+        records = self._plan.records
+        may_be_batched = verdict == "succeeded" and not (run and run.outcome.attempts)
+        if may_be_batched and records and (batch_id := find_batch_of_call(self._plan, task_id)):
+            facts["batch"] = batch_id
+            with suppress(RecordsError):
+                return self._read_dead_letters_and_run(batch_id)[1]
+        return run
 
     def _operator_facts(
         self, task_id: str, outcome: BackendResult, letters: list[Letter], run: RunRecord | None

@@ -254,8 +254,16 @@ class Records(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
 
     keep: How long to retain a run after its last event.
     arguments: How to store task arguments. "redacted" keeps numbers, names and sizes but not strings. "full" stores
-        them as Celery reports them. The same rule applies to results. Logs are stored only with "full".
+        them as Celery reports them. The same rule applies to results.
+    logs: Whether to store the last log lines of each attempt. By default, they are stored only with
+        `arguments = "full"`. They are hidden from the same users as arguments, and never stored for an encrypted task.
     """
 
     keep: Annotated[timedelta, RangeConstraint(1)] = timedelta(days=14)
     arguments: Arguments = "redacted"
+    logs: bool | None = None
+
+    @property
+    def keeps_logs(self) -> bool:
+        """Whether logs are stored. A line may quote any argument, so nothing would remain after masking it."""
+        return self.arguments == "full" if self.logs is None else self.logs
