@@ -10,7 +10,8 @@ from datetime import timedelta
 from typing import Any, NamedTuple, TypeVar
 
 from billiard.exceptions import SoftTimeLimitExceeded
-from celery import states
+from celery import current_task, states
+from celery.app.task import Context
 from celery.exceptions import BackendGetMetaError, BackendStoreError, TaskRevokedError
 from celery.exceptions import TimeoutError as ResultTimeoutError
 from kombu.utils.encoding import bytes_to_str, str_to_bytes
@@ -313,7 +314,16 @@ class ResultBackend(Backend):
 
         A rejected failure is not propagated. Either a later attempt is responsible for that, or the task has already
         succeeded and its chain has continued.
+
+        Celery's tracer also reports this backend's own errors as failures. The worker requeues such a task, and stores
+        a failure itself only if the task cannot be delivered again.
         """
+        is_traced = isinstance(request, Context) and not (request.called_directly or request.is_eager)
+        if is_traced and isinstance(exc, ResultsUnavailable | BackendStoreError):
+            if getattr(current_task, "request", None) is request:
+                return
+            # The function has not raised it, so the tracer must not go on to call the failure handlers.
+            raise exc
         with SLOT:
             decision = self.call_with_retries(
                 self.check_write_allowed, task_id, attempt_of_request(task_id, request)
