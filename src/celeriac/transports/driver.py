@@ -166,6 +166,9 @@ class Receiver:
         """Requeue the messages that would overtake more urgent ones if they were given back. Return the others."""
         return messages
 
+    def confirm_acks(self, consumer: Any) -> None:
+        """Try to make sure that the broker has the acknowledgements of a kombu consumer that has been cancelled."""
+
     def renew(self, message: Any, queue: str) -> bool:
         """Replace a dead letter with a copy if redeliveries would make the broker drop it. Return whether it did."""
         return False

@@ -133,6 +133,8 @@ class UnackedMessageTracker(QoS):
         #: The acks that are being sent, by the id of the sending thread.
         self._acks_in_flight: dict[int, list[Any]] = {}
         self.has_unconfirmed_acks = False
+        #: The acks that the channel has sent, but that may have been lost with its connection.
+        self.doubtful_ack_count = 0
         self._is_waiting_for_results = False
         #: This many buffered acks are sent without waiting, because the broker delivers no more until it has them.
         self.ack_flush_threshold = sys.maxsize
@@ -272,9 +274,9 @@ class UnackedMessageTracker(QoS):
         return bool(self._acked or self._rejected or self._unstarted)
 
     @property
-    def buffered_ack_count(self) -> int:
-        """The number of acks that have not been sent."""
-        return len(self._acked)
+    def unconfirmed_ack_count(self) -> int:
+        """The number of finished tasks that might run again if the worker exited now."""
+        return len(self._acked) + self.doubtful_ack_count
 
     @property
     def unsettled_messages(self) -> list[Any]:

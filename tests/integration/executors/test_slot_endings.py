@@ -240,12 +240,7 @@ def compare(request, project, tmp_path):
                 found = comparison.run(ending, fault)
                 print(ending, fault, found)
                 (repeats, outcomes), (allowed, expected) = found["processes"], found["prefork"]
-                # RabbitMQ takes back the messages of a lost connection, and a stopping worker does not reconnect.
-                loses_acks = (request.param, fault) == (
-                    "rabbitmq/broker",
-                    "refusing",
-                ) and ending in SHUTDOWN_SIGNALS
-                if (repeats > allowed and not loses_acks) or outcomes != expected:
+                if repeats > allowed or outcomes != expected:
                     worse[ending, fault] = found
             assert not worse
             assert comparison.held_results

@@ -76,7 +76,7 @@ class Dispatcher:
         self._multiplier, self._may_read_ahead = 1, True
         #: Whether messages have had to wait, and no task has been quick since.
         self._is_slow = False
-        self._receipt_at = -math.inf
+        self._receipt_at, self._gives_up_at = -math.inf, math.inf
         self._lowest_urgency, self._is_unsorted = math.inf, False
 
     def attach(self, consumer: Any, hub: Any) -> None:
@@ -371,10 +371,14 @@ class Dispatcher:
 
     def wait_for_acks(self, at_most: int) -> None:
         """Wait out a short outage before the worker exits, while over `at_most` finished tasks would run again."""
-        channel, give_up_at = self._channel, time.monotonic() + _LAST_ACKS_S
+        channel, consumer = self._channel, self._consumer
+        self._gives_up_at = min(self._gives_up_at, time.monotonic() + _LAST_ACKS_S)
         while channel is not None and isinstance(channel.qos, UnackedMessageTracker):
             channel.flush_buffered_acks()
-            if channel.qos.buffered_ack_count <= at_most or time.monotonic() >= give_up_at:
+            is_consumer_open = isinstance(consumer, Consumer) and consumer.task_consumer
+            if channel.qos.unconfirmed_ack_count > at_most and is_consumer_open:
+                consumer.receiver.confirm_acks(consumer.task_consumer)
+            if channel.qos.unconfirmed_ack_count <= at_most or time.monotonic() >= self._gives_up_at:
                 return
             time.sleep(RETRY_EVERY_S)
 

@@ -19,6 +19,7 @@ from amqp.exceptions import ChannelError, RecoverableConnectionError  # type: ig
 from celeriac.compat.amqp import ReopenableChannel
 from celeriac.compat.python import cached_property
 from celeriac.events import emit
+from celeriac.system.pool_process import SLOT
 from celeriac.transports.dispatching import DispatchingChannel
 from celeriac.transports.driver import DISCONNECTED, HELD, LeaseStatus
 from celeriac.transports.rabbitmq.deliveries import (
@@ -84,6 +85,7 @@ class Channel(AckingChannel, DispatchingChannel, ReopenableChannel):
         owner: The transport. It is None for a channel that py-amqp created directly, which declares as kombu's does.
         life: An object that is replaced whenever the channel has been reopened.
         needs_maintenance: Whether the transport must call `restart_or_update_consumers`.
+        awaits_redeliveries: Whether the channel has been closed, and has received no new message since.
     """
 
     has_thread_safe_acks = is_pushed = True
@@ -93,7 +95,7 @@ class Channel(AckingChannel, DispatchingChannel, ReopenableChannel):
         super().__init__(*args, **kwargs)
         self.life = object()
         self.declarations = ChannelDeclarations()
-        self.needs_maintenance = False
+        self.needs_maintenance = self.awaits_redeliveries = False
         self._subscriptions: dict[str, _Subscription] = {}
         self._prefetch_count = self._server_prefetch_count = self._raised_prefetch_count = 0
         self._deliveries = DeliveryTracker()
@@ -396,6 +398,9 @@ class Channel(AckingChannel, DispatchingChannel, ReopenableChannel):
                     self._send_acks([tag])
                 if match is not RedeliveryKind.UNKNOWN:
                     return False
+            elif self.awaits_redeliveries:
+                # RabbitMQ delivers requeued messages first.
+                self.awaits_redeliveries, self.qos.doubtful_ack_count = False, 0
             number = info["delivery_tag"] = self._deliveries.record_delivery(tag, identity, consumer_tag)
         self.qos.append(raw, number)
         return True
@@ -426,7 +431,7 @@ class Channel(AckingChannel, DispatchingChannel, ReopenableChannel):
             self._deliveries.invalidate_tags_after_channel_close()
             if self.owner is not None and self.owner.link is not None and not self.owner.link.connected:
                 self._deliveries.record_connection_loss()
-        self.life = object()
+        self.life, self.awaits_redeliveries = object(), True
         self.callbacks.clear()
         self._left_queues = set()
         self._server_prefetch_count = 0
@@ -599,6 +604,11 @@ class Channel(AckingChannel, DispatchingChannel, ReopenableChannel):
         if len(self._settle_times) > _UNBUFFERED_ACKS:
             time.sleep(max(self._settle_times[0] + _ACK_FLUSH_S - time.monotonic(), 0.0))
 
+    def confirm_acks(self) -> None:
+        """Wait for the reply to a request that changes nothing. RabbitMQ has then read all that came before it."""
+        super().basic_qos(0, self._server_prefetch_count, False)
+        self.qos.doubtful_ack_count = 0
+
     def send_due_acks(self) -> bool:
         """Send the buffered acknowledgements if they are due. Return whether any remain."""
         if "qos" not in self.__dict__:
@@ -643,6 +653,9 @@ class Channel(AckingChannel, DispatchingChannel, ReopenableChannel):
 
     def remove_acked(self, acked: Sequence[int]) -> int:
         with self._deliveries_lock:
+            # A stopping worker no longer reads its connection, and so does not notice its loss.
+            if self.awaits_redeliveries or SLOT.is_worker_draining:
+                self.qos.doubtful_ack_count += len(acked)
             tags = []
             for number in acked:
                 tag = self._deliveries.remove_delivery(number)

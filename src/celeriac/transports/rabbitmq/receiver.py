@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
 from typing import Any
 
+from amqp.exceptions import ChannelError  # type: ignore[import-untyped]
 from celery.utils.log import get_logger
 from kombu.entity import Queue
 
@@ -87,6 +89,28 @@ class RabbitMQReceiver(Receiver):
                 message.ack()
             batch[0].channel.flush_buffered_acks()
         return [message for message in messages if not message.acknowledged]
+
+    def confirm_acks(self, consumer: Any) -> None:
+        channel = consumer.channel
+        try:
+            if channel.owner.is_connected():
+                for queue in consumer.queues if channel.awaits_redeliveries else ():
+                    with suppress(ChannelError):  # A temporary queue has ended with the connection.
+                        self._ack_redeliveries(channel, queue)
+                channel.confirm_acks()
+        except (*channel.owner.connection_errors, ChannelError) as error:
+            emit("broker", "broker.trouble", error=error)
+
+    def _ack_redeliveries(self, channel: Any, queue: Queue) -> None:
+        """Fetch the requeued messages. The channel acknowledges those that it has finished, and the others go back."""
+        others = []
+        while (raw := channel.basic_get(queue.name)) is not None:
+            others.append(message := channel.message_to_python(raw))
+            if is_near_delivery_limit(message):
+                self.delays.republish_if_not_due(message, queue)
+            if not raw.delivery_info["redelivered"]:
+                break
+        channel.give_back(others)
 
     def renew(self, message: Any, queue: str) -> bool:
         # Each attempt to record a letter while the database is unavailable counts towards a quorum queue's delivery

@@ -5,6 +5,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, suppress
+from functools import partial
 from typing import Any
 from urllib.parse import urlsplit
 
@@ -19,6 +20,9 @@ from kombu.exceptions import OperationalError
 import celeriac
 from celeriac.deadletters.recorder import DeadLetterRecorder
 from celeriac.errors import BrokerUnavailable, RecordsUnavailable
+from celeriac.publish.shared import SharedPublisher
+from celeriac.system.pool_process import SLOT
+from celeriac.transports.rabbitmq.receiver import RabbitMQReceiver
 from celeriac.transports.settings import BrokerSettings
 from servers.network_proxy import NetworkLink
 from servers.rabbitmq_server import RabbitMQServer
@@ -62,7 +66,8 @@ class Worker:
         self.channel = connection.default_channel
         self.channel.basic_qos(0, prefetch, False)
         self.messages: list[Any] = []
-        connection.Consumer(queues, on_message=self.messages.append).consume()
+        self.consumer = connection.Consumer(queues, on_message=self.messages.append)
+        self.consumer.consume()
 
     def received(self) -> list[str]:
         with suppress(TimeoutError):
@@ -291,6 +296,54 @@ def test_connection_loss_before_the_first_read_is_recovered(host: Host, eventual
         )
         assert worker.received() == ["one", "two"]
         worker.connection.close()
+
+
+@pytest.mark.parametrize("arguments", [{}, QUORUM], ids=["classic", "quorum"])
+def test_stopping_worker_repeats_only_the_acks_that_were_lost_with_its_connection(
+    host: Host, eventually: Eventually, monkeypatch: pytest.MonkeyPatch, arguments: dict[str, str]
+) -> None:
+    with NetworkLink(host.url) as link, celeriac.create_app(celeriac.Plan(broker=host.url)) as app:
+        queues = Broadcast("everyone"), Queue("jobs", queue_arguments=arguments)
+        worker = Worker(host.connect(urlsplit(link.url).port), *queues, prefetch=3)
+        host.publish("jobs", "unstarted", "finished", "finished too", "new", "untouched")
+        eventually(lambda: len(worker.received()) == 3)
+        monkeypatch.setattr(type(SLOT), "is_worker_draining", True)
+        worker.consumer.cancel()
+        link.refuse()
+        worker.channel.give_back(worker.messages[:1])
+        for message in worker.messages[1:]:
+            message.ack()
+        receiver = RabbitMQReceiver(app, SharedPublisher(app).publish_all, None)
+        receiver.confirm_acks(worker.consumer)
+        assert worker.channel.qos.unconfirmed_ack_count == 2
+        eventually(lambda: host.count("jobs") == 5)
+        link.heal()
+        eventually(
+            lambda: receiver.confirm_acks(worker.consumer) or not worker.channel.qos.unconfirmed_ack_count
+        )
+        worker.connection.close()
+    eventually(lambda: host.count("jobs") == 3)
+    left = [host.admin.default_channel.basic_get("jobs") for _ in range(3)]
+    flags = {raw.headers["id"]: raw.delivery_info["redelivered"] for raw in left}
+    assert flags == {"unstarted": True, "new": True, "untouched": False}
+
+
+def test_stopping_workers_do_not_use_up_the_deliveries_of_another_task(
+    host: Host, eventually: Eventually
+) -> None:
+    queue = Queue("jobs", queue_arguments=QUORUM | {"x-delivery-limit": 12})
+    consumer = host.connect().Consumer([queue])
+    host.publish("jobs", "other")
+    for _ in range(10):
+        with host.admin.channel() as channel:
+            eventually(partial(channel.basic_get, "jobs"))
+    eventually(lambda: host.count("jobs") == 1)
+    consumer.channel.awaits_redeliveries = True
+    with celeriac.create_app(celeriac.Plan(broker=host.url)) as app:
+        RabbitMQReceiver(app, SharedPublisher(app).publish_all, None).confirm_acks(consumer)
+    raw = eventually(partial(host.admin.default_channel.basic_get, "jobs"))
+    assert raw.headers["id"] == "other"
+    assert raw.headers.get("x-delivery-count", 0) <= 1
 
 
 def test_classic_queues_are_classic_where_the_default_type_is_quorum(host: Host) -> None:
