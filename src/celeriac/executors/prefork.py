@@ -129,13 +129,17 @@ class _BlockingChild(billiard_pool.Worker):
         signal.signal(signal.SIGUSR1, raise_soft_time_limit)
         share_redis_connections()
         DESCRIPTORS.fill()
+        SLOT.after_run = []
         self.wait_for_job: Callable[[], Any] = partial(self._next_job, self.wait_for_job)
         super().on_loop_start(pid)
 
     def workloop(self, *args: Any, **options: Any) -> Any:
         process = current_process()
         with process.surviving_group_signals() if isinstance(process, ForkProcess) else nullcontext():
-            return super().workloop(*args, **options)
+            try:
+                return super().workloop(*args, **options)
+            finally:
+                SLOT.end_run()
 
     def prepare_result(self, result: Any) -> Any:
         match result:
@@ -144,6 +148,7 @@ class _BlockingChild(billiard_pool.Worker):
         return super().prepare_result(result)
 
     def _next_job(self, receive: Callable[[], Any]) -> Any:
+        SLOT.end_run()
         if self._failure is not None:
             release_frames(self._failure)
             # It has been sent to the parent, but billiard keeps it until the next task ends.

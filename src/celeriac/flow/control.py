@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
 from datetime import timedelta
 from functools import partial
@@ -92,9 +92,10 @@ class FlowControl:
         expires_in: timedelta | None = None,
         held: Collection[str] = (),
         costs: Mapping[str, int] = {},
+        after_run: list[Callable[[], None]] | None = None,
     ) -> AbstractContextManager[None]:
         """Return a context manager that enforces a task's limits. See `TaskRunLimitEnforcer.run_within_limits`."""
-        return self._execution.run_within_limits(policy, message, expires_in, held, costs)
+        return self._execution.run_within_limits(policy, message, expires_in, held, costs, after_run)
 
     def breaker(self, settings: Breaker) -> SharedBreaker:
         """Return a circuit breaker. The plan's settings for its name take precedence."""

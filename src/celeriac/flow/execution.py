@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import math
+import sys
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import timedelta
+from functools import partial
 
 from celery.exceptions import Ignore, Reject
 
@@ -95,12 +97,14 @@ class TaskRunLimitEnforcer:
         expires_in: timedelta | None,
         held: Collection[str],
         costs: Mapping[str, int],
+        after_run: list[Callable[[], None]] | None,
     ) -> Iterator[None]:
         """Acquire a task's limits, run the block, and release them.
 
         Args:
             held: The limits in which the task's inline caller holds a permit, which this run shares.
             costs: What the run costs under its named rates.
+            after_run: Takes the release of a limit of one, because a task can come back until its result is stored.
 
         Raises:
             NotNow: Before the block, if the task must wait.
@@ -149,6 +153,12 @@ class TaskRunLimitEnforcer:
         except BaseException as error:
             run.is_requeued = _is_requeued_after(error)
             raise
+        else:
+            if after_run is not None and any(
+                limit.capacity == 1 and limit.kind != "equal" for limit, _ in run.permits
+            ):
+                after_run.append(partial(self._release_after_run, replace(run)))
+                run.permits, run.unused = [], []
         finally:
             self._release_permits(run, refusal)
         if is_unique:
@@ -258,6 +268,10 @@ class TaskRunLimitEnforcer:
             for permit in passed:
                 self.leases.stop_renewing(permit)
             self._releaser.release(passed)
+
+    def _release_after_run(self, run: _RunAttempt) -> None:
+        run.is_requeued = (error := sys.exception()) is not None and _is_requeued_after(error)
+        self._release_permits(run, None)
 
     def _release_permits(self, run: _RunAttempt, refusal: NotNow | None) -> None:
         """Release the permits. A task that will come back keeps them as reservations, so that none overtakes it."""

@@ -31,6 +31,7 @@ class PoolProcessState:
         is_pool_process: Whether this is a pool process. `pid` is then its index in the shared memory.
         are_time_limits_lifted: Whether the rest of the current run is exempt from time limits.
         restart_time_limits: Measures the running task's time from now, if its pool can do that.
+        after_run: What to call once the current run's outcome is stored. None if the pool does not call `end_run`.
     """
 
     def __init__(self) -> None:
@@ -39,6 +40,7 @@ class PoolProcessState:
         self.pid = self._depth = self._worker_pid = 0
         self._is_waiting = self.are_time_limits_lifted = False
         self.restart_time_limits: Callable[[], None] | None = None
+        self.after_run: list[Callable[[], None]] | None = None
         # Celery's signals are untyped.
         signals: Any = celery_signals
         signals.worker_init.connect(self._register_worker, weak=False)
@@ -139,6 +141,11 @@ class PoolProcessState:
         if self.are_time_limits_lifted:
             self.are_time_limits_lifted = False
             self._update_flag()
+
+    def end_run(self) -> None:
+        """Call the functions in `after_run`, because the outcome is stored or the process is exiting."""
+        while self.after_run:
+            self.after_run.pop()()
 
     def _update_flag(self) -> None:
         if self.is_pool_process:

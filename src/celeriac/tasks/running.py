@@ -214,7 +214,8 @@ def _acquire_limits(run: RunContext) -> None:
         return
     expires_at = epoch_seconds(request.expires)
     expires_in = timedelta(seconds=max(expires_at - time.time(), 0)) if expires_at else None
-    limits = flow.apply_limits_to_task_run(run.policy, message, expires_in, costs=run.costs())
+    after_run = None if request.is_eager else SLOT.after_run
+    limits = flow.apply_limits_to_task_run(run.policy, message, expires_in, (), run.costs(), after_run)
     with SLOT.before_time_limits():
         run.hold(limits)
 

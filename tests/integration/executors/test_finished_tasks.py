@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import signal
 from collections import Counter
 from contextlib import closing
@@ -29,6 +30,9 @@ concurrency = 1
 
 [tasks.limited]
 concurrency = 1
+
+[tasks.ordered]
+concurrency = 1
 """
 TASKS = """
 import ctypes, os, signal, time
@@ -37,7 +41,9 @@ from celery import Task, shared_task, signals
 from kombu.utils.json import register_type
 from celeriac.backends.buffer import BUFFER
 from celeriac.deadletters.publisher import LetterPublisher
+from celeriac.errors import ResultsUnavailable
 from celeriac.flow.permits.leases import HeldPermitLeases
+from celeriac.worker.run_log import RunLog
 
 def note(name):
     with open("runs", "a") as runs:
@@ -83,6 +89,56 @@ def fails(name):
     note(name)
     raise ValueError("no")
 
+def is_first(name):
+    return not Path(name).exists() and not Path(name).touch()
+
+class LingersAfterReturning(Task):
+    def __call__(self, name):
+        self.run(name)
+        if name == "first" and is_first("returned"):
+            self.delay("second")
+            Path("lingering").write_text(str(os.getpid()))
+            time.sleep(600)
+
+@shared_task(name="ordered", base=LingersAfterReturning)
+def ordered(name):
+    note(name)
+
+class NotesFailure(Task):
+    def on_failure(self, error, task_id, args, *_):
+        note(f"{args[0]}-hook")
+
+@shared_task(name="unstored", base=NotesFailure, bind=True)
+def unstored(self, name):
+    # A write that gives up just before its server returns.
+    def give_up(*_):
+        del self.backend.mark_as_done
+        raise ResultsUnavailable("RESULT-020", "the result backend is unavailable")
+
+    note(name)
+    if is_first(name):
+        self.backend.mark_as_done = give_up
+        if name == "raises":
+            give_up()
+    return name
+
+@shared_task(name="errback")
+def errback(request, *_):
+    note(f"{request.args[0]}-errback")
+
+@shared_task(name="doomed")
+def doomed():
+    crash("doomed")
+
+@signals.worker_process_init.connect
+def crash_after_recording_a_start(**_):
+    def record_and_crash(log, message):
+        record(log, message)
+        if message.headers["task"] == "doomed":
+            crash("doomed")
+
+    record, RunLog.record_start = RunLog.record_start, record_and_crash
+
 @signals.worker_process_init.connect
 def slow_down_the_stores(**_):
     def refuse(publisher, message, **options):
@@ -90,14 +146,15 @@ def slow_down_the_stores(**_):
             raise OSError("refused")
         return publish(publisher, message, **options)
 
-    def acquire_slowly(*args):
-        time.sleep(3)
-        return acquire(*args)
+    def acquire_slowly(leases, applicant, *args):
+        time.sleep(3 if "limited" in applicant.limit else 0)
+        return acquire(leases, applicant, *args)
 
     publish, LetterPublisher.publish_dead_letter = LetterPublisher.publish_dead_letter, refuse
     acquire, HeldPermitLeases.acquire = HeldPermitLeases.acquire, acquire_slowly
 """
 only_processes = pytest.mark.parametrize("shop", ["processes"], indirect=True)
+both_executors = pytest.mark.parametrize("shop", ["processes", "prefork"], indirect=True)
 
 
 @pytest.fixture(scope="module")
@@ -122,7 +179,7 @@ def outcome(result):
 
 
 @pytest.mark.full(except_for=["False-processes"])
-@pytest.mark.parametrize("shop", ["processes", "prefork"], indirect=True)
+@both_executors
 @pytest.mark.parametrize("fails", [False, True])
 def test_time_limits_end_with_the_function_and_apply_to_the_next_task(shop, fails):
     assert outcome(shop.app.send_task("hooked", [fails])) == ("ZeroDivisionError" if fails else 1)
@@ -142,6 +199,23 @@ def test_message_that_crashes_its_decoder_is_poison_and_fails_its_chain(shop):
     assert (outcome(last.parent), outcome(last)) == ("WorkerLostError", "WorkerLostError")
     shop.worker.wait_for_log(f"{last.parent.id}] is now dead letter")
     assert shop.runs()["decoder"] == 3
+
+
+@only_processes
+def test_crash_just_before_a_redelivered_task_starts_counts_once(shop):
+    doomed = shop.app.send_task("doomed")
+    shop.worker.wait_for_log(f"{doomed.id}] is now dead letter")
+    assert shop.runs()["doomed"] == 3
+
+
+@both_executors
+@pytest.mark.parametrize("name", ["returns", "raises"])
+def test_error_of_the_result_backend_does_not_fail_a_task_that_runs_again(shop, name):
+    first = shop.app.signature("unstored", [name]).on_error(shop.app.signature("errback"))
+    last = (first | shop.app.signature("echo")).delay()
+    eventually(lambda: shop.runs()[name] == 2, within=90)
+    assert (shop.runs()[f"{name}-errback"], shop.runs()[f"{name}-hook"]) == (0, name == "raises")
+    assert (outcome(last.parent), outcome(last)) == (name, name)
 
 
 @only_processes
@@ -168,3 +242,26 @@ def test_main_process_publishes_the_dead_letter_that_a_slot_was_holding(shop, nu
     shop.worker.family()[-1].send_signal(number)
     shop.worker.wait_for_log(f"{failed.id}] is now dead letter")
     assert shop.runs()[number.name] == 1
+
+
+@pytest.mark.full(except_for=["crash-processes"])
+@pytest.mark.parametrize("executor", ["processes", "prefork"])
+@pytest.mark.parametrize("ending", ["crash", "cold shutdown"])
+def test_task_that_has_returned_keeps_its_turn_until_its_result_is_stored(project, executor, ending):
+    plan = PLAN.format(broker="sqlite:///broker.db", executor=executor)
+    shop = project(plan=plan.replace("concurrency = 1", "concurrency = 2", 1), tasks=TASKS)
+    runs, lingering = shop.write("runs", ""), shop.write("lingering", "")
+    worker = shop.start_celeriac("worker", "web")
+    with closing(celeriac.create_app(shop.folder / "celeriac.toml")) as app:
+        app.send_task("ordered", ["first"])
+        pid = int(eventually(lingering.read_text, within=90))
+        # The free slot would have taken the second call before this one.
+        outcome(app.send_task("echo"))
+    if ending == "crash":
+        os.kill(pid, signal.SIGKILL)
+    else:
+        worker.signal(signal.SIGQUIT)
+        worker.wait(within=90)
+        shop.start_celeriac("worker", "web")
+    eventually(lambda: len(runs.read_text().split()) == 3, within=90)
+    assert runs.read_text().split() == ["first", "first", "second"]

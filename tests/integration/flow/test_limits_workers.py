@@ -44,7 +44,7 @@ concurrency = 1
 concurrency = 1
 
 [tasks."shop.fall"]
-concurrency = 1
+concurrency = 2
 
 [tasks."shop.ask*"]
 limit = "openai"
@@ -91,8 +91,8 @@ class Falls(Task):
     def __call__(self, number):
         super().__call__(number)
         if number == 0 and not os.path.exists("fallen"):
-            # The redelivery is only blocked if the other task has taken the permit by then.
-            while not os.path.exists("started-1"):
+            # The redelivery is only blocked if the other tasks have taken the permits by then.
+            while not (os.path.exists("started-1") and os.path.exists("started-2")):
                 time.sleep(0.05)
             open("fallen", "w").close()
             os.kill(os.getpid(), signal.SIGKILL)
@@ -234,11 +234,11 @@ def test_blocked_tasks_run_after_a_worker_was_killed(own_shop, eventually, time_
 @pytest.mark.full(except_for=["redis"])
 def test_result_is_stored_for_a_task_that_was_blocked_after_redelivery(own_shop):
     shop, tasks = own_shop
-    fallen, other = tasks["shop.fall"].delay(0), tasks["shop.fall"].delay(1)
+    sent = [tasks["shop.fall"].delay(number) for number in range(3)]
     up = shop.start_celeriac("up", "--only", "web")
     up.wait_for_log("waits for its turn", within=100)
     (shop.folder / "go").touch()
-    assert [other.get(timeout=100), fallen.get(timeout=100)] == [1, 0]
+    assert [each.get(timeout=100) for each in sent] == [0, 1, 2]
 
 
 @on_one_broker

@@ -23,6 +23,7 @@ from celeriac.executors.processes.slow_tasks import SlowTaskFlusher
 from celeriac.system.descriptors import DESCRIPTORS
 from celeriac.system.pool_process import SLOT
 from celeriac.system.task_commands import COMMANDS
+from celeriac.worker.runs import RUNS
 
 if TYPE_CHECKING:
     from celery import Celery
@@ -64,7 +65,7 @@ class InlineSlotPool(BasePool):
         self._soft_s, self._hard_s = limits
         self._max_tasks, self._max_memory_kib = max_tasks, max_memory_kib
         self._on_recycle, self._wake_parent = on_recycle, wake_parent
-        SLOT.restart_time_limits = memory.restart_time_limits
+        SLOT.restart_time_limits, SLOT.after_run = memory.restart_time_limits, []
         self._runs = 0
         self._pid = os.getpid()
         self._number = 0
@@ -110,7 +111,7 @@ class InlineSlotPool(BasePool):
         request, slow_tasks = self.request, self._slow_tasks
         self._timeout_callback = timeout_callback
         self._run_soft_s = soft_timeout or self._soft_s
-        if acks_late := request.task.acks_late:
+        if is_accepted := request.task.acks_late and RUNS not in request.message.delivery_info:
             accept_callback(self._pid, time.monotonic())
         has_buffered_acks = slow_tasks.flush_before_task(request.type)
         hard_s = timeout or self._hard_s
@@ -131,8 +132,8 @@ class InlineSlotPool(BasePool):
                     hard_s,
                     has_buffered_acks,
                 )
-                if not acks_late:
-                    self._acknowledge_early(accept_callback)
+                if not is_accepted:
+                    self._accept_recorded_run(accept_callback)
                 outcome = target(*args, **kwargs or {})
             finally:
                 self._number = 0
@@ -156,11 +157,14 @@ class InlineSlotPool(BasePool):
                 self._end_process_that_survived_termination(number)
             callback(outcome)
             self._memory.record_task_end()
+        finally:
+            if SLOT.after_run:
+                SLOT.end_run()
         slow_tasks.record_run_time(request.type, time.monotonic() - started_at)
         self._recycle_if_task_or_memory_limit_reached()
 
-    def _acknowledge_early(self, accept: Callable[[int, float], None]) -> None:
-        """Acknowledge a run that is already recorded, so that the parent reports its loss from this moment on."""
+    def _accept_recorded_run(self, accept: Callable[[int, float], None]) -> None:
+        """Store a run's id or its early acknowledgement. From then on, the parent must know which run it has lost."""
         with SLOT.before_time_limits():
             accept(self._pid, time.monotonic())
 
