@@ -254,6 +254,8 @@ def run_schedule_now(
 def _backfill(
     project: Project, name: str, start: str, end: str, as_json: bool, flags: dict[str, bool]
 ) -> None:
+    from celeriac.pending.states import state_word
+
     with _open_schedule_service(project) as schedules:
         found = schedules.backfill(name, start, end, **flags)
         (report,) = schedules.schedule_reports([name])
@@ -264,7 +266,7 @@ def _backfill(
     rows = [
         (
             _format_time_in_zone(it.slot, report.zone),
-            it.state,
+            state_word(it.state),
             done if it.is_selected else "skipped",
             it.task_id,
         )

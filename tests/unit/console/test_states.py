@@ -126,6 +126,7 @@ def test_pages_label_the_marks_that_json_keeps(console):
         text = html.unescape(client.get(path).text)
         assert "<hidden>" in text and not re.search(r"…\d", text), path
         assert re.search(r"'…\d", client.get(path, headers=JSON).text), path
+    assert not re.search(r"…\d", client.get(f"/failures/{group['id']}/edit").text)
 
 
 def test_a_next_step_is_a_button_where_one_exists(console):
