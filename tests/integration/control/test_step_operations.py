@@ -180,9 +180,9 @@ def test_an_event_is_sent_from_a_browser(project, monkeypatch):
         for value in ("{ok: 1}", '{"ok": 1}'):
             page = browser.open(f"{url}/tasks/{task_id}")
             page.get_by_text("Send event").first.click()
-            page.fill("input[name=value]", value)
+            page.fill("input[name=value]:visible", value)
             with page.expect_navigation():
-                page.press("input[name=value]", "Enter")
+                page.press("input[name=value]:visible", "Enter")
             assert ("APP-091" if value == "{ok: 1}" else "was reported") in page.text_content("body")
     eventually(lambda: lines(shop, "ran") == ["{'ok': 1}"])
 

@@ -63,6 +63,9 @@ def readable_facts(explanation: Explanation, sentence: str, facts: Mapping[str, 
         shown.pop("error", None)
     if "retrying since" in shown:
         shown["first retry"] = shown.pop("retrying since")
+    for name in facts:
+        if name.startswith("letter ") and name.removeprefix("letter ") in (explanation.next_step or ""):
+            shown["died"] = shown.pop(name).rpartition("died ")[2]
     if state is None:
         return shown
     seen = "last seen " if explanation.verdict in ("lost-sight", "unknown") else ""

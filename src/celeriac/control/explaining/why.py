@@ -315,9 +315,10 @@ class _TaskExplainer:
             sentence = f"{sentence} The payload store is unavailable, so tasks with large values are waiting."
         if task.state != "scheduled":
             return verdict, sentence, next_step
+        breaker = find_open_breaker_of_task(plan, app, task.task)
         if task.reason == "breaker" and verdict != "revoked":
-            sentence = f"{sentence} It is blocked by a circuit breaker."
-        if (breaker := find_open_breaker_of_task(plan, app, task.task)) is not None:
+            sentence = f"{sentence} It is blocked by a circuit breaker{f' ({breaker})' if breaker else ''}."
+        if breaker is not None:
             facts["breaker"] = f"{breaker} is open, so the tasks that it guards do not run"
             next_step = (
                 next_step or f"once the service works again: celeriac breakers --reset {shell_quote(breaker)}"
