@@ -222,7 +222,7 @@ def describe_change(
         workers=change.silent_workers or change.workers,
         affected=change.affected,
         unit="call" if explained.fate else _UNITS[change.signal],
-        calls=_query_of(change, waiting),
+        calls=_query_of(explained, waiting),
         since=change.since,
         signal=signal,
         change=details,
@@ -249,7 +249,8 @@ def describe_change(
     return _with_place(_with_pause(finding) if account.suggests_pause else finding, explained)
 
 
-def _query_of(change: Change, waiting: Sequence[PendingTask]) -> CallQuery:
+def _query_of(explained: ExplainedChange, waiting: Sequence[PendingTask]) -> CallQuery:
+    change = explained.change
     if change.signal in ("capacity", "slots"):
         return CallQuery(queue=change.queues[0], state="ready")
     if waiting:
@@ -258,6 +259,7 @@ def _query_of(change: Change, waiting: Sequence[PendingTask]) -> CallQuery:
         task=change.task,
         state="expired" if change.signal == "expiries" else "",
         worker=change.workers[0] if len(change.workers) == 1 else "",
+        samekey=explained.same_key_as,
         errors=change.signal == "failures",
         interrupted=change.signal == "crashes",
         # The last calls before a drop show who sent them.

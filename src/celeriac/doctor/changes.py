@@ -22,6 +22,7 @@ from celeriac.doctor.traits import (
     Trait,
     find_changed_result,
     find_duplicates,
+    find_shared_key,
     find_shared_tenant,
     find_trait,
     parse_call,
@@ -63,6 +64,7 @@ class ExplainedChange(NamedTuple):
         is_isolated: Whether a task has stopped while others continue, and without a deploy that may have retired it.
         trait: What the arguments of the affected calls have in common.
         example: The id of an affected call.
+        same_key_as: The id of a call whose key sets the affected calls apart.
         occupant: The task with the most calls that have run on its queues for `LONG_RUN_S`, and their number.
         occupied_workers: The workers that started those calls.
         is_hanging: Whether the calls of the occupant usually end within a tenth of that time.
@@ -82,6 +84,7 @@ class ExplainedChange(NamedTuple):
     is_isolated: bool = False
     trait: Trait | None = None
     example: str | None = None
+    same_key_as: str = ""
     occupant: tuple[str, int] | None = None
     is_hanging: bool = False
     rate_limit: str = ""
@@ -232,7 +235,8 @@ def _with_runs(runs: RunStore, explained: ExplainedChange) -> ExplainedChange:
             or find_duplicates(_dated_calls(recent), _dated_calls(earlier))
             or find_trait(calls, usual, are_earlier=True)
         )
-        return explained._replace(sender=sender, is_loop=is_loop, trait=None if is_loop else trait)
+        explained = explained._replace(sender=sender, is_loop=is_loop, trait=None if is_loop else trait)
+        return explained if is_loop else _with_shared_key(runs, explained, recent, earlier, are_earlier=True)
     affected = [each for each in recent if _is_affected(change, each)]
     spared = [each for each in recent if each.outcome.state == "succeeded" and not _is_affected(change, each)]
     calls = _calls(affected)
@@ -246,11 +250,33 @@ def _with_runs(runs: RunStore, explained: ExplainedChange) -> ExplainedChange:
     if change.signal in ("failures", "crashes") and (error := most_common_error(affected)):
         named = replace(change, recent=replace(change.recent, error=error.name or change.recent.error))
         explained = explained._replace(change=named, error=error.text)
-    return explained._replace(
+    explained = explained._replace(
         trait=trait,
         example=affected[0].run.task_id if affected else None,
         failing_ids=frozenset(each.run.task_id for each in affected if change.signal == "failures"),
     )
+    are_earlier = len(spared) < MIN_CALLS
+    return _with_shared_key(
+        runs, explained, affected, earlier if are_earlier else spared, are_earlier=are_earlier
+    )
+
+
+def _with_shared_key(
+    runs: RunStore,
+    explained: ExplainedChange,
+    affected: Sequence[RunRecord],
+    others: Sequence[RunRecord],
+    *,
+    are_earlier: bool,
+) -> ExplainedChange:
+    """Compare the digests of the calls' keys, which tell customers apart even if their arguments are masked."""
+    digests = runs.key_digests([each.run.task_id for each in (*affected, *others)])
+    ours, theirs = (
+        {it.run.task_id: digests[it.run.task_id] for it in each if it.run.task_id in digests}
+        for each in (affected, others)
+    )
+    found = find_shared_key(ours, list(theirs.values()), are_earlier=are_earlier)
+    return explained._replace(same_key_as=found[0], trait=explained.trait or found[1]) if found else explained
 
 
 def may_hide_tenant(plan: Plan, explained: ExplainedChange) -> bool:

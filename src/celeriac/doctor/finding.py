@@ -64,6 +64,8 @@ class CallQuery(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     state: Public[str] = ""
     queue: Public[str] = ""
     worker: Public[str] = ""
+    tag: Public[str] = ""
+    samekey: Public[str] = ""
     errors: bool = False
     interrupted: bool = False
     since: int = 0

@@ -6,6 +6,7 @@ import re
 from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from inspect import signature
 from itertools import islice
 from typing import TYPE_CHECKING, Literal, NamedTuple
@@ -15,6 +16,7 @@ from celeriac.control.broker import QueueReport
 from celeriac.control.listing.backlog import SCAN_MAX, Share, read_backlog
 from celeriac.deadletters import DecodedCall, UnreadableTaskCall, decode_call
 from celeriac.doctor.calls import as_letter
+from celeriac.doctor.finding import CallQuery
 from celeriac.plan import Plan
 
 if TYPE_CHECKING:
@@ -35,6 +37,7 @@ class Flood(NamedTuple):
         name: The key, the tag, the task's name, or the name of the parameter. Its value may be confidential.
         task: The most frequent task.
         total: The number of waiting tasks that were read.
+        calls: The search for these tasks. It contains no key.
     """
 
     queue: QueueReport
@@ -43,6 +46,7 @@ class Flood(NamedTuple):
     task: str
     tasks: int
     total: int
+    calls: CallQuery
 
 
 def has_long_backlog(queue: QueueReport) -> bool:
@@ -59,7 +63,10 @@ def find_flood(plan: Plan, load: Callable[[], Celery], queue: QueueReport) -> Fl
     task, least = backlog.tasks[0], _DOMINANT * backlog.total
 
     def flood(kind: Literal["key", "tag", "parameter", "task"], share: Share) -> Flood:
-        return Flood(queue, kind, share.name, task.name, share.count, backlog.total)
+        ready = partial(CallQuery, queue=queue.name, state="ready")
+        calls = {"key": ready(samekey=share.last[0], task=share.last[1]), "tag": ready(tag=share.name)}
+        query = calls.get(kind, ready(task=task.name))
+        return Flood(queue, kind, share.name, task.name, share.count, backlog.total, query)
 
     if backlog.keys and backlog.keys[0].count >= least:
         return flood("key", backlog.keys[0])

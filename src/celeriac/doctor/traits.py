@@ -153,8 +153,7 @@ def _compare_types(name: str, ours: list[str], theirs: list[str], are_earlier: b
 
 def _compare_values(name: str, ours: list[str], theirs: list[str], are_earlier: bool) -> Trait | None:
     ((text, _),) = Counter(ours).most_common(1)
-    # A date or the id of a batch is the same in all calls for a while, and then changes.
-    if are_earlier and sum(a != b for a, b in pairwise(theirs)) < len(theirs) / 3:
+    if are_earlier and _changes_rarely(theirs):
         return None
     value = text.strip("'\"")
     if masked := _MASKED_STRING.fullmatch(text):
@@ -170,6 +169,24 @@ def _compare_values(name: str, ours: list[str], theirs: list[str], are_earlier: 
     evidence = _contrast(one, other, are_earlier, f"argument {name} is {shown}")
     summary = f"for {'certain values' if masked else 'one value'} of argument {name}"
     return Trait("value", summary, evidence, value) if evidence else None
+
+
+def find_shared_key(
+    affected: Mapping[str, int], others: Sequence[int], *, are_earlier: bool
+) -> tuple[str, Trait] | None:
+    """Return the id of an affected call and a trait, if its key sets these calls apart. Keys are given as digests."""
+    if min(len(affected), len(others)) < MIN_CALLS or (are_earlier and _changes_rarely(others)):
+        return None
+    ((key, _),) = Counter(affected.values()).most_common(1)
+    one, other = ([it == key for it in each] for each in (affected.values(), others))
+    evidence = _contrast(one, other, are_earlier, "one key is")
+    example = next(task_id for task_id, digest in affected.items() if digest == key)
+    return (example, Trait("value", "for one key", evidence)) if evidence else None
+
+
+def _changes_rarely(values: Sequence[object]) -> bool:
+    """A date or the id of a batch is the same in all calls for a while, and then changes."""
+    return sum(a != b for a, b in pairwise(values)) < len(values) / 3
 
 
 def find_changed_result(results: Sequence[str], earlier: Sequence[str]) -> Trait | None:

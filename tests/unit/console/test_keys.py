@@ -3,12 +3,14 @@
 import json
 import time
 
+import msgspec
 import pytest
 
 import celeriac
 from celeriac import Operator
 from celeriac.control.access.audit import read_audit_log
 from celeriac.control.acting import ROLES, Actor
+from celeriac.doctor.floods import find_flood
 from celeriac.errors import RecordsError
 from celeriac.flow.identity import short_sha256_digest
 from celeriac.history.runs import run_from_event
@@ -121,6 +123,39 @@ def test_tasks_whose_key_is_unknown_make_the_search_incomplete(plan, as_role):
     assert search(admin, key=ANN, state="ready")[1] == search(admin, key=ANN, state="dead")[1] != []
     assert "key is unknown" in json.dumps(act(admin, "discard", key=ANN))
     assert "key is unknown" in Operator(app_of(plan)).cancel_matching("*", key=ANN).unseen[0]
+
+
+def test_an_incident_links_to_the_calls_of_the_key_that_it_blames(tmp_path, client_of):
+    plan, now = made_in(tmp_path, records=Records(), tasks=TASKS), time.time()
+    for_key = {}
+    for ago in range(1, 801):
+        key = f"user-{ago % 3}"
+        kind = "retried" if (key == "user-1" and ago <= 240) or ago == 30 else "succeeded"
+        event = {"uuid": f"run-{ago}", "name": "shop.import_row", "queue": "default", "key": key}
+        event |= {"exception": "OSError()"} if kind == "retried" else {}
+        for_key.setdefault((key, kind), []).extend(
+            run_from_event({**event, "type": f"task-{it}", "timestamp": now - ago / 4 + at}, "redacted")
+            for it, at in (("started", 0), (kind, 0.1))
+        )
+    record(plan, *(run for runs in for_key.values() for run in runs))
+    viewer = client_of(plan, lambda _: Actor("viewer", may=ROLES["viewer"]))
+    (problem,) = eventually(
+        lambda: [it for it in get(viewer, "/").json()["problems"] if it["code"] == "DOC-601"]
+    )
+    assert problem["title"].endswith("for one key")
+    assert "user-1" not in json.dumps(problem)
+    listed = viewer.get(problem["calls"], headers={"accept": "application/json"}).json()["runs"]
+    assert listed
+    assert {run["id"] for run in listed} <= {run.task_id for run in for_key["user-1", "retried"]}
+
+
+def test_a_flood_links_to_the_calls_of_its_key(plan, as_role):
+    app = app_of(plan)
+    sent = {app.tasks["shop.import_row"].delay({}, ANN).id for _ in range(110)}
+    queue = next(it for it in Operator(app).queues() if it.name == "default")
+    query = msgspec.to_builtins(find_flood(plan, lambda: app, queue).calls)
+    assert query["samekey"] in sent
+    assert get(as_role("viewer"), "/tasks", **query).json()["count"] == 111
 
 
 def test_no_digest_is_stored_without_arguments(console):

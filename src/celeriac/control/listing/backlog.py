@@ -28,11 +28,15 @@ _ARGUMENTS_PER_TASK = 8
 
 
 class Share(msgspec.Struct, frozen=True, kw_only=True):
-    """The waiting tasks that have one name, key, tag or argument. `oldest_sent_at` is in epoch seconds."""
+    """The waiting tasks that have one name, key, tag or argument. `oldest_sent_at` is in epoch seconds.
+
+    `last` is the id and the task name of the last one that was read.
+    """
 
     name: str
     count: int
     oldest_sent_at: float | None
+    last: Public[tuple[str, str]] = ("", "")
 
 
 class Backlog(msgspec.Struct, frozen=True, kw_only=True):
@@ -88,14 +92,17 @@ def read_backlog(plan: Plan, load: Callable[[], Celery], queue: str, *, can_reve
 def _largest_shares(
     tasks: Sequence[PendingTask], names_of: Callable[[PendingTask], Iterable[str]]
 ) -> tuple[Share, ...]:
-    groups: defaultdict[str, list[float | None]] = defaultdict(list)
+    groups: defaultdict[str, list[PendingTask]] = defaultdict(list)
     for task in tasks:
         for name in filter(None, set(names_of(task))):
-            groups[name].append(task.sent_at)
+            groups[name].append(task)
     largest = sorted(groups, key=lambda name: (-len(groups[name]), name))[:_LISTED_MAX]
     return tuple(
         Share(
-            name=name, count=len(groups[name]), oldest_sent_at=min(filter(None, groups[name]), default=None)
+            name=name,
+            count=len(groups[name]),
+            oldest_sent_at=min((it.sent_at for it in groups[name] if it.sent_at), default=None),
+            last=(groups[name][-1].id, groups[name][-1].task or ""),
         )
         for name in largest
     )

@@ -390,7 +390,7 @@ def check_flooded_queues(snapshot: SystemSnapshot) -> Iterator[Finding]:
             is_tenant=flood.kind != "task",
             affected=queue.ready,
             unit="ready call",
-            calls=CallQuery(queue=queue.name, state="ready"),
+            calls=flood.calls,
             quoted_key=flood.name if flood.kind == "key" else "",
             facts={flood.kind: flood.name, "tasks": flood.tasks, "ready": queue.ready},
             subject=Subject("queue", queue.name),
