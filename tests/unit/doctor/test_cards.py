@@ -13,7 +13,7 @@ import pytest
 from msgspec.structs import replace
 
 from celeriac.cli.doctor import print_findings
-from celeriac.doctor import Finding, error_kinds, fates, run_rules, select_rules
+from celeriac.doctor import Finding, error_kinds, evidence, fates, run_rules, select_rules
 from celeriac.doctor.accounts import describe_change
 from celeriac.doctor.cards import MAX_WORDS, as_sentences, card_of, plain
 from celeriac.doctor.changes import ExplainedChange, Forerunner
@@ -182,6 +182,19 @@ def test_every_rule_is_a_short_card(rule):
         finding = Finding(title=title, message=message, fix=fix, task="value")
         if title != "value" and not title.startswith("valuevalue"):
             check_card(*join_findings(PLAN, [_with_defaults(PLAN, finding, rule)], {}))
+
+
+def test_fixes_that_helpers_and_evidence_supply_are_short_sentences():
+    fixes = set()
+    for module in {evidence, *(inspect.getmodule(it.judge) for it in RULES)}:
+        for node in ast.walk(ast.parse(inspect.getsource(module))):
+            match node:
+                case ast.Assign(targets=[ast.Name(id="fix")], value=fix) | ast.keyword(arg="fix", value=fix):
+                    fixes.update(texts_of(fix))
+                case ast.FunctionDef(name=name) if name.startswith("_suggest_fix"):
+                    fixes.update(*(texts_of(it.value) for it in ast.walk(node) if isinstance(it, ast.Return)))
+    for fix in fixes - {""}:
+        check_card(*join_findings(PLAN, [replace(change("wait"), fix=fix)], {}))
 
 
 @pytest.mark.parametrize(

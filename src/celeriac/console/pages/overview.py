@@ -109,14 +109,8 @@ def show_overview(context: ConsoleContext, request: PageRequest) -> PageContent:
         unchecked={each.rule: each.why for each in (*report.unjudged, *report.disabled)} if report else {},
         checked_at=report.at if report else None,
     )
-    # The queues are read more often than the checks run, so one may be late before it has a card.
-    is_on_time = not any(queue.is_late or queue.is_unread for queue in overview.queues)
-    all_well = (
-        f"{'All queues are on time, and the' if is_on_time else 'The last'} health checks found no problems."
-    )
-    overview = replace(
-        overview, sentence=" ".join(_summarize(overview, report, pauses.value or ())) or all_well
-    )
+    sentence = " ".join(_summarize(overview, report, pauses.value or ()))
+    overview = replace(overview, sentence=sentence or _describe_calm(overview))
     last_hour = (
         metrics.read_chart_series(context, "hour").value if context.history.is_recording_enabled else None
     )
@@ -137,6 +131,13 @@ def _is_background_advice(incident: Incident) -> bool:
     """Return whether an incident is advice about a setting, and not about something that is happening."""
     cause = incident.cause
     return not (incident.level == "trouble" or cause.subject or cause.since or cause.rule == "nothing-runs")
+
+
+def _describe_calm(overview: Overview) -> str:
+    verdict = f"health checks found no problems{', but have advice' if overview.problems else ''}."
+    # The queues are read more often than the checks run, so one may be late before it has a card.
+    is_late = any(queue.is_late or queue.is_unread for queue in overview.queues)
+    return f"The last {verdict}" if is_late else f"All queues are on time, and the {verdict}"
 
 
 def _summarize(overview: Overview, report: DoctorReport | None, pauses: Collection[str]) -> Iterator[str]:
