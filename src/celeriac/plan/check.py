@@ -50,7 +50,7 @@ def check(
             and that its disk keeps the plan's files.
         former_names: The former names of the app's tasks, which schedules may still use.
     """
-    report = ProblemReport(_error_locations_for_plan(plan))
+    report = ProblemReport(locations_in_plan(plan))
     values = {name: getattr(plan, name) for name in table_fields_by_name(Plan)}
     if plan.brokers:
         values["broker"] = plan.brokers
@@ -71,7 +71,7 @@ def check_schedule_arguments(plan: Plan, refused: Mapping[str, str]) -> list[Pla
         plan: The plan that contains the schedules.
         refused: The reason for each mismatch, by schedule name.
     """
-    report = ProblemReport(_error_locations_for_plan(plan))
+    report = ProblemReport(locations_in_plan(plan))
     for name, reason in refused.items():
         schedule = plan.schedules[name]
         report.add(
@@ -97,14 +97,14 @@ def verify_schedule(plan: Plan, name: str, schedule: Schedule, task_names: Colle
 
 def check_container_readiness(plan: Plan) -> list[PlanError]:
     """Return warnings about settings that do not work in containers or across hosts."""
-    report = ProblemReport(_error_locations_for_plan(plan))
+    report = ProblemReport(locations_in_plan(plan))
     deploying.warn_of_container_problems(plan, report)
     return report.problems()
 
 
 def check_disk_durability(plan: Plan) -> list[PlanError]:
     """Return warnings about stores that this process's hosting platform would erase."""
-    report = ProblemReport(_error_locations_for_plan(plan))
+    report = ProblemReport(locations_in_plan(plan))
     platforms.warn_of_stores_on_erased_disk(plan, report)
     return report.problems()
 
@@ -142,7 +142,8 @@ def run_validation_rules(
     security.validate_keys_and_senders(plan, report)
 
 
-def _error_locations_for_plan(plan: Plan) -> PlanLocations:
+def locations_in_plan(plan: Plan) -> PlanLocations:
+    """Return the object that gives the file and line of each key."""
     if plan.source is None:
         return PythonPlanLocations()
     source = plan.source

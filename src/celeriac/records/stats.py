@@ -281,6 +281,7 @@ def _newly_finished_attempts(
                     detail.cpu_wait_s,
                     detail.memory_bytes,
                     detail.retained_bytes,
+                    detail.release,
                 ),
             )
 

@@ -28,6 +28,7 @@ class AttemptMeasurements(NamedTuple):
     cpu_wait_s: float | None = None
     memory_bytes: int | None = None
     retained_bytes: int | None = None
+    release: str | None = None
 
 
 class Histogram(msgspec.Struct, omit_defaults=True):
@@ -80,6 +81,7 @@ class AttemptTotals(msgspec.Struct, omit_defaults=True):
         retained_bytes: How much the attempts have enlarged their processes in total. It can be negative.
         most_retained_bytes: The most that one attempt has.
         growing_runs: The number of attempts that left their process larger.
+        releases: The releases of the workers that ran them.
     """
 
     succeeded: int = 0
@@ -95,6 +97,7 @@ class AttemptTotals(msgspec.Struct, omit_defaults=True):
     retained_bytes: int = 0
     most_retained_bytes: int = 0
     growing_runs: int = 0
+    releases: set[str] = set()
 
     @property
     def attempts(self) -> int:
@@ -123,6 +126,8 @@ class AttemptTotals(msgspec.Struct, omit_defaults=True):
         self.memory_bytes = max(self.memory_bytes, attempt.memory_bytes or 0)
         if attempt.state == "succeeded":
             self.longest_success_s = max(self.longest_success_s, attempt.run_s or 0.0)
+        if attempt.release:
+            self.releases.add(attempt.release)
         if attempt.retained_bytes:
             self.retained_bytes += attempt.retained_bytes
             self.most_retained_bytes = max(self.most_retained_bytes, attempt.retained_bytes)
@@ -143,3 +148,4 @@ class AttemptTotals(msgspec.Struct, omit_defaults=True):
         self.retained_bytes += other.retained_bytes
         self.most_retained_bytes = max(self.most_retained_bytes, other.most_retained_bytes)
         self.growing_runs += other.growing_runs
+        self.releases |= other.releases

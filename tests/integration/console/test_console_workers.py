@@ -169,6 +169,8 @@ def test_results_logs_workflows_usage_and_worker_controls(project):
         eventually(lambda: act(client, f"{path}/shrink") == "CONSOLE-040")
         act(client, f"{path}/grow", slots=2)
         wait_for(client, path, lambda page: page["details"] and page["details"]["slots"] == 3)
+        act(client, "/pools/web/grow")
+        wait_for(client, path, lambda page: page["details"] and page["details"]["slots"] == 4)
         act(client, f"{path}/drain")
         worker.wait(within=60)
 

@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import time
 from collections import defaultdict
-from typing import Any
 
 import msgspec
 from msgspec.structs import asdict, replace
 
-from celeriac.console.charts import activity_charts
+from celeriac.console.charts import Chart, Marks, activity_charts, find_deploys, group_by, split_chart
 from celeriac.console.context import ConsoleContext, ReadResult
 from celeriac.console.page import ConsoleSection, PageContent, PageRequest, PageRoute
 from celeriac.doctor.advice import read_pool_advice
@@ -17,12 +16,14 @@ from celeriac.errors import ConsoleError
 from celeriac.history.sizing import PoolAdvice
 from celeriac.message.user_data import Public
 from celeriac.observe.task_stats import TaskStats, compute_task_statistics
-from celeriac.records.stats import PERIODS
+from celeriac.records.stats import PERIODS, StatsPeriod, StatsRow
 from celeriac.records.tally import AttemptTotals
 
 #: The statistics of the last hour, with charts of the last 15 minutes.
 _LIVE = "live"
+_DEPTH = "Queue depth"
 _TTL_S, _STALE_S = 3.0, 20.0
+_SPLITS = ("", "task", "queue")
 
 
 class Series(msgspec.Struct, frozen=True, kw_only=True):
@@ -31,6 +32,7 @@ class Series(msgspec.Struct, frozen=True, kw_only=True):
     Attributes:
         at: The start of each interval, in epoch seconds.
         depth: The highest number of ready tasks. For a task, this counts all tasks in the queues that it ran on.
+        deploys: The intervals in which another release began to run tasks, each with its name.
     """
 
     interval_s: int
@@ -43,6 +45,7 @@ class Series(msgspec.Struct, frozen=True, kw_only=True):
     wait_p95_s: tuple[float | None, ...]
     run_p50_s: tuple[float | None, ...]
     run_p95_s: tuple[float | None, ...]
+    deploys: Public[Marks] = ()
 
 
 class Metrics(msgspec.Struct, frozen=True, kw_only=True):
@@ -64,29 +67,44 @@ def show_metrics(context: ConsoleContext, request: PageRequest) -> PageContent:
             "CONSOLE-050", f'Unknown period "{name}".', known=[_LIVE, *PERIODS], fix="use one of these"
         )
     period, task, queue = PERIODS[name], request.query.get("task") or None, request.query.get("queue") or None
+    if (split := request.query.get("split", "")) not in _SPLITS:
+        raise ConsoleError(
+            "CONSOLE-063", f'Unknown split "{split}".', known=_SPLITS[1:], fix="use one of these"
+        )
 
-    def read_queues_task_stats_and_pool_advice() -> tuple[list[str], list[TaskStats], list[PoolAdvice]]:
-        totals = context.stats.stats_by_queue(period)
+    def read_queues_task_stats_and_pool_advice() -> tuple[
+        list[str], list[str], list[TaskStats], list[PoolAdvice]
+    ]:
+        totals, rows = context.stats.stats_by_queue(period), context.stats.totals_by_task(period, task=task)
         return (
             sorted({*context.plan.queues, *(row.queue for row in totals if row.queue)}),
-            compute_task_statistics(context.stats.totals_by_task(period, task=task, queue=queue)),
+            sorted({row.queue for row in rows if row.queue}),
+            compute_task_statistics(row for row in rows if queue in (None, row.queue)),
             read_pool_advice(context.plan, context.app, context.stats, period),
         )
 
-    queues, tasks, pools = context.cached_read(
+    queues, own_queues, tasks, pools = context.cached_read(
         ("stats", name, task, queue), read_queues_task_stats_and_pool_advice, ttl_s=_TTL_S, stale_s=_STALE_S
     ).value_or_raise()
     values = read_chart_series(context, name, task, queue).value_or_raise()
     filters = {key: value for key, value in (("task", task), ("queue", queue)) if value}
+    if selected == _LIVE:
+        charts = list(activity_charts(context, filters, split=split).values())
+    else:
+        charts = (
+            _read_split_charts(context, period, filters, split)
+            if split
+            else chart_definitions(values, filters)
+        )
     return PageContent(
         Metrics(period=name, series=values, queues=tuple(queues), tasks=tuple(tasks), pools=tuple(pools)),
         {
             "filters": filters,
             "periods": [_LIVE, *PERIODS],
             "selected": selected,
-            "charts": list(activity_charts(context, filters).values())
-            if selected == _LIVE
-            else chart_definitions(values, filters),
+            "split": split,
+            "queues": own_queues if task else queues,
+            "charts": charts,
         },
     )
 
@@ -95,22 +113,27 @@ def read_chart_series(
     context: ConsoleContext, name: str, task: str | None = None, queue: str | None = None
 ) -> ReadResult[Series]:
     """Return the chart data for a period."""
-    period = PERIODS[name]
+    return context.cached_read(
+        ("series", name, task, queue),
+        lambda: _read_series(context, PERIODS[name], task, queue)[0],
+        ttl_s=_TTL_S,
+        stale_s=_STALE_S,
+    )
 
-    def build_series_from_stats() -> Series:
-        stats = context.stats
-        rows = (
-            stats.stats_by_task(period, task=task, queue=queue)
-            if task
-            else stats.stats_by_queue(period, queue=queue)
-        )
+
+def _read_series(
+    context: ConsoleContext, period: StatsPeriod, task: str | None, queue: str | None, split: str = ""
+) -> tuple[Series, dict[str, Series]]:
+    """Return the series of all matching attempts, and with `split` that of each task or queue."""
+    stats, starts = context.stats, tuple(period.interval_start_times(time.time()))
+    totals = stats.stats_by_queue(period)
+    deploys = find_deploys((row.at, row.queue, name) for row in totals for name in row.tally.releases)
+
+    def build(rows: list[StatsRow], queues: list[str] | None) -> Series:
         by_start: defaultdict[int, AttemptTotals] = defaultdict(AttemptTotals)
         for row in rows:
             by_start[row.at].merge(row.tally)
-        depths = stats.peak_queue_depths(
-            period, [queue] if queue else sorted({row.queue for row in rows}) if task else None
-        )
-        starts = tuple(period.interval_start_times(time.time()))
+        depths = {} if queues == [] else stats.peak_queue_depths(period, queues)
         tallies = [by_start[at] for at in starts]
         return Series(
             interval_s=period.interval_s,
@@ -123,23 +146,50 @@ def read_chart_series(
             wait_p95_s=tuple(tally.wait.percentile(95) for tally in tallies),
             run_p50_s=tuple(tally.run.percentile(50) for tally in tallies),
             run_p95_s=tuple(tally.run.percentile(95) for tally in tallies),
+            deploys=deploys,
         )
 
-    return context.cached_read(
-        ("series", name, task, queue), build_series_from_stats, ttl_s=_TTL_S, stale_s=_STALE_S
-    )
+    if task or split == "task":
+        rows = stats.stats_by_task(period, task=task, queue=queue)
+    else:
+        rows = [row for row in totals if queue in (None, row.queue)]
+    queues = [queue] if queue else sorted({row.queue for row in rows}) if task else None
+    if split == "task":  # Depths are known only by queue.
+        parts = {name: build(part, []) for name, part in group_by(rows, lambda row: row.task).items()}
+    else:
+        # A queue without workers has a depth, but no attempts.
+        groups = group_by(rows, lambda row: row.queue)
+        names = {*groups, *(context.plan.queues if queues is None else queues)} if split else ()
+        parts = {name: build(groups[name], [name]) for name in names}
+    return build(rows, queues), parts
 
 
-def chart_definitions(values: Series, filters: dict[str, str]) -> list[dict[str, Any]]:
+def _read_split_charts(
+    context: ConsoleContext, period: StatsPeriod, filters: dict[str, str], split: str
+) -> list[Chart]:
+    def read_charts() -> list[Chart]:
+        whole, series = _read_series(context, period, filters.get("task"), filters.get("queue"), split)
+        parts = {name: chart_definitions(values, filters) for name, values in series.items()}
+        return [
+            split_chart(chart, {name: part[index] for name, part in parts.items()})
+            for index, chart in enumerate(chart_definitions(whole, filters))
+        ]
+
+    key = ("split", period, split, *filters.items())
+    return context.cached_read(key, read_charts, ttl_s=_STALE_S, stale_s=3 * _STALE_S).value_or_raise()
+
+
+def chart_definitions(values: Series, filters: dict[str, str]) -> list[Chart]:
     """Describe the charts for charts.js. A click opens the tasks that match `filters` in the clicked interval.
 
     The charts omit the current interval, whose counts are still growing and would look like a drop.
     """
+    columns = asdict(values).items()
     values = replace(
-        values, **{name: column[:-1] for name, column in asdict(values).items() if name != "interval_s"}
+        values, **{name: it[:-1] for name, it in columns if name not in ("interval_s", "deploys")}
     )
     unit = {60: "minute", 3600: "hour"}.get(values.interval_s, f"{values.interval_s // 60} minutes")
-    common = {"at": values.at, "interval": values.interval_s}
+    common = {"at": values.at, "interval": values.interval_s, "unit": "", "marks": values.deploys}
     return [
         {
             **common,
@@ -155,14 +205,21 @@ def chart_definitions(values: Series, filters: dict[str, str]) -> list[dict[str,
         },
         {
             **common,
-            "title": "Run time in seconds",
+            "title": "Run time",
+            "unit": "s",
             "lines": [("p50", "link", values.run_p50_s), ("p95", "soft", values.run_p95_s)],
             "filters": filters,
         },
-        {**common, "title": "Queue depth", "lines": [("ready", "link", values.depth)], "filters": filters},
         {
             **common,
-            "title": "Wait time in seconds",
+            "title": f"{_DEPTH} of this task's queues" if "task" in filters else _DEPTH,
+            "lines": [("ready", "link", values.depth)],
+            "filters": filters,
+        },
+        {
+            **common,
+            "title": "Wait time",
+            "unit": "s",
             "lines": [("p50", "link", values.wait_p50_s), ("p95", "soft", values.wait_p95_s)],
             "filters": filters,
         },
@@ -182,6 +239,7 @@ SECTION = ConsoleSection(
                 "period": '"hour" (the default), "day", "week", or "live" for charts of the last 15 minutes.',
                 "task": "A task name.",
                 "queue": "A queue name.",
+                "split": '"task" or "queue" gives each of them a line in the charts.',
             },
         )
     ]

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from collections import Counter
 from contextlib import suppress
-from datetime import timedelta
+from datetime import datetime, timedelta
 from typing import Any
 from urllib.parse import quote
 
@@ -27,14 +27,16 @@ from celeriac.console.pages.task import task_page_path
 from celeriac.control.access.arguments import mask_arguments, restore_masked_values
 from celeriac.control.actions.submitting import app_task_names
 from celeriac.control.policies.occurrences import Occurrence, read_run_state
+from celeriac.control.policies.origins import describe_origin
 from celeriac.control.policies.schedules import ScheduleReport, open_schedule_service
 from celeriac.control.runs import lifecycle_state
 from celeriac.errors import CeleriacError, ScheduleError, SecurityError
 from celeriac.message.description import TaskDescription
 from celeriac.message.user_data import Masked, Public
+from celeriac.pending.states import state_word
 from celeriac.plan import Schedule
 from celeriac.records import FINAL, RunFilter
-from celeriac.units import format_duration
+from celeriac.units import format_count, format_duration
 
 _UPCOMING, _RECENT_RUNS, _PAGE_SIZE = 3, 10, 50
 
@@ -156,7 +158,18 @@ def show_schedule(context: ConsoleContext, request: PageRequest) -> PageContent:
         past=tuple(past),
         trouble=trouble,
     )
-    return PageContent(details, {"arguments": privacy.format_recorded_call(report.task, call)})
+    today = datetime.now(declared.slots.zone if declared.slots else None).date()
+    origin = context.cached_read(
+        ("origin", name), lambda: describe_origin(context.plan, name, report.source), ttl_s=60.0
+    )
+    return PageContent(
+        details,
+        {
+            "arguments": privacy.format_recorded_call(report.task, call),
+            "origin": origin.value or report.source,
+            "yesterday": today - timedelta(days=1),
+        },
+    )
 
 
 def show_schedule_form(context: ConsoleContext, request: PageRequest) -> PageContent:
@@ -243,6 +256,23 @@ def run_schedule_now(context: ConsoleContext, request: PageRequest) -> ActionRes
     return ActionResult("Sent.", task_page_path(task_id), {"task_id": task_id})
 
 
+def backfill_schedule(context: ConsoleContext, request: PageRequest) -> ActionResult:
+    """Send a schedule's past occurrences that have not succeeded."""
+    name, start = request.path["schedule"], request.form.get("from", "").strip()
+    again, force = request.bool_parameter("again"), request.bool_parameter("force")
+    with open_schedule_service(context.app()) as service:
+        end = request.form.get("to", "").strip() or start
+        found = service.backfill(name, start, end, again=again, force=force)
+    sent = [it.task_id for it in found if it.is_selected and it.task_id]
+    said = f"Sent {len(sent)} of {format_count(len(found), 'past occurrence')}."
+    if left := Counter(state_word(it.state) for it in found if not it.is_selected):
+        counts = ", ".join(f"{count} {state}" for state, count in left.items())
+        said += f" Left out: {counts.replace('unknown', 'that may have run')}."
+    return ActionResult(
+        said, task_page_path(sent[0]) if len(sent) == 1 else _page_path(name), {"occurrences": found}
+    )
+
+
 def skip_next_run(context: ConsoleContext, request: PageRequest) -> ActionResult:
     """Skip a schedule's next run."""
     name = request.path["schedule"]
@@ -316,6 +346,18 @@ SECTION = ConsoleSection(
             run_schedule_now,
             "Send a schedule's task now",
             {"force": "If true, send it even if the previous run has not finished."},
+        ),
+        ActionRoute(
+            "/schedules/{schedule}/backfill",
+            "run",
+            backfill_schedule,
+            "Send a schedule's past occurrences",
+            {
+                "from": "An ISO date or time, in the schedule's time zone.",
+                "to": "The end of the range, which is included. Defaults to `from`.",
+                "again": "If true, also send occurrences that have succeeded or may have run.",
+                "force": "If true, ignore the schedule's `overlap`.",
+            },
         ),
         ActionRoute("/schedules/{schedule}/skip", "skip", skip_next_run, "Skip a schedule's next run"),
         ActionRoute(

@@ -287,7 +287,8 @@ def _sections(context: ConsoleContext, task_data: _StoredTaskData, view: TaskVie
     """Return the template variables that describe a task."""
     run, explanation = task_data.run, task_data.answer
     repeats = reversed(explain_repeats(run) if run else [])
-    is_member = (
+    has_children = run and any(event.suspension == "call" for event in run.run.history)
+    is_member = has_children or (
         view.group_id or view.parent_id or (run and run.detail("steps")) or "comes after" in view.facts
     )
     return {

@@ -32,6 +32,7 @@ from celeriac.control.fleet.workers import (
     enable_task_events_on_workers,
     query_worker_details,
     query_worker_sizes,
+    resize_pool,
     resize_worker,
 )
 from celeriac.doctor import Subject
@@ -139,6 +140,7 @@ def list_workers(context: ConsoleContext, _: PageRequest) -> PageContent:
             missing={name: count for name, count in shortfall.items() if workers and count > 0},
             trouble=reading.error,
         ),
+        {"fixed": {name for name, size in sizes.items() if not size.can_resize}},
         status=503 if reading.error else 200,
     )
 
@@ -163,11 +165,14 @@ def show_worker(context: ConsoleContext, request: PageRequest) -> PageContent:
         stale_s=6.0,
     )
     worker = _add_details(worker, details.value, _read_local_worker_health(context).get(name))
+    charts = list(activity_charts(context, {"worker": name}).values())
+    if details.value and details.value.uptime_s:
+        charts = [{**chart, "marks": [(time.time() - details.value.uptime_s, "started")]} for chart in charts]
     return PageContent(
         WorkerPage(worker=worker, details=details.value, trouble=details.error),
         {
             "problems": problems_about(context, request.actor, Subject("worker", name)),
-            "charts": list(activity_charts(context, {"worker": name}).values()),
+            "charts": charts,
             "now": time.time(),
         },
     )
@@ -176,12 +181,26 @@ def show_worker(context: ConsoleContext, request: PageRequest) -> PageContent:
 def _resize_worker(direction: int, context: ConsoleContext, request: PageRequest) -> ActionResult:
     name, slots = request.path["worker"], request.int_parameter("slots") or 1
     resize_worker(context.plan, context.app(), name, direction * slots)
-    change = (
-        f"Added {format_count(slots, 'slot')} to"
-        if direction > 0
-        else f"Removed {format_count(slots, 'slot')} from"
-    )
-    return ActionResult(f"{change} {name}, until it restarts.", f"/workers/{quote_path_segment(name)}")
+    message = f"{_describe_change(direction, slots)} {name}, until it restarts."
+    return ActionResult(message, f"/workers/{quote_path_segment(name)}")
+
+
+def _resize_pool(direction: int, context: ConsoleContext, request: PageRequest) -> ActionResult:
+    pool, slots = request.path["pool"], request.int_parameter("slots") or 1
+    resized, errors = resize_pool(context.plan, context.app(), pool, direction * slots)
+    found, planned = len(resized) + len(errors), context.plan.pools.get(pool)
+    total = max(found, planned.replica_range.min if planned else 0)
+    sentences = [
+        f"{_describe_change(direction, slots)} {len(resized)} of {format_count(total, 'worker')}, until each restarts.",
+        *([f"{format_count(total - found, 'worker', 'was', 'were')} not found."] if total > found else []),
+        *(error.message for error in errors.values()),
+    ]
+    failed = {name: error.message for name, error in errors.items()}
+    return ActionResult(" ".join(sentences), "/workers", {"resized": resized, "failed": failed})
+
+
+def _describe_change(direction: int, slots: int) -> str:
+    return ("Added {} to" if direction > 0 else "Removed {} from").format(format_count(slots, "slot"))
 
 
 def drain_selected_worker(context: ConsoleContext, request: PageRequest) -> ActionResult:
@@ -264,6 +283,16 @@ SECTION = ConsoleSection(
             "scale",
             partial(_resize_worker, -1),
             "Remove slots from a worker",
+            _SLOTS,
+        ),
+        ActionRoute(
+            "/pools/{pool}/grow", "scale", partial(_resize_pool, 1), "Add slots to each worker", _SLOTS
+        ),
+        ActionRoute(
+            "/pools/{pool}/shrink",
+            "scale",
+            partial(_resize_pool, -1),
+            "Remove slots from each worker",
             _SLOTS,
         ),
         ActionRoute(

@@ -7,6 +7,12 @@
   const describe = (host) => JSON.parse(host.dataset.chart);
   const columns = (chart) => [chart.at, ...chart.lines.map(([, , values]) => values)];
   const compact = new Intl.NumberFormat("en", { notation: "compact", maximumSignificantDigits: 3 });
+  const duration = (seconds) => {
+    const rounded = Number(seconds.toPrecision(3));
+    if (rounded < 60) return rounded && rounded < 1 ? `${Number((rounded * 1000).toPrecision(3))}ms` : `${rounded}s`;
+    const [count, large, small] = seconds < 3599.5 ? [Math.round(seconds), "m", "s"] : [Math.round(seconds / 60), "h", "m"];
+    return `${Math.floor(count / 60)}${large}${count % 60 ? ` ${count % 60}${small}` : ""}`;
+  };
 
   // The design tokens use light-dark(), which a canvas cannot resolve by itself.
   const colour = (host, token) => () => {
@@ -36,23 +42,42 @@
       ctx.fillRect(left, bbox.top, bbox.left + bbox.width - left, bbox.height);
       ctx.restore();
     };
+    const drawMarks = (self) => {
+      const { ctx, bbox } = self;
+      const scale = devicePixelRatio;
+      let free = bbox.left + bbox.width; // Labels are drawn from the right, as far as they fit.
+      ctx.save();
+      ctx.strokeStyle = ctx.fillStyle = colour(host, "text")();
+      Object.assign(ctx, { font: `${11 * scale}px system-ui`, textAlign: "right", textBaseline: "bottom", lineWidth: scale });
+      ctx.setLineDash([3 * scale, 3 * scale]);
+      for (const [at, label] of describe(host).marks.reverse()) {
+        const x = self.valToPos(at, "x", true);
+        if (x < bbox.left || x > bbox.left + bbox.width + 1) continue;
+        ctx.stroke(new Path2D(`M${x} ${bbox.top}v${bbox.height}`));
+        if (x > free + 1) continue;
+        ctx.fillText(label.slice(0, 16), x, bbox.top - 2 * scale);
+        free = x - ctx.measureText(`${label.slice(0, 16)}  `).width;
+      }
+      ctx.restore();
+    };
+    const format = chart.unit === "s" ? duration : (value) => value.toLocaleString("en");
     // The legend shows the latest interval unless the pointer is on another.
     const shown = (self, index, hovered) => self.data?.[index]?.at(hovered ?? -1);
     const plot = new uPlot({
       width: host.clientWidth,
       height: HEIGHT,
-      hooks: { draw: [shadeIncident] },
+      hooks: { draw: [shadeIncident, drawMarks] },
       cursor: { y: false, drag: { x: false, setScale: false } },
       scales: { y: { range: (_, low, high) => [0, high || 1] } },
       axes: [
         { ...axis, size: 28, space: 64, values: (_, ticks, index, space, step) => ticks.map((at) => (step >= 86400 ? date : step < 60 ? second : timeOfDay)(new Date(at * 1000))) },
-        { ...axis, size: 44, values: (_, ticks) => ticks.map(compact.format) },
+        { ...axis, size: 56, values: (_, ticks) => ticks.map(chart.unit === "s" ? duration : compact.format) },
       ],
       series: [
         { label: "at", value: (self, at, index, hovered) => moment(new Date(shown(self, index, hovered) * 1000)) },
         ...chart.lines.map(([label, token]) => ({
           label,
-          value: (self, value, index, hovered) => shown(self, index, hovered)?.toLocaleString("en", { maximumFractionDigits: 3 }) ?? "–",
+          value: (self, value, index, hovered) => (shown(self, index, hovered) == null ? "–" : format(shown(self, index, hovered))),
           stroke: colour(host, token),
           width: 1.5,
           // A value without neighbours has no line.

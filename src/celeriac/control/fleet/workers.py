@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from celeriac.app.brokers import supports_remote_control
 from celeriac.control.acting import audited_action
 from celeriac.control.broker import list_live_consumers
+from celeriac.control.fleet.worker_queries import pool_of_worker
 from celeriac.errors import ConsoleError
 from celeriac.message.user_data import Public
 from celeriac.pending import PendingState, PendingTask
@@ -148,30 +149,69 @@ def resize_worker(plan: Plan, app: Celery, worker: str, change: int) -> None:
         ConsoleError: If the worker does not reply, or cannot be resized in this way.
     """
     with audited_action(plan, "scale", f"worker {worker}") as entry:
-        details = _query_worker_details_or_raise(plan, app, worker)
-        slots = details.slots
-        if not details.can_resize:
+        for error in _resize_workers(plan, app, [worker], change).values():
+            raise error
+        entry.outcome = _describe_resize(change)
+
+
+def resize_pool(plan: Plan, app: Celery, pool: str, change: int) -> tuple[list[str], dict[str, ConsoleError]]:
+    """Resize each running worker of a pool, and return those that confirmed it and the errors of the others.
+
+    Raises:
+        ConsoleError: If no worker has confirmed it.
+    """
+    with audited_action(plan, "scale", f"pool {pool}") as entry:
+        names = sorted({it.name for it in live_workers(plan, app) if pool_of_worker(it.name) == pool})
+        if not names:
             raise ConsoleError(
+                "CONSOLE-062",
+                f'No worker of pool "{pool}" is running. Nothing was changed.',
+                fix="start its workers",
+                is_not_found=True,
+            )
+        errors = _resize_workers(plan, app, names, change)
+        resized = [name for name in names if name not in errors]
+        if not resized:
+            raise errors[names[0]]
+        entry.outcome = (
+            f"{_describe_resize(change)} on {len(resized)} of {format_count(len(names), 'worker')}"
+        )
+        return resized, errors
+
+
+def _describe_resize(change: int) -> str:
+    return f"{'added' if change > 0 else 'removed'} {format_count(abs(change), 'slot')}"
+
+
+def _resize_workers(plan: Plan, app: Celery, workers: Sequence[str], change: int) -> dict[str, ConsoleError]:
+    """Return the error of each worker that was not resized, or did not confirm it."""
+    sizes, errors = query_worker_sizes(plan, app, workers), {}
+    for worker in workers:
+        if (details := sizes.get(worker)) is None:
+            errors[worker] = _no_reply_error(worker)
+        elif not details.can_resize:
+            errors[worker] = ConsoleError(
                 "CONSOLE-041",
                 f"Worker {worker} cannot be resized, because its executor has a fixed number of slots.",
                 fix="change the pool's concurrency in the plan, and restart the worker",
             )
-        if abs(change) > _MAX_RESIZE or (slots is not None and slots + change < 1):
-            raise ConsoleError(
+        elif abs(change) > _MAX_RESIZE or (details.slots is not None and details.slots + change < 1):
+            errors[worker] = ConsoleError(
                 "CONSOLE-040",
-                f"Worker {worker} has {format_count(slots or 0, 'slot')}, which cannot be changed by {change:+}.",
+                f"Worker {worker} has {format_count(details.slots or 0, 'slot')}, "
+                f"which cannot be changed by {change:+}.",
                 fix=f"keep at least one slot, and change at most {_MAX_RESIZE} at a time",
             )
-        reply = _send_remote_control_command(
-            app, "pool_grow" if change > 0 else "pool_shrink", [worker], n=abs(change)
-        ).get(worker)
-        if not isinstance(reply, dict) or "ok" not in reply:
-            raise ConsoleError(
+    asked, command = [it for it in workers if it not in errors], "pool_grow" if change > 0 else "pool_shrink"
+    replies = _send_remote_control_command(app, command, asked, n=abs(change))
+    for worker in asked:
+        if not isinstance(reply := replies.get(worker), dict) or "ok" not in reply:
+            errors[worker] = ConsoleError(
                 "CONSOLE-041",
                 f"Worker {worker} did not confirm the resize: {(reply or {}).get('error', 'no reply')}.",
                 fix="check that its executor can be resized and that it has idle slots, or change the pool in the plan",
             )
-        entry.outcome = f"{'added' if change > 0 else 'removed'} {format_count(abs(change), 'slot')}"
+    return errors
 
 
 def drain_worker(plan: Plan, app: Celery, worker: str) -> None:
@@ -181,7 +221,8 @@ def drain_worker(plan: Plan, app: Celery, worker: str) -> None:
         ConsoleError: If the worker does not reply.
     """
     with audited_action(plan, "drain", f"worker {worker}"):
-        _query_worker_details_or_raise(plan, app, worker)
+        if worker not in query_worker_sizes(plan, app, [worker]):
+            raise _no_reply_error(worker)
         app.control.shutdown(destination=[worker])
 
 
@@ -198,15 +239,12 @@ def enable_task_events_on_workers(plan: Plan, app: Celery) -> list[str]:
         return confirmed
 
 
-def _query_worker_details_or_raise(plan: Plan, app: Celery, worker: str) -> WorkerDetails:
-    details = query_worker_details(plan, app, worker)
-    if details is None:
-        raise ConsoleError(
-            "CONSOLE-039",
-            f"Worker {worker} did not reply. Nothing was changed.",
-            fix="check that it is running, and that the broker supports remote control",
-        )
-    return details
+def _no_reply_error(worker: str) -> ConsoleError:
+    return ConsoleError(
+        "CONSOLE-039",
+        f"Worker {worker} did not reply, and was not changed.",
+        fix="check that it is running, and that the broker supports remote control",
+    )
 
 
 def _send_remote_control_command(
