@@ -36,7 +36,7 @@ from celeriac.message.stubs import has_stored_body
 from celeriac.message.wire import UNAUTHENTICATED_REASONS
 from celeriac.plan import Plan
 from celeriac.records import DeadLetterStore, FailureSummary, Letter, LetterCount, LetterFilter, State
-from celeriac.records.run_keys import KeyMatch
+from celeriac.records.key_match import KeyMatch
 from celeriac.runtime import make_dead_letter_callback
 from celeriac.steps.ending import delete_checkpoints_of_letters
 from celeriac.system.clock import SYSTEM, Clock

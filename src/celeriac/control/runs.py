@@ -29,7 +29,7 @@ from celeriac.records import (
     latest_generation,
     without_blocked_starts,
 )
-from celeriac.records.run_keys import KeyMatch, digest_key
+from celeriac.records.key_match import KeyMatch, digest_key
 from celeriac.system.clock import SYSTEM, Clock
 
 #: The states that `--failed` selects.

@@ -7,16 +7,14 @@ from __future__ import annotations
 
 import hashlib
 import re
-from typing import TYPE_CHECKING, Any, Literal, get_args
+from typing import Any, Literal, get_args
 
 import msgspec
 
 from celeriac.message import TaskMessage
 from celeriac.message.description import TaskDescription, describe
 from celeriac.message.user_data import ErrorMessage, Public, Traceback
-
-if TYPE_CHECKING:
-    from celeriac.records.run_keys import KeyMatch
+from celeriac.records.key_match import KeyMatch
 
 State = Literal["waiting", "replaying", "replayed", "discarded"]
 STATES: tuple[State, ...] = get_args(State)

@@ -11,15 +11,13 @@ import re
 import time
 from collections.abc import Sequence
 from operator import attrgetter
-from typing import TYPE_CHECKING, Any, Literal, get_args
+from typing import Any, Literal, get_args
 
 import msgspec
 
 from celeriac.message.description import TaskDescription
 from celeriac.message.user_data import Content, Error, Public, Repr, Traceback
-
-if TYPE_CHECKING:
-    from celeriac.records.run_keys import KeyMatch
+from celeriac.records.key_match import KeyMatch
 
 RunState = Literal[
     "sent", "received", "running", "returned", "retrying",

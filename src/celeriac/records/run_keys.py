@@ -6,15 +6,14 @@ database deletes a digest with its run, whichever release prunes that.
 
 from __future__ import annotations
 
-import hashlib
 import secrets
 from collections.abc import Iterable
 from contextlib import suppress
-from typing import NamedTuple
 
 from sqlalchemy import BigInteger, Column, Connection, ForeignKey, Index, MetaData, String, Table, inspect
 from sqlalchemy.exc import ProgrammingError
 
+from celeriac.records.key_match import digest_key
 from celeriac.records.run import Run
 from celeriac.records.schema import runs
 from celeriac.stores.sql import insert_function_for_dialect
@@ -30,30 +29,6 @@ run_keys = Table(
     Index("run_keys_by_task", "task"),
 )
 run_key_salt = Table("run_key_salt", run_keys.metadata, Column("salt", String(32), primary_key=True))
-
-
-class KeyMatch(NamedTuple):
-    """One key, in the forms in which it is stored.
-
-    Attributes:
-        salt: The salt of the records, or "" if no key has been recorded.
-        digests: Its digests under that salt.
-        headers: Its possible values in a message's header. They are unknown if it was taken from a recorded run.
-    """
-
-    salt: str
-    digests: frozenset[int]
-    headers: tuple[str, ...] = ()
-
-    def matches(self, header: str | None) -> bool:
-        """Return whether a message with this key header has the key."""
-        return header is not None and digest_key(self.salt, header) in self.digests
-
-
-def digest_key(salt: str, header: str) -> int:
-    """Return the 64-bit digest under which a key is recorded."""
-    digest = hashlib.blake2b(header.encode(errors="surrogatepass"), digest_size=8, key=salt.encode())
-    return int.from_bytes(digest.digest(), signed=True)
 
 
 def read_salt(connection: Connection) -> str:

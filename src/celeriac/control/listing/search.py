@@ -36,7 +36,7 @@ from celeriac.records import (
     RunFilter,
     RunRecord,
 )
-from celeriac.records.run_keys import KeyMatch
+from celeriac.records.key_match import KeyMatch
 from celeriac.runtime import effective_task_policy
 from celeriac.system.deadlines import start_call
 
