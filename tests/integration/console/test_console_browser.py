@@ -403,7 +403,7 @@ def test_live_update_keeps_the_place_in_a_long_traceback(site: Site, browser: Br
     # The newer traceback has fewer frames above the open one.
     keep(site.plan, letter(0, traceback=TRACEBACK + "detail\n" * 200))
     site.context.invalidate_cache()
-    refresh_until(page, "failed 2 times")
+    refresh_until(page, "2 dead tasks of")
     assert traceback.evaluate("element => element.scrollTop") == 200
 
 
