@@ -59,14 +59,25 @@ def start():
     (flaky.si() | note.si("other") | hold.si()).delay()
     parent.delay()
 
+@celeriac.task(name="waiter")
+def waiter():
+    celeriac.call("children", group(idle("j"), idle("k")))
+
 def idle(text):
     return note.si(text).set(queue="idle")
 """
 
 
 @pytest.fixture
-def shop(project):
-    shop = project(plan=PLAN, tasks=TASKS)
+def shop(project, request):
+    plan = PLAN
+    if getattr(request, "param", None) == "redis":
+        server = request.getfixturevalue("redis_server")
+        server.flush()
+        plan = PLAN.replace(
+            "[queues.default]", f'broker = "{server.url}"\nresults = "{server.url}"\n[queues.default]'
+        )
+    shop = project(plan=plan, tasks=TASKS)
     port = free_port()
     shop.start_celeriac("recorder")
     shop.start_celeriac("worker", "web")
@@ -91,7 +102,8 @@ def get(shop, path):
 def wait_for_workflows(shop, expected):
     def read():
         lines = get(shop, "/workflows").get("workflows", ())
-        return sorted((it["name"], it["state"]) for it in lines) == sorted(expected.items()) and lines
+        assert sorted((it["name"], it["state"]) for it in lines) == sorted(expected.items())
+        return lines
 
     return {line["name"]: line["id"] for line in eventually(read, every=0.3)}
 
@@ -127,20 +139,23 @@ def test_replay_continues_one_workflow_and_leaves_the_others_of_its_root(shop):
 
 
 @pytest.mark.full
+@pytest.mark.parametrize("shop", ["sqlite", "redis"], indirect=True)
 def test_cancel_reaches_queued_members_and_unsent_steps_but_no_other_task(shop):
     code = """\
 from shop_tasks import *
 (hold.si() | group(note.si("a"), note.si("b"), note.si("c")) | note.si("d")).delay()
 chord([note.si("first") | idle("e"), idle("f") | note.si("g"), idle("h")], flaky.si()).delay()
 group(parent.si().set(queue="idle"), idle("i")).delay()
+waiter.delay()
 """
     assert shop.start(sys.executable, "-c", code).wait(within=60) == 0
-    ids = wait_for_workflows(shop, {"hold → note": "running", "note → flaky": "waiting"})
+    ids = wait_for_workflows(shop, {"hold → note": "running", "note → flaky": "waiting", "waiter": "waiting"})
+    assert outcome(shop, start_action(shop, ids["waiter"], "cancel")) == ("done", 1, 1, 0)
     assert outcome(shop, start_action(shop, ids["note → flaky"], "cancel")) == ("done", 3, 3, 0)
     # A thread cannot be interrupted, so `hold` goes on and sends its next steps.
     outcome(shop, start_action(shop, ids["hold → note"], "cancel"))
     (shop.folder / "released").touch()
-    eventually(lambda: len(listed(shop, "revoked")) >= 6, every=0.3)
+    eventually(lambda: len(listed(shop, "revoked")) >= 9, every=0.3)
     assert ran(shop) == ["first"]
     assert len(listed(shop, "ready")) == 3
     assert "bystander" in listed(shop, "ready")

@@ -125,7 +125,8 @@ def _summarize_workflow(runs: list[RunRecord], states: dict[str, str]) -> Workfl
     )
     first = first_run(runs)
     last = max(upcoming_steps(run), key=lambda step: step.stage, default=None)
-    is_waiting = last is not None and last.task_id not in (None, *(each.run.task_id for each in runs))
+    is_unsent = last is not None and last.task_id not in (None, *(each.run.task_id for each in runs))
+    is_waiting = is_unsent if run.outcome.state == "succeeded" else run.run.history[-1].suspension == "call"
     described = first.run.description
     is_root = described.root_id in (None, first.run.task_id)
     return WorkflowLine(
@@ -133,7 +134,7 @@ def _summarize_workflow(runs: list[RunRecord], states: dict[str, str]) -> Workfl
         name=workflow_name(runs),
         root_id=(described.group_id if is_root else described.root_id) or first.run.task_id,
         task=run.run.description.task,
-        state="waiting" if is_waiting and run.outcome.state == "succeeded" else states[run.run.task_id],
+        state="waiting" if is_waiting else states[run.run.task_id],
         seen_at=runs[0].outcome.seen_at,
     )
 
