@@ -59,10 +59,10 @@
     if (headings.filter((heading) => !heading.matches(".wide")).length <= 2) return;
     table.classList.add("stacked");
     for (const cell of all("tbody td:not(.pick)", table)) {
+      const label = headings[cell.cellIndex]?.textContent ?? "";
+      const isClear = label === "State" || cell.textContent.startsWith(label) || cell.querySelector(".row, .button, svg");
       if (cell.matches(".any, .name")) cell.classList.add("whole");
-      else if (!cell.querySelector(".row, .button, svg") && headings[cell.cellIndex]?.textContent !== "State") {
-        cell.dataset.label = headings[cell.cellIndex]?.textContent ?? "";
-      }
+      else if (!isClear) cell.dataset.label = label;
     }
   };
 
