@@ -23,7 +23,7 @@ class LeasingChannel(AckingChannel, DispatchingChannel, Channel):
 
     It must precede kombu's virtual channel in the list of base classes.
 
-    It extends AMQP with `mark_started` (see ARCHITECTURE.md), and any thread may acknowledge or reject.
+    It extends AMQP with `mark_started` (see `celeriac.transports.driver`), and any thread may acknowledge or reject.
     """
 
     has_thread_safe_acks = True

@@ -1,4 +1,4 @@
-"""The names of the broker's keys, which are listed in docs/reference/redis.md."""
+"""The names of the broker's keys, which are listed in ARCHITECTURE.md."""
 
 from __future__ import annotations
 
