@@ -52,7 +52,7 @@ def recorded_logs(record: RunRecord | None) -> tuple[AttemptLog, ...]:
         if end.detail is None or not end.detail.logs:
             continue
         # The next attempt can start before this one's end is reported, so the order of events does not identify it.
-        began_at = end.detail.log_began_at or end.at
+        began_at = end.detail.log_began_at or end.detail.logs[0][0]
         earlier = (start for start in starts if start.worker == end.worker and start.at <= end.at)
         start = min(earlier, key=lambda event: abs(event.at - began_at), default=end)
         logs.append(
