@@ -245,8 +245,9 @@ class Request(compat.Request):
         return text and redacted(text)
 
     def info(self, safe: bool = False) -> dict[str, Any]:
-        """Describe the request for `inspect`, whose reply must not carry arguments that are stored by reference."""
-        return super().info(safe or stubs.has_stored_body(self.message.headers))
+        """Describe the request for `inspect`, whose reply must not carry encrypted or separately stored arguments."""
+        is_encrypted = self.request_dict.get("argsrepr") == _ENCRYPTED_ARGUMENTS
+        return super().info(safe or is_encrypted or stubs.has_stored_body(self.message.headers))
 
     def send_event(self, type: str, **fields: object) -> None:  # noqa: A002 - Celery's name
         """Send a task event. Credentials are redacted from its text fields, because events are widely visible."""

@@ -49,6 +49,7 @@ retry = {{ limit = 2, backoff = "1ms", cap = "5ms", on = ["OSError"] }}
 
 TASKS = """\
 import os
+import time
 from pathlib import Path
 from celery import shared_task
 
@@ -82,6 +83,12 @@ def price(text):
 @shared_task(name="shop.die")
 def die(word):
     os._exit(7)
+
+@shared_task(name="shop.linger")
+def linger(word):
+    note("linger")
+    while not Path("go").exists():
+        time.sleep(0.1)
 
 @shared_task(name="admin.drop")
 def drop(what):
@@ -493,3 +500,17 @@ def test_only_tasks_allowed_for_a_declared_sender_run(make: Callable[..., Shop],
     assert "add 7 7" not in shop.ran()
     shop.send("drop.delay('ours')")
     eventually(lambda: "drop ours" in shop.ran(), within=60)
+
+
+@pytest.mark.full(except_for=["processes"])
+@pytest.mark.parametrize("executor", ["processes", "prefork", "threads"])
+def test_inspect_does_not_send_encrypted_arguments_through_the_broker(tmp_path: Path, executor: str):
+    shop = Shop(tmp_path, "", executor)
+    with closing(shop.project):
+        shop.open().send(f"app.send_task('shop.linger', [{SECRET!r}])")
+        eventually(shop.ran, within=60)
+        shop.project.write("ask.py", SEND + "print(app.control.inspect(timeout=30, limit=1).active())")
+        reply = shop.project.run("python", "ask.py").stdout
+        shop.project.write("go", "")
+    assert "shop.linger" in reply
+    assert SECRET not in reply
