@@ -401,14 +401,17 @@ def redacted_arguments(written: str) -> str:
     return "".join(pieces)
 
 
-def label_masked_values(written: str) -> str:
-    """Return stored arguments or a result for people to read, saying what is hidden and whether the end is missing."""
+def label_masked_values(written: str, *, is_call: bool = False) -> str:
+    """Return stored arguments or a result for people to read, saying what is hidden and whether the end is missing.
+
+    With `is_call`, the text is a list of arguments without brackets, which already says where it was shortened.
+    """
 
     def label(token: re.Match[str]) -> str:
         content = _strip_quotes(token[0]) if token.lastgroup == "text" else token[0]
         return "<hidden>" if content and _MASKED.fullmatch(content) else token[0]
 
-    if written.startswith(("(", "[", "{")) and written[-1] not in ")]}":
+    if not is_call and written.startswith(("(", "[", "{")) and written[-1] not in ")]}":
         return f"{_TOKEN.sub(label, written.removesuffix('…'))} <shortened>"
     return _TOKEN.sub(label, written) if "…" in written else written
 

@@ -129,7 +129,7 @@ UNAUTHENTICATED = frozenset({ONCE, DEATH, SIGNED, "compression"})
 class Queried:
     """The names that a query or a partial decoder needs, because it reads stored messages in place."""
 
-    blocked, place, revoked, sent = BLOCKED, PLACE, REVOKED, SENT
+    blocked, key, place, revoked, sent = BLOCKED, KEY, PLACE, REVOKED, SENT
 
 
 # Every plain task passes through these, so they take bare headers and run no Python code.

@@ -30,7 +30,7 @@ from sqlalchemy import (
 )
 
 from celeriac.errors import RecordsError
-from celeriac.message.wire import KEY
+from celeriac.message.wire import Queried
 from celeriac.records.database import RecordsDatabase, sql_glob_condition, sql_prefix_condition
 from celeriac.records.letter import FailureSummary, Letter, LetterCount, LetterFilter, State
 from celeriac.records.letter_rows import (
@@ -497,12 +497,14 @@ def letter_filter_to_sql(wanted: LetterFilter, dialect: str) -> ColumnElement[bo
         found.append(or_(letters.c.group_id == wanted.mentions, in_body))
     if (key := wanted.key) is not None:
         # Unlike LIKE, this is case-sensitive on SQLite.
-        headers = [place(letters.c.headers, headers_to_json({KEY: it})[1:-1]) > 0 for it in key.headers]
+        headers = [
+            place(letters.c.headers, headers_to_json({Queried.key: it})[1:-1]) > 0 for it in key.headers
+        ]
         digest = select(run_keys.c.digest).where(run_keys.c.task_id == letters.c.task_id).scalar_subquery()
         is_recorded = digest.in_(key.digests) if key.salt else false()
         is_unknown = and_(
             letters.c.task.in_(wanted.keyed_tasks),
-            place(letters.c.headers, f'"{KEY}"') == 0 if headers else true(),
+            place(letters.c.headers, f'"{Queried.key}"') == 0 if headers else true(),
             digest.is_(None) if key.salt else true(),
         )
         found.append(or_(*headers, is_recorded, is_unknown))

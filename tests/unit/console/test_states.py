@@ -115,6 +115,13 @@ def test_hidden_and_shortened_values_say_so(stored, shown):
     assert label_masked_values(stored) == shown
 
 
+@pytest.mark.parametrize(("args", "is_shortened"), [("({'ean': 400}, 7)", False), ("(400, 7, 8…", True)])
+def test_list_says_exactly_which_arguments_were_shortened(console, args, is_shortened):
+    client = console(records=Records(arguments="full"))
+    record(client.plan, run("done", "succeeded", args=args))
+    assert ("<shortened>" in html.unescape(client.get("/tasks?state=succeeded").text)) == is_shortened
+
+
 def test_pages_label_the_marks_that_json_keeps(console):
     client = console(records=Records())
     record(

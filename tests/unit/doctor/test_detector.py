@@ -140,7 +140,9 @@ def test_one_bad_worker_is_named(incident, workers, seed):
 
     (change,) = Traffic(seed, 400, shape, workers).changes(400)
     assert change.workers == ("w1",)
-    assert "restart w1" in describe_change(ExplainedChange(change), START + 400).fix
+    found = describe_change(ExplainedChange(change), START + 400)
+    assert found.title.endswith(" on w1")
+    assert found.fix.startswith("restart this worker")
 
 
 @pytest.mark.parametrize("seed", SEEDS)
@@ -220,7 +222,8 @@ def test_worker_that_has_failed_since_it_joined_is_not_restarted(seed):
 
     (change,) = Traffic(seed, 400, shape).changes(400)
     found = describe_change(ExplainedChange(change), START + 400)
-    assert found.fix.startswith("stop w1, which joined")
+    assert found.title.endswith(" on w1")
+    assert found.fix.startswith("stop this worker, which joined")
     assert not found.remedies
 
 

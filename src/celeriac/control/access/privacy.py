@@ -153,7 +153,11 @@ class PrivacyRules:
         level = self.argument_visibility(task)
         texts = (mask_arguments_for_storage(text, level) for text in (described.args, described.kwargs))
         # A text that was cut off has no closing bracket.
-        inner = (text[1:-1] if text[-1] in ")]}" else text[1:] for text in texts if text and len(text) > 2)
+        inner = (
+            text[1:-1] if text[-1] in ")]}" else f"{text[1:].removesuffix('…')} <shortened>"
+            for text in texts
+            if text and len(text) > 2
+        )
         return ", ".join(text.rstrip(",") for text in inner)
 
     def _is_task_encrypted(self, task: str | Letter | None) -> bool:
