@@ -64,7 +64,7 @@ if TYPE_CHECKING:
     from celeriac.tasks import HeavyTask, Hooks, LightTask, ReportingTask, Task, result_of
     from celeriac.tasks.typed.results import TaskResult
 
-__version__ = "0.3.0"
+__version__ = "0.4.0"
 
 __all__ = [
     "Batch",
