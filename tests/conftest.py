@@ -51,6 +51,7 @@ APPLICATION_TESTS = (
     "tests/contract/executors/",
     "tests/integration/integrations/",
     "tests/integration/onboarding/",
+    "tests/unit/observe/test_task_events.py",
     "tests/unit/onboarding/adopting/",
 )
 

@@ -31,7 +31,8 @@ from celeriac.message.description import describe
 from celeriac.observe import usage
 from celeriac.observe.release_name import release_name
 from celeriac.observe.sent_time import enable_sent_time_header
-from celeriac.plan.tables.tasks import Arguments, Policy
+from celeriac.plan.tables.tasks import Policy
+from celeriac.runtime import find_runtime
 from celeriac.security.guard import HIDDEN as _ENCRYPTED_ARGUMENTS
 from celeriac.worker.task_lines import FINAL_EVENTS
 
@@ -106,8 +107,9 @@ class TaskEventDispatcher(EventDispatcher):
         self._flushed_at = 0.0
         if self._is_batching:
             # Connect weakly, because a worker that reconnects creates a new dispatcher and drops the old one.
-            signals.task_received.connect(self._remember_received_request)
-            signals.task_revoked.connect(self._add_task_details_to_revoked_event)
+            # Without an id, Celery 5.6 ignores a method that another dispatcher has connected.
+            signals.task_received.connect(self._remember_received_request, dispatch_uid=id(self))
+            signals.task_revoked.connect(self._add_task_details_to_revoked_event, dispatch_uid=id(self))
 
     def send(
         self,
@@ -255,11 +257,6 @@ class TaskEventDispatcher(EventDispatcher):
         if isinstance(traceback, str) and len(traceback) > TRACEBACK_CHARS_MAX:
             fields["traceback"] = "…" + traceback[-TRACEBACK_CHARS_MAX:]
 
-    def _recorded_arguments(self, task: dict[str, Any]) -> Arguments:
-        """Return how much of a task's arguments the history may contain."""
-        records = getattr(getattr(getattr(self.app, "celeriac", None), "plan", None), "records", None)
-        return "none" if records is None or task.get("encrypted") else records.arguments
-
     def _collect_and_cache_task_details(self, request: Any, fields: dict[str, Any]) -> None:
         """Add a received task's details to its event, and cache those that its later events also need."""
         headers = request.request_dict
@@ -286,7 +283,12 @@ class TaskEventDispatcher(EventDispatcher):
             fields["tags"] = described.tags
         if facts := described.facts():
             fields["facts"] = facts
-        if call := encode_call(request, self._recorded_arguments(details)):
+        runtime = None if "encrypted" in details else find_runtime(cast("Celery", self.app))
+        if (
+            runtime
+            and runtime.plan.records
+            and (call := encode_call(request, runtime.plan.records.arguments))
+        ):
             fields["call"] = call
         if crashes := (request.delivery_info or {}).get("deliveries"):
             fields["crashes"] = crashes

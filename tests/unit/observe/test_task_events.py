@@ -69,6 +69,15 @@ def received(worker, task_id="a", **headers):
     )
 
 
+def test_a_second_dispatcher_in_the_process_adds_task_fields_too(app, worker, heard):
+    # A slot inherits its parent's dispatcher, and a worker that reconnects still has its previous one.
+    with app.connection_for_write() as connection, app.events.Dispatcher(connection) as second:
+        received(second, **{wire.KEY: "acme"})
+        second.flush()
+    [[event]] = heard()
+    assert (event["queue"], event["key"]) == ("low", "acme")
+
+
 def test_events_are_batched_and_carry_their_task_fields(worker, heard):
     received(
         worker,

@@ -66,7 +66,7 @@ class SlotEventDispatcher(TaskEventDispatcher):
         (self.groups.add if is_enabled else self.groups.discard)("task")
         received: Any = signals.task_received
         (received.connect if is_enabled and self._is_batching else received.disconnect)(
-            self._remember_received_request
+            self._remember_received_request, dispatch_uid=id(self)
         )
 
     def send(self, type: str, *_: Any, **fields: Any) -> None:  # noqa: A002 - Celery's name
