@@ -78,11 +78,11 @@ class Control(CeleryControl):
 def was_revoked_earlier(app: Celery, message: Any) -> bool:
     """Return whether a received message belongs to a revoked task, which this worker may not have been told."""
     headers = message.headers
-    # A task's first delivery does not wait for the store.
+    # Another task may send a step after it was revoked. Any other first delivery does not wait for the store.
     is_later_message = (
         headers.get("retries") or headers.get("replaced_task_nesting") or wire.is_deferred(headers)
     )
-    if not (is_later_message or message.delivery_info.get("redelivered")):
+    if not (is_later_message or headers.get("parent_id") or message.delivery_info.get("redelivered")):
         return False
     flow = flow_of(app)
     return flow is not None and has_stored_revocation(flow.context, TaskMessage(headers=headers))

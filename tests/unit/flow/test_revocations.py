@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import time
+from types import SimpleNamespace
 
 import pytest
 from celery.worker.state import REVOKE_EXPIRES
@@ -11,6 +12,7 @@ from celery.worker.state import REVOKE_EXPIRES
 from celeriac.errors import CoordinationUnavailable
 from celeriac.flow.interventions.revocations import has_stored_revocation
 from celeriac.message import TaskMessage
+from celeriac.worker.revoking import was_revoked_earlier
 from servers.inline_shop import MakeShop
 
 
@@ -28,6 +30,14 @@ def test_revoked_id_can_be_used_again_once_workers_would_have_forgotten_it(make_
     assert has_stored_revocation(context, retry_of("nightly", before + 60))
     assert not has_stored_revocation(context, retry_of("nightly", later))
     assert not has_stored_revocation(context, retry_of("another", before))
+
+
+def test_worker_that_missed_the_broadcast_drops_a_step_that_is_sent_later(make_shop: MakeShop) -> None:
+    make_shop().app.control.revoke("next")
+    app = make_shop().app
+    for task_id in ("next", "another"):
+        step = SimpleNamespace(headers={"id": task_id, "parent_id": "first"}, delivery_info={})
+        assert was_revoked_earlier(app, step) == (task_id == "next")
 
 
 def test_second_revocation_of_an_id_replaces_the_first(

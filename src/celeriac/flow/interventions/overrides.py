@@ -277,14 +277,13 @@ class PauseAndOverrideCache:
         self._refresh_if_stale()
         return self.outcomes_are_tracked
 
-    def has_stored_revocations(self) -> bool:
+    def has_stored_revocations(self, expiring_after: float = 0.0) -> bool:
         """Return whether the store is available and may hold revocations. See `flow.revocations`."""
         # A worker's event loop asks this, so it must not wait for the store's timeout with every message.
         if time.monotonic() - self._failed_at > _OUTAGE_PAUSE_S:
             self._refresh_if_stale()
-        return (
-            time.monotonic() - self._failed_at > _OUTAGE_PAUSE_S and time.time() < self._revocations_expire_at
-        )
+        is_available = time.monotonic() - self._failed_at > _OUTAGE_PAUSE_S
+        return is_available and max(time.time(), expiring_after) < self._revocations_expire_at
 
     def refresh(self) -> None:
         """Read the documents now. Raises `CoordinationError` or `FlowError` if they cannot be read."""

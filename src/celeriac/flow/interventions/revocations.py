@@ -1,7 +1,7 @@
 """Stored revocations, for the messages that a revoking process cannot remove from the broker.
 
-A running task may yet send a retry, a deferral or a suspension, and RabbitMQ cannot remove one that is waiting. The
-worker that receives such a message may have started after the revocation was broadcast.
+A running task may yet send a retry, a deferral, a suspension or its next step, and RabbitMQ cannot remove one that is
+waiting. The worker that receives such a message may have started after the revocation was broadcast.
 """
 
 from __future__ import annotations
@@ -45,10 +45,11 @@ def has_stored_revocation(context: FlowContext, message: TaskMessage) -> bool:
 
     The id may be used again once Celery's workers would have forgotten its revocation.
     """
-    if context.steering.has_stored_revocations():
+    since = (message.sent or time.time()) - REVOKE_EXPIRES
+    if context.steering.has_stored_revocations(expiring_after=since + _KEPT_FOR.total_seconds()):
         with suppress(CeleriacError, ValueError):
             revoked_at = context.steering.reader.get().read(_key_of(message.id))
-            return revoked_at is not None and (message.sent or time.time()) < int(revoked_at) + REVOKE_EXPIRES
+            return revoked_at is not None and since < int(revoked_at)
     return False
 
 
