@@ -113,3 +113,12 @@ def test_pool_resize_names_the_workers_that_did_not_reply(console, monkeypatch):
     assert client.post("/pools/other/grow", json={}).status_code == 404
     entry = client.get("/audit", headers=JSON).json()["entries"][-1]
     assert (entry["about"], entry["outcome"]) == ("pool web", "added 4 slots on 2 of 3 workers")
+
+
+def test_prefork_worker_that_has_shrunk_to_one_slot_keeps_it(console, monkeypatch):
+    pool = {"implementation": "celery.concurrency.prefork:TaskPool", "max-concurrency": 4, "processes": [7]}
+    monkeypatch.setattr(
+        "celeriac.control.fleet.workers._send_remote_control_command",
+        lambda app, command, names, **_: {name: {"ok": "", "pool": pool} for name in names},
+    )
+    assert "CONSOLE-040" in console().post("/workers/web-1@host/shrink", json={}).text

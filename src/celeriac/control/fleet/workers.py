@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import threading
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
@@ -27,6 +28,8 @@ _REPLY_TIMEOUT_S = 1.5
 _MAX_RESIZE = 1000
 #: The modules of the executors that have a fixed number of slots.
 _FIXED_SIZE_EXECUTOR = re.compile(r"\b(?:threads?|solo)\b")
+#: Two simultaneous requests would both pass the check for the last slot.
+_RESIZING = threading.Lock()
 
 
 class WorkerDetails(msgspec.Struct, frozen=True, kw_only=True):
@@ -125,20 +128,18 @@ def _versions_and_memory_of_stock_worker(report: str, usage: object) -> dict[str
 
 def _worker_details(stats: dict[str, Any], extra: dict[str, Any]) -> WorkerDetails:
     pool = stats.get("pool") or {}
-    processes = pool.get("processes")
+    executor = pool.get("implementation")
     return WorkerDetails(
-        executor=pool.get("implementation"),
+        executor=executor,
         # After a resize, prefork still reports its initial size as "max-concurrency".
-        slots=len(processes)
-        if isinstance(processes, list) and len(processes) > 1
-        else pool.get("max-concurrency"),
+        slots=len(pool.get("processes", ())) if "prefork" in str(executor) else pool.get("max-concurrency"),
         prefetch=stats.get("prefetch_count"),
         uptime_s=stats.get("uptime"),
         memory_bytes=extra.get("memory_bytes"),
         versions=extra["versions"],
         accepted=dict(stats.get("total") or {}),
         tasks=(),
-        can_resize=not _FIXED_SIZE_EXECUTOR.search(str(pool.get("implementation"))),
+        can_resize=not _FIXED_SIZE_EXECUTOR.search(str(executor)),
     )
 
 
@@ -148,7 +149,7 @@ def resize_worker(plan: Plan, app: Celery, worker: str, change: int) -> None:
     Raises:
         ConsoleError: If the worker does not reply, or cannot be resized in this way.
     """
-    with audited_action(plan, "scale", f"worker {worker}") as entry:
+    with _RESIZING, audited_action(plan, "scale", f"worker {worker}") as entry:
         for error in _resize_workers(plan, app, [worker], change).values():
             raise error
         entry.outcome = _describe_resize(change)
@@ -160,7 +161,7 @@ def resize_pool(plan: Plan, app: Celery, pool: str, change: int) -> tuple[list[s
     Raises:
         ConsoleError: If no worker has confirmed it.
     """
-    with audited_action(plan, "scale", f"pool {pool}") as entry:
+    with _RESIZING, audited_action(plan, "scale", f"pool {pool}") as entry:
         names = sorted({it.name for it in live_workers(plan, app) if pool_of_worker(it.name) == pool})
         if not names:
             raise ConsoleError(
