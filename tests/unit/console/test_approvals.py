@@ -1,6 +1,7 @@
 """The list of tasks that are waiting for an event, and its buttons."""
 
 import time
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 
 import pytest
@@ -52,12 +53,22 @@ def test_a_receive_is_listed_with_its_own_times_and_answered_without_typing(shop
     (second,) = shop.work()
     assert (second["key"], second["until"]) == ("second", None) and second["since"] > first["since"]
     assert "CONSOLE-060" in press(shop, stale, "Approve").text
+    assert "CONSOLE-060" in press(shop, stale, "Reject").text
     press(shop, shop.get(f"/tasks/{task_id}").text, "Reject")
     assert shop.work() == []
-    assert shop.answers[-2:] == [{"approved": True}, {"approved": False}]
+    assert shop.answers == [{"approved": True}]
+    assert app_of(shop.plan).AsyncResult(task_id).state == "REVOKED"
 
 
-def test_a_task_of_wait_for_can_be_approved_but_not_rejected(shop, monkeypatch):
+def test_only_one_of_two_simultaneous_answers_is_sent(shop):
+    task_id = shop.tasks["shop.refund"].delay().id
+    shop.work()
+    with ThreadPoolExecutor(2) as pool:
+        replies = pool.map(lambda _: shop.post(f"/tasks/{task_id}/tell", json={}), range(2))
+        assert sorted(reply.status_code for reply in replies) == [200, 400]
+
+
+def test_a_task_of_wait_for_can_be_approved_or_rejected(shop, monkeypatch):
     monkeypatch.setattr("celeriac.console.pages.approvals._PAGE_SIZE", 1)
     for key in (1, 2):
         celeriac.wait_for("paid", key=key, then=shop.tasks["shop.ship"].s(), timeout="1h")
@@ -66,7 +77,8 @@ def test_a_task_of_wait_for_can_be_approved_but_not_rejected(shop, monkeypatch):
     assert [it["key"] for it in shop.get("/approvals?skip=1", headers=JSON).json()["approvals"]] == ["2"]
     assert '<a href="/approvals"><b>2</b>' in shop.get("/").text
     page = shop.get("/approvals").text
-    assert "Reject" not in page
     press(shop, page, "Approve")
     assert [it["key"] for it in shop.work()] == ["2"]
+    press(shop, shop.get("/approvals").text, "Reject")
+    assert shop.work() == []
     assert shop.answers == ["shipped"]

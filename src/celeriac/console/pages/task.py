@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import threading
 from collections.abc import Callable
 from typing import TypeVar
 
@@ -63,6 +64,12 @@ _EMPTY = ("()", "[]", "{}")
 _RESULT_MAX_CHARS = 16 * 1024
 #: A page that refreshes itself adds one audit entry in this period, not one per refresh.
 _REVEAL_AUDIT_S = 300.0
+#: The second of two simultaneous answers would be kept, and would answer the task's next question.
+_ANSWERING = threading.Lock()
+_QUESTION = {
+    "event": "If given, nothing happens unless the task is waiting for an event of this name.",
+    "since": "If given, nothing happens unless a `receive` is still the wait that began at this time.",
+}
 #: A next step that only shows another task or dead letter.
 _SHOW_COMMAND = re.compile(r"celeriac (?:why|dead show) (?!--)(?:'([^']+)'|([^\s,]+))")
 
@@ -389,12 +396,10 @@ def _awaited_approval(task_data: _StoredTaskData) -> Approval | None:
     return None
 
 
-def tell_task(context: ConsoleContext, request: PageRequest) -> ActionResult:
-    """Report the event that a task is waiting for, with its key."""
-    value, since = parse_event_value(request.form.get("value")), request.past_time_parameter("since")
+def _require_approval(context: ConsoleContext, request: PageRequest) -> Approval:
+    since = request.past_time_parameter("since")
     context.invalidate_cache()
-    task_data = _StoredTaskData(context, request.path["task"])
-    approval = _awaited_approval(task_data)
+    approval = _awaited_approval(_StoredTaskData(context, request.path["task"]))
     # Someone else may have answered, and the task may have asked its next question.
     if (
         approval is None
@@ -403,11 +408,26 @@ def tell_task(context: ConsoleContext, request: PageRequest) -> ActionResult:
     ):
         raise ConsoleError(
             "CONSOLE-060",
-            "The task is not waiting for this event. Nothing was sent.",
+            "The task is not waiting for this event. Nothing was changed.",
             fix="reload the page, or report the event with `celeriac tell`",
         )
-    released = tell_event(context.plan, context.app(), approval.event, approval.key, value)
-    return ActionResult("The event was reported.", task_page_path(task_data.id), {"sent": released})
+    return approval
+
+
+def tell_task(context: ConsoleContext, request: PageRequest) -> ActionResult:
+    """Report the event that a task is waiting for, with its key."""
+    value = parse_event_value(request.form.get("value"))
+    with _ANSWERING:
+        approval = _require_approval(context, request)
+        released = tell_event(context.plan, context.app(), approval.event, approval.key, value)
+    return ActionResult("The event was reported.", task_page_path(approval.id), {"sent": released})
+
+
+def reject_task(context: ConsoleContext, request: PageRequest) -> ActionResult:
+    """Cancel a task that is waiting for an event. No value would do, because the task might ignore it."""
+    with _ANSWERING:
+        _require_approval(context, request)
+        return cancel_task(context, request)
 
 
 def rerun_task(context: ConsoleContext, request: PageRequest) -> ActionResult:
@@ -528,9 +548,11 @@ SECTION = ConsoleSection(
             "Report the event that a task is waiting for",
             {
                 "value": "What `receive` returns. It is parsed as JSON if possible, and is otherwise a string.",
-                "event": "If given, nothing is sent unless the task is waiting for an event of this name.",
-                "since": "If given, nothing is sent unless a `receive` is still the wait that began at this time.",
+                **_QUESTION,
             },
+        ),
+        ActionRoute(
+            "/tasks/{task}/reject", "cancel", reject_task, "Cancel a task that awaits an event", _QUESTION
         ),
         ActionRoute("/tasks/{task}/rerun", "rerun", rerun_task, "Send a finished task again under a new id"),
         ActionRoute(
