@@ -10,10 +10,12 @@ import base64
 import json
 import re
 import sys
+import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing
 from dataclasses import dataclass, field
 from fractions import Fraction
+from functools import partial
 from itertools import product
 from types import ModuleType
 from typing import Any
@@ -25,10 +27,11 @@ import celeriac
 from celeriac.cli.main import run
 from celeriac.console import asgi
 from celeriac.errors import StreamFailed
+from celeriac.records import Description, EventDetail, PlannedStep, Run, RunEvent
 from celeriac.security.encryption import new_key
 from celeriac.tasks.policy import apply_policies_to_all_tasks
 from celeriac.testing.inline import InlineWorker
-from servers.console import relax_timeouts
+from servers.console import record, relax_timeouts
 from servers.loops import stopping_endless_loops
 from servers.waiting import eventually
 
@@ -315,6 +318,20 @@ def cancel(shop: Shop) -> None:
     shop.assert_revoked()
 
 
+@action(*PENDING)
+def cancel_workflow(shop: Shop) -> None:
+    shop.deploy(tables="[records]")
+    now, steps = time.time(), EventDetail(steps=(PlannedStep(0, TASK, shop.id),))
+    history, description = (RunEvent(now, "succeeded", detail=steps),), Description(True, now, "shop.pack")
+    record(shop.app.celeriac.plan, Run(task_id="first", history=history, description=description))
+    console = shop.console()
+    path = console.post("/workflows/first/cancel", json={}, auth=ADMIN).json()["at"]
+    read = partial(console.get, path, headers={"accept": "application/json"}, auth=ADMIN)
+    operation = eventually(lambda: (state := read().json())["state"] != "running" and state)
+    assert (operation["done"], operation["errors"]) == (1, [])
+    shop.assert_revoked()
+
+
 @action(*STATES)
 def purge(shop: Shop) -> None:
     shop.command("purge", "default", "--yes")
@@ -378,6 +395,7 @@ def test_action_works_or_is_refused(broker, name, state, kind, redis_server, req
     # The coordination store is on Redis only if the broker is, so a move changes both.
     brokers = ["sqlite:///broker.db?durability=relaxed", redis_server.database(13)]
     relax_timeouts(monkeypatch)
+    monkeypatch.setattr("celeriac.control.actions.workflows._HISTORY_LAG_S", 0)
     monkeypatch.setenv("CONSOLE_AUTH", "ann:word-1,vic:word-2")
     monkeypatch.setenv("SHOP_KEYS", new_key())
     monkeypatch.setattr(sys, "path", [*sys.path])

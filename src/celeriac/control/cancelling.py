@@ -6,6 +6,7 @@ import time
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from datetime import timedelta
+from functools import partial
 from typing import TYPE_CHECKING
 
 import msgspec
@@ -149,8 +150,10 @@ def narrow_filter_to_key(
     return choice._replace(ids=frozenset(ids)), gaps
 
 
-def cancel(plan: Plan, app: Celery, ids: Sequence[str]) -> CancelResult:
+def cancel(plan: Plan, app: Celery, ids: Sequence[str], *, is_patient: bool = False) -> CancelResult:
     """Cancel tasks by id, in any state. Wait up to five seconds for running tasks to stop.
+
+    A task that is already running its `on_cancel` functions is ended, unless `is_patient` is set.
 
     Raises:
         BrokerError: If a task may be at the broker, and the broker is unreachable or cannot cancel tasks.
@@ -159,17 +162,21 @@ def cancel(plan: Plan, app: Celery, ids: Sequence[str]) -> CancelResult:
         audited_action(plan, "cancel", describe_by_id_or_count(tuple(ids), "task")) as entry,
         PendingTasks(plan, lambda: app) as pending,
     ):
-        cancelled = _cancel_or_compensate(plan, app, pending, ids)
+        cancelled = _cancel_or_compensate(plan, app, pending, ids, is_patient=is_patient)
         entry.outcome = f"cancelled {format_count(cancelled.count, 'task')}"
         return cancelled
 
 
-def _cancel_or_compensate(plan: Plan, app: Celery, pending: PendingTasks, ids: Sequence[str]) -> CancelResult:
+def _cancel_or_compensate(
+    plan: Plan, app: Celery, pending: PendingTasks, ids: Sequence[str], *, is_patient: bool = False
+) -> CancelResult:
     flow, compensating = get_flow_control(app), []
     # During an outage, the removal reports that the store could not be searched.
     with suppress(CoordinationError):
         if ids and flow.coordination_store_exists():
-            compensating = request_compensation(flow, ids, lambda task_id: _has_ended(app, pending, task_id))
+            compensating = request_compensation(
+                flow, ids, partial(_has_ended, app, pending), is_patient=is_patient
+            )
     others = [task_id for task_id in ids if task_id not in compensating]
     cancelled = _cancel_tasks_by_id(plan, app, pending, others) if others else CancelResult()
     return msgspec.structs.replace(cancelled, compensating=tuple(compensating))

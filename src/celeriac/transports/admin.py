@@ -9,6 +9,7 @@ import msgspec
 
 from celeriac.message import TaskMessage
 from celeriac.pending.search_limits import search_stopped_error
+from celeriac.transports.payload import decode_envelope
 
 DeferralReason = Literal["rate", "breaker"]
 #: The values of the `wire.BLOCKED` header with which a delayed task is blocked rather than scheduled.
@@ -118,6 +119,12 @@ class MessageMatch(msgspec.Struct, frozen=True, kw_only=True):
     group: str | None
     body: bytes
     envelope: bytes = b""
+
+    def to_message(self) -> TaskMessage:
+        """Return the whole message."""
+        fields = decode_envelope(self.envelope)
+        content = self.body, fields.get("content-type"), fields.get("content-encoding")
+        return TaskMessage(*content, fields["headers"], fields["properties"])
 
 
 class BrokerAdmin(Protocol):

@@ -6,8 +6,9 @@ import pytest
 
 from celeriac.app.pending.broker import BrokerPendingStore
 from celeriac.history.canvas import upcoming_canvas_tasks, upcoming_task_ids
-from celeriac.plan import Records
+from celeriac.plan import Records, Security
 from celeriac.records import Description, EventDetail, PlannedStep, Run, RunEvent
+from celeriac.security.encryption import new_key
 from servers.console import app_of, keep, letter, record
 from servers.waiting import eventually
 
@@ -62,9 +63,23 @@ def test_cancel_removes_queued_members_of_a_group(console):
     app.send_task("shop.import_row", task_id="member", group_id="rows", root_id="root")
     app.send_task("shop.import_row", ["rows", "done"], task_id="bystander", root_id="root", parent_id="done")
     assert "Cancel workflow" in client.get("/workflows/rows").text
+    assert [it["state"] for it in client.get("/workflows", headers=JSON).json()["workflows"]] == ["waiting"]
     operation = finished(client, "/workflows/rows/cancel")
     assert (operation["done"], operation["total"], operation["errors"]) == (1, 1, [])
     assert [it["id"] for it in client.get("/tasks?state=ready", headers=JSON).json()["runs"]] == ["bystander"]
+
+
+@pytest.mark.parametrize("form", ["compressed", "encrypted", "unreadable"])
+def test_cancel_finds_a_chain_in_a_group_or_says_that_it_cannot(console, form):
+    security = {"security": Security(keys=new_key(), encrypt=True)} if form == "encrypted" else {}
+    client = console(records=Records(), **security)
+    record(client.plan, run("done", "shop.import_row", group_id="rows"))
+    last = {"task": "shop.total", "options": {"task_id": "last", "group_id": "rows"}}
+    options = {"serializer": "pickle"} if form == "unreadable" else {"compression": "gzip"}
+    app_of(client.plan).send_task("shop.import_row", chain=[last], **options)
+    operation = finished(client, "/workflows/rows/cancel")
+    assert operation["done"] == (form != "unreadable")
+    assert ("cannot be decoded" in str(operation["errors"])) == (form == "unreadable")
 
 
 def test_cancel_says_that_it_could_not_search_for_members(console, monkeypatch):
@@ -73,6 +88,12 @@ def test_cancel_says_that_it_could_not_search_for_members(console, monkeypatch):
     record(client.plan, run("done", "shop.import_row", group_id="rows"))
     (error,) = finished(client, "/workflows/rows/cancel")["errors"]
     assert "queued members of a group may still run" in error
+    assert client.get("/workflows", headers=JSON).json()["unseen"] == [error]
+    record(
+        client.plan,
+        run("second", "shop.split", steps=[(0, "shop.import_row", None, 3), (1, "shop.total", "last")]),
+    )
+    assert error in finished(client, "/workflows/second/cancel")["errors"]
 
 
 def test_chain_in_a_chord_announces_its_group_and_the_body():

@@ -20,8 +20,16 @@ from celeriac.console.page import (
     PageRoute,
 )
 from celeriac.console.rendering import quote_path_segment
-from celeriac.control.actions.workflows import make_workflow_cancellation_job, make_workflow_replay_job
-from celeriac.control.listing.membership import first_run, recent_workflows, upcoming_steps, workflow_name
+from celeriac.control.actions.workflows import cancel_workflow, replay_workflow
+from celeriac.control.listing.membership import (
+    MAX_RUNS,
+    find_pending_members,
+    first_run,
+    group_ids,
+    recent_workflows,
+    upcoming_steps,
+    workflow_name,
+)
 from celeriac.control.listing.workflows import (
     NOT_SENT,
     Node,
@@ -30,7 +38,7 @@ from celeriac.control.listing.workflows import (
     build_workflow,
     find_recorded_members,
 )
-from celeriac.errors import ConsoleError
+from celeriac.errors import AppError, ConsoleError
 from celeriac.message.user_data import Public
 from celeriac.pending.states import UNFINISHED
 from celeriac.records import FINAL, RunRecord
@@ -58,10 +66,14 @@ class WorkflowLine(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class WorkflowList(msgspec.Struct, frozen=True, kw_only=True):
-    """Recent workflows, those with dead letters first. `are_kept` is whether the plan records history."""
+    """Recent workflows, those with dead letters first. `are_kept` is whether the plan records history.
+
+    `unseen` says why a workflow that is listed as succeeded may still have queued tasks.
+    """
 
     workflows: tuple[WorkflowLine, ...]
     are_kept: bool
+    unseen: Public[tuple[str, ...]] = ()
 
 
 class NodePosition(NamedTuple):
@@ -87,13 +99,21 @@ def list_workflows(context: ConsoleContext, request: PageRequest) -> PageContent
     if state not in ("", *_STATES):
         raise ConsoleError("CONSOLE-018", f'Unknown state "{state}".', known=_STATES, fix="use one of these")
 
-    def read_recent_workflows() -> tuple[WorkflowLine, ...]:
+    def read_recent_workflows() -> WorkflowList:
         found = recent_workflows(context.history, _FILTERED_RUNS if text or state else _SAMPLED_RUNS)
         states = context.history.states_of([run for runs in found for run in runs])
+        # The history does not have the size of a group, or the members that no worker has received.
+        groups = {name for runs in found for run in runs for name in group_ids(run)}
+        limit = MAX_RUNS if groups else 0
+        try:
+            pending, gaps = find_pending_members(context.plan, context.app(), groups, limit)
+        except AppError as error:
+            pending, gaps = {}, [error.message]
+        queued = {name for task_id in pending.keys() - states.keys() for name in pending[task_id][0]}
         lines = [
             line
             for runs in found
-            if state in ("", _tab_of((line := _summarize_workflow(runs, states)).state))
+            if state in ("", _tab_of((line := _summarize_workflow(runs, states, queued)).state))
             and any(
                 text in (name or "").lower()
                 for name in (line.name, *(it.run.description.task for it in runs))
@@ -105,18 +125,19 @@ def list_workflows(context: ConsoleContext, request: PageRequest) -> PageContent
         for line in lines:
             ranks[line] = seen[line.name, line.state] = seen[line.name, line.state] + 1
         shown = set(sorted(lines, key=ranks.__getitem__)[:_MAX_WORKFLOWS])
-        return tuple(line for line in lines if line in shown)
+        return WorkflowList(
+            workflows=tuple(line for line in lines if line in shown),
+            are_kept=context.history.is_recording_enabled,
+            unseen=tuple(gaps),
+        )
 
-    lines = context.cached_read(
-        ("workflows", text, state), read_recent_workflows, stale_s=5.0
-    ).value_or_raise()
+    listed = context.cached_read(("workflows", text, state), read_recent_workflows, stale_s=5.0)
     return PageContent(
-        WorkflowList(workflows=lines, are_kept=context.history.is_recording_enabled),
-        {"filters": {"task": text, "state": state}, "states": _STATES},
+        listed.value_or_raise(), {"filters": {"task": text, "state": state}, "states": _STATES}
     )
 
 
-def _summarize_workflow(runs: list[RunRecord], states: dict[str, str]) -> WorkflowLine:
+def _summarize_workflow(runs: list[RunRecord], states: dict[str, str], queued: set[str]) -> WorkflowLine:
     """Describe a workflow by a task that has failed, or else by an unfinished one, or else by the latest."""
     runs = sorted(runs, key=lambda run: -run.outcome.seen_at)
     run = min(
@@ -126,7 +147,9 @@ def _summarize_workflow(runs: list[RunRecord], states: dict[str, str]) -> Workfl
     first = first_run(runs)
     last = max(upcoming_steps(run), key=lambda step: step.stage, default=None)
     is_unsent = last is not None and last.task_id not in (None, *(each.run.task_id for each in runs))
-    is_waiting = is_unsent if run.outcome.state == "succeeded" else run.run.history[-1].suspension == "call"
+    is_unsent |= any(group_ids(each) & queued for each in runs)
+    is_suspended = run.run.history[-1].suspension in ("call", "receive")
+    is_waiting = is_unsent if run.outcome.state == "succeeded" else is_suspended
     described = first.run.description
     is_root = described.root_id in (None, first.run.task_id)
     return WorkflowLine(
@@ -184,9 +207,9 @@ def _act_on_workflow(verb: str, context: ConsoleContext, request: PageRequest) -
     if name is None:
         raise not_found_error(f'A workflow that includes the task "{member_id}"', "Workflows page")
     job = (
-        make_workflow_replay_job(plan, context.app(), history, context.letters, member_id)
+        partial(replay_workflow, plan, context.app(), history, context.letters, member_id)
         if verb == "replay"
-        else make_workflow_cancellation_job(plan, context.app(), history, member_id)
+        else partial(cancel_workflow, plan, context.app(), history, member_id)
     )
     back = f"/workflows/{quote_path_segment(member_id)}"
     started = context.operations.start(verb, f"workflow {name}, {member_id}", job, back)

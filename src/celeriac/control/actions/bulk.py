@@ -49,7 +49,7 @@ def make_letter_replay_or_discard_job(
     """
 
     def replay_or_discard_in_batches(progress: OperationProgress) -> None:
-        with nullcontext() if dry_run else _audit_bulk_operation(plan, progress):
+        with nullcontext() if dry_run else audit_operation(plan, progress):
             for batch in _batches_until_stopped(letters.matching(wanted), progress):
                 if verb == "replay":
                     _add_outcome_to_progress(
@@ -67,7 +67,7 @@ def make_task_replay_or_discard_job(
     """Return an operation that replays or discards the unresolved dead letters of the selected tasks."""
 
     def replay_or_discard_in_batches(progress: OperationProgress) -> None:
-        with _audit_bulk_operation(plan, progress):
+        with audit_operation(plan, progress):
             task_ids = _select_ids_and_record_store_errors(select, progress)
             ids = [
                 letter_id
@@ -83,14 +83,14 @@ def make_task_replay_or_discard_job(
 
 
 def make_task_cancellation_job(plan: Plan, load: Callable[[], Celery], select: TaskIdSelector) -> BulkJob:
-    """Return an operation that cancels the selected tasks."""
+    """Return an operation that cancels the selected tasks. Repeating it does not interrupt `on_cancel` functions."""
 
     def cancel_in_batches(progress: OperationProgress) -> None:
-        with _audit_bulk_operation(plan, progress):
+        with audit_operation(plan, progress):
             for batch in _batches_until_stopped(
                 _select_ids_and_record_store_errors(select, progress), progress
             ):
-                cancelled = cancelling.cancel(plan, load(), batch)
+                cancelled = cancelling.cancel(plan, load(), batch, is_patient=True)
                 progress.advance(cancelled.count - len(cancelled.told))
                 for task_id in cancelled.told:
                     progress.record_failure(
@@ -105,18 +105,8 @@ def selection(task_ids: list[str]) -> TaskIdSelector:
     return lambda: (task_ids, [])
 
 
-def audited(plan: Plan, job: BulkJob) -> BulkJob:
-    """Return an operation that has one audit entry for all the operations that `job` runs."""
-
-    def run(progress: OperationProgress) -> None:
-        with _audit_bulk_operation(plan, progress):
-            job(progress)
-
-    return run
-
-
 @contextmanager
-def _audit_bulk_operation(plan: Plan, progress: OperationProgress) -> Iterator[None]:
+def audit_operation(plan: Plan, progress: OperationProgress) -> Iterator[None]:
     """Write one audit entry for an operation, with its target and how far it got."""
     is_stopped = False
     with audited_action(plan, progress.operation.verb, progress.operation.about) as entry:

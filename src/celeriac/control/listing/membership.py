@@ -1,4 +1,4 @@
-"""Decides which recorded tasks make up a workflow.
+"""Decides which tasks make up a workflow.
 
 Tasks belong together if they share a group, if one announces the other as a later step, or if one waits for the other
 in `call`. A common root is not enough, because every task that calls `delay()` passes its root on.
@@ -7,15 +7,26 @@ in `call`. A common root is not enough, because every task that calls `delay()` 
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import islice
 from typing import NamedTuple
 
+from celery import Celery
+from kombu.serialization import prepare_accept_content
 from msgspec.structs import replace
 
+from celeriac.app.pending import PendingTasks
+from celeriac.app.pending.revoking import to_kombu_message
 from celeriac.control.runs import History
+from celeriac.errors import CeleriacError
+from celeriac.history.canvas import upcoming_canvas_tasks, upcoming_task_ids
+from celeriac.message import TaskMessage
+from celeriac.plan import Plan
 from celeriac.records import RUN_STATES, PlannedStep, RunFilter, RunRecord
+from celeriac.security import message_guard_of
 
 MAX_RUNS = 5000
+UNSEARCHABLE = "This broker cannot be searched, so queued members of a group may still run."
 #: The most searches without an index that one workflow may need.
 _MAX_SEARCHES = 40
 #: Few runs have these states, so a search for them reaches much further back.
@@ -41,10 +52,15 @@ def upcoming_steps(run: RunRecord) -> tuple[PlannedStep, ...]:
     return run.detail("steps") or ()
 
 
+def group_ids(run: RunRecord) -> set[str]:
+    """Return the ids of a task's group and of the groups that follow it."""
+    return set(filter(None, (run.run.description.group_id, *(step.group_id for step in upcoming_steps(run)))))
+
+
 def linked_ids(run: RunRecord) -> set[str]:
     """Return the ids of a task, its group, its caller, and the tasks and groups that follow it."""
-    later = (name for step in upcoming_steps(run) for name in (step.task_id, step.group_id))
-    return set(filter(None, (run.run.task_id, run.run.description.group_id, run.described.caller, *later)))
+    later = (step.task_id for step in upcoming_steps(run))
+    return set(filter(None, (run.run.task_id, run.described.caller, *later, *group_ids(run))))
 
 
 def first_run(runs: Sequence[RunRecord]) -> RunRecord:
@@ -110,16 +126,51 @@ def find_members(history: History, member_id: str) -> Members:
         runs = next((part for part in parts if any(member_id in linked_ids(run) for run in part)), [])
 
 
+def find_pending_members(
+    plan: Plan, app: Celery, linked: set[str], limit: int | None = None
+) -> tuple[dict[str, tuple[set[str], set[str]]], list[str]]:
+    """Return the links and later steps of each pending task that is linked to these ids, and the search's gaps."""
+    guard, accept = message_guard_of(app), prepare_accept_content(app.conf.accept_content)
+    found, gaps = {}, list[str]()
+    for count, stored in enumerate(islice(_pending_messages(plan, app, gaps), limit), 1):
+        try:
+            message = to_kombu_message(stored)
+            message.accept = accept
+            if guard is not None:
+                guard.unprotect_in_place(message)
+            body = message.decode()
+        except Exception:  # Each serializer and decompressor has its own exception classes.
+            body = None
+            gaps.append("Some pending messages cannot be decoded here, and may belong to a workflow.")
+        later = upcoming_task_ids(body)
+        groups = (stored.headers.get("group"), *(step[-1] for step in upcoming_canvas_tasks(body)))
+        if links := linked & {stored.id, *later, *(it for it in groups if isinstance(it, str))}:
+            found[stored.id] = links, later
+        if count == limit:
+            gaps.append(f"Only {limit:,} pending messages were read.")
+    return found, list(dict.fromkeys(gaps))
+
+
+def _pending_messages(plan: Plan, app: Celery, gaps: list[str]) -> Iterator[TaskMessage]:
+    with PendingTasks(plan, lambda: app) as pending:
+        for store in pending.stores:
+            try:
+                if store is not pending.broker:
+                    yield from store.messages()
+                elif pending.broker.admin.is_searchable:
+                    # Unlike `messages`, this includes those that workers are holding.
+                    yield from (match.to_message() for match in pending.broker.admin.iter_messages())
+                else:
+                    gaps.append(UNSEARCHABLE)
+            except CeleriacError as error:
+                gaps.append(f"The {store.name} was not searched: {error.message}")
+
+
 def _searches(member_id: str, runs: Sequence[RunRecord]) -> list[RunFilter]:
     """Return the filters for the members of groups, which share no root if they were sent from outside a task."""
-    outside = [run for run in runs if not run.described.caller]
-    groups = [
-        *(step.group_id for run in outside for step in upcoming_steps(run)),
-        *(run.run.description.group_id for run in outside),
-    ]
     if not runs:
         return [RunFilter(group_id=member_id), RunFilter(planned_id=member_id)]
-    names = filter(None, dict.fromkeys(groups))
+    names = dict.fromkeys(name for run in runs if not run.described.caller for name in group_ids(run))
     return [it for name in names for it in (RunFilter(group_id=name), RunFilter(planned_id=name))]
 
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
 
 import msgspec
+from celery import Celery
 from msgspec.structs import replace
 
 from celeriac.app.pending import PendingTasks
@@ -27,9 +27,6 @@ from celeriac.pending import TaskFilter
 from celeriac.plan import Plan
 from celeriac.records import FINAL, RunRecord
 from celeriac.records.run import without_blocked_starts
-
-if TYPE_CHECKING:
-    from celery import Celery
 
 #: The state of a step that has no history and is in no queue.
 NOT_SENT = "not sent"
