@@ -13,6 +13,7 @@ from functools import partial
 from celery.exceptions import Ignore, Reject
 
 from celeriac.compat.billiard import has_received_termination_signal
+from celeriac.compat.celery import current_task
 from celeriac.coordination.permits import ConcurrencyPermitRequest, Permit
 from celeriac.errors import CoordinationError, NotNow, Unmet
 from celeriac.events import emit
@@ -62,6 +63,8 @@ class _RunAttempt:
     is_waiting_for_shared_rate: bool = False
     #: Whether the same message will be delivered again.
     is_requeued: bool = False
+    #: Without `acks_late` it cannot be, and its reservation would hold up its key.
+    acks_late: bool = field(default_factory=lambda: getattr(current_task(), "acks_late", True))
 
 
 class TaskRunLimitEnforcer:
@@ -104,7 +107,7 @@ class TaskRunLimitEnforcer:
         Args:
             held: The limits in which the task's inline caller holds a permit, which this run shares.
             costs: What the run costs under its named rates.
-            after_run: Takes the release of a limit of one, because a task can come back until its result is stored.
+            after_run: Takes the release of a limit of one, because a crash in a hook would bring the task back.
 
         Raises:
             NotNow: Before the block, if the task must wait.
@@ -146,19 +149,19 @@ class TaskRunLimitEnforcer:
             refusal = error
             raise
         except Ignore as error:
+            self._postpone_release(run, after_run)
             if is_unique and not isinstance(error, Superseded):
                 self._release_permits(run, None)
                 self._unique.end_claim_on_success(message)
             raise
         except BaseException as error:
             run.is_requeued = _is_requeued_after(error)
+            # Any other exception ends the process, which may be killed before it reaches `after_run`.
+            if isinstance(error, Exception) and not run.is_requeued:
+                self._postpone_release(run, after_run)
             raise
         else:
-            if after_run is not None and any(
-                limit.capacity == 1 and limit.kind != "equal" for limit, _ in run.permits
-            ):
-                after_run.append(partial(self._release_after_run, replace(run)))
-                run.permits, run.unused = [], []
+            self._postpone_release(run, after_run)
         finally:
             self._release_permits(run, refusal)
         if is_unique:
@@ -269,6 +272,12 @@ class TaskRunLimitEnforcer:
                 self.leases.stop_renewing(permit)
             self._releaser.release(passed)
 
+    def _postpone_release(self, run: _RunAttempt, after_run: list[Callable[[], None]] | None) -> None:
+        is_ordered = any(limit.capacity == 1 and limit.kind != "equal" for limit, _ in run.permits)
+        if is_ordered and after_run is not None:
+            after_run.append(partial(self._release_after_run, replace(run)))
+            run.permits, run.unused = [], []
+
     def _release_after_run(self, run: _RunAttempt) -> None:
         run.is_requeued = (error := sys.exception()) is not None and _is_requeued_after(error)
         self._release_permits(run, None)
@@ -289,7 +298,8 @@ class TaskRunLimitEnforcer:
                 # Only a limit of one promises order. Any other would be idle while the task sleeps.
                 stays_reserved = limit.capacity == 1 or (stays_reserved and not wait)
             reserve_for = timedelta()
-            comes_back = stays_reserved if refusal is not None else run.is_requeued and limit.capacity == 1
+            keeps_turn = run.is_requeued and run.acks_late and limit.capacity == 1
+            comes_back = stays_reserved if refusal is not None else keeps_turn
             if comes_back and permit.ticket == ticket_of(run.message):
                 reserve_for = wait + reservation_ttl(limit.kind)
             by_reservation.setdefault(reserve_for, []).append(permit)

@@ -31,7 +31,7 @@ class PoolProcessState:
         is_pool_process: Whether this is a pool process. `pid` is then its index in the shared memory.
         are_time_limits_lifted: Whether the rest of the current run is exempt from time limits.
         restart_time_limits: Measures the running task's time from now, if its pool can do that.
-        after_run: What to call once the current run's outcome is stored. None if the pool does not call `end_run`.
+        after_run: What to call once the current run's hooks have run. None if the pool does not call `end_run`.
     """
 
     def __init__(self) -> None:
@@ -143,7 +143,7 @@ class PoolProcessState:
             self._update_flag()
 
     def end_run(self) -> None:
-        """Call the functions in `after_run`, because the outcome is stored or the process is exiting."""
+        """Call the functions in `after_run`, because the hooks have run or the process is exiting."""
         while self.after_run:
             self.after_run.pop()()
 

@@ -11,6 +11,7 @@ from types import SimpleNamespace
 import pytest
 
 import celeriac
+from celeriac.runtime import flow_of
 from servers.project import Project
 from servers.redis_server import running_redis
 from servers.waiting import eventually
@@ -31,13 +32,14 @@ concurrency = 1
 [tasks.limited]
 concurrency = 1
 
-[tasks.ordered]
+[tasks."ordered*"]
 concurrency = 1
 """
 TASKS = """
 import ctypes, os, signal, time
 from pathlib import Path
 from celery import Task, shared_task, signals
+from celery.exceptions import Ignore
 from kombu.utils.json import register_type
 from celeriac.backends.buffer import BUFFER
 from celeriac.deadletters.publisher import LetterPublisher
@@ -92,17 +94,29 @@ def fails(name):
 def is_first(name):
     return not Path(name).exists() and not Path(name).touch()
 
-class LingersAfterReturning(Task):
-    def __call__(self, name):
-        self.run(name)
-        if name == "first" and is_first("returned"):
-            self.delay("second")
-            Path("lingering").write_text(str(os.getpid()))
-            time.sleep(600)
+class LingersAfterEnding(Task):
+    def __call__(self, name, *args):
+        try:
+            self.run(name, *args)
+        finally:
+            if name == "first" and is_first("ended"):
+                self.delay("second")
+                Path("lingering").write_text(str(os.getpid()))
+                time.sleep(600)
 
-@shared_task(name="ordered", base=LingersAfterReturning)
-def ordered(name):
+@shared_task(name="ordered", base=LingersAfterEnding)
+def ordered(name, end="returns"):
     note(name)
+    if end != "returns":
+        raise Ignore() if end == "is ignored" else ValueError("no")
+
+def linger():
+    Path("lingering").touch()
+    for _ in range(6000):
+        time.sleep(0.1)
+
+shared_task(name="ordered_late")(linger)
+shared_task(name="ordered_early", acks_late=False)(linger)
 
 class NotesFailure(Task):
     def on_failure(self, error, task_id, args, *_):
@@ -171,6 +185,10 @@ def shop(request, tmp_path_factory):
             yield SimpleNamespace(
                 folder=project.folder, app=app, worker=worker, runs=lambda: Counter(runs.read_text().split())
             )
+
+
+def usage_of(app, task):
+    return flow_of(app).context.permits.read_limit_usage([f"shop/task/{task}"])[0]
 
 
 def outcome(result):
@@ -244,24 +262,42 @@ def test_main_process_publishes_the_dead_letter_that_a_slot_was_holding(shop, nu
     assert shop.runs()[number.name] == 1
 
 
-@pytest.mark.full(except_for=["crash-processes"])
+@pytest.mark.full(except_for=["raises-crash-processes"])
 @pytest.mark.parametrize("executor", ["processes", "prefork"])
 @pytest.mark.parametrize("ending", ["crash", "cold shutdown"])
-def test_task_that_has_returned_keeps_its_turn_until_its_result_is_stored(project, executor, ending):
+@pytest.mark.parametrize("end", ["returns", "raises", "is ignored"])
+def test_task_that_has_ended_keeps_its_turn_until_its_result_is_stored(project, executor, ending, end):
     plan = PLAN.format(broker="sqlite:///broker.db", executor=executor)
-    shop = project(plan=plan.replace("concurrency = 1", "concurrency = 2", 1), tasks=TASKS)
+    shop = project(plan=plan.replace("concurrency = 1", 'concurrency = 2\ngrace = "1s"', 1), tasks=TASKS)
     runs, lingering = shop.write("runs", ""), shop.write("lingering", "")
     worker = shop.start_celeriac("worker", "web")
     with closing(celeriac.create_app(shop.folder / "celeriac.toml")) as app:
-        app.send_task("ordered", ["first"])
+        app.send_task("ordered", ["first", end])
         pid = int(eventually(lingering.read_text, within=90))
         # The free slot would have taken the second call before this one.
         outcome(app.send_task("echo"))
-    if ending == "crash":
-        os.kill(pid, signal.SIGKILL)
-    else:
-        worker.signal(signal.SIGQUIT)
-        worker.wait(within=90)
-        shop.start_celeriac("worker", "web")
+        if ending == "crash":
+            os.kill(pid, signal.SIGKILL)
+        else:
+            worker.signal(signal.SIGQUIT)
+            worker.wait(within=90)
+            assert usage_of(app, "ordered").parked == 1
+            shop.start_celeriac("worker", "web")
     eventually(lambda: len(runs.read_text().split()) == 3, within=90)
     assert runs.read_text().split() == ["first", "first", "second"]
+
+
+@pytest.mark.full(except_for=["late-processes"])
+@pytest.mark.parametrize("executor", ["processes", "prefork", "gevent"])
+@pytest.mark.parametrize("ack", ["late", "early"])
+def test_task_that_a_cold_shutdown_stops_keeps_its_turn_only_if_it_comes_back(project, executor, ack):
+    plan = PLAN.format(broker="sqlite:///broker.db", executor=executor)
+    shop = project(plan=plan.replace("concurrency = 1", 'concurrency = 1\ngrace = "1s"', 1), tasks=TASKS)
+    worker, task = shop.start_celeriac("worker", "web"), f"ordered_{ack}"
+    with closing(celeriac.create_app(shop.folder / "celeriac.toml")) as app:
+        app.send_task(task)
+        eventually((shop.folder / "lingering").exists, within=90)
+        worker.signal(signal.SIGQUIT)
+        worker.wait(within=90)
+        usage = usage_of(app, task)
+    assert usage.running + usage.reserved == (ack == "late")
