@@ -82,10 +82,9 @@ def test_runs_without_a_key_are_reported_at_any_age(runs, monkeypatch, window):
 
 def test_dead_letters_are_found_by_their_header_or_their_run(runs, match, records_url):
     keys = ['a"é%', 'A"é%', 'a"é%2', None, None]
-    runs.store_runs([run("task-0003", keys[0])])
+    # The id of the second letter was reused for another key.
+    runs.store_runs([run("task-0001", keys[0]), run("task-0003", keys[0])])
     with closing(DeadLetterStore(records_url)) as letters:
-        letters.insert_letters(
-            [letter(n, headers={wire.KEY: key} if key else {}) for n, key in enumerate(keys)]
-        )
+        letters.insert_letters([letter(n, headers={wire.KEY: key}) for n, key in enumerate(keys)])
         assert sorted(letters.ids(LetterFilter(key=match(keys[0])))) == ["letter-0000", "letter-0003"]
         assert letters.count(LetterFilter(key=match(keys[0]), keyed_tasks=("shop.import_row",))) == 3

@@ -9,7 +9,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import closing, contextmanager
+from contextlib import contextmanager
 from datetime import timedelta
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -78,19 +78,24 @@ add_state_option = click.option(
 )
 
 
-def letter_filter_from_options(state: str | None = None, **options: Any) -> LetterFilter:
-    """Build a filter from command-line options."""
-    from celeriac.control.letters import OPEN
-
-    return _letter_filter(OPEN if state is None else None if state == "all" else (state,), **options)
-
-
-def _letter_filter(states: Any, key: str | None = None, **options: Any) -> LetterFilter:
+def letter_filter_from_options(
+    state: str | None = None, key: str | None = None, **options: Any
+) -> LetterFilter:
+    """Build a filter from command-line options, and warn if it skips letters because their key is unknown."""
     from celeriac.control.letters import letter_filter
-    from celeriac.control.runs import History
 
-    with closing(History(click.get_current_context().find_root().ensure_object(Project).plan)) as history:
-        return letter_filter(states=states, key=None if key is None else history.match_key(key), **options)
+    if state is not None:
+        options["states"] = None if state == "all" else (state,)
+    wanted = letter_filter(**options)
+    if key is not None:
+        from celeriac.control.listing.search import open_search
+
+        project = click.get_current_context().find_root().ensure_object(Project)
+        with open_search(project.plan, lambda: project.app(with_tasks=True)) as search:
+            wanted, gaps = search.narrow_letters_to_key(wanted, key)
+        for gap in gaps:
+            echo(gap, err=True)
+    return wanted
 
 
 @contextmanager
@@ -133,7 +138,7 @@ def select_letter_ids(
         raise click.UsageError(
             "no letters selected: give their IDs, a filter such as --task, --queue or --reason, or --all"
         )
-    return letters.matching(_letter_filter(states, **options))
+    return letters.matching(letter_filter_from_options(states=states, **options))
 
 
 #: Longest first, because the UTF-16 mark is a prefix of the UTF-32 mark.

@@ -36,7 +36,6 @@ from celeriac.message.stubs import has_stored_body
 from celeriac.message.wire import UNAUTHENTICATED_REASONS
 from celeriac.plan import Plan
 from celeriac.records import DeadLetterStore, FailureSummary, Letter, LetterCount, LetterFilter, State
-from celeriac.records.key_match import KeyMatch
 from celeriac.runtime import make_dead_letter_callback
 from celeriac.steps.ending import delete_checkpoints_of_letters
 from celeriac.system.clock import SYSTEM, Clock
@@ -92,7 +91,6 @@ def letter_filter(
     states: Sequence[State] | None = OPEN,
     older_than: timedelta | None = None,
     newer_than: timedelta | None = None,
-    key: KeyMatch | None = None,
     clock: Clock = SYSTEM,
 ) -> LetterFilter:
     """Build a filter for dead letters.
@@ -105,7 +103,6 @@ def letter_filter(
         task=task,
         queue=queue,
         reason=reason,
-        key=key,
         states=None if states is None else tuple(states),
         died_before=None if older_than is None else now - older_than.total_seconds(),
         died_after=None if newer_than is None else now - newer_than.total_seconds(),
@@ -154,9 +151,9 @@ class DeadLetterService:
         """Like `page`, but without the bodies of large letters."""
         return self._records.find_for_list(wanted, limit, after)
 
-    def task_names(self) -> list[str]:
-        """Return the first hundred names of tasks that have dead letters, sorted."""
-        return self._records.task_names()
+    def task_names(self, limit: int = 100) -> list[str]:
+        """Return up to `limit` names of tasks that have dead letters, sorted."""
+        return self._records.task_names(limit)
 
     def count(self, wanted: LetterFilter) -> int:
         """Count the dead letters that match a filter."""

@@ -122,7 +122,8 @@ class Operator:
     ) -> list[Letter]:
         """List the dead letters that have been neither replayed nor discarded, newest first.
 
-        While the broker is unavailable, the list lacks those that are still in the dead-letter queue.
+        While the broker is unavailable, the list lacks those that are still in the dead-letter queue. With `key`,
+        it lacks those whose key is unknown, which `search` reports.
         """
         wanted = LetterFilter(task=task, task_id=task_id, queue=queue, reason=reason, states=OPEN)
         if key is not None:

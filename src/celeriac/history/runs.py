@@ -131,7 +131,7 @@ def run_from_event(event: object, allowed: Arguments, *, logs: bool | None = Non
         _non_negative_float_or_none(event["runtime"]) if "runtime" in event else None,
         None
         if kind not in _ATTEMPT_ENDS and event.keys().isdisjoint(_DETAIL_FIELDS)
-        else _read_optional_event_fields(event, allowed, logs=logs),
+        else _read_optional_event_fields(event, Records(arguments=allowed, logs=logs)),
     )
     return Run(
         task_id=escape_for_storage(task_id)[:ID_CHARS_MAX],
@@ -188,12 +188,9 @@ def _read_task_description(
     )
 
 
-def _read_optional_event_fields(
-    event: Mapping[str, Any], allowed: Arguments, *, logs: bool | None
-) -> EventDetail | None:
-    if event.get("encrypted"):
-        allowed, logs = "none", False
-    has_log = "logs" in event and Records(arguments=allowed, logs=logs).keeps_logs
+def _read_optional_event_fields(event: Mapping[str, Any], records: Records) -> EventDetail | None:
+    allowed = "none" if event.get("encrypted") else records.arguments
+    has_log = "logs" in event and records.keeps_logs and not event.get("encrypted")
     lines, omitted = _read_log(event) if has_log else ((), 0)
     result = event.get("result")
     memory = _non_negative_float_or_none(event.get("memory_bytes"))

@@ -284,11 +284,8 @@ class TaskEventDispatcher(EventDispatcher):
         if facts := described.facts():
             fields["facts"] = facts
         runtime = None if "encrypted" in details else find_runtime(cast("Celery", self.app))
-        if (
-            runtime
-            and runtime.plan.records
-            and (call := encode_call(request, runtime.plan.records.arguments))
-        ):
+        records = runtime.plan.records if runtime else None
+        if records and (call := encode_call(request, records.arguments)):
             fields["call"] = call
         if crashes := (request.delivery_info or {}).get("deliveries"):
             fields["crashes"] = crashes

@@ -19,10 +19,6 @@ class KeyMatch(NamedTuple):
     digests: frozenset[int]
     headers: tuple[str, ...] = ()
 
-    def matches(self, header: str | None) -> bool:
-        """Return whether a message with this key header has the key."""
-        return header is not None and digest_key(self.salt, header) in self.digests
-
 
 def digest_key(salt: str, header: str) -> int:
     """Return the 64-bit digest under which a key is recorded."""

@@ -502,12 +502,10 @@ def letter_filter_to_sql(wanted: LetterFilter, dialect: str) -> ColumnElement[bo
         ]
         digest = select(run_keys.c.digest).where(run_keys.c.task_id == letters.c.task_id).scalar_subquery()
         is_recorded = digest.in_(key.digests) if key.salt else false()
-        is_unknown = and_(
-            letters.c.task.in_(wanted.keyed_tasks),
-            place(letters.c.headers, f'"{Queried.key}"') == 0 if headers else true(),
-            digest.is_(None) if key.salt else true(),
-        )
-        found.append(or_(*headers, is_recorded, is_unknown))
+        is_unknown = and_(letters.c.task.in_(wanted.keyed_tasks), digest.is_(None) if key.salt else true())
+        # The header decides, because the letters of a reused id share one run.
+        lacks_header = place(letters.c.headers, f'"{Queried.key}": "') == 0 if headers else true()
+        found.append(or_(*headers, and_(lacks_header, or_(is_recorded, is_unknown))))
     return and_(*found)
 
 

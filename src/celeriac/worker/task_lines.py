@@ -54,8 +54,7 @@ class _Entry(msgspec.Struct, array_like=True):
 class _SharedBuffer:
     """Two files that are inherited by forked processes. The older one is truncated when the newer one is full."""
 
-    def __init__(self) -> None:
-        self.files: tuple[IO[bytes], ...] = ()
+    files: tuple[IO[bytes], ...] = ()
 
     def open(self) -> None:
         if not self.files:

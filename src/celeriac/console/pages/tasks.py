@@ -138,7 +138,7 @@ def list_tasks(context: ConsoleContext, request: PageRequest) -> PageContent:
     request = request._replace(
         query={**request.query, **parse_search(request.query.get("search", ""), _FILTERS)}
     )
-    filters = {name: request.query.get(name, "").strip() for name in _FILTERS}
+    filters = _read_filters(request.query)
     query = _build_task_query(context, request, filters)
     after, skip = request.query.get("after") or None, request.int_parameter("skip", maximum=100_000) or 0
     as_of = time.time()
@@ -262,7 +262,7 @@ def cancel_matching_tasks(context: ConsoleContext, request: PageRequest) -> Acti
 def _make_task_id_selector(
     context: ConsoleContext, request: PageRequest, states: Collection[str]
 ) -> TaskIdSelector:
-    filters = {name: request.form.get(name, "").strip() for name in _FILTERS}
+    filters = _read_filters(request.form)
     ids = request.json_parameter("ids", list)
     if ids is not None and not (
         0 < len(ids) <= _MAX_IDS and all(isinstance(task_id, str) for task_id in ids)
@@ -301,6 +301,11 @@ def _start_bulk_action(
     started = context.operations.start(verb, about, work, f"/tasks?{urlencode(filters)}".rstrip("?"))
     operation = context.operations.wait(started.id, 1.0)
     return ActionResult("", f"/operations/{operation.id}", operation)
+
+
+def _read_filters(given: Mapping[str, str]) -> dict[str, str]:
+    # A key without its spaces could be another customer's.
+    return {name: given.get(name, "").strip() for name in _FILTERS} | {"key": given.get("key", "")}
 
 
 def _build_task_query(context: ConsoleContext, request: PageRequest, filters: Mapping[str, str]) -> TaskQuery:

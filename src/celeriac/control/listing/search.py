@@ -36,7 +36,7 @@ from celeriac.records import (
     RunFilter,
     RunRecord,
 )
-from celeriac.records.key_match import KeyMatch
+from celeriac.records.key_match import KeyMatch, digest_key
 from celeriac.runtime import effective_task_policy
 from celeriac.system.deadlines import start_call
 
@@ -310,13 +310,18 @@ class TaskSearch:
             return replace(query, ids=())
         return replace(query, key_match=shared)
 
+    def narrow_letters_to_key(self, wanted: LetterFilter, key: object) -> tuple[LetterFilter, list[str]]:
+        """Return a filter for those of the dead letters that have a key, and a sentence if some keys are unknown."""
+        wanted = replace(wanted, key=self._history.match_key(key))
+        or_unknown = replace(wanted, keyed_tasks=self._keyed(self._letters.task_names(_CONTENT_SCAN_MAX)))
+        return wanted, [KEYS_UNKNOWN] if self._letters.count(or_unknown) > self._letters.count(wanted) else []
+
     def _key_gaps(self, wanted: RunFilter) -> list[str]:
         names = self._history.tasks_recorded_without_key(wanted) if wanted.key else ()
-        is_missing = any(self._is_keyed(name) and fnmatchcase(name, wanted.task or "*") for name in names)
-        return [KEYS_UNKNOWN] if is_missing else []
+        return [KEYS_UNKNOWN] if any(fnmatchcase(it, wanted.task or "*") for it in self._keyed(names)) else []
 
-    def _is_keyed(self, task: str | None) -> bool:
-        return effective_task_policy(self._plan, self._load(), task).key is not None
+    def _keyed(self, tasks: Iterable[str | None]) -> tuple[str, ...]:
+        return tuple(it for it in tasks if it and effective_task_policy(self._plan, self._load(), it).key)
 
     def _resolve_text_to_task_ids(self, query: TaskQuery) -> TaskQuery:
         """Turn the search text into ids if it identifies any tasks."""
@@ -348,7 +353,7 @@ class TaskSearch:
                 elif run is not None:
                     matches += self._matches_from_runs([run])
         unseen = list(gaps.values())
-        return list(self._filter(matches, query, unseen)), unseen
+        return self._filter(matches, query, unseen), unseen
 
     def _search_outside_history(self, query: TaskQuery, limit: int | None) -> _MatchesOutsideHistory:
         found = _MatchesOutsideHistory()
@@ -422,7 +427,7 @@ class TaskSearch:
         wanted = LetterFilter(
             states=OPEN, task=query.task, queue=query.queue, died_after=query.since, died_before=query.until
         )
-        keyed_tasks = tuple(filter(self._is_keyed, self._letters.task_names())) if query.key_match else ()
+        keyed_tasks = self._keyed(self._letters.task_names(_CONTENT_SCAN_MAX)) if query.key_match else ()
         wanted = replace(wanted, lacks_run=lacks_run, key=query.key_match, keyed_tasks=keyed_tasks)
         needs_history = query.text is not None or query.min_run_s is not None or query.was_interrupted
         page = self._letters.page_for_list(wanted, _BATCH)
@@ -436,19 +441,16 @@ class TaskSearch:
         states = self._history.states_of(runs)
         return [replace(_task_match_from_run(run), state=states[run.run.task_id]) for run in runs]
 
-    def _filter(self, matches: Iterable[TaskMatch], query: TaskQuery, gaps: list[str]) -> Iterator[TaskMatch]:
-        """Yield the tasks that meet a query, and add a gap if a key is unknown. SQL has not filtered these tasks."""
-        key, matches = query.key_match, [match for match in matches if self._satisfies(match, query)]
-        if key is None:
-            yield from matches
-            return
-        headers = {match.id: match.described.key for match in matches}
-        digests = self._history.key_digests([name for name, header in headers.items() if header is None])
-        for match in matches:
-            if key.matches(headers[match.id]) or digests.get(match.id) in key.digests:
-                yield match
-            elif headers[match.id] is None and match.id not in digests and self._is_keyed(match.task):
-                gaps += [] if KEYS_UNKNOWN in gaps else [KEYS_UNKNOWN]
+    def _filter(self, matches: Iterable[TaskMatch], query: TaskQuery, gaps: list[str]) -> list[TaskMatch]:
+        """Return the tasks that meet a query, and add a gap if a key is unknown. SQL has not filtered these tasks."""
+        matches = [match for match in matches if self._satisfies(match, query)]
+        if (key := query.key_match) is None:
+            return matches
+        digests = {it.id: digest_key(key.salt, header) for it in matches if (header := it.described.key)}
+        digests |= self._history.key_digests([it.id for it in matches if it.id not in digests])
+        unknown = {it.task for it in matches if it.described.key is None and it.id not in digests}
+        gaps += [KEYS_UNKNOWN] if self._keyed(unknown) else []
+        return [it for it in matches if digests.get(it.id) in key.digests]
 
     def _satisfies(self, match: TaskMatch, query: TaskQuery) -> bool:
         """Return whether a task meets the conditions of a query other than its key."""
