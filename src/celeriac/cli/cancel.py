@@ -93,9 +93,8 @@ def cancel_command(
         _print_cancel_result(cancelled, as_json=as_json)
         return 1 if cancelled.ended or cancelled.unknown else 0
     choice = cancelling.task_filter(task=task, older_than=older_than, newer_than=newer_than)
-    if key is not None:
-        choice, gaps = cancelling.narrow_filter_to_key(project.plan, app, choice, queue, key, running=running)
-        _print_warnings(gaps)
+    choice, gaps = cancelling.narrow_filter_to_key(project.plan, app, choice, queue, key, running=running)
+    _print_warnings(gaps)
     if dry_run or not yes:
         matches = cancelling.find_cancellable_tasks(app, choice, queue, running=running)
         _print_warnings(matches.unseen)

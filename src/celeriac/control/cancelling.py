@@ -130,6 +130,8 @@ def narrow_filter_to_key(
 
     Unlike a search, this reads every waiting task, and needs the records only for those that workers are holding.
     """
+    if key is None:
+        return choice, []
     headers = key_headers(key)
     with PendingTasks(plan, lambda: app) as pending:
         listing = pending.scan(choice, queue)
@@ -276,6 +278,8 @@ def cancel_matching(
     """
     _require_queue_exists(plan, app, queue)
     target = f"tasks {choice.task or '*'} of {f'queue {queue}' if queue else 'any queue'}"
+    # Every user can read the audit log, so it omits the key's value.
+    target += "" if choice.ids is None else " with one key"
     with audited_action(plan, "cancel", target) as entry, PendingTasks(plan, lambda: app) as pending:
         # With an empty filter, RabbitMQ would drain tasks that `find_cancellable_task_ids` cannot list for the
         # confirmation.

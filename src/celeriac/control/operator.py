@@ -168,11 +168,8 @@ class Operator:
         """
         if not task:
             raise _argument_error("the task name is empty", 'pass "*" to cancel all tasks')
-        plan, choice, gaps = self._plan, cancelling.task_filter(task=task, older_than=older_than), list[str]()
-        if key is not None:
-            choice, gaps = cancelling.narrow_filter_to_key(
-                plan, self._app, choice, queue, key, running=running
-            )
+        plan, choice = self._plan, cancelling.task_filter(task=task, older_than=older_than)
+        choice, gaps = cancelling.narrow_filter_to_key(plan, self._app, choice, queue, key, running=running)
         cancelled = cancelling.cancel_matching(plan, self._app, choice, queue, running=running)
         return replace(cancelled, unseen=(*gaps, *cancelled.unseen))
 

@@ -1,13 +1,15 @@
-"""Selecting dead letters by key, which must neither include another customer's nor silently skip any."""
+"""Selecting tasks by key, which must neither include another customer's nor silently skip any."""
 
 import pytest
 from click.testing import CliRunner
 
+from celeriac import Operator
 from celeriac.cli.main import cli
+from celeriac.control.access.audit import read_audit_log
 from celeriac.control.acting import ROLES, Actor
 from celeriac.message import wire
 from celeriac.plan import Records
-from servers.console import keep, letter, made_in
+from servers.console import app_of, keep, letter, made_in
 
 
 @pytest.fixture
@@ -41,3 +43,11 @@ def test_commands_warn_about_letters_whose_key_is_unknown(plan, command):
     keep(plan, letter(7))
     assert warns()
     assert not warns("--task", "other.*")
+
+
+def test_the_audit_log_tells_a_cancellation_by_key_from_one_of_all_tasks(plan):
+    operator = Operator(app_of(plan))
+    operator.cancel_matching("*", key="acme")
+    operator.cancel_matching("*")
+    targets = [entry.about for entry in read_audit_log(plan)]
+    assert targets == ["tasks * of any queue", "tasks * of any queue with one key"]
