@@ -134,8 +134,9 @@ def runs_command(
         for gap in history.search_gaps(criteria.text):
             echo(gap, err=True)
         if follow:
-            updates = history.follow_run_updates(criteria)
-            _print_run_updates((it for it in updates if history.in_states([it], states)), as_json=as_json)
+            for record in history.follow_run_updates(criteria):
+                if history.in_states([record], states):
+                    _print_run_update(history, record, as_json=as_json)
             return
         page = history.page_in_states(criteria, states, limit)
         if as_json:
@@ -247,24 +248,18 @@ def open_history(project: Project) -> Iterator[History]:
         history.close()
 
 
-def _print_run_updates(runs: Iterator[RunRecord], *, as_json: bool) -> None:
+def _print_run_update(history: History, record: RunRecord, *, as_json: bool) -> None:
     from celeriac.control.runs import run_to_json
 
-    for record in runs:
-        if as_json:
-            echo_unredacted(redaction.to_redacted_json(run_to_json(record)))
-        else:
-            echo(redaction.sanitize_line(_format_run_line(record)))
-
-
-def _format_run_line(record: RunRecord) -> str:
-    from celeriac.control.runs import lifecycle_state
-
+    if as_json:
+        echo_unredacted(redaction.to_redacted_json(run_to_json(record)))
+        return
+    (state,) = history.states_of([record]).values()
     at = time.strftime("%H:%M:%S", time.localtime(record.outcome.seen_at))
-    parts = [at, f"{lifecycle_state(record):<9}", record.run.description.task or "?", record.run.task_id]
+    parts = [at, f"{state:<9}", record.run.description.task or "?", record.run.task_id]
     if record.outcome.run_s is not None:
         parts.append(format_elapsed_seconds(record.outcome.run_s))
-    return "  ".join([*parts, _format_short_run_error(record) or ""]).rstrip()
+    echo(redaction.sanitize_line("  ".join([*parts, _format_short_run_error(record) or ""]).rstrip()))
 
 
 def _print_no_runs_message(history: History, *, is_filtered: bool) -> None:

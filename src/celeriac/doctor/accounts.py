@@ -60,7 +60,7 @@ _UNITS = {
     "surge": "extra call",
     "drop": "missing call",
     **dict.fromkeys(("slower", "faster"), "attempt"),
-    **dict.fromkeys(("wait", "capacity", "slots"), "delayed call"),
+    **dict.fromkeys(("wait", "capacity", "slots"), "late call"),
 }
 _KEY_FIX = "a key and a concurrency limit keep them from taking every slot"
 _HOST_FIX = "check the connections, settings and load of that host"

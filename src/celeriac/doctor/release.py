@@ -357,7 +357,7 @@ class _ReleaseCheck:
             counts = [count for count in store.count() if count.queue not in self._ignored_queues]
             for count in counts:
                 if count.state == "reserved" and count.count:
-                    self._unread["{} that workers are running or have prefetched"] += count.count
+                    self._unread["{} that workers are running or have reserved"] += count.count
             waiting = [count for count in counts if count.state != "reserved"]
             try:
                 self._inspect_messages(store, sum(count.count or 0 for count in waiting))

@@ -198,7 +198,7 @@ def test_runs_are_listed_found_and_shown(project):
         BROWSE
         + """
 from celeriac.integrations.django.project import project_plan
-from celeriac.records.run import Description, RunError, Run, RunEvent
+from celeriac.records.run import Description, EventDetail, RunError, Run, RunEvent
 from celeriac.records import Runs
 import time
 now = time.time()
@@ -233,6 +233,12 @@ answer.append("""
 answer.append([user("viewer").get(RUNS).status_code, looker.get(LIST).status_code,
                looker.post(f"{RUNS}id-0006/change/", {"_save": "1"}).status_code,
                looker.get(f"{RUNS}nonsense/change/").status_code])
+runs.store_runs([
+    Run(task_id="paused", history=(RunEvent(at=now, state="returned", detail=EventDetail(blocked="pause")),)),
+    Run(task_id="without-letter", history=(RunEvent(at=now, state="dead"),)),
+])
+answer.append([rows(state="ready"), rows(state="blocked"), rows(state="failed"),
+               ">dead<" in looker.get(f"{RUNS}without-letter/change/").content.decode()])
 """
     )
     assert seen == [
@@ -241,4 +247,5 @@ answer.append([user("viewer").get(RUNS).status_code, looker.get(LIST).status_cod
         [True, True, True, False, True],
         [False, False],
         [403, 403, 403, 302],
+        [0, 1, 41, False],
     ]

@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from celeriac.cli import runs as runs_commands
+from celeriac.cli.runs import _print_run_update
 from celeriac.control.explaining.why import explain
 from celeriac.control.runs import History, candidate_states
 from celeriac.history.runs import label_masked_values, mask_arguments_for_storage
@@ -67,7 +68,7 @@ def test_stores_that_report_different_outcomes_are_named(console):
     assert explain(client.plan, app, "behind").disagreement is None
 
 
-def test_runs_are_selected_by_the_word_that_is_shown_and_by_the_recorded_name(console):
+def test_runs_are_selected_by_the_word_that_is_shown_and_by_the_recorded_name(console, capsys):
     client = console(records=Records())
     record(
         client.plan,
@@ -95,6 +96,8 @@ def test_runs_are_selected_by_the_word_that_is_shown_and_by_the_recorded_name(co
     for state, ids in expected.items():
         found = history.page_in_states(RunFilter(states=candidate_states([state])), [state], 10)
         assert {each.run.task_id for each in found} == ids, state
+    _print_run_update(history, history.get("task-0002"), as_json=False)
+    assert capsys.readouterr().out.split()[1] == "failed", "`runs --follow` uses the same word"
     history.close()
 
 

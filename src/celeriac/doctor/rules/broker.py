@@ -310,7 +310,7 @@ def check_queue_expiry_policies(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """A RabbitMQ policy deletes queues that hold tasks.
 
     A queue with an `expires` policy is deleted with its tasks if nothing consumes from it for that period. Workers
-    return delayed tasks to their own queues before the delay queues can expire. It is trouble if the period is
+    return scheduled tasks to their own queues before the delay queues can expire. It is trouble if the period is
     shorter than 20 minutes. This is checked only if the plan specifies the management API in `broker_api`.
     """
     for expiry in snapshot.policies.result():
@@ -332,13 +332,13 @@ def check_queue_expiry_policies(snapshot: SystemSnapshot) -> Iterator[Finding]:
 def check_delay_queue_permissions(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """The RabbitMQ user lacks permissions for the delay queues.
 
-    Workers then hold delayed tasks in memory, where they can fill the prefetch limit and stall the worker. If only
-    `celery_delayed_for_QUEUE` is refused, one full queue can block the delayed tasks of the others. The check makes
+    Workers then hold scheduled tasks in memory, where they can fill the prefetch limit and stall the worker. If only
+    `celery_delayed_for_QUEUE` is refused, one full queue can block the scheduled tasks of the others. The check makes
     requests that change nothing, and RabbitMQ logs some of them as `precondition_failed`.
     """
     if names := snapshot.permissions.result():
         yield Finding(
-            message=f"the user lacks permissions for {format_short_name_list(names)}, which delayed tasks need",
+            message=f"the user lacks permissions for {format_short_name_list(names)}, which scheduled tasks need",
             fix="add `^celery_delayed_` to the user's configure, write and read patterns",
             facts={"refused": ", ".join(names)},
         )

@@ -19,10 +19,9 @@ from django.utils import timezone
 from django.utils.html import format_html, format_html_join
 from django.utils.timezone import localtime
 
-from celeriac.control.runs import lifecycle_state
 from celeriac.errors import CeleriacError
 from celeriac.integrations.django.permissions import privacy_rules_for_user
-from celeriac.records import Letter, RunRecord
+from celeriac.records import Letter
 from celeriac.redaction import sanitize
 
 #: The maximum length of a text block on a page.
@@ -129,11 +128,6 @@ class AdminLinkRenderer:
     def dead_letter_link_with_state(self, letter: Letter) -> str:
         """Render a link to a dead letter, with its state and reason."""
         return self.dead_letter_link(letter.id, f"{letter.id[:ID_CHARS]} {letter.state}, {letter.reason}")
-
-    def run_link_with_state(self, seen: RunRecord) -> str:
-        """Render a link to a run, with its task name and state."""
-        name, state = seen.run.description.task or "-", lifecycle_state(seen)
-        return self.run_link(seen.run.task_id, f"{seen.run.task_id[:ID_CHARS]} {name}, {state}")
 
     def celery_result_row_link(self, task_id: str) -> str | None:
         """Render a link to a task's row in django-celery-results, showing its state. Return None if it has no row."""

@@ -313,8 +313,9 @@ class DeadLetterAdmin(ReadOnlyRecordsAdmin):
         task_id = row.letter.task_id
         if not task_id:
             return "-"
-        record, result = get_run_history().get(task_id), row.links.celery_result_row_link(task_id)
-        found = [] if record is None else [row.links.run_link(task_id, f"run, {record.outcome.state}")]
+        history, result = get_run_history(), row.links.celery_result_row_link(task_id)
+        states = history.states_of([record]) if (record := history.get(task_id)) else {}
+        found = [row.links.run_link(task_id, f"run, {state}") for state in states.values()]
         return render_list(found + ([] if result is None else [result]))
 
     @admin.display(description="worker")

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from datetime import UTC, datetime
 from functools import cache
 from typing import Any
@@ -12,7 +11,7 @@ from django.contrib.admin.views.main import ChangeList
 from django.http import HttpRequest, HttpResponse
 from msgspec.structs import replace
 
-from celeriac.control.runs import History, lifecycle_state, workers_that_ran_task
+from celeriac.control.runs import History, recorded_states_of, workers_that_ran_task
 from celeriac.errors import RecordsError
 from celeriac.history.runs import label_masked_values
 from celeriac.integrations.django.admin_pages import (
@@ -78,10 +77,7 @@ class TaskRunQuerySet:
 
     def __getitem__(self, page: slice) -> list[Run]:
         start, stop = page.start or 0, min(page.stop or MAX_LISTED_RUNS, MAX_LISTED_RUNS)
-        return [
-            run_record_to_model_instance(record)
-            for record in self._history.page(self._filter, stop - start, skip=start)
-        ]
+        return _to_rows(self._history.page(self._filter, stop - start, skip=start))
 
     def _clone(self) -> list[Run]:
         """Return all rows. Django calls this when the list fits on one page."""
@@ -91,9 +87,6 @@ class TaskRunQuerySet:
 class RunIdSearchResults(list[Run]):
     """The results of a search by task id."""
 
-    def __init__(self, found: Iterable[RunRecord]) -> None:
-        super().__init__(map(run_record_to_model_instance, found))
-
     def last_run_if_truncated(self) -> None:
         """Return None, because this list is never truncated."""
 
@@ -101,13 +94,17 @@ class RunIdSearchResults(list[Run]):
         return self
 
 
-def run_record_to_model_instance(seen: RunRecord) -> Run:
-    """Convert a recorded run to a model instance."""
+def _to_rows(records: list[RunRecord]) -> list[Run]:
+    states = get_run_history().states_of(records)
+    return [_to_row(seen, states[seen.run.task_id]) for seen in records]
+
+
+def _to_row(seen: RunRecord, state: str) -> Run:
     outcome, description = seen.outcome, seen.run.description
     row = Run(
         id=seen.run.task_id,
         seen_at=datetime.fromtimestamp(outcome.seen_at, UTC),
-        state=lifecycle_state(seen),
+        state=state,
         task=sanitize_line(description.task or ""),
         queue=sanitize_line(description.queue or ""),
         attempts=outcome.attempts,
@@ -124,10 +121,11 @@ class RunStateFilter(admin.SimpleListFilter):
     title = parameter_name = "state"
 
     def lookups(self, request: Any, model_admin: Any) -> list[tuple[str, str]]:
-        return [(word, word.capitalize()) for word in dict.fromkeys(map(state_word, RUN_STATES))]
+        words = dict.fromkeys(("blocked", *map(state_word, RUN_STATES)))
+        return [(word, "Failed or dead" if word == "failed" else word.capitalize()) for word in words]
 
     def queryset(self, request: Any, queryset: TaskRunQuerySet) -> TaskRunQuerySet:
-        states = tuple(state for state in RUN_STATES if self.value() in (state, state_word(state)))
+        states = tuple(recorded_states_of([self.value() or ""]))
         return queryset.with_filter_fields(states=states) if states else queryset
 
 
@@ -170,9 +168,9 @@ class TaskRunChangeList(RecordsChangeList):
             return rows.with_filter_fields(task=text)
         exact_match = get_run_history().get(text)
         if exact_match is not None:
-            return RunIdSearchResults([exact_match])
+            return RunIdSearchResults(_to_rows([exact_match]))
         if len(text) >= _PREFIX_CHARS_MIN and (prefix_matches := get_run_history().runs_with_id_prefix(text)):
-            return RunIdSearchResults(prefix_matches)
+            return RunIdSearchResults(_to_rows(prefix_matches))
         return rows.with_filter_fields(text=text, searches_errors=not self.privacy.hides_error_messages())
 
     def get_results(self, request: HttpRequest) -> None:
@@ -255,7 +253,7 @@ class TaskRunAdmin(ReadOnlyRecordsAdmin):
             if not error.is_not_found:
                 raise
             return None  # It was deleted between the two reads.
-        row = run_record_to_model_instance(view.seen)
+        (row,) = _to_rows([view.seen])
         row.view = view
         row.privacy = privacy_rules_for_user(request.user)
         row.links = AdminLinkRenderer(request.user, self.admin_site.name)
@@ -340,7 +338,11 @@ class TaskRunAdmin(ReadOnlyRecordsAdmin):
         """Links to the runs with the same root task, most recently seen first."""
         family, count = row.view.family, row.view.family_count
         more = [f"… and {count - len(family)} more"] if count > len(family) else []
-        return render_list([row.links.run_link_with_state(relative) for relative in family] + more)
+        links = [
+            row.links.run_link(it.id, f"{it.id[:ID_CHARS]} {it.task or '-'}, {it.state}")
+            for it in _to_rows(list(family))
+        ]
+        return render_list(links + more)
 
     @admin.display(description="error")
     def error(self, row: Run) -> str:
