@@ -276,7 +276,12 @@ def _with_shared_key(
         for each in (affected, others)
     )
     found = find_shared_key(ours, list(theirs.values()), are_earlier=are_earlier)
-    return explained._replace(same_key_as=found[0], trait=explained.trait or found[1]) if found else explained
+    if found is None:
+        return explained
+    trait = explained.trait
+    # Of a masked value, only the length is known, which other customers can share.
+    is_clearer = trait is not None and (trait.kind != "value" or trait.value)
+    return explained._replace(same_key_as=found[0], trait=trait if is_clearer else found[1])
 
 
 def may_hide_tenant(plan: Plan, explained: ExplainedChange) -> bool:

@@ -76,7 +76,7 @@ _KINDS = (
     ErrorKind(r"gaierror|name.?resolution|service not known", "check DNS and the host name that it uses"),
     ErrorKind(
         r"\b50[0234]\b|timed?.?out|connection|unavailable",
-        "check the service that it calls, and the network to it",
+        "check the service that the task calls, and the network to it",
         follows_load=True,
     ),
 )

@@ -125,13 +125,15 @@ def test_tasks_whose_key_is_unknown_make_the_search_incomplete(plan, as_role):
     assert "key is unknown" in Operator(app_of(plan)).cancel_matching("*", key=ANN).unseen[0]
 
 
-def test_an_incident_links_to_the_calls_of_the_key_that_it_blames(tmp_path, client_of):
+@pytest.mark.parametrize("blamed", ["user-1", "user-1-with-a-longer-name"])
+def test_an_incident_links_to_the_calls_of_the_key_that_it_blames(tmp_path, client_of, blamed):
     plan, now = made_in(tmp_path, records=Records(), tasks=TASKS), time.time()
     for_key = {}
     for ago in range(1, 801):
-        key = f"user-{ago % 3}"
-        kind = "retried" if (key == "user-1" and ago <= 240) or ago == 30 else "succeeded"
+        key = ("user-0", blamed, "user-2")[ago % 3]
+        kind = "retried" if (key == blamed and ago <= 240) or ago == 30 else "succeeded"
         event = {"uuid": f"run-{ago}", "name": "shop.import_row", "queue": "default", "key": key}
+        event |= {"args": repr((key,)), "kwargs": "{}"}
         event |= {"exception": "OSError()"} if kind == "retried" else {}
         for_key.setdefault((key, kind), []).extend(
             run_from_event({**event, "type": f"task-{it}", "timestamp": now - ago / 4 + at}, "redacted")
@@ -146,7 +148,7 @@ def test_an_incident_links_to_the_calls_of_the_key_that_it_blames(tmp_path, clie
     assert "user-1" not in json.dumps(problem)
     listed = viewer.get(problem["calls"], headers={"accept": "application/json"}).json()["runs"]
     assert listed
-    assert {run["id"] for run in listed} <= {run.task_id for run in for_key["user-1", "retried"]}
+    assert {run["id"] for run in listed} <= {run.task_id for run in for_key[blamed, "retried"]}
 
 
 def test_a_flood_links_to_the_calls_of_its_key(plan, as_role):

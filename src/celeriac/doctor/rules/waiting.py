@@ -349,7 +349,7 @@ def check_chords_with_dead_parts(snapshot: SystemSnapshot) -> Iterator[Finding]:
             at=f"chord {chord.group_id}",
             message=f"its body, {body}, is waiting for {format_count(len(chord.letters), 'dead part')}: "
             f"{letter.task} failed with {error}{others}",
-            fix=f"fix the cause, then replay the part, and the chord continues: {replay}",
+            fix=f"remove the cause of the failure, then replay the dead part: {replay}",
             facts={
                 "chords": len(chords),
                 "dead parts": len(chord.letters),
