@@ -122,7 +122,9 @@ def split_chart(whole: Chart, parts: Mapping[str, Chart]) -> Chart:
     names = sorted(filter(sizes.__getitem__, lines), key=lambda name: -sizes[name])
     if not names:
         return whole
-    shown = zip(sorted(names[: len(_SPLIT_COLOURS)]), _SPLIT_COLOURS, strict=False)
+    # While the colours suffice, each part has the same one in all charts.
+    coloured = sorted(lines if len(lines) <= len(_SPLIT_COLOURS) else names[: len(_SPLIT_COLOURS)])
+    shown = [(name, colour) for name, colour in zip(coloured, _SPLIT_COLOURS, strict=False) if sizes[name]]
     details = [whole["lines"][-1][0]] if is_time else []
     details += [f"highest {len(_SPLIT_COLOURS)} of {len(names)}"] if len(names) > len(_SPLIT_COLOURS) else []
     return {

@@ -160,7 +160,7 @@ def test_failure_group_is_found_checked_and_replayed(site: Site, browser: Browse
     refresh_until(page, "Replayed 30( of 30)? tasks")
     site.context.invalidate_cache()
     page.goto(f"{site.url}/failures")
-    assert summary(page) == "1 dead task in 1 group."
+    assert summary(page) == "There is 1 dead task in 1 group."
     with open_searchable_admin(site.plan) as view:
         assert {queue.name: queue.ready for queue in view.queues()}["low"] == 30
 
@@ -217,14 +217,14 @@ def test_live_update_waits_while_text_is_selected(site: Site, browser: Browser) 
     assert summary(page) == "There are no dead tasks."
     site.add_dead_task(1)
     refresh(page)
-    assert summary(page) == "1 dead task in 1 group."
+    assert summary(page) == "There is 1 dead task in 1 group."
     page.evaluate("getSelection().selectAllChildren(document.querySelector('h1'))")
     site.add_dead_task(2)
     refresh(page)
-    assert summary(page) == "1 dead task in 1 group."
+    assert summary(page) == "There is 1 dead task in 1 group."
     page.evaluate("getSelection().removeAllRanges()")
     refresh(page)
-    assert summary(page) == "2 dead tasks in 1 group."
+    assert summary(page) == "There are 2 dead tasks in 1 group."
 
 
 def test_page_reports_a_lost_connection_and_recovers(site: Site, browser: Browser) -> None:
@@ -236,7 +236,7 @@ def test_page_reports_a_lost_connection_and_recovers(site: Site, browser: Browse
     site.add_dead_task(1)
     page.unroute("**/failures")
     refresh(page)
-    assert summary(page) == "1 dead task in 1 group."
+    assert summary(page) == "There is 1 dead task in 1 group."
     assert page.get_by_role("alert").count() == 0
 
 

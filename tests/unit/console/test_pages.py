@@ -275,5 +275,5 @@ def test_workflow_shows_its_steps_and_the_one_it_is_waiting_for(console):
     )
     assert group["task_id"] == "row-5", "the one that is waited for"
     page = asked.get("/workflows/first").text
-    assert "Waiting for shop.row: 5 of 6 have succeeded." in page
+    assert "The workflow is waiting for shop.row: 5 of 6 have succeeded." in page
     assert asked.get("/workflows/none").status_code == 404

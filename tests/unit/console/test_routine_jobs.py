@@ -48,6 +48,9 @@ def test_charts_mark_deploys_and_are_split(console, period):
         {"shop.mail": 2},
         {"shop.import_row": 1},
     )
+    assert by_task["Throughput"]["lines"][0][1] != by_task["Failures"]["lines"][0][1], (
+        "one colour for each task"
+    )
     assert (totals(by_queue["Throughput"]), totals(by_queue["Failures"])) == ({"default": 2}, {"low": 1})
     for chart in (*by_task.values(), *charts(client, f"period={period}&queue=low").values()):
         assert [release for _, release in chart["marks"]] == ["v2"]

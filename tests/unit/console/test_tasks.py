@@ -228,7 +228,7 @@ def test_a_workflow_includes_unsent_steps_and_marks_the_one_it_waits_for(console
         ("shop.last", 3, {"not sent": 1}),
     ]
     assert graph["waiting_for"] == 1
-    assert "Waiting for shop.second." in client.get("/workflows/first").text
+    assert "The workflow is waiting for shop.second." in client.get("/workflows/first").text
 
 
 def test_a_queued_group_member_that_was_announced_appears_once(console):

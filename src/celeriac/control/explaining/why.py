@@ -608,7 +608,7 @@ def _facts_about_pending_task(lookup: TaskLookupResult) -> dict[str, str]:
         facts["sent"] = "unknown, because the sender did not record the time"
         if task.sent_at is not None:
             facts["sent"] = (
-                f"{format_local_time(task.sent_at)}, {max(time.time() - task.sent_at, 0):.0f}s ago"
+                f"{format_local_time(task.sent_at)}, {format_elapsed_seconds(time.time() - task.sent_at)} ago"
             )
         if task.reason is not None:
             facts["blocked"] = task.reason
