@@ -14,7 +14,7 @@ _digests:
   ".gitignore": 1f190d28878bcabed6ce423df6d685d8246d8185
   ".pre-commit-config.yaml": 39ec3df11024346ef19cc4378eda8bc48ae8502e
   "AGENTS.md": 02a8b909561d81118af4021bd73b395efd49d063
-  "Dockerfile": e2f3a325d7b66c3d0e7cb5b3a0ed39cdcab6db3b
+  "Dockerfile": c7505ab147cb4b6c9c085a08f2f0dae94c38d06a
   "Makefile": 723216a78660ac46a9a588d0f3d7fe66cbd80520
   "README.md": bffb16ef3ae311951d0338296a0fa03b0aff9bdd
   "celeriac.toml": b0844923e5ada6a189a263ee622566659230ab35
