@@ -249,8 +249,9 @@ def test_processes_report_an_outage_and_stop_during_it(broker, servers, tmp_path
 
         deployment.wait_until(have_all_exited, "a process outlasts SIGTERM")
         print(f"seconds until each process exited: {took_s}")
-        # The worker's last tasks end when they give up storing their results.
-        time_budget(took_s.pop(worker.name), 10 + 10)
+        # The worker's last tasks give up storing their output, and it then waits to acknowledge the finished ones.
+        # Both must fit into the default grace period.
+        time_budget(took_s.pop(worker.name), 60)
         time_budget(max(took_s.values()), 10)
 
 

@@ -276,3 +276,32 @@ def test_slot_that_ends_during_an_outage_repeats_no_more_than_prefork(compare):
 )
 def test_no_ending_repeats_more_than_prefork(compare, fault):
     compare([(ending, fault) for ending in ENDINGS])
+
+
+@pytest.mark.full(except_for=["redis"])
+@pytest.mark.parametrize("server", ["redis", "postgres"])
+def test_stopping_worker_waits_for_its_server_with_a_single_finished_task(request, project, tmp_path, server):
+    with ExitStack() as stack:
+        is_redis = server == "redis"
+        url = (
+            stack.enter_context(running_redis(tmp_path)).url
+            if is_redis
+            else request.getfixturevalue("postgres_url")
+        )
+        link = stack.enter_context(NetworkLink(url))
+        shop = stack.enter_context(
+            closing(project(plan=PLAN.format(broker=link.url, results=link.url), tasks=TASKS))
+        )
+        app = stack.enter_context(
+            closing(celeriac.create_app(shop.write("direct.toml", PLAN.format(broker=url, results=url))))
+        )
+        worker = shop.start_celeriac("worker", "processes")
+        result = app.send_task("hold", ["last"], queue="processes")
+        eventually((shop.folder / "last.holding").exists, within=90)
+        with broken_link(link, "refusing"):
+            worker.signal(signal.SIGTERM)
+            worker.wait_for_log("Warm shutdown")
+            shop.write("last.sent", "")
+            time.sleep(2 * OUTAGE_S)
+        assert worker.wait(within=120) == 0
+        assert result.state == "SUCCESS"

@@ -369,16 +369,16 @@ class Dispatcher:
         self.read_reports()
         self._give_back(self._withdraw(lambda _: True, with_scheduled=True))
 
-    def wait_for_acks(self, at_most: int) -> None:
-        """Wait out a short outage before the worker exits, while over `at_most` finished tasks would run again."""
+    def wait_for_acks(self) -> None:
+        """Wait out a short outage before the worker exits, while a finished task would run again."""
         channel, consumer = self._channel, self._consumer
         self._gives_up_at = min(self._gives_up_at, time.monotonic() + _LAST_ACKS_S)
         while channel is not None and isinstance(channel.qos, UnackedMessageTracker):
             channel.flush_buffered_acks()
             is_consumer_open = isinstance(consumer, Consumer) and consumer.task_consumer
-            if channel.qos.unconfirmed_ack_count > at_most and is_consumer_open:
+            if channel.qos.unconfirmed_ack_count and is_consumer_open:
                 consumer.receiver.confirm_acks(consumer.task_consumer)
-            if channel.qos.unconfirmed_ack_count <= at_most or time.monotonic() >= self._gives_up_at:
+            if not channel.qos.unconfirmed_ack_count or time.monotonic() >= self._gives_up_at:
                 return
             time.sleep(RETRY_EVERY_S)
 

@@ -79,8 +79,6 @@ class TaskPool(prefork.TaskPool):
         self._adopted_events = SharedQueue(QUEUE_BYTES)
         self.is_stopping = False
         self._is_killing_slots = False
-        #: The slots that a shutdown has ended in a task. A prefork child would have held no finished one.
-        self._interrupted_slots = 0
         self._is_cold_shutdown_waiting = False
         #: Held by the watchdog while it updates the mirror for a main thread that is waiting in a signal handler.
         self._mirror_lock = threading.RLock()
@@ -455,7 +453,6 @@ class TaskPool(prefork.TaskPool):
             self._backoff.reset()
         else:
             slot.memory.write_health(SlotHealth())
-            self._interrupted_slots += self.is_stopping and run is not None
             if run is None or termination is None:
                 logger.error("Process %r pid:%r exited with %r", name, slot.pid, human_status(code))
             if slot.memory.has_started_a_task or time.monotonic() - slot.started_at >= _EARLY_CRASH_S:
@@ -522,7 +519,7 @@ class TaskPool(prefork.TaskPool):
             self._wait_for_any_slot_exit()
             self.recover_and_replace_dead_slots()
         self.dispatcher.drain()
-        self.dispatcher.wait_for_acks(max(self.limit - self._interrupted_slots, 0))
+        self.dispatcher.wait_for_acks()
         self._publish_events()
         self._watchdog.stop()
 
