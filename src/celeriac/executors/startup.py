@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import os
 import signal
-import time
-from _thread import start_new_thread
 from importlib import import_module
 from typing import Any
 
@@ -18,6 +16,7 @@ from celeriac.compat.configuration import write_settings
 from celeriac.compat.worker import make_event_dispatcher_thread_safe, make_shutdown_signal_lock_reentrant
 from celeriac.errors import AppError
 from celeriac.events import emit
+from celeriac.executors.cold_shutdown import defer_cold_shutdown_while_dispatching, send_sigquit_after
 from celeriac.executors.executor_choice import executor_of_pool_class
 from celeriac.executors.fork_hazards import warn_of_fork_hazards
 from celeriac.executors.time_limits import unenforced_time_limit_warnings
@@ -53,6 +52,8 @@ def _on_worker_ready(sender: Any, **_: Any) -> None:
         COMMANDS.track_shared_process()
     if executor in ("gevent", "eventlet"):
         _run_cold_shutdown_in_greenlet(executor)
+    elif executor != "solo":  # Its tasks run inside the transport's delivery.
+        defer_cold_shutdown_while_dispatching()
     _warn_of_unenforced_time_limits(worker, executor)
     for warning in check_disk_durability(worker.app.celeriac.plan):
         emit("worker", "app.misconfigured", problem=warning)
@@ -91,14 +92,3 @@ def _install_warm_then_cold_sigterm_handler(worker: Any) -> None:
         send_sigquit_after(timeout_s)
 
     install_worker_term_handler(worker, how="Warm", callback=start_cold_shutdown_timer, exitcode=os.EX_OK)
-
-
-def send_sigquit_after(delay_s: float) -> None:
-    """Start a cold shutdown of this process after a delay. A signal handler may call this."""
-
-    def send() -> None:
-        time.sleep(delay_s)
-        os.kill(os.getpid(), signal.SIGQUIT)
-
-    # `Thread.start` would block, which gevent forbids in a signal handler.
-    start_new_thread(send, ())

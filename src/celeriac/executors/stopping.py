@@ -13,9 +13,9 @@ from celery.worker import state
 
 from celeriac.compat.worker import snapshot_request_set
 from celeriac.events import emit
+from celeriac.executors.cold_shutdown import send_sigquit_after
 from celeriac.executors.executor_choice import executor_of_pool_class
 from celeriac.executors.interruptible import can_interrupt
-from celeriac.executors.startup import send_sigquit_after
 from celeriac.executors.time_limits import longest_time_limit_in_app
 from celeriac.plan import Plan
 from celeriac.plan.time_limits import stop_timeout

@@ -301,3 +301,32 @@ def test_task_that_a_cold_shutdown_stops_keeps_its_turn_only_if_it_comes_back(pr
         worker.wait(within=90)
         usage = usage_of(app, task)
     assert usage.running + usage.reserved == (ack == "late")
+
+
+QUITS_DURING_DELIVERY = """
+import os, signal, time
+from pathlib import Path
+from celery import signals
+from celery.worker import state
+
+@signals.task_received.connect
+def quit_during_delivery(**_):
+    os.kill(os.getpid(), signal.SIGQUIT)
+    time.sleep(0.05)
+    Path("interrupted" if state.should_terminate is not None else "uninterrupted").touch()
+"""
+
+
+@pytest.mark.full(except_for=["prefork"])
+@pytest.mark.parametrize("executor", ["prefork", "threads", "asyncio"])
+def test_cold_shutdown_waits_until_the_transport_has_delivered_a_message(project, tmp_path, executor):
+    """A shutdown inside the transport's code could wait forever for a lock that its own thread holds."""
+    with running_redis(tmp_path) as redis:
+        plan = PLAN.format(broker=redis.url, executor=executor)
+        plan = plan.replace("concurrency = 1", 'concurrency = 1\ngrace = "1s"', 1)
+        shop = project(plan=plan, tasks=TASKS + QUITS_DURING_DELIVERY)
+        worker = shop.start_celeriac("worker", "web")
+        with closing(celeriac.create_app(shop.folder / "celeriac.toml")) as app:
+            app.send_task("echo")
+        worker.wait(within=90)
+    assert [path.name for path in shop.folder.glob("*interrupted")] == ["uninterrupted"], worker.log

@@ -23,9 +23,9 @@ from celery.worker import state
 
 from celeriac.compat.worker import cancel_running_requests
 from celeriac.errors import AppError
+from celeriac.executors.cold_shutdown import defer_cold_shutdown_while_dispatching
 from celeriac.executors.executor_choice import main_process_signal_handlers
 from celeriac.executors.forking import configure_fork_start_method, share_redis_connections
-from celeriac.executors.processes.cold_shutdown import defer_cold_shutdown_while_dispatching
 from celeriac.executors.processes.dispatcher import Dispatcher
 from celeriac.executors.processes.events import QUEUE_BYTES, publish_slot_events
 from celeriac.executors.processes.mirror import WorkerStateMirror

@@ -1,4 +1,4 @@
-"""Keeps a cold shutdown from starting in the middle of the parent's work on a message.
+"""Keeps a cold shutdown from starting in the middle of the main thread's work on a message.
 
 Celery runs a cold shutdown inside the handler of SIGQUIT, which interrupts the main thread at any point. The shutdown
 settles messages, so it would find their records half updated, or wait forever for a lock that its own thread holds.
@@ -6,16 +6,21 @@ settles messages, so it would find their records half updated, or wait forever f
 
 from __future__ import annotations
 
+import os
 import signal
 import threading
 import time
+from _thread import start_new_thread
 from collections.abc import Callable
 from traceback import walk_stack
 from types import FrameType
 
-from celeriac.executors.startup import send_sigquit_after
-
-_UNINTERRUPTIBLE_MODULES = ("celeriac.executors.processes.dispatcher", "celeriac.transports.", "amqp.")
+_UNINTERRUPTIBLE_MODULES = (
+    "celeriac.executors.processes.dispatcher",
+    "celeriac.transports.",
+    "celeriac.stores.",
+    "amqp.",
+)
 _RETRY_S = 0.001
 #: After this long, the main thread is waiting for an unresponsive server, which must not prevent the shutdown.
 _MAX_DELAY_S = 2.0
@@ -42,3 +47,14 @@ def defer_cold_shutdown_while_dispatching() -> None:
     is_main_thread = threading.current_thread() is threading.main_thread()
     if is_main_thread and callable(handler) and not isinstance(handler, _DeferringHandler):
         signal.signal(signal.SIGQUIT, _DeferringHandler(handler))
+
+
+def send_sigquit_after(delay_s: float) -> None:
+    """Start a cold shutdown of this process after a delay. A signal handler may call this."""
+
+    def send() -> None:
+        time.sleep(delay_s)
+        os.kill(os.getpid(), signal.SIGQUIT)
+
+    # `Thread.start` would block, which gevent forbids in a signal handler.
+    start_new_thread(send, ())
