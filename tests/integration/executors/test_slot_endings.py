@@ -25,7 +25,8 @@ from servers.waiting import eventually
 pytestmark = pytest.mark.timeout(900)
 
 EXECUTORS = ("processes", "prefork")
-ENDINGS = ("recycling", "restart", "time limit", "SIGTERM", "SIGKILL", "shrinking", "warm", "cold")
+#: Shrinking comes last, because a busy prefork pool refuses it and keeps its second process.
+ENDINGS = ("recycling", "restart", "time limit", "SIGTERM", "SIGKILL", "warm", "cold", "shrinking")
 SHUTDOWN_SIGNALS = {"warm": signal.SIGTERM, "cold": signal.SIGQUIT}
 CHAINS = 40
 #: Longer than a stopping prefork child waits for its server.
