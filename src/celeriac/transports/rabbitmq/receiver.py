@@ -30,6 +30,10 @@ _RENEW_BACKOFF_S, _ALARM_WAIT_S = 60.0, 5.0
 _UNSUSPICIOUS_RETURNS = range(5)
 #: If publishing fails, at most this many copies may have been stored beside their originals.
 _COPIES_AT_ONCE = 64
+#: A batch of copies grows only after a quick confirmation, because one that times out is published twice.
+_QUICK_CONFIRMATION_S, _BATCH_GROWTH = 0.25, 4
+#: After this long, the remaining messages are given back instead of copied.
+_COPYING_S = 5.0
 
 logger = get_logger(__name__)
 
@@ -78,13 +82,18 @@ class RabbitMQReceiver(Receiver):
     def requeue_read_ahead(self, messages: Sequence[Any]) -> Sequence[Any]:
         # A copy would hide that its task may have run, and would double a message that RabbitMQ has taken back.
         fresh = [item for item in messages if not (self.may_have_run(item) or item.channel.is_requeued(item))]
-        while fresh and not ALARMS.get().is_server_blocking():
-            batch, fresh = fresh[:_COPIES_AT_ONCE], fresh[_COPIES_AT_ONCE:]
+        size, give_up_at = 1, time.monotonic() + _COPYING_S
+        while (
+            fresh and (started_at := time.monotonic()) < give_up_at and not ALARMS.get().is_server_blocking()
+        ):
+            batch, fresh = fresh[:size], fresh[size:]
             try:
                 self._publish(list(map(copy_ahead_of_equals, batch)))
             except Exception as error:
                 emit("broker", "broker.trouble", error=error)
                 break
+            is_quick = time.monotonic() - started_at < _QUICK_CONFIRMATION_S
+            size = min(size * _BATCH_GROWTH, _COPIES_AT_ONCE) if is_quick else 1
             for message in batch:
                 message.ack()
             batch[0].channel.flush_buffered_acks()
