@@ -88,7 +88,8 @@ def _render_readme_figures(run: dict[str, Any]) -> str:
         f"Throughput on {run['machine']['cores']} cores, as multiples of stock Celery † on Redis, "
         f"or on RabbitMQ for those rows.{_load_warning(run)}\n\n"
         f"{tables.defaults_table(rounds, shown)}\n\n"
-        "† Killing a worker can lose tasks. taskiq and huey poll for results, which slows `get()`.\n"
+        "† This system can lose tasks when its worker is killed. "
+        "The `get()` of taskiq and huey is slow because they poll.\n"
         f"[Performance]({PERFORMANCE_LINK}) has the method and more figures."
     )
 
