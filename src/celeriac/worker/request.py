@@ -246,8 +246,7 @@ class Request(compat.Request):
 
     def info(self, safe: bool = False) -> dict[str, Any]:
         """Describe the request for `inspect`, whose reply must not carry encrypted or separately stored arguments."""
-        is_encrypted = self.request_dict.get("argsrepr") == _ENCRYPTED_ARGUMENTS
-        return super().info(safe or is_encrypted or stubs.has_stored_body(self.message.headers))
+        return super().info(safe or self._is_encrypted or stubs.has_stored_body(self.message.headers))
 
     def send_event(self, type: str, **fields: object) -> None:  # noqa: A002 - Celery's name
         """Send a task event. Credentials are redacted from its text fields, because events are widely visible."""
@@ -268,7 +267,7 @@ class Request(compat.Request):
             )
         if type in FINAL_EVENTS and self.time_start and not self._is_log_sent:
             self._is_log_sent = True
-            if self.request_dict.get("argsrepr") != _ENCRYPTED_ARGUMENTS:
+            if not self._is_encrypted:
                 fields |= log_event_fields(self.app, self.id, self.time_start)
         super().send_event(type, **fields)
 
@@ -365,6 +364,10 @@ class Request(compat.Request):
                 super().reject(requeue=True)
             return
         super().acknowledge()
+
+    @property
+    def _is_encrypted(self) -> bool:
+        return bool(self.request_dict.get("argsrepr") == _ENCRYPTED_ARGUMENTS)
 
     @property
     def _is_unacked(self) -> bool:
