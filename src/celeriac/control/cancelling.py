@@ -126,7 +126,7 @@ def task_filter(
 def narrow_filter_to_key(
     plan: Plan, app: Celery, choice: TaskFilter, queue: str | None, key: object, *, running: bool = False
 ) -> tuple[TaskFilter, list[str]]:
-    """Return a filter for those tasks of `choice` that have this key now, and a sentence for each gap.
+    """Narrow a filter to the tasks that have this key, and return it with warnings about unsearched tasks.
 
     Unlike a search, this reads every waiting task, and needs the records only for those that workers are holding.
     """

@@ -150,7 +150,7 @@ class History:
         return KeyMatch(salt, frozenset(digest_key(salt, header) for header in headers), headers)
 
     def key_digests(self, task_ids: list[str]) -> dict[str, int]:
-        """Return the digest of the key of each of these tasks that was recorded with one."""
+        """Return the key digests of these tasks. A task that was recorded without a key is omitted."""
         return self._runs.key_digests(task_ids)
 
     def recorded_key(self, task_id: str) -> KeyMatch | None:

@@ -40,7 +40,7 @@ _TOKENS = (
 
 
 class Card(msgspec.Struct, frozen=True, kw_only=True):
-    """The words of an incident, in the order in which they are read.
+    """The text of an incident's card, in display order.
 
     Attributes:
         place: Its location, unless the title has it.
