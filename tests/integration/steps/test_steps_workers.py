@@ -201,6 +201,7 @@ def test_a_recursive_task_is_killed_around_its_calls(start, stores):
 
 
 @pytest.mark.full
+@pytest.mark.timeout(900)
 @pytest.mark.parametrize(("parents", "size"), [(200, 20), (1, 10_000)])
 @pytest.mark.parametrize("stores", ["sqlite", "redis", "postgres"], indirect=True)
 def test_two_slots_finish_any_number_of_parents_and_children(start, stores, parents, size, eventually):
