@@ -39,6 +39,7 @@ from celeriac.system.descriptors import DESCRIPTORS
 from celeriac.system.loops import BackgroundLoop, describe_dead_or_stalled_loops
 from celeriac.system.polling import wait_until_readable
 from celeriac.system.pool_process import SLOT
+from celeriac.system.running_tasks import RUNNING
 from celeriac.system.task_commands import COMMANDS, TaskCommands
 from celeriac.worker.request import Request
 
@@ -115,9 +116,13 @@ class ForkProcess(context.ForkProcess):
 
     def _wait_for_worker_shutdown(self) -> bool:
         deadline = time.monotonic() + _GROUP_SIGNAL_WAIT_S
-        while not (self._is_terminated[0] or SLOT.is_worker_draining) and time.monotonic() < deadline:
+        while not (self._must_exit() or SLOT.is_worker_draining) and time.monotonic() < deadline:
             time.sleep(_SIGNAL_POLL_S)
-        return SLOT.is_worker_draining and not self._is_terminated[0]
+        return SLOT.is_worker_draining and not self._must_exit()
+
+    def _must_exit(self) -> bool:
+        # The parent signals the child directly, without the pool, if the task has lost its permit or its message.
+        return bool(self._is_terminated[0]) or RUNNING.is_own_process_interrupted
 
 
 class _BlockingChild(billiard_pool.Worker):

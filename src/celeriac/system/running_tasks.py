@@ -75,6 +75,11 @@ class RunningTasks:
         return self._shared[pid % PID_LIMIT] == _INTERRUPTED and _is_alive(pid)
 
     @property
+    def is_own_process_interrupted(self) -> bool:
+        """Whether the worker has interrupted the run of this pool process."""
+        return self._shared[SLOT.pid] == _INTERRUPTED
+
+    @property
     def has_own(self) -> bool:
         """Whether this process is running a task."""
         return bool(self._own)

@@ -229,7 +229,7 @@ def test_task_keeps_running_during_an_outage(project, broker, executor):
     ("executor", "choice"),
     [
         full("processes", {"policy": 'on_lease_loss = "stop"'}),
-        full("prefork", {"code": f"current_app.conf.{SETTING} = True"}),
+        ("prefork", {"code": f"current_app.conf.{SETTING} = True"}),
     ],
 )
 def test_task_can_be_stopped_as_soon_as_its_lease_cannot_be_renewed(project, broker, executor, choice):
@@ -239,6 +239,19 @@ def test_task_can_be_stopped_as_soon_as_its_lease_cannot_be_renewed(project, bro
         eventually(lambda: shop.notes("stopped"))
         link.heal()
         shop.finish()
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("executor", ["processes", "prefork"])
+def test_task_of_a_stopping_worker_can_clean_up_when_its_lease_cannot_be_renewed(project, broker, executor):
+    with NetworkLink(broker) as link:
+        shop = Shop(project, link.url, executor, policy='on_lease_loss = "stop"')
+        shop.worker.signal_group(signal.SIGTERM)
+        shop.worker.wait_for_log("Warm shutdown")
+        link.cut()
+        eventually(lambda: shop.notes("stopped"))
+        link.heal()
+    assert not shop.notes("next")
 
 
 @pytest.mark.full
