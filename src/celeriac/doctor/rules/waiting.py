@@ -333,7 +333,7 @@ def check_fallback_broker_backlog(snapshot: SystemSnapshot) -> Iterator[Finding]
 def check_chords_with_dead_parts(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """A chord's body cannot run, because a header task is a dead letter.
 
-    The chord waits until the dead letter is replayed and succeeds. Chords with the same body are reported together.
+    The body runs if the dead letter is replayed and succeeds. Chords with the same body are reported together.
     """
     by_body: dict[str, list[ChordWithDeadParts]] = {}
     for chord in snapshot.dead_parts.result():

@@ -98,8 +98,8 @@ class Pool(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
         prefork or processes.
     gossip: Whether workers subscribe to each other's events. Celeriac does not need this.
     mingle: Whether a starting worker fetches the list of revoked tasks from other workers.
-    grace: How long a stopping worker has to finish its running tasks. It then stops and requeues them. Except under
-        `celeriac up`, it waits for twice their longest time limit if that is longer.
+    grace: How long a stopping worker has to finish its running tasks. It then stops them, and requeues those that
+        use `acks_late`. Except under `celeriac up`, it waits for twice their longest time limit if that is longer.
     replicas: The number of workers, or a range to scale within. With 0, tasks stay in the queues.
     resources: CPU and memory limits, and GPUs, for each worker.
     queue_order: How a worker chooses between its queues on SQLite, PostgreSQL and Redis. "priority" empties them in
