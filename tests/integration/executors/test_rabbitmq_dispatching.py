@@ -217,7 +217,10 @@ def test_task_that_is_nearly_due_does_not_wait_for_a_particular_slot(shop):
 def test_tasks_behind_slow_ones_return_to_their_queue_in_order(shop):
     shop.run_short_tasks()
     first, second = shop.occupy_a_slot(), shop.occupy_a_slot()
+    # RabbitMQ puts a message first if its consumer is cancelled during the delivery, so the sends must end before that.
+    shop.worker.signal_group(signal.SIGSTOP)
     sent = [shop.send("short") for _ in range(30)]
+    shop.worker.signal_group(signal.SIGCONT)
     if shop.adapts:
         shop.worker.wait_for_log("because the tasks have become slow", within=WITHIN_S)
     # A consumer that replaces the cancelled one may hold as many messages as there are slots.
