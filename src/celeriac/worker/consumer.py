@@ -106,6 +106,10 @@ class Consumer(CeleryConsumer):
         """The broker's hooks for received messages."""
         return self._receiver_for(self.broker_connection)
 
+    def may_have_unended_run(self, message: Any) -> bool:
+        """Return whether a message's task has run ids, or they cannot be read."""
+        return run_log_of(self.app).may_have_ids(message)
+
     def _receiver_for(self, connection: Any) -> Receiver:
         driver = driver_of(connection)
         if driver not in self._receivers:

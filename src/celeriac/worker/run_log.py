@@ -83,6 +83,13 @@ class RunLog:
                 ids = self._call(lambda store: store.read(*task))
         return self._with_unstored_changes(task, ids)
 
+    def may_have_ids(self, message: Any) -> bool:
+        """Return False only if the broker has confirmed that a message's task has no run ids."""
+        try:
+            return bool(self._call(lambda store: store.read(*_task_of(message))))
+        except Exception:
+            return True
+
     def hand_over(self, message: Any) -> None:
         """Attach the ids that only this process knows to a redelivery that one of its slots will run."""
         if not self._has_store:

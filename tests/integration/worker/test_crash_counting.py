@@ -10,6 +10,7 @@ from celery import chord
 
 from celeriac.worker.runs import RunKind
 from servers.crash_shop import CrashShop, broker_url, kill_whole_worker
+from servers.network_proxy import NetworkLink
 from servers.redis_faults import Proxy
 from servers.waiting import eventually
 
@@ -84,6 +85,38 @@ def test_deploys_never_make_a_long_task_a_suspect(project, request, broker, exec
     assert result.get(120) == "long"
     assert "may have killed" not in worker.log
     assert shop.dead_letters() == {}
+
+
+@pytest.mark.full(except_for=["quorum-running"])
+@pytest.mark.parametrize("first_run", ["running", "ended"])
+@pytest.mark.parametrize("queue_type", ["quorum", "classic"])
+def test_task_that_returns_to_a_disconnected_worker_gets_its_result(
+    project, rabbitmq_server, queue_type, first_run
+):
+    url = rabbitmq_server.new_vhost()
+    shop = CrashShop(project, url, 2, "mingle = false", f'type = "{queue_type}"')
+    plan = (shop.project.folder / "celeriac.toml").read_text()
+    shop.project.write("celeriac.toml", plan.replace(url, "${BROKER}"))
+    with NetworkLink(url) as link:
+        shop.project.environ["BROKER"] = link.url
+        first = shop.start_worker()
+        first.wait_for_log("ready.")
+        result = shop.send("work", "long", gate="open")
+        eventually(lambda: shop.count("started"))
+        link.refuse()
+        shop.project.environ["BROKER"] = url
+        # The second of these runs takes over the task's result.
+        for runs in (2, 3):
+            other = shop.start_worker(runs)
+            eventually(lambda runs=runs: shop.count("started")["long"] == runs)
+            kill_whole_worker(other)
+        if first_run == "ended":
+            shop.project.write("open", "")
+            first.wait_for_log("a later delivery has taken over")
+        link.heal()
+        eventually(lambda: shop.count("started")["long"] == 4)
+        shop.project.write("open", "")
+        assert result.get(60) == "long"
 
 
 @pytest.mark.full

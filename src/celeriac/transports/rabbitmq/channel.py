@@ -24,7 +24,9 @@ from celeriac.transports.dispatching import DispatchingChannel
 from celeriac.transports.driver import DISCONNECTED, HELD, LeaseStatus
 from celeriac.transports.rabbitmq.deliveries import (
     DeliveryTracker,
+    MessageIdentity,
     RedeliveryKind,
+    count_requeues,
     identify_message_across_redeliveries,
 )
 from celeriac.transports.rabbitmq.priorities import quorum_priority
@@ -390,10 +392,13 @@ class Channel(AckingChannel, DispatchingChannel, ReopenableChannel):
     def _track_delivery(self, raw: Any, consumer_tag: str = "") -> bool:
         """Record a delivery. Return False if it is a redelivery that the application must not see."""
         info, identity = raw.delivery_info, identify_message_across_redeliveries(raw)
-        tag = info["delivery_tag"]
+        tag, requeues = info["delivery_tag"], 0
+        if info["redelivered"]:
+            requeues = count_requeues(raw)
+            self._disown_if_overtaken(raw, identity, requeues)
         with self._deliveries_lock:
             if info["redelivered"]:
-                match = self._deliveries.classify_redelivery(tag, identity)
+                match = self._deliveries.classify_redelivery(tag, identity, requeues)
                 if match is RedeliveryKind.ACKED:
                     self._send_acks([tag])
                 if match is not RedeliveryKind.UNKNOWN:
@@ -401,9 +406,24 @@ class Channel(AckingChannel, DispatchingChannel, ReopenableChannel):
             elif self.awaits_redeliveries:
                 # RabbitMQ delivers requeued messages first.
                 self.awaits_redeliveries, self.qos.doubtful_ack_count = False, 0
-            number = info["delivery_tag"] = self._deliveries.record_delivery(tag, identity, consumer_tag)
+            number = self._deliveries.record_delivery(tag, identity, consumer_tag, requeues)
+        info["delivery_tag"] = number
         self.qos.append(raw, number)
         return True
+
+    def _disown_if_overtaken(self, raw: Any, identity: MessageIdentity | None, requeues: int) -> None:
+        """Let a redelivery run if another worker may have started its task while this one was disconnected.
+
+        That worker's run has taken over the task's result and checkpoints. The earlier run here can no longer store
+        them, so acknowledging the redelivery for it would lose the task.
+        """
+        with self._deliveries_lock:
+            earlier = self._deliveries.find_disconnected(identity)
+        if earlier is None or self.owner is None or not self.owner.is_worker:
+            return
+        if requeues > earlier.requeues + 1 if requeues else self.owner.may_have_unended_run(raw):
+            with self._deliveries_lock:
+                self._deliveries.disown(earlier)
 
     # Recovery.
 

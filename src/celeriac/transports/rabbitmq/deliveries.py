@@ -7,6 +7,7 @@ from enum import Enum, auto
 from typing import Any, NamedTuple
 
 from celeriac.message import wire
+from celeriac.transports.rabbitmq.delays import ACQUIRED_COUNT, DELIVERY_COUNT
 
 #: The number of recent acknowledgements that are assumed to be lost with a connection.
 _RECENT_ACKS = 1000
@@ -32,9 +33,13 @@ class RedeliveryKind(Enum):
     ACKED = auto()
 
 
-class _UnackedDelivery(NamedTuple):
+class Delivery(NamedTuple):
+    """A delivery that the application has received. `requeues` is the queue's count for its latest redelivery."""
+
+    number: int
     identity: MessageIdentity | None
     consumer_tag: str
+    requeues: int
 
 
 def identify_message_across_redeliveries(raw: Any) -> MessageIdentity | None:
@@ -45,6 +50,13 @@ def identify_message_across_redeliveries(raw: Any) -> MessageIdentity | None:
     if not isinstance(task_id, str):
         return None
     return task_id, properties.get("message_id"), *map(header, _DISTINGUISHING_HEADERS)
+
+
+def count_requeues(raw: Any) -> int:
+    """Return how often a quorum queue has requeued a py-amqp message. Other queues do not count, which gives 0."""
+    headers = raw.properties.get("application_headers") or _NO_HEADERS
+    counts = (headers.get(DELIVERY_COUNT), headers.get(ACQUIRED_COUNT))
+    return max(count if isinstance(count, int) else 0 for count in counts)
 
 
 def _hashable_identity(identity: MessageIdentity) -> MessageIdentity:
@@ -62,17 +74,19 @@ class DeliveryTracker:
     def __init__(self) -> None:
         # RabbitMQ's tags restart at 1 on a reopened channel. A delivery's number is its tag plus `_offset`.
         self._last_number = self._offset = self._last_disconnected = 0
-        self._held: dict[int, _UnackedDelivery] = {}
+        self._held: dict[int, Delivery] = {}
         self._held_counts: Counter[str] = Counter()
         self._replacement_tags: dict[int, int] = {}
         self._requeued: dict[MessageIdentity, int] = {}
-        self._recent_acks: deque[MessageIdentity] = deque(maxlen=_RECENT_ACKS)
-        self._awaited_acks: OrderedDict[MessageIdentity, None] = OrderedDict()
+        self._recent_acks: deque[Delivery] = deque(maxlen=_RECENT_ACKS)
+        self._awaited_acks: OrderedDict[MessageIdentity, Delivery] = OrderedDict()
 
-    def record_delivery(self, tag: int, identity: MessageIdentity | None, consumer_tag: str = "") -> int:
+    def record_delivery(
+        self, tag: int, identity: MessageIdentity | None, consumer_tag: str = "", requeues: int = 0
+    ) -> int:
         """Record a delivery by RabbitMQ's tag, and return its number."""
         number = self._last_number = self._offset + tag
-        self._held[number] = _UnackedDelivery(identity, consumer_tag)
+        self._held[number] = Delivery(number, identity, consumer_tag, requeues)
         self._held_counts[consumer_tag] += 1
         return number
 
@@ -103,25 +117,41 @@ class DeliveryTracker:
             bool(self._requeued) and self._requeued.pop(_hashable_identity(identity), None) is not None
         )
         if is_acked and is_requeued:
-            self._expect_redelivery_of_acked(identity)
+            self._expect_redelivery_of_acked(delivery)
         elif is_acked:
-            self._recent_acks.append(identity)
+            self._recent_acks.append(delivery)
         return tag
 
-    def classify_redelivery(self, tag: int, identity: MessageIdentity | None) -> RedeliveryKind:
+    def find_disconnected(self, identity: MessageIdentity | None) -> Delivery | None:
+        """Return the delivery that a redelivered message would be matched with, if its connection was lost."""
+        key = _hashable_identity(identity or ())
+        delivery = self._awaited_acks.get(key) or self._held.get(self._requeued.get(key, 0))
+        return delivery if delivery is not None and delivery.number <= self._last_disconnected else None
+
+    def disown(self, delivery: Delivery) -> None:
+        """Make the redeliveries of a message count as unknown, whatever becomes of this delivery."""
+        key = _hashable_identity(delivery.identity or ())
+        self._awaited_acks.pop(key, None)
+        self._requeued.pop(key, None)
+        if delivery.number in self._held:
+            self._held[delivery.number] = delivery._replace(identity=None)
+
+    def classify_redelivery(
+        self, tag: int, identity: MessageIdentity | None, requeues: int = 0
+    ) -> RedeliveryKind:
         """Classify a redelivered message. If the original is still held, `tag` becomes its tag."""
         if identity is None:
             return RedeliveryKind.UNKNOWN
         key = _hashable_identity(identity)
         if key in self._awaited_acks:
-            del self._awaited_acks[key]
             # The repeated acknowledgement can be lost too.
-            self._recent_acks.append(identity)
+            self._recent_acks.append(self._awaited_acks.pop(key)._replace(requeues=requeues))
             return RedeliveryKind.ACKED
         number = self._requeued.pop(key, None)
         if number is None:
             return RedeliveryKind.UNKNOWN
         self._replacement_tags[number] = tag
+        self._held[number] = self._held[number]._replace(requeues=requeues)
         return RedeliveryKind.HELD
 
     def expect_redeliveries(self, consumer_tag: str | None = None) -> None:
@@ -149,7 +179,7 @@ class DeliveryTracker:
         """
         return number <= self._last_disconnected and number not in self._replacement_tags
 
-    def _expect_redelivery_of_acked(self, identity: MessageIdentity) -> None:
-        self._awaited_acks[_hashable_identity(identity)] = None
+    def _expect_redelivery_of_acked(self, delivery: Delivery) -> None:
+        self._awaited_acks[_hashable_identity(delivery.identity or ())] = delivery
         if len(self._awaited_acks) > _MAX_AWAITED:
             self._awaited_acks.popitem(last=False)
