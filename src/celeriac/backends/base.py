@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import time
+from bisect import bisect_left
 from collections.abc import Callable, Generator, Iterator
 from contextlib import closing, contextmanager
 from datetime import timedelta
@@ -18,7 +19,7 @@ from kombu.utils.encoding import bytes_to_str, str_to_bytes
 
 from celeriac.backends.buffer import BUFFER, PendingResultWrite, write_batch
 from celeriac.backends.observers import OutcomeObservers
-from celeriac.backends.order import ResultWriteDecision, TaskAttempt, attempt_of_request
+from celeriac.backends.order import MAX_COUNT, ResultWriteDecision, TaskAttempt, attempt_of_request
 from celeriac.backends.readable import readable_value
 from celeriac.compat.backends import Backend, compress_result
 from celeriac.compat.configuration import is_set
@@ -81,6 +82,20 @@ class ResultBackend(Backend):
     def check_write_allowed(self, task_id: str, run: TaskAttempt) -> ResultWriteDecision:
         """Return whether this attempt may store a result. A stored success or a later attempt prevents that."""
         raise NotImplementedError
+
+    def lowest_accepted_delivery(self, task_id: str, request: Any) -> int:
+        """Return a request's delivery number, raised if necessary so that no stored delivery counts as later."""
+        attempt = attempt_of_request(task_id, request)
+
+        def is_overtaken(deliveries: int) -> bool:
+            decision = self.check_write_allowed(task_id, attempt._replace(deliveries=deliveries))
+            return decision is ResultWriteDecision.OVERTAKEN
+
+        own = attempt.deliveries or 0
+        # No number helps if a retry or a replay has written.
+        if not is_overtaken(own) or is_overtaken(MAX_COUNT):
+            return own
+        return bisect_left(range(MAX_COUNT), True, own, key=lambda deliveries: not is_overtaken(deliveries))
 
     def sync_before_outcome(self, sync: Callable[[], None], path: str) -> None:
         """Sync a SQLite file before the running task's outcome is stored and its message is acknowledged."""

@@ -24,7 +24,7 @@ from celery.app.task import Context
 from celeriac.message.wire import attempt_counters, has_attempt_counters, resume_from_headers
 
 # Caps counts from message headers, which are untrusted.
-_MAX_COUNT = 2**31
+MAX_COUNT = 2**31
 
 
 class ResultWriteDecision(Enum):
@@ -96,4 +96,4 @@ def _dict_or_empty(value: object) -> dict[str, Any]:
 
 
 def _clamp_count(value: object) -> int:
-    return min(int(value), _MAX_COUNT) if isinstance(value, int) and value > 0 else 0
+    return min(int(value), MAX_COUNT) if isinstance(value, int) and value > 0 else 0

@@ -57,7 +57,7 @@ from celeriac.worker.refusing import RefusedMessage
 from celeriac.worker.request import extend_custom_request_classes
 from celeriac.worker.revoking import was_revoked_earlier
 from celeriac.worker.run_log import run_log_of
-from celeriac.worker.runs import RUNS, RunKind, Runs, Verdict
+from celeriac.worker.runs import IS_NUMBER_INFERRED, RUNS, RunKind, Runs, Verdict
 
 _MALFORMED = (InvalidTaskError, ContentDisallowed, DecodeError)
 #: How long a worker that has lost its connection gets to remove its run ids, before they count against a task.
@@ -249,10 +249,10 @@ class Consumer(CeleryConsumer):
             info[IS_SUSPECT] = True
         # A deferral has published a new message, whose header has the number that the old one had reached.
         carried = crash_count_from_headers(message.headers)
-        is_numbered = "deliveries" in info
-        info["deliveries"] = (
-            info["deliveries"] + carried if is_numbered else max(carried, runs.delivery_number)
-        )
+        if "deliveries" in info:
+            info["deliveries"] += carried
+        else:
+            info["deliveries"], info[IS_NUMBER_INFERRED] = max(carried, runs.delivery_number), True
         return verdict
 
     def on_close(self) -> None:

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 from billiard.einfo import ExceptionInfo
 from celery import signals, states
+from celery.app.task import Context
 from celery.exceptions import TimeLimitExceeded, WorkerLostError
 from celery.utils.serialization import get_pickled_exception
 from celery.worker import state
@@ -17,6 +18,7 @@ from kombu.utils.encoding import safe_repr
 from kombu.utils.imports import symbol_by_name
 from msgspec.structs import replace
 
+from celeriac.backends.base import ResultBackend
 from celeriac.compat import worker as compat
 from celeriac.compat.celery import BODY_FIELD
 from celeriac.compat.tracebacks import release_frames
@@ -55,7 +57,7 @@ from celeriac.worker.crashes import (
 from celeriac.worker.finishing import finish, storing_failure
 from celeriac.worker.large_calls import StoredCallContext
 from celeriac.worker.run_log import run_log_of
-from celeriac.worker.runs import RUNS
+from celeriac.worker.runs import IS_NUMBER_INFERRED, RUNS
 from celeriac.worker.task_lines import FINAL_EVENTS, log_event_fields
 
 if TYPE_CHECKING:
@@ -112,6 +114,8 @@ class Request(compat.Request):
             self.delivery_info[IS_SUSPECT] = IS_SUSPECT in message.delivery_info
         # Pickle writes an object once, so this does not send the body through a pool's pipe a second time.
         self.request_dict[BODY_FIELD] = message.body, message.content_type, message.content_encoding
+        if IS_NUMBER_INFERRED in message.delivery_info and not self.ignore_result:
+            self._correct_delivery_number()
 
     @property
     def eta(self) -> datetime | None:
@@ -393,6 +397,13 @@ class Request(compat.Request):
             raise error
         emit("tasks", "task.stray_error", queue=source_queue_name(self.message), error=repr(error))
         self._finish(Crashed(error))
+
+    def _correct_delivery_number(self) -> None:
+        """Raise a number that is too low because run ids were missing. The backend would refuse this run's result."""
+        if isinstance(backend := self.task.backend, ResultBackend):
+            with storing_failure(self.name, self.id):
+                number = backend.lowest_accepted_delivery(self.id, Context(self.request_dict))
+                self.delivery_info["deliveries"] = self.message.delivery_info["deliveries"] = number
 
     def _store_started_state_for_redelivery(self) -> None:
         """Store STARTED for a redelivery before it runs.

@@ -8,6 +8,7 @@ import signal
 import pytest
 from celery import chord
 
+from celeriac.transports.registry import driver_of
 from celeriac.worker.runs import RunKind
 from servers.crash_shop import CrashShop, broker_url, kill_whole_worker
 from servers.network_proxy import NetworkLink
@@ -117,6 +118,22 @@ def test_task_that_returns_to_a_disconnected_worker_gets_its_result(
         eventually(lambda: shop.count("started")["long"] == 4)
         shop.project.write("open", "")
         assert result.get(60) == "long"
+
+
+@pytest.mark.full(except_for=["processes"])
+@pytest.mark.parametrize("executor", ["processes", "prefork", "threads"])
+def test_redelivery_stores_its_result_although_the_run_ids_are_gone(project, rabbitmq_server, executor):
+    shop = CrashShop(project, rabbitmq_server.new_vhost(), 1, f'executor = "{executor}"\nmingle = false')
+    result = shop.send("work", "long", gate="open")
+    for runs in (1, 2, 3):
+        worker = shop.start_worker()
+        eventually(lambda runs=runs: shop.count("started")["long"] == runs and (runs == 1 or result.info))
+        kill_whole_worker(worker)
+    with shop.app.connection_for_write() as connection:
+        driver_of(connection).run_id_store(connection).clear("default", "long")
+    shop.project.write("open", "")
+    shop.start_worker()
+    assert result.get(60) == "long"
 
 
 @pytest.mark.full
