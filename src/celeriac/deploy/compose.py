@@ -341,7 +341,11 @@ def _rabbitmq_service(plan: Plan, local_server: ComposeManagedServer) -> dict[st
         "volumes": ["rabbitmq-data:/var/lib/rabbitmq"],
         "ports": CommentedValue(["127.0.0.1:15672:15672"], "the management UI, on localhost only"),
         "healthcheck": {
-            "test": ["CMD", "rabbitmq-diagnostics", "-q", "check_running"],
+            # The check runs as root. If it created the cookie first, the server could not read it, and would exit.
+            "test": [
+                "CMD-SHELL",
+                "test -s /var/lib/rabbitmq/.erlang.cookie && rabbitmq-diagnostics -q check_running",
+            ],
             **_HEALTHCHECK_TIMING,
             "timeout": CommentedValue("30s", "each check starts an Erlang VM"),
         },

@@ -284,7 +284,7 @@ services:
     volumes: [rabbitmq-data:/var/lib/rabbitmq]
     ports: [127.0.0.1:15672:15672] # the management UI, on localhost only
     healthcheck:
-      test: [CMD, rabbitmq-diagnostics, -q, check_running]
+      test: [CMD-SHELL, test -s /var/lib/rabbitmq/.erlang.cookie && rabbitmq-diagnostics -q check_running]
       interval: 5s
       timeout: 30s # each check starts an Erlang VM
       retries: 12
