@@ -91,7 +91,7 @@ def test_why_explains_ids_of_chains_chords_groups_and_dead_letters(shop):
     eventually(lambda: died_so_far() == 3, within=60)
 
     # A dead letter is written before its task's message is acknowledged and its result is stored.
-    eventually(lambda: "1 is dead, 1 is unfinished" in explain(plan, app, together.id).sentence)
+    eventually(lambda: "1 dead, 1 unfinished" in explain(plan, app, together.id).sentence)
     answers = {each: explain(plan, app, each) for each in (died.id, waits.id, together.id, "linked-1")}
     assert {each: it.verdict for each, it in answers.items()} == {
         died.id: "dead",

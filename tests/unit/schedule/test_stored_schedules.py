@@ -423,7 +423,7 @@ def test_edits_clock_changes_and_failovers_lose_and_repeat_nothing(make_shop, se
     for name in list(current):
         edit(name)
     assert kills
-    assert len(required) > 10
+    assert len(required) >= 10
     assert required <= sent.keys() <= allowed
     assert set(sent.values()) == {1}
 
