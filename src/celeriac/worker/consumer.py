@@ -106,9 +106,9 @@ class Consumer(CeleryConsumer):
         """The broker's hooks for received messages."""
         return self._receiver_for(self.broker_connection)
 
-    def may_have_unended_run(self, message: Any) -> bool:
-        """Return whether a message's task has run ids, or they cannot be read."""
-        return run_log_of(self.app).may_have_ids(message)
+    def count_run_ids(self, message: Any, *, has_reconnected: bool) -> int | None:
+        """Return the number of a task's run ids, or None if they cannot be read. RabbitMQ's transport calls this."""
+        return run_log_of(self.app).count(message, has_reconnected=has_reconnected)
 
     def _receiver_for(self, connection: Any) -> Receiver:
         driver = driver_of(connection)

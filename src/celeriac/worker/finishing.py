@@ -204,6 +204,9 @@ def _update_run_ids(holder: Holder, outcome: Outcome) -> None:
         case Interrupted(is_suspect=is_suspect):
             if not is_suspect:
                 log.record_stop(message)
+        case Merged() if TaskMessage(headers=message.headers).identity is None:
+            # Another run of the same call has taken over its checkpoints, and that run's id must remain.
+            log.record_stop(message)
         case Deferred() | Suspended(has_progressed=False):
             log.record_stop(message, is_deferred=True)
         case _:

@@ -114,7 +114,7 @@ class Request(compat.Request):
             self.delivery_info[IS_SUSPECT] = IS_SUSPECT in message.delivery_info
         # Pickle writes an object once, so this does not send the body through a pool's pipe a second time.
         self.request_dict[BODY_FIELD] = message.body, message.content_type, message.content_encoding
-        if IS_NUMBER_INFERRED in message.delivery_info and not self.ignore_result:
+        if message.delivery_info.pop(IS_NUMBER_INFERRED, False) and not self.ignore_result:
             self._correct_delivery_number()
 
     @property
@@ -411,6 +411,8 @@ class Request(compat.Request):
         The previous delivery's process may only be suspended. This fences off any result that it stores after
         resuming.
         """
+        # Celery would skip a task that has succeeded here, even if the backend refused that result.
+        state.successful_requests.discard(self.id)
         # Storing the final outcome is retried for longer, and also fences the previous delivery.
         with storing_failure(self.name, self.id):
             self.task.backend.store_result(

@@ -83,12 +83,18 @@ class RunLog:
                 ids = self._call(lambda store: store.read(*task))
         return self._with_unstored_changes(task, ids)
 
-    def may_have_ids(self, message: Any) -> bool:
-        """Return False only if the broker has confirmed that a message's task has no run ids."""
-        try:
-            return bool(self._call(lambda store: store.read(*_task_of(message))))
-        except Exception:
-            return True
+    def count(self, message: Any, *, has_reconnected: bool) -> int | None:
+        """Return how many run ids the broker has for a message's task, or None if they cannot be read.
+
+        Args:
+            has_reconnected: Whether an outage has just ended, which may have broken this log's connection too.
+        """
+        for _ in range(2 if has_reconnected else 1):
+            if has_reconnected:
+                self._state.get().paused_until = 0.0
+            with suppress(Exception):
+                return len(self._call(lambda store: store.read(*_task_of(message))))
+        return None
 
     def hand_over(self, message: Any) -> None:
         """Attach the ids that only this process knows to a redelivery that one of its slots will run."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import signal
+from contextlib import closing
 
 import pytest
 from celery import chord
@@ -118,6 +119,29 @@ def test_task_that_returns_to_a_disconnected_worker_gets_its_result(
         eventually(lambda: shop.count("started")["long"] == 4)
         shop.project.write("open", "")
         assert result.get(60) == "long"
+
+
+@pytest.mark.full(except_for=["classic"])
+@pytest.mark.parametrize("queue_type", ["quorum", "classic"])
+def test_redelivered_task_keeps_running_while_its_only_worker_reconnects(
+    project, rabbitmq_server, queue_type
+):
+    with closing(Proxy(rabbitmq_server.port)) as proxy:
+        url = rabbitmq_server.new_vhost().replace(f":{rabbitmq_server.port}", f":{proxy.port}")
+        shop = CrashShop(project, url, 2, "mingle = false", f'type = "{queue_type}"')
+        result = shop.send("work", "long", gate="open")
+        first = shop.start_worker()
+        eventually(lambda: shop.count("started"))
+        kill_whole_worker(first)
+        shop.start_worker()
+        eventually(lambda: shop.count("started")["long"] == 2)
+        for cut in ("first", "second"):
+            proxy.cut()
+            # The redelivery comes before this task.
+            assert shop.send("work", cut).get(60) == cut
+        shop.project.write("open", "")
+        assert result.get(60) == "long"
+    assert shop.count("started")["long"] == 2
 
 
 @pytest.mark.full(except_for=["processes"])

@@ -392,10 +392,8 @@ class Channel(AckingChannel, DispatchingChannel, ReopenableChannel):
     def _track_delivery(self, raw: Any, consumer_tag: str = "") -> bool:
         """Record a delivery. Return False if it is a redelivery that the application must not see."""
         info, identity = raw.delivery_info, identify_message_across_redeliveries(raw)
-        tag, requeues = info["delivery_tag"], 0
-        if info["redelivered"]:
-            requeues = count_requeues(raw)
-            self._disown_if_overtaken(raw, identity, requeues)
+        tag = info["delivery_tag"]
+        requeues, run_ids = self._inspect_redelivery(raw, identity) if info["redelivered"] else (0, 0)
         with self._deliveries_lock:
             if info["redelivered"]:
                 match = self._deliveries.classify_redelivery(tag, identity, requeues)
@@ -406,24 +404,29 @@ class Channel(AckingChannel, DispatchingChannel, ReopenableChannel):
             elif self.awaits_redeliveries:
                 # RabbitMQ delivers requeued messages first.
                 self.awaits_redeliveries, self.qos.doubtful_ack_count = False, 0
-            number = self._deliveries.record_delivery(tag, identity, consumer_tag, requeues)
+            number = self._deliveries.record_delivery(tag, identity, consumer_tag, requeues, run_ids)
         info["delivery_tag"] = number
         self.qos.append(raw, number)
         return True
 
-    def _disown_if_overtaken(self, raw: Any, identity: MessageIdentity | None, requeues: int) -> None:
-        """Let a redelivery run if another worker may have started its task while this one was disconnected.
+    def _inspect_redelivery(self, raw: Any, identity: MessageIdentity | None) -> tuple[int, int]:
+        """Return a redelivery's `requeues` and `run_ids`, and let it run if another worker may have started its task.
 
-        That worker's run has taken over the task's result and checkpoints. The earlier run here can no longer store
+        That worker's run has taken over the task's result and checkpoints. An earlier run here can no longer store
         them, so acknowledging the redelivery for it would lose the task.
         """
+        requeues, worker = count_requeues(raw), self.owner and self.owner.worker_consumer
+        if worker is None or identity is None:
+            return requeues, 0
         with self._deliveries_lock:
             earlier = self._deliveries.find_disconnected(identity)
-        if earlier is None or self.owner is None or not self.owner.is_worker:
-            return
-        if requeues > earlier.requeues + 1 if requeues else self.owner.may_have_unended_run(raw):
+        run_ids = 0 if requeues else worker.count_run_ids(raw, has_reconnected=earlier is not None)
+        if earlier is not None and (
+            requeues > earlier.requeues + 1 or run_ids is None or run_ids > earlier.run_ids
+        ):
             with self._deliveries_lock:
                 self._deliveries.disown(earlier)
+        return requeues, (run_ids or 0) + 1
 
     # Recovery.
 

@@ -34,12 +34,18 @@ class RedeliveryKind(Enum):
 
 
 class Delivery(NamedTuple):
-    """A delivery that the application has received. `requeues` is the queue's count for its latest redelivery."""
+    """A delivery that the application has received.
+
+    Attributes:
+        requeues: How often a quorum queue had requeued the message at its latest redelivery.
+        run_ids: On other queues, how many run ids the task has once this delivery has started it.
+    """
 
     number: int
     identity: MessageIdentity | None
     consumer_tag: str
     requeues: int
+    run_ids: int
 
 
 def identify_message_across_redeliveries(raw: Any) -> MessageIdentity | None:
@@ -82,11 +88,16 @@ class DeliveryTracker:
         self._awaited_acks: OrderedDict[MessageIdentity, Delivery] = OrderedDict()
 
     def record_delivery(
-        self, tag: int, identity: MessageIdentity | None, consumer_tag: str = "", requeues: int = 0
+        self,
+        tag: int,
+        identity: MessageIdentity | None,
+        consumer_tag: str = "",
+        requeues: int = 0,
+        run_ids: int = 0,
     ) -> int:
         """Record a delivery by RabbitMQ's tag, and return its number."""
         number = self._last_number = self._offset + tag
-        self._held[number] = Delivery(number, identity, consumer_tag, requeues)
+        self._held[number] = Delivery(number, identity, consumer_tag, requeues, run_ids)
         self._held_counts[consumer_tag] += 1
         return number
 
@@ -122,9 +133,9 @@ class DeliveryTracker:
             self._recent_acks.append(delivery)
         return tag
 
-    def find_disconnected(self, identity: MessageIdentity | None) -> Delivery | None:
+    def find_disconnected(self, identity: MessageIdentity) -> Delivery | None:
         """Return the delivery that a redelivered message would be matched with, if its connection was lost."""
-        key = _hashable_identity(identity or ())
+        key = _hashable_identity(identity)
         delivery = self._awaited_acks.get(key) or self._held.get(self._requeued.get(key, 0))
         return delivery if delivery is not None and delivery.number <= self._last_disconnected else None
 

@@ -138,6 +138,7 @@ class Transport(EventLoopTransport, ReconnectableTransport):
         reconnects: Whether a lost connection is replaced automatically. This starts once the connection consumes or
             sends heartbeats.
         is_worker: Whether this is a worker's task connection, on which an unavailable queue is not an error.
+        worker_consumer: The consumer of that worker.
     """
 
     capabilities = RABBITMQ
@@ -157,7 +158,7 @@ class Transport(EventLoopTransport, ReconnectableTransport):
         self.channels: list[Channel] = []
         self.link: Any = None
         self.reconnects = self.is_worker = False
-        self._consumer: Any = None
+        self.worker_consumer: Any = None
         self._waker: EventLoopWaker | None = None
         self._reconnector: Reconnector | None = None
         self._pid = os.getpid()
@@ -296,12 +297,8 @@ class Transport(EventLoopTransport, ReconnectableTransport):
     # The worker.
 
     def prepare_worker(self, consumer: Any) -> None:
-        self.is_worker, self._consumer = True, consumer
+        self.is_worker, self.worker_consumer = True, consumer
         self._set_broker_reply_timeout()
-
-    def may_have_unended_run(self, raw: Any) -> bool:
-        """Return whether an earlier redelivery of a py-amqp message may have started its task, without ending it."""
-        return self._consumer is not None and self._consumer.may_have_unended_run(raw)
 
     def set_longest_hold(self, hold_s: float) -> None:
         """Give new consumers a timeout that exceeds `hold_s`, if the server allows it."""
