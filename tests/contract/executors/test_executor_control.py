@@ -39,7 +39,7 @@ def test_worker_replies_to_inspect_commands(shop: Any) -> None:
     stats = shop.inspect("stats")
     assert stats["pool"]["max-concurrency"] == shop.slots
     assert stats["pid"] == shop.worker.pid
-    assert shop.inspect("conf")["worker_eta_task_limit"] == 2
+    assert shop.inspect("conf")["result_extended"] is True
     assert shop.inspect("clock")["clock"] > 0
     assert "ok" in shop.inspect("report")
     assert shop.inspect("query_task", "no-such-task") == {}
