@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from typing import Any
 
+import celery
 import pytest
 from celery.contrib.abortable import AbortableAsyncResult
 from celery.exceptions import SoftTimeLimitExceeded, TimeLimitExceeded
@@ -97,7 +98,8 @@ def test_ignored_result_is_only_stored_for_errors_on_request(shop: Any) -> None:
 def test_suite_runs_the_tracer_that_users_get_by_default(shop: Any) -> None:
     # The other executors pass a serialized body to the pool, which only Celery's tracer accepts.
     is_fast = shop.executor.name in ("processes", "asyncio", "threads", "solo") and not slow_path_names()
-    expected = "celeriac.compat.tracer" if is_fast else "celery.app.trace"
+    is_supported = celery.version_info >= (5, 6, 3)
+    expected = "celeriac.compat.tracer" if is_fast and is_supported else "celery.app.trace"
     assert shop.send("tracer").get(timeout=WITHIN_S) == expected
     assert shop.send("tracer_tracked").get(timeout=WITHIN_S) == "celery.app.trace"
 
