@@ -114,7 +114,7 @@ SYSTEMS = (
         "history", "Celeriac on Redis, with history", plan=_SERVER_PLAN + _RECORDS, share=0.75
     ),
     DefaultConfigSystem(
-        "limit", "Celeriac on Redis, with `concurrency = 8`", plan=_SERVER_PLAN + _LIMIT, share=0.4
+        "limit", "Celeriac on Redis, with a per-task concurrency limit", plan=_SERVER_PLAN + _LIMIT, share=0.4
     ),
     DefaultConfigSystem(
         "5.6", "Celeriac on Redis, with Celery 5.6", plan=_SERVER_PLAN, packages="celery-5.6", share=0.6

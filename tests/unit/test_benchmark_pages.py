@@ -91,7 +91,7 @@ def test_performance_page_shows_every_system_and_the_readme_shows_every_broker(t
         "dramatiq",
     ):
         assert f"{row} |" in sections[publish.README]
-    assert "concurrency = 8" not in sections[publish.README]
+    assert "concurrency limit" not in sections[publish.README]
 
 
 @pytest.mark.parametrize("name", [system.name for system in SYSTEMS if system.plan])
