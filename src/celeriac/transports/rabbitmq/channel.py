@@ -415,7 +415,8 @@ class Channel(AckingChannel, DispatchingChannel, ReopenableChannel):
         That worker's run has taken over the task's result and checkpoints. An earlier run here can no longer store
         them, so acknowledging the redelivery for it would lose the task.
         """
-        requeues, worker = count_requeues(raw), self.owner and self.owner.worker_consumer
+        requeues = count_requeues(raw)
+        worker = None if self.owner is None else self.owner.worker_consumer
         if worker is None or identity is None:
             return requeues, 0
         with self._deliveries_lock:
