@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from celery.concurrency.asynpool import AsynPool
+from celery.concurrency.asynpool import AsynPool, _get_job_writer
 
 
 class JobTrackingPool(AsynPool):
@@ -25,6 +25,17 @@ class JobTrackingPool(AsynPool):
             if not job.ready() and job._write_to._is_alive():
                 self._cache[job._job] = job
                 self._busy_workers.add(job._write_to.inqW_fd)
+
+    def join(self) -> None:
+        """Send the rest of any job that did not fit into its child's pipe, and wait for the children to exit.
+
+        Celery omits that in a cold shutdown, so the child would read the request to exit as part of the job.
+        """
+        for job in tuple(self._cache.values()):
+            writer = _get_job_writer(job)
+            if writer in self._active_writers and not writer.gi_running:
+                self._flush_writer(job._write_to, writer)
+        super().join()
 
 
 def accepted_at(job: Any) -> float | None:

@@ -1,7 +1,8 @@
 """Keeps a cold shutdown from starting in the middle of the main thread's work on a message.
 
 Celery runs a cold shutdown inside the handler of SIGQUIT, which interrupts the main thread at any point. The shutdown
-settles messages, so it would find their records half updated, or wait forever for a lock that its own thread holds.
+settles messages and stops the pool. It would find a message's records half updated, or wait forever for a lock that its
+own thread holds, or for a child process that has been sent half a task.
 """
 
 from __future__ import annotations
@@ -15,6 +16,8 @@ from collections.abc import Callable
 from traceback import walk_stack
 from types import FrameType
 
+_EVENT_LOOP_MODULES = ("kombu.asynchronous.hub", "kombu.utils.eventio")
+#: These also run outside the event loop, as during a warm shutdown.
 _UNINTERRUPTIBLE_MODULES = (
     "celeriac.executors.processes.dispatcher",
     "celeriac.transports.",
@@ -33,12 +36,18 @@ class _DeferringHandler:
 
     def __call__(self, number: int, frame: FrameType | None) -> None:
         self._deadline = self._deadline or time.monotonic() + _MAX_DELAY_S
-        modules = (str(caller.f_globals.get("__name__")) for caller, _ in walk_stack(frame))
-        is_unsafe = any(module.startswith(_UNINTERRUPTIBLE_MODULES) for module in modules)
-        if is_unsafe and time.monotonic() < self._deadline:
+        if frame is not None and _is_busy(frame) and time.monotonic() < self._deadline:
             send_sigquit_after(_RETRY_S)
         else:
             self._handler(number, frame)
+
+
+def _is_busy(frame: FrameType) -> bool:
+    """Return whether a frame is part of a callback of the event loop, or of other work on a message."""
+    modules = [str(caller.f_globals.get("__name__")) for caller, _ in walk_stack(frame)]
+    is_in_loop = any(module in _EVENT_LOOP_MODULES for module in modules)
+    is_in_callback = is_in_loop and modules[0] not in _EVENT_LOOP_MODULES
+    return is_in_callback or any(module.startswith(_UNINTERRUPTIBLE_MODULES) for module in modules)
 
 
 def defer_cold_shutdown_while_dispatching() -> None:

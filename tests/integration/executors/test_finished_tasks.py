@@ -330,3 +330,36 @@ def test_cold_shutdown_waits_until_the_transport_has_delivered_a_message(project
             app.send_task("echo")
         worker.wait(within=90)
     assert [path.name for path in shop.folder.glob("*interrupted")] == ["uninterrupted"], worker.log
+
+
+QUITS_WHILE_SENDING_TO_CHILD = """
+import os, signal, time
+from billiard.connection import Connection
+
+send = Connection.send_offset
+
+def send_and_quit(self, data, offset):
+    Connection.parts += 1
+    sent = send(self, data, offset)
+    if Connection.parts == {parts}:
+        os.kill(os.getpid(), signal.SIGQUIT)
+        time.sleep(0.05)
+    return sent
+
+Connection.parts, Connection.send_offset = 0, send_and_quit
+"""
+
+
+@pytest.mark.parametrize(("size", "parts"), [(1, 1), (5_000_000, 2)], ids=["header", "full-pipe"])
+def test_cold_shutdown_ends_although_a_prefork_child_has_half_a_task(project, tmp_path, size, parts):
+    with running_redis(tmp_path) as redis:
+        plan = PLAN.format(broker=redis.url, executor="prefork")
+        plan = plan.replace("concurrency = 1", 'concurrency = 1\ngrace = "1s"', 1)
+        shop = project(plan=plan, tasks=TASKS + QUITS_WHILE_SENDING_TO_CHILD.format(parts=parts))
+        worker = shop.start_celeriac("worker", "web")
+        with closing(celeriac.create_app(shop.folder / "celeriac.toml")) as app:
+            result = app.send_task("echo", ["x" * size])
+            worker.wait(within=60)
+            (shop.folder / "shop_tasks.py").write_text(TASKS)
+            shop.start_celeriac("worker", "web")
+            assert len(outcome(result)) == size
