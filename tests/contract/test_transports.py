@@ -523,7 +523,7 @@ def test_headers_and_properties_arrive_as_they_were_sent(broker: Broker) -> None
 
 @slow_on_sqs
 def test_threads_may_ack(broker: Broker, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("celeriac.transports.rabbitmq.channel._ACK_FLUSH_S", 2.0)
+    monkeypatch.setattr("celeriac.transports.rabbitmq.settling._ACK_FLUSH_S", 2.0)
     connection = broker.connect()
     for number in range(100):
         send(connection, number)
@@ -543,7 +543,7 @@ def test_out_of_order_acks_survive_an_immediate_close(
     broker: Broker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # RabbitMQ does not confirm acks, so closing gives it a fixed time to store them. A busy machine needs more.
-    monkeypatch.setattr("celeriac.transports.rabbitmq.channel._ACK_FLUSH_S", 2.0)
+    monkeypatch.setattr("celeriac.transports.rabbitmq.settling._ACK_FLUSH_S", 2.0)
     connection = broker.connect()
     for number in range(200):
         send(connection, number)

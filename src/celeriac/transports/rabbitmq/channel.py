@@ -4,43 +4,22 @@ from __future__ import annotations
 
 import os
 import sys
-import threading
 import time
-from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass, field
 from itertools import count
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from amqp import Message  # type: ignore[import-untyped]
 from amqp.exceptions import ChannelError, RecoverableConnectionError  # type: ignore[import-untyped]
 
-from celeriac.compat.amqp import ReopenableChannel
-from celeriac.compat.python import cached_property
 from celeriac.events import emit
-from celeriac.system.pool_process import SLOT
-from celeriac.transports.dispatching import DispatchingChannel
-from celeriac.transports.driver import DISCONNECTED, HELD, LeaseStatus
-from celeriac.transports.rabbitmq.deliveries import (
-    DeliveryTracker,
-    MessageIdentity,
-    RedeliveryKind,
-    count_requeues,
-    identify_message_across_redeliveries,
-)
 from celeriac.transports.rabbitmq.priorities import quorum_priority
+from celeriac.transports.rabbitmq.settling import SettlingChannel
 from celeriac.transports.rabbitmq.topology import ChannelDeclarations, QueueBinding, QueueOptions
-from celeriac.transports.unacked import AckingChannel, UnackedMessageTracker
-
-if TYPE_CHECKING:
-    from celeriac.transports.rabbitmq.transport import Transport
 
 _TAG_SUFFIXES = count(1)
-#: RabbitMQ forwards this many acks to a quorum queue. It buffers further ones until those have reached the disk.
-_UNBUFFERED_ACKS = 32
-#: The time allowed for RabbitMQ to flush that buffer before a channel closes.
-_ACK_FLUSH_S = 0.5
 #: The shortest lifetime of a consumer that is replaced in order to change its prefetch count.
 _PREFETCH_CHANGE_INTERVAL_S = 1.0
 #: A quorum queue delivers at most 2,000 unacknowledged messages to a consumer.
@@ -80,38 +59,23 @@ class _Subscription:
     is_throttled: bool = False
 
 
-class Channel(AckingChannel, DispatchingChannel, ReopenableChannel):
-    """A kombu channel that restarts its consumers, recognizes redeliveries and buffers acknowledgements.
+class Channel(SettlingChannel):
+    """A kombu channel that restarts its consumers. Without an `owner`, it declares as kombu's does.
 
     Attributes:
-        owner: The transport. It is None for a channel that py-amqp created directly, which declares as kombu's does.
         life: An object that is replaced whenever the channel has been reopened.
         needs_maintenance: Whether the transport must call `restart_or_update_consumers`.
-        awaits_redeliveries: Whether the channel has been closed, and has received no new message since.
     """
-
-    has_thread_safe_acks = is_pushed = True
-    owner: Transport | None = None
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
         self.life = object()
         self.declarations = ChannelDeclarations()
-        self.needs_maintenance = self.awaits_redeliveries = False
+        self.needs_maintenance = False
         self._subscriptions: dict[str, _Subscription] = {}
         self._prefetch_count = self._server_prefetch_count = self._raised_prefetch_count = 0
-        self._deliveries = DeliveryTracker()
-        self._discarded: set[int] = set()
         #: The queues that are left to other workers until a slot is free.
         self._left_queues: set[str] = set()
-        self._settle_times: deque[float] = deque(maxlen=_UNBUFFERED_ACKS + 1)
-        # Guards `_deliveries`, and prevents a tag from being sent after the channel has been reopened.
-        self._deliveries_lock = threading.RLock()
-
-    @cached_property
-    def qos(self) -> Any:
-        """A replacement for kombu's QoS object, which tracks the unacknowledged messages."""
-        return UnackedMessageTracker(self)
 
     # Declaring.
 
@@ -389,46 +353,6 @@ class Channel(AckingChannel, DispatchingChannel, ReopenableChannel):
         ) and subscription.callback is not None:
             subscription.callback(raw)
 
-    def _track_delivery(self, raw: Any, consumer_tag: str = "") -> bool:
-        """Record a delivery. Return False if it is a redelivery that the application must not see."""
-        info, identity = raw.delivery_info, identify_message_across_redeliveries(raw)
-        tag = info["delivery_tag"]
-        requeues, run_ids = self._inspect_redelivery(raw, identity) if info["redelivered"] else (0, 0)
-        with self._deliveries_lock:
-            if info["redelivered"]:
-                match = self._deliveries.classify_redelivery(tag, identity, requeues)
-                if match is RedeliveryKind.ACKED:
-                    self._send_acks([tag])
-                if match is not RedeliveryKind.UNKNOWN:
-                    return False
-            elif self.awaits_redeliveries:
-                # RabbitMQ delivers requeued messages first.
-                self.awaits_redeliveries, self.qos.doubtful_ack_count = False, 0
-            number = self._deliveries.record_delivery(tag, identity, consumer_tag, requeues, run_ids)
-        info["delivery_tag"] = number
-        self.qos.append(raw, number)
-        return True
-
-    def _inspect_redelivery(self, raw: Any, identity: MessageIdentity | None) -> tuple[int, int]:
-        """Return a redelivery's `requeues` and `run_ids`, and let it run if another worker may have started its task.
-
-        That worker's run has taken over the task's result and checkpoints. An earlier run here can no longer store
-        them, so acknowledging the redelivery for it would lose the task.
-        """
-        requeues = count_requeues(raw)
-        worker = None if self.owner is None else self.owner.worker_consumer
-        if worker is None or identity is None:
-            return requeues, 0
-        with self._deliveries_lock:
-            earlier = self._deliveries.find_disconnected(identity)
-        run_ids = 0 if requeues else worker.count_run_ids(raw, has_reconnected=earlier is not None)
-        if earlier is not None and (
-            requeues > earlier.requeues + 1 or run_ids is None or run_ids > earlier.run_ids
-        ):
-            with self._deliveries_lock:
-                self._deliveries.disown(earlier)
-        return requeues, (run_ids or 0) + 1
-
     # Recovery.
 
     def on_consumer_cancelled(self, consumer_tag: str) -> bool:
@@ -604,116 +528,14 @@ class Channel(AckingChannel, DispatchingChannel, ReopenableChannel):
             raise RecoverableConnectionError("the connection to RabbitMQ is down")
         return super().basic_publish(*args, **kwargs)
 
+    def confirm_acks(self) -> None:
+        """Wait for the reply to a request that changes nothing. RabbitMQ has then read all that came before it."""
+        super().basic_qos(0, self._server_prefetch_count, False)
+        self.qos.doubtful_ack_count = 0
+
     def close(self, *args: Any, **kwargs: Any) -> Any:
         """Send the buffered acknowledgements and close the channel."""
         if self.owner is not None:
             self.flush_acks_before_close()
             self.owner.remove_channel(self)
         return super().close(*args, **kwargs)
-
-    # Acknowledging.
-
-    def flush_buffered_acks(self) -> None:
-        """Send the buffered acknowledgements."""
-        if "qos" in self.__dict__:
-            self.qos.write_acks()
-
-    def flush_acks_before_close(self) -> None:
-        """Send the buffered acknowledgements, and after a burst, give RabbitMQ time to store them.
-
-        AMQP does not confirm acknowledgements, and RabbitMQ drops those that a closing channel has buffered. See
-        github.com/rabbitmq/rabbitmq-server/issues/10327.
-        """
-        self.flush_buffered_acks()
-        if len(self._settle_times) > _UNBUFFERED_ACKS:
-            time.sleep(max(self._settle_times[0] + _ACK_FLUSH_S - time.monotonic(), 0.0))
-
-    def confirm_acks(self) -> None:
-        """Wait for the reply to a request that changes nothing. RabbitMQ has then read all that came before it."""
-        super().basic_qos(0, self._server_prefetch_count, False)
-        self.qos.doubtful_ack_count = 0
-
-    def send_due_acks(self) -> bool:
-        """Send the buffered acknowledgements if they are due. Return whether any remain."""
-        if "qos" not in self.__dict__:
-            return False
-        if self.qos.should_flush_acks or not self.qos.can_receive_before_ack_flush:
-            self.qos.write_acks()
-        return bool(self.qos.has_buffered_acks)
-
-    def basic_ack(self, delivery_tag: int, *_: Any, **__: Any) -> None:
-        """Buffer the acknowledgement of a message."""
-        self.qos.ack(delivery_tag)
-
-    def basic_reject(self, delivery_tag: int, requeue: bool = False, *_: Any, **__: Any) -> None:
-        """Requeue a message, or have RabbitMQ discard or dead-letter it."""
-        if not requeue:
-            self._discarded.add(delivery_tag)
-        self.qos.reject(delivery_tag, requeue=requeue)
-
-    def current_broker_tag(self, delivery_tag: int) -> int:
-        """Return RabbitMQ's current tag for a delivery, or 0 if it has none."""
-        return self._deliveries.current_broker_tag(delivery_tag) or 0
-
-    def lease_status(self, delivery_tag: int) -> LeaseStatus:
-        return DISCONNECTED if self._deliveries.is_lost_with_connection(delivery_tag) else HELD
-
-    def _send_acks(self, tags: Sequence[int]) -> None:
-        # Never use AMQP's "multiple" flag. It would also acknowledge any delivery that this class has not seen.
-        self._settle_times.extend([time.monotonic()] * len(tags))
-        # If the connection is lost, the redeliveries are recognized and acknowledged.
-        with suppress(OSError, RecoverableConnectionError):
-            self.write_acks(tags)
-
-    def _send_reject(self, tag: int, *, requeue: bool) -> None:
-        self._settle_times.append(time.monotonic())
-        with suppress(OSError, RecoverableConnectionError):
-            super().basic_reject(tag, requeue)
-
-    # `AckingChannel`, which refers to deliveries by number.
-
-    def held_message_for_tag(self, number: int) -> int:
-        return number
-
-    def remove_acked(self, acked: Sequence[int]) -> int:
-        with self._deliveries_lock:
-            # A stopping worker no longer reads its connection, and so does not notice its loss.
-            if self.awaits_redeliveries or SLOT.is_worker_draining:
-                self.qos.doubtful_ack_count += len(acked)
-            tags = []
-            for number in acked:
-                tag = self._deliveries.remove_delivery(number)
-                if tag is not None and number in self._discarded:
-                    self._send_reject(tag, requeue=False)
-                elif tag is not None:
-                    tags.append(tag)
-                self._discarded.discard(number)
-            self._send_acks(tags)
-        return len(acked)
-
-    def requeue_rejected(self, number: int) -> None:
-        with self._deliveries_lock:
-            if (tag := self._deliveries.remove_delivery(number, is_acked=False)) is not None:
-                self._send_reject(tag, requeue=True)
-
-    def return_to_queue(self, held: Sequence[int]) -> None:
-        with self._deliveries_lock, suppress(OSError, RecoverableConnectionError):
-            for tag in [self._deliveries.remove_delivery(number, is_acked=False) for number in held]:
-                if tag is not None:
-                    self._settle_times.append(time.monotonic())
-                    self.write_nack(tag)
-
-    def flush_results_before_acks(self) -> None:
-        if self.owner is not None:
-            self.owner.before_acks.flush()
-
-    def is_in_delivery_loop(self) -> bool:
-        return self.owner is not None and self.owner.is_in_delivery_loop()
-
-    @property
-    def has_event_loop(self) -> bool:
-        return self.owner is not None and bool(self.owner.loop_thread)
-
-    def wake(self) -> None:
-        if self.owner is not None and self.owner.loop_thread:
-            self.owner.wake()
