@@ -53,7 +53,7 @@ class _ProcessState:
         self.connection: Any = None
         self.connection_lock, self.changes_lock = threading.Lock(), threading.RLock()
         self.unstored: dict[_Task, list[_Change]] = {}
-        self.used_at = self.paused_until = 0.0
+        self.used_at = self.paused_until = self.insists_again_at = 0.0
         self.failing_since: float | None = None
 
 
@@ -89,11 +89,16 @@ class RunLog:
         Args:
             has_reconnected: Whether an outage has just ended, which may have broken this log's connection too.
         """
-        for _ in range(2 if has_reconnected else 1):
-            if has_reconnected:
-                self._state.get().paused_until = 0.0
+        state = self._state.get()
+        ignores_pause = has_reconnected and time.monotonic() >= state.insists_again_at
+        for _ in range(2 if ignores_pause else 1):
+            if ignores_pause:
+                state.paused_until = 0.0
             with suppress(Exception):
                 return len(self._call(lambda store: store.read(*_task_of(message))))
+        if ignores_pause:
+            # Each further redelivery would stall the worker's event loop for as long again.
+            state.insists_again_at = state.paused_until
         return None
 
     def hand_over(self, message: Any) -> None:
