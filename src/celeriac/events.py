@@ -210,7 +210,7 @@ VOCABULARY: dict[str, tuple[int, str]] = {
     ),
     "task.outcome_unstored": (
         logging.ERROR,
-        "could not store the failure of task {task}[{task_id}]: {error}",
+        "could not store the state of task {task}[{task_id}]: {error}",
     ),
     "task.isolated": (
         logging.WARNING,

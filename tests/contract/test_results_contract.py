@@ -21,6 +21,7 @@ from celeriac.app.retention import chores_of
 from celeriac.backends import BACKENDS
 from celeriac.backends.buffer import BUFFER
 from celeriac.backends.chord_manifests import decode_manifest
+from celeriac.backends.order import IS_NUMBER_INFERRED
 from celeriac.backends.postgres import PostgresBackend
 from celeriac.backends.sqlite import SQLiteBackend
 from celeriac.errors import ResultsError
@@ -213,6 +214,16 @@ def test_a_late_failure_does_not_call_errbacks_or_fail_the_chain(
     backend.mark_as_failure("t", ValueError(), request=a_run("t", deliveries=1, **consequences))
     assert backend.get_state("follower") == "FAILURE"
     assert len(sent()) == 1
+
+
+def test_outcome_with_an_uncertain_delivery_number_yields_only_to_a_later_retry(backend: Any) -> None:
+    uncertain = {"delivery_info": {"deliveries": 0, IS_NUMBER_INFERRED: True}}
+    backend.store_result("t", {}, "STARTED", request=a_run("t", deliveries=3))
+    backend.mark_as_failure("t", ValueError("uncertain"), request=a_run("t", **uncertain))
+    assert str(backend.get_task_meta("t", cache=False)["result"]) == "uncertain"
+    backend.store_result("t", {}, "STARTED", request=a_run("t", retries=1))
+    backend.mark_as_done("t", "late", request=a_run("t", **uncertain))
+    assert backend.get_task_meta("t", cache=False)["status"] == "STARTED"
 
 
 def test_a_later_retry_replaces_an_earlier_one_and_not_the_other_way_round(backend: Any) -> None:

@@ -19,7 +19,13 @@ from kombu.utils.encoding import bytes_to_str, str_to_bytes
 
 from celeriac.backends.buffer import BUFFER, PendingResultWrite, write_batch
 from celeriac.backends.observers import OutcomeObservers
-from celeriac.backends.order import MAX_COUNT, ResultWriteDecision, TaskAttempt, attempt_of_request
+from celeriac.backends.order import (
+    MAX_COUNT,
+    ResultWriteDecision,
+    TaskAttempt,
+    attempt_of_request,
+    writing_attempt,
+)
 from celeriac.backends.readable import readable_value
 from celeriac.compat.backends import Backend, compress_result
 from celeriac.compat.configuration import is_set
@@ -341,7 +347,7 @@ class ResultBackend(Backend):
             raise exc
         with SLOT:
             decision = self.call_with_retries(
-                self.check_write_allowed, task_id, attempt_of_request(task_id, request)
+                self.check_write_allowed, task_id, writing_attempt(task_id, request, state)
             )
             if decision is ResultWriteDecision.OPEN:
                 if store_result:
@@ -405,7 +411,7 @@ class ResultBackend(Backend):
             return
         value = self.encode_result(result, state)
         # Order the writes by the batch's attempts, even if a call has had an attempt of its own.
-        run = attempt_of_request(task_id, request)._replace(line=f"batch {task_id}")
+        run = writing_attempt(task_id, request, state)._replace(line=f"batch {task_id}")
         outcomes = []
         for call_id in calls:
             payload, keep_s = self.encode_outcome(call_id, value, state, traceback, request)
@@ -445,7 +451,8 @@ class ResultBackend(Backend):
         payload, keep_s = self.encode_outcome(task_id, result, state, traceback, request)
         # `update_state` accepts any object as a state. The payload keeps the original value.
         state_name = str.__str__(state) if isinstance(state, str) else repr(state)
-        return PendingResultWrite(task_id, state_name, payload, attempt_of_request(task_id, request), keep_s)
+        run = writing_attempt(task_id, request, state_name)
+        return PendingResultWrite(task_id, state_name, payload, run, keep_s)
 
     def encode_outcome(
         self, task_id: str, result: Any, state: str, traceback: str | None, request: Any

@@ -26,7 +26,7 @@ from kombu.exceptions import OperationalError
 from celeriac.backends.base import Payload, ResultBackend
 from celeriac.backends.buffer import BUFFER, PendingResultWrite
 from celeriac.backends.chord_manifests import ChordsBeingSent, decode_manifest
-from celeriac.backends.order import TaskAttempt, attempt_of_request
+from celeriac.backends.order import TaskAttempt, writing_attempt
 from celeriac.backends.successors import DownstreamTask, last_tasks_of_canvas, read_downstream_tasks_header
 from celeriac.compat.celery import CHAIN, CHORD
 from celeriac.events import emit
@@ -259,7 +259,7 @@ class ChordBackend(ResultBackend):
             position=_LAST_POSITION if request.group_index is None else request.group_index,
             failed=state in states.PROPAGATE_STATES,
             payload=payload,
-            run=attempt_of_request(request.id, request),
+            run=writing_attempt(request.id, request, state),
             result=outcome,
         )
 

@@ -19,12 +19,16 @@ from __future__ import annotations
 from enum import Enum
 from typing import Any, NamedTuple
 
+from celery import states
 from celery.app.task import Context
 
 from celeriac.message.wire import attempt_counters, has_attempt_counters, resume_from_headers
 
 # Caps counts from message headers, which are untrusted.
 MAX_COUNT = 2**31
+#: The entry of `delivery_info` that is present while the delivery number may be too low. That is so if it comes from
+#: the run ids, some of which may be missing, and has not been compared with the stored attempt.
+IS_NUMBER_INFERRED = "is_number_inferred"
 
 
 class ResultWriteDecision(Enum):
@@ -89,6 +93,19 @@ def attempt_of_request(task_id: str, request: Any) -> TaskAttempt:
         retries=_clamp_count(getattr(request, "retries", request_dict.get("retries"))),
         deliveries=_clamp_count(_dict_or_empty(getattr(request, "delivery_info", None)).get("deliveries")),
     )
+
+
+def writing_attempt(task_id: str, request: Any, state: str) -> TaskAttempt:
+    """Return the attempt by which a request's write is ordered.
+
+    If the delivery number may be too low, a final state counts as the latest delivery's. Its message is about to be
+    acknowledged, so rejecting it could leave the task without a result.
+    """
+    attempt = attempt_of_request(task_id, request)
+    if attempt is NO_ATTEMPT or state not in states.READY_STATES:
+        return attempt
+    is_uncertain = IS_NUMBER_INFERRED in _dict_or_empty(getattr(request, "delivery_info", None))
+    return attempt._replace(deliveries=MAX_COUNT) if is_uncertain else attempt
 
 
 def _dict_or_empty(value: object) -> dict[str, Any]:

@@ -16,6 +16,7 @@ from celery.worker.consumer.mingle import Mingle
 from celery.worker.strategy import default as celery_default
 from kombu.exceptions import ContentDisallowed, DecodeError, OperationalError
 
+from celeriac.backends.order import IS_NUMBER_INFERRED
 from celeriac.compat.pool_errors import report_tracer_errors
 from celeriac.compat.strategy import build_fast_message_handler, task_handler_options_for_direct_acks
 from celeriac.errors import MessageRefused
@@ -57,7 +58,7 @@ from celeriac.worker.refusing import RefusedMessage
 from celeriac.worker.request import extend_custom_request_classes
 from celeriac.worker.revoking import was_revoked_earlier
 from celeriac.worker.run_log import run_log_of
-from celeriac.worker.runs import IS_NUMBER_INFERRED, RUNS, RunKind, Runs, Verdict
+from celeriac.worker.runs import RUNS, RunKind, Runs, Verdict
 
 _MALFORMED = (InvalidTaskError, ContentDisallowed, DecodeError)
 #: How long a worker that has lost its connection gets to remove its run ids, before they count against a task.

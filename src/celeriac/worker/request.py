@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager, nullcontext, suppress
 from datetime import UTC, datetime, timedelta
 from functools import cache, wraps
 from typing import TYPE_CHECKING, Any
@@ -19,6 +19,7 @@ from kombu.utils.imports import symbol_by_name
 from msgspec.structs import replace
 
 from celeriac.backends.base import ResultBackend
+from celeriac.backends.order import IS_NUMBER_INFERRED, MAX_COUNT
 from celeriac.compat import worker as compat
 from celeriac.compat.celery import BODY_FIELD
 from celeriac.compat.tracebacks import release_frames
@@ -57,7 +58,7 @@ from celeriac.worker.crashes import (
 from celeriac.worker.finishing import finish, storing_failure
 from celeriac.worker.large_calls import StoredCallContext
 from celeriac.worker.run_log import run_log_of
-from celeriac.worker.runs import IS_NUMBER_INFERRED, RUNS
+from celeriac.worker.runs import RUNS
 from celeriac.worker.task_lines import FINAL_EVENTS, log_event_fields
 
 if TYPE_CHECKING:
@@ -114,7 +115,7 @@ class Request(compat.Request):
             self.delivery_info[IS_SUSPECT] = IS_SUSPECT in message.delivery_info
         # Pickle writes an object once, so this does not send the body through a pool's pipe a second time.
         self.request_dict[BODY_FIELD] = message.body, message.content_type, message.content_encoding
-        if message.delivery_info.pop(IS_NUMBER_INFERRED, False) and not self.ignore_result:
+        if IS_NUMBER_INFERRED in message.delivery_info:
             self._correct_delivery_number()
 
     @property
@@ -399,11 +400,16 @@ class Request(compat.Request):
         self._finish(Crashed(error))
 
     def _correct_delivery_number(self) -> None:
-        """Raise a number that is too low because run ids were missing. The backend would refuse this run's result."""
-        if isinstance(backend := self.task.backend, ResultBackend):
-            with storing_failure(self.name, self.id):
+        """Raise a number that is too low because run ids were missing, or tell the backend that it is uncertain."""
+        number, backend = MAX_COUNT, self.task.backend
+        if isinstance(backend, ResultBackend) and not self.ignore_result:
+            with suppress(Exception):  # Storing STARTED reports the outage.
                 number = backend.lowest_accepted_delivery(self.id, Context(self.request_dict))
-                self.delivery_info["deliveries"] = self.message.delivery_info["deliveries"] = number
+        if number == MAX_COUNT:
+            self.delivery_info[IS_NUMBER_INFERRED] = True
+        else:
+            self.delivery_info["deliveries"] = self.message.delivery_info["deliveries"] = number
+            del self.message.delivery_info[IS_NUMBER_INFERRED]
 
     def _store_started_state_for_redelivery(self) -> None:
         """Store STARTED for a redelivery before it runs.

@@ -21,8 +21,6 @@ from uuid import uuid4
 
 #: The entry of a message's `delivery_info` that holds its `Runs`, as a list of strings.
 RUNS = "runs"
-#: The entry that is present if the delivery number comes from the run ids, and not from the broker.
-IS_NUMBER_INFERRED = "is_number_inferred"
 
 
 class RunKind(StrEnum):

@@ -161,6 +161,34 @@ def test_redelivery_stores_its_result_although_the_run_ids_are_gone(project, rab
 
 
 @pytest.mark.full
+@pytest.mark.parametrize("executor", ["processes", "prefork", "threads", "gevent"])
+def test_chord_ends_although_a_redelivery_finds_no_run_ids_and_no_result_backend(
+    project, rabbitmq_server, redis_server, executor
+):
+    redis_server.flush()
+    with NetworkLink(redis_server.url) as link:
+        pool = f'executor = "{executor}"\nmingle = false'
+        shop = CrashShop(project, rabbitmq_server.new_vhost(), 1, pool, results=redis_server.url)
+        plan = (shop.project.folder / "celeriac.toml").read_text()
+        shop.project.write("celeriac.toml", plan.replace(redis_server.url, link.url))
+        part = shop.app.signature("work", ("long",), {"gate": "open"}, task_id="long")
+        result = chord([part])(shop.app.signature("work", ("body",), immutable=True))
+        for runs in (1, 2, 3):
+            worker = shop.start_worker()
+            eventually(lambda runs=runs: shop.count("started")["long"] == runs)
+            eventually(lambda runs=runs: runs == 1 or shop.app.AsyncResult("long").info)
+            kill_whole_worker(worker)
+        with shop.app.connection_for_write() as connection:
+            driver_of(connection).run_id_store(connection).clear("default", "long")
+        link.refuse()
+        shop.start_worker().wait_for_log("results cannot be stored")
+        link.heal()
+        shop.project.write("open", "")
+        assert result.get(60) == "body"
+        assert shop.app.AsyncResult("long").get(60) == "long"
+
+
+@pytest.mark.full
 def test_reconnections_in_quick_succession_make_no_suspect(project, rabbitmq_server):
     url, proxies = rabbitmq_server.new_vhost(), [Proxy(rabbitmq_server.port) for _ in range(3)]
     shop, workers = CrashShop(project, url, 1), []

@@ -15,6 +15,7 @@ from celery.utils.log import get_logger
 
 from celeriac.backends.base import ResultBackend
 from celeriac.backends.buffer import BUFFER, UnsyncedFile, UnwrittenResult
+from celeriac.backends.order import IS_NUMBER_INFERRED
 from celeriac.errors import MessageRefused
 from celeriac.events import emit
 from celeriac.executors.processes.journal import SlotJournal
@@ -177,7 +178,7 @@ def _running_message(app: Celery, dead: DeadSlot, run: RunningTaskRecord) -> Any
         task = app.tasks.get(copy.headers.get("task") or run.name)
         return copy if task is not None and not task.acks_late else None
     # Only the slot has read the run ids, and the delivery numbers of the task's earlier messages.
-    for name in ("deliveries", RUNS):
+    for name in ("deliveries", IS_NUMBER_INFERRED, RUNS):
         if name in copy.delivery_info:
             unsettled.delivery_info[name] = copy.delivery_info[name]
     # The outcome of a task whose lease has expired is up to its next delivery.
