@@ -454,8 +454,20 @@ def _worst_groups(signal: Signal, groups: Mapping[str, list[ActivityRow]]) -> tu
     """Return the groups that are significantly worse than all the others."""
     samples = {name: signal.measure(_total(rows), 0) for name, rows in groups.items()}
     names = sorted((name for name in samples if samples[name].size), key=lambda name: samples[name].mean)
-    splits = _splits(signal, [samples[name] for name in names])
+    ordered = [samples[name] for name in names]
+    splits = _splits(signal, ordered) or (_split_off_broken(ordered) if signal is FAILURES else [])
     return (names[splits[0].position :], splits[0]) if splits else None
+
+
+def _split_off_broken(samples: Sequence[Sample]) -> list[_Split]:
+    """Divide the groups that never fail from those that always do, although the former have had few attempts.
+
+    A worker that fails at once is always free, so it can take nearly all the calls.
+    """
+    healthy = [sample for sample in samples if not sample.total]
+    before, after = Sample.pooled(healthy), Sample.pooled(samples[len(healthy) :])
+    is_clear = healthy and _always_fails(after) and FAILURES.contrast(before, after) >= MIN_SCORE
+    return [_Split(len(healthy), before, after)] if is_clear else []
 
 
 def _new_release(signal: Signal, shift: _Shift, rows: Sequence[ActivityRow]) -> str | None:

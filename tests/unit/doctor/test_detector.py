@@ -308,6 +308,15 @@ def test_worker_that_fails_everything_needs_no_past(successes, workers):
     assert [each.workers for each in detect_changes(rows, 15)] == workers
 
 
+@pytest.mark.parametrize(("successes", "workers"), [(4, [("w1",)]), (1, [])])
+def test_worker_that_fails_everything_is_named_although_it_took_nearly_all_calls(successes, workers):
+    bad = Activity(failed=146, first_failures=146, error="OSError")
+    good = Activity(succeeded=successes)
+    rows = rows_of(lambda _: Activity.total([bad, good]), 10)
+    rows += rows_of(lambda _: good, 10, "w0") + rows_of(lambda _: bad, 10, "w1")
+    assert [each.workers for each in detect_changes(rows, 15)] == workers
+
+
 @pytest.mark.parametrize(("successes", "is_reported"), [(0, True), (1, True), (3, False), (12, False)])
 def test_failures_of_a_periodic_task_end_after_a_few_successes(successes, is_reported):
     def activity(at):
