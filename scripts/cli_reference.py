@@ -38,11 +38,11 @@ Errors are printed to standard error with an [error code](errors.md).
 | 78 | A configuration error that a restart cannot fix, such as a missing package |
 | 130 | Interrupted |
 
-These are the global options. `--plan`, `--env` and `-A` can appear before or after the command.
+These are the global options. `--plan`, `--env`, `-A` and `--env-file` can appear before or after the command.
 """
 
 # These options are documented once, at the top of the page.
-_EVERYWHERE = {"plan_path", "environment", "app_path", "app", "env", "plan", "help"}
+_EVERYWHERE = {"plan_path", "environment", "app_path", "app", "env", "env_file", "plan", "help"}
 # Matches the numeric bounds that click appends: "  [x>=1]", "  [default: 5; 1<=x<=1000]"
 _BOUNDS = re.compile(r"  \[[\d<=]*x[\d<>=]+\]$|; [\d<=]*x[\d<>=]+(?=\]$)")
 _SAID_ABOVE = {"Print one JSON document.", "Do not ask."}
