@@ -22,8 +22,8 @@ class Queue(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
 
     max_wait: The target waiting time. `celeriac queues` and alerts report the queue as late if a message waits
         longer.
-    max_length: The maximum number of ready and delayed messages. The embedded broker also counts unacknowledged
-        ones. Unlimited by default.
+    max_length: The maximum number of ready, scheduled and blocked tasks. The embedded broker also counts tasks in
+        flight. Unlimited by default.
     when_full: What sending to a full queue does. "block" waits until `[sending].deadline`, "reject" raises
         immediately, and "spool" stores the task on the sender's disk until there is space.
     type: The type of a new RabbitMQ queue. Defaults to `[celery].task_default_queue_type` if that is set. Otherwise,
