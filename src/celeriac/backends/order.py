@@ -4,6 +4,7 @@ Attempts in the same lineage (`TaskAttempt.line`) are ordered by generation, ret
 
 1. A stored SUCCESS is never overwritten.
 2. A write by an earlier attempt in the same lineage is rejected. Its worker stalled, and the task was redelivered.
+   `writing_attempt` exempts a final state whose delivery number is uncertain.
 3. Any other write is accepted.
 
 The last write of an attempt therefore wins, and a later attempt replaces RETRY and FAILURE. Writes that cannot be

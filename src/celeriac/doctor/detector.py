@@ -460,7 +460,7 @@ def _worst_groups(signal: Signal, groups: Mapping[str, list[ActivityRow]]) -> tu
 
 
 def _split_off_broken(samples: Sequence[Sample]) -> list[_Split]:
-    """Divide the groups that never fail from those that always do, although the former have had few attempts.
+    """Separate the groups that always fail from the healthy ones, even if those have had few attempts.
 
     A worker that fails at once is always free, so it can take nearly all the calls.
     """

@@ -400,7 +400,7 @@ class Request(compat.Request):
         self._finish(Crashed(error))
 
     def _correct_delivery_number(self) -> None:
-        """Raise a number that is too low because run ids were missing, or tell the backend that it is uncertain."""
+        """Raise the delivery number to the one in the result backend. If that is unknown, mark it as uncertain."""
         number, backend = MAX_COUNT, self.task.backend
         if isinstance(backend, ResultBackend) and not self.ignore_result:
             with suppress(Exception):  # Storing STARTED reports the outage.
