@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import socket
 import time
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager
@@ -45,10 +46,15 @@ class Subscriber:
         self._heard_at = 0.0
         self._pinged_at: float | None = None
 
+    @property
+    def socket(self) -> socket.socket | None:
+        """The socket that becomes readable when a message arrives, or None if there is no connection."""
+        sock: socket.socket | None = socket_of_connection(self._connection)
+        return sock
+
     def fileno(self) -> int | None:
-        """Return the descriptor that becomes readable when a message arrives, or None if there is no connection."""
-        sock = socket_of_connection(self._connection)
-        return None if sock is None else int(sock.fileno())
+        """Return the descriptor of `socket`, or None if there is no connection."""
+        return None if (sock := self.socket) is None else sock.fileno()
 
     def subscribe(self, channels: Collection[bytes] = (), patterns: Collection[bytes] = ()) -> None:
         """Replace the subscriptions with these, and wait until the server has confirmed the new ones."""

@@ -8,7 +8,7 @@ import threading
 import time
 from abc import abstractmethod
 from collections.abc import Callable
-from typing import Any
+from typing import Any, Protocol
 
 from kombu.transport import base
 
@@ -27,6 +27,16 @@ MAX_LOOP_SLEEP_S = 1.0
 _FAILOVER_CHECK_S = 5.0
 
 
+class Readable(Protocol):
+    """A socket or a pipe. A replacement is another object, although it can have the same file descriptor."""
+
+    def fileno(self) -> int: ...
+
+
+#: What the event loop watches, each with the callback for when it is readable.
+Sources = dict[Readable, Callable[[], Any]]
+
+
 class EventLoopTransport(TransportExtensions, base.Transport):
     """A transport mixin that integrates a driver with kombu's event loop. It must precede kombu's transport."""
 
@@ -37,11 +47,12 @@ class EventLoopTransport(TransportExtensions, base.Transport):
         super().__init__(client, **kwargs)
         #: The event loop's thread id, or 0 if there is no loop.
         self.loop_thread = 0
-        self._watched: dict[int, Callable[[], Any]] = {}
+        #: The descriptor under which each source is registered. A closed socket no longer knows its own.
+        self._watched: dict[Readable, int] = {}
 
     @abstractmethod
-    def _watched_descriptors(self) -> dict[int, Callable[[], Any]]:
-        """Return the file descriptors to watch, each with the callback for when it is readable."""
+    def _sources(self) -> Sources:
+        """Return the sockets and pipes to watch."""
 
     @abstractmethod
     def _deliver_available_messages(self) -> int:
@@ -76,7 +87,7 @@ class EventLoopTransport(TransportExtensions, base.Transport):
             self._wait_until_readable(min(left_s, self._seconds_until_poll()))
 
     def _wait_until_readable(self, timeout_s: float) -> None:
-        callbacks = self._watched_descriptors()
+        callbacks = {source.fileno(): callback for source, callback in self._sources().items()}
         if callbacks:
             for descriptor in wait_until_readable(callbacks, timeout_s):
                 callbacks[descriptor]()
@@ -95,20 +106,20 @@ class EventLoopTransport(TransportExtensions, base.Transport):
             return
         loop.on_tick.discard(self._deliver_messages_on_loop_tick)
         self.loop_thread = 0
-        for descriptor in list(self._watched):
+        for descriptor in list(self._watched.values()):
             loop.remove_reader(descriptor)
         self._watched.clear()
         self._loop = None
 
     def _update_watched_descriptors(self, loop: Any) -> None:
         """Update the loop's watched descriptors, which change when connections are replaced."""
-        callbacks = self._watched_descriptors()
+        callbacks = self._sources()
         if callbacks.keys() != self._watched.keys():
-            for descriptor in self._watched.keys() - callbacks.keys():
-                loop.remove_reader(descriptor)
-            for descriptor in callbacks.keys() - self._watched.keys():
-                loop.add_reader(descriptor, callbacks[descriptor])
-            self._watched = callbacks
+            for source in self._watched.keys() - callbacks.keys():
+                loop.remove_reader(self._watched.pop(source))
+            for source in callbacks.keys() - self._watched.keys():
+                loop.add_reader(descriptor := source.fileno(), callbacks[source])
+                self._watched[source] = descriptor
 
     def _deliver_messages_on_loop_tick(self) -> None:
         """Deliver messages before the loop sleeps."""
@@ -188,8 +199,8 @@ class LeasingTransport(EventLoopTransport):
             channel.run_periodic_maintenance()
         return any(channel.needs_frequent_maintenance for channel in channels)
 
-    def _watched_descriptors(self) -> dict[int, Callable[[], Any]]:
-        return {} if self.lease is None else {self.lease.waker.fileno(): self._request_fetch_after_wakeup}
+    def _sources(self) -> Sources:
+        return {} if self.lease is None else {self.lease.waker: self._request_fetch_after_wakeup}
 
     def _request_fetch_after_wakeup(self) -> None:
         if self.lease is None or self.lease.waker.clear():

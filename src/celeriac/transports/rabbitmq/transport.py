@@ -39,7 +39,7 @@ from celeriac.transports.rabbitmq.delay_queues import configured_delay_queue_exp
 from celeriac.transports.rabbitmq.reconnecting import Reconnector
 from celeriac.transports.rabbitmq.startup import warn_of_lossy_policies
 from celeriac.transports.rabbitmq.topology import TopologyManager
-from celeriac.transports.transport import EventLoopTransport
+from celeriac.transports.transport import EventLoopTransport, Sources
 from celeriac.transports.unacked import ACK_BATCH_WINDOW_S, load_pre_ack_buffer
 
 #: How long one loop iteration may deliver messages before the loop does its other work.
@@ -343,12 +343,12 @@ class Transport(EventLoopTransport, ReconnectableTransport):
 
     # Delivering.
 
-    def _watched_descriptors(self) -> dict[int, Callable[[], Any]]:
+    def _sources(self) -> Sources:
         if self._waker is None:
             self._waker = EventLoopWaker()
-        sources: dict[int, Callable[[], Any]] = {self._waker.fileno(): self._waker.clear}
+        sources: Sources = {self._waker: self._waker.clear}
         if self._reconnector is None and self.link is not None and self.link.connected:
-            sources[self.link.sock.fileno()] = _noop_readable_callback
+            sources[self.link.sock] = _noop_readable_callback
         return sources
 
     def _wait_until_readable(self, timeout_s: float) -> None:
@@ -516,7 +516,7 @@ class Transport(EventLoopTransport, ReconnectableTransport):
         if self._reconnector is not None:
             return
         emit("broker", "rabbitmq.lost", error=error)
-        for descriptor in list(self._watched):
+        for descriptor in list(self._watched.values()):
             # Do this before closing the socket, after which its descriptor can be reused.
             self._loop.remove_reader(descriptor)
         self._watched.clear()

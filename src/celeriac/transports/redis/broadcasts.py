@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import socket
 import time
 from collections import deque
 from collections.abc import Iterable, Sequence
@@ -49,9 +50,10 @@ class BroadcastReceiver:
         # A child's copy of the socket would keep it in the parent's epoll set after the parent has closed it.
         reset_after_fork(self, BroadcastReceiver.close)
 
-    def fileno(self) -> int | None:
-        """Return the descriptor that becomes readable when a broadcast arrives, or None if not subscribed."""
-        return None if self._subscriber is None else self._subscriber.fileno()
+    @property
+    def socket(self) -> socket.socket | None:
+        """The socket that becomes readable when a broadcast arrives, or None if not subscribed."""
+        return None if self._subscriber is None else self._subscriber.socket
 
     def subscribe_to_fanout_queues(self) -> None:
         """Subscribe to the channel's fanout queues, and wait for the server's confirmation.
@@ -93,7 +95,7 @@ class BroadcastReceiver:
         """Stop listening for the fanout queues that are no longer consumed."""
         if not self._channel.active_fanout_queues:
             self.close()
-        elif self.fileno() is not None:
+        elif self.socket is not None:
             self._try_to_subscribe()
 
     def deliver_received_broadcasts(self) -> int:
@@ -101,9 +103,9 @@ class BroadcastReceiver:
         if (now := time.monotonic()) < self.read_at:
             return 0
         is_retry_due = now >= self._retry_at and self._channel.connection.reaches_server
-        if self.fileno() is None and is_retry_due:
+        if self.socket is None and is_retry_due:
             self._try_to_subscribe()
-        if self._subscriber is not None and self.fileno() is not None and not self._undelivered:
+        if self._subscriber is not None and self.socket is not None and not self._undelivered:
             try:
                 self._undelivered.extend(self._subscriber.receive())
             except _FAILURES as error:

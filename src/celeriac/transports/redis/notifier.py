@@ -14,6 +14,7 @@ any later change, and the reply reveals a message that has arrived in between. A
 from __future__ import annotations
 
 import math
+import socket
 import ssl
 import threading
 import time
@@ -109,17 +110,15 @@ class KeyChangeListener:
             self._connection = listening
         self.is_tracking_supported = True
 
-    def fileno(self) -> int | None:
-        """Return the descriptor that becomes readable when a key changes, or None if tracking is off."""
+    @property
+    def socket(self) -> socket.socket | None:
+        """The socket that becomes readable when a key changes, or None if tracking is off."""
         attached = self._connection
-        sock = None if attached is None else socket_of_connection(attached)
-        return None if sock is None else int(sock.fileno())
+        return None if attached is None else socket_of_connection(attached)
 
     def discard_notifications(self) -> bool:
         """Discard the pending notifications. Return False if the server has closed the connection."""
-        attached = self._connection
-        sock = None if attached is None else socket_of_connection(attached)
-        if sock is None:
+        if (sock := self.socket) is None:
             return False
         try:
             # The keys are not needed, because the consumer checks all of its queues.

@@ -19,7 +19,7 @@ from celeriac.transports.lease_timing import DEFAULT_LEASE_S
 from celeriac.transports.redis.channel import Channel, ClusterChannel, SentinelChannel
 from celeriac.transports.redis.lease import Lease
 from celeriac.transports.redis.notifier import KeyTrackingClient
-from celeriac.transports.transport import LeasingTransport
+from celeriac.transports.transport import LeasingTransport, Sources
 
 
 class Transport(LeasingTransport, stock.Transport):
@@ -77,16 +77,16 @@ class Transport(LeasingTransport, stock.Transport):
         ]
         return sorted(started)[:1000]
 
-    def _watched_descriptors(self) -> dict[int, Callable[[], Any]]:
+    def _sources(self) -> Sources:
         servers = () if self.lease is None else self.lease.server.used_server_clients
         for server in servers:
             server.notifier.close_retired_connections()
-        sources = super()._watched_descriptors()
+        sources = super()._sources()
         for server in servers:
-            if (notifier := server.notifier.fileno()) is not None:
+            if (notifier := server.notifier.socket) is not None:
                 sources[notifier] = partial(self._request_fetch_after_key_change, server)
         for channel in self.channels:
-            if (broadcasts := channel.broadcasts.fileno()) is not None:
+            if (broadcasts := channel.broadcasts.socket) is not None:
                 sources[broadcasts] = self._note_broadcast
         return sources
 

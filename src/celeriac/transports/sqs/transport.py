@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import threading
 from collections import deque
-from collections.abc import Callable
 from typing import Any
 
 from kombu.transport.SQS import Transport as KombuTransport
@@ -15,7 +14,7 @@ from celeriac.plan.brokers import SQS
 from celeriac.system.waker import EventLoopWaker
 from celeriac.transports.sqs.channel import Channel
 from celeriac.transports.sqs.errors import FAILURES
-from celeriac.transports.transport import EventLoopTransport
+from celeriac.transports.transport import EventLoopTransport, Sources
 
 
 class Transport(EventLoopTransport, KombuTransport):
@@ -103,11 +102,11 @@ class Transport(EventLoopTransport, KombuTransport):
                 channel.return_undelivered(payload["properties"]["delivery_tag"])
         return count
 
-    def _watched_descriptors(self) -> dict[int, Callable[[], Any]]:
+    def _sources(self) -> Sources:
         with self._lock:
             if self._waker is None:
                 self._waker = EventLoopWaker()
-            return {self._waker.fileno(): self._waker.clear}
+            return {self._waker: self._waker.clear}
 
     def _request_immediate_iteration(self) -> None:
         with self._lock:

@@ -6,7 +6,7 @@ import gc
 import socket
 import time
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, closing, suppress
 from datetime import UTC, datetime
 from typing import Any
 
@@ -15,6 +15,7 @@ from celery.exceptions import BackendGetMetaError
 from celery.exceptions import TimeoutError as ResultTimeoutError
 from celery.result import GroupResult
 from kombu import Connection, Exchange, Queue
+from kombu.asynchronous import Hub
 from redis import Redis
 
 from celeriac import Plan, create_app
@@ -133,6 +134,34 @@ def test_broadcasts_resume_after_the_subscription_goes_silent(connect, link, mon
     link.forget()
 
     eventually(lambda: (producer.publish("hello"), drain(worker)) and received)
+
+
+def test_event_loop_watches_new_sockets_that_have_the_descriptors_of_closed_ones(connect):
+    worker, news = connect(), Exchange("news", "fanout")
+    consume(worker)
+    consume(worker, Queue("listener", news), no_ack=True)
+    channel, server = worker.default_channel, worker.transport.lease.server
+    with closing(Hub()) as hub:
+        worker.register_with_event_loop(hub)
+
+        def reconnect_within_one_tick() -> None:
+            channel.broadcasts.close()
+            server.close()
+            channel.broadcasts.subscribe_to_fanout_queues()
+            channel.request_fetch()
+            for callback in hub.on_tick:
+                callback()
+
+        # The first time fills any lower descriptors that are free.
+        for _ in range(2):
+            reconnect_within_one_tick()
+        sender = connect()
+        send(sender, "task")
+        sender.Producer(exchange=news).publish("hello")
+
+        expected = {server.notifier.socket.fileno(), channel.broadcasts.socket.fileno()}
+        eventually(lambda: expected <= {descriptor for descriptor, _ in hub.poller.poll(0)})
+        worker.transport.unregister_from_event_loop(worker, hub)
 
 
 @pytest.mark.parametrize(("sender_skew_s", "worker_skew_s"), [(600, 600), (600, 0), (-600, 0), (0, -600)])

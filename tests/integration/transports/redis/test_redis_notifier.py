@@ -50,7 +50,7 @@ def test_a_consumer_is_notified_of_its_queue_and_not_of_the_leases_of_others(con
             time.sleep(0.01)
         assert lease._renewed_at > renewed
         connection.clone().Producer().publish("hello", routing_key="jobs", declare=[JOBS])
-        assert wait_until_readable([notifier.fileno()], 60.0)
+        assert wait_until_readable([notifier.socket.fileno()], 60.0)
         said = notifier._connection._sock.recv(65536)
         assert said.count(b"invalidate") == 1
         assert said.endswith(b"$4\r\njobs\r\n")
@@ -140,7 +140,7 @@ def test_event_loop_can_stop_between_a_notification_and_the_delivery(connection:
             # Disable polling, so that only a notification can trigger the fetch.
             connection.default_channel._delivery._polled_at = time.monotonic() + 3600
             sending.Producer().publish("hello", routing_key="jobs", declare=[JOBS])
-            assert wait_until_readable([connection.transport.lease.server.notifier.fileno()], 60.0)
+            assert wait_until_readable([connection.transport.lease.server.notifier.socket.fileno()], 60.0)
             hub.run_once()
             assert got == []
             hub.run_once()
