@@ -15,6 +15,7 @@ from celeriac.system.polling import wait_until_readable
 from celeriac.transports.location import to_kombu_url_and_transport
 from celeriac.transports.redis.scripts import FETCH
 from servers.redis_server import RedisServer
+from servers.waiting import eventually
 
 JOBS = Queue("jobs", routing_key="jobs")
 
@@ -45,10 +46,7 @@ def test_a_consumer_is_notified_of_its_queue_and_not_of_the_leases_of_others(con
         notifier.discard_notifications()
         lease = other.default_channel.connection.lease
         renewed = lease._renewed_at
-        deadline = time.monotonic() + 60
-        while lease._renewed_at == renewed and time.monotonic() < deadline:
-            time.sleep(0.01)
-        assert lease._renewed_at > renewed
+        eventually(lambda: lease._renewed_at > renewed)
         connection.clone().Producer().publish("hello", routing_key="jobs", declare=[JOBS])
         assert wait_until_readable([notifier.socket.fileno()], 60.0)
         said = notifier._connection._sock.recv(65536)
