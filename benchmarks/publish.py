@@ -86,7 +86,7 @@ def _render_readme_figures(run: dict[str, Any]) -> str:
     }
     return (
         f"Throughput on {run['machine']['cores']} cores, as multiples of stock Celery † on Redis, "
-        f"or on RabbitMQ for RabbitMQ rows.{_load_warning(run)}\n\n"
+        f"or on RabbitMQ where the row says so.{_load_warning(run)}\n\n"
         f"{tables.defaults_table(rounds, shown)}\n\n"
         "† This system can lose tasks when its worker is killed. "
         "The `get()` of taskiq and huey is slow because they poll.\n"

@@ -28,7 +28,7 @@ _FAILOVER_CHECK_S = 5.0
 
 
 class Readable(Protocol):
-    """A socket or a pipe. A replacement is another object, although it can have the same file descriptor."""
+    """A socket or a pipe. The event loop compares these objects, because file descriptors are reused."""
 
     def fileno(self) -> int: ...
 
@@ -47,7 +47,7 @@ class EventLoopTransport(TransportExtensions, base.Transport):
         super().__init__(client, **kwargs)
         #: The event loop's thread id, or 0 if there is no loop.
         self.loop_thread = 0
-        #: The descriptor under which each source is registered. A closed socket no longer knows its own.
+        #: The descriptor under which each source is registered. `fileno()` returns -1 once a socket is closed.
         self._watched: dict[Readable, int] = {}
 
     @abstractmethod
