@@ -16,7 +16,9 @@ from collections.abc import Callable
 from traceback import walk_stack
 from types import FrameType
 
-_EVENT_LOOP_MODULES = ("kombu.asynchronous.hub", "kombu.utils.eventio")
+_EVENT_LOOP_MODULE = "kombu.asynchronous.hub"
+#: The event loop's other functions are not safe to interrupt. Callbacks call them, and some hold the loop's lock.
+_BETWEEN_CALLBACKS = ((_EVENT_LOOP_MODULE, "create_loop"), ("kombu.utils.eventio", "poll"))
 #: These also run outside the event loop, as during a warm shutdown.
 _UNINTERRUPTIBLE_MODULES = (
     "celeriac.executors.processes.dispatcher",
@@ -43,11 +45,12 @@ class _DeferringHandler:
 
 
 def _is_busy(frame: FrameType) -> bool:
-    """Return whether a frame is part of a callback of the event loop, or of other work on a message."""
+    """Return whether a frame is part of a step of the event loop, or of other work on a message."""
     modules = [str(caller.f_globals.get("__name__")) for caller, _ in walk_stack(frame)]
-    is_in_loop = any(module in _EVENT_LOOP_MODULES for module in modules)
-    is_in_callback = is_in_loop and modules[0] not in _EVENT_LOOP_MODULES
-    return is_in_callback or any(module.startswith(_UNINTERRUPTIBLE_MODULES) for module in modules)
+    is_in_step = (
+        _EVENT_LOOP_MODULE in modules and (modules[0], frame.f_code.co_name) not in _BETWEEN_CALLBACKS
+    )
+    return is_in_step or any(module.startswith(_UNINTERRUPTIBLE_MODULES) for module in modules)
 
 
 def defer_cold_shutdown_while_dispatching() -> None:

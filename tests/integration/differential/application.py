@@ -9,6 +9,7 @@ import json
 import os
 import signal
 import sys
+import threading
 import time
 from pathlib import Path
 
@@ -85,6 +86,9 @@ def on_process_shutdown(exitcode, **_):
 
 @signals.worker_ready.connect
 def on_ready(sender, **_):
+    if os.environ["SYSTEM"] == "stock":
+        # Stock Celery deadlocks if SIGQUIT arrives while its event loop holds this lock, leaving nothing to compare.
+        sender.hub._ready_lock = threading.RLock()
     note("pool", [isinstance(sender.pool, prefork.TaskPool), "prefork" in type(sender.pool).__module__])
     if "sigint" in FEATURES:
         previous = signal.getsignal(signal.SIGINT)
