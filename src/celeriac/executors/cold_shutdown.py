@@ -13,60 +13,119 @@ import threading
 import time
 from _thread import start_new_thread
 from collections.abc import Callable
+from functools import partial
+from itertools import takewhile
 from traceback import walk_stack
 from types import FrameType
+from typing import Any
 
-_EVENT_LOOP_MODULE = "kombu.asynchronous.hub"
-#: The event loop's other functions are not safe to interrupt. Callbacks call them, and some hold the loop's lock.
-_BETWEEN_CALLBACKS = ((_EVENT_LOOP_MODULE, "create_loop"), ("kombu.utils.eventio", "poll"))
-#: These also run outside the event loop, as during a warm shutdown.
-_UNINTERRUPTIBLE_MODULES = (
-    "celeriac.executors.processes.dispatcher",
+from billiard.common import REMAP_SIGTERM
+from celery import signals
+
+# Each of these matches the start of a function's module and qualified name.
+_COLD_SHUTDOWN = "celery.apps.worker.on_cold_shutdown"
+_EVENT_LOOP = "kombu.asynchronous.hub."
+_BETWEEN_CALLBACKS = (
+    "kombu.asynchronous.hub.Hub.create_loop",
+    *(f"kombu.utils.eventio.{poller}.poll" for poller in ("_epoll", "_kqueue", "_poll", "_select")),
+)
+#: These work on messages outside the event loop too, as during a warm shutdown.
+_MESSAGE_HANDLING = (
+    "celeriac.executors.processes.dispatcher.",
     "celeriac.transports.",
     "celeriac.stores.",
+    "celery.events.dispatcher.",
     "amqp.",
 )
+#: These hold a lock that the shutdown takes.
+_LOCKING = (
+    "celeriac.history.task_events.",
+    "celeriac.system.loops.",
+    "celeriac.compat.amqp.BufferedTcpTransport.write",
+    "amqp.method_framing.frame_writer",
+    "kombu.asynchronous.hub.Hub.call_soon",
+    "kombu.asynchronous.hub.Hub._pop_ready",
+    "kombu.asynchronous.hub.Hub._on_wakeup",
+    "kombu.clocks.",
+)
 _RETRY_S = 0.001
-#: After this long, the main thread is waiting for an unresponsive server, which must not prevent the shutdown.
+#: After this long, only a lock delays the shutdown, because the main thread may be waiting for an unresponsive server.
 _MAX_DELAY_S = 2.0
 
 
 class _DeferringHandler:
-    def __init__(self, handler: Callable[[int, FrameType | None], object]) -> None:
+    def __init__(self, handler: Callable[[int, FrameType | None], object], max_delay_s: float) -> None:
         self._handler = handler
+        self._max_delay_s = max_delay_s
         self._deadline = 0.0
 
     def __call__(self, number: int, frame: FrameType | None) -> None:
-        self._deadline = self._deadline or time.monotonic() + _MAX_DELAY_S
-        if frame is not None and _is_busy(frame) and time.monotonic() < self._deadline:
-            send_sigquit_after(_RETRY_S)
+        self._deadline = self._deadline or time.monotonic() + self._max_delay_s
+        functions = _interrupted_functions(frame)
+        may_hold_lock = any(function.startswith(_LOCKING) for function in functions)
+        if may_hold_lock or (_is_busy(functions) and time.monotonic() < self._deadline):
+            _send_signal_after(number, _RETRY_S)
         else:
             self._handler(number, frame)
 
 
-def _is_busy(frame: FrameType) -> bool:
-    """Return whether a frame is part of a step of the event loop, or of other work on a message."""
-    modules = [str(caller.f_globals.get("__name__")) for caller, _ in walk_stack(frame)]
-    is_in_step = (
-        _EVENT_LOOP_MODULE in modules and (modules[0], frame.f_code.co_name) not in _BETWEEN_CALLBACKS
-    )
-    return is_in_step or any(module.startswith(_UNINTERRUPTIBLE_MODULES) for module in modules)
+def _interrupted_functions(frame: FrameType | None) -> list[str]:
+    """Name the running functions, innermost first. Omit those that a cold shutdown has already interrupted."""
+    callers = walk_stack(frame) if frame is not None else ()
+    names = (f"{caller.f_globals.get('__name__')}.{caller.f_code.co_qualname}" for caller, _ in callers)
+    return list(takewhile(lambda name: name != _COLD_SHUTDOWN, names))
 
 
-def defer_cold_shutdown_while_dispatching() -> None:
-    """Make the current handler of SIGQUIT wait until the main thread is between two messages."""
-    handler = signal.getsignal(signal.SIGQUIT)
+def _is_busy(functions: list[str]) -> bool:
+    """Return whether the functions are a callback of the event loop, or other work on a message."""
+    is_in_loop = any(function.startswith(_EVENT_LOOP) for function in functions)
+    is_in_callback = is_in_loop and not functions[0].startswith(_BETWEEN_CALLBACKS)
+    return is_in_callback or any(function.startswith(_MESSAGE_HANDLING) for function in functions)
+
+
+def defer_signal(number: int, max_delay_s: float = _MAX_DELAY_S) -> None:
+    """Make the current handler of a signal wait until the main thread is between two messages."""
+    handler = signal.getsignal(number)
     is_main_thread = threading.current_thread() is threading.main_thread()
     if is_main_thread and callable(handler) and not isinstance(handler, _DeferringHandler):
-        signal.signal(signal.SIGQUIT, _DeferringHandler(handler))
+        signal.signal(number, _DeferringHandler(handler, max_delay_s))
+
+
+def defer_cold_shutdown(worker: Any, *, runs_tasks_in_main_thread: bool) -> None:
+    """Defer each signal that cancels tasks, including those whose handlers Celery installs during a shutdown.
+
+    Args:
+        worker: Celery's worker controller.
+        runs_tasks_in_main_thread: Whether work on a message includes its task. If so, only locks delay a signal.
+    """
+    defer = partial(defer_signal, max_delay_s=0.0 if runs_tasks_in_main_thread else _MAX_DELAY_S)
+    wait = worker.wait_for_soft_shutdown
+
+    def defer_second_interrupt(sig: str, how: str, **_: Any) -> None:
+        if sig == "SIGINT" and how == "Warm":
+            defer(signal.SIGINT)
+
+    def defer_signals_during_wait() -> None:
+        defer(signal.SIGQUIT)
+        defer(signal.SIGINT)
+        if REMAP_SIGTERM == "SIGQUIT":
+            defer(signal.SIGTERM)
+        wait()
+
+    defer(signal.SIGQUIT)
+    signals.worker_shutting_down.connect(defer_second_interrupt, weak=False)
+    worker.wait_for_soft_shutdown = defer_signals_during_wait
 
 
 def send_sigquit_after(delay_s: float) -> None:
     """Start a cold shutdown of this process after a delay. A signal handler may call this."""
+    _send_signal_after(signal.SIGQUIT, delay_s)
 
+
+def _send_signal_after(number: int, delay_s: float) -> None:
     def send() -> None:
         time.sleep(delay_s)
-        os.kill(os.getpid(), signal.SIGQUIT)
+        os.kill(os.getpid(), number)
 
     # `Thread.start` would block, which gevent forbids in a signal handler.
     start_new_thread(send, ())

@@ -16,7 +16,7 @@ from celeriac.compat.configuration import write_settings
 from celeriac.compat.worker import make_event_dispatcher_thread_safe, make_shutdown_signal_lock_reentrant
 from celeriac.errors import AppError
 from celeriac.events import emit
-from celeriac.executors.cold_shutdown import defer_cold_shutdown_while_dispatching, send_sigquit_after
+from celeriac.executors.cold_shutdown import defer_cold_shutdown, send_sigquit_after
 from celeriac.executors.executor_choice import executor_of_pool_class
 from celeriac.executors.fork_hazards import warn_of_fork_hazards
 from celeriac.executors.time_limits import unenforced_time_limit_warnings
@@ -52,8 +52,8 @@ def _on_worker_ready(sender: Any, **_: Any) -> None:
         COMMANDS.track_shared_process()
     if executor in ("gevent", "eventlet"):
         _run_cold_shutdown_in_greenlet(executor)
-    elif executor != "solo":  # Its tasks run inside the transport's delivery.
-        defer_cold_shutdown_while_dispatching()
+    else:
+        defer_cold_shutdown(worker, runs_tasks_in_main_thread=executor == "solo")
     _warn_of_unenforced_time_limits(worker, executor)
     for warning in check_disk_durability(worker.app.celeriac.plan):
         emit("worker", "app.misconfigured", problem=warning)

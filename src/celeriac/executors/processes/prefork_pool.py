@@ -23,7 +23,7 @@ from celery.worker import state
 
 from celeriac.compat.worker import cancel_running_requests
 from celeriac.errors import AppError
-from celeriac.executors.cold_shutdown import defer_cold_shutdown_while_dispatching
+from celeriac.executors.cold_shutdown import defer_signal
 from celeriac.executors.executor_choice import main_process_signal_handlers
 from celeriac.executors.forking import configure_fork_start_method, share_redis_connections
 from celeriac.executors.processes.dispatcher import Dispatcher
@@ -248,7 +248,7 @@ class TaskPool(prefork.TaskPool):
     def monitor_slots_from_event_loop(self, hub: Any) -> None:
         """Monitor the slots from the parent's event loop. This is called again after each reconnection."""
         self._hub = hub
-        defer_cold_shutdown_while_dispatching()
+        defer_signal(signal.SIGQUIT)
         self.dispatcher.attach(self._consumer, hub)
         hub.add_reader(self._waker.fileno(), self._on_wakeup)
         self._is_timer_slow = True
