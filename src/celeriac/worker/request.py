@@ -161,7 +161,12 @@ class Request(compat.Request):
         if pool.is_green and self.time_start:
             # The pool reports a task that it has killed as a success, which would acknowledge its message.
             self.interrupt("shutdown")
-        super().cancel(pool, *args, **kwargs)  # type: ignore[no-untyped-call]
+        try:
+            super().cancel(pool, *args, **kwargs)  # type: ignore[no-untyped-call]
+        except NotImplementedError:
+            # The pool cannot stop the task, which keeps running. On `solo`, the error would reach the task's code.
+            run_log_of(self.app).record_stop(self.message)
+            return
         if self.acknowledged and not self.task.acks_late and not self._is_finished:
             # The broker no longer has the message, so only a dead letter keeps the task.
             self.interrupt("shutdown")
