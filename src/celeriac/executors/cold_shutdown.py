@@ -34,7 +34,6 @@ _MESSAGE_HANDLING = (
     "celeriac.executors.processes.dispatcher.",
     "celeriac.transports.",
     "celeriac.stores.",
-    "celery.events.dispatcher.",
     "amqp.",
 )
 #: These hold a lock that the shutdown takes.
@@ -42,6 +41,7 @@ _LOCKING = (
     "celeriac.history.task_events.",
     "celeriac.system.loops.",
     "celeriac.compat.amqp.BufferedTcpTransport.write",
+    "celery.events.dispatcher.",
     "amqp.method_framing.frame_writer",
     "kombu.asynchronous.hub.Hub.call_soon",
     "kombu.asynchronous.hub.Hub._pop_ready",
@@ -51,22 +51,27 @@ _LOCKING = (
 _RETRY_S = 0.001
 #: After this long, only a lock delays the shutdown, because the main thread may be waiting for an unresponsive server.
 _MAX_DELAY_S = 2.0
+#: Longer than the brokers' timeouts. A lock that is still held belongs to a write that may never return.
+_MAX_LOCKED_DELAY_S = 30.0
 
 
 class _DeferringHandler:
     def __init__(self, handler: Callable[[int, FrameType | None], object], max_delay_s: float) -> None:
         self._handler = handler
         self._max_delay_s = max_delay_s
-        self._deadline = 0.0
+        self._first_called_at = 0.0
 
     def __call__(self, number: int, frame: FrameType | None) -> None:
-        self._deadline = self._deadline or time.monotonic() + self._max_delay_s
-        functions = _interrupted_functions(frame)
-        may_hold_lock = any(function.startswith(_LOCKING) for function in functions)
-        if may_hold_lock or (_is_busy(functions) and time.monotonic() < self._deadline):
+        self._first_called_at = self._first_called_at or time.monotonic()
+        if time.monotonic() < self._first_called_at + self._allowed_delay_s(_interrupted_functions(frame)):
             _send_signal_after(number, _RETRY_S)
         else:
             self._handler(number, frame)
+
+    def _allowed_delay_s(self, functions: list[str]) -> float:
+        if any(function.startswith(_LOCKING) for function in functions):
+            return _MAX_LOCKED_DELAY_S
+        return self._max_delay_s if _is_busy(functions) else 0.0
 
 
 def _interrupted_functions(frame: FrameType | None) -> list[str]:

@@ -128,12 +128,19 @@ def test_cold_shutdown_waits_for_a_lock_that_it_needs(project, tmp_path, executo
     assert (shop.folder / "interrupted").exists(), worker.log
 
 
+#: Another thread may write some of the acknowledgements.
+KEEPS_SENDING = """
+@signals.worker_ready.connect
+def keep_sending(sender, **_):
+    sender.hub.call_repeatedly(0.2, sleeps.delay, 0)
+"""
+
+
 def test_cold_shutdown_of_solo_waits_for_a_write_to_rabbitmq(project, rabbitmq_server):
     condition = "state.all_total_count[0] and sender.connection.connection.transport._write_lock.locked()"
     interrupts = INTERRUPTS.format(signals="SIGQUIT", function="write", condition=condition)
-    shop, worker = start_worker(
-        project, rabbitmq_server.new_vhost(), "solo", "", SLEEPS.format(seconds=0) + interrupts
-    )
+    tasks = SLEEPS.format(seconds=0) + interrupts + KEEPS_SENDING
+    shop, worker = start_worker(project, rabbitmq_server.new_vhost(), "solo", "", tasks)
     worker.wait(within=90)
     assert (shop.folder / "interrupted").exists(), worker.log
 
@@ -201,3 +208,28 @@ def test_task_that_cannot_be_interrupted_finishes_during_a_cold_shutdown(project
         queues = json.loads(shop.celeriac("status", "--json").stdout)["queues"]
     assert not any(queue["ready"] or queue["unacked"] for queue in queues)
     assert "Traceback" not in worker.log
+
+
+#: Sends SIGQUIT from inside a heartbeat that never returns.
+QUITS_DURING_ENDLESS_HEARTBEAT = """
+from celery.events.dispatcher import EventDispatcher
+from celeriac.executors import cold_shutdown
+
+def publish(self, event, *args, publish=EventDispatcher._publish, **options):
+    if "worker-heartbeat" in str(event) and is_running() and state.should_terminate is None:
+        cold_shutdown.send_sigquit_after(0)
+        while state.should_terminate is None:
+            time.sleep(0.05)
+    return publish(self, event, *args, **options)
+
+EventDispatcher._publish = publish
+cold_shutdown._MAX_LOCKED_DELAY_S = 0.5
+"""
+
+
+def test_cold_shutdown_does_not_wait_for_a_lock_forever(project, tmp_path):
+    with running_redis(tmp_path) as redis:
+        tasks = SLEEPS.format(seconds=600) + QUITS_DURING_ENDLESS_HEARTBEAT
+        _, worker = start_worker(project, redis.url, "prefork", EVENTS, tasks)
+        worker.wait(within=90)
+    assert "Cold shutdown" in worker.log
