@@ -135,7 +135,8 @@ def test_sqlalchemy_pool_is_not_shared_and_safe_connections_cause_no_warning(sho
 def test_failed_task_frees_its_variables(shop, ending):
     before = shop.run("count_pages")["result"]
     shop.run("convert", ending)
-    assert (shop.run("count_pages")["result"] > before) == shop.is_stock
+    # The next task can start in another thread before the first has returned. A leak would last.
+    eventually(lambda: (shop.run("count_pages")["result"] > before) == shop.is_stock)
 
 
 def test_standard_streams_are_real_streams(shop):
