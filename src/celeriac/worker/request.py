@@ -164,7 +164,10 @@ class Request(compat.Request):
         try:
             super().cancel(pool, *args, **kwargs)  # type: ignore[no-untyped-call]
         except NotImplementedError:
-            # The pool cannot stop the task, which keeps running. On `solo`, the error would reach the task's code.
+            # The pool cannot stop the task. On `solo`, this error fails the task and makes it a dead letter.
+            # Only an acknowledged task needs that, because the broker redelivers any other if the worker is killed.
+            if self.acknowledged:
+                raise
             run_log_of(self.app).record_stop(self.message)
             return
         if self.acknowledged and not self.task.acks_late and not self._is_finished:

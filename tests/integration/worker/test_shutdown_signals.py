@@ -233,3 +233,16 @@ def test_cold_shutdown_does_not_wait_for_a_lock_forever(project, tmp_path):
         _, worker = start_worker(project, redis.url, "prefork", EVENTS, tasks)
         worker.wait(within=90)
     assert "Cold shutdown" in worker.log
+
+
+def test_cold_shutdown_of_solo_keeps_an_acknowledged_task_as_a_dead_letter(project, tmp_path):
+    """The broker no longer has the task, so killing the worker would lose it."""
+    tasks = WAITS_FOR_COLD_SHUTDOWN.replace('name="waits"', 'name="waits", acks_late=False')
+    tasks = tasks.replace('not Path("cancelled").exists()', "True")
+    with running_redis(tmp_path) as redis:
+        shop, worker = start_worker(project, redis.url, "solo", "", tasks)
+        with closing(celeriac.create_app(shop.folder / "celeriac.toml")) as app:
+            task_id = app.send_task("waits").id
+        eventually((shop.folder / "running").exists)
+        worker.signal(signal.SIGQUIT)
+        eventually(lambda: task_id in shop.celeriac("dead", "list", "--json").stdout)
