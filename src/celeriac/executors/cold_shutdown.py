@@ -75,21 +75,24 @@ class _DeferringHandler:
 
 
 def _interrupted_functions(frame: FrameType | None) -> list[str]:
-    """Name the running functions, innermost first. Omit those that a cold shutdown has already interrupted."""
+    """Return the qualified names of the functions on the call stack, innermost first.
+
+    If a cold shutdown is already running, return only the functions that it has called.
+    """
     callers = walk_stack(frame) if frame is not None else ()
     names = (f"{caller.f_globals.get('__name__')}.{caller.f_code.co_qualname}" for caller, _ in callers)
     return list(takewhile(lambda name: name != _COLD_SHUTDOWN, names))
 
 
 def _is_busy(functions: list[str]) -> bool:
-    """Return whether the functions are a callback of the event loop, or other work on a message."""
+    """Return whether the call stack is inside an event loop callback or is processing a message."""
     is_in_loop = any(function.startswith(_EVENT_LOOP) for function in functions)
     is_in_callback = is_in_loop and not functions[0].startswith(_BETWEEN_CALLBACKS)
     return is_in_callback or any(function.startswith(_MESSAGE_HANDLING) for function in functions)
 
 
 def defer_signal(number: int, max_delay_s: float = _MAX_DELAY_S) -> None:
-    """Make the current handler of a signal wait until the main thread is between two messages."""
+    """Wrap a signal's handler so that it is delayed while the main thread processes a message or holds a lock."""
     handler = signal.getsignal(number)
     is_main_thread = threading.current_thread() is threading.main_thread()
     if is_main_thread and callable(handler) and not isinstance(handler, _DeferringHandler):
@@ -97,11 +100,13 @@ def defer_signal(number: int, max_delay_s: float = _MAX_DELAY_S) -> None:
 
 
 def defer_cold_shutdown(worker: Any, *, runs_tasks_in_main_thread: bool) -> None:
-    """Defer each signal that cancels tasks, including those whose handlers Celery installs during a shutdown.
+    """Apply `defer_signal` to every signal that cancels tasks.
+
+    Celery replaces its signal handlers during a shutdown, so the replacements are wrapped too.
 
     Args:
         worker: Celery's worker controller.
-        runs_tasks_in_main_thread: Whether work on a message includes its task. If so, only locks delay a signal.
+        runs_tasks_in_main_thread: Whether the executor is `solo`. If so, only a held lock delays a signal.
     """
     defer = partial(defer_signal, max_delay_s=0.0 if runs_tasks_in_main_thread else _MAX_DELAY_S)
     wait = worker.wait_for_soft_shutdown
