@@ -21,12 +21,11 @@ Options = dict[str, Any]
 
 
 class TaskRequest(Protocol):
-    """`task.request`: the delivery that is running. `headers` has only those that Celery does not know."""
+    """`task.request`: the delivery that is running. Its headers are in `message.received`."""
 
     id: str
     args: Args
     kwargs: Kwargs
-    headers: dict[str, Any] | None
     properties: dict[str, Any] | None
     delivery_info: dict[str, Any] | None
     retries: int

@@ -33,6 +33,7 @@ from celeriac.compat.python import cached_property
 from celeriac.errors import ResultsUnavailable
 from celeriac.events import emit
 from celeriac.message import wire
+from celeriac.message.received import received_headers
 from celeriac.payloads import Note, payload_store_of
 from celeriac.payloads.results import reading_summaries, resolve_result, store_result
 from celeriac.system.deadlines import DeadlineExceeded, deadline, time_left_s
@@ -302,7 +303,7 @@ class ResultBackend(Backend):
         """Return the result to store along with a chord part, or None if it must be stored separately."""
         if not self.stores_result_with_part:
             return None
-        is_batch = wire.batch_calls(getattr(request, "headers", None) or {})
+        is_batch = wire.batch_calls(received_headers(request))
         if is_batch or request.chain or self._has_overridden_store_methods:
             return None
         return self._build_pending_result_write(
@@ -406,7 +407,7 @@ class ResultBackend(Backend):
 
         This must happen before the batch's own result is stored, because that marks the batch as finished.
         """
-        calls = wire.batch_calls(getattr(request, "headers", None) or {})
+        calls = wire.batch_calls(received_headers(request))
         if not calls:
             return
         value = self.encode_result(result, state)

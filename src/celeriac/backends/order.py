@@ -23,6 +23,7 @@ from typing import Any, NamedTuple
 from celery import states
 from celery.app.task import Context
 
+from celeriac.message.received import received_headers
 from celeriac.message.wire import attempt_counters, has_attempt_counters, resume_from_headers
 
 # Caps counts from message headers, which are untrusted.
@@ -70,8 +71,9 @@ def attempt_of_request(task_id: str, request: Any) -> TaskAttempt:
     """
     if getattr(request, "id", None) != task_id:
         return NO_ATTEMPT
+    headers = received_headers(request)
     if type(request) is Context and not (
-        (request.headers and has_attempt_counters(request))
+        (headers and has_attempt_counters(headers))
         or request.parent_id
         or request.retries
         or request.replaced_task_nesting
@@ -79,15 +81,14 @@ def attempt_of_request(task_id: str, request: Any) -> TaskAttempt:
     ):
         return _FIRST_ATTEMPT
     request_dict = _dict_or_empty(getattr(request, "request_dict", None))
-    headers = _dict_or_empty(getattr(request, "headers", None))
-    generation, revision = attempt_counters(request, headers, request_dict)
+    generation, revision = attempt_counters(headers)
     parent = getattr(request, "parent_id", request_dict.get("parent_id"))
     # When a task without a parent is retried, Celery makes the task its own parent.
     line = "" if parent in (None, task_id) else parent
     nesting = getattr(request, "replaced_task_nesting", request_dict.get("replaced_task_nesting"))
     edition = _clamp_count(revision)
     line = f"{line}:{_clamp_count(nesting)}{f':{edition}' if edition else ''}"
-    resume = resume_from_headers(headers) or resume_from_headers(request_dict)
+    resume = resume_from_headers(headers)
     return TaskAttempt(
         line=f"{line}+{resume.suspensions}" if resume and resume.suspensions else line,
         generation=_clamp_count(generation),

@@ -14,6 +14,7 @@ from typing import Any
 from celery import Celery, _state
 from celery import canvas as stock
 from celery.app import base
+from celery.app.task import Context
 from celery.canvas import _chain, _chord
 from celery.schedules import crontab
 from kombu.utils.objects import cached_property
@@ -27,6 +28,10 @@ CHORD = _chord
 #: The request field that takes a message's `EncodedBody` to the task's slot. Celery treats every field as a custom
 #: header and sends it with retries, unless `Context` has an attribute of that name. It never reads this one.
 BODY_FIELD = "__doc__"
+#: The request field with the message's custom headers. `Context` has this attribute too, and it hides the field.
+HEADERS_FIELD = "__weakref__"
+#: The standard request fields. Any other field is a custom header.
+STANDARD_FIELDS = frozenset({*vars(Context), "lang", "task", "argsrepr", "kwargsrepr", "compression"})
 #: A body, its content type and its content encoding.
 EncodedBody = tuple[Any, str | None, str | None]
 

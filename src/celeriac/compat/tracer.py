@@ -24,6 +24,7 @@ from celery.utils.threads import _LocalStack
 from kombu.exceptions import EncodeError, OperationalError
 from kombu.utils.encoding import safe_repr
 
+from celeriac.compat.celery import STANDARD_FIELDS
 from celeriac.compat.reprs import fast_saferepr
 from celeriac.compat.retries import select_trace_info_class
 from celeriac.compat.source_digests import is_fast_path_enabled
@@ -46,8 +47,6 @@ COPIED = {
 #: cannot be sent without treating that as an internal error.
 _IS_5_7 = hasattr(Context, "time_limit")
 _CALLBACK_FAILURES = (EncodeError, OperationalError) if _IS_5_7 else EncodeError
-#: The standard request fields. Any other field is a custom header.
-_STANDARD_FIELDS = frozenset({*vars(Context), "lang", "task", "argsrepr", "kwargsrepr", "compression"})
 #: The code object of Celery's tracers, used to detect a replaced tracer.
 _TRACER = next(
     (
@@ -232,7 +231,7 @@ def _build_request_context(
     fields["is_eager"] = fields["called_directly"] = False
     fields["_protected"] = 1  # a nested call of the task gets its own request
     if fields.get("headers") is None:
-        custom_names = request.keys() - _STANDARD_FIELDS
+        custom_names = request.keys() - STANDARD_FIELDS
         fields["headers"] = (
             {name: request[name] for name in request if name in custom_names} if custom_names else None
         )

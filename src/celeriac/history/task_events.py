@@ -28,6 +28,7 @@ from celeriac.history.calls import encode_call
 from celeriac.history.canvas import upcoming_canvas_tasks
 from celeriac.message import TaskMessage, wire
 from celeriac.message.description import describe
+from celeriac.message.received import received_headers
 from celeriac.observe import usage
 from celeriac.observe.release_name import release_name
 from celeriac.observe.sent_time import enable_sent_time_header
@@ -303,7 +304,7 @@ class TaskEventDispatcher(EventDispatcher):
         if request is None or isinstance(event, bytes):
             return
         if event.get("type") == "task-revoked" and event.get("uuid") == request.id:
-            message = TaskMessage.without_body(request.headers or {}, request.properties or {})
+            message = TaskMessage.without_body(dict(received_headers(request)), request.properties or {})
             fields = {
                 "name": getattr(sender, "name", None),
                 "queue": _queue_of_request(request),

@@ -291,7 +291,7 @@ class TaskMessage(msgspec.Struct):
         self.headers = {**self.headers, **root, "id": task_id}
         self.properties["correlation_id"] = task_id
 
-    def own_headers(self) -> dict[str, Any]:
+    def custom_headers(self) -> dict[str, Any]:
         """Return the headers without the name, id and retry count, which Celery adds to a message that it sends."""
         return {name: value for name, value in self.headers.items() if name not in ("task", "id", "retries")}
 
@@ -299,11 +299,6 @@ class TaskMessage(msgspec.Struct):
         """Remove the headers that describe another call, from which they were copied."""
         for name in wire.CALL_HEADERS:
             self.headers.pop(name, None)
-
-    def keep_call_headers(self, earlier: TaskMessage) -> None:
-        """Add the missing headers that describe the call, from an earlier message of the same task."""
-        for name in wire.CALL_HEADERS & earlier.headers.keys():
-            self.headers.setdefault(name, earlier.headers[name])
 
 
 def epoch_seconds(value: object) -> float:

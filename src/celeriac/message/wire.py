@@ -264,18 +264,14 @@ def child_id(key: str, position: int) -> str:
     return str(uuid5(_LETTER_ID_NAMESPACE, f"child {position} of {key}")) if position else key
 
 
-def has_attempt_counters(request: Any) -> bool:
-    """Return whether a Celery request with headers has a generation, a revision or checkpoints."""
-    headers = request.headers if isinstance(request.headers, dict) else ()
-    return GENERATION in headers or EDITION in headers or RESUME in headers or hasattr(request, GENERATION)
+def has_attempt_counters(headers: Mapping[str, Any]) -> bool:
+    """Return whether a message has a generation, a revision or checkpoints."""
+    return GENERATION in headers or EDITION in headers or RESUME in headers
 
 
-def attempt_counters(
-    request: object, headers: Mapping[str, Any], fields: Mapping[str, Any]
-) -> tuple[object, object]:
-    """Return the unchecked generation and revision of a request. Each kind of request keeps them in another place."""
-    generation = getattr(request, GENERATION, headers.get(GENERATION, fields.get(GENERATION)))
-    return generation, headers.get(EDITION, fields.get(EDITION))
+def attempt_counters(headers: Mapping[str, Any]) -> tuple[object, object]:
+    """Return the unchecked generation and revision of a message."""
+    return headers.get(GENERATION), headers.get(EDITION)
 
 
 def letter_id(task_id: str, generation: int) -> str:

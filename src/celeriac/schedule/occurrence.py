@@ -5,7 +5,7 @@ from __future__ import annotations
 from datetime import UTC, datetime
 
 from celeriac.compat.celery import current_task
-from celeriac.message import TaskMessage
+from celeriac.message.received import received_message
 
 
 def occurrence() -> datetime | None:
@@ -15,5 +15,5 @@ def occurrence() -> datetime | None:
     in a task that was not sent for an occurrence, such as one from `celeriac schedule run NAME`.
     """
     task = current_task()
-    slot = TaskMessage(headers=task.request.headers or {}).slot if task else None
+    slot = received_message(task.request).slot if task else None
     return None if slot is None else datetime.fromtimestamp(slot, UTC)

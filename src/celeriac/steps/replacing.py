@@ -10,6 +10,7 @@ from functools import wraps
 from typing import Any
 
 from celeriac.message import TaskMessage
+from celeriac.message.received import received_message
 from celeriac.steps.task_run import CURRENT_RUN
 
 
@@ -21,7 +22,7 @@ def marking_replacement(send: Callable[..., Any]) -> Callable[..., Any]:
         if (run := CURRENT_RUN.get()) is not None:
             marks = TaskMessage()
             marks.replaces = run.steps.session.origin_of_replacement() if run.steps else None
-            if caller := TaskMessage(headers=run.request.headers or {}).caller:
+            if caller := received_message(run.request).caller:
                 marks.caller = caller
             if marks.headers:
                 _mark(sig, run.request.id, marks)

@@ -15,7 +15,8 @@ from celeriac.events import emit
 from celeriac.flow import FlowControl
 from celeriac.flow.exceptions import Cancelled, Superseded, Suspension
 from celeriac.flow.waits.values import ValueCodec
-from celeriac.message import TaskMessage, wire
+from celeriac.message import wire
+from celeriac.message.received import received_message, update_received
 from celeriac.plan.brokers import BrokerCapabilities, capabilities_of
 from celeriac.steps.claiming import DeliveredCall, claim
 from celeriac.steps.handling import FailureLedger
@@ -121,11 +122,12 @@ class Session:
             self.failures = FailureLedger(self.journal, self.codec)
             vars(request)[FORGIVEN_FIELD] = head.forgiven
             # Retries and deferrals copy these from the request.
-            request.headers, request.expires = dict(request.headers or {}), None
-            following = TaskMessage(headers=request.headers)
+            request.expires = None
+            following = received_message(request)
             following.resume = (self.message.resume or wire.Resume("", 0, ""))._replace(journal=head.id)
             following.rewind = None
             following.end_wait()
+            update_received(request, following)
             if claimed.verdict == "resend":
                 self.has_progressed = head.has_progressed
                 self.stop = new_suspension("crash", "its previous run was cut short")

@@ -9,7 +9,8 @@ from dataclasses import dataclass, replace
 from datetime import timedelta
 
 from celeriac.flow.exceptions import Suspension
-from celeriac.message import TaskMessage, wire
+from celeriac.message import wire
+from celeriac.message.received import received_message, update_received
 from celeriac.steps.interruptions import (
     Interruption,
     new_suspension,
@@ -118,10 +119,11 @@ class Waits:
         ):
             suspension.wait, suspension.parked_for, suspension.wakes = timedelta(), timedelta(), ""
         elif suspension.parked_for and self._parked_at is not None:
-            following = TaskMessage(headers=self._session.run.request.headers or {})
+            following = received_message(self._session.run.request)
             following.after, following.until = [f"event/{self._parked_at.event}"], self._parked_at.until
             if self._parked_at.children is not None:
                 following.wait_for_child(self._parked_at.children)
             following.key = following.key or ""
             if following.place is None:  # Flow control then takes the time to be on this host's clock.
                 following.until += time.time() - self._session.now()
+            update_received(self._session.run.request, following)

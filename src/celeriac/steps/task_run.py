@@ -14,7 +14,7 @@ from kombu.serialization import loads, prepare_accept_content
 from celeriac.compat.celery import EncodedBody
 from celeriac.flow import FlowControl
 from celeriac.flow.identity import digest_of_arguments
-from celeriac.message import TaskMessage
+from celeriac.message.received import running_message
 from celeriac.plan import Policy
 from celeriac.protocols import Args, BoundTask, Kwargs, TaskRequest
 from celeriac.steps.claiming import DeliveredCall
@@ -73,8 +73,7 @@ def delivered_arguments(run: TaskRun) -> tuple[Args, Kwargs]:
 def delivery_of(run: TaskRun, arguments: tuple[Args, Kwargs]) -> DeliveredCall:
     """Return the message of a run, with what identifies its call."""
     request, info = run.request, run.request.delivery_info or {}
-    headers = {**(request.headers or {}), "task": run.task.name, "id": request.id, "retries": request.retries}
-    message = TaskMessage(headers=headers)
+    message = running_message(run.task.name, request)
     call = [request.replaced_task_nesting or 0, message.revision or 0, *arguments]
     names = (run.task.name, *(run.policy.former_names or ()))
     fingerprints = [digest_of_arguments([name, *call]) for name in names]

@@ -27,6 +27,7 @@ from celeriac.flow.context import FlowContext
 from celeriac.flow.exceptions import Suspension
 from celeriac.flow.identity import short_sha256_digest
 from celeriac.message import TaskMessage
+from celeriac.message.received import received_message
 from celeriac.steps.claiming import find_journal
 from celeriac.steps.interruptions import Cancellation, Interruption
 from celeriac.steps.journal import START, JournalStore, Ranges
@@ -219,7 +220,7 @@ class StreamWriter:
         """Return whether this is the call's first run, or the one that follows the failure of that run."""
         request, attempt = self._run.request, self._attempt
         is_redelivered = attempt.deliveries or (request.delivery_info or {}).get("redelivered")
-        if attempt.retries or is_redelivered or TaskMessage(headers=request.headers or {}).deferrals:
+        if attempt.retries or is_redelivered or received_message(request).deferrals:
             return False
         if last is None:
             return not attempt.generation

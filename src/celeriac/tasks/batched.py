@@ -10,6 +10,7 @@ from celeriac.errors import AppError, WrongCall
 from celeriac.flow.exceptions import Blocked
 from celeriac.flow.identity import is_unique_or_debounced
 from celeriac.message import TaskMessage, wire
+from celeriac.message.received import received_headers, received_message, update_received
 from celeriac.plan import Policy
 from celeriac.protocols import Args, BoundTask, Kwargs, TaskRequest
 from celeriac.tasks.pickled import unpickle_arguments
@@ -74,7 +75,7 @@ def resolve_batch_task_arguments(task: BoundTask, args: Args, kwargs: Kwargs) ->
     request = task.request
     if request.called_directly:
         return args, kwargs
-    message = TaskMessage(headers=dict(request.headers or {}))
+    message = received_message(request)
     if message.calls is not None:
         return args, kwargs
     argument = require_single_call_argument(task, args, kwargs)
@@ -85,7 +86,8 @@ def resolve_batch_task_arguments(task: BoundTask, args: Args, kwargs: Kwargs) ->
         ).because("batch")
     # From here on the request is a batch of one, so that a retry can pass a list, as it does for any other batch.
     message.calls = []
-    request.args, request.kwargs, request.headers = ([argument],), {}, message.headers
+    update_received(request, message)
+    request.args, request.kwargs = ([argument],), {}
     return ([argument],), {}
 
 
@@ -99,4 +101,4 @@ def keep_as_single_call(task: BoundTask, message: TaskMessage) -> None:
 
 def _is_awaited(request: TaskRequest) -> bool:
     is_linked = request.callbacks or request.errbacks or request.chord or request.chain
-    return bool(is_linked) or wire.has_caller(request.headers or {})
+    return bool(is_linked) or wire.has_caller(received_headers(request))

@@ -15,6 +15,7 @@ from celeriac.events import emit
 from celeriac.flow.exceptions import OUTAGE_WAIT, Suspension, TaskDeferred, TaskSuspended, deferral_reason
 from celeriac.flow.identity import short_sha256_digest
 from celeriac.message import TaskMessage, wire
+from celeriac.message.received import update_received
 from celeriac.protocols import BoundTask
 from celeriac.runtime import flow_of
 from celeriac.steps.ending import wake_if_cancelled
@@ -73,7 +74,8 @@ def _advance_resumable_task(task: BoundTask, message: TaskMessage, suspension: S
         # The redelivery has stored STARTED with its crash count. Before 0.2, a worker that gets the next message
         # would take that for a later attempt, and could not store its result.
         if not (task.request.ignore_result or task.ignore_result):
-            request = Context({**vars(task.request), "headers": message.own_headers(), "delivery_info": {}})
+            request = Context(vars(task.request), delivery_info={})
+            update_received(request, message)
             with suppress(Exception):
                 task.backend.store_result(message.id, None, states.STARTED, request=request)
 

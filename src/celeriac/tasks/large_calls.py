@@ -16,6 +16,7 @@ from greenlet import getcurrent
 from celeriac.compat.celery import BODY_FIELD
 from celeriac.errors import PayloadError
 from celeriac.message import TaskMessage, stubs
+from celeriac.message.received import running_message
 from celeriac.message.validation import validate_task
 from celeriac.payloads.calls import load_call_briefly, not_loaded, require_declared_tasks
 from celeriac.payloads.store import Note, is_sole_owner, require_payload_store
@@ -68,9 +69,7 @@ def _load(task: BoundTask, args: list[Any], kwargs: dict[str, Any]) -> None:
     request = task.request
     fields = vars(request)
     stub = fields[BODY_FIELD]
-    message = TaskMessage(
-        stub[0], stub[1], stub[2], {**(request.headers or {}), "task": task.name, "id": request.id}
-    )
+    message = TaskMessage(stub[0], stub[1], stub[2], running_message(task.name, request).headers)
     queue = own_queue_of(request) if is_sole_owner(request.id, message.payload_reference or "") else None
     # The application's versions of these methods would get the stub before the run path could defer the task.
     modules = (getattr(task, method).__module__ for method in ("before_start", "__call__"))

@@ -33,6 +33,7 @@ from celeriac.flow.identity import deduplication_key, key_from_task_arguments, p
 from celeriac.flow.throttling.costs import costs_of_call
 from celeriac.hooks import run_from_request
 from celeriac.message import TaskMessage, wire
+from celeriac.message.received import received_headers, received_message, running_message, update_received
 from celeriac.message.task import epoch_seconds
 from celeriac.plan import Policy
 from celeriac.protocols import Args, BoundTask, Kwargs, TaskRequest
@@ -127,7 +128,7 @@ class RunContext(msgspec.Struct):
 
     def message(self) -> TaskMessage:
         """Return the run's headers, adding those that are missing because the sender did not know the policy."""
-        message = _message_of(self.task, self.request)
+        message = running_message(self.task.name, self.request)
         if self.flow is not None:
             if message.key is None:
                 message.key = key_from_task_arguments(self.task, self.args, self.kwargs)
@@ -135,7 +136,7 @@ class RunContext(msgspec.Struct):
                 message.identity = deduplication_key(self.task, self.args, self.kwargs, message.key or "")
             if self.policy.unique is not None and message.is_awaiting_claim:
                 self.flow.unique.name_claim(message)
-            self.request.headers = message.own_headers()
+            update_received(self.request, message)
         return message
 
 
@@ -145,7 +146,7 @@ def _require_arguments(run: RunContext) -> None:
         error = load_error(run.task)
         if isinstance(error, PayloadsUnavailable):
             # `RunContext.message` would take the task's key from the stub.
-            defer(run.task, _message_of(run.task, run.request), NotNow(error.code, error.message))
+            defer(run.task, running_message(run.task.name, run.request), NotNow(error.code, error.message))
         raise error
 
 
@@ -161,7 +162,7 @@ def _take_turn(run: RunContext) -> None:
     """Defer a task that may have killed a worker, while this worker is running another one."""
     delivery = run.request.delivery_info
     if delivery and delivery.get(IS_SUSPECT):
-        run.hold(taking_turns(_message_of(run.task, run.request).deferrals or 0))
+        run.hold(taking_turns(running_message(run.task.name, run.request).deferrals or 0))
 
 
 def _ask_hooks(run: RunContext) -> None:
@@ -174,7 +175,7 @@ def _decode(run: RunContext) -> None:
     """Unpack pickled arguments if the policy allows them, whatever the sender's policy was."""
     task, request = run.task, run.request
     remember_serializer(task, request)
-    is_batch = bool(request.headers and wire.batch_calls(request.headers))
+    is_batch = bool(wire.batch_calls(received_headers(request)))
     if run.policy.pickle:
         run.args, run.kwargs = unpickle_arguments(run.args, run.kwargs)
         if is_batch and has_pickled_arguments(run.args, run.kwargs, is_batch=True):
@@ -190,8 +191,7 @@ def _open_batch(run: RunContext) -> None:
 
 def _check_for_limits(run: RunContext) -> None:
     """Acquire limits for a task whose policy has none, if it is paused or its sender has given it some."""
-    headers = run.request.headers
-    if (headers and TaskMessage(headers=headers).has_flow_control) or (
+    if (received_headers(run.request) and received_message(run.request).has_flow_control) or (
         run.flow is not None and run.flow.steering.find_pause_target_for_task(run.task.name, "") is not None
     ):
         _acquire_limits(run)
@@ -228,7 +228,7 @@ def _offer_steps(run: RunContext) -> None:
         return
     run.offered = CURRENT_RUN.set(run)
     run.body = vars(request).pop(BODY_FIELD, None)
-    if request.headers and wire.is_resumed(request.headers) and (steps := steps_of(run)) is not None:
+    if wire.is_resumed(received_headers(request)) and (steps := steps_of(run)) is not None:
         steps.open_or_defer()
 
 
@@ -274,7 +274,7 @@ def wrap_task_run(task: BoundTask) -> None:  # noqa: PLR0915
                     returned = function(*positional, **named)
                     if type(returned) is CoroutineType:
                         returned = complete_task_coroutine(task, function, returned)
-                    if request.headers and wire.has_caller(request.headers):
+                    if wire.has_caller(received_headers(request)):
                         returned = _report_to_caller(run, returned)
                 except ExceptionGroup as group:
                     if (deferral := deferral_in(group)) is None:
@@ -319,7 +319,7 @@ def _report_to_caller(run: RunContext, returned: object) -> object:
     is_stopped = run.steps is not None and run.steps.session.stop is not None
     if run.flow is None or is_stopped or not run.is_in_worker:
         return returned
-    return report_success(run.flow, _message_of(run.task, run.request), returned)
+    return report_success(run.flow, running_message(run.task.name, run.request), returned)
 
 
 def _discard_outcome() -> None:
@@ -345,7 +345,7 @@ def _conclude(run: RunContext, error: Exception | SystemExit) -> None:
     elif not isinstance(error, TaskPredicate | Unmet):
         if run.flow is not None and run.is_in_worker:
             # Only this process has the exception itself. Celery changes those that it cannot pickle.
-            report_exception(run.flow, _message_of(run.task, run.request), error)
+            report_exception(run.flow, running_message(run.task.name, run.request), error)
         if not is_unloaded(run.request):
             retry_if_policy_allows(run.task, error)
         if isinstance(error, MemoryError) and run.is_in_worker:
@@ -357,7 +357,7 @@ def _record_success(run: RunContext, flow: FlowControl) -> None:
     request = run.request
     stores_no_result = request.ignore_result or run.task.ignore_result or not flow.context.has_result_backend
     if stores_no_result and not request.is_eager:
-        calls = _message_of(run.task, request).calls or ()
+        calls = running_message(run.task.name, request).calls or ()
         flow.outcomes.record_outcomes_now([request.id, *calls], states.SUCCESS)
 
 
@@ -388,7 +388,7 @@ def _limits_of_callers(run: RunContext, flow: FlowControl) -> list[str] | None:
         limit.name
         for task, request in running
         if request is not run.request
-        for limit in flow.rules.permit_limits_for(policy_of(task), _message_of(task, request))
+        for limit in flow.rules.permit_limits_for(policy_of(task), running_message(task.name, request))
     ]
 
 
@@ -407,9 +407,3 @@ def _wait_for_limits(run: RunContext, flow: FlowControl, message: TaskMessage, h
             time.sleep(max(refusal.wait.total_seconds(), _INLINE_POLL_S))
         else:
             return
-
-
-def _message_of(task: BoundTask, request: TaskRequest) -> TaskMessage:
-    return TaskMessage(
-        headers={**(request.headers or {}), "task": task.name, "id": request.id, "retries": request.retries}
-    )

@@ -28,6 +28,7 @@ from celeriac.flow.identity import (
 from celeriac.flow.throttling.costs import costs_of_call
 from celeriac.message import TaskMessage, wire
 from celeriac.message.dependencies import dependency_headers, remove_inherited_after_option
+from celeriac.message.received import received_message, retry_headers
 from celeriac.plan import Policy
 from celeriac.protocols import Args, BoundTask, Kwargs, Options, TaskRequest
 from celeriac.publish.admission import CallMerged
@@ -73,19 +74,16 @@ def _inherit(call: Call) -> None:
     if call.task_id is None or "retries" not in call.options:
         message.remove_call_headers()
         parent = call.task.app.current_worker_task
-        if parent and message.once == TaskMessage(headers=parent.request.headers or {}).once:
+        if parent and message.once == received_message(parent.request).once:
             message.once = None
         return
-    running = TaskMessage()
     if request.id == call.task_id:
-        running.headers = request.headers or {}
+        message.headers = call.options["headers"] = retry_headers(request, message.headers)
+        # A retry must not repeat the hand-off key or the reason of an earlier deferral.
+        message.once = message.blocked = None
         call.options = wire.message_group_option(request.properties) | call.options
         keep_encoding(call.task, call.args, call.kwargs, call.options)
-    message.keep_call_headers(running)
     carry_revocation(call.task, message, call.task_id)
-    # A retry must not repeat the hand-off key or the reason of an earlier deferral.
-    if message.once == running.once:
-        message.once = message.blocked = None
     _return_to_own_queue(call.options, request)
 
 

@@ -15,6 +15,7 @@ from typing import Any
 
 from celeriac.compat.celery import current_task
 from celeriac.message import wire
+from celeriac.message.received import received_headers
 from celeriac.system.running_tasks import RUNNING
 from celeriac.transports.sending import OutgoingMessage
 
@@ -47,7 +48,9 @@ def _is_retry_or_next_chain_step(message: OutgoingMessage, request: Any) -> bool
     if request.called_directly or request.is_eager or not task_id:
         return False
     # The coordination store records these sends, and is synced independently.
-    if not (wire.FLOW_CONTROL.isdisjoint(headers) and wire.FLOW_CONTROL.isdisjoint(request.headers or ())):
+    if not (
+        wire.FLOW_CONTROL.isdisjoint(headers) and wire.FLOW_CONTROL.isdisjoint(received_headers(request))
+    ):
         return False
     if task_id == request.id:
         return bool(headers.get("retries") == request.retries + 1)

@@ -26,6 +26,7 @@ from celeriac.compat.tracebacks import release_frames
 from celeriac.events import emit
 from celeriac.flow import get_flow_control
 from celeriac.message import TaskMessage, stubs
+from celeriac.message.received import keep_received_headers
 from celeriac.redaction import redacted, sanitize
 from celeriac.runtime import runtime_of
 from celeriac.security.guard import HIDDEN as _ENCRYPTED_ARGUMENTS
@@ -115,6 +116,7 @@ class Request(compat.Request):
             self.delivery_info[IS_SUSPECT] = IS_SUSPECT in message.delivery_info
         # Pickle writes an object once, so this does not send the body through a pool's pipe a second time.
         self.request_dict[BODY_FIELD] = message.body, message.content_type, message.content_encoding
+        keep_received_headers(self.request_dict, message.headers)
         if IS_NUMBER_INFERRED in message.delivery_info:
             self._correct_delivery_number()
 

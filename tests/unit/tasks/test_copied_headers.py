@@ -6,7 +6,8 @@ from typing import Any
 
 from celery import signals
 
-from celeriac.message import wire
+from celeriac.message import TaskMessage, wire
+from celeriac.message.received import update_received
 from servers.inline_shop import MakeShop
 
 
@@ -15,7 +16,8 @@ def test_children_do_not_share_the_deduplication_key_of_their_parent(make_shop: 
 
     def parent(self: Any) -> None:
         # RabbitMQ and SQS deliver the key of a deferred task. The other brokers remove it.
-        self.request.headers = {**(self.request.headers or {}), wire.ONCE: f"{wire.HELD_ONCE}parent"}
+        self.request.headers = {wire.ONCE: f"{wire.HELD_ONCE}parent"}
+        update_received(self.request, TaskMessage(headers=self.request.headers))
         for name in ("first", "second"):
             shop.a.apply_async([name], headers=dict(self.request.headers))
 

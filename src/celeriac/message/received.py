@@ -1,0 +1,92 @@
+"""The headers with which the running task's message was received. They are the only source of its state.
+
+`task.request.headers` belongs to the application. Libraries change it, and if the message has a header that is itself
+named "headers", as with Sentry and Datadog, Celery shows only that one. A worker therefore keeps the message's own
+headers beside the request, and no other module reads Celeriac's headers from a request.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from celeriac.compat.celery import HEADERS_FIELD, STANDARD_FIELDS
+from celeriac.message import wire
+from celeriac.message.task import TaskMessage
+
+#: The header that Celery uses as `request.headers`, in place of all others.
+NESTED = "headers"
+_CELERY_HEADERS = STANDARD_FIELDS - {NESTED}
+
+
+def keep_received_headers(fields: dict[str, Any], headers: Mapping[str, Any]) -> None:
+    """Store a message's custom headers among the fields from which Celery builds its request."""
+    names = headers.keys() - _CELERY_HEADERS
+    fields[HEADERS_FIELD] = {name: headers[name] for name in headers if name in names} if names else {}
+    if isinstance(nested := fields.get(NESTED), dict):
+        # The application gets a copy, because its changes must not reach the message. Sentry has copied the sender's
+        # idempotency key, and the broker would discard any task to which the application passed that on.
+        fields[NESTED] = {name: value for name, value in nested.items() if name != wire.ONCE}
+
+
+def received_headers(request: Any) -> Mapping[str, Any]:
+    """Return the custom headers of a request's message. The request can be None, or of any class."""
+    fields = getattr(request, "request_dict", None) or getattr(request, "__dict__", {})
+    headers: Mapping[str, Any] | None = fields.get(HEADERS_FIELD)
+    if headers is not None:
+        return headers
+    # No worker has built this request. It has a message's headers as its fields, or else it is an eager call's.
+    given = fields.get(NESTED)
+    given = given if isinstance(given, dict) else {}
+    own = own_headers(fields)
+    return foreign_headers(given) | own if own else given
+
+
+def received_message(request: Any) -> TaskMessage:
+    """Return a copy of a request's custom headers as a message."""
+    return TaskMessage(headers=dict(received_headers(request)))
+
+
+def running_message(name: str, request: Any) -> TaskMessage:
+    """Return a copy of a running task's custom headers, with its name, id and retry count."""
+    identity = {"task": name, "id": request.id, "retries": request.retries}
+    return TaskMessage(headers={**received_headers(request), **identity})
+
+
+def update_received(request: Any, message: TaskMessage) -> None:
+    """Make later readers, retries and deferrals of a running task use the headers of `message`."""
+    fields = vars(request)
+    # An eager call has no message, and Celery passes `request.headers` to its retry.
+    fields[NESTED if request.is_eager else HEADERS_FIELD] = message.custom_headers()
+
+
+def retry_headers(request: Any, given: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the headers for a running task's retry.
+
+    Args:
+        request: The running task's request.
+        given: The headers that Celery has copied from `request.headers`, or that the caller of `retry` has chosen.
+    """
+    received, foreign = received_headers(request), foreign_headers(given)
+    if isinstance(received.get(NESTED), dict):
+        # Celery has taken the nested header's contents, and dropped the other headers.
+        foreign = foreign_headers(received) | {NESTED: dict(foreign)} | foreign
+    chosen = {name: given[name] for name in wire.SET_BY_APPLICATION & given.keys()}
+    return foreign | own_headers(received) | chosen
+
+
+def update_nested_copy(headers: dict[str, Any]) -> None:
+    """Refresh the copy of Celeriac's headers that Sentry keeps in the nested header. Workers of 0.4 read only that."""
+    nested = headers.get(NESTED)
+    if isinstance(nested, dict) and "sentry-trace" in nested:
+        headers[NESTED] = foreign_headers(nested) | own_headers(headers)
+
+
+def own_headers(headers: Mapping[str, Any]) -> dict[str, Any]:
+    """Return Celeriac's headers."""
+    return {name: value for name, value in headers.items() if str(name).startswith(wire.PREFIXES)}
+
+
+def foreign_headers(headers: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the headers that are not Celeriac's."""
+    return {name: value for name, value in headers.items() if not str(name).startswith(wire.PREFIXES)}
