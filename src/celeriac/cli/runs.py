@@ -161,18 +161,13 @@ def runs_command(
 def _print_tasks_with_key(
     project: Project, key: str, states: tuple[str, ...], wanted: RunFilter, limit: int, *, as_json: bool
 ) -> None:
-    from celeriac.control.listing.search import TaskQuery, open_search
+    from msgspec.structs import replace
+
+    from celeriac.control.listing.filters import to_task_query
+    from celeriac.control.listing.search import open_search
     from celeriac.control.runs import run_to_json
 
-    same = {name: getattr(wanted, name) for name in ("text", "task", "queue", "worker")}
-    query = TaskQuery(
-        key=key,
-        states=states or None,
-        since=wanted.seen_after,
-        until=wanted.seen_before,
-        min_run_s=wanted.ran_s,
-        **same,
-    )
+    query = replace(to_task_query(wanted), key=key, states=states or None)
     with open_search(project.plan, lambda: project.app(with_tasks=True)) as search:
         page = search.search_page(query, limit)
     for gap in page.gaps:

@@ -20,21 +20,18 @@ from sqlalchemy import (
     case,
     cast,
     desc,
-    false,
     func,
     or_,
     select,
-    true,
     union_all,
     update,
 )
 
 from celeriac.errors import RecordsError
-from celeriac.message.wire import Queried
-from celeriac.records.database import RecordsDatabase, sql_glob_condition, sql_prefix_condition
+from celeriac.records.conditions import letter_filter_to_sql
+from celeriac.records.database import RecordsDatabase, sql_prefix_condition
 from celeriac.records.letter import FailureSummary, Letter, LetterCount, LetterFilter, State
 from celeriac.records.letter_rows import (
-    headers_to_json,
     insert_letters_if_new,
     letter_from_row,
     letter_to_row,
@@ -48,9 +45,8 @@ from celeriac.records.letter_totals import (
     letter_totals,
     may_be_in_chord,
 )
-from celeriac.records.run_keys import run_keys
 from celeriac.records.runs import mark_runs_dead
-from celeriac.records.schema import letters, runs
+from celeriac.records.schema import letters
 
 #: The schema of 4b6b721, whose letters lack only the fault id. The next migration computes it for all rows.
 _BEFORE_FAULTS = "0002"
@@ -467,46 +463,6 @@ def _failure_time(
     same = letters.c.state == groups.c.state, letters.c.fault.between(groups.c.fault, groups.c.fault)
     order = direction(letters.c.fault), direction(letters.c.died_at)
     return select(letters.c.died_at).where(*same, *conditions).order_by(*order).limit(1).scalar_subquery()
-
-
-def letter_filter_to_sql(wanted: LetterFilter, dialect: str) -> ColumnElement[bool]:
-    """Translate a filter into an SQL condition. `dialect` is "sqlite" or "postgresql"."""
-    found: list[ColumnElement[bool]] = [true()]
-    if wanted.ids is not None:
-        found.append(letters.c.id.in_(wanted.ids))
-    if wanted.task is not None:
-        found.append(sql_glob_condition(letters.c.task, wanted.task, dialect))
-    for name in ("task_id", "queue", "reason", "fault", "replay_of"):
-        if (value := getattr(wanted, name)) is not None:
-            found.append(letters.c[name] == value)
-    if wanted.task_ids is not None:
-        found.append(letters.c.task_id.in_(wanted.task_ids))
-    if wanted.states is not None:
-        found.append(letters.c.state.in_(wanted.states))
-    if wanted.died_before is not None:
-        found.append(letters.c.died_at < wanted.died_before)
-    if wanted.died_after is not None:
-        found.append(letters.c.died_at >= wanted.died_after)
-    if wanted.is_in_group:
-        found.append(letters.c.group_id.is_not(None))
-    if wanted.lacks_run:
-        found.append(~select(runs.c.task_id).where(runs.c.task_id == letters.c.task_id).exists())
-    place = func.instr if dialect == "sqlite" else func.pg_catalog.position
-    if wanted.mentions is not None:
-        in_body = place(letters.c.body, wanted.mentions.encode()) > 0
-        found.append(or_(letters.c.group_id == wanted.mentions, in_body))
-    if (key := wanted.key) is not None:
-        # Unlike LIKE, this is case-sensitive on SQLite.
-        headers = [
-            place(letters.c.headers, headers_to_json({Queried.key: it})[1:-1]) > 0 for it in key.headers
-        ]
-        digest = select(run_keys.c.digest).where(run_keys.c.task_id == letters.c.task_id).scalar_subquery()
-        is_recorded = digest.in_(key.digests) if key.salt else false()
-        is_unknown = and_(letters.c.task.in_(wanted.keyed_tasks), digest.is_(None) if key.salt else true())
-        # The header decides, because the letters of a reused id share one run.
-        lacks_header = place(letters.c.headers, f'"{Queried.key}": "') == 0 if headers else true()
-        found.append(or_(*headers, and_(lacks_header, or_(is_recorded, is_unknown))))
-    return and_(*found)
 
 
 def select_newest_ids(

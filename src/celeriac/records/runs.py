@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from datetime import timedelta
@@ -13,7 +12,6 @@ import msgspec
 from msgspec.structs import astuple, replace
 from sqlalchemy import (
     ARRAY,
-    JSON,
     ColumnElement,
     Connection,
     RowMapping,
@@ -22,22 +20,17 @@ from sqlalchemy import (
     and_,
     bindparam,
     cast,
-    false,
     func,
     or_,
     select,
     text,
-    true,
 )
-from sqlalchemy import column as sql_column
-from sqlalchemy.sql.base import ReadOnlyColumnCollection
 
 from celeriac.records.activity import add_activity, maintain_activity_table
+from celeriac.records.conditions import MERGED_MARK, Columns, indexed_part, run_filter_to_sql
 from celeriac.records.database import (
     RecordsDatabase,
-    sql_glob_condition,
     sql_prefix_condition,
-    sql_substring_condition,
 )
 from celeriac.records.letter import Letter
 from celeriac.records.run import (
@@ -51,7 +44,6 @@ from celeriac.records.run import (
     RunOutcome,
     RunRecord,
     SearchPage,
-    Tag,
     compute_run_outcome,
     merge_runs,
 )
@@ -62,9 +54,6 @@ from celeriac.stores.sampling import FORCE_INDEXES, estimate_counts
 
 #: The number of runs that a search without an index reads. Reading 20,000 takes about 50 ms.
 SEARCHED_MAX = 20_000
-#: The filter fields that have no index.
-_UNINDEXED_FIELDS = ("worker", "queue", "ran_s", "text", "group_id", "planned_id", "tag", "was_interrupted")
-Columns = ReadOnlyColumnCollection[str, Any]
 _WORKFLOW_COLUMNS = (runs.c.task_id, runs.c.seen_at, runs.c.parent_id, runs.c.group_id, runs.c.history)
 #: The columns that filters use.
 _SEARCHED_COLUMNS = (
@@ -86,7 +75,6 @@ _SEARCHED_COLUMNS = (
     runs.c.traceback,
 )
 
-_MERGED_MARK = '"merged_into":'
 #: The number of ids in one statement.
 _CHUNK = 2000
 #: A dead letter and the event for the same failure have nearly the same time. The dead letter's error is backdated
@@ -183,7 +171,7 @@ class RunStore(RecordsDatabase):
 
         The page starts after the run `after`, or at the offset `skip`.
         """
-        query = select(runs.c.task_id).where(_run_filter_to_sql(wanted, self._dialect))
+        query = select(runs.c.task_id).where(run_filter_to_sql(wanted, self._dialect))
         if after is not None:
             query = query.where(_older_than_condition(after))
         # Select the ids first, so that full rows are not read for the skipped runs.
@@ -200,7 +188,7 @@ class RunStore(RecordsDatabase):
         Conditions without an index are applied only to the newest `SEARCHED_MAX` runs that meet the indexed
         conditions.
         """
-        if _filter_uses_only_indexed_columns(wanted):
+        if indexed_part(wanted) == wanted:
             count = self.count(wanted, COUNTED_MAX + 1)
             return SearchPage(
                 runs=self.find(wanted, limit, after),
@@ -210,7 +198,7 @@ class RunStore(RecordsDatabase):
         window = self._newest_runs_query(wanted, *_SEARCHED_COLUMNS).subquery()
         # Count with a window function, because a separate query would double the time.
         counted = select(window.c.task_id, window.c.seen_at, func.count().over().label("count"))
-        matching = counted.where(_run_filter_to_sql(wanted, self._dialect, window.c)).subquery()
+        matching = counted.where(run_filter_to_sql(wanted, self._dialect, window.c)).subquery()
         newest = select(matching).order_by(*_newest_first_order(matching.c)).limit(limit)
         page = (
             newest if after is None else newest.where(_older_than_condition(after, matching.c))
@@ -263,16 +251,13 @@ class RunStore(RecordsDatabase):
 
     def _newest_runs_query(self, wanted: RunFilter, *columns: ColumnElement[Any]) -> Select[Any]:
         """Select the newest runs that meet a filter's indexed conditions."""
-        task = None if wanted.task is None or set("*?") & set(wanted.task) else wanted.task
-        indexed_condition = _run_filter_to_sql(
-            replace(wanted, task=task, **dict.fromkeys(_UNINDEXED_FIELDS)), self._dialect
-        )
+        indexed_condition = run_filter_to_sql(indexed_part(wanted), self._dialect)
         return select(*columns).where(indexed_condition).order_by(runs.c.seen_at.desc()).limit(SEARCHED_MAX)
 
     def count(self, wanted: RunFilter, at_most: int | None = None) -> int:
         """Count the matching runs, stopping at `at_most`."""
         # Every index has this column, so the rows themselves need not be read.
-        matching = select(runs.c.seen_at).where(_run_filter_to_sql(wanted, self._dialect)).limit(at_most)
+        matching = select(runs.c.seen_at).where(run_filter_to_sql(wanted, self._dialect)).limit(at_most)
         with self._read_connection() as connection:
             return int(connection.execute(_build_count_query(matching)).scalar_one())
 
@@ -287,7 +272,7 @@ class RunStore(RecordsDatabase):
             return query.order_by(runs.c.seen_at.desc()).limit(COUNTED_MAX + 1)
 
         revoked = newest("revoked", runs.c.history).subquery()
-        is_merged = revoked.c.history.contains(_MERGED_MARK)
+        is_merged = revoked.c.history.contains(MERGED_MARK)
         parts = [select(revoked.c.seen_at).where(is_merged), *map(newest, RUN_STATES)]
         with self._read_connection(is_atomic=True) as connection:
             if self._dialect == "postgresql":
@@ -318,11 +303,6 @@ class RunStore(RecordsDatabase):
         return self._delete_batch(runs.c.task_id, oldest)
 
 
-def _filter_uses_only_indexed_columns(wanted: RunFilter) -> bool:
-    has_glob = wanted.task is not None and bool(set("*?") & set(wanted.task))
-    return not has_glob and all(getattr(wanted, name) is None for name in _UNINDEXED_FIELDS)
-
-
 def _row_to_run_record(row: Mapping[Any, Any]) -> RunRecord:
     run = run_from_row(row)
     return RunRecord(run=run, outcome=compute_run_outcome(run))
@@ -340,81 +320,6 @@ def _older_than_condition(after: RunRecord, columns: Columns = runs.c) -> Column
     """Build the condition for the runs that follow `after` in newest-first order."""
     at = after.outcome.seen_at
     return or_(columns.seen_at < at, and_(columns.seen_at == at, columns.task_id < after.run.task_id))
-
-
-def _run_filter_to_sql(wanted: RunFilter, dialect: str, columns: Columns = runs.c) -> ColumnElement[bool]:  # noqa: PLR0912
-    found: list[ColumnElement[bool]] = [true()]
-    for column, pattern in ((columns.task, wanted.task), (columns.worker, wanted.worker)):
-        if pattern is not None:
-            is_whole = not set("*?") & set(pattern)
-            found.append(column == pattern if is_whole else sql_glob_condition(column, pattern, dialect))
-    for column, value in (
-        (columns.queue, wanted.queue),
-        (columns.root_id, wanted.root_id),
-        (columns.group_id, wanted.group_id),
-    ):
-        if value is not None:
-            found.append(column == value)
-    if wanted.states is not None:
-        # For an empty IN list, SQLite reads the whole index.
-        found.append(columns.state.in_(wanted.states) if wanted.states else false())
-    if wanted.seen_after is not None:
-        found.append(columns.seen_at >= wanted.seen_after)
-    if wanted.seen_before is not None:
-        found.append((columns.began_at if wanted.has_error else columns.seen_at) < wanted.seen_before)
-    if wanted.has_error:
-        found.append(columns.failed_at >= (wanted.seen_after or 0.0))
-        if wanted.seen_before is not None:
-            found.append(_failed_between(wanted.seen_after or 0.0, wanted.seen_before, dialect, columns))
-    if wanted.ran_s is not None:
-        is_still_running = and_(columns.state == "running", columns.started_at <= time.time() - wanted.ran_s)
-        found.append(or_(columns.run_s >= wanted.ran_s, is_still_running))
-    if wanted.text is not None:
-        errors = (columns.error, columns.traceback) if wanted.searches_errors else ()
-        texts = (columns.task, columns.args, columns.kwargs, *errors)
-        found.append(or_(*(sql_substring_condition(column, wanted.text, dialect) for column in texts)))
-    if wanted.task_ids is not None:
-        found.append(columns.task_id.in_(wanted.task_ids))
-    if wanted.root_ids is not None:
-        found.append(columns.root_id.in_(wanted.root_ids))
-    if wanted.is_merged is not None:
-        is_merged = and_(columns.state == "revoked", columns.history.contains(_MERGED_MARK))
-        found.append(is_merged if wanted.is_merged else ~is_merged)
-    if wanted.was_interrupted:
-        # Stopping at a checkpoint is not an interruption.
-        has_cause = func.replace(columns.history, '"cause":"checkpoint-', "").contains('"cause":')
-        was_drained = and_(
-            columns.attempts > 1,
-            columns.history.contains('"draining":'),
-            ~columns.history.contains('"cause":"checkpoint-'),
-        )
-        found.append(or_(has_cause, columns.history.contains('"crashes":'), was_drained))
-    if wanted.has_future_eta is not None:
-        is_due_later = func.coalesce(columns.eta, 0) > time.time()
-        found.append(is_due_later if wanted.has_future_eta else ~is_due_later)
-    if wanted.planned_id is not None:
-        # Without the commas, this would also match a log line, and let a viewer confirm a guess of it.
-        found.append(columns.history.contains(f",{_encode(wanted.planned_id).decode()},", autoescape=True))
-    if wanted.tag is not None:
-        found.append(columns.history.contains(_encode(Tag(wanted.tag)).decode(), autoescape=True))
-    if wanted.key is None:
-        return and_(*found)
-    with_key = select(run_keys.c.task_id).where(run_keys.c.digest.in_(wanted.key.digests))
-    # Without statistics, SQLite prefers the index of a task or a state to that of the keys, unless it cannot use them.
-    others = func.coalesce(and_(*found), false()) if dialect == "sqlite" else and_(*found)
-    return and_(columns.task_id.in_(with_key), others) if wanted.key.salt else false()
-
-
-def _failed_between(start: float, end: float, dialect: str, columns: Columns) -> ColumnElement[bool]:
-    """Build the condition that an attempt failed in a period. Only the last failure has its own column."""
-    events = (
-        func.json_array_elements(cast(columns.history, JSON))
-        if dialect == "postgresql"
-        else func.json_each(columns.history)
-    ).table_valued(sql_column("value", JSON))
-    at, state = events.c.value[0].as_float(), events.c.value[1].as_string()
-    earlier = select(events).where(at >= start, at < end, state.in_(("retrying", "failed")))
-    return or_(columns.failed_at < end, earlier.exists())
 
 
 def merge_and_store_runs(connection: Connection, batch: Iterable[Run]) -> int:

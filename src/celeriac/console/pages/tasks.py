@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from datetime import datetime
+from typing import Any
 from urllib.parse import urlencode
 
 import msgspec
@@ -29,12 +30,11 @@ from celeriac.control.actions.bulk import (
     make_task_replay_or_discard_job,
 )
 from celeriac.control.actions.submitting import app_task_names
+from celeriac.control.listing.filters import FILTERS, Filter, TaskMatch, TaskQuery, filters_of
 from celeriac.control.listing.search import (
     HELD_UNTIL_DUE,
     STATES,
     WAITING,
-    TaskMatch,
-    TaskQuery,
     TaskSearchPage,
 )
 from celeriac.errors import ConsoleError
@@ -47,21 +47,7 @@ from celeriac.units import format_count, parse_duration
 
 _PAGE_SIZE = 50
 _MAX_IDS = 1000
-_FILTERS = {
-    "q": "A task id, or text in the name, arguments or error.",
-    "task": 'A task name, or a glob such as "shop.*".',
-    "state": "One or more states, separated by commas.",
-    "queue": "A queue name.",
-    "worker": 'A worker name, or a glob such as "web-*".',
-    "tag": "A tag from the task's celeriac-tags header.",
-    "key": "The exact value of the argument that a task's policy names as its key.",
-    "samekey": "A task id. Finds the tasks that have the same key, without showing it.",
-    "interrupted": "If true, only tasks with an attempt that a crash or a shutdown ended.",
-    "errors": "If true, only tasks with a failed attempt. The times then select those that were failing.",
-    "since": 'Last active since this duration or time, such as "2h" or "11:00".',
-    "until": "Last active before this duration or time.",
-    "slow": 'The minimum run time, such as "5s". It also matches tasks that are still running.',
-}
+_FILTERS = {each.name: each.help for each in FILTERS}
 _SELECTION = {
     **_FILTERS,
     "ids": "A JSON list of task ids.",
@@ -214,15 +200,11 @@ def _with_readable_times(request: PageRequest, filters: dict[str, str]) -> dict[
 
 def _suggest_search_terms(context: ConsoleContext) -> list[str]:
     values: dict[str, Collection[str]] = {
-        "state": LIFECYCLE,
+        **{each.name: each.examples for each in FILTERS},
         "task": context.cached_read("task names", lambda: app_task_names(context.app()), ttl_s=60.0).value
         or (),
         "queue": context.plan.queues,
         "worker": sorted({worker.name for worker in reads.read_worker_consumers(context).value or ()}),
-        "since": ("15m", "1h", "1d"),
-        "slow": ("5s", "1m"),
-        "errors": ("true",),
-        "interrupted": ("true",),
     }
     return [
         format_term(name, value) for name in _FILTERS if name != "q" for value in ("", *values.get(name, ()))
@@ -270,15 +252,15 @@ def _make_task_id_selector(
         raise ConsoleError(
             "CONSOLE-046", f"ids must list between 1 and {_MAX_IDS} task ids.", fix="select at least one task"
         )
-    if not request.bool_parameter("all") and ids is None and not any(filters.values()):
+    query = _build_task_query(context, request, filters)
+    if not request.bool_parameter("all") and ids is None and not filters_of(query):
         raise ConsoleError(
             "CONSOLE-047",
             "No tasks were selected. Nothing was changed.",
             fix='select tasks, add a filter, or send "all": true to act on every task',
         )
-    query = msgspec.structs.replace(
-        _build_task_query(context, request, filters), ids=None if ids is None else tuple(dict.fromkeys(ids))
-    )
+    if ids is not None:
+        query = msgspec.structs.replace(query, ids=tuple(dict.fromkeys(ids)))
     as_of = request.past_time_parameter("as_of")
     return lambda: context.search.matching_ids(query, states, as_of)
 
@@ -309,44 +291,55 @@ def _read_filters(given: Mapping[str, str]) -> dict[str, str]:
 
 
 def _build_task_query(context: ConsoleContext, request: PageRequest, filters: Mapping[str, str]) -> TaskQuery:
-    states = tuple(state.strip() for state in filters["state"].split(",")) if filters["state"] else None
-    for state in states or ():
-        if state not in STATES:
-            raise ConsoleError(
-                "CONSOLE-018", f'Unknown state "{state}".', known=STATES, fix="use one of these"
-            )
-    try:
-        min_run_s = parse_duration(filters["slow"]).total_seconds() if filters["slow"] else None
-    except ValueError as error:
-        raise ConsoleError(
-            "CONSOLE-020",
-            f'slow must be a duration, not "{filters["slow"]}".',
-            fix='use a value such as "5s"',
-        ) from error
+    values = {
+        each.field: _parse_filter(context, request, each, text)
+        for each in FILTERS
+        if (text := filters[each.name])
+    }
     privacy = context.privacy_rules_for(request.actor)
     if filters["key"] and privacy.argument_visibility(None) != "full":
         # A search confirms a guess of a hidden key.
         authorize_and_audit_reveal(context, request, filters["key"], about=f"tasks matching key={HIDDEN}")
-    worker = filters["worker"]
     query = TaskQuery(
-        text=filters["q"] or None,
-        task=_expand_short_task_name(context, filters["task"]) if filters["task"] else None,
-        states=states,
-        queue=filters["queue"] or None,
-        worker=(worker if set(worker) & set("@*?") else f"{worker}@*") if worker else None,
-        since=request.past_time_parameter("since"),
-        until=request.past_time_parameter("until"),
-        min_run_s=min_run_s,
-        tag=filters["tag"].lower() or None,
-        key=filters["key"] or None,
-        same_key_as=filters["samekey"] or None,
+        **values,
         hides_keys=privacy.forbids_revealing_arguments(),
-        has_error=request.bool_parameter("errors"),
-        was_interrupted=request.bool_parameter("interrupted"),
         searches_errors=not privacy.hides_error_messages(),
         can_reveal=privacy.can_reveal,
     )
     return context.search.resolve_key(query)
+
+
+def _parse_filter(context: ConsoleContext, request: PageRequest, wanted: Filter, text: str) -> Any:
+    parsers: dict[str, Callable[[], object]] = {
+        "text": lambda: text,
+        "tag": text.lower,
+        "task": lambda: _expand_short_task_name(context, text),
+        "worker": lambda: text if set(text) & set("@*?") else f"{text}@*",
+        "states": lambda: _parse_states(text),
+        "flag": lambda: request.bool_parameter(wanted.name),
+        "time": lambda: request.past_time_parameter(wanted.name),
+        "duration": lambda: _parse_seconds(wanted.name, text),
+    }
+    return parsers[wanted.kind]()
+
+
+def _parse_states(text: str) -> tuple[str, ...]:
+    states = tuple(state.strip() for state in text.split(","))
+    for state in states:
+        if state not in STATES:
+            raise ConsoleError(
+                "CONSOLE-018", f'Unknown state "{state}".', known=STATES, fix="use one of these"
+            )
+    return states
+
+
+def _parse_seconds(name: str, text: str) -> float:
+    try:
+        return parse_duration(text).total_seconds()
+    except ValueError as error:
+        raise ConsoleError(
+            "CONSOLE-020", f'{name} must be a duration, not "{text}".', fix='use a value such as "5s"'
+        ) from error
 
 
 def _expand_short_task_name(context: ConsoleContext, name: str) -> str:

@@ -7,7 +7,6 @@ same sources and conditions, so an action applies to the tasks that the list sho
 from __future__ import annotations
 
 import glob
-import time
 from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import closing, contextmanager, suppress
 from fnmatch import fnmatchcase
@@ -19,9 +18,9 @@ from msgspec.structs import replace
 
 from celeriac.app.pending import PendingTasks
 from celeriac.control.access.privacy import searchable_arguments
-from celeriac.control.explaining.describing import describe_task
 from celeriac.control.fleet.workers import list_running_and_reserved_tasks
 from celeriac.control.letters import OPEN, DeadLetterService
+from celeriac.control.listing.filters import TaskMatch, TaskQuery, filters_of, meets_conditions, to_run_filter
 from celeriac.control.runs import History, lifecycle_state, recorded_states_of
 from celeriac.errors import BrokerError, NotAllowed, RecordsError
 from celeriac.message.description import TaskDescription
@@ -36,7 +35,7 @@ from celeriac.records import (
     RunFilter,
     RunRecord,
 )
-from celeriac.records.key_match import KeyMatch, digest_key
+from celeriac.records.key_match import digest_key
 from celeriac.runtime import effective_task_policy
 from celeriac.system.deadlines import start_call
 
@@ -64,77 +63,6 @@ KEYS_UNKNOWN = (
 )
 #: The tasks that stock workers hold in memory until they are due. Brokers report them as reserved.
 HELD_UNTIL_DUE = RunFilter(states=("received",), has_future_eta=True)
-
-
-class TaskQuery(msgspec.Struct, frozen=True, kw_only=True):
-    """Selects tasks. All given conditions must match.
-
-    Attributes:
-        text: A task id, the beginning of a recorded id, or text in the name, arguments or error.
-        task: A glob over task names.
-        states: Values from `STATES`. "failed" includes dead tasks.
-        queue: A queue name.
-        worker: A glob over worker names.
-        since: The earliest time of the task's last event, in epoch seconds.
-        until: The exclusive upper bound of that time.
-        min_run_s: The minimum run time, which a running task may have reached already.
-        tag: A tag, in lower case.
-        key: The exact text of a task's key.
-        same_key_as: The id of a task whose key is sought.
-        hides_keys: Whether the user may not learn or confirm keys.
-        key_match: The key that the search has resolved from `key` and `same_key_as`.
-        was_interrupted: Only tasks with an attempt that a crash or a shutdown ended.
-        has_error: Only tasks with a failed attempt. `since` and `until` then select those that were failing.
-        ids: Only these tasks.
-        searches_errors: Whether `text` is matched against error messages.
-        can_reveal: Whether the user may reveal hidden arguments.
-    """
-
-    text: str | None = None
-    task: str | None = None
-    states: tuple[str, ...] | None = None
-    queue: str | None = None
-    worker: str | None = None
-    since: float | None = None
-    until: float | None = None
-    min_run_s: float | None = None
-    tag: str | None = None
-    key: str | None = None
-    same_key_as: str | None = None
-    hides_keys: bool = False
-    key_match: KeyMatch | None = None
-    was_interrupted: bool = False
-    has_error: bool = False
-    ids: tuple[str, ...] | None = None
-    searches_errors: bool = True
-    can_reveal: bool = True
-
-
-class TaskMatch(msgspec.Struct, frozen=True, kw_only=True):
-    """A task that a search found, with what each source has about it. `state` is a lifecycle state."""
-
-    id: str
-    task: str | None
-    state: str
-    queue: str | None
-    at: float | None
-    recorded: RunRecord | None = None
-    pending: PendingTask | None = None
-    letter: Letter | None = None
-
-    @property
-    def described(self) -> TaskDescription:
-        """The description of the task's message. It is not masked."""
-        return describe_task(self.pending, self.letter, self.recorded)
-
-    @property
-    def elapsed_s(self) -> float | None:
-        """The run time of the task's last attempt, or how long it has been running."""
-        if self.recorded is not None and self.recorded.outcome.state == "running":
-            return self.recorded.elapsed_s if self.state == "running" else None
-        if self.state == "running" and self.pending is not None and self.pending.store == "worker":
-            return None if self.at is None else max(time.time() - self.at, 0.0)
-        return self.recorded.elapsed_s if self.recorded else None
 
 
 class TaskSearchPage(msgspec.Struct, frozen=True, kw_only=True):
@@ -358,13 +286,7 @@ class TaskSearch:
     def _search_outside_history(self, query: TaskQuery, limit: int | None) -> _MatchesOutsideHistory:
         found = _MatchesOutsideHistory()
         wanted = set(query.states or LIFECYCLE)
-        # Only a task that has run can match these conditions.
-        has_run = (
-            query.worker is not None
-            or query.min_run_s is not None
-            or query.was_interrupted
-            or query.has_error
-        )
+        has_run = any(each.needs_run for each in filters_of(query))
         if not has_run and wanted & set(WAITING):
             self._add_pending_matches(found, query, [state for state in WAITING if state in wanted], limit)
         is_recording = self._history.is_recording_enabled
@@ -429,7 +351,7 @@ class TaskSearch:
         )
         keyed_tasks = self._keyed(self._letters.task_names(_CONTENT_SCAN_MAX)) if query.key_match else ()
         wanted = replace(wanted, lacks_run=lacks_run, key=query.key_match, keyed_tasks=keyed_tasks)
-        needs_history = query.text is not None or query.min_run_s is not None or query.was_interrupted
+        needs_history = any(each.needs_history for each in filters_of(query))
         page = self._letters.page_for_list(wanted, _BATCH)
         while page:
             matches = [_task_match_from_dead_letter(letter) for letter in page]
@@ -443,7 +365,8 @@ class TaskSearch:
 
     def _filter(self, matches: Iterable[TaskMatch], query: TaskQuery, gaps: list[str]) -> list[TaskMatch]:
         """Return the tasks that meet a query, and add a gap if a key is unknown. SQL has not filtered these tasks."""
-        matches = [match for match in matches if self._satisfies(match, query)]
+        filters = filters_of(query)
+        matches = [it for it in matches if meets_conditions(it, filters) and self._has_text(it, query)]
         if (key := query.key_match) is None:
             return matches
         digests = {it.id: digest_key(key.salt, header) for it in matches if (header := it.described.key)}
@@ -452,10 +375,7 @@ class TaskSearch:
         gaps += [KEYS_UNKNOWN] if self._keyed(unknown) else []
         return [it for it in matches if digests.get(it.id) in key.digests]
 
-    def _satisfies(self, match: TaskMatch, query: TaskQuery) -> bool:
-        """Return whether a task meets the conditions of a query other than its key."""
-        if not _has_wanted_properties(match, query):
-            return False
+    def _has_text(self, match: TaskMatch, query: TaskQuery) -> bool:
         if query.text is None:
             return True
         texts = [match.task, self._arguments_of(query, match.task, match.described)]
@@ -491,44 +411,11 @@ def _task_query_to_run_filter(query: TaskQuery, covered: Collection[str]) -> Run
     if states is not None and ("merged" in states) != ("revoked" in states):
         is_merged = True if set(states) == {"merged"} else False if "revoked" in states else None
     recorded = None if states is None else tuple(recorded_states_of({*states} - {*covered, "dead"}))
-    return RunFilter(
-        text=query.text,
-        task=query.task,
+    return replace(
+        to_run_filter(query),
         states=recorded,
-        has_error=query.has_error or None,
-        was_interrupted=query.was_interrupted or None,
         has_future_eta=False if states == ("reserved",) else None,
-        queue=query.queue,
-        worker=query.worker,
-        seen_after=query.since,
-        seen_before=query.until,
-        ran_s=query.min_run_s,
-        tag=query.tag,
-        key=query.key_match,
-        searches_errors=query.searches_errors,
         is_merged=is_merged,
-    )
-
-
-def _has_wanted_properties(match: TaskMatch, query: TaskQuery) -> bool:
-    outcome = match.recorded.outcome if match.recorded else None
-    source = match.pending or match.letter or outcome
-    states = {match.state, match.state == "dead" and "failed"}
-    if outcome is not None and outcome.state != "dead":
-        states.add(outcome.state)
-    return all(
-        (
-            query.states is None or not states.isdisjoint(query.states),
-            query.queue in (None, match.queue),
-            query.tag is None or query.tag in match.described.tags,
-            query.task is None or fnmatchcase(match.task or "", query.task),
-            query.worker is None or fnmatchcase((source and source.worker) or "", query.worker),
-            not query.was_interrupted or (match.recorded is not None and match.recorded.was_interrupted),
-            not query.has_error or bool(match.letter or (match.recorded and match.recorded.run.mishap)),
-            query.since is None or (match.at is not None and match.at >= query.since),
-            query.until is None or (match.at is not None and match.at < query.until),
-            query.min_run_s is None or (match.elapsed_s or 0.0) >= query.min_run_s,
-        )
     )
 
 
