@@ -175,8 +175,8 @@ The keys and types of every environment are validated whenever the plan is read.
 | Variable | Overrides |
 |---|---|
 {url_variables}
-| `CELERY_CONCURRENCY` | A worker's `concurrency`. It also disables `autoscale`, with a warning. |
-| `CELERY_AUTOSCALE_MIN`, `CELERY_AUTOSCALE_MAX` | A worker's `concurrency` and `autoscale` (prefork and processes) |
+| `CELERY_CONCURRENCY` | A worker's `concurrency`. Set alone, it disables `autoscale` in a pool without `concurrency`. |
+| `CELERY_AUTOSCALE_MIN`, `CELERY_AUTOSCALE_MAX` | A worker's `autoscale` (prefork and processes) |
 | `MAX_TASKS_PER_CHILD` | A worker's `max_tasks_per_child` (prefork and processes) |
 | `CELERY_LOGLEVEL` | The log level, which defaults to `INFO` |
 

@@ -384,6 +384,43 @@ def test_all_workers_drain_and_stop_on_request(production):
     assert "stopped cleanly" in production.workers.log
 
 
+@pytest.mark.parametrize(
+    ("priority", "uncommented", "sizes"),
+    [
+        ("high", False, (2, 4, 8)),
+        ("medium", False, (4, 6, 12)),
+        ("low", False, (1, 2, 4)),
+        ("low", True, (2, 4, 8)),
+    ],
+)
+def test_worker_starts_at_its_base_concurrency(tmp_path, priority, uncommented, sizes):
+    assistant = new_assistant(tmp_path / "assistant")
+    if uncommented:
+        text = (assistant.folder / ".env").read_text()
+        block = r"^#((CELERY_(CONCURRENCY|AUTOSCALE_M..|LOGLEVEL)|MAX_TASKS_PER_CHILD)=)"
+        text, count = re.subn(block, r"\1", text, flags=re.MULTILINE)
+        assert count == 5
+        assistant.write(".env", text)
+    try:
+        assistant.start_make(f"celery-worker-{priority}").wait_for_log("ready.", within=WITHIN_S)
+        inspect = ("celery", "-A", "app.tasks", "inspect", "stats", "--json", "--timeout", "5")
+        [stats] = json.loads(assistant.sh(*inspect)).values()
+        assert tuple(stats["autoscaler"][name] for name in ("min", "current", "max")) == sizes
+    finally:
+        assistant.close()
+
+
+def test_beat_accepts_a_schedule_file_and_does_not_write_it(tmp_path):
+    assistant = new_assistant(tmp_path / "assistant", CELERY_BEAT_SCHEDULE=str(tmp_path / "schedule"))
+    try:
+        beat = assistant.start("scripts/celery/start_beat.sh")
+        beat.wait_for_log(LEADS, within=WITHIN_S)
+        assert beat.stop(within=WITHIN_S) == 0
+    finally:
+        assistant.close()
+    assert list(tmp_path.glob("schedule*")) == []
+
+
 def test_compose_rendering_uses_the_names_and_limits_of_the_plan(laptop):
     services = YAML(typ="safe").load(laptop.sh("celeriac", "render", "compose"))["services"]
     expected = {

@@ -95,7 +95,7 @@ def new_burst(
 def test_slots_follow_a_burst_from_the_first_late_task_to_the_last_freed_slot(
     new_burst: Callable[..., Burst], record_property: Record
 ) -> None:
-    burst = new_burst()
+    burst = new_burst(concurrency="2")
     with SlotCountMonitor(burst.assistant.folder, "high_priority") as watch:
         calm = {"high_priority-1": 2, "high_priority-2": 2}
         eventually(lambda: watch.changes and watch.now.slots == calm, within=WITHIN_S)
@@ -123,7 +123,7 @@ def test_slots_follow_a_burst_from_the_first_late_task_to_the_last_freed_slot(
 def test_workers_and_their_slots_follow_a_burst(
     new_burst: Callable[..., Burst], record_property: Record
 ) -> None:
-    burst = new_burst(replicas="{ min = 1, max = 3 }")
+    burst = new_burst(concurrency="2", replicas="{ min = 1, max = 3 }")
     with SlotCountMonitor(burst.assistant.folder, "high_priority") as watch:
         eventually(lambda: watch.changes and len(watch.now.slots) == 1, within=WITHIN_S)
         sent = burst.send(900)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from typing import Any
 
+from celery import Celery, bootsteps
 from celery.worker import state
 from celery.worker.autoscale import Autoscaler as CeleryAutoscaler
 
@@ -121,6 +122,25 @@ class Autoscaler(CeleryAutoscaler):
             return
         adjust_prefetch_after_pool_resize(consumer, slots - self._prefetch_slots)
         self._prefetch_slots = slots
+
+
+def set_starting_size(app: Celery, slots: int) -> None:
+    """Make the app's autoscaled worker start with `slots` slots. Celery would start it with the minimum."""
+
+    class StartingSize(bootsteps.Step):
+        """Celery constructs all steps before any of them creates its component, both in the order of `requires`."""
+
+        requires = ("celery.worker.autoscale:WorkerComponent",)
+
+        def __init__(self, worker: Any, **options: Any) -> None:
+            super().__init__(worker, **options)
+            self._minimum = worker.min_concurrency
+            worker.min_concurrency = slots
+
+        def create(self, worker: Any) -> None:
+            worker.min_concurrency = worker.autoscaler.min_concurrency = self._minimum
+
+    app.steps["worker"].add(StartingSize)
 
 
 def _requests_waiting_for_free_slot() -> list[Any]:

@@ -83,7 +83,7 @@ def worker_command(project: Project, pool: str, replica: int | None, purge_once:
     use_compact_log_format(app)
     warn_if_root()
     if pool in plan.pools:
-        warn_if_autoscale_disabled(pool, plan.pools[pool])
+        prepare_autoscaling(app, pool, plan.pools[pool])
         follow_cpu_limit(app, plan.pools[pool])
         report_missing_tasks(app, plan, pool)
     warn_if_no_recorder(plan, app)
@@ -219,17 +219,23 @@ def warn_if_root() -> None:
         signals.worker_ready.connect(log_root_warning, weak=False)
 
 
-def warn_if_autoscale_disabled(pool: str, declared: Pool) -> None:
-    """Warn if CELERY_CONCURRENCY disables the pool's autoscaling."""
+def prepare_autoscaling(app: Celery, pool: str, declared: Pool) -> None:
+    """Set an autoscaled worker's starting size, or warn if CELERY_CONCURRENCY disables its autoscaling."""
     from celery import signals
 
     from celeriac.events import emit
+    from celeriac.plan.workers import pool_with_defaults_and_env_overrides
 
-    fixed, scale = os.environ.get("CELERY_CONCURRENCY", "").strip(), declared.autoscale
-    if fixed and scale is not None:
+    settings, scale = pool_with_defaults_and_env_overrides(declared), declared.autoscale
+    slots = settings.concurrency
+    if settings.autoscale and slots:
+        from celeriac.app.autoscaler import set_starting_size
+
+        set_starting_size(app, slots)
+    elif scale and not settings.autoscale:
 
         def log_autoscale_warning(**_: Any) -> None:
-            emit("worker", "worker.fixed_size", pool=pool, slots=fixed, least=scale.min, most=scale.max)
+            emit("worker", "worker.fixed_size", pool=pool, slots=slots, least=scale.min, most=scale.max)
 
         signals.worker_ready.connect(log_autoscale_warning, weak=False)
 

@@ -255,6 +255,8 @@ class _Adviser:
         concurrency = most if self._leaves_threads else min(math.ceil(slots / replicas), most)
         if pool.autoscale is not None:
             self._settings["autoscale"] = {"min": min(pool.autoscale.min, concurrency), "max": concurrency}
+            if pool.concurrency is not None:  # the starting size must stay within the range
+                self._settings["concurrency"] = min(pool.concurrency, concurrency)
         else:
             self._settings["concurrency"] = concurrency
         is_range = isinstance(pool.replicas, Replicas)

@@ -236,14 +236,13 @@ def _apply_env_variable_overrides(pool: Pool, environ: Mapping[str, str]) -> Poo
     minimum = _read_positive_integer_variable(environ, "CELERY_AUTOSCALE_MIN")
     maximum = _read_positive_integer_variable(environ, "CELERY_AUTOSCALE_MAX")
     per_child = _read_positive_integer_variable(environ, "MAX_TASKS_PER_CHILD")
-    if concurrency and (minimum or maximum):
-        raise _conflicting_env_variables_error(
-            "CELERY_CONCURRENCY and CELERY_AUTOSCALE_MIN or _MAX are both set", "unset one of them"
-        )
-    if concurrency:
-        pool = msgspec.structs.replace(pool, concurrency=concurrency, autoscale=None)
     if minimum or maximum:
         pool = _override_autoscale_range(pool, minimum, maximum)
+    elif concurrency and pool.concurrency is None:
+        # The plan gives this pool no starting size, so the variable asks for a fixed one.
+        pool = msgspec.structs.replace(pool, autoscale=None)
+    if concurrency:
+        pool = _override_concurrency(pool, concurrency)
     if per_child:
         if pool.executor not in PROCESS_BASED_EXECUTORS:
             raise _conflicting_env_variables_error(
@@ -270,7 +269,20 @@ def _override_autoscale_range(pool: Pool, minimum: int | None, maximum: int | No
             f"the autoscale minimum ({low}) is greater than the maximum ({high})",
             "correct CELERY_AUTOSCALE_MIN or _MAX",
         )
-    return msgspec.structs.replace(pool, autoscale=Autoscale(min=low, max=high), concurrency=None)
+    start = None
+    if pool.autoscale and pool.concurrency:
+        start = min(max(pool.concurrency, low), high)
+    return msgspec.structs.replace(pool, autoscale=Autoscale(min=low, max=high), concurrency=start)
+
+
+def _override_concurrency(pool: Pool, concurrency: int) -> Pool:
+    scale = pool.autoscale
+    if scale and not scale.min <= concurrency <= scale.max:
+        raise _conflicting_env_variables_error(
+            f"CELERY_CONCURRENCY ({concurrency}) is outside the autoscale range ({scale.min} to {scale.max})",
+            "correct it, or widen the range with CELERY_AUTOSCALE_MIN or _MAX",
+        )
+    return msgspec.structs.replace(pool, concurrency=concurrency)
 
 
 def _read_positive_integer_variable(environ: Mapping[str, str], name: str) -> int | None:

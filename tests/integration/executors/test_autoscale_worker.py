@@ -128,6 +128,22 @@ def test_environment_overrides_the_autoscale_bounds(
     assert shop.slots() == 3
 
 
+@pytest.mark.full(except_for=["processes"])
+@pytest.mark.parametrize("executor", ["processes", "prefork"])
+def test_worker_starts_at_its_concurrency_and_keeps_its_range(
+    project: Callable[..., Project], eventually: Eventually, executor: str
+) -> None:
+    plan = PLAN.format(broker="sqlite:///broker.db") + f'executor = "{executor}"\nconcurrency = 3\n'
+    shop = Shop(project(plan=plan, tasks=TASKS))
+    [stats] = shop.app.control.inspect(limit=1, timeout=60).stats().values()
+    assert [stats["autoscaler"][name] for name in ("min", "current", "max")] == [1, 3, 4]
+    assert "slots now" not in shop.worker.log
+    shop.bound(2, 1)
+    eventually(lambda: shop.slots() == 2)
+    shop.send(0, 10, 0)
+    eventually(lambda: shop.noted() == list(range(10)))
+
+
 def test_worker_warns_when_a_variable_disables_autoscaling(project: Callable[..., Project]) -> None:
     plan = PLAN.format(broker="sqlite:///broker.db")
     shop = project(plan=plan, tasks=TASKS, environ={"CELERY_CONCURRENCY": "2"})

@@ -106,6 +106,12 @@ def test_grace_covers_time_limits_and_running_tasks_and_never_shrinks(run_s, loa
     assert advise({"run_s": run_s}, **load).grace_s == grace_s
 
 
+def test_advice_keeps_the_starting_size_within_a_smaller_range():
+    pool = {"concurrency": 30, "autoscale": Autoscale(min=2, max=40)}
+    advised = tomllib.loads(advise(COMPUTES, pool=pool).toml)["pools"]["web"]
+    assert advised["concurrency"] == advised["autoscale"]["max"] < 30
+
+
 def test_advice_keeps_scaling_ranges_and_passes_the_check(tmp_path):
     pool = {
         "concurrency": None,

@@ -22,7 +22,7 @@ from celeriac.plan import (
     pool_with_profile_defaults,
     read_plan,
 )
-from celeriac.plan.workers import cpu_count
+from celeriac.plan.workers import cpu_count, pool_with_defaults_and_env_overrides
 
 QUEUES = {"high": Queue(), "default": Queue()}
 POOLS = {
@@ -191,6 +191,27 @@ def test_variables_of_a_worker_win_over_the_plan():
 
 
 @pytest.mark.parametrize(
+    ("declared", "environ", "expected"),
+    [
+        (4, {}, (2, 4, 8)),
+        (4, {"CELERY_CONCURRENCY": "6"}, (2, 6, 8)),
+        (4, {"CELERY_AUTOSCALE_MAX": "3"}, (2, 3, 3)),
+        (4, {"CELERY_AUTOSCALE_MIN": "5"}, (5, 5, 8)),
+        (None, {"CELERY_AUTOSCALE_MAX": "3"}, (2, None, 3)),
+        (
+            None,
+            {"CELERY_CONCURRENCY": "9", "CELERY_AUTOSCALE_MIN": "1", "CELERY_AUTOSCALE_MAX": "12"},
+            (1, 9, 12),
+        ),
+    ],
+)
+def test_concurrency_is_the_starting_size_of_an_autoscaled_pool(declared, environ, expected):
+    pool = Pool(queues=("a",), concurrency=declared, autoscale=Autoscale(min=2, max=8))
+    settings = pool_with_defaults_and_env_overrides(pool, environ)
+    assert (settings.autoscale.min, settings.concurrency, settings.autoscale.max) == expected
+
+
+@pytest.mark.parametrize(
     ("pool", "environ", "code"),
     [
         ("wbe", {}, "PLAN-060"),
@@ -204,7 +225,8 @@ def test_variables_of_a_worker_win_over_the_plan():
         ("web", {"CELERY_AUTOSCALE_MAX": "5"}, "PLAN-063"),
         ("plain", {"CELERY_AUTOSCALE_MIN": "5"}, "PLAN-063"),
         ("batch", {"CELERY_AUTOSCALE_MIN": "5"}, "PLAN-063"),
-        ("batch", {"CELERY_AUTOSCALE_MIN": "1", "CELERY_CONCURRENCY": "2"}, "PLAN-063"),
+        ("batch", {"CELERY_AUTOSCALE_MIN": "1", "CELERY_CONCURRENCY": "5"}, "PLAN-063"),
+        ("batch", {"CELERY_AUTOSCALE_MIN": "2", "CELERY_CONCURRENCY": "1"}, "PLAN-063"),
     ],
 )
 def test_invalid_pool_variable_is_rejected(pool, environ, code):

@@ -118,8 +118,8 @@ RULES = {
         'pools["web"].max_memory_per_child',
     ),
     "autoscale goes up": (pool(autoscale=Autoscale(min=3, max=2)), "PLAN-034", 'pools["web"].autoscale'),
-    "slots are fixed or scaled": (
-        pool(concurrency=2, autoscale=Autoscale(min=1, max=2)),
+    "the starting size is within the range": (
+        pool(concurrency=3, autoscale=Autoscale(min=1, max=2)),
         "PLAN-035",
         'pools["web"].concurrency',
     ),

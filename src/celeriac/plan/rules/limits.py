@@ -53,12 +53,17 @@ def _check_pool_time_limits_and_concurrency(report: ProblemReport, name: str, po
             f"maximum ({pool.autoscale.max}).",
             fix="lower min or raise max",
         )
-    if pool.autoscale and pool.concurrency is not None:
+    elif (
+        pool.autoscale
+        and pool.concurrency
+        and not pool.autoscale.min <= pool.concurrency <= pool.autoscale.max
+    ):
         report.add(
             (*path, "concurrency"),
             "PLAN-035",
-            f'pool "{truncate_text(name)}" has both a fixed concurrency and autoscale.',
-            fix="remove either concurrency or autoscale",
+            f'pool "{truncate_text(name)}" has a concurrency ({pool.concurrency}) outside its autoscale range '
+            f"({pool.autoscale.min} to {pool.autoscale.max}).",
+            fix="set concurrency to a starting size within the range, or remove either concurrency or autoscale",
             needs=[(*path, "autoscale")],
         )
 

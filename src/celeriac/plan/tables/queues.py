@@ -87,7 +87,8 @@ class Pool(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
     executor: How a worker runs tasks. This corresponds to Celery's `--pool` option. Defaults to processes, or to
         prefork if the application requires it. `celeriac plan` shows the choice.
     concurrency: The number of tasks that each worker runs at a time (its slots).
-    autoscale: A range to use instead of a fixed `concurrency`. Requires prefork or processes.
+    autoscale: A range within which the slots follow the load. A worker starts with `concurrency` slots, or else with
+        the minimum. Requires prefork or processes.
     prefetch: The number of messages that a worker reserves per slot, including the running one. Except on
         SQS and in some pools on RabbitMQ, workers fetch more than this while tasks are short.
     time_limit: The run time after which a task is killed. Requires prefork, processes, asyncio or gevent.
