@@ -8,7 +8,7 @@ import sys
 import traceback
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, redirect_stdout
-from functools import update_wrapper
+from functools import partial, update_wrapper
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
@@ -265,6 +265,7 @@ class Project:
 
         pool_app_path = self.declared_plan.pools[pool].app
         plan = self.declared_plan
+        self._export_options()
         if pool_app_path is not None and self._leaves_broker_to_app:
             # Importing the project's app here would register its tasks in the pool's worker.
             plan = self._resolve_broker(self._read_app_urls_in_child, hold=False)
@@ -279,6 +280,7 @@ class Project:
 
         # The app selects its broker on first use, and will select the same one as this command.
         plan = self.declared_plan
+        self._export_options()
         self._is_loading_app = True
         try:
             app = load_app(plan, self.app_path)
@@ -288,6 +290,14 @@ class Project:
             # Importing the tasks sets up Django, which the result backend may need.
             app.loader.import_default_modules()
         return app
+
+    def _export_options(self) -> None:
+        """Make an app that reads the plan itself follow `--plan` and `--env`, until the command ends."""
+        context = click.get_current_context(silent=True)
+        for name, value in self._cli_options_as_environ.items():
+            if context is not None:
+                context.find_root().call_on_close(partial(_set_variable, name, os.environ.get(name)))
+            os.environ[name] = value
 
     @property
     def child_process_environ(self) -> dict[str, str]:
@@ -307,6 +317,13 @@ class Project:
         if self.app_path:
             variables["CELERIAC_APP"] = self.app_path
         return variables
+
+
+def _set_variable(name: str, value: str | None) -> None:
+    if value is None:
+        os.environ.pop(name, None)
+    else:
+        os.environ[name] = value
 
 
 def _make_project_option_setter(field: str) -> Callable[[click.Context, click.Parameter, Any], None]:

@@ -1,5 +1,6 @@
 """The root command: quick help, lazy commands, and errors worded once."""
 
+import os
 import subprocess
 import sys
 
@@ -7,6 +8,7 @@ import click
 import pytest
 
 from celeriac.cli import main
+from celeriac.cli.context import Project
 from celeriac.errors import (
     CANNOT_START,
     AlreadyRunning,
@@ -106,6 +108,29 @@ def test_env_option_applies_the_environment_overrides(tmp_path, monkeypatch, cap
     monkeypatch.setenv("CELERIAC_ENV", "staging")
     assert main.run(["plan"]) == 0
     assert "web-3" in capsys.readouterr().out
+
+
+def test_app_that_reads_the_plan_itself_follows_the_plan_and_env_options(project):
+    shop = project(plan='[celeriac]\nbroker = "sqlite:///nearest.db"\n', tasks="")
+    shop.write("own_app.py", "import celeriac\napp = celeriac.create_app()\n")
+    shop.write(
+        "other.toml",
+        '[celeriac]\napp = "own_app:app"\nbroker = "sqlite:///base.db"\n'
+        '[environments.staging.celeriac]\nbroker = "sqlite:///staging.db"\n',
+    )
+    done = shop.celeriac("--plan", "other.toml", "--env", "staging", "plan")
+    assert "staging.db" in done.stdout, done.stdout + done.stderr
+    assert "set by the app" not in done.stdout
+
+
+def test_options_are_exported_only_until_the_command_ends(tmp_path, monkeypatch):
+    (tmp_path / "celeriac.toml").write_text("[environments.staging.queues.default]\n")
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.delenv("DJANGO_SETTINGS_MODULE", raising=False)
+    monkeypatch.setattr("celeriac.app.load_app", lambda *_: os.environ["CELERIAC_ENV"])
+    with click.Context(click.Command("any")):
+        assert Project(environment="staging").app() == "staging"
+    assert "CELERIAC_ENV" not in os.environ
 
 
 def test_missing_package_has_its_own_exit_code(monkeypatch):
