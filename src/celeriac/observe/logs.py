@@ -1,6 +1,7 @@
 """Logging as configured by `[logs]`: handlers, and text or JSON formatting.
 
-Every log record is tagged with the current task and has its credentials redacted, whichever handler writes it.
+A record from a task is tagged with that task. `log_records` hides credentials from every handler. Only the formatters
+here escape text, because the application's own may use colours or several lines.
 """
 
 from __future__ import annotations
@@ -8,21 +9,21 @@ from __future__ import annotations
 import json
 import logging
 import os
-import re
 import sys
 import time
-import traceback
 from datetime import UTC, datetime
 from typing import Any, NamedTuple
 
 import msgspec
 from celery import Celery, signals
 from celery.app import trace
+from celery.app.log import TaskFormatter
 from celery.utils.log import ColorFormatter
 
 from celeriac.compat.celery import current_task
 from celeriac.events import emit
 from celeriac.observe.log_files import MultiprocessRotatingFileHandler
+from celeriac.observe.log_records import escape_lines, escaped_record, escaped_traceback, redact_record
 from celeriac.observe.stdio import install_logged_streams
 from celeriac.plan import LogFile, Logs, Plan
 from celeriac.plan.tables.observing import LogFormat
@@ -30,7 +31,6 @@ from celeriac.redaction import (
     escape_json_control_characters,
     redacted,
     redacted_values,
-    sanitize,
     sanitize_line,
 )
 from celeriac.worker.task_lines import buffer_log_line
@@ -77,7 +77,7 @@ def replace_celery_logging(app: Celery, plan: Plan) -> None:
     install_logged_streams(app)
     if plan.logs is None:
         for signal in (signals.after_setup_logger, signals.after_setup_task_logger):
-            signal.connect(_prevent_duplicate_console_lines, dispatch_uid=__name__)
+            signal.connect(_adjust_celery_handlers, dispatch_uid=__name__)
         return
 
     def on_setup_logging(loglevel: Any = None, **_: Any) -> None:
@@ -94,13 +94,14 @@ def replace_celery_logging(app: Celery, plan: Plan) -> None:
         signal.connect(receiver, weak=False, dispatch_uid=f"celeriac.observe.logs:{receiver.__name__}")
 
 
-def _prevent_duplicate_console_lines(logger: logging.Logger, **_: Any) -> None:
-    """Make the console handler that Celery has added skip records that the application's own handlers print."""
+def _adjust_celery_handlers(logger: logging.Logger, **_: Any) -> None:
+    """Make the handlers that Celery has added escape text, and skip what the application's own handlers print."""
     for handler in logger.handlers:
-        if isinstance(handler.formatter, ColorFormatter) and _is_console_handler(handler):
-            handler.addFilter(_UnprintedRecordFilter(logger))
-            if type(formatter := handler.formatter) is ColorFormatter:
-                formatter.__class__ = _ConsoleFormatter
+        formatter = handler.formatter
+        if isinstance(formatter, ColorFormatter):
+            formatter.__class__ = _CELERY_FORMATTERS.get(type(formatter), type(formatter))
+            if _is_console_handler(handler):
+                handler.addFilter(_UnprintedRecordFilter(logger))
 
 
 class _TimeCachingFormatter(logging.Formatter):
@@ -119,7 +120,17 @@ class _TimeCachingFormatter(logging.Formatter):
 
 
 class _ConsoleFormatter(ColorFormatter, _TimeCachingFormatter):
-    """Celery's formatter, with a cached time."""
+    """Celery's formatter, with a cached time and escaped text."""
+
+    def format(self, record: logging.LogRecord) -> str:
+        return super().format(escaped_record(record))
+
+
+class _TaskFormatter(TaskFormatter, _ConsoleFormatter):
+    """The same, for Celery's task loggers."""
+
+
+_CELERY_FORMATTERS: dict[type, type] = {ColorFormatter: _ConsoleFormatter, TaskFormatter: _TaskFormatter}
 
 
 class _UnprintedRecordFilter(logging.Filter):
@@ -178,7 +189,6 @@ def _writes_to_console(handler: logging.Handler) -> bool:
 
 #: The record attribute for the task. It must not collide with a key in `extra`, which logging rejects.
 TASK_ATTRIBUTE = "celeriac_task"
-_AT_MARGIN = re.compile(r"\n(?=\S)")
 
 
 class LogTaskContext(NamedTuple):
@@ -198,12 +208,14 @@ def install_log_record_factory() -> None:
 
     def create_redacted_record_with_task(*args: Any, **kwargs: Any) -> logging.LogRecord:
         record, task = previous_factory(*args, **kwargs), current_task_log_context()
-        setattr(record, TASK_ATTRIBUTE, task)
-        template, message = record.msg, sanitize_log_record(record)
+        if task is not None:
+            setattr(record, TASK_ATTRIBUTE, task)
+        template, message = record.msg, redact_record(record)
         if message is not None and not _only_reports_state(record, template):
+            message = escape_lines(message)
             # The history has the traceback of a failure.
-            if record.exc_text and template is not trace.LOG_FAILURE:
-                message = f"{message}\n{record.exc_text}"
+            if template is not trace.LOG_FAILURE and (traceback := escaped_traceback(record)):
+                message = f"{message}\n{traceback}"
             buffer_log_line(task.id if task else None, record, message)
         return record
 
@@ -232,33 +244,6 @@ def current_task_log_context() -> LogTaskContext | None:
     )
 
 
-def sanitize_log_record(record: logging.LogRecord) -> str | None:
-    """Redact credentials in a record, and indent its continuation lines so that they cannot pass as records.
-
-    Returns:
-        Its message, or None if that cannot be formatted.
-    """
-    try:
-        text = record.getMessage()
-    except Exception:  # logging reports a bad format string itself when it writes the record
-        return None
-    cleaned = _indent_continuation_lines(sanitize(text))
-    if cleaned != text:
-        record.msg, record.args = cleaned, ()
-    error = record.exc_info[1] if isinstance(record.exc_info, tuple) else None
-    if error is not None:
-        # Formatters use `exc_text` instead of formatting the traceback themselves.
-        record.exc_text = "".join(
-            _indent_continuation_lines(sanitize(part)) for part in traceback.format_exception(error)
-        ).rstrip("\n")
-    return cleaned
-
-
-def _indent_continuation_lines(text: str) -> str:
-    """Indent all lines after the first, so that only the start of a record is at the left margin."""
-    return _AT_MARGIN.sub("\n  ", text) if "\n" in text else text
-
-
 _BUILT_IN = frozenset(vars(logging.makeLogRecord({}))) | {"message", "asctime", "taskName", TASK_ATTRIBUTE}
 #: Attributes that are not written as extras. Celery's `data` contains the task's arguments.
 _EXCLUDED_ATTRIBUTES = frozenset({"event", "fields", "data"})
@@ -271,14 +256,13 @@ class HumanFormatter(_TimeCachingFormatter):
 
     def format(self, record: logging.LogRecord) -> str:
         """Return the record as text."""
+        record = escaped_record(record)
         record.message = record.getMessage()
         task = task_context_of_log_record(record)
         text = (
             record.message if task is None else f"{_task_log_prefix(task, record.message)} | {record.message}"
         )
         lines = [f"{self.formatTime(record)} {record.levelname:<7} {text}"]
-        if record.exc_info and not record.exc_text:
-            record.exc_text = self.formatException(record.exc_info)
         if record.exc_text:
             lines.append(record.exc_text)
         if record.stack_info:
@@ -295,6 +279,7 @@ class JsonFormatter(logging.Formatter):
 
     def format(self, record: logging.LogRecord) -> str:
         """Return the record as text."""
+        record = escaped_record(record)
         content: dict[str, Any] = {
             "time": datetime.fromtimestamp(record.created, UTC).isoformat(timespec="milliseconds"),
             "level": record.levelname,
@@ -310,8 +295,6 @@ class JsonFormatter(logging.Formatter):
         for name in ("event", "fields"):
             if hasattr(record, name):
                 content.update(_redact_log_field(name, getattr(record, name)))
-        if record.exc_info and not record.exc_text:
-            record.exc_text = self.formatException(record.exc_info)
         if record.exc_text:
             content["exception"] = record.exc_text
         if record.stack_info:

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import copy
 import json
 import logging
 import os
+import pickle
 import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -121,7 +123,7 @@ def test_every_record_inside_a_task_identifies_its_run(heard: Callable[..., logg
     assert (said["task"], said["task_id"], said["queue"], said["attempt"]) == ("shop.noted", "t-1", "low", 3)
     assert said["extra"] == {"task_id": "mine", "queue": "mine"}
     assert "shop.noted[t-1] queue=low attempt=3 | inside" in HumanFormatter().format(record)
-    assert getattr(heard("outside"), TASK_ATTRIBUTE) is None
+    assert not hasattr(heard("outside"), TASK_ATTRIBUTE)
 
 
 @pytest.mark.parametrize(
@@ -250,3 +252,45 @@ def test_json_record_is_written_when_an_extra_value_cannot_be_printed(heard):
     content = json.loads(JsonFormatter().format(record))
     assert content["message"] == "paid"
     assert content["extra"] == {"order": "<unprintable Broken>", "by_item": "<unprintable dict>", "amount": 5}
+
+
+@pytest.mark.parametrize(
+    ("message", "args"),
+    [
+        ({"event": "page_fetched", "next_token": "abc", "url": "/reset?token=abc"}, ()),
+        ("first line\nsecond %s", ("line",)),
+        ("\x1b[32m%s\x1b[0m", ("green",)),
+        ("lost %s", (OSError(SECRET),)),
+        ("password=%s for user %d", ("s3cret", 7)),
+        ('{"event": "signed_up", "has_password": true}', ()),
+    ],
+)
+def test_a_record_keeps_its_message_its_arguments_and_its_fields(heard, message, args):
+    record = heard(message, *args)
+    assert record.msg is message
+    assert record.args == args
+    assert vars(record).keys() <= vars(logging.LogRecord("", 0, "", 0, "", (), None)).keys() | {"message"}
+    assert "s3cret" not in record.getMessage()
+
+
+def test_a_credential_in_an_argument_is_hidden_without_changing_the_template(heard):
+    record = heard("%s answered %d", SECRET, 503)
+    assert (record.msg, record.args[1]) == ("%s answered %d", 503)
+    assert "s3cret" not in record.args[0]
+
+
+def test_a_line_of_json_stays_valid_when_a_credential_is_hidden(heard):
+    record = heard(json.dumps({"url": SECRET, "has_password": True}))
+    assert json.loads(record.getMessage()) == {"url": SECRET.replace("s3cret", "***"), "has_password": True}
+
+
+def test_a_copy_of_a_redacted_record_is_redacted_too(heard):
+    record = heard("lost %s", OSError(SECRET))
+    for twin in (copy.copy(record), pickle.loads(pickle.dumps(record))):
+        assert twin.getMessage() == record.getMessage()
+
+
+def test_only_celeriacs_formatters_escape_and_indent(heard):
+    record = heard("%s", "\x1b[2J\nERROR forged")
+    assert HumanFormatter().format(record).endswith("\\x1b[2J\n  ERROR forged")
+    assert logging.Formatter().format(record) == "\x1b[2J\nERROR forged"
