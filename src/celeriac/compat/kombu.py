@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from types import FunctionType
 from typing import Any
 
 from kombu import messaging
@@ -50,6 +52,43 @@ class Producer(messaging.Producer):
 
     def _prepare(self, *args: Any, **kwargs: Any) -> Any:
         return self.encode(*args, **kwargs)
+
+
+def is_wrapped(cls: type, name: str) -> bool:
+    """Return whether a library or a test has replaced a method of a class, before or after it was imported."""
+    method = vars(cls)[name]
+    return type(method) is not FunctionType or method.__globals__.get("__name__") != cls.__module__
+
+
+class PublishRelay(messaging.Producer):
+    """A producer's stand-in, which passes a message through the wrappers of kombu's `Producer.publish`.
+
+    Where kombu would encode the message and send it, it calls `send` with the arguments of `publish` instead.
+    """
+
+    def __init__(self, producer: messaging.Producer, send: Callable[..., None]) -> None:
+        vars(self).update(vars(producer))
+        self._send = send
+
+    def _prepare(
+        self, body: Any, serializer: Any, content_type: Any, content_encoding: Any, compression: Any, _: Any
+    ) -> tuple[Any, Any, Any]:
+        self._encoding = {"serializer": serializer, "compression": compression}
+        return body, content_type, content_encoding
+
+    def _publish(self, *values: Any) -> None:
+        options = dict(zip(_PUBLISH_PARAMETERS, values, strict=False))
+        properties = options.pop("properties")
+        if "expiration" in properties:
+            properties["expiration"] = int(properties["expiration"]) / 1000  # kombu has made it milliseconds.
+        self._send(**options, **self._encoding, **properties)
+
+
+#: The parameters of `Producer._publish`. Those after them describe a retry.
+_PUBLISH_PARAMETERS = (
+    *("body", "priority", "content_type", "content_encoding", "headers", "properties", "routing_key"),
+    *("mandatory", "immediate", "exchange", "declare", "timeout", "confirm_timeout"),
+)
 
 
 class FixedSizeProducerPool(ProducerPool):

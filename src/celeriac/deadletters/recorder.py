@@ -144,7 +144,7 @@ class DeadLetterRecorder:
                 # Count again, because on SQLite a new consumer requeues the messages of dead ones.
                 waiting = max(waiting, self._count_queued_letters(channel))
                 while recorded < waiting and time.monotonic() < deadline:
-                    self._fill_batch(connection, batch, _IDLE_S)
+                    self._fill_batch(connection, batch, _IDLE_S, min(waiting - recorded, BATCH_MAX))
                     # A slow broker delivers nothing for a while, although no other recorder has taken the letters.
                     if not batch and not self._count_queued_letters(channel):
                         break
@@ -195,9 +195,11 @@ class DeadLetterRecorder:
             prefetch_count=BATCH_MAX,
         )
 
-    def _fill_batch(self, connection: Connection, batch: list[Message], timeout_s: float) -> None:
+    def _fill_batch(
+        self, connection: Connection, batch: list[Message], timeout_s: float, size: int | None = None
+    ) -> None:
         """Fill the batch until it is full or the queue is idle. `timeout_s` applies to the first letter."""
-        while len(batch) < BATCH_MAX and not self._stopping.is_set():
+        while len(batch) < (size or BATCH_MAX) and not self._stopping.is_set():
             try:
                 connection.drain_events(timeout=timeout_s)
             except TimeoutError:

@@ -1,12 +1,13 @@
 """Reporting of permanent task failures to Sentry, based on Celery's signals and Celeriac's events.
 
-Sentry's own Celery integration is not used. It patches Celery, and misses failures that only the worker's main
-process detects, such as a killed child or a hard time limit.
+With `[sentry]`, Sentry's own Celery integration is not used. It patches Celery, and misses failures that only the
+worker's main process detects, such as a killed child or a hard time limit.
 """
 
 from __future__ import annotations
 
 import logging
+import sys
 from collections.abc import Mapping
 from typing import Any
 
@@ -21,6 +22,9 @@ from celeriac.redaction import redacted_values
 
 _LOG = logging.getLogger(__name__)
 _FLUSH_S = 2.0
+_FAILURE_EVENTS = ("task.failed", "letter.written")
+#: For a dead letter with one of these reasons, Sentry has already seen the exception or Celery's log line.
+_REPORTED_REASONS = ("failed", "timeout")
 
 
 def enable_sentry(app: Celery, plan: Plan) -> None:
@@ -30,6 +34,7 @@ def enable_sentry(app: Celery, plan: Plan) -> None:
         AppError: If sentry-sdk is not installed.
     """
     if plan.sentry is None or not plan.sentry.dsn:
+        events.add_listener("sentry", _filter_repeated_failures)
         return
     try:
         import sentry_sdk  # noqa: PLC0415 - optional
@@ -66,6 +71,28 @@ def enable_sentry(app: Celery, plan: Plan) -> None:
         )
         return
     SentryReporter(sentry_sdk).connect_signals()
+
+
+def _filter_repeated_failures(_room: str, event: str, _fields: Mapping[str, Any]) -> None:
+    """Keep the application's own Sentry client from reporting a failure again, from Celeriac's line about it.
+
+    This waits for the first failure, because an application may import the SDK only when its worker starts.
+    """
+    if event not in _FAILURE_EVENTS or "sentry_sdk" not in sys.modules:
+        return
+    from sentry_sdk.scope import add_global_event_processor, global_event_processors  # noqa: PLC0415
+
+    if _drop_repeated_failure not in global_event_processors:
+        add_global_event_processor(_drop_repeated_failure)
+
+
+def _drop_repeated_failure(event: Any, hint: Any) -> Any:
+    record = hint.get("log_record")
+    if record is None or not record.name.startswith("celeriac."):
+        return event
+    if getattr(record, "event", None) not in _FAILURE_EVENTS:
+        return event
+    return None if record.fields.get("reason", "failed") in _REPORTED_REASONS else event
 
 
 def privacy_sdk_options(version: str) -> dict[str, Any]:

@@ -19,7 +19,9 @@ from typing import TYPE_CHECKING, Any
 
 from kombu.entity import Exchange, maybe_delivery_mode
 from kombu.exceptions import OperationalError
+from kombu.messaging import Producer
 
+from celeriac.compat.kombu import PublishRelay, is_wrapped
 from celeriac.errors import BrokerUnavailable, QueueFull, SendingError
 from celeriac.message import TaskMessage, wire
 from celeriac.message.codec import ForwardedBody
@@ -117,7 +119,18 @@ class Publisher(ValidatingProducer):
         default_exchange: Any = self.exchange
         self._default_mode = default_exchange.delivery_mode
 
-    def publish(
+    def publish(self, *args: Any, **options: Any) -> None:
+        """Publish a message. If a library such as Sentry has wrapped kombu's method, the wrapper sees the call."""
+        if not is_wrapped(Producer, "publish"):
+            self._publish_message(*args, **options)
+            return
+        # kombu would retry by itself, and would take the other two for properties of the message.
+        own = {
+            name: options.pop(name) for name in ("retry", "retry_policy", "chord", "done") if name in options
+        }
+        PublishRelay(self, partial(self._publish_message, **own)).publish(*args, **options)
+
+    def _publish_message(
         self,
         body: Any,
         routing_key: str | None = None,
@@ -141,7 +154,7 @@ class Publisher(ValidatingProducer):
         done: OnPublished | None = None,
         **properties: Any,
     ) -> None:
-        """Publish a message. This accepts kombu's arguments, and two more.
+        """Send a message, or add it to the open batch. This accepts kombu's arguments, and two more.
 
         `chord` is the body of the chord whose header includes the task. `done` is called once the broker has
         accepted the message, or its whole batch.

@@ -7,6 +7,10 @@ from functools import lru_cache
 from random import random
 from typing import Any, TypeVar
 
+from celery import signals
+from celery.canvas import Signature
+from celery.exceptions import Reject
+from celery.exceptions import Retry as RetryRaised
 from kombu.utils.imports import symbol_by_name
 
 from celeriac.errors import AppError, WrongCall
@@ -15,6 +19,7 @@ from celeriac.plan import Retry
 from celeriac.protocols import BoundTask
 from celeriac.steps.failures import is_final
 from celeriac.steps.run import forgiven_retries
+from celeriac.tasks.sending import send_without_overrides
 
 T = TypeVar("T", bound=BoundTask)
 
@@ -107,7 +112,7 @@ def retry_if_policy_allows(task: BoundTask, error: Exception) -> None:
     attempt = request.retries - forgiven_retries(task) + 1
     # Jitter does not need a cryptographic random number.
     delay = next_delay(attempt, policy, random())  # noqa: S311
-    retry = with_forgiven_retries(task).retry(exc=error, countdown=delay.total_seconds(), throw=False)
+    retry = _send_retry(task, error, delay)
     setattr(retry, _LOGGED_MARKER, True)
     emit(
         "tasks",
@@ -119,3 +124,30 @@ def retry_if_policy_allows(task: BoundTask, error: Exception) -> None:
         error=repr(error),
     )
     raise retry
+
+
+def _send_retry(task: BoundTask, error: Exception, delay: timedelta) -> RetryRaised:
+    """Retry through the application's `apply_async`, and send the retry directly if that has published nothing.
+
+    A library such as celery-singleton takes a retry for a duplicate of the running task, and silently drops it.
+    """
+    request, published = task.request, []
+
+    def record_publish(headers: Any, body: Any, **_: object) -> None:
+        fields = body if isinstance(body, dict) else headers  # Protocol 1 has the id in its body.
+        if fields.get("id") == request.id:
+            published.append(request.id)
+
+    signals.before_task_publish.connect(record_publish, weak=False)
+    try:
+        retry = with_forgiven_retries(task).retry(exc=error, countdown=delay.total_seconds(), throw=False)
+    finally:
+        signals.before_task_publish.disconnect(record_publish)
+    is_eager = request.is_eager or task.app.conf.task_always_eager
+    # A test's mock of `retry` has no signature.
+    if not (published or is_eager) and isinstance(retry.sig, Signature):
+        try:
+            send_without_overrides(task, retry.sig)
+        except Exception as failure:
+            raise Reject(failure, requeue=False) from failure  # As Celery's `retry` does.
+    return retry

@@ -16,6 +16,7 @@ from dataclasses import dataclass
 from functools import wraps
 
 from celery import Task, states
+from celery.canvas import Signature
 from celery.result import AsyncResult, EagerResult
 
 from celeriac.flow.identity import (
@@ -194,6 +195,16 @@ def send_with_policy(
         result = merged.result = task.AsyncResult(merged.task_id)
         result.ignored = options.get("ignore_result", task.ignore_result)
         return result
+
+
+def send_without_overrides(task: BoundTask, call: Signature) -> None:
+    """Send a signature under its task's policy, bypassing the `apply_async` of the task's own classes."""
+
+    def send(args: Args | None, kwargs: Kwargs | None, options: Options) -> AsyncResult:
+        return Task.apply_async(task, args, kwargs, **options)
+
+    has_links = bool(call.options.get("link") or call.options.get("link_error"))
+    send_with_policy(task, send, call.args, call.kwargs, call.options, call.id, has_links=has_links)
 
 
 def wrap_apply_async(task_class: type[Task]) -> bool:
