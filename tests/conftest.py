@@ -20,7 +20,7 @@ from hypothesis import HealthCheck, settings
 
 from celeriac import events
 from celeriac.system import stopping
-from servers import janitor, waiting
+from servers import janitor, typical, waiting
 from servers.browser import Browser, running_browser
 from servers.failure_notices import FailureNotices
 from servers.postgres_server import PostgresServer, running_postgres
@@ -53,6 +53,19 @@ APPLICATION_TESTS = (
     "tests/integration/onboarding/",
     "tests/unit/observe/test_task_events.py",
     "tests/unit/onboarding/adopting/",
+)
+#: The tests that run in the typical application of `servers.typical`, unless they are marked `bare`.
+TYPICAL_TESTS = (
+    *(f"tests/contract/test_{name}" for name in ("batches", "blocked", "calls", "claims", "cost_rates")),
+    *(
+        f"tests/contract/test_{name}"
+        for name in ("flow", "limited_sending", "lost_parts", "steps", "streams")
+    ),
+    "tests/combination/test_operator_actions.py",
+    "tests/integration/flow/",
+    "tests/integration/steps/",
+    "tests/soak/test_mixed_workload.py",
+    "tests/unit/flow/",
 )
 
 
@@ -375,14 +388,26 @@ def eventually() -> Callable[..., object]:
     return waiting.eventually
 
 
+@pytest.fixture(autouse=True)
+def is_typical(request: pytest.FixtureRequest) -> Iterator[bool]:
+    """Run a test of `TYPICAL_TESTS` beside the libraries that most applications have."""
+    if not request.node.nodeid.startswith(TYPICAL_TESTS) or request.node.get_closest_marker("bare"):
+        yield False
+        return
+    with typical.libraries():
+        yield True
+
+
 @pytest.fixture
-def project(tmp_path: Path) -> Iterator[Callable[..., Project]]:
+def project(tmp_path: Path, is_typical: bool) -> Iterator[Callable[..., Project]]:
     """Make a project: `project(plan=…, tasks=…, environ={…})`; all its processes end with the test."""
     made: list[Project] = []
 
     def make(*, plan: str = PLAN, tasks: str = TASKS, environ: Mapping[str, str] | None = None) -> Project:
         folder = tmp_path / f"project-{len(made)}"
         made.append(Project(folder, plan=plan, tasks=tasks, environ=environ or {}))
+        if is_typical:
+            made[-1].make_typical()
         return made[-1]
 
     yield make

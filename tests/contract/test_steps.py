@@ -36,6 +36,7 @@ from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 import celeriac
 from celeriac import Plan, Policy, Retry, Unique
 from celeriac.app.pending import PendingTasks
+from celeriac.compat.celery import BODY_FIELD
 from celeriac.control import cancelling
 from celeriac.control.explaining.why import explain
 from celeriac.control.listing.approvals import find_event_waits
@@ -244,9 +245,7 @@ def test_arguments_are_restored_when_a_helper_is_the_first_to_use_steps(shop, in
         rows.pop(0)
         if rows:
             handle(rows)
-        return [
-            name for name in (*vars(self.request), *(self.request.headers or ())) if name.startswith("__")
-        ]
+        return [name for name in (*vars(self.request), *(self.request.headers or ())) if name == BODY_FIELD]
 
     for _ in range(101):
         load.delay(["header"])
@@ -346,7 +345,7 @@ def test_a_drain_suspends_even_a_task_that_catches_everything(shop, stop_worker)
 
     result = load.apply_async(([1],), expires=3600)
     shop.deliver()
-    assert (shop.ran, result.state, shop.progress(result).cause) == ([1], "PENDING", "shutdown")
+    assert (shop.ran, result.state, shop.progress(result).cause) == ([1], "STARTED", "shutdown")
     stop_worker(False)
     assert shop.deliver().headers["expires"] is None
     assert (shop.ran, result.get(timeout=60)) == ([1, "second"], [1])
@@ -603,7 +602,7 @@ def failed(shop: Shop) -> Any:
         for name in "ab":
             celeriac.step(name, lambda name=name: shop.note(name) + "x" * 5000)
         for row in celeriac.each("rows", range(3)):
-            if row == 1 and "celeriac-replay" not in (self.request.headers or {}):
+            if row == 1 and not self.request.get("celeriac-replay"):
                 raise ValueError(text)
             shop.note(row)
 
@@ -1597,7 +1596,7 @@ def test_receive_takes_each_value_once_whether_it_came_first_or_later(shop, inte
     shop.drain()
     explanation = explain(shop.plan, shop.app, result.id)
     assert explanation.sentence == 'agent is waiting for the event "approval" for key 7.'
-    assert (shop.tell("other", key=8), shop.tell("second"), result.state) == (0, 1, "PENDING")
+    assert (shop.tell("other", key=8), shop.tell("second"), result.state) == (0, 1, "STARTED")
     assert shop.tell() == 1
     assert result.get(timeout=60) == [{"approved": True}, "second", None]
 
@@ -1793,7 +1792,7 @@ def test_a_long_sleep_is_split_on_a_broker_that_limits_delays(shop, monkeypatch)
         shop.wake()
         message = shop.fetch()
         due_in_s = TaskMessage(headers=message.headers).due_at - time.time()
-        assert (round(due_in_s / 86400), result.state) == (stage_days, "PENDING")
+        assert (round(due_in_s / 86400), result.state) == (stage_days, "STARTED")
         message.requeue()
     shop.drain()
     assert result.state == "SUCCESS"

@@ -14,6 +14,7 @@ from celeriac.message import TaskMessage
 from celeriac.pending import TaskFilter
 from celeriac.tasks.policy import apply_policies_to_all_tasks
 from celeriac.testing.inline import InlineWorker
+from servers import typical
 from servers.messages import take_all
 from servers.waiting import eventually
 
@@ -33,6 +34,7 @@ class Shop:
             **plan,
         )
         self.app: Any = create_app(self.plan)
+        typical.adapt(self.app)
         self.flow = get_flow_control(self.app)
 
         def record(value: Any = None, key: Any = "k", fails: bool = False) -> Any:

@@ -158,6 +158,14 @@ class Project:
             if text is not None:
                 (folder / name).write_text(text)
 
+    def make_typical(self) -> None:
+        """Turn the project into the typical application, before its tasks are imported."""
+        self.write("typical.py", Path(__file__).with_name("typical.py").read_text())
+        tasks, future = self.folder / "shop_tasks.py", "from __future__ import annotations\n"
+        if tasks.exists():
+            before, found, after = tasks.read_text().rpartition(future)
+            tasks.write_text(f'{before}{found}__import__("typical").set_up_project()\n{after}')
+
     def write(self, name: str, text: str) -> Path:
         """Write a file in the project, creating its directories."""
         path = self.folder / name

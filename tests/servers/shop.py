@@ -18,6 +18,7 @@ from celeriac.steps import (
 from celeriac.testing.inline import InlineWorker
 from celeriac.worker.run_log import run_log_of
 from celeriac.worker.runs import Runs
+from servers import typical
 
 
 class Shop:
@@ -35,6 +36,7 @@ class Shop:
             **fields,
         )
         self.app = celeriac.create_app(self.plan)
+        typical.adapt(self.app)
         self.flow = get_flow_control(self.app)
         self.ran: list[Any] = []
         self.worker = InlineWorker(self.app)

@@ -13,7 +13,7 @@ import sys
 import tempfile
 import traceback
 import warnings
-from contextlib import ExitStack
+from contextlib import ExitStack, nullcontext
 from pathlib import Path
 from typing import Any
 
@@ -27,6 +27,7 @@ _SCRATCH = "/dev/shm" if Path("/dev/shm").is_dir() else None
 
 
 def simulate(scenario: Scenario, directory: Path, url: str, arguments: argparse.Namespace) -> dict[str, Any]:
+    from servers import typical
     from simulation import faults, system, world
 
     gc.disable()  # finalizers would run at unpredictable moments
@@ -40,7 +41,9 @@ def simulate(scenario: Scenario, directory: Path, url: str, arguments: argparse.
     logging.root.handlers = [world.LogRecorder(history) if arguments.logs else logging.NullHandler()]
     logging.root.setLevel(logging.INFO if arguments.logs else logging.CRITICAL)
     logging.getLogger("sqlalchemy").setLevel(logging.WARNING)
-    scheduler.SCHEDULER.run(simulation.run)
+    # Every fourth seed runs in a bare application, which takes the fast paths that Sentry turns off.
+    with nullcontext() if scenario.seed % 4 == 3 else typical.libraries():
+        scheduler.SCHEDULER.run(simulation.run)
     return {
         "violations": [*history.violations, *scheduler.SCHEDULER.errors],
         "history": history.lines,

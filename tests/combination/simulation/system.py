@@ -57,6 +57,7 @@ from celeriac.system.worker_locks import ISOLATION_LOCK, SUSPECT_LOCK, WorkerLoc
 from celeriac.transports import host_clock
 from celeriac.transports.sqlite import group_commit
 from celeriac.worker import finishing
+from servers import typical
 from simulation.history import Observation
 from simulation.scenario import TOKENS_PER_S, UNIQUE, Scenario
 from simulation.scheduler import SCHEDULER, ProcessVariable
@@ -261,7 +262,8 @@ class Node:
         self.deployment = deployment
         self.plan = read_plan(deployment.write_plan())
         self.app = celeriac.create_app(self.plan)
-        options = {"base": _OwnBase} if deployment.scenario.has("base class") else {}
+        typical.adapt(self.app)
+        options = {"base": typical.TenantTask} if deployment.scenario.has("base class") else {}
 
         def run(task: Any, call: Any) -> Any:
             return body(task, call)
@@ -418,7 +420,3 @@ class Node:
 def is_rejection(error: Exception) -> bool:
     """Return whether an error from a send promises that the task will not run."""
     return isinstance(error, CeleriacError) and "Nothing was sent" in str(error)
-
-
-class _OwnBase(celery.Task):
-    """An application's base class that does not inherit from Celeriac's."""

@@ -18,6 +18,7 @@ from celery import chain, chord, current_task, group
 import celeriac
 from celeriac.errors import CallError, NotNow
 from celeriac.steps.run import Interruption
+from servers import typical
 from simulation import properties
 from simulation.faults import INJECTOR, ArmedFault, Outage
 from simulation.history import Call, History, Observation, Run
@@ -166,13 +167,15 @@ class World:
         arguments = argument if isinstance(argument, list) else [argument]
         calls = [self.history.calls[each["number"]] for each in arguments]
         request = task.request
-        tenant = (request.headers or {}).get("tenant")
+        tenant = request.get("tenant")
         name = task.name.removeprefix("shop.")
         run = Run(calls, name, request.id, tenant, SCHEDULER.process.name, SCHEDULER.now)
         self.history.runs.append(run)
         for call in calls:
             call.runs.append(run)
         self.history.log(f"starts {run}")
+        if typical.is_active() and "sentry-trace" not in (request.headers or {}):
+            self.history.violations.append(f"altered: {run} has lost its trace.")
         for call, received in zip(calls, arguments, strict=True):
             if call.send.is_pickled and received["probe"] != _PROBE:
                 self.history.violations.append(f"altered: {call} received {received['probe']}.")

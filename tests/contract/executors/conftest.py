@@ -138,6 +138,9 @@ class Shop:
         # A project does not inherit Celeriac's variables.
         environ["CELERIAC_SLOW_PATHS"] = ",".join(slow_path_names())
         self.project = Project(folder, plan=plan, tasks=tasks, environ=environ)
+        # Sentry wraps the tracer, which turns off the fast one. SQLite's variants are bare, so that they cover that.
+        if not broker.startswith("sqlite"):
+            self.project.make_typical()
         self.folder = folder
         self._letters: list[Letter] = []
         self.worker = self.project.start_celeriac("worker", "web")
