@@ -206,7 +206,7 @@ def test_unusable_value_fails_the_task_and_its_reader(shop, value, code):
 def test_running_replay_is_not_reported_as_failed(shop):
     def look():
         with pytest.raises(errors.StreamTimeout):
-            list(read(shop, task_id, after=3, timeout=0))
+            list(read(shop, task_id, after=4, timeout=0))
 
     task_id = run(shop, ["a", OSError()], ["b", look])
     with closing(DeadLetterService(shop.plan, lambda: shop.app)) as letters:

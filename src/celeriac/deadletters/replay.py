@@ -33,12 +33,15 @@ from celeriac.redaction import shell_quote
 from celeriac.runtime import flow_of
 from celeriac.security import message_guard_of
 from celeriac.steps.ending import step_names
+from celeriac.steps.journal import START
+from celeriac.streams.writing import end_stream, reopen_stream
 from celeriac.system.alive import lease_holder_may_be_alive
 from celeriac.system.clock import SYSTEM, Clock
 
 if TYPE_CHECKING:
     from celery import Celery
 
+    from celeriac.flow.context import FlowContext
     from celeriac.records import DeadLetterStore
 
 #: After this long, a claim can be taken over even if its holder may be alive. Publishing takes far less time.
@@ -161,8 +164,26 @@ class DeadLetterReplayer:
             elif self._records.take_over_replay(letter_id, token, letter.claim):
                 claimed.add(letter_id)
         for target, letter_ids in waiting.items():
-            claimed |= self._records.claim_all(letter_ids, token, target)
+            # A replay that was taken over may already be running, so only these streams are reopened.
+            for letter_id in self._records.claim_all(letter_ids, token, target):
+                claimed.add(letter_id)
+                if owner := self._stream_owner(found[letter_id]):
+                    reopen_stream(*owner, starts_over=from_step == START)
         return claimed
+
+    def _stream_owner(self, letter: Letter | None) -> tuple[FlowContext, TaskMessage] | None:
+        """Return the task whose stream a replay continues. An untrusted message can name any task."""
+        flow = flow_of(self._app)
+        if (
+            flow is None
+            or letter is None
+            or not letter.task_id
+            or letter.reason in wire.UNAUTHENTICATED_REASONS
+        ):
+            return None
+        message = TaskMessage(headers={**letter.headers, "id": letter.task_id, "task": letter.task or ""})
+        message.generation += 1
+        return flow.context, message
 
     def get_replayable_letter(
         self, letter_id: str, *, force: bool = False, from_step: str | None = None
@@ -335,6 +356,8 @@ class DeadLetterReplayer:
         return {}
 
     def _release_claim_of_unsent_letter(self, letter_id: str, token: str, reason: str) -> LetterError:
+        if owner := self._stream_owner(self._records.get(letter_id)):
+            end_stream(*owner, None, "failed")
         self._records.release_claim(letter_id, token)
         return _not_sent_error(letter_id, reason)
 

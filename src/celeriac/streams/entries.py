@@ -43,6 +43,7 @@ class Entry(msgspec.Struct, array_like=True):
         serial: The number of the latest value, as the journal knows it. See `steps.output`.
         withdrawn: The serial numbers of earlier values that are no longer part of the output.
         follows_gap: Whether the stream lacks values that the journal keeps.
+        is_replayed: Whether the task has been replayed and has written nothing since, so that its failure is outdated.
     """
 
     task: str
@@ -56,6 +57,7 @@ class Entry(msgspec.Struct, array_like=True):
     serial: int | None = None
     withdrawn: Ranges = ()
     follows_gap: bool = False
+    is_replayed: bool = False
 
     @property
     def outcome(self) -> Ending | None:

@@ -182,7 +182,8 @@ class StreamCursor:
             found = self._context.store.streams.last(self.key)
             if found and not (last := decode_entry(found[1])).continues:
                 # Skip the output of earlier runs. An ending by itself is not a run.
-                self.position = 0 if last.ending and last.number == 1 else max(found[0] - last.number, 0)
+                is_only_ending = last.ending and last.number == 1 and not last.is_replayed
+                self.position = 0 if is_only_ending else max(found[0] - last.number, 0)
         has_more = self.catch_up(min(wait_s, self.check_at - time.monotonic()))
         self._is_joining = False
         return has_more or (time.monotonic() >= self.check_at and self._check_for_end())
@@ -201,7 +202,8 @@ class StreamCursor:
             if position <= self.position:  # The store has lost entries that the reader has received.
                 self._restart()
             return True
-        ending = _ENDINGS.get(state)
+        is_outdated = state == states.FAILURE and last is not None and last.is_replayed
+        ending = None if is_outdated else _ENDINGS.get(state)
         if (
             last is not None
             and state in ("", states.PENDING)

@@ -18,7 +18,7 @@ import msgspec
 from celery import Celery, states
 from celery.exceptions import Ignore, Retry
 
-from celeriac.backends.order import TaskAttempt, attempt_of_request
+from celeriac.backends.order import NO_ATTEMPT, TaskAttempt, attempt_of_request
 from celeriac.compat.celery import current_task
 from celeriac.coordination.streams import Author
 from celeriac.errors import CeleriacError, CoordinationError, CoordinationUnavailable, NotNow, StreamError
@@ -127,6 +127,7 @@ class StreamWriter:
         self._number = self._disowned = 0
         self._run_number, self._is_open, self._follows_gap = 0, True, False
         self._abandoned: Ranges = ()
+        self._follows_replay = False
         self._outage: NotNow | None = None
 
     def write(self, value: object) -> None:
@@ -166,7 +167,8 @@ class StreamWriter:
         else:
             return
         self._request(self._join, patience_s)
-        entry = self._next_entry(ending=ending, trusted_at=trusted_at)
+        is_replayed = self._follows_replay and not self._number and trusted_at == math.inf
+        entry = self._next_entry(ending=ending, trusted_at=trusted_at, is_replayed=is_replayed)
         self._request(partial(self._append, entry, ttl_s), patience_s)
 
     def _has_earlier_output(self) -> bool:
@@ -189,7 +191,7 @@ class StreamWriter:
             self._abandoned = output.abandoned(serial)
             self._follows_gap = serial is not None and serial < output.inherited[-1][1]
         self._run_number = 0 if self._has_unused_positions(last) else 1 + secrets.randbelow(2**31)
-        self._base = position
+        self._base, self._follows_replay = position, last is not None and last.is_replayed
         if self._attempt.generation and self._has_result and self._is_open and not run.has_ended:
             # Readers would take the failure that is being replayed for the end of this run.
             with suppress(Exception):
@@ -224,7 +226,7 @@ class StreamWriter:
             return False
         if last is None:
             return not attempt.generation
-        return attempt.generation == 1 and last.outcome is not None and not last.run
+        return attempt.generation == 1 and (last.outcome is not None or last.is_replayed) and not last.run
 
     def _next_entry(self, **fields: Any) -> Entry:
         self._number += 1
@@ -287,24 +289,38 @@ def _wait_s(error: BaseException | None) -> float:
     return _OVERDUE_S + (when.timestamp() - time.time() if isinstance(when, datetime) else when or 0)
 
 
+def reopen_stream(context: FlowContext, message: TaskMessage, *, starts_over: bool) -> None:
+    """Make readers wait for the replay of a failed task, which is about to be sent. `end_stream` undoes that."""
+    with suppress(CeleriacError):
+        if are_streams_used(context, max_age_s=1.0):
+            streams, key = context.store.streams, stream_key(context, message.id)
+            found = streams.last(key)
+            last = decode_entry(found[1]) if found else Entry(message.name, 1, False, run=1)
+            entry = Entry(last.task, 1, last.is_resumable, run=last.run, serial=last.serial, is_replayed=True)
+            entry.ending, entry.trusted_at, entry.starts_over = "revoked", math.inf, starts_over
+            streams.append(key, _new_author(NO_ATTEMPT), 1, msgspec.msgpack.encode(entry), _OVERDUE_S, True)
+
+
 def end_stream(context: FlowContext, message: TaskMessage, request: object, ending: Ending) -> None:
-    """End the stream of a task that stores no result, unless its run did. Other tasks' readers ask for the result."""
+    """End the stream of a task that stores no result or has been replayed, unless its run did.
+
+    The readers of other tasks ask for the result.
+    """
+    task = context.app.tasks.get(message.name)
+    is_ignored = message.headers.get("ignore_result") or (task and task.ignore_result)
+    has_result = context.has_result_backend and not is_ignored
 
     def append_ending() -> None:
         streams, key = context.store.streams, stream_key(context, message.id)
-        if (found := streams.last(key)) is not None and (last := decode_entry(found[1])).outcome != ending:
+        last = decode_entry(found[1]) if (found := streams.last(key)) else None
+        if last is not None and last.outcome != ending and (last.is_replayed or not has_result):
             entry = Entry(last.task, 1, last.is_resumable, ending=ending, run=last.run, serial=last.serial)
             ttl_s = _result_lifetime_s(context.app, last.task, ending)
             # Only a replay is later than the end of the task.
             attempt = attempt_of_request(message.id, request)._replace(retries=2**32)
             streams.append(key, _new_author(attempt), 1, msgspec.msgpack.encode(entry), ttl_s, True)
 
-    task = context.app.tasks.get(message.name)
-    if (
-        message.headers.get("ignore_result")
-        or (task and task.ignore_result)
-        or not context.has_result_backend
-    ):
+    if message.generation or not has_result:
         with suppress(CeleriacError):
             if are_streams_used(context, max_age_s=1.0):
                 context.late_requests.add(append_ending)
