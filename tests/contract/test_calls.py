@@ -400,12 +400,12 @@ def test_one_of_two_parents_that_wait_for_each_others_permit_is_refused(shop):
 
 
 @on_one_store
-@pytest.mark.parametrize(("later", "is_refused"), [([2, 1], True), ([1], True), ([3, 4], False)])
-def test_a_group_whose_items_have_moved_is_refused(shop, double, later, is_refused):
+@pytest.mark.parametrize("later", [[2, 1], [1], [3, 4]])
+def test_a_group_whose_items_have_moved_is_refused(shop, double, later):
     lists = iter([[1, 2], later])
     result = shop.task(lambda: call("work", group(map(double.s, next(lists))))).delay()
     shop.drain()
-    assert "TASK-031" in str(failure_of(result)) if is_refused else result.get(timeout=0) == [2, 4]
+    assert "TASK-031" in str(failure_of(result))
 
 
 @on_one_store

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from datetime import timedelta
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, TypeVar
 
 import msgspec
 from celery.states import READY_STATES, REVOKED
@@ -31,8 +31,15 @@ from celeriac.flow import get_flow_control
 from celeriac.pending import TaskFilter, TaskLookupResult, UnavailableStore
 from celeriac.plan import Plan
 from celeriac.plan.brokers import capabilities_of, connection_capabilities
+from celeriac.redaction import shell_quote
 from celeriac.runtime import effective_task_policy, runtime_of
-from celeriac.steps.ending import cancel_journals, request_compensation
+from celeriac.steps.ending import (
+    MissedChildren,
+    cancel_journals,
+    noting_missed_children,
+    repeat_cancellation,
+    request_compensation,
+)
 from celeriac.transports.admin import DELAYED
 from celeriac.units import format_count
 
@@ -58,7 +65,7 @@ class CancelResult(msgspec.Struct, frozen=True, kw_only=True):
         compensating: Tasks that were asked to run their `on_cancel` functions, after which they end as revoked.
         ended: Tasks that had already finished, or that ran to completion anyway.
         unknown: Tasks that were not found.
-        unseen: One sentence for each store that could not be searched. It may still hold matching tasks.
+        unseen: One sentence for each store that could not be searched, and for children that were missed.
         is_complete: False if a store was unavailable, so that the cancellation should be repeated.
     """
 
@@ -103,6 +110,9 @@ class PurgeResult(msgspec.Struct, frozen=True, kw_only=True):
     unseen: tuple[str, ...] = ()
     is_complete: bool = True
     warning: str | None = None
+
+
+_Result = TypeVar("_Result", CancelResult, PurgeResult)
 
 
 def task_filter(
@@ -163,10 +173,32 @@ def cancel(plan: Plan, app: Celery, ids: Sequence[str], *, is_patient: bool = Fa
     with (
         audited_action(plan, "cancel", describe_by_id_or_count(tuple(ids), "task")) as entry,
         PendingTasks(plan, lambda: app) as pending,
+        noting_missed_children() as missed,
     ):
         cancelled = _cancel_or_compensate(plan, app, pending, ids, is_patient=is_patient)
+        flow, earlier = get_flow_control(app), [*cancelled.ended, *cancelled.unknown]
+        try:
+            if earlier and flow.coordination_store_exists():
+                repeat_cancellation(flow, earlier)
+        except CoordinationError as error:
+            missed.errors[earlier[0]] = error.message
         entry.outcome = f"cancelled {format_count(cancelled.count, 'task')}"
-        return cancelled
+        return _with_missed_children(cancelled, missed)
+
+
+def _with_missed_children(result: _Result, missed: MissedChildren) -> _Result:
+    unseen = [
+        f"The children of task {task_id} may not have been cancelled: {error}. "
+        f"Run `celeriac cancel {shell_quote(task_id)}` again."
+        for task_id, error in missed.errors.items()
+    ]
+    if missed.unreachable:
+        unseen.append(
+            f"The broker cannot remove or stop {format_count(missed.unreachable, 'child task')}. Workers discard "
+            "those that are queued. Those that are running continue to their next checkpoint or their end."
+        )
+    is_complete = result.is_complete and not missed.errors
+    return msgspec.structs.replace(result, unseen=(*result.unseen, *unseen), is_complete=is_complete)
 
 
 def _cancel_or_compensate(
@@ -280,7 +312,11 @@ def cancel_matching(
     target = f"tasks {choice.task or '*'} of {f'queue {queue}' if queue else 'any queue'}"
     # Every user can read the audit log, so it omits the key's value.
     target += "" if choice.ids is None else " with one key"
-    with audited_action(plan, "cancel", target) as entry, PendingTasks(plan, lambda: app) as pending:
+    with (
+        audited_action(plan, "cancel", target) as entry,
+        PendingTasks(plan, lambda: app) as pending,
+        noting_missed_children() as missed,
+    ):
         # With an empty filter, RabbitMQ would drain tasks that `find_cancellable_task_ids` cannot list for the
         # confirmation.
         removal = pending.remove(choice._replace(task=choice.task or "*"), queue, on_progress)
@@ -299,7 +335,7 @@ def cancel_matching(
             is_complete=all(gap.is_unsupported for gap in removal.gaps),
         )
         entry.outcome = f"cancelled {format_count(cancelled.count, 'task')}"
-        return cancelled
+        return _with_missed_children(cancelled, missed)
 
 
 def count_purgeable_tasks(plan: Plan, app: Celery, queue: str) -> int:
@@ -343,7 +379,11 @@ def purge(
         BrokerError: If the queue does not exist or holds dead letters, or if the broker is unreachable.
     """
     before = get_purgeable_queue_report(plan, app, queue)
-    with audited_action(plan, "purge", f"queue {queue}") as entry, PendingTasks(plan, lambda: app) as pending:
+    with (
+        audited_action(plan, "purge", f"queue {queue}") as entry,
+        PendingTasks(plan, lambda: app) as pending,
+        noting_missed_children() as missed,
+    ):
         removal = pending.remove(TaskFilter(), queue, on_progress)
         gaps, broker_gap = (
             list(removal.gaps),
@@ -375,7 +415,7 @@ def purge(
             warning = (
                 "SQS may also have deleted tasks that were sent during the purge. New tasks are safe now."
             )
-    return PurgeResult(
+    purged = PurgeResult(
         queue=queue,
         revoked=len(removal.ids),
         deleted=deleted,
@@ -384,6 +424,7 @@ def purge(
         is_complete=all(gap.is_unsupported for gap in gaps),
         warning=warning,
     )
+    return _with_missed_children(purged, missed)
 
 
 def purge_queues_at_start(plan: Plan, load: Callable[[], Celery]) -> None:

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
 from datetime import timedelta
-from functools import partial
 from typing import Literal
 
 from celery import Celery, states
@@ -13,7 +12,7 @@ from celery.exceptions import Ignore, Reject, Retry
 
 from celeriac.coordination import Coordination, tables_exist
 from celeriac.coordination.permits import UNLIMITED
-from celeriac.errors import CeleriacError, CoordinationError, NotNow
+from celeriac.errors import CeleriacError, NotNow
 from celeriac.flow.admission import FlowAdmission
 from celeriac.flow.blocked.sweeper import BlockedTaskSweeper
 from celeriac.flow.context import FlowContext
@@ -161,17 +160,12 @@ class FlowControl:
         """
         task_ids = [message.id, *map(str, message.calls or ()), *successors]
         state = states.FAILURE if ending == "failed" else states.REVOKED
-        if message.caller is not None:
-            end = partial(self.end_children, task_ids, state)
-            try:
-                end()
-            except CoordinationError:
-                self.context.late_requests.add(end)
-        self.outcomes.record_outcomes_now(task_ids, state)
-        for task_id in task_ids:
-            self.outcomes.add_finished_task(
-                task_id, state, has_result=not message.headers.get("ignore_result")
-            )
+        if message.caller is None:  # `end_children` covers the dependents of a child.
+            self.outcomes.record_outcomes_now(task_ids, state)
+            for task_id in task_ids:
+                self.outcomes.add_finished_task(
+                    task_id, state, has_result=not message.headers.get("ignore_result")
+                )
         if message.key is None or not (message.name and message.id):
             return
         limits = self.rules.permit_limits_for(self.context.policy_for_task(message.name), message)
@@ -185,7 +179,8 @@ class FlowControl:
 
     def end_children(self, task_ids: Sequence[str], state: str) -> None:
         """Record the end of tasks that a `call` waits for. Raises `CoordinationError` during an outage."""
-        self.dispatcher.publish_released_tasks(self.dependencies.record_ended_children(task_ids, state))
+        if task_ids:
+            self.dispatcher.publish_released_tasks(self.dependencies.record_ended_children(task_ids, state))
 
     def record_revoked(self, task_ids: Sequence[str]) -> None:
         """Keep new calls from joining unique tasks that have just been revoked."""

@@ -63,6 +63,10 @@ class TaskSuspended(TaskDeferred):
     """A resumable task has been republished. The arguments are an explanation, the cause and `has_progressed`."""
 
 
+class TaskContinued(Ignore):
+    """A child of a `call` has raised `Ignore` after sending another message under its id, so it has not ended."""
+
+
 class Superseded(Ignore):
     """A newer call runs in place of this message. The argument is its task id, which may be the same."""
 

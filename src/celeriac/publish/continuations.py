@@ -34,6 +34,16 @@ _FIRST_PAUSE_S, _LONGEST_PAUSE_S = 0.1, 2.0
 _IS_REPLACING: ContextVar[bool] = ContextVar("celeriac-replacing", default=False)
 
 
+def mark_as_continued(request: Any) -> None:
+    """Record that a running task has sent another message under its own id."""
+    request.celeriac_is_continued = True
+
+
+def is_continued(request: Any) -> bool:
+    """Return whether `mark_as_continued` has been called for a request."""
+    return "celeriac_is_continued" in vars(request)
+
+
 def continuing(send: Callable[..., Any]) -> Callable[..., Any]:
     """Wrap a task's `on_replace`, so that whatever it sends counts as continuing the task."""
 
@@ -58,6 +68,8 @@ def find_continued_request(batches: Sequence[Sequence[TaskMessage]]) -> Any:
         return None
     has_returned = not RUNNING.is_running(id(request.delivery_info))
     is_own = any(message.id == request.id for batch in batches for message in batch)
+    if is_own:
+        mark_as_continued(request)
     return request if has_returned or is_own or _IS_REPLACING.get() else None
 
 

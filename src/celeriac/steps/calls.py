@@ -2,19 +2,21 @@
 
 from __future__ import annotations
 
+import asyncio
 import math
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from datetime import timedelta
-from functools import partial
+from functools import cache, partial
 from typing import Any
-from uuid import uuid4
+from uuid import UUID, uuid4, uuid5
 
 from celery import states
 from celery.canvas import Signature, group
 from celery.exceptions import Reject
-from celery.result import allow_join_result
 from msgspec.structs import replace
 
+from celeriac.compat.celery import call_as_task
 from celeriac.errors import CallTimeout
 from celeriac.flow.identity import digest_of_arguments
 from celeriac.flow.permits.deadlocks import is_deadlocked
@@ -22,8 +24,9 @@ from celeriac.message import wire
 from celeriac.publish import PartlySent, send_many
 from celeriac.publish.continuations import continuing
 from celeriac.steps.arguments import current_steps, misuse, refusal, seconds_of
-from celeriac.steps.canvas import Layout, Workflow, map_layout
+from celeriac.steps.canvas import Layout, Workflow, digests_of, map_layout
 from celeriac.steps.children import ChildReports
+from celeriac.steps.eager_calls import run_here
 from celeriac.steps.ending import cancel_children
 from celeriac.steps.journal import Call, Entry
 from celeriac.steps.run import ResumableRun
@@ -40,18 +43,20 @@ def call(
     """Send other tasks once, and return their result. The task occupies no slot while it waits for them.
 
     If a child fails for good, its exception is raised here once the others have ended. Outside a worker, the tasks
-    run in this process.
+    run in this process. The code before the call runs again after the wait, also inside a step or a loop's body.
 
     Args:
-        name: Identifies the call within the task, or within the current item of a loop.
+        name: Identifies the call within the task, or within the current item of a loop. After the call has raised,
+            the name can be used for another attempt or for another signature.
         signature: A signature, a chain, a group or a chord. The result of a group is a list in the same order.
         wait: If False, return the task's id at once, or a list of ids for a group. The children are then independent.
         timeout: How long to wait, such as "1h". The children keep running after it. By default there is no limit.
 
     Raises:
-        CallError: If a child was cancelled, purged or lost, or has expired.
+        CallError: If a child was cancelled, purged, ignored or lost, or has expired.
         CallTimeout: If the timeout has passed. It is a `TimeoutError`.
-        StepError: If the name is repeated, a child can never get its permit, or a transaction is open.
+        StepError: If the name is repeated, the signature differs from an earlier run's, a child can never get its
+            permit, or a transaction is open.
     """
     return drive(_call(BLOCKING, name, signature, wait=wait, timeout=timeout))
 
@@ -75,14 +80,9 @@ async def _call(
         return await _CallStep(steps, mode, name, signature, timeout_s, waits=wait).perform()
     workflow = _workflow_of(name, signature, str(uuid4()))
     if wait:
-        return await mode.call(_run_here, signature)
+        return await mode.call(run_here, workflow.signature)
     await mode.call(send_many, [workflow.signature])
     return map_layout(workflow.layout, partial(wire.child_id, workflow.children.key))
-
-
-def _run_here(signature: Any) -> Any:
-    with allow_join_result():
-        return [] if isinstance(signature, group) and not signature.tasks else signature.apply().get()
 
 
 def _workflow_of(name: str, signature: Signature, key: str) -> Workflow:
@@ -111,10 +111,17 @@ class _CallStep:
     ) -> None:
         self._steps, self._mode, self._flow = steps, mode, steps.session.flow
         self._name, self._signature, self._timeout_s, self._waits = name, signature, timeout_s, waits
-        members = signature.tasks if isinstance(signature, group) else ()
-        self._members = [digest_of_arguments(member) for member in members]
+        self._members = list(signature.tasks if isinstance(signature, group) else ())
+        digests = list(map(digest_of_arguments, self._members))
+        self._member_digests = (
+            len(digests),
+            digest_of_arguments(digests),
+            digest_of_arguments(sorted(digests)),
+        )
+        self._work_digest, self._route_digest = digests_of(signature, cache(self._first_name_of))
         self._has_sent = self._has_read_reports = False
         message = steps.session.message
+        self._attempt = message.generation, message.retries
         inherited = message.caller.held if message.caller else ()
         self._held = [*inherited, *self._flow.rules.limits_held_while_waiting(message)]
 
@@ -122,71 +129,132 @@ class _CallStep:
         steps = self._steps
         entry = await steps.perform(self._mode, self._name, "step", self._work)
         if entry.call is not None:
-            self._require_same_members(entry.call)
+            self._require_same_signature(entry.call)
             if self._has_read_reports and steps.journal.is_writable:
                 await self._mode.request(partial(self._reports().delete, entry.call.children))
         return entry.value and steps.codec.decode(entry.value, entry.name)
 
     async def _work(self, entry: Entry) -> Entry:
-        steps = self._steps
-        if entry.call is not None:
-            self._require_same_members(entry.call)
-        if entry.call is None or not entry.call.is_sent:
-            entry, self._has_sent = await self._send(entry), True
+        steps, stored = self._steps, entry.call
+        if stored is not None and self._is_another_attempt(stored):
+            entry = await self._send_again(entry, stored)
+        elif stored is None:
+            entry = await self._send(entry, steps.names.key(self._name))
+        else:
+            self._require_same_signature(stored)
+            if not stored.is_sent:
+                entry = await self._send(entry, stored.children.key, stored.abandoned)
         assert entry.call is not None and entry.value is not None
         layout = steps.codec.decode(entry.value, entry.name)
         if self._waits:
-            await self._wait(entry, entry.call)
+            await self._wait(entry, replace(entry.call, failed_in=None, has_timed_out=False))
             read = partial(self._read_outcome, entry, entry.call, layout)
             value, error = await steps.request(self._mode, read)
             if error is not None:
                 raise error
         else:
             value = map_layout(layout, partial(wire.child_id, entry.call.children.key))
-        now, stored = steps.now(), steps.codec.encode(value, entry.name)
-        return replace(entry, value=stored, duration_s=max(now - entry.started_at, 0), finished_at=now)
+        now, encoded = steps.now(), steps.codec.encode(value, entry.name)
+        return replace(entry, value=encoded, duration_s=max(now - entry.started_at, 0), finished_at=now)
 
-    def _require_same_members(self, stored: Call) -> None:
-        """Refuse a group whose results would be paired with the wrong items. A release may change every member."""
-        size, in_order, in_any_order = self._digests()
-        is_shuffled_or_partly_sent = in_any_order == stored.members[2] or not stored.is_sent
-        if size != stored.members[0] or (in_order != stored.members[1] and is_shuffled_or_partly_sent):
+    def _first_name_of(self, task: str) -> str:
+        return next(iter(self._flow.context.policy_for_task(task).former_names or ()), task)
+
+    def _is_another_attempt(self, stored: Call) -> bool:
+        """Return whether new children must be sent, because the task tries again after the call has raised.
+
+        A retry or a replay of the whole task is no such attempt. It reads the outcome of the same children again.
+        """
+        if stored.failed_in is None and not stored.has_timed_out:
+            return False
+        is_rerouted = stored.route not in ("", self._route_digest)
+        return stored.failed_in == self._attempt or is_rerouted or not self._is_same_signature(stored)
+
+    def _is_same_signature(self, stored: Call) -> bool:
+        if stored.work:
+            return stored.work == self._work_digest
+        # Release 0.4 knows only the members of a group, with their options, which may depend on the time.
+        size, in_order, in_any_order = self._member_digests
+        has_options = any(isinstance(member, dict) and member.get("options") for member in self._members)
+        if has_options and stored.is_sent and in_any_order != stored.members[2]:
+            return size == stored.members[0]
+        return in_order == stored.members[1]
+
+    def _require_same_signature(self, stored: Call) -> None:
+        if not self._is_same_signature(stored):
             raise refusal(
                 "TASK-031",
-                f'the group of the step "{self._name}" has other members or another order than when it was sent',
-                fix="build it from the task's arguments or from a step's result, and sort a set first",
+                f'the step "{self._name}" has other tasks, other arguments or another order than when it was sent',
+                fix="build its signature from the task's arguments and from the results of steps, and sort a set "
+                "first. To send the new signature, replay the task with --from-step",
             )
 
-    def _digests(self) -> tuple[int, str, str]:
-        members = self._members
-        return len(members), digest_of_arguments(members), digest_of_arguments(sorted(members))
+    async def _send_again(self, entry: Entry, earlier: Call) -> Entry:
+        steps = self._steps
+        # The task has acted on the failure, so a retry or a replay must not return to the earlier signature.
+        steps.failures.begin("", steps.now(), is_main=steps.stopper.is_main_caller())
+        abandoned = (*earlier.abandoned, earlier.children) if earlier.has_timed_out else earlier.abandoned
+        key = str(uuid5(UUID(earlier.children.key), "next attempt"))
+        entry = await self._send(replace(entry, wake_at=None), key, abandoned)
+        await self._mode.request(partial(self._reports().delete, earlier.children))
+        return entry
 
-    async def _send(self, entry: Entry) -> Entry:
+    async def _send(self, entry: Entry, key: str, abandoned: tuple[wire.Children, ...] = ()) -> Entry:
         """Store the call and then send it, so that a cancellation and the next run know of every child."""
-        steps, request = self._steps, self._steps.session.run.request
-        workflow = _workflow_of(self._name, self._signature, steps.names.key(self._name))
-        for task in workflow.tasks:
-            task.set(
-                parent_id=request.id, root_id=vars(request).get("root_id") or request.id, add_to_parent=False
-            )
-        if self._waits:
-            held = self._held if self._timeout_s is None else []  # Children can outlast a timeout.
-            workflow.address_to(wire.Caller(request.id, steps.journal.head.id, False, held))
-        unsent = Call(workflow.children, self._digests(), is_awaited=self._waits)
-        is_new, layout = entry.call is None, steps.codec.encode(workflow.layout, entry.name)
+        steps, run = self._steps, self._steps.session.run
+        workflow, before = self._prepare(key), steps.journal.find(entry.name)
+        unsent = Call(
+            workflow.children,
+            self._member_digests,
+            is_awaited=self._waits,
+            work=self._work_digest,
+            route=self._route_digest,
+            abandoned=abandoned,
+        )
+        layout = steps.codec.encode(workflow.layout, entry.name)
         steps.journal.note(entry := replace(entry, call=unsent, value=layout))
         await steps.write(self._mode)
         await steps.stopper.unwind_if_cancelled(self._mode)
+        send = partial(continuing(send_many), [workflow.signature], app=self._flow.context.app)
         try:
-            await self._mode.call(continuing(send_many), [workflow.signature], app=self._flow.context.app)
+            await self._mode.request(partial(call_as_task, run.task, run.request, send))
         except Exception as error:
-            if is_new and not isinstance(error, Reject | PartlySent):  # A corrected release may send others.
+            if not isinstance(error, Reject | PartlySent):  # A corrected release may send others.
                 steps.journal.forget([entry.name])
+                if before is not None:
+                    steps.journal.note(before)
             raise
+        if self._waits and workflow.dropped:
+            await steps.request(
+                self._mode, partial(self._flow.end_children, workflow.dropped, states.REVOKED)
+            )
         steps.journal.note(entry := replace(entry, call=replace(unsent, is_sent=True)))
         steps.session.note_progress()
+        self._has_sent = True
         await steps.write(self._mode)
         return entry
+
+    def _prepare(self, key: str) -> Workflow:
+        """Return the tasks to send. Raise `StepError` if the call could not get its result."""
+        steps, request = self._steps, self._steps.session.run.request
+        workflow = _workflow_of(self._name, self._signature, key)
+        for task in workflow.tasks:
+            task.set(root_id=vars(request).get("root_id") or request.id, add_to_parent=False)
+        if workflow.has_chord and not self._flow.context.has_result_backend:
+            raise misuse(self._name, "its chord needs a result backend", "call the group, and then the body")
+        if not self._waits:
+            steps.codec.encode(map_layout(workflow.layout, partial(wire.child_id, key)), self._name)
+            return workflow
+        own = self._flow.context.app.conf
+        for app in {id(task.app): task.app for task in workflow.tasks}.values():
+            if app.conf.task_always_eager or app.conf.broker_write_url != own.broker_write_url:
+                problem = (
+                    "its tasks would run eagerly or on another broker, and so could not report their end"
+                )
+                raise misuse(self._name, problem, "use tasks of this app, or pass wait=False")
+        held = self._held if self._timeout_s is None else []  # Children can outlast a timeout.
+        workflow.address_to(wire.Caller(request.id, steps.journal.head.id, False, held))
+        return workflow
 
     async def _refuse_deadlock(self, left: wire.Children) -> None:
         flow, request = self._flow, partial(self._steps.request, self._mode)
@@ -207,21 +275,15 @@ class _CallStep:
         wait, left = Wait(entry.name, until or math.inf), stored.children
         if self._held:
             wait.until = min(wait.until, steps.now() + max(steps.now() - entry.started_at, _DEADLOCK_CHECK_S))
-        with steps.waits.waiting(wait):
+        with steps.waits.waiting(wait), self._noting_timeout(entry, stored):
             while found := await steps.request(
                 self._mode, partial(self._flow.dependencies.find_unfinished_child, left)
             ):
                 wait.children = left = found
                 if self._held:
                     await self._refuse_deadlock(left)
-                is_late = until is not None and steps.now() >= until
-                # After a timeout, a replay waits again.
-                steps.journal.note(
-                    replace(
-                        entry, wake_at=None if is_late else until, call=replace(stored, child=left.current)
-                    )
-                )
-                if is_late:
+                steps.journal.note(replace(entry, wake_at=until, call=replace(stored, child=left.current)))
+                if until is not None and steps.now() >= until:
                     raise CallTimeout(
                         "TASK-091",
                         f'the child task {left.current} of the step "{self._name}" did not end before the timeout',
@@ -230,12 +292,26 @@ class _CallStep:
                     )
                 await steps.waits.suspend_when_idle(self._mode, steps.now() + LOOK_EVERY_S)
 
+    @contextmanager
+    def _noting_timeout(self, entry: Entry, stored: Call) -> Iterator[None]:
+        """Record that the task has given up a wait. The same signature then waits anew, and another one is sent."""
+        try:
+            yield
+        except (CallTimeout, asyncio.CancelledError):
+            if not self._steps.stopper.is_unwinding:
+                latest = (self._steps.journal.find(entry.name) or entry).call or stored
+                self._steps.journal.note(
+                    replace(entry, wake_at=None, call=replace(latest, has_timed_out=True))
+                )
+            raise
+
     def _read_outcome(self, entry: Entry, stored: Call, layout: Layout) -> tuple[Any, BaseException | None]:
         ids, reports = stored.children.ids(), self._reports()
         ends = zip(ids, self._flow.dependencies.read_recorded_states(ids), strict=True)
         if unsuccessful := {task_id: state for task_id, state in ends if state != states.SUCCESS}:
             child, error = reports.read_failure(unsuccessful)
-            self._steps.journal.note(replace(entry, wake_at=None, call=replace(stored, child=child)))
+            failed = replace(stored, child=child, failed_in=self._attempt, has_timed_out=False)
+            self._steps.journal.note(replace(entry, wake_at=None, call=failed))
             with suppress(AttributeError):  # It is frozen.
                 error.add_note(
                     f'It comes from the task {child}, a child of the step "{self._name}". If that is a dead letter, '

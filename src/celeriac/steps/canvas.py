@@ -6,18 +6,45 @@ from collections.abc import Callable
 from typing import Any
 from uuid import UUID, uuid5
 
-from celery.canvas import group, maybe_signature
+from celery.canvas import Signature, chunks, group, maybe_signature
+from celery.result import AsyncResult
 
 from celeriac.compat.celery import CHAIN, CHORD
+from celeriac.flow.identity import digest_of_arguments
 from celeriac.message import TaskMessage, wire
+from celeriac.steps.children import later_steps
 
 #: Which tasks make up a result: the position of one, or a list for a group.
 Layout = int | list["Layout"]
+_ROUTING_OPTIONS = ("queue", "exchange", "routing_key")
 
 
 def map_layout(layout: Layout, function: Callable[[int], Any]) -> Any:
     """Return the layout with each position replaced by what `function` returns for it."""
     return function(layout) if isinstance(layout, int) else [map_layout(part, function) for part in layout]
+
+
+def digests_of(signature: Any, name_of: Callable[[str], str]) -> tuple[str, str]:
+    """Return a digest of a signature's tasks with their arguments, and one of their routing options.
+
+    Other options are left out, because some of them depend on the time.
+
+    Args:
+        name_of: Returns the name by which a task is known across a rename.
+    """
+    routes: list[Any] = []
+
+    def describe(part: Any) -> Any:
+        if not isinstance(part, dict) or "task" not in part:
+            return None
+        part = maybe_signature(part)
+        routes.append([str(part.options.get(name)) for name in _ROUTING_OPTIONS])
+        if isinstance(part, CHAIN | group | CHORD):
+            body = describe(part.body) if isinstance(part, CHORD) else None
+            return [part.task, part.args, list(map(describe, part.tasks)), body]
+        return [name_of(part.task), part.args, part.kwargs]
+
+    return digest_of_arguments(describe(signature)), digest_of_arguments(routes)
 
 
 class _StableChord(CHORD):
@@ -33,18 +60,39 @@ class _StableChord(CHORD):
         return super().freeze(*args, **kwargs)  # type: ignore[no-untyped-call]
 
 
+class _WatchedSignature(Signature):
+    """Notices that a task's own `apply_async` has answered with another task, as libraries do for a duplicate."""
+
+    dropped: list[str]
+
+    def clone(self, *args: Any, **kwargs: Any) -> Any:
+        copy = super().clone(*args, **kwargs)  # type: ignore[no-untyped-call]
+        copy.__class__, copy.dropped = _WatchedSignature, self.dropped
+        return copy
+
+    def apply_async(self, *args: Any, **options: Any) -> Any:
+        result = super().apply_async(*args, **options)  # type: ignore[no-untyped-call]
+        if isinstance(result, AsyncResult) and result.id != self.id:
+            sent = {**self.options, **{name: value for name, value in options.items() if value}}
+            self.dropped += [str(self.id), *later_steps(sent.get("chain"), sent.get("chord"))]
+        return result
+
+
 class Workflow:
     """A copy of a signature, whose ids derive from a key. Raises `ValueError` if it cannot be called.
 
     Attributes:
         tasks: Its tasks in the order in which they are awaited. A task follows those that it depends on. The last
             member of a group comes first, because the others have usually finished by the time it has.
+        dropped: Once it has been sent, the ids of the tasks that their classes have not sent, and of those after them.
+        has_chord: Whether it needs a result backend.
     """
 
     def __init__(self, signature: Any, key: str) -> None:
         self.tasks: list[Any] = []
-        self._key, self._groups = key, 0
-        self.signature, self.layout = self._copy(signature)
+        self.dropped: list[str] = []
+        self._key, self._groups, self.has_chord = key, 0, False
+        self.signature, self.layout = self._copy(signature, {})
         self.children = wire.Children(key, len(self.tasks))
 
     def address_to(self, caller: wire.Caller) -> None:
@@ -56,35 +104,41 @@ class Workflow:
                 wants_value=position in wanted
             )
 
-    def _copy(self, original: Any) -> tuple[Any, Layout]:
+    def _copy(self, original: Any, outer_headers: dict[str, Any]) -> tuple[Any, Layout]:
         if not isinstance(original, dict) or "task" not in original:
             raise ValueError(f"it needs signatures, and got {type(original).__name__}")
         part = maybe_signature(original, clone=True)
         if part.id is not None:
             raise ValueError(f"{part.task} has a task id of its own")
+        if isinstance(part, chunks):
+            part = part.group().set(route_name=part.kwargs["task"]["task"], **part.options)  # type: ignore[no-untyped-call]
+        # Celery would let the headers of a workflow replace those of its tasks.
+        headers = {**(part.options.pop("headers", None) or {}), **outer_headers}
         if isinstance(part, CHAIN):
-            return part, self._copy_steps(part)
+            return part, self._copy_steps(part, headers)
         if isinstance(part, group):
-            part.kwargs["tasks"], layout = self._copy_members(part)
+            part.kwargs["tasks"], layout = self._copy_members(part, headers)
             return part, layout
         if isinstance(part, CHORD):
-            part.__class__ = _StableChord
-            part.kwargs["header"], _ = self._copy_members(part)
-            part.kwargs["body"], layout = self._copy(part.body)
+            part.__class__, self.has_chord = _StableChord, True
+            part.kwargs["header"], _ = self._copy_members(part, headers)
+            part.kwargs["body"], layout = self._copy(part.body, headers)
             return part, layout
-        message = TaskMessage(headers=dict(part.options.get("headers") or {}))
+        if type(part) is Signature:
+            part.__class__, part.dropped = _WatchedSignature, self.dropped  # type: ignore[attr-defined]
+        message = TaskMessage(headers=headers)
         part.id = wire.child_id(self._key, len(self.tasks))
         message.once = f"call:{part.id}"
         self.tasks.append(part.set(headers=message.headers))
         return part, len(self.tasks) - 1
 
-    def _copy_members(self, part: Any) -> tuple[list[Any], Layout]:
+    def _copy_members(self, part: Any, headers: dict[str, Any]) -> tuple[list[Any], Layout]:
         self._groups += 1
         part.options["task_id"] = str(uuid5(UUID(self._key), f"group {self._groups}"))
-        copies = [self._copy(member) for member in reversed(list(part.tasks))][::-1]
+        copies = [self._copy(member, headers) for member in reversed(list(part.tasks))][::-1]
         return [member for member, _ in copies], [layout for _, layout in copies]
 
-    def _copy_steps(self, chain: Any) -> Layout:
+    def _copy_steps(self, chain: Any, headers: dict[str, Any]) -> Layout:
         steps: list[Any] = []
         for step in chain.tasks:
             # Celery would create this chord when it sends the chain.
@@ -92,6 +146,6 @@ class Workflow:
             steps.append(steps.pop() | step if follows_group else step)
         if not steps:
             raise ValueError("a chain has no tasks")
-        copies = [self._copy(step) for step in steps]
+        copies = [self._copy(steps[0], headers), *(self._copy(step, {}) for step in steps[1:])]
         chain.kwargs["tasks"] = [step for step, _ in copies]
         return copies[-1][1]

@@ -1,27 +1,29 @@
 """How the children of a `call` report their outcomes, and how their parent reads them.
 
-A child stores its value or its exception in the coordination store, and then its state, which `after=` waits for. The
-result backend could not be relied on: it may be disabled, its results expire, and it does not keep types.
+A child's slot stores its value or its exception in the coordination store. `finish` then records its state, for which
+the parent waits as `after=` does. The result backend could not be relied on: it may be disabled, its results expire,
+and it does not keep types.
 """
 
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from datetime import timedelta
 from typing import Any
 
 import msgspec
 from celery import states
-from celery.exceptions import Reject
+from celery.exceptions import Reject, TaskPredicate, WorkerLostError
 
 from celeriac.coordination import ABSENT, ConditionalWrite, VersionedValue
 from celeriac.errors import CallError, CoordinationError, CoordinationUnavailable
 from celeriac.events import emit
 from celeriac.flow import FlowControl
 from celeriac.flow.context import FlowContext
-from celeriac.flow.waits.dependencies import OUTCOME_TTL
+from celeriac.flow.waits.dependencies import OUTCOME_TTL, child_report_key
 from celeriac.flow.waits.value_types import Flattener
 from celeriac.flow.waits.values import StoredValue, ValueCodec
 from celeriac.message import TaskMessage, wire
@@ -30,6 +32,12 @@ from celeriac.system.backoff import Backoff
 from celeriac.system.pool_process import SLOT
 
 _CHUNK = 500
+#: In place of a state: the report that lists the later steps which a child has removed from its chain.
+_CUT = "CUT"
+
+
+class ChildWorkerLost(WorkerLostError):
+    """The process of a child has died. Its parent fails with this, and has not crashed itself."""
 
 
 class _Report(msgspec.Struct, frozen=True):
@@ -81,18 +89,19 @@ class ChildReports:
         failed = [task_id for task_id in reversed(list(ends)) if ends[task_id] == states.FAILURE]
         for task_id, (_, item) in zip(failed, self._load(failed, states.FAILURE), strict=True):
             if item is not None:
-                return task_id, rebuild_failure(self._decode(item, task_id))
+                return task_id, _as_failure(task_id, rebuild_failure(self._decode(item, task_id)))
         first = next(iter(ends))
         try:
-            return first, self._read_result(first, states.FAILURE)
+            return first, _as_failure(first, self._read_result(first, states.FAILURE))
         except CallError as error:
             return first, error
 
     def delete(self, children: wire.Children) -> None:
         """Delete the reports of a call. After an error, they expire by themselves."""
         with suppress(CoordinationError):
+            ids = children.ids()
             for state in (states.SUCCESS, states.FAILURE):
-                found = self._load(children.ids(), state)
+                found = self._load(ids, state)
                 writes = [ConditionalWrite(key, item.version, b"") for key, item in found if item]
                 for start in range(0, len(writes), _CHUNK):
                     self._context.store.compare_and_swap_many(
@@ -103,11 +112,7 @@ class ChildReports:
         """Ask the result backend about a child without a report. A worker of 0.3 makes none."""
         if self._context.read_result_state(task_id) == state:
             return self._context.app.backend.get_task_meta(task_id)["result"]
-        raise CallError(
-            "TASK-090",
-            f"the child task {task_id} has no result: it was cancelled, purged or lost, or it has expired",
-            fix=f"see `celeriac why {task_id}`. To send the children again, replay the parent with --from-step",
-        )
+        raise missing_result_error(task_id)
 
     def _decode(self, item: VersionedValue, task_id: str) -> Any:
         report = _decode(item.value)
@@ -119,20 +124,52 @@ class ChildReports:
             yield from zip(keys, self._context.store.load_documents(keys), strict=True)
 
     def _key(self, task_id: str, state: str) -> str:
-        return f"{_prefix(self._context)}{task_id}/{state}"
+        return child_report_key(self._context, task_id, state)
 
 
 _decode = msgspec.msgpack.Decoder(_Report).decode
 
 
-def _prefix(context: FlowContext) -> str:
-    return f"{context.names.prefix}step-children/"
+def missing_result_error(task_id: str) -> CallError:
+    """Return the error for a child that has ended without a value or an exception."""
+    return CallError(
+        "TASK-090",
+        f"the child task {task_id} has no result: it was cancelled, purged, ignored or lost, it has expired, "
+        "or it was never sent",
+        fix=f"see `celeriac why {task_id}`. To send the children again, replay the parent with --from-step",
+    )
 
 
-def report_success(flow: FlowControl, child: TaskMessage, value: object) -> object:
-    """Give a child's value to its parent, and return it in a form that the result backend can store.
+def _as_failure(task_id: str, error: BaseException) -> BaseException:
+    """Replace the exceptions that a worker would take for the parent's own crash or rejection."""
+    if type(error) is WorkerLostError or isinstance(error, MemoryError):
+        return ChildWorkerLost(*error.args)
+    return missing_result_error(task_id) if isinstance(error, TaskPredicate) else error
+
+
+def later_steps(chain: object, chord: object) -> list[str]:
+    """Return the ids of the chain steps and chord bodies that can no longer run if a task does not succeed."""
+    ids: list[str] = []
+    pending: list[object] = [chord, chain]
+    while pending:
+        step = pending.pop()
+        if isinstance(step, list | tuple):
+            pending += step
+        elif isinstance(step, dict) and isinstance(options := step.get("options"), dict):
+            ids += [options["task_id"]] if isinstance(options.get("task_id"), str) else []
+            pending += [options.get("chord"), options.get("chain")]
+            if step.get("subtask_type") and isinstance(parts := step.get("kwargs"), dict):
+                pending += map(parts.get, ("tasks", "header", "body"))
+    return list(dict.fromkeys(ids))
+
+
+def report_value(flow: FlowControl, child: TaskMessage, value: object, cut: list[str] | None) -> object:
+    """Store a child's value for its parent, and return it in a form that the result backend can store.
 
     During an outage, this waits for the store.
+
+    Args:
+        cut: The later steps that the child has removed from its chain. None leaves an earlier delivery's list in place.
     """
     if (caller := child.caller) is None:
         return value
@@ -143,7 +180,9 @@ def report_success(flow: FlowControl, child: TaskMessage, value: object) -> obje
         try:
             if stored is not None:
                 reports.add(child, states.SUCCESS, stored)
-            flow.end_children([child.id], states.SUCCESS)
+            if cut is not None:
+                key = child_report_key(flow.context, child.id, _CUT)
+                flow.dependencies.overwrite_documents([key], msgspec.msgpack.encode(cut))
             break
         except CoordinationUnavailable as error:
             if SLOT.is_worker_draining:
@@ -164,8 +203,32 @@ def report_exception(flow: FlowControl, child: TaskMessage, error: BaseException
             emit("tasks", "steps.unstored", task_id=child.id, error=repr(problem))
 
 
+def report_ends(flow: FlowControl, ends: Iterable[tuple[TaskMessage, str, list[str]]]) -> None:
+    """Record the ends of children, and wake their parents. Raises `CoordinationError` during an outage.
+
+    Args:
+        ends: For each child: its message, its final state or IGNORED, and its `later_steps`.
+    """
+    ended: dict[str, list[str]] = defaultdict(list)
+    for child, state, later in ends:
+        own = [child.id, *map(str, child.calls or ())]
+        if state == states.SUCCESS:
+            cut = flow.store.load_document(child_report_key(flow.context, child.id, _CUT))
+            ended[states.REVOKED] += msgspec.msgpack.decode(cut.value) if cut else ()
+            ended[state] += own
+        elif state == states.IGNORED:
+            # A task that stores its own result raises `Ignore`, so that Celery does not overwrite it.
+            stored = flow.dependencies.read_result_state_or_pending(child.id)
+            ended[states.REVOKED] += later
+            ended[stored if stored in states.READY_STATES else states.REVOKED] += own
+        else:
+            ended[state] += [*later, *own]
+    for state, task_ids in ended.items():
+        flow.end_children(task_ids, state)
+
+
 def copy_reports(source: FlowContext, target: FlowContext) -> None:
     """Add the reports of all children to another store."""
-    for key in source.store.document_keys(_prefix(source)):
+    for key in source.store.document_keys(child_report_key(source)):
         if (found := source.store.load_document(key)) is not None:
             target.store.compare_and_swap(key, ABSENT, found.value, OUTCOME_TTL)

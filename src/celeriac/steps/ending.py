@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
+from dataclasses import dataclass, field
 from datetime import timedelta
+from functools import partial
+from typing import Protocol, runtime_checkable
 
 from celery import states
 from msgspec.structs import replace
@@ -16,14 +20,53 @@ from celeriac.flow import FlowControl, get_flow_control
 from celeriac.flow.blocked.export import is_same_store
 from celeriac.flow.context import FlowContext
 from celeriac.flow.identity import short_sha256_digest
+from celeriac.flow.interventions.revocations import store_revocations
 from celeriac.flow.waits.mailboxes import Mailboxes
-from celeriac.message import TaskMessage
+from celeriac.message import TaskMessage, wire
 from celeriac.steps.children import ChildReports, copy_reports
 from celeriac.steps.claiming import DeliveredCall, find_journal
 from celeriac.steps.journal import Attempt, Head, JournalStore, Slot
 from celeriac.steps.progress import progress_of
 
 _COPY_REMEMBERED = timedelta(days=30)
+
+
+@dataclass
+class MissedChildren:
+    """What a cancellation has not achieved for the children of its tasks.
+
+    Attributes:
+        errors: For each parent whose children may not have been cancelled, the reason.
+        unreachable: The number of children that the broker can neither remove nor stop.
+    """
+
+    errors: dict[str, str] = field(default_factory=dict)
+    unreachable: int = 0
+
+
+_MISSED: ContextVar[MissedChildren | None] = ContextVar("celeriac-missed-children", default=None)
+
+
+@runtime_checkable
+class _DurableControl(Protocol):
+    """`worker.revoking.Control`. An application can use another class for `app.control`."""
+
+    def revoke_in_stores(self, ids: Sequence[str]) -> set[str]: ...
+
+
+@contextmanager
+def noting_missed_children() -> Iterator[MissedChildren]:
+    """Collect what the cancellations in the block miss, at any depth."""
+    token = _MISSED.set(missed := MissedChildren())
+    try:
+        yield missed
+    finally:
+        _MISSED.reset(token)
+
+
+def _note_missed(task_id: str, error: Exception) -> None:
+    if (missed := _MISSED.get()) is not None:
+        missed.errors[task_id] = error.message if isinstance(error, CoordinationError) else repr(error)
 
 
 def journal_of(flow: FlowControl, message: TaskMessage) -> Slot | None:
@@ -62,6 +105,7 @@ def delete_checkpoints(flow: FlowControl, message: TaskMessage, *, is_cancelled:
         delete()
     except CoordinationError as error:
         emit("tasks", "steps.unstored", task_id=message.id, error=error.message)
+        _note_missed(message.id, error)
         flow.context.late_requests.add(delete)
 
 
@@ -126,16 +170,36 @@ def request_compensation(
     return list(dict.fromkeys(asked))
 
 
+def repeat_cancellation(flow: FlowControl, task_ids: Sequence[str]) -> None:
+    """Cancel the descendants of cancelled tasks that an earlier attempt has missed. Raises `CoordinationError`."""
+    for task_id, slots in zip(task_ids, JournalStore(flow.context).slots_of_each(task_ids), strict=True):
+        for head in (slot.head for slot in slots if slot.head and slot.head.state != "finished"):
+            if head.state != "cancelled" and flow.context.read_result_state(task_id) != states.REVOKED:
+                continue
+            for children in head.awaited_children():
+                repeat_cancellation(flow, children.ids())
+            if head.state == "cancelled":
+                _end_calls(flow.context, task_id, head, is_cancelled=True)
+            else:
+                cancel_journals(flow.context, [task_id])
+
+
 def _end_calls(context: FlowContext, task_id: str, head: Head, *, is_cancelled: bool) -> None:
     """Delete the reports for a task's unfinished calls. If it was cancelled, cancel the children too."""
-    for entry in head.unfinished:
-        if entry.call is not None and entry.call.is_awaited and entry.finished_at is None:
-            if is_cancelled:
-                try:
-                    cancel_children(get_flow_control(context.app), entry.call.children.ids())
-                except Exception as error:  # The parent must still end.
-                    emit("tasks", "steps.children_left", task_id=task_id, error=repr(error))
-            ChildReports(context, task_id, head.id).delete(entry.call.children)
+
+    def cancel(children: wire.Children) -> bool:
+        try:
+            cancel_children(get_flow_control(context.app), children.ids())
+        except Exception as error:  # The parent must still end.
+            emit("tasks", "steps.children_left", task_id=task_id, error=repr(error))
+            _note_missed(task_id, error)
+            return False
+        return True
+
+    for children in head.awaited_children():
+        if is_cancelled and not cancel(children):
+            context.late_requests.add(partial(cancel, children))
+        ChildReports(context, task_id, head.id).delete(children)
 
 
 def awaited_children(flow: FlowControl, task_ids: Sequence[str]) -> dict[str, list[str]]:
@@ -146,9 +210,8 @@ def awaited_children(flow: FlowControl, task_ids: Sequence[str]) -> dict[str, li
         task_id: [
             child
             for slot in slots
-            for entry in (slot.head.unfinished if slot.head else ())
-            if entry.call is not None and entry.call.is_awaited and entry.finished_at is None
-            for child in entry.call.children.ids()
+            for children in (slot.head.awaited_children() if slot.head else ())
+            for child in children.ids()
         ]
         for task_id, slots in zip(task_ids, JournalStore(flow.context).slots_of_each(task_ids), strict=True)
     }
@@ -160,10 +223,17 @@ def cancel_children(flow: FlowControl, task_ids: Sequence[str]) -> None:
     left = [item for item, state in zip(task_ids, recorded, strict=True) if state not in states.READY_STATES]
     compensating = set(request_compensation(flow, left, lambda _: False, is_patient=True))
     left = [task_id for task_id in left if task_id not in compensating]
-    if left and app.connection_for_write().supports_exchange_type("fanout"):
+    if not left:
+        return
+    if app.connection_for_write().supports_exchange_type("fanout"):
         app.control.revoke(left, terminate=True)
+    elif isinstance(app.control, _DurableControl):
+        removed = app.control.revoke_in_stores(left)
+        if (missed := _MISSED.get()) is not None:
+            missed.unreachable += len(set(left) - removed)
     else:
         cancel_journals(flow.context, left)
+        store_revocations(flow.context, left)
 
 
 def wake_if_cancelled(flow: FlowControl, message: TaskMessage) -> None:

@@ -22,12 +22,17 @@ _BUILTIN_FIELDS = {OSError: ("filename", "filename2"), ImportError: ("name", "pa
 
 def is_final(error: BaseException | None) -> bool:
     """Return whether a retry of the task would raise this again: it is a misuse, or a step's stored failure."""
-    return isinstance(error, StepError) or hasattr(error, _HANDLED)
+    return isinstance(error, StepError) or is_handled(error)
+
+
+def is_handled(error: BaseException | None) -> bool:
+    """Return whether this is a step's failure that every later run raises again."""
+    return hasattr(error, _HANDLED)
 
 
 def mark_as_handled(error: BaseException, step: str) -> None:
     """Record that every later run raises this exception, and say so in its traceback."""
-    if not hasattr(error, _HANDLED):
+    if not is_handled(error):
         vars(error)[_HANDLED] = True
         with suppress(AttributeError):  # It is frozen.
             error.add_note(

@@ -3,14 +3,20 @@
 A failure is *pending* at first: it is stored with the next checkpoint, but is deleted if it ends the run, so that a
 retry tries the step again. It is *handled* once code that has seen it begins another step. Every later run then raises
 it again, and takes the same branch. A step that merely runs beside the failed one has not seen its failure.
+
+Steps that run side by side raise their stored failures in the order in which the task first saw them, and before any
+new one, because `gather` passes on only the first.
 """
 
 from __future__ import annotations
 
+import asyncio
+import math
 import sys
 import threading
+import time
 from collections import Counter
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from contextvars import ContextVar
 from dataclasses import dataclass
 
@@ -19,7 +25,15 @@ from msgspec.structs import replace
 from celeriac.flow.waits.values import ValueCodec
 from celeriac.steps.failures import encode_failure, mark_as_handled, rebuild_failure, related_errors
 from celeriac.steps.journal import Entry
+from celeriac.steps.scopes import Mode, Scope
 from celeriac.steps.stored import ClaimedJournal
+
+#: How long a failure waits for an earlier one to be raised again. New code may no longer have that step.
+_PATIENCE_S = 10.0
+#: The time that a failure gets to travel up to the task's own coroutine before the next one is raised.
+_HEAD_START_S = 0.02
+#: Keeps the order of two failures if the clocks of two runs disagree.
+_TICK_S = 1e-5
 
 
 @dataclass(eq=False)
@@ -42,6 +56,12 @@ class FailureLedger:
         self._attempts: Counter[str] = Counter()
         self._pending: dict[str, _Pending] = {}
         self._lock = threading.RLock()
+        entries = (*journal.settled_entries(), *journal.open_entries())
+        stored = [entry for entry in entries if entry.is_failure and entry.shown != "CancelledError"]
+        #: The stored failures that this run has yet to raise, in their order.
+        self._upcoming = {entry.name: entry for entry in sorted(stored, key=_seen_at)}
+        self._last_seen_at = max(map(_seen_at, stored), default=0.0)
+        self._repeated_at = -math.inf
 
     def stored_failure(self, step: str) -> tuple[Entry, BaseException] | None:
         """Return the failure that the next attempt at a step had in an earlier run, if it had one."""
@@ -50,34 +70,49 @@ class FailureLedger:
             return None
         return entry, rebuild_failure(self._codec.decode(entry.value, entry.name))
 
-    def count_faster_failures(self, failure: Entry) -> int:
-        """Return how many stored failures of other steps came while this one's step was running."""
-        ended_at = failure.started_at + failure.duration_s
-        return sum(
-            other.is_failure and failure.started_at <= other.started_at + other.duration_s < ended_at
-            for other in (*self._journal.settled_entries(), *self._journal.open_entries())
-            if other.step != failure.step
-        )
+    def skip_inside(self, step: str) -> None:
+        """Record that the outcome of a step is stored, so that the failures inside it will not be raised."""
+        with self._lock:
+            for name in [name for name, entry in self._upcoming.items() if step in entry.inside]:
+                del self._upcoming[name]
 
-    def record(self, step: Entry, error: BaseException, duration_s: float) -> None:
-        """Count a failed attempt, which is new or stored."""
+    async def wait_for_turn(self, mode: Mode, failure: Entry | None) -> None:
+        """Wait until the stored failures before this one have been raised. None stands for a new failure."""
+        seen_at, started = math.inf if failure is None else _seen_at(failure), time.monotonic()
+        while self._first_upcoming_at() < seen_at or time.monotonic() < self._repeated_at + _HEAD_START_S:
+            if time.monotonic() > max(started, self._repeated_at) + _PATIENCE_S:
+                with self._lock:
+                    self._upcoming.clear()
+            await mode.pause(_HEAD_START_S / 4)
+
+    def _first_upcoming_at(self) -> float:
+        with self._lock:
+            return next(map(_seen_at, self._upcoming.values()), math.inf)
+
+    def record(self, step: Entry, error: BaseException, seen_at: float, scopes: Sequence[Scope]) -> None:
+        """Count a failed attempt, which is new or stored. `scopes` are those around the step."""
         with self._lock:
             name = self._next_name(step.name)
             self._attempts[step.name] += 1
             entry = self._journal.find(name)
+            if self._upcoming.pop(name, None):
+                self._repeated_at = time.monotonic()
             if entry is None:
+                if not isinstance(error, asyncio.CancelledError):
+                    seen_at = self._last_seen_at = max(seen_at, self._last_seen_at + _TICK_S)
                 value, shown = encode_failure(self._codec, error, name), type(error).__name__
                 entry = Entry(
                     name,
                     "step",
                     step.order,
                     step.started_at,
-                    duration_s,
+                    seen_at - step.started_at,
                     None,
                     value,
                     shown,
                     within=step.within,
                     output=step.output,
+                    inside=tuple(scope.name for scope in scopes),
                 )
                 self._journal.note(entry)
             if entry.finished_at is not None:
@@ -131,3 +166,7 @@ class FailureLedger:
 
     def _next_name(self, step: str) -> str:
         return f"{step}\t{self._attempts[step] + 1}"
+
+
+def _seen_at(failure: Entry) -> float:
+    return failure.started_at + failure.duration_s

@@ -84,6 +84,10 @@ class Call(msgspec.Struct, frozen=True):
     Attributes:
         members: The size of its group, and digests of the members in order and in any order.
         child: The id of the child that it last waited for, or that has failed.
+        work, route: Digests of its tasks with their arguments, and of their routing options. Release 0.4 has neither.
+        failed_in: The task's generation and retries when the call last raised a child's failure.
+        has_timed_out: Whether the task has stopped waiting before the children had ended.
+        abandoned: The children of earlier attempts that have timed out, which a cancellation must still reach.
     """
 
     children: wire.Children
@@ -91,6 +95,11 @@ class Call(msgspec.Struct, frozen=True):
     is_awaited: bool
     is_sent: bool = False
     child: str | None = None
+    work: str = ""
+    route: str = ""
+    failed_in: tuple[int, int] | None = None
+    has_timed_out: bool = False
+    abandoned: tuple[wire.Children, ...] = ()
 
 
 class Entry(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -98,12 +107,14 @@ class Entry(msgspec.Struct, frozen=True, omit_defaults=True):
 
     Attributes:
         name: For a failure, the name of its step, a tab, and the number of the attempt.
+        duration_s: For a failure, the time from `started_at` until the task first saw it.
         finished_at: For a failure, when the task went on to another step.
         order: Its position among the entries, by when they started.
         value: A step's result, a loop's cursor, a failure's exception, or the layout of an unfinished call.
         shown: The cursor or the exception's class, as operators see it.
         done: The number of finished items, or of a retried function's failed attempts.
         within: The loops in which it began, each with the number that identifies its current item.
+        inside: For a failure, the steps and loops around its step.
         checksum: Covers the finished items of a loop that counts positions.
         event: What a `receive` waits for, with its key.
         reported: The unfinished items whose disappearance has already made the loop fail.
@@ -131,6 +142,7 @@ class Entry(msgspec.Struct, frozen=True, omit_defaults=True):
     batch: Batch | None = None
     output: Output | None = None
     call: Call | None = None
+    inside: tuple[str, ...] = ()
 
     @property
     def step(self) -> str:
@@ -198,6 +210,12 @@ class Head(msgspec.Struct, frozen=True, kw_only=True):
     is_cancelling: bool = False
     must_wake: bool = False
     replaces: str | None = None
+
+    def awaited_children(self) -> list[wire.Children]:
+        """Return the children that the task waits for, or has stopped waiting for after a failure or a timeout."""
+        calls = [(entry.call, entry.finished_at) for entry in self.unfinished if entry.call]
+        awaited = [call.children for call, finished_at in calls if call.is_awaited and finished_at is None]
+        return [*awaited, *(children for call, _ in calls for children in call.abandoned)]
 
     @property
     def has_ended(self) -> bool:
@@ -292,13 +310,16 @@ class JournalStore:
             self._store.compare_and_swap_many(changes[start : start + _CHUNK], ttl)
 
     def delete(self, slot: Slot, *, is_cancelled: bool = False) -> None:
-        """Delete a journal. A cancelled one leaves a head without steps, at which its task stops."""
+        """Delete a journal. A cancelled one leaves a head without values, at which its task stops."""
         assert slot.head is not None
         journal = slot.head.id
         while (head := slot.head) is not None and head.id == journal and not head.has_ended:
             asleep_s = max(((entry.wake_at or 0) - entry.started_at for entry in head.unfinished), default=0)
             ttl = _KEPT_AFTER_CANCEL + timedelta(seconds=max(asleep_s, 0)) if is_cancelled else _AT_ONCE
-            emptied = replace(head, state="cancelled", owner="", segments=0, recent=(), unfinished=())
+            # If the cancellation of its children fails, a second one must find them.
+            calls = [entry for entry in head.unfinished if entry.call and entry.call.is_awaited]
+            kept = tuple(replace(entry, value=None) for entry in calls if is_cancelled)
+            emptied = replace(head, state="cancelled", owner="", segments=0, recent=(), unfinished=kept)
             if self.write(slot, emptied, ttl) is not None:
                 self.expire_segments(head)
                 return

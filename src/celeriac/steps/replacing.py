@@ -9,13 +9,20 @@ from collections.abc import Callable
 from functools import wraps
 from typing import Any
 
+from celery.exceptions import Ignore
+from celery.result import allow_join_result
+
+from celeriac.flow.exceptions import TaskContinued
 from celeriac.message import TaskMessage
 from celeriac.message.received import received_message
+from celeriac.protocols import BoundTask
+from celeriac.steps.eager_calls import RAISED_HERE
 from celeriac.steps.task_run import CURRENT_RUN
 
 
-def marking_replacement(send: Callable[..., Any]) -> Callable[..., Any]:
-    """Wrap a task's `on_replace`."""
+def marking_replacement(task: BoundTask) -> Callable[..., Any]:
+    """Return a wrapper of a task's `on_replace`."""
+    send = task.on_replace
 
     @wraps(send)
     def send_replacement(sig: Any) -> Any:
@@ -26,7 +33,15 @@ def marking_replacement(send: Callable[..., Any]) -> Callable[..., Any]:
                 marks.caller = caller
             if marks.headers:
                 _mark(sig, run.request.id, marks)
-        return send(sig)
+        if RAISED_HERE.get() is not None:
+            with allow_join_result():  # Celery reads the result of an eager replacement with `get`.
+                return send(sig)
+        try:
+            return send(sig)
+        except Ignore as error:
+            if received_message(task.request).caller is None:
+                raise
+            raise TaskContinued(*error.args) from None
 
     return send_replacement
 

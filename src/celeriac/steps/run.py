@@ -31,7 +31,7 @@ from celeriac.steps.journal import Entry, Kind
 from celeriac.steps.naming import Names
 from celeriac.steps.scopes import SCOPE, Mode, Scope, enclosing_scopes
 from celeriac.steps.session import Session
-from celeriac.steps.stopping import POLL_S, Stopper
+from celeriac.steps.stopping import Stopper
 from celeriac.steps.stored import ClaimedJournal
 from celeriac.steps.suspending import Waits
 from celeriac.steps.task_run import (
@@ -233,46 +233,60 @@ class ResumableRun:
         self.output.reach(scope)
         with self.running(scope):
             await self.open(mode)
-            entry, started = self.begin(full_name, kind, outer), time.monotonic()
+            entry = self.begin(full_name, kind, outer)
             try:
-                await self._repeat_stored_failure(mode, full_name)
+                await self.repeat_stored_failure(mode, full_name)
                 if entry.finished_at is not None:
+                    self.failures.skip_inside(full_name)
                     return entry
                 await self.start(mode, full_name)
                 self.output.restart(scope, self.journal)
-                entry = await work(self.output.attach(entry, scope))
+                try:
+                    entry = await work(self.output.attach(entry, scope))
+                except Exception:
+                    await self._wait_for_turn(mode, full_name, None)
+                    raise
                 await self.finish(mode, scope, entry)
             except BaseException as error:
-                self.names.release_name(full_name)
-                await self.stopper.stop_for_deferral(mode, error)
-                if self._is_result(error) and not (
-                    scope.is_interrupted or self.stopper.is_unwinding or self.session.is_refused
-                ):
-                    self.names.release_names(scope)
-                    # The timeout that has cancelled it may also cover earlier steps, which a later run skips.
-                    since = (
-                        self.session.run.started_at if isinstance(error, asyncio.CancelledError) else started
-                    )
-                    failed = self.output.attach(entry, scope, is_failure=True)
-                    self.failures.record(failed, error, time.monotonic() - since)
+                await self.fail(mode, scope, entry, error)
                 raise
         await self.stopper.reach_checkpoint(mode, full_name, entry.done)
         return entry
+
+    async def fail(self, mode: Mode, scope: Scope, entry: Entry, error: BaseException) -> None:
+        """Note the exception of a step as its failure, unless it only interrupts the task."""
+        self.names.release_name(scope.name)
+        await self.stopper.stop_for_deferral(mode, error)
+        is_stopping = scope.is_interrupted or self.stopper.is_unwinding or self.session.is_refused
+        if is_stopping or not self._is_result(error):
+            return
+        self.names.release_names(scope)
+        seen_at = self.now()
+        if isinstance(error, asyncio.CancelledError):
+            # The timeout that has cancelled it may also cover earlier steps, which a later run skips.
+            seen_at = entry.started_at + time.monotonic() - self.session.run.started_at
+        outer = [other for other in self.scopes() if other is not scope]
+        self.failures.record(self.output.attach(entry, scope, is_failure=True), error, seen_at, outer)
 
     @staticmethod
     def _is_result(error: BaseException) -> bool:
         is_control_flow = isinstance(error, TaskPredicate | MemoryError)
         return isinstance(error, Exception | asyncio.CancelledError) and not is_control_flow
 
-    async def _repeat_stored_failure(self, mode: Mode, full_name: str) -> None:
+    async def _wait_for_turn(self, mode: Mode, full_name: str, failure: Entry | None) -> None:
+        self.failures.skip_inside(full_name)
+        if mode.can_wait_for_others and not (self.stopper.is_main_caller() or self.session.stop):
+            await self.failures.wait_for_turn(mode, failure)
+
+    async def repeat_stored_failure(self, mode: Mode, full_name: str) -> None:
+        """Raise the failure that the next attempt at a step had in an earlier run, if it had one."""
         if (stored := self.failures.stored_failure(full_name)) is None:
             return
         entry, error = stored
         if not isinstance(error, asyncio.CancelledError):
-            if mode.is_async and (earlier := self.failures.count_faster_failures(entry)):
-                # `gather` raises whichever failure comes first.
-                await mode.pause(earlier * POLL_S)
+            await self._wait_for_turn(mode, full_name, entry)
             raise error
+        self.failures.skip_inside(full_name)
         # Only the timeout or the task group that cancelled the step can raise what the task then saw.
         if mode.is_async:
             await mode.pause(entry.duration_s * 1.1 + 1)

@@ -13,14 +13,14 @@ from typing import Any, ParamSpec, TypeVar, cast
 from celery.exceptions import SoftTimeLimitExceeded, TaskPredicate
 from msgspec.structs import replace
 
-from celeriac.errors import EventTimeout
+from celeriac.errors import CallError, EventTimeout
 from celeriac.events import emit
 from celeriac.flow.exceptions import deferral_in
 from celeriac.flow.key_names import digest_if_too_long
 from celeriac.flow.waits.mailboxes import Mailboxes, Receiver
 from celeriac.flow.waits.waiting import event_codec, validated_event
 from celeriac.steps.arguments import current_steps, is_eager, misuse, require_function, seconds_of
-from celeriac.steps.failures import is_final
+from celeriac.steps.failures import is_final, is_handled
 from celeriac.steps.journal import Entry
 from celeriac.steps.run import ResumableRun
 from celeriac.steps.scopes import ASYNC, BLOCKING, Mode, drive
@@ -172,13 +172,14 @@ def retrying(
     """Return a function that calls `function` again if it raises. Use it for a step or for the body of a loop.
 
     The count survives a deploy or a crash, and is separate from the task's retries. The task is suspended for any
-    delay above 5 seconds. After the last attempt, the exception reaches the caller.
+    delay above 5 seconds. After the last attempt, the exception reaches the caller. A `call` whose children have failed
+    sends them again, and one that has timed out waits again.
 
     Args:
         function: A function or a coroutine function.
         limit: The number of retries after the first attempt.
         backoff: The delay before the first retry. It doubles with each retry, up to 10 minutes.
-        on: The exceptions to retry.
+        on: The exceptions to retry. The default leaves out `CallError` and `CallTimeout`.
     """
     name = getattr(function, "__name__", type(function).__name__)
     require_function(name, function, ASYNC)
@@ -214,7 +215,9 @@ async def _retry(
         is_signal = isinstance(error, TaskPredicate | MemoryError | SoftTimeLimitExceeded) or deferral_in(
             error
         )
-        return failed < limit and isinstance(error, kinds) and not (is_signal or is_final(error))
+        is_named = isinstance(error, CallError) and Exception not in kinds
+        is_lasting = is_handled(error) if is_named else is_final(error)
+        return failed < limit and isinstance(error, kinds) and not (is_signal or is_lasting)
 
     def delay_s(failed: int) -> float:
         return doubled_delay_s(
@@ -250,13 +253,19 @@ async def _retry(
         if entry.wake_at is not None:
             await _back_off(steps, mode, Wait(f"{full_name} at {entry.wake_at}", entry.wake_at))
         steps.output.reach(scope := steps.new_scope(full_name))
-        steps.output.restart(scope, steps.journal)
+        is_stored = steps.failures.stored_failure(full_name) is not None
         try:
             with steps.running(scope):
+                await steps.repeat_stored_failure(mode, full_name)
+                steps.output.restart(scope, steps.journal)
                 result = await attempt()
         except Exception as error:
-            if not may_retry(error, entry.done):
+            if is_stored or not may_retry(error, entry.done):
                 steps.journal.forget([full_name])
+                if is_stored or scope.has_step:
+                    # Otherwise a later run would try its steps again, and could take another branch.
+                    steps.names.use(entry, steps.scopes())
+                    await steps.fail(mode, scope, entry, error)
                 raise
             wait_s = delay_s(entry.done + 1)
             emit(

@@ -19,9 +19,10 @@ from celery.exceptions import (
 )
 
 from celeriac.errors import ResultsUnavailable
-from celeriac.flow.exceptions import Cancelled, Superseded, TaskDeferred, TaskSuspended
+from celeriac.flow.exceptions import Cancelled, Superseded, TaskContinued, TaskDeferred, TaskSuspended
 from celeriac.protocols import BoundTask
 from celeriac.publish.errors import NotSent
+from celeriac.steps.children import ChildWorkerLost
 from celeriac.tasks.stages import policy_of
 
 
@@ -37,7 +38,11 @@ class Succeeded(msgspec.Struct, frozen=True):
 
 
 class Continued(msgspec.Struct, frozen=True):
-    """Only this delivery has ended: the task was retried, replaced or ignored, or Celery has dealt with it."""
+    """Only this delivery has ended: the task was retried or replaced, or Celery has dealt with it."""
+
+
+class Ignored(msgspec.Struct, frozen=True):
+    """The task has raised `Ignore`. Only a child of a `call` is known to have sent no further message under its id."""
 
 
 class Deferred(msgspec.Struct, frozen=True):
@@ -107,7 +112,9 @@ class Crashed(msgspec.Struct, frozen=True):
     is_process_lost: bool = False
 
 
-Outcome = Succeeded | Continued | Deferred | Suspended | Merged | Revoked | Failed | Interrupted | Crashed
+Outcome = (
+    Succeeded | Continued | Ignored | Deferred | Suspended | Merged | Revoked | Failed | Interrupted | Crashed
+)
 
 
 def outcome_of(error: BaseException, *, is_from_task: bool) -> Outcome:  # noqa: PLR0911 - one for each kind of end
@@ -115,6 +122,8 @@ def outcome_of(error: BaseException, *, is_from_task: bool) -> Outcome:  # noqa:
     match error:
         case TimeLimitExceeded() if not is_from_task:
             return Failed("timeout", error)
+        case ChildWorkerLost():
+            return Failed("failed", error)
         case ProcessDied() | WorkerLostError() | MemoryError() | SystemExit() | KeyboardInterrupt():
             return Crashed(error, is_process_lost=True)
         case ResultsUnavailable() | BackendStoreError():
@@ -134,8 +143,10 @@ def outcome_of(error: BaseException, *, is_from_task: bool) -> Outcome:  # noqa:
             return Deferred(error.args[1])
         case Superseded():
             return Merged(error.args[0])
-        case Terminated() | Ignore() | Retry():
+        case Terminated() | TaskContinued() | Retry():
             return Continued()
+        case Ignore():
+            return Ignored()
     return Failed("failed", error)
 
 

@@ -21,14 +21,22 @@ from typing import Any
 
 import msgspec
 from celery import states
-from celery.exceptions import Reject, TaskPredicate
+from celery.exceptions import Ignore, Reject, TaskPredicate
 
 from celeriac.compat.billiard import has_received_termination_signal
 from celeriac.compat.celery import BODY_FIELD, EncodedBody
 from celeriac.errors import AppError, NotNow, PayloadsUnavailable, Unmet
 from celeriac.events import emit
 from celeriac.flow import FlowControl
-from celeriac.flow.exceptions import INLINE, Blocked, Superseded, deferral_in
+from celeriac.flow.exceptions import (
+    INLINE,
+    Blocked,
+    Cancelled,
+    Superseded,
+    TaskContinued,
+    TaskDeferred,
+    deferral_in,
+)
 from celeriac.flow.identity import deduplication_key, key_from_task_arguments, policy_has_flow_control
 from celeriac.flow.throttling.costs import costs_of_call
 from celeriac.hooks import run_from_request
@@ -37,9 +45,10 @@ from celeriac.message.received import received_headers, received_message, runnin
 from celeriac.message.task import epoch_seconds
 from celeriac.plan import Policy
 from celeriac.protocols import Args, BoundTask, Kwargs, TaskRequest
-from celeriac.publish.continuations import continuing
+from celeriac.publish.continuations import continuing, is_continued
 from celeriac.runtime import Runtime, find_runtime
-from celeriac.steps.children import report_exception, report_success
+from celeriac.steps.children import later_steps, report_exception, report_value
+from celeriac.steps.eager_calls import RAISED_HERE
 from celeriac.steps.interruptions import Interruption
 from celeriac.steps.output import OutputLedger
 from celeriac.steps.replacing import marking_replacement
@@ -271,11 +280,12 @@ def wrap_task_run(task: BoundTask) -> None:  # noqa: PLR0915
                     for stage in RUN_PATH.stages_for(policy):
                         stage(run)
                     positional, named = run.batch or (run.args, run.kwargs)
+                    planned = _later_steps_of(run) if wire.has_caller(received_headers(request)) else None
                     returned = function(*positional, **named)
                     if type(returned) is CoroutineType:
                         returned = complete_task_coroutine(task, function, returned)
-                    if wire.has_caller(received_headers(request)):
-                        returned = _report_to_caller(run, returned)
+                    if planned is not None:
+                        returned = _report_to_caller(run, returned, planned)
                 except ExceptionGroup as group:
                     if (deferral := deferral_in(group)) is None:
                         raise
@@ -311,15 +321,30 @@ def wrap_task_run(task: BoundTask) -> None:  # noqa: PLR0915
     setattr(run_with_policy, _WRAPPED_MARKER, True)
     task.run = run_with_policy
     vars(task)["apply"] = partial(apply_with_retries, task)
-    task.on_replace = continuing(marking_replacement(task.on_replace))
+    task.on_replace = continuing(marking_replacement(task))
 
 
-def _report_to_caller(run: RunContext, returned: object) -> object:
-    """Give the value to the task that waits in `call`, unless this one has only caught its interruption."""
+def _later_steps_of(run: RunContext) -> list[str]:
+    # The tracer sends what its own request names. A base class's `__call__` can push a copy of that.
+    stack = run.task.request_stack.stack if run.task.request_stack is not None else ()
+    request = next((request for request in stack if request.id == run.request.id), run.request)
+    return later_steps(request.chain, request.chord)
+
+
+def _report_to_caller(run: RunContext, returned: object, planned: list[str]) -> object:
+    """Store the value for the task that waits in `call`, unless this one has only caught its interruption.
+
+    Args:
+        planned: The later steps of the task's workflow, as they were before its function ran.
+    """
     is_stopped = run.steps is not None and run.steps.session.stop is not None
     if run.flow is None or is_stopped or not run.is_in_worker:
         return returned
-    return report_success(run.flow, running_message(run.task.name, run.request), returned)
+    request, delivery = run.request, run.request.delivery_info or {}
+    cut = sorted(set(planned).difference(_later_steps_of(run)))
+    may_have_cut = planned and (delivery.get("deliveries") or delivery.get("redelivered"))
+    child = running_message(run.task.name, request)
+    return report_value(run.flow, child, returned, cut if cut or may_have_cut else None)
 
 
 def _discard_outcome() -> None:
@@ -342,21 +367,30 @@ def _conclude(run: RunContext, error: Exception | SystemExit) -> None:
             defer(run.task, run.message(), deferral)
         if run.request.is_eager:
             setattr(error, INLINE, True)
+    elif isinstance(error, Ignore) and not isinstance(error, TaskDeferred | Cancelled):
+        if is_continued(run.request) and received_message(run.request).caller:
+            raise TaskContinued(*error.args) from None
     elif not isinstance(error, TaskPredicate | Unmet):
-        if run.flow is not None and run.is_in_worker:
-            # Only this process has the exception itself. Celery changes those that it cannot pickle.
-            report_exception(run.flow, running_message(run.task.name, run.request), error)
+        _keep_for_caller(run, error)
         if not is_unloaded(run.request):
             retry_if_policy_allows(run.task, error)
         if isinstance(error, MemoryError) and run.is_in_worker:
             raise ProcessDied(repr(error), requeue=True) from error  # type: ignore[no-untyped-call]
 
 
+def _keep_for_caller(run: RunContext, error: Exception) -> None:
+    """Keep the exception of a `call`'s child. Only this process has it, as Celery changes what it cannot pickle."""
+    if run.flow is not None and run.is_in_worker:
+        report_exception(run.flow, running_message(run.task.name, run.request), error)
+    elif run.request.is_eager and (raised := RAISED_HERE.get()) is not None:
+        raised.append(error)
+
+
 def _record_success(run: RunContext, flow: FlowControl) -> None:
     """Record the success of a task that stores no result, in case another task depends on it."""
     request = run.request
     stores_no_result = request.ignore_result or run.task.ignore_result or not flow.context.has_result_backend
-    if stores_no_result and not request.is_eager:
+    if stores_no_result and not (request.is_eager or wire.has_caller(received_headers(request))):
         calls = running_message(run.task.name, request).calls or ()
         flow.outcomes.record_outcomes_now([request.id, *calls], states.SUCCESS)
 
@@ -384,10 +418,13 @@ def _limits_of_callers(run: RunContext, flow: FlowControl) -> list[str] | None:
     ]
     if all(request.is_eager for _, request in running):
         return None
+    # A base class's `__call__` can push a copy of this run's request, which holds nothing yet.
+    outer = CURRENT_RUN.get()
+    is_called_by_itself = outer is not None and outer.request.id == run.request.id
     return [
         limit.name
         for task, request in running
-        if request is not run.request
+        if request.id != run.request.id or (is_called_by_itself and request is not run.request)
         for limit in flow.rules.permit_limits_for(policy_of(task), running_message(task.name, request))
     ]
 

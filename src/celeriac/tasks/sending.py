@@ -33,6 +33,7 @@ from celeriac.message.received import received_message, retry_headers
 from celeriac.plan import Policy
 from celeriac.protocols import Args, BoundTask, Kwargs, Options, TaskRequest
 from celeriac.publish.admission import CallMerged
+from celeriac.publish.continuations import mark_as_continued
 from celeriac.publish.fallback import CURRENT_OUTBOX_BLOCK
 from celeriac.runtime import find_runtime
 from celeriac.steps.task_run import CURRENT_RUN
@@ -72,6 +73,8 @@ class Call:
 def _inherit(call: Call) -> None:
     """A retry keeps its identity, its encoding and its queue. Any other call loses the identity that it has copied."""
     message, request = call.message, call.task.request
+    if call.task_id is not None and call.task_id == request.id:
+        mark_as_continued(request)
     if call.task_id is None or "retries" not in call.options:
         message.remove_call_headers()
         parent = call.task.app.current_worker_task

@@ -40,6 +40,7 @@ class _Call:
 
     checkpoints: list[Checkpoint] = field(default_factory=list)
     has_ended: bool = False
+    has_journal: bool = False
     error: BaseException | None = None
     result: Any = None
     state: Any = None
@@ -95,7 +96,7 @@ class ResumptionCheck:
             raise AssertionError(
                 f"{name} did not finish. It was merged, revoked, or is waiting for something."
             )
-        if not expected.checkpoints:
+        if not (expected.checkpoints or expected.has_journal):
             raise AssertionError(f"{name} reached no checkpoint. Use celeriac.step, for_each or sleep in it.")
         # A task that makes no progress would otherwise be interrupted for ever.
         interrupted = self._send(range(len(expected.checkpoints)))
@@ -147,7 +148,10 @@ class ResumptionCheck:
         if self._reset is not None:
             self._reset()
         CHECKPOINT_LISTENERS.append(on_checkpoint)
-        signals.task_postrun.connect(on_end)
+        signals.task_postrun.connect(on_end, weak=False)
+        # A tracer keeps the list of receivers that it was built with, which Celery 5.6 replaces when one has died.
+        for task in self._call.app.tasks.values():
+            task.__trace__ = None
         try:
             self._call.clone().apply_async(task_id=own_id)
             self._drain()
@@ -157,6 +161,9 @@ class ResumptionCheck:
         finally:
             signals.task_postrun.disconnect(on_end)
             CHECKPOINT_LISTENERS.remove(on_checkpoint)
+        # A step or a call that has only failed is no checkpoint.
+        slots = JournalStore(get_flow_control(self._call.app).context).slots(own_id)
+        call.has_journal = any(slot.head and (slot.head.recent or slot.head.unfinished) for slot in slots)
         call.state = None if self._state is None else deepcopy(self._state())
         return call
 

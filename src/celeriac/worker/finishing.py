@@ -2,19 +2,23 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from functools import partial
 from logging import Logger
 from typing import TYPE_CHECKING, Protocol
 
+from celery import states
 from msgspec.structs import replace
 
+from celeriac.backends.buffer import BUFFER
+from celeriac.errors import CoordinationError
 from celeriac.events import emit
 from celeriac.message import TaskMessage, stubs, wire
 from celeriac.message.validation import PoisonTask
 from celeriac.runtime import flow_of, runtime_of
 from celeriac.security import message_before_decryption
-from celeriac.steps.children import report_exception
+from celeriac.steps.children import later_steps, report_ends, report_exception
 from celeriac.steps.ending import delete_checkpoints
 from celeriac.streams.writing import end_stream
 from celeriac.system.retry_queue import RetryQueue
@@ -22,6 +26,7 @@ from celeriac.tasks.outcomes import (
     Crashed,
     Deferred,
     Failed,
+    Ignored,
     Interrupted,
     Merged,
     Outcome,
@@ -40,8 +45,19 @@ if TYPE_CHECKING:
     from celery.app.task import Context
     from kombu.message import Message
 
+    from celeriac.flow import FlowControl
+
 #: The failed tasks whose messages are held until their dead letters are published. A requeue would run them again.
 _unfinished_failures = RetryQueue("dead-letters")
+#: The children of a `call` whose messages are held until their ends are recorded.
+_unreported_children = RetryQueue("children")
+_CHILD_STATES: dict[type, str] = {
+    Succeeded: states.SUCCESS,
+    Failed: states.FAILURE,
+    Ignored: states.IGNORED,
+    Revoked: states.REVOKED,
+    Merged: states.REVOKED,
+}
 
 
 class Holder(Protocol):
@@ -97,36 +113,34 @@ class BareMessage:
             self.message.ack_log_error(self._logger, self._errors)
 
 
-def finish(holder: Holder, outcome: Outcome) -> None:
+def finish(holder: Holder, outcome: Outcome, *, is_reported: bool = False) -> None:
     """End a delivery, in this order:
 
     1. Store and announce the outcome. A retry or a deferral has already been sent from the slot. If the arguments
        are in the payload store, record the outcome there first.
     2. Publish the dead letter of a failed task.
-    3. If the task will never succeed, release its dependents, its reservations and its claim, unless the message
+    3. If a child of a `call` has ended, report that to its parent, unless the caller has used `report_children`.
+       If the task will never succeed, release its dependents, its reservations and its claim, unless the message
        is untrusted. Delete its checkpoints, unless a dead letter needs them, and end its stream.
     4. Update the task's run ids.
     5. Acknowledge the message, or requeue it after a crash or an interruption. If Redis has lost the message in the
        meantime, requeuing stores it again.
     6. Report a success to the task's dependents, in the background.
 
-    If step 2 or 3 of a failed task cannot be stored, the message is held, and the remaining steps follow in the
-    background. A worker that dies before step 5 leaves the message to be delivered again, so every earlier step can be
-    repeated.
+    If step 2 or 3 of a failed task or a child cannot be stored, the message is held, and the remaining steps follow in
+    the background. A worker that dies before step 5 leaves the message to be delivered again, so every earlier step can
+    be repeated.
     """
     flow = flow_of(holder.app)
     if stubs.has_stored_body(holder.message.headers):
         stored = TaskMessage(headers=holder.message.headers)
         note_outcome(holder.app, stored, outcome, is_trusted=holder.context is not None)
     if type(outcome) is Succeeded:
-        if RUNS in holder.message.delivery_info:
-            run_log_of(holder.app).record_end(holder.message)
-        holder.settle_message(requeue=False)
-        if flow is not None:
-            headers = holder.message.headers
-            flow.release_dependents_of_succeeded_task(message := TaskMessage(headers=headers))
-            if headers.get("retries") or RUNS in holder.message.delivery_info or wire.is_resumed(headers):
-                end_stream(flow.context, message, holder.context, "succeeded")
+        if wire.has_caller(holder.message.headers):
+            BUFFER.try_flush(waits=True)  # The parent may read the result.
+            _report_then_settle(holder, outcome, partial(_settle_success, holder, flow))
+        else:
+            _settle_success(holder, flow)
         return
     holder.store_outcome(outcome)
     if isinstance(outcome, Failed):
@@ -142,7 +156,52 @@ def finish(holder: Holder, outcome: Outcome) -> None:
             "expired" if outcome.is_expired else "revoked",
             _later_steps(holder.context),
         )
-    _settle(holder, outcome)
+    if is_reported:
+        _settle(holder, outcome)
+    else:
+        _report_then_settle(holder, outcome, partial(_settle, holder, outcome))
+
+
+def report_children(holders: Sequence[Holder], outcome: Outcome) -> None:
+    """Tell the parents of those tasks that are children of a `call`, if the outcome ends them.
+
+    Raises:
+        CoordinationError: If the coordination store is unavailable.
+    """
+    ends = []
+    for holder in holders if type(outcome) in _CHILD_STATES else ():
+        child = TaskMessage(headers=holder.message.headers)
+        is_taken_over = outcome == Merged(child.id)
+        # An untrusted message can name any task.
+        if child.caller is not None and holder.context is not None and not is_taken_over:
+            ends.append((child, _CHILD_STATES[type(outcome)], _later_steps(holder.context)))
+    if ends and (flow := flow_of(holders[0].app)) is not None:
+        report_ends(flow, ends)
+
+
+def _report_then_settle(holder: Holder, outcome: Outcome, settle: Callable[[], None]) -> None:
+    def attempt() -> None:
+        report_children([holder], outcome)
+        settle()
+
+    try:
+        attempt()
+    except CoordinationError as error:
+        message = TaskMessage(headers=holder.message.headers)
+        emit("tasks", "steps.waiting", task=message.name, task_id=message.id, error=error.message)
+        _unreported_children.add(attempt)
+
+
+def _settle_success(holder: Holder, flow: FlowControl | None) -> None:
+    if RUNS in holder.message.delivery_info:
+        run_log_of(holder.app).record_end(holder.message)
+    holder.settle_message(requeue=False)
+    if flow is not None:
+        headers = holder.message.headers
+        flow.release_dependents_of_succeeded_task(message := TaskMessage(headers=headers))
+        has_earlier_run = headers.get("retries") or wire.is_resumed(headers) or wire.is_replay(headers)
+        if has_earlier_run or RUNS in holder.message.delivery_info:
+            end_stream(flow.context, message, holder.context, "succeeded")
 
 
 class _FailureEnding:
@@ -162,6 +221,7 @@ class _FailureEnding:
             # An untrusted message can name any task, and any task's claim and reservations.
             if flow is not None and holder.context is not None:
                 report_exception(flow, message, self._failure.error)
+                report_children([holder], self._failure)
                 flow.release_waiters_of_unsuccessful_task(message, "failed", _later_steps(holder.context))
         except Exception as error:
             if not self._has_logged:
@@ -252,16 +312,4 @@ def _publish_dead_letter(holder: Holder, failure: Failed) -> None:
 
 
 def _later_steps(context: Context | None) -> list[str]:
-    """Return the ids of the chain steps and chord bodies that can no longer run if a task does not succeed."""
-    ids: list[str] = []
-    pending: list[object] = [] if context is None else [context.chord, *(context.chain or ())]
-    while pending:
-        step = pending.pop()
-        if isinstance(step, list | tuple):
-            pending += step
-        elif isinstance(step, dict) and isinstance(options := step.get("options"), dict):
-            ids += [options["task_id"]] if isinstance(options.get("task_id"), str) else []
-            pending += [options.get("chord"), options.get("chain")]
-            if step.get("subtask_type") and isinstance(parts := step.get("kwargs"), dict):
-                pending += map(parts.get, ("tasks", "header", "body"))
-    return list(dict.fromkeys(ids))
+    return [] if context is None else later_steps(context.chain, context.chord)

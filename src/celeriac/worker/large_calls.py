@@ -12,7 +12,7 @@ from celeriac.events import emit
 from celeriac.message import TaskMessage
 from celeriac.payloads.calls import load_call_briefly, not_loaded
 from celeriac.payloads.store import Note, Reference, is_sole_owner, payload_store_of
-from celeriac.tasks.outcomes import Continued, Failed, Outcome, Revoked, Succeeded
+from celeriac.tasks.outcomes import Continued, Failed, Ignored, Outcome, Revoked, Succeeded
 
 if TYPE_CHECKING:
     from celery import Celery
@@ -52,7 +52,7 @@ def note_outcome(app: Celery, message: TaskMessage, outcome: Outcome, *, is_trus
     After any other outcome, including `Merged`, another message with the same reference may exist.
     """
     store = payload_store_of(app)
-    if store is None or not isinstance(outcome, Succeeded | Continued | Revoked | Failed):
+    if store is None or not isinstance(outcome, Succeeded | Continued | Ignored | Revoked | Failed):
         return
     try:
         name = Reference.parse(message.payload_reference).name

@@ -36,7 +36,7 @@ from celeriac.runtime import flow_of
 from celeriac.security import message_guard_of
 from celeriac.steps.ending import cancel_journals, request_compensation
 from celeriac.tasks.outcomes import Outcome, Revoked
-from celeriac.worker.finishing import finish
+from celeriac.worker.finishing import finish, report_children
 
 #: How long a marked message is hidden from workers while its revocation is recorded.
 _HIDE_FOR_S = 30.0
@@ -67,12 +67,21 @@ class Control(CeleryControl):
         # Notify the workers first, so that they drop any of these tasks that they fetch from now on.
         replies = super().broadcast(command, arguments, destination, *args, **kwargs)  # type: ignore[no-untyped-call]
         if ids:
-            removed = _revoke_blocked_tasks(self.app, ids)
-            _revoke_reserved_tasks(self.app, ids)
-            for batch in revoke_queued_tasks(self.app, MessageFilter(ids=frozenset(ids))):
-                removed.update(batch)
-            _revoke_later_messages(self.app, [task_id for task_id in ids if task_id not in removed])
+            self.revoke_in_stores(ids)
         return replies
+
+    def revoke_in_stores(self, ids: Sequence[str]) -> set[str]:
+        """Revoke tasks without telling the workers, and return the ids of those that could be removed.
+
+        Raises:
+            BrokerError, CoordinationError: If the pending tasks cannot be searched.
+        """
+        removed = _revoke_blocked_tasks(self.app, ids)
+        _revoke_reserved_tasks(self.app, ids)
+        for batch in revoke_queued_tasks(self.app, MessageFilter(ids=frozenset(ids))):
+            removed.update(batch)
+        _revoke_later_messages(self.app, [task_id for task_id in ids if task_id not in removed])
+        return removed
 
 
 def was_revoked_earlier(app: Celery, message: Any) -> bool:
@@ -149,12 +158,14 @@ def _revoke_blocked_tasks(app: Celery, ids: Sequence[str]) -> set[str]:
 
 
 def _revoke_later_messages(app: Celery, ids: Sequence[str]) -> None:
-    """Store the revocations. The running workers already have them, so a failure is only logged."""
+    """Store the revocations. A failure is only logged if the running workers have been told."""
     flow = flow_of(app)
     if flow is not None and ids:
         try:
             store_revocations(flow.context, ids)
         except (CeleriacError, OSError) as error:
+            if not app.connection_for_write().supports_exchange_type("fanout"):
+                raise
             emit("tasks", "task.revoke_unstored", count=len(ids), error=str(error))
 
 
@@ -204,9 +215,12 @@ def record_messages_as_revoked(app: Celery, messages: Sequence[Any], *, acks: bo
             except Exception as unreadable:  # A worker may have the key that this process lacks.
                 emit("tasks", "task.revoke_left", task_id=message.headers["id"], error=repr(unreadable))
                 continue
-            finish(_WithdrawnMessage(app, message, dispatcher, acks=acks), Revoked())
-            revoked.append(message)
-    return revoked
+            revoked.append(_WithdrawnMessage(app, message, dispatcher, acks=acks))
+        # An outage must raise here, because the caller deletes these messages.
+        report_children(revoked, Revoked())
+        for holder in revoked:
+            finish(holder, Revoked(), is_reported=True)
+    return [holder.message for holder in revoked]
 
 
 class _WithdrawnMessage:

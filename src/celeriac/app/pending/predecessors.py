@@ -18,9 +18,10 @@ from celery import bootsteps
 from celeriac.app.pending.registry import PendingTasks
 from celeriac.errors import CeleriacError
 from celeriac.flow import get_flow_control
+from celeriac.flow.context import FlowContext
 from celeriac.flow.merging.batches import find_batch_id_of_call
 from celeriac.flow.messages import decode_stored_message
-from celeriac.flow.waits.dependencies import OUTCOME_TTL
+from celeriac.flow.waits.dependencies import OUTCOME_TTL, TaskDependencyTracker
 from celeriac.message import TaskMessage, wire
 from celeriac.runtime import runtime_of
 
@@ -50,6 +51,12 @@ class _PendingTaskSearchResult(NamedTuple):
     is_complete: bool = False
 
 
+def record_move(context: FlowContext, *, is_complete: bool) -> None:
+    """Record whether some of a deployment's tasks may be at another broker, where its workers cannot find them."""
+    key = context.names.document_key("moving")
+    TaskDependencyTracker(context).overwrite_documents([key], b"" if is_complete else b"incomplete")
+
+
 class LostDependencyDetector:
     """Detects awaited tasks that are in none of an app's stores. Use it from one thread at a time."""
 
@@ -69,6 +76,8 @@ class LostDependencyDetector:
             return False
         if not self._searches or time.time() - self._searches[-1].at >= _SEARCH_EVERY_S:
             self._searches.append(self._collect_pending_task_ids())
+        if self._is_moving():
+            return False
         ids = {task_id, find_batch_id_of_call(self._context.store, task_id)}
         if any(
             ids & item.ids or task_id.encode(errors="replace") in item.canvases for item in self._searches
@@ -80,6 +89,10 @@ class LostDependencyDetector:
             return lookup.task is None and all(gap.is_unsupported for gap in lookup.gaps)
         misses = sum(item.is_complete and item.at >= awaited_since for item in self._searches)
         return misses == self._searches.maxlen
+
+    def _is_moving(self) -> bool:
+        found = self._context.store.load_document(self._context.names.document_key("moving"))
+        return found is not None and bool(found.value)
 
     def _collect_pending_task_ids(self) -> _PendingTaskSearchResult:
         at = time.time()
@@ -95,6 +108,7 @@ class LostDependencyDetector:
             bodies = [*(_as_bytes(item.body) for item in blocked), *(item.body for item in queued)]
             is_complete = not (
                 counts.gaps
+                or self._is_moving()
                 or counts.known_task_count(state="staged")
                 or len(queued) == 2 * _MAX_MESSAGES
                 or self._any_task_acks_early()

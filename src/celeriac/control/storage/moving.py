@@ -15,6 +15,7 @@ import msgspec
 
 from celeriac.app.payload_sweeper import record_arrival, record_departure
 from celeriac.app.pending import PendingTasks
+from celeriac.app.pending.predecessors import record_move
 from celeriac.app.pending.siblings import (
     copy_plan_with_single_broker,
     count_unfinished_chords,
@@ -117,6 +118,11 @@ def move_between_brokers(
             record_departure(old_flow, require_payload_store(new_app), started_at)
         schedules = _move_schedule_state(old, new)
         new_flow = get_flow_control(new_app).context
+        # A worker of the old broker could end a task after its outcomes have been copied.
+        was_idle = not (pending.count(["reserved"]).total() or _has_consumers(old, lambda: old_app))
+        record_move(new_flow, is_complete=False)
+        if tables_exist(old.coordination, old.folder):
+            record_move(old_flow, is_complete=False)
         copy_journals(old_flow, new_flow)
         export = pending.export(new_app, on_progress)
         if has_workers:
@@ -130,7 +136,9 @@ def move_between_brokers(
             f"{format_count(len(schedules), 'schedule')}"
         )
         remaining = pending.count(["reserved", "scheduled"])
-        if plan.payloads is not None and not export.gaps and remaining.total() == 0:
+        is_complete = not export.gaps and remaining.total() == 0
+        record_move(new_flow, is_complete=is_complete and was_idle)
+        if plan.payloads is not None and is_complete:
             record_arrival(require_payload_store(old_app), new_flow, started_at)
     return MoveResult(
         queues=dict(export.queues),

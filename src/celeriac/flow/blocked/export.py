@@ -37,6 +37,7 @@ from celeriac.flow.permits.worker_limits import is_any_worker_sweeping_store
 from celeriac.flow.waits.dependencies import (
     OUTCOME_TTL,
     TaskDependencyTracker,
+    child_report_key,
     parse_dependency_header_item,
     task_outcome_document_key,
 )
@@ -231,14 +232,21 @@ def _release_tasks_with_finished_waits(source: FlowContext, target: FlowControl)
     for key in source.store.document_keys(task_outcome_document_key("")):
         found, known = source.store.load_document(key), target.store.load_document(key)
         if found and found.value and not (known and known.value):
-            target.store.compare_and_swap(key, known.version if known else ABSENT, found.value, OUTCOME_TTL)
-            target.dispatcher.release_all_parked_tasks(
-                names.permit_queue_name("after", key.removeprefix(task_outcome_document_key("")))
-            )
+            task_id = key.removeprefix(task_outcome_document_key(""))
+            _copy_outcome(source, target.context, task_id, found.value, known.version if known else ABSENT)
+            target.dispatcher.release_all_parked_tasks(names.permit_queue_name("after", task_id))
     for limit in target.context.permits.active_limit_names(names.permit_queue_name("event", ""), UNLIMITED):
         event = names.parse_permit_queue_name(limit)[1]
         if dependencies.has_event_happened(source.names.permit_queue_name("event", event)):
             target.emit_event(event)
+
+
+def _copy_outcome(source: FlowContext, target: FlowContext, task_id: str, state: bytes, version: int) -> None:
+    """Copy a task's final state. The value of a child goes first, because its parent reads that next."""
+    if report := source.store.load_document(child_report_key(source, task_id, state.decode())):
+        key = child_report_key(target, task_id, state.decode())
+        target.store.compare_and_swap(key, ABSENT, report.value, OUTCOME_TTL)
+    target.store.compare_and_swap(task_outcome_document_key(task_id), version, state, OUTCOME_TTL)
 
 
 def _move_parked_tasks(
@@ -264,9 +272,7 @@ def _move_parked_tasks(
             elif kind == "after" and (
                 found := source.store.load_document(task_outcome_document_key(subject))
             ):
-                target.store.compare_and_swap(
-                    task_outcome_document_key(subject), ABSENT, found.value, OUTCOME_TTL
-                )
+                _copy_outcome(source, target.context, subject, found.value, ABSENT)
     target.dependencies.register_awaited_tasks(messages)
     target.dispatcher.publish_or_park(messages)
     for entry, message in zip(entries, messages, strict=True):

@@ -308,12 +308,17 @@ class BlockedTaskSweeper:
         """Fail the dependents of a task that has no outcome and is no longer pending."""
         task_id = self._dependencies.awaited_task_id(due.limit, message)
         was_sent = task_id in message.after_ignored
+        since = message.position_us / 1e6 - self._context.clock.offset_s()
         if (
-            task_id
-            and self._oldest_parked_task_age(due) > _SEARCH_AFTER
-            and self.is_gone(task_id, message.position_us / 1e6 - self._context.clock.offset_s(), was_sent)
-        ):
-            return _SweepResult(self._dependencies.release_orphaned_dependents(due.limit, task_id))
+            message.children
+        ):  # A parent keeps the place of its first message, which is older than its children.
+            since = max(since, message.sent or 0.0)
+
+        def is_lost(other_id: str) -> bool:
+            return self.is_gone(other_id, since, was_sent)
+
+        if task_id and self._oldest_parked_task_age(due) > _SEARCH_AFTER and is_lost(task_id):
+            return _SweepResult(self._dependencies.release_orphaned_dependents(due.limit, task_id, is_lost))
         return self._result_with_postponed_sweep(delay)
 
     def _result_with_postponed_sweep(self, delay: timedelta) -> _SweepResult:

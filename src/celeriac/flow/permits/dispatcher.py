@@ -195,18 +195,18 @@ class PermitDispatcher:
             BlockedMessage(self._context.with_store_eta(with_deduplication_key(message)), limit)
             for message, limit in blocked
         ]
-        timers = [
-            timer
-            for blocked_message in unparked
-            if (timer := self._dependencies.build_timeout_timer_entry(*blocked_message))
-        ]
         while unparked:
+            timers = [
+                timer for item in unparked if (timer := self._dependencies.build_timeout_timer_entry(*item))
+            ]
             result = self._context.permits.park_tasks(
                 [*map(self._to_park_request, unparked), *timers], is_new=is_new
             )
             handoffs += result.handoffs
-            unparked, timers = [unparked[index] for index in result.conflicts if index < len(unparked)], []
+            unparked = [unparked[index] for index in result.conflicts if index < len(unparked)]
             for message, _ in unparked:
+                if self._dependencies.remove_outdated_wait(message):
+                    continue
                 # Another message with this task id is stored. Both must run.
                 ticket = ticket_of(message)
                 message.ticket = make_second_ticket_for_task(ticket, f"{ticket} {message.once}")

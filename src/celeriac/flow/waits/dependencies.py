@@ -6,7 +6,7 @@ awaited task is recorded in the store, because the result backend may never have
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from datetime import timedelta
 
 from celery import states
@@ -28,6 +28,7 @@ from celeriac.flow.messages import (
     decode_stored_message,
     encode_stored_message,
     permit_ticket_of_task_id,
+    ticket_of,
 )
 from celeriac.message import TaskMessage, wire
 from celeriac.message.dependencies import split_event
@@ -63,6 +64,11 @@ def task_outcome_document_key(task_id: str) -> str:
     return f"outcome:{digest_if_too_long(task_id)}"
 
 
+def child_report_key(context: FlowContext, *parts: str) -> str:
+    """Return the key of what a child of a `call` has left for its parent, given its id and its state."""
+    return f"{context.names.prefix}step-children/{'/'.join(parts)}"
+
+
 class TaskDependencyTracker:
     """Tracks the tasks and events that an app's tasks are waiting for. Store outages raise `CoordinationError`."""
 
@@ -86,6 +92,9 @@ class TaskDependencyTracker:
             return
         task_ids = list(dict.fromkeys(subject for kind, subject in waits if kind == "after"))
         self._enable_outcome_tracking(tracks_outcomes=bool(task_ids))
+        # A child records its end by itself, and that stands whatever state it has left in the result backend.
+        children = {message.children.current for message in messages if message.children}
+        task_ids = [task_id for task_id in task_ids if task_id not in children]
         for start in range(0, len(task_ids), _CHUNK):
             chunk = task_ids[start : start + _CHUNK]
             changes = []
@@ -94,7 +103,7 @@ class TaskDependencyTracker:
                 self._context.store.load_documents(list(map(task_outcome_document_key, chunk))),
                 strict=True,
             ):
-                state = self._read_result_state_or_pending(task_id)
+                state = self.read_result_state_or_pending(task_id)
                 # A known state that is not final means that the task is running again, after a replay.
                 if found is None or state != states.PENDING:
                     value = state.encode() if state in states.READY_STATES else b""
@@ -134,9 +143,26 @@ class TaskDependencyTracker:
 
     def record_ended_children(self, task_ids: Sequence[str], state: str) -> list[ParkedMessage]:
         """Record an outcome even if nothing is parked yet, and return the hand-offs of the dependents."""
-        for task_id in task_ids:
-            self._store_final_task_state(task_id, state)
-        return self.record_outcomes_and_release_dependents(dict.fromkeys(task_ids, state))
+        self.overwrite_documents(list(map(task_outcome_document_key, task_ids)), state.encode())
+        permits = self._context.permits
+        queues = permits.read_limit_usage([self._names.permit_queue_name("after", item) for item in task_ids])
+        return [
+            handoff
+            for queue in queues
+            if queue.parked
+            for handoff in permits.release_next_parked_tasks(queue.limit, UNLIMITED)
+        ]
+
+    def overwrite_documents(self, keys: Sequence[str], value: bytes) -> None:
+        """Store one value under these keys, for as long as an outcome is kept."""
+        store, left = self._context.store, list(dict.fromkeys(keys))
+        while chunk := left[-_CHUNK:]:
+            writes = [
+                ConditionalWrite(key, found.version if found else ABSENT, value)
+                for key, found in zip(chunk, store.load_documents(chunk), strict=True)
+            ]
+            versions = store.compare_and_swap_many(writes, OUTCOME_TTL)
+            left[-_CHUNK:] = [key for key, version in zip(chunk, versions, strict=True) if version == ABSENT]
 
     def read_recorded_states(self, task_ids: Sequence[str]) -> Iterator[str]:
         """Yield the recorded final state of each task, or "" if it has none."""
@@ -151,7 +177,7 @@ class TaskDependencyTracker:
         while task_ids := children.ids(_CHUNK):
             for task_id, recorded in zip(task_ids, self.read_recorded_states(task_ids), strict=True):
                 if not recorded:
-                    if (state := self._read_result_state_or_pending(task_id)) not in states.READY_STATES:
+                    if (state := self.read_result_state_or_pending(task_id)) not in states.READY_STATES:
                         return children
                     self._store_final_task_state(task_id, state)
                 children = children._replace(position=children.position + 1)
@@ -223,12 +249,28 @@ class TaskDependencyTracker:
 
     def release_timed_out_task(self, timer: TaskMessage) -> list[ParkedMessage]:
         """Remove a task whose wait has timed out from its queue, and return its message for publishing."""
-        found = self._context.permits.find_parked_task(permit_ticket_of_task_id(timer.id))
+        found = self._context.permits.find_parked_task(ticket_of(timer))
         if found is None or self._names.parse_permit_queue_name(found[0].limit)[0] not in ("after", "event"):
             return []
         return self._remove_from_wait_queue(
             found[0], _mark_message_timed_out(decode_stored_message(found[0].message))
         )
+
+    def remove_outdated_wait(self, message: TaskMessage) -> bool:
+        """Remove an earlier message of a resumable task that is still parked, and return whether there was one.
+
+        A task that dies after it has been parked is redelivered, and its next message then meets the parked one.
+        """
+        found = self._context.permits.find_parked_task(ticket_of(message)) if message.resume else None
+        if found is None or message.resume is None:
+            return False
+        parked = decode_stored_message(found[0].message)
+        if not (parked.after and parked.resume and parked.resume.journal == message.resume.journal):
+            return False
+        if parked.generation != message.generation or parked.resume.suspensions >= message.resume.suspensions:
+            return False
+        self.cancel_timeout_timer(parked)
+        return self._context.permits.remove_parked_task(found[0].limit, found[0].ticket)
 
     def awaited_task_id(self, limit: str, message: TaskMessage) -> str | None:
         """Return the id of the task that a queue is waiting for.
@@ -243,18 +285,24 @@ class TaskDependencyTracker:
             None,
         )
 
-    def release_orphaned_dependents(self, limit: str, task_id: str) -> list[ParkedMessage]:
-        """Release the first dependents of a task whose outcome will never be known, marked so that they fail."""
+    def release_orphaned_dependents(
+        self, limit: str, task_id: str, is_lost: Callable[[str], bool] = bool
+    ) -> list[ParkedMessage]:
+        """Release the first dependents of a task whose outcome will never be known, marked so that they fail.
+
+        Args:
+            is_lost: Returns whether another child of a parent among them is lost too.
+        """
         handoffs: list[ParkedMessage] = []
         for stored in self._context.permits.first_parked_messages(limit, MAX_HANDOFFS):
             message = decode_stored_message(stored.message)
             if (children := message.children) is not None:
-                # The others may be lost too. One that is not records its own outcome when it ends.
-                ids = children.ids()
-                left = [
-                    item for item, state in zip(ids, self.read_recorded_states(ids), strict=True) if not state
-                ]
-                handoffs += self.record_ended_children(left, states.REVOKED)
+                lost = [item for item in children.ids() if item == task_id or is_lost(item)]
+                # One that has ended in the meantime is in no queue either.
+                ends = zip(lost, self.read_recorded_states(lost), strict=True)
+                handoffs += self.record_ended_children(
+                    [item for item, state in ends if not state], states.REVOKED
+                )
                 continue
             failed = message.copy()
             failed.after, failed.until = [], None
@@ -279,7 +327,9 @@ class TaskDependencyTracker:
         return [handoff] if is_taken else []
 
     def _timer_queue_name_and_ticket(self, message: TaskMessage) -> tuple[str, str]:
-        return self._names.permit_queue_name("until", message.id), f"until:{digest_if_too_long(message.id)}"
+        # A second message with the same task id has a ticket of its own, and needs a timer of its own.
+        subject = message.id + ticket_of(message).removeprefix(permit_ticket_of_task_id(message.id))
+        return self._names.permit_queue_name("until", subject), f"until:{digest_if_too_long(subject)}"
 
     def _dependencies_matching_wait_queue(self, limit: str, message: TaskMessage) -> list[str]:
         return [
@@ -295,21 +345,15 @@ class TaskDependencyTracker:
         state = self._context.read_result_state(task_id)
         return state if state in states.READY_STATES else None
 
-    def _read_result_state_or_pending(self, task_id: str) -> str:
+    def read_result_state_or_pending(self, task_id: str) -> str:
+        """Return a task's state in the result backend, or PENDING if that fails."""
         try:
             return self._context.read_result_state(task_id)
         except Exception:  # Each backend has its own errors. The sweeper asks again.
             return str(states.PENDING)
 
     def _store_final_task_state(self, task_id: str, state: str) -> None:
-        store, key = self._context.store, task_outcome_document_key(task_id)
-        while True:
-            found = store.load_document(key)
-            if (
-                store.compare_and_swap(key, found.version if found else ABSENT, state.encode(), OUTCOME_TTL)
-                != ABSENT
-            ):
-                return
+        self.overwrite_documents([task_outcome_document_key(task_id)], state.encode())
 
     def _enable_outcome_tracking(self, *, tracks_outcomes: bool) -> None:
         """Record in the store that this plan uses dependencies. Workers of other plans do not track outcomes."""
