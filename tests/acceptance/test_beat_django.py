@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import json
-import re
 from collections.abc import Callable, Iterator
-from datetime import UTC, datetime, timedelta
 from typing import Any
 
 import pytest
@@ -56,7 +54,7 @@ app.conf.beat_scheduler = "django_celery_beat.schedulers:DatabaseScheduler"
 def note(*args):
     pass
 
-app.conf.beat_schedule = {"of-the-code": {"task": "site.note", "schedule": 0.5}}
+app.conf.beat_schedule = {"of-the-code": {"task": "site.note", "schedule": 1}}
 """
 
 #: run with Django set up; prints one JSON value
@@ -139,7 +137,7 @@ def test_beat_lists_sends_and_follows_edits_of_django_schedules(site: tuple[Admi
         "PeriodicTask.objects.create(name='new', task='site.note', interval=seconds(1))\n"
         "row = PeriodicTask.objects.get(name='in-the-admin'); row.enabled = False; row.save()\n"
         "row = PeriodicTask.objects.get(name='off'); row.enabled = True; row.save()\n"
-        "PeriodicTask.objects.create(name='of-the-code', task='site.note', interval=seconds(3600))"
+        "row = PeriodicTask.objects.get(name='of-the-code'); row.interval = seconds(3600); row.save()"
     )
     beat.wait_for_log("schedule new sent", within=60.0)
     beat.wait_for_log("schedule off sent", within=60.0)
@@ -155,7 +153,7 @@ def test_beat_lists_sends_and_follows_edits_of_django_schedules(site: tuple[Admi
     eventually(lambda: sent("new") >= of_new + 3, within=60.0)
     assert sent("in-the-admin") == stopped
     assert admin.row("in-the-admin")["count"] == counted
-    assert sent("of-the-code") == of_the_code, "the row of the same name wins"
+    assert sent("of-the-code") == of_the_code, "its row decides until beat starts again"
     assert sent("once") == 1
     assert beat.stop() == 0, beat.log
 
@@ -165,31 +163,5 @@ def assert_table_schedules_are_listed(admin: Admin) -> None:
     assert ended.returncode == 0, ended.stderr
     found = {it["name"]: it["source"] for it in json.loads(ended.stdout)["schedules"]}
     assert found["in-the-admin"] == "django"
-    assert found["of-the-code"] == "code"
+    assert found["of-the-code"] == "django"
     assert "off" not in found
-
-
-@pytest.mark.full
-def test_saving_a_schedule_while_no_beat_runs_loses_no_slot(
-    site: tuple[Admin, Running],
-) -> None:
-    admin, beat = site
-
-    def slots(log: str) -> list[datetime]:
-        return [
-            datetime.fromisoformat(it)
-            for it in re.findall(r"in-the-admin sent .* for its occurrence (\S+),", log)
-        ]
-
-    eventually(lambda: slots(beat.log), within=60.0)
-    assert beat.stop() == 0
-    last = slots(beat.log)[-1]
-    eventually(lambda: datetime.now(UTC) > last + timedelta(seconds=3), within=60)
-    admin.do(
-        "PeriodicTask.objects.update_or_create(name='in-the-admin',"
-        " defaults={'task': 'site.note', 'interval': seconds(1), 'args': '[7]'})"
-    )
-    after = admin.project.start_celeriac("beat")
-    eventually(lambda: len(slots(after.log)) > 5, within=60.0)
-    assert slots(after.log)[:5] == [last + timedelta(seconds=each) for each in range(1, 6)]
-    assert after.stop() == 0

@@ -72,9 +72,16 @@ def list_schedules(project: Project, names: Sequence[str], search: str, as_json:
         # The two leases can have different holders.
         kinds = sorted({report.source == "stored" for report in reports}) or [False]
         leaders = [schedules.beat_leader_lease(is_stored=is_stored) for is_stored in kinds]
+        other = schedules.other_scheduler
     leader = leaders[0]
     if as_json:
-        print_json({"leader": leader._asdict() if leader else None, "schedules": reports})
+        led = leader._asdict() if leader else None
+        print_json({"leader": led, "other_scheduler": other, "schedules": reports})
+        return
+    if other is not None:
+        rows = [(report.name, report.when or None, report.task, report.source) for report in reports]
+        print_table(["schedule", "when", "task", "from"], rows)
+        echo(_describe_other_scheduler(other), fg="yellow")
         return
     if not reports:
         echo("No schedules.")
@@ -108,7 +115,7 @@ def list_schedules(project: Project, names: Sequence[str], search: str, as_json:
         if report.waiting:
             echo(f"{report.name}: {report.waiting} runs are queued behind the previous run")
     if leader is None:
-        echo("no beat is running, so no scheduled tasks are being sent", fg="yellow")
+        echo("no beat is running with Celeriac's scheduler, so it sends no scheduled tasks", fg="yellow")
     else:
         host, _, rest = leader.holder.partition(":")
         echo(f"leader: process {rest.partition(':')[0]} on {host}, term {leader.number}")
@@ -194,6 +201,9 @@ def show_next_runs(project: Project, names: Sequence[str], count: int, as_json: 
     """Show the next run times of schedules, each in its own time zone."""
     with _open_schedule_service(project) as schedules:
         found = schedules.upcoming_runs(names, count)
+        if schedules.other_scheduler is not None:
+            note = _describe_other_scheduler(schedules.other_scheduler)
+            echo(f"these times are estimates: {note}", fg="yellow", err=True)
     if as_json:
         print_json(
             [
@@ -289,6 +299,7 @@ def skip_next_run(project: Project, name: str, as_json: bool) -> None:
     with _open_schedule_service(project) as schedules:
         slot = schedules.skip_next_run(name)
         (following,) = schedules.schedule_reports([name])
+        _warn_unless_led(schedules)
     if as_json:
         print_json({"schedule": name, "skipped": slot, "next_slot": following.next_slot})
     else:
@@ -307,10 +318,12 @@ def skip_next_run(project: Project, name: str, as_json: bool) -> None:
 def pause_schedules(project: Project, names: Sequence[str], until: float | None, as_json: bool) -> None:
     """Pause schedules until they are resumed.
 
-    The pause applies to every beat and survives restarts. Tasks that were already sent still run.
+    The pause applies to every beat with Celeriac's scheduler and survives restarts. Tasks that were already sent
+    still run.
     """
     with _open_schedule_service(project) as schedules:
         paused = schedules.pause(names, until)
+        _warn_unless_led(schedules)
     _print_schedule_changes("paused", names, paused, as_json=as_json)
 
 
@@ -332,6 +345,23 @@ def _open_schedule_service(project: Project) -> AbstractContextManager[ScheduleS
     from celeriac.control.policies.schedules import open_schedule_service
 
     return open_schedule_service(project.app(with_tasks=True))
+
+
+def _describe_other_scheduler(scheduler: str) -> str:
+    return (
+        f"the app's scheduler is {scheduler}. Celeriac cannot see whether it is running, what it has sent, or "
+        "schedules that only it stores"
+    )
+
+
+def _warn_unless_led(schedules: ScheduleService) -> None:
+    if schedules.beat_leader_lease() is None:
+        echo(
+            "Celeriac's scheduler is not running. This applies once `celeriac beat` starts, and has no effect on a "
+            "`celery beat` with another scheduler",
+            fg="yellow",
+            err=True,
+        )
 
 
 def _print_schedule_changes(

@@ -21,6 +21,7 @@ from celeriac.events import emit
 from celeriac.schedule.definitions import declare_definition
 from celeriac.schedule.leadership import LeaderElection
 from celeriac.schedule.ledger import OFF, LedgerEntry, ScheduleLedger, ScheduleState
+from celeriac.schedule.own import SAME_RUN_S, last_missed_own_occurrence, reconcile, with_last_run
 from celeriac.schedule.planned import ConditionalTimes
 from celeriac.schedule.sending import ScheduledTask, SchedulePublisher, has_stored_result, has_task_ended
 from celeriac.schedule.slots import (
@@ -200,22 +201,16 @@ class ScheduleDispatcher:
 
     def _decide_next_action(self, job: DueSchedule, term: LeaseTerm) -> Step:  # noqa: PLR0911 - one for each state of an entry
         declared, ledger_entry = job
-        entry, times, now = ledger_entry.entry, declared.slots, self._clock.wall()
-        if times is None:
-            is_disabled = ledger_entry.version == ABSENT or entry.text == OFF
-            return (
-                math.inf
-                if is_disabled
-                else replace(entry, text=OFF, waiting=(), claimed=None, claimed_at=0.0)
-            )
-        if ledger_entry.version == ABSENT:
-            return ScheduleState(text=times.text, settled=now if declared.since is None else declared.since)
-        if entry.text != times.text:
-            # The schedule was changed or re-enabled, so its past occurrences do not count as missed.
-            # A custom `is_due` still gets its last run, as in Celery.
-            keeps_last_run = isinstance(times, ConditionalTimes) and entry.text != OFF
-            begins = 0.0 if declared.since == 0 or keeps_last_run else now
-            return replace(entry, text=times.text, settled=max(entry.settled, begins), waiting=())
+        entry, now = ledger_entry.entry, self._clock.wall()
+        if declared.slots is None:
+            return math.inf if entry == entry.disabled() else entry.disabled()
+        if (changed := apply_changes(declared, entry, now, self._deadline_s)) != entry:
+            return changed
+        if entry.text == OFF:
+            return math.inf
+        job = DueSchedule(declared := with_last_run(declared, entry), ledger_entry)
+        times = declared.slots
+        assert times is not None
         if (rewound := self._rewind_after_fast_clock(job, times, now)) is not None:
             return rewound
         if entry.paused_until is not None and now >= entry.paused_until:
@@ -243,9 +238,7 @@ class ScheduleDispatcher:
         occurrence = _timestamp_or_infinity(times.next_occurrence_after(entry.settled))
         if (due_at := occurrence + declared.offset_s) > now:
             return min(due_at, now + _RECHECK_S) if entry.waiting else due_at
-        missed = last_missed_occurrence(
-            times, declared.catch_up, entry.settled, now - declared.offset_s, self._deadline_s
-        )
+        missed = find_last_missed(self._app, declared, entry, now, self._deadline_s)
         if missed is not None:
             count = count_missed_occurrences(times, entry.settled, missed)
             emit(
@@ -308,6 +301,7 @@ class ScheduleDispatcher:
             settled=min(entry.settled, now),
             claimed=None if entry.claimed is None or entry.claimed > now else entry.claimed,
             claimed_at=min(entry.claimed_at, now),
+            last_run=entry.last_run and min(entry.last_run, now),
             waiting=tuple(occurrence for occurrence in entry.waiting if occurrence <= now),
             sent_at=entry.sent_at and min(entry.sent_at, now),
             running_since=entry.running_since and min(entry.running_since, now),
@@ -467,6 +461,10 @@ class ScheduleDispatcher:
             sent_at=now,
             task_id=task_id,
         )
+        if declared.is_own:
+            # The time that publishing usually takes must not lengthen every interval.
+            claimed_at = ledger_entry.entry.claimed_at
+            entry = replace(entry, last_run=claimed_at if now - claimed_at < SAME_RUN_S else now)
         if declared.is_single:
             return replace(entry, text=OFF)
         return entry if declared.overlap == "allow" else replace(entry, running=task_id, running_since=now)
@@ -476,6 +474,33 @@ class ScheduleDispatcher:
         emit("schedule", "schedule.trouble", schedule=declared.name, error=reason)
         self.troubled["failing"][declared.name] = 1
         return self._clock.wall() + _RECHECK_S
+
+
+def apply_changes(
+    declared: DeclaredSchedule, entry: ScheduleState, now: float, deadline_s: float
+) -> ScheduleState:
+    """Return the state that beat continues from, which differs from `entry` if the schedule is new or has changed."""
+    if declared.slots is None:
+        return entry
+    if declared.is_own:
+        return reconcile(declared, entry, now, deadline_s)
+    if entry.text == declared.slots.text:
+        return entry
+    # Its past occurrences do not count as missed.
+    return replace(entry, text=declared.slots.text, settled=max(entry.settled, now), waiting=())
+
+
+def find_last_missed(
+    app: Celery, declared: DeclaredSchedule, entry: ScheduleState, now: float, deadline_s: float
+) -> float | None:
+    """Return the latest due occurrence that beat will not send, or None."""
+    times = declared.slots
+    assert times is not None
+    if declared.is_own:
+        return last_missed_own_occurrence(times, entry.settled, now, app.conf.beat_cron_starting_deadline)
+    return last_missed_occurrence(
+        times, declared.catch_up, entry.settled, now - declared.offset_s, deadline_s
+    )
 
 
 def format_occurrence(occurrence: float) -> str:

@@ -6,7 +6,8 @@ as sent afterwards. A new leader can therefore tell which occurrences may alread
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import zlib
+from collections.abc import Container, Sequence
 from datetime import timedelta
 from hashlib import sha256
 from typing import Any
@@ -14,8 +15,9 @@ from uuid import UUID, uuid5
 
 import msgspec
 
-from celeriac.coordination import ConditionalWrite, Coordination, LeaseTerm, VersionedValue
+from celeriac.coordination import ABSENT, ConditionalWrite, Coordination, LeaseTerm, VersionedValue
 from celeriac.errors import ScheduleError
+from celeriac.schedule.slots import RowState
 
 _TASK_ID_NAMESPACE = UUID("0a3a9d0e-6d0b-5f0e-9d8e-5c6c1c8f1f57")
 _KEY_CHARACTERS_MAX = 200
@@ -55,6 +57,8 @@ class ScheduleState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
         written_at: When a leader last changed the entry, by that leader's clock.
         rewound_from: The time that a leader with a fast clock had reached before the schedule was moved back.
         recent: The latest occurrences, oldest first, each with "sent", "skipped" or "missed".
+        last_run: For the application's own schedules, the time that the next run counts from.
+        row: The state of its row in django-celery-beat's tables, as it was last applied.
         definition: The schedule itself, if it was created at run time.
         is_moving: Whether `celeriac move` has stopped this stored schedule, to transfer it to another store.
     """
@@ -78,12 +82,20 @@ class ScheduleState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
     written_at: float = 0.0
     rewound_from: float = 0.0
     recent: tuple[tuple[float, str], ...] = ()
+    last_run: float | None = None
+    row: RowState | None = None
     definition: Definition | None = None
     is_moving: bool = False
 
     def recent_with(self, occurrence: float, outcome: str) -> tuple[tuple[float, str], ...]:
         """Return `recent` with another occurrence, and without the oldest if it has ten."""
         return (*self.recent[-9:], (occurrence, outcome))
+
+    def disabled(self) -> ScheduleState:
+        """Return the state after the schedule has been disabled or removed."""
+        # Enabling the row then counts as a change, even if none of its times changes.
+        row = self.row and self.row._replace(saved_at=0.0)
+        return msgspec.structs.replace(self, text=OFF, waiting=(), claimed=None, claimed_at=0.0, row=row)
 
 
 class LedgerEntry(msgspec.Struct, frozen=True):
@@ -102,6 +114,7 @@ class ScheduleLedger:
         self._store = store
         self._kind = kind
         self._project = project
+        self._names_key = f"{project}/{kind}-names"
 
     def read(self, name: str) -> LedgerEntry | None:
         """Return a schedule's entry, or None if no beat has seen the schedule.
@@ -161,6 +174,32 @@ class ScheduleLedger:
             LedgerEntry(ledger_entry.name, entry, version) if version else None
             for (ledger_entry, entry), version in zip(changes, written, strict=False)
         ]
+
+    def names_in_code(self) -> list[str]:
+        """Return the names of the schedules that the last leader had in its code."""
+        return self._read_names()[0]
+
+    def _read_names(self) -> tuple[list[str], int]:
+        stored = self._store.load_document(self._names_key)
+        if stored is None:
+            return [], ABSENT
+        return msgspec.json.decode(zlib.decompress(stored.value), type=list[str]), stored.version
+
+    def disable_removed(self, in_code: Sequence[str], declared: Container[str], under: LeaseTerm) -> None:
+        """Record the names of the schedules in the code, and disable the earlier ones that are no longer declared.
+
+        As in Celery, a schedule that a later release adds again then starts from that release.
+        """
+        earlier, version = self._read_names()
+        if earlier == in_code:
+            return
+        for name in earlier:
+            page = None if name in declared else self.read_many([name]).get(name)
+            if isinstance(page, LedgerEntry):
+                self.write(page, page.entry.disabled(), under)
+        value = zlib.compress(msgspec.json.encode(in_code))
+        change = ConditionalWrite(self._names_key, version, value)
+        self._store.compare_and_swap_many([change], under=under)
 
     def store_time(self) -> float:
         """Return the time by the store's clock, in epoch seconds."""

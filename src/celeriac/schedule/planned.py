@@ -21,7 +21,13 @@ from celeriac.origin import install_command
 from celeriac.plan import Schedule
 from celeriac.plan.times import normalize_cron, parse_coordinates, parse_local_time
 from celeriac.schedule.cron import get_cached_cron_times, local_time_to_timestamp
-from celeriac.schedule.slots import IntervalTimes, OneOffTime, ScheduleTimes, TimesWithBinarySearchForLatest
+from celeriac.schedule.slots import (
+    ElapsedTimes,
+    IntervalTimes,
+    OneOffTime,
+    ScheduleTimes,
+    TimesWithBinarySearchForLatest,
+)
 
 #: How far ahead to search. At the poles, the sun sets only once a year.
 _HORIZON_DAYS = 2 * 366
@@ -103,6 +109,8 @@ class ConditionalTimes(CustomScheduleTimes):
 
     @property
     def text(self) -> str:
+        if not _decides_when_it_is_due(self.foreign):
+            return super().text
         # Its repr can change with its state, which would count as a new schedule.
         return f"decided by {type(self.foreign).__qualname__}.is_due"
 
@@ -163,11 +171,12 @@ def times_from_celery_schedule(declared: BaseSchedule) -> ScheduleTimes:
     if isinstance(declared, solar) and _inherits_celery_timing_logic(declared, solar):
         return SolarTimes(declared.event, declared.lat, declared.lon)
     if isinstance(declared, schedule) and _inherits_celery_timing_logic(declared, schedule):
-        return IntervalTimes(declared.run_every)
+        return ConditionalTimes(declared) if declared.relative else ElapsedTimes(declared.run_every)
     clocked: Any = getattr(declared, "clocked_time", None)
     if isinstance(clocked, datetime):
         return OneOffTime(declared.maybe_make_aware(clocked).timestamp())
-    return CustomScheduleTimes(declared)
+    has_is_due = type(declared).is_due is not BaseSchedule.is_due
+    return ConditionalTimes(declared) if has_is_due else CustomScheduleTimes(declared)
 
 
 def _decides_when_it_is_due(declared: BaseSchedule) -> bool:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
 from datetime import timedelta
 from hashlib import sha256
@@ -10,16 +10,27 @@ from typing import Any
 
 from celery import Celery
 from celery.beat import ScheduleEntry, Scheduler
+from celery.schedules import BaseSchedule, crontab
+from celery.utils.time import maybe_make_aware
 
 from celeriac.errors import CeleriacError
 from celeriac.events import emit
 from celeriac.plan import Plan, Schedule
+from celeriac.schedule.own import read_last_runs
 from celeriac.schedule.planned import PlannedSchedule, times_from_celery_schedule
+from celeriac.schedule.selection import other_scheduler, uses_database_scheduler
 from celeriac.schedule.sending import has_result_backend
 from celeriac.schedule.slots import Arguments, DeclaredSchedule, ScheduleTimes
-from celeriac.schedule.tables import find_django_beat_tables
+from celeriac.schedule.tables import (
+    DjangoBeatTables,
+    MaintainedBeatTables,
+    find_django_beat_tables,
+    has_django_beat_tables,
+)
+from celeriac.system.clock import SYSTEM, Clock
 
 _MILLISECOND = timedelta(milliseconds=1)
+_CLEANUP = "celery.backend_cleanup"
 
 
 def app_plan_or_default(app: Any) -> Plan:
@@ -56,7 +67,9 @@ class ScheduleReader:
         was_last_read_complete: False if the last read was incomplete because Django's database was unavailable.
     """
 
-    def __init__(self, app: Celery, entries: InMemoryBeatScheduler | None = None) -> None:
+    def __init__(
+        self, app: Celery, entries: InMemoryBeatScheduler | None = None, clock: Clock = SYSTEM
+    ) -> None:
         """Create a reader for a running beat's `entries`, or for the app's initial ones.
 
         Django must already be set up, which Celery does when it imports the tasks.
@@ -64,17 +77,20 @@ class ScheduleReader:
         self._app = app
         self._entries = InMemoryBeatScheduler(app) if entries is None else entries
         self._has_read_rows = False
-        self.tables = find_django_beat_tables()
+        #: The entries that run only from their rows.
+        self._copied: set[str] = set()
+        self._last_runs = {
+            name: maybe_make_aware(entry["last_run_at"]).timestamp()
+            for name, entry in app.conf.beat_schedule.items()
+            if entry.get("last_run_at")
+        }
+        self.tables: DjangoBeatTables | None = find_django_beat_tables(clock)
         self.was_last_read_complete = True
-
-    def may_have_changed_since_last_read(self) -> bool:
-        """Return whether a schedule may have changed since the last read began."""
-        return self._entries.is_touched or (self.tables is not None and self.tables.has_changed_rows())
 
     def read(self) -> Iterator[DeclaredSchedule]:
         """Yield the current schedules, including disabled rows of django-celery-beat."""
         self._entries.is_touched, self.was_last_read_complete = False, True
-        names: set[str] = set()
+        names = set(self._copied)
         if self.tables is not None:
             try:
                 for declared in self.tables.read():
@@ -89,13 +105,67 @@ class ScheduleReader:
         for name, entry in list(self._entries.data.items()):
             # A row with the same name takes precedence even if it is disabled, so that the admin controls it.
             if name not in names:
-                yield _declared_schedule_from_beat_entry(self._app, name, entry)
+                yield _declared_schedule_from_beat_entry(self._app, name, entry, self._last_runs.get(name))
+
+    def as_after_restart(self, declared: DeclaredSchedule) -> DeclaredSchedule:
+        """Return a schedule with the call that the next beat writes to its row."""
+        entry = self._entries.data.get(declared.name)
+        if declared.source != "django" or entry is None or isinstance(entry.schedule, PlannedSchedule):
+            return declared
+        return _declared_schedule_from_beat_entry(self._app, declared.name, entry, None)
+
+
+class BeatScheduleReader(ScheduleReader):
+    """The reader of a running beat. It takes over the state of Celery's schedulers, and maintains Django's tables."""
+
+    tables: MaintainedBeatTables | None
+
+    def __init__(
+        self, app: Celery, entries: InMemoryBeatScheduler, schedule_file: str, clock: Clock = SYSTEM
+    ) -> None:
+        super().__init__(app, entries, clock)
+        self._last_runs |= read_last_runs(schedule_file)
+        self.tables = MaintainedBeatTables(clock) if has_django_beat_tables() else None
+        if self.tables is not None:
+            has_own_rows = uses_database_scheduler(app)
+            copies = _entries_to_copy(app, entries.data, with_cleanup=has_own_rows)
+            if has_own_rows:
+                self._copied = {name for name, entry in copies.items() if _fits_in_row(entry["schedule"])}
+            self.tables.copy_entries(copies, to_create=self._copied)
+
+    def may_have_changed_since_last_read(self) -> bool:
+        """Return whether a schedule may have changed since the last read began."""
+        return self._entries.is_touched or (self.tables is not None and self.tables.has_changed_rows())
+
+
+def _entries_to_copy(
+    app: Celery, entries: Mapping[str, ScheduleEntry], *, with_cleanup: bool
+) -> dict[str, Mapping[str, Any]]:
+    """Return the entries that `DatabaseScheduler` writes to its tables when it starts."""
+    copies: dict[str, Mapping[str, Any]] = {}
+    if with_cleanup and app.conf.result_expires:
+        options = {"expire_seconds": 12 * 3600}
+        copies[_CLEANUP] = {"task": _CLEANUP, "schedule": crontab("0", "4", app=app), "options": options}
+    for name, entry in app.conf.beat_schedule.items():
+        schedule: Any = entries[name].schedule
+        if not isinstance(schedule, PlannedSchedule):
+            copies[name] = {**entry, "schedule": schedule}
+    return copies
+
+
+def _fits_in_row(when: BaseSchedule) -> bool:
+    """A row would drop the logic of a custom class, and cut an interval of 0.5 s to 0."""
+    is_builtin = type(when).__module__.startswith(("celery.", "django_celery_beat."))
+    return is_builtin and not getattr(when, "seconds", 0) % 1
 
 
 def read_enabled_schedules(app: Celery) -> list[DeclaredSchedule]:
-    """Return the app's enabled schedules, including invalid ones."""
+    """Return the app's enabled schedules, including invalid ones unless another scheduler class may understand them."""
+    has_faults = other_scheduler(app) is None
     return [
-        declared for declared in ScheduleReader(app).read() if declared.slots is not None or declared.fault
+        declared
+        for declared in ScheduleReader(app).read()
+        if (has_faults if declared.fault else declared.slots is not None)
     ]
 
 
@@ -126,7 +196,9 @@ def declare_schedule(
     )
 
 
-def _declared_schedule_from_beat_entry(app: Celery, name: str, entry: ScheduleEntry) -> DeclaredSchedule:
+def _declared_schedule_from_beat_entry(
+    app: Celery, name: str, entry: ScheduleEntry, last_run: float | None
+) -> DeclaredSchedule:
     schedule: Any = entry.schedule
     planned = schedule.planned if isinstance(schedule, PlannedSchedule) else None
     times, error_text = None, None
@@ -136,7 +208,9 @@ def _declared_schedule_from_beat_entry(app: Celery, name: str, entry: ScheduleEn
         error_text = str(error)
     args, kwargs, options = entry.args or (), entry.kwargs or {}, entry.options or {}
     if planned is None:
-        return DeclaredSchedule(name, entry.task, times, "code", args, kwargs, options, fault=error_text)
+        return DeclaredSchedule(
+            name, entry.task, times, "code", args, kwargs, options, since=last_run, fault=error_text
+        )
     declared = declare_schedule(app, name, planned, times)
     # The application may have changed the entry.
     return replace(

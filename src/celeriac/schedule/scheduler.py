@@ -24,10 +24,12 @@ from celeriac.schedule.dispatch import DISPATCH_BATCH_SIZE, ScheduleDispatcher
 from celeriac.schedule.leadership import LeaderElection
 from celeriac.schedule.ledger import ScheduleLedger
 from celeriac.schedule.planned import CUSTOM_RECHECK_S, CustomScheduleTimes, PlannedSchedule
-from celeriac.schedule.reading import InMemoryBeatScheduler, ScheduleReader, app_plan_or_default
+from celeriac.schedule.reading import BeatScheduleReader, InMemoryBeatScheduler, app_plan_or_default
+from celeriac.schedule.selection import CELERIAC_SCHEDULER, other_scheduler
+from celeriac.schedule.selection import is_celeriac_scheduler as is_celeriac_scheduler  # noqa: PLC0414 - released name
 from celeriac.schedule.sending import SchedulePublisher
 from celeriac.schedule.slots import DeclaredSchedule
-from celeriac.schedule.stored import StoredScheduleReader, StoredSchedules
+from celeriac.schedule.stored import StoredScheduleReader, StoredSchedules, logging_store_errors
 from celeriac.schedule.watchlist import WatchlistWriter
 from celeriac.system.clock import SYSTEM, Clock
 from celeriac.transports.registry import probe_broker
@@ -40,12 +42,13 @@ _READ_BATCH_SIZE = 500
 class DueTimeScheduleQueue:
     """The leader's schedules, ordered by when they are next due."""
 
-    def __init__(self, reader: ScheduleReader | StoredScheduleReader, clock: Clock = SYSTEM) -> None:
+    def __init__(self, reader: BeatScheduleReader | StoredScheduleReader, clock: Clock = SYSTEM) -> None:
         self._reader = reader
         self._clock = clock
         self._schedules: dict[str, DeclaredSchedule] = {}
         self._reading: Iterator[DeclaredSchedule] | None = reader.read()
         self._names_read: set[str] = set()
+        self._has_unrecorded_names = False
         self._due_times: list[float] = []
         self._schedules_by_due_time: dict[float, list[DeclaredSchedule]] = {}
 
@@ -79,7 +82,16 @@ class DueTimeScheduleQueue:
             if self._reader.was_last_read_complete:
                 for name in self._schedules.keys() - self._names_read:
                     del self._schedules[name]
+                self._has_unrecorded_names = isinstance(self._reader, BeatScheduleReader)
             self._reading, self._names_read = None, set()
+
+    def record_names(self, ledger: ScheduleLedger, term: LeaseTerm) -> None:
+        """After a complete read, tell the ledger which schedules the code still has."""
+        if self._has_unrecorded_names and not self.is_loading:
+            in_code = sorted(name for name, it in self._schedules.items() if it.source == "code")
+            with logging_store_errors():
+                ledger.disable_removed(in_code, self._schedules, term)
+            self._has_unrecorded_names = False
 
     def first_due(self, limit: int) -> Iterator[str]:
         """Yield the names of up to `limit` schedules that are due first."""
@@ -121,10 +133,7 @@ class DueTimeScheduleQueue:
 
 
 def _is_schedule_new_or_changed(declared: DeclaredSchedule, previous: DeclaredSchedule | None) -> bool:
-    if previous is None or declared.source == "stored":
-        return True
-    # Only `since` changes when a one-off schedule is enabled again.
-    return declared != previous or (declared.is_single and declared.since != previous.since)
+    return declared.source == "stored" or declared != previous
 
 
 #: Short, so that a shutdown, an edit or a clock change is noticed quickly.
@@ -133,18 +142,13 @@ _STORE_RETRY_S = 1.0
 #: A smaller backward step of the clock is treated as normal drift correction.
 _CLOCK_SET_BACK_THRESHOLD_S = 1.0
 
-CELERIAC_SCHEDULER = "celeriac.schedule.scheduler:Scheduler"
-#: The schedulers that Celeriac's scheduler replaces.
-_REPLACED = ("celery.beat:PersistentScheduler", "django_celery_beat.schedulers:DatabaseScheduler", "django")
-
 
 def scheduler_class(app: Any) -> str:
     """Return the import path of the scheduler to use: Celeriac's, unless the app has one that it cannot replace."""
-    configured = str(app.conf.beat_scheduler)
-    if ":".join(configured.replace(":", ".").rsplit(".", 1)) in (CELERIAC_SCHEDULER, *_REPLACED):
-        return CELERIAC_SCHEDULER
-    emit("schedule", "schedule.other_scheduler", scheduler=configured)
-    return configured
+    other = other_scheduler(app)
+    if other is not None:
+        emit("schedule", "schedule.other_scheduler", scheduler=other)
+    return other or CELERIAC_SCHEDULER
 
 
 def remove_schedules_unsupported_by_scheduler(app: Any, scheduler: str) -> None:
@@ -169,13 +173,6 @@ def remove_schedules_unsupported_by_scheduler(app: Any, scheduler: str) -> None:
     write_settings(app.conf, beat_schedule=supported)
 
 
-def is_celeriac_scheduler(scheduler: str) -> bool:
-    """Return whether the value of `celery beat -S` names Celeriac's scheduler."""
-    return (
-        scheduler == "celeriac" or ":".join(scheduler.replace(":", ".").rsplit(".", 1)) == CELERIAC_SCHEDULER
-    )
-
-
 class _LeaderLoop:
     """Competes for one lease, and sends that lease's schedules while it is the leader."""
 
@@ -183,7 +180,8 @@ class _LeaderLoop:
         self,
         leadership: LeaderElection,
         dispatcher: ScheduleDispatcher,
-        open_reader: Callable[[], ScheduleReader | StoredScheduleReader],
+        ledger: ScheduleLedger,
+        open_reader: Callable[[], BeatScheduleReader | StoredScheduleReader],
         is_broker_reachable: Callable[[], bool],
         clock: Clock,
         watchlist: WatchlistWriter | None,
@@ -191,6 +189,7 @@ class _LeaderLoop:
         self.leadership = leadership
         self._watchlist = watchlist
         self._dispatcher = dispatcher
+        self._ledger = ledger
         self._open_reader = open_reader
         self._is_broker_reachable = is_broker_reachable
         self._clock = clock
@@ -206,6 +205,7 @@ class _LeaderLoop:
             return self.leadership.seconds_until_next_attempt
         schedule_queue = self._get_or_rebuild_schedule_queue(term)
         schedule_queue.load_changed_schedules()
+        schedule_queue.record_names(self._ledger, term)
         due = schedule_queue.pop_due(DISPATCH_BATCH_SIZE)
         if due:
             schedule_queue.requeue_schedules(self._process_due_schedules(due))
@@ -256,6 +256,7 @@ class Scheduler(InMemoryBeatScheduler):
         self._clock = clock
         self._store: Coordination | None = None
         self._in_tick = False
+        self._schedule_file = kwargs.get("schedule_filename") or app.conf.beat_schedule_filename
         super().__init__(app, lazy=lazy, **kwargs)
         # Celery's default of five minutes would delay shutdown.
         self.max_interval = _LONGEST_SLEEP_S  # type: ignore[assignment] # Celery infers int from its default
@@ -265,11 +266,11 @@ class Scheduler(InMemoryBeatScheduler):
     def _set_up_store_and_leader_election(self, plan: Plan) -> None:
         self._store = store = open_coordination(plan.coordination, plan.folder)
         self._publisher = SchedulePublisher(self.app)
-        self._reader = ScheduleReader(self.app, self)
+        self._reader = BeatScheduleReader(self.app, self, str(self._schedule_file), self._clock)
         stored = StoredSchedules(store, plan.name)
 
         def create_loop(
-            ledger: ScheduleLedger, open_reader: Callable[[], ScheduleReader | StoredScheduleReader]
+            ledger: ScheduleLedger, open_reader: Callable[[], BeatScheduleReader | StoredScheduleReader]
         ) -> _LeaderLoop:
             is_stored = ledger is stored.ledger
             leadership = LeaderElection(store, plan.name, plan.beat.lease, self._clock, is_stored=is_stored)
@@ -279,7 +280,7 @@ class Scheduler(InMemoryBeatScheduler):
             )
             watchlist = WatchlistWriter(stored, dispatcher, self._clock) if is_stored else None
             return _LeaderLoop(
-                leadership, dispatcher, open_reader, self._is_broker_reachable, self._clock, watchlist
+                leadership, dispatcher, ledger, open_reader, self._is_broker_reachable, self._clock, watchlist
             )
 
         self._loops = [create_loop(ScheduleLedger(store, plan.name), lambda: self._reader)]

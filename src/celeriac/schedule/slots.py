@@ -1,6 +1,6 @@
 """A schedule's occurrences: the times at which it sends its task, in epoch seconds.
 
-Occurrences are computed only from the schedule, never from when a task last ran, so all beats agree on them.
+Occurrences are computed only from the schedule and its ledger entry, so all beats agree on them.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta, tzinfo
 from functools import lru_cache
-from typing import Any, Literal, Protocol
+from typing import Any, Literal, NamedTuple, Protocol
 
 from celeriac.plan.tables.schedules import CatchUp, Overlap
 
@@ -73,6 +73,44 @@ class IntervalTimes(TimesComparedByDescription):
         return math.floor(moment * 1000 + 0.001) // self._every_ms
 
 
+class ElapsedTimes(IntervalTimes):
+    """Occurrences at a fixed interval after the last run, as in Celery. Without one, they are aligned to the epoch."""
+
+    __slots__ = ("_last_run_ms", "every")
+
+    def __init__(self, every: timedelta, last_run: float = 0.0) -> None:
+        super().__init__(every)
+        self.every = every
+        self._last_run_ms = round(last_run * 1000)
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, ElapsedTimes) and self._comparison_key == other._comparison_key
+
+    def __hash__(self) -> int:
+        return hash(self._comparison_key)
+
+    @property
+    def _comparison_key(self) -> tuple[int, int]:
+        return self._every_ms, self._last_run_ms
+
+    def counted_from(self, last_run: float) -> ElapsedTimes:
+        """Return the same interval, with another last run."""
+        return ElapsedTimes(self.every, last_run)
+
+    def next_occurrence_after(self, moment: float) -> float:
+        return self._occurrence(self._intervals_since_last_run(moment) + 1)
+
+    def latest_occurrence_in_range(self, moment: float, after: float) -> float | None:
+        count = self._intervals_since_last_run(moment)
+        return self._occurrence(count) if count and self._occurrence(count) > after else None
+
+    def _occurrence(self, number: int) -> float:
+        return (self._last_run_ms + number * self._every_ms) / 1000
+
+    def _intervals_since_last_run(self, moment: float) -> int:
+        return max(0, (math.floor(moment * 1000 + 0.001) - self._last_run_ms) // self._every_ms)
+
+
 class OneOffTime(TimesComparedByDescription):
     """The time of a schedule that runs only once."""
 
@@ -129,6 +167,23 @@ class TimesWithinDateRange:
         )
 
 
+def without_date_range(times: ScheduleTimes) -> ScheduleTimes:
+    """Return the occurrences that a date range restricts, or `times` itself if it has no range."""
+    return times._times if isinstance(times, TimesWithinDateRange) else times
+
+
+def is_counted_from_last_run(times: ScheduleTimes) -> bool:
+    """Return whether these are the times of an interval that counts from its last run."""
+    return isinstance(without_date_range(times), ElapsedTimes)
+
+
+def count_from(times: ScheduleTimes, last_run: float) -> ScheduleTimes:
+    """Return the occurrences of a schedule that last ran at `last_run`."""
+    if isinstance(times, TimesWithinDateRange):
+        return TimesWithinDateRange(count_from(times._times, last_run), times._not_before, times._not_after)
+    return times.counted_from(last_run) if isinstance(times, ElapsedTimes) else times
+
+
 class TimesWithBinarySearchForLatest(TimesComparedByDescription):
     """A base class that implements `latest_occurrence_in_range` as a binary search with `next_occurrence_after`."""
 
@@ -161,6 +216,20 @@ Source = Literal["plan", "code", "django", "stored"]
 Arguments = tuple[Sequence[Any], Mapping[str, Any]]
 
 
+class RowState(NamedTuple):
+    """The primary key, `last_run_at`, `date_changed` and `start_time` of a row of django-celery-beat."""
+
+    pk: int
+    last_run_at: float | None
+    saved_at: float
+    starts_at: float | None
+
+    @property
+    def is_written_by_beat(self) -> bool:
+        """Whether the row's last change was the record of a run, which sets both times to the same value."""
+        return self.last_run_at == self.saved_at
+
+
 @dataclass(frozen=True, slots=True)
 class DeclaredSchedule:
     """A schedule from any source.
@@ -171,8 +240,8 @@ class DeclaredSchedule:
         source: Where the schedule is defined.
         options: Options for `apply_async`.
         is_single: Whether the schedule is disabled after it has been sent once.
-        since: When to start counting occurrences if no beat has seen the schedule. None means now. 0 also makes a past
-            occurrence due after the schedule's time is changed.
+        since: The last run of a schedule in the code, if it is known from elsewhere than the ledger.
+        row: The state of its row in django-celery-beat's tables.
         fault: Why the schedule is invalid.
         offset_s: How long after each occurrence its task is sent, because of `jitter`.
         load_arguments: Replaces `args` and `kwargs` for a stored schedule.
@@ -189,9 +258,15 @@ class DeclaredSchedule:
     overlap: Overlap = "allow"
     is_single: bool = False
     since: float | None = field(default=None, compare=False)
+    row: RowState | None = None
     fault: str | None = None
     offset_s: float = 0.0
     load_arguments: Callable[[], Arguments] | None = field(default=None, compare=False)
+
+    @property
+    def is_own(self) -> bool:
+        """Whether the application declares it through Celery, so that Celery's timing rules apply."""
+        return self.source in ("code", "django")
 
     def arguments(self) -> Arguments:
         """Return the task's args and kwargs. Raises `CeleriacError` if stored ones cannot be verified or decrypted."""

@@ -1,4 +1,4 @@
-"""Reads schedules from django-celery-beat's tables, and writes back `last_run_at` and `total_run_count`.
+"""Reads schedules from django-celery-beat's tables, and keeps the tables up to date as `DatabaseScheduler` does.
 
 Rows are read in batches as plain values, because model instances would use most of a beat's time and memory.
 """
@@ -6,9 +6,10 @@ Rows are read in batches as plain values, because model instances would use most
 from __future__ import annotations
 
 import json
-import time
-from collections.abc import Iterator, Sequence
-from datetime import UTC, datetime
+import math
+from collections.abc import Container, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
+from datetime import UTC, datetime, tzinfo
 from importlib import import_module
 from importlib.util import find_spec
 from typing import Any
@@ -18,10 +19,19 @@ from kombu.utils.json import loads
 from celeriac.errors import CeleriacError
 from celeriac.events import emit
 from celeriac.schedule.planned import times_from_celery_schedule
-from celeriac.schedule.slots import DeclaredSchedule, OneOffTime, ScheduleTimes, TimesWithinDateRange
+from celeriac.schedule.slots import (
+    DeclaredSchedule,
+    OneOffTime,
+    RowState,
+    ScheduleTimes,
+    TimesWithinDateRange,
+)
+from celeriac.system.clock import SYSTEM, Clock
 
 #: How often to poll for changes.
 POLL_INTERVAL_S = 2.0
+#: How often to read all rows anyway, because `QuerySet.update()` does not record a change.
+_RELOAD_INTERVAL_S = 300.0
 #: Rows per query. Old versions of SQLite allow only 999 parameters.
 _ROWS_PER_QUERY = 500
 #: The schedule types, in django-celery-beat's order of precedence.
@@ -30,98 +40,70 @@ _SCHEDULE_TYPES = ("interval", "crontab", "solar", "clocked")
 _OPTIONS = ("queue", "exchange", "routing_key", "priority")
 _COLUMNS = (
     "pk", "name", "task", "enabled", "args", "kwargs", "headers", "expires", "expire_seconds", "start_time", "one_off",
-    "last_run_at", "date_changed", *_OPTIONS, *(f"{schedule_type}_id" for schedule_type in _SCHEDULE_TYPES),
+    "last_run_at", "total_run_count", "date_changed", *_OPTIONS,
+    *(f"{schedule_type}_id" for schedule_type in _SCHEDULE_TYPES),
 )  # fmt: skip
 #: The occurrences of each schedule row, or the error that it caused, by type and id.
 _TimesByScheduleRow = dict[tuple[str, Any], ScheduleTimes | Exception]
 #: Replaces the time of the last change until all rows have been read.
 _UNREAD = object()
+_DISABLED = {"enabled": False, "last_run_at": None}
 _EMPTY = (None, "", "[]", "{}")
 #: Shared by all rows without arguments or options, to save memory.
 _EMPTY_DICT: dict[str, Any] = {}
 
 
-def find_django_beat_tables() -> DjangoBeatTables | None:
-    """Return the tables if Django is set up with django_celery_beat in INSTALLED_APPS, and otherwise None."""
+def has_django_beat_tables() -> bool:
+    """Return whether Django is set up with django_celery_beat in INSTALLED_APPS."""
     if find_spec("django") is None or find_spec("django_celery_beat") is None:
-        return None
+        return False
     apps: Any = import_module("django.apps").apps
-    if not apps.ready or not apps.is_installed("django_celery_beat"):
-        return None
-    return DjangoBeatTables()
+    return bool(apps.ready and apps.is_installed("django_celery_beat"))
+
+
+def find_django_beat_tables(clock: Clock = SYSTEM) -> DjangoBeatTables | None:
+    """Return the tables, or None if the application has none."""
+    return DjangoBeatTables(clock) if has_django_beat_tables() else None
 
 
 class DjangoBeatTables:
-    """The rows of `PeriodicTask`, as schedules.
+    """The rows of `PeriodicTask`, as schedules. This never writes, and leaves the caller's transaction usable.
 
     Attributes:
         errors: The exceptions that Django raises when the database is unavailable.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, clock: Clock = SYSTEM) -> None:
         self._models: Any = import_module("django_celery_beat.models")
-        self._close_old_connections: Any = import_module("django.db").close_old_connections
-        self.errors: tuple[type[Exception], ...] = (
-            import_module("django.db.utils").DatabaseError,
-            import_module("django.db.utils").InterfaceError,
-        )
-        self._edited_at: object = _UNREAD
-        self._next_poll_at = 0.0
-        self._unrecorded: list[tuple[list[str], float]] = []
-
-    def has_changed_rows(self) -> bool:
-        """Return whether a row has changed since the last read began. Queries at most every two seconds."""
-        if time.monotonic() < self._next_poll_at:
-            return False
-        self._next_poll_at = time.monotonic() + POLL_INTERVAL_S
-        try:
-            self._write_last_run_times()
-            return bool(self._models.PeriodicTasks.last_change() != self._edited_at)
-        except self.errors as error:
-            emit("schedule", "schedule.tables_unavailable", error=str(error).strip())
-            return False
+        self._db: Any = import_module("django.db")
+        self._clock = clock
+        self.errors: tuple[type[Exception], ...] = (self._db.DatabaseError, self._db.InterfaceError)
 
     def read(self) -> Iterator[DeclaredSchedule]:
         """Yield every row as a schedule. A disabled row has no occurrences. Raises one of `errors` on failure."""
-        # An incomplete read must be repeated.
-        self._edited_at, self._next_poll_at = _UNREAD, time.monotonic() + POLL_INTERVAL_S
-        self._write_last_run_times()
-        edited_at = self._models.PeriodicTasks.last_change()
         rows = self._models.PeriodicTask.objects.order_by("pk").values_list(*_COLUMNS, named=True)
         times_by_row: _TimesByScheduleRow = {}
-        batch = list(rows[:_ROWS_PER_QUERY])
-        while batch:
-            self._load_schedule_times_for_rows(batch, times_by_row)
-            yield from (_periodic_task_row_to_schedule(row, times_by_row) for row in batch)
-            batch = list(rows.filter(pk__gt=batch[-1].pk)[:_ROWS_PER_QUERY])
-        self._edited_at = edited_at
+        remaining = rows
+        while True:
+            with self._savepoint():
+                batch = list(remaining[:_ROWS_PER_QUERY])
+                self._load_schedule_times_for_rows(batch, times_by_row)
+            if not batch:
+                return
+            now = self._clock.wall()
+            yield from (_periodic_task_row_to_schedule(row, times_by_row, now) for row in batch)
+            remaining = rows.filter(pk__gt=batch[-1].pk)
 
     def has_row(self, name: str) -> bool:
         """Return whether a row has this name."""
-        return bool(self._models.PeriodicTask.objects.filter(name=name).exists())
+        with self._savepoint():
+            return bool(self._models.PeriodicTask.objects.filter(name=name).exists())
 
-    def record_last_run(self, names: Sequence[str], at: float) -> None:
-        """Record that the tasks of these rows were sent, and disable the one-off rows."""
-        self._unrecorded += [
-            (list(names[start : start + _ROWS_PER_QUERY]), at)
-            for start in range(0, len(names), _ROWS_PER_QUERY)
-        ]
-        try:
-            self._write_last_run_times()
-        except self.errors as error:
-            emit("schedule", "schedule.tables_unavailable", error=str(error).strip())
-
-    def _write_last_run_times(self) -> None:
-        expressions: Any = import_module("django.db.models")
-        self._close_old_connections()
-        while self._unrecorded:
-            names, at = self._unrecorded[0]
-            # Use UPDATE, because saving the models would overwrite concurrent changes in the admin.
-            rows = self._models.PeriodicTask.objects.filter(name__in=names)
-            sent_at = _to_django_datetime(datetime.fromtimestamp(at, UTC))
-            rows.update(last_run_at=sent_at, total_run_count=expressions.F("total_run_count") + 1)
-            rows.filter(one_off=True).update(enabled=False, total_run_count=0)
-            self._unrecorded.pop(0)
+    def _savepoint(self) -> AbstractContextManager[object]:
+        """On PostgreSQL, a failed query would otherwise abort the caller's transaction."""
+        alias = self._db.router.db_for_read(self._models.PeriodicTask)
+        is_in_transaction = self._db.connections[alias].in_atomic_block
+        return self._db.transaction.atomic(alias) if is_in_transaction else nullcontext()
 
     def _load_schedule_times_for_rows(self, rows: Sequence[Any], times_by_row: _TimesByScheduleRow) -> None:
         for schedule_type in _SCHEDULE_TYPES:
@@ -140,9 +122,115 @@ class DjangoBeatTables:
                         times_by_row[schedule_type, number] = error
 
 
-def _periodic_task_row_to_schedule(row: Any, times_by_row: _TimesByScheduleRow) -> DeclaredSchedule:
+class MaintainedBeatTables(DjangoBeatTables):
+    """The tables as a beat uses them. It watches them for changes, and writes what `DatabaseScheduler` writes.
+
+    A write that fails is repeated before the next read.
+    """
+
+    def __init__(self, clock: Clock = SYSTEM) -> None:
+        super().__init__(clock)
+        self._edited_at: object = _UNREAD
+        self._next_poll_at = 0.0
+        self._reload_at = 0.0
+        self._unrecorded: list[tuple[list[str], float]] = []
+        self._uncopied: dict[str, Mapping[str, Any]] = {}
+        self._to_create: Container[str] = ()
+
+    def has_changed_rows(self) -> bool:
+        """Return whether a row may have changed since the last read began. Queries at most every two seconds."""
+        if self._clock.steady() < self._next_poll_at:
+            return False
+        self._next_poll_at = self._clock.steady() + POLL_INTERVAL_S
+        try:
+            self._write_pending_changes()
+            is_edited = self._models.PeriodicTasks.last_change() != self._edited_at
+        except self.errors as error:
+            emit("schedule", "schedule.tables_unavailable", error=str(error).strip())
+            return False
+        return bool(is_edited or self._clock.steady() >= self._reload_at)
+
+    def read(self) -> Iterator[DeclaredSchedule]:
+        # An incomplete read must be repeated.
+        self._edited_at, self._next_poll_at = _UNREAD, self._clock.steady() + POLL_INTERVAL_S
+        self._write_pending_changes()
+        edited_at = self._models.PeriodicTasks.last_change()
+        self._disable_finished_rows()
+        yield from super().read()
+        self._edited_at = edited_at
+
+    def copy_entries(self, entries: Mapping[str, Mapping[str, Any]], *, to_create: Container[str]) -> None:
+        """Write entries of `beat_schedule` to the rows of the same names, and create those in `to_create`."""
+        self._uncopied, self._to_create = dict(entries), to_create
+        self._try_to_write()
+
+    def record_last_run(self, names: Sequence[str], at: float) -> None:
+        """Record that the tasks of these rows were sent, and disable the one-off rows."""
+        self._unrecorded += [
+            (list(names[start : start + _ROWS_PER_QUERY]), at)
+            for start in range(0, len(names), _ROWS_PER_QUERY)
+        ]
+        self._try_to_write()
+
+    def _try_to_write(self) -> None:
+        try:
+            self._write_pending_changes()
+        except self.errors as error:
+            emit("schedule", "schedule.tables_unavailable", error=str(error).strip())
+
+    def _write_pending_changes(self) -> None:
+        self._db.close_old_connections()
+        for name, entry in list(self._uncopied.items()):
+            self._copy_entry(name, entry)
+            del self._uncopied[name]
+        while self._unrecorded:
+            names, at = self._unrecorded[0]
+            # Use UPDATE, because saving the models would overwrite concurrent changes in the admin.
+            rows = self._models.PeriodicTask.objects.filter(name__in=names)
+            times = {
+                "last_run_at": _to_django_datetime(at, _zone_of_last_run()),
+                "date_changed": _to_django_datetime(at),
+            }
+            count = import_module("django.db.models").F("total_run_count") + 1
+            rows.filter(one_off=True).update(**times, enabled=False, total_run_count=0)
+            rows.filter(one_off=False).update(**times, total_run_count=count)
+            self._unrecorded.pop(0)
+
+    def _copy_entry(self, name: str, entry: Mapping[str, Any]) -> None:
+        rows = self._models.PeriodicTask.objects.filter(name=name)
+        model_entry: Any = import_module("django_celery_beat.schedulers").ModelEntry
+        try:
+            with self._db.transaction.atomic(self._db.router.db_for_write(self._models.PeriodicTask)):
+                changed_at = rows.values_list("date_changed", flat=True).first()
+                if changed_at is not None or name in self._to_create:
+                    model_entry.from_entry(name, **entry)
+                if changed_at is not None:
+                    # A row that has not run yet counts from its last change, which every restart would postpone.
+                    rows.update(date_changed=changed_at)
+        except (self._db.OperationalError, self._db.InterfaceError, self._db.ProgrammingError):
+            raise
+        except Exception as error:
+            # One invalid entry must not stop the others.
+            emit("schedule", "schedule.faulty", schedule=name, error=f"{type(error).__name__}: {error}")
+
+    def _disable_finished_rows(self) -> None:
+        """Disable the rows that have expired and the one-off rows that have run, and note when the next one expires."""
+        now = self._clock.wall()
+        rows, changed_at = self._models.PeriodicTask.objects.filter(enabled=True), _to_django_datetime(now)
+        rows.filter(expires__lte=changed_at).update(**_DISABLED, date_changed=changed_at)
+        finished = rows.filter(one_off=True, total_run_count__gt=0)
+        finished.update(**_DISABLED, date_changed=changed_at, total_run_count=0)
+        expiries = rows.exclude(expires=None).order_by("expires").values_list("expires", flat=True)
+        expires_at = _to_timestamp(expiries.first()) or math.inf
+        self._reload_at = self._clock.steady() + min(_RELOAD_INTERVAL_S, expires_at - now)
+
+
+def _periodic_task_row_to_schedule(
+    row: Any, times_by_row: _TimesByScheduleRow, now: float
+) -> DeclaredSchedule:
     error_text = None
-    if row.enabled:
+    is_expired = row.expires is not None and row.expires.timestamp() <= now
+    if row.enabled and not is_expired and not (row.one_off and row.total_run_count):
         try:
             return _parse_periodic_task_row(row, times_by_row)
         except Exception as error:
@@ -165,8 +253,13 @@ def _parse_periodic_task_row(row: Any, times_by_row: _TimesByScheduleRow) -> Dec
         raise ValueError(f"none of {', '.join(_SCHEDULE_TYPES)} is set")
     if isinstance(times, Exception):
         raise times
-    if row.start_time is not None or row.expires is not None:
-        times = TimesWithinDateRange(times, _to_timestamp(row.start_time), _to_timestamp(row.expires))
+    starts_at, last_run_at = _to_timestamp(row.start_time), row.last_run_at
+    if last_run_at is not None and last_run_at.tzinfo is None:
+        last_run_at = last_run_at.replace(tzinfo=_zone_of_last_run())
+    if starts_at is not None and isinstance(times, OneOffTime):
+        times = OneOffTime(times.next_occurrence_after(starts_at) or starts_at)
+    if starts_at is not None or row.expires is not None:
+        times = TimesWithinDateRange(times, starts_at, _to_timestamp(row.expires))
     options = {name: getattr(row, name) for name in _OPTIONS if getattr(row, name) is not None}
     if row.expires or row.expire_seconds:
         options["expires"] = row.expires or row.expire_seconds
@@ -182,8 +275,7 @@ def _parse_periodic_task_row(row: Any, times_by_row: _TimesByScheduleRow) -> Dec
         kwargs=_parse_json_column(row.kwargs, dict) or _EMPTY_DICT,
         options=options or _EMPTY_DICT,
         is_single=row.one_off,
-        # Match DatabaseScheduler, which sends a clocked task even if its time had passed when it was saved.
-        since=0.0 if isinstance(times, OneOffTime) else _to_timestamp(row.last_run_at or row.date_changed),
+        row=RowState(row.pk, _to_timestamp(last_run_at), row.date_changed.timestamp(), starts_at),
     )
 
 
@@ -195,11 +287,18 @@ def _parse_json_column(text: str | None, kind: type[Any]) -> Any:
     return found
 
 
+def _zone_of_last_run() -> tzinfo | None:
+    """Return the zone of a naive `last_run_at`, or None for Django's own zone, which is the process's."""
+    settings: Any = import_module("django.conf").settings
+    return None if getattr(settings, "DJANGO_CELERY_BEAT_TZ_AWARE", True) else UTC
+
+
 def _to_timestamp(value: datetime | None) -> float | None:
     # Without USE_TZ Django's times are naive, in its own zone, which is the process's.
     return None if value is None else value.timestamp()
 
 
-def _to_django_datetime(moment: datetime) -> datetime:
+def _to_django_datetime(timestamp: float, naive_zone: tzinfo | None = None) -> datetime:
     settings: Any = import_module("django.conf").settings
-    return moment if settings.USE_TZ else moment.astimezone().replace(tzinfo=None)
+    moment = datetime.fromtimestamp(timestamp, UTC)
+    return moment if settings.USE_TZ else moment.astimezone(naive_zone).replace(tzinfo=None)

@@ -23,7 +23,7 @@ from celeriac.schedule.leadership import LeaderElection
 from celeriac.schedule.ledger import LedgerEntry, ScheduleLedger, ScheduleState
 from celeriac.schedule.planned import times_from_celery_schedule, times_from_plan_schedule
 from celeriac.schedule.sending import SchedulePublisher
-from celeriac.schedule.slots import DeclaredSchedule, OneOffTime
+from celeriac.schedule.slots import DeclaredSchedule
 from celeriac.system.clock import Clock
 from servers.messages import take_all
 
@@ -156,7 +156,7 @@ def bench(tmp_path: Path) -> Iterator[Bench]:
 
 def every(seconds: float, **others: Any) -> DeclaredSchedule:
     slots = times_from_plan_schedule(Schedule(task="shop.report", every=timedelta(seconds=seconds)))
-    return DeclaredSchedule(name="s", task="shop.report", slots=slots, **others)
+    return DeclaredSchedule(name="s", task="shop.report", slots=slots, source="plan", **others)
 
 
 def test_slots_count_from_when_a_schedule_is_first_seen(bench: Bench) -> None:
@@ -489,55 +489,15 @@ def test_changed_schedule_does_not_send_past_occurrences(bench: Bench) -> None:
 
 def test_a_schedule_that_was_seen_to_be_off_does_not_catch_up(bench: Bench) -> None:
     leader = bench.leader()
-    leader.process_due(every(300, since=START))
+    leader.process_due(every(300))
     bench.time.to(10)
     assert leader.process_due(DeclaredSchedule(name="s", task="shop.report", slots=None)) == math.inf
     bench.time.to(1000)
-    leader.process_due(every(300, since=START))
+    leader.process_due(every(300))
     assert bench.sent() == []
     bench.time.to(1200)
-    leader.process_due(every(300, since=START))
+    leader.process_due(every(300))
     assert bench.sent() == [1200]
-
-
-def test_new_schedule_counts_occurrences_from_its_creation(bench: Bench) -> None:
-    bench.time.to(1000)
-    bench.leader().process_due(every(300, since=START + 700, catch_up="all"))
-    assert bench.sent() == [900]
-
-
-def test_saving_a_schedule_unchanged_loses_no_slot(bench: Bench) -> None:
-    first = bench.leader()
-    first.process_due(every(300, since=START))
-    bench.time.to(320)
-    bench.lose(first).process_due(every(300, since=START + 310))
-    assert bench.sent() == [300]
-
-
-def test_one_off_schedule_is_disabled_after_it_is_sent(bench: Bench) -> None:
-    leader, once = bench.leader(), every(300, is_single=True)
-    leader.process_due(once)
-    bench.time.to(700)
-    assert leader.process_due(once) == math.inf
-    assert bench.sent() == [600]
-    assert leader.process_due(once) == 200, "where it is seen again, somebody has switched it on"
-
-
-def test_clocked_row_is_sent_even_if_its_time_had_passed_when_it_was_read(bench: Bench) -> None:
-    def clocked(after_start_s: float) -> DeclaredSchedule:
-        slots = OneOffTime(START + after_start_s)
-        return DeclaredSchedule(
-            name="s", task="shop.report", slots=slots, source="django", is_single=True, since=0.0
-        )
-
-    leader = bench.leader()
-    bench.time.to(9)
-    leader.process_due(clocked(5))
-    bench.time.to(22)
-    leader.process_due(clocked(20))
-    assert bench.sent() == [5, 20]
-    leader.process_due(clocked(20))
-    assert bench.sent() == [], "it was enabled again, and has no other time"
 
 
 def test_a_clock_that_is_set_back_sends_no_slot_again(bench: Bench) -> None:

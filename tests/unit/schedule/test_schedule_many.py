@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from dataclasses import replace
 from datetime import timedelta
 from pathlib import Path
 from typing import Any
@@ -16,7 +15,6 @@ import celeriac
 from celeriac.plan import Beat, Plan
 from celeriac.schedule.reading import read_enabled_schedules
 from celeriac.schedule.scheduler import Scheduler
-from celeriac.schedule.slots import DeclaredSchedule, IntervalTimes
 from celeriac.system.clock import Clock
 from servers.messages import take_all
 
@@ -54,23 +52,6 @@ def beat(tmp_path: Path) -> Iterator[Callable[..., tuple[Scheduler, Time]]]:
     yield start
     for each in made:
         each.close()
-
-
-class Rows:
-    """Tables that are edited by hand."""
-
-    errors = ()
-
-    def __init__(self, rows: list[DeclaredSchedule]) -> None:
-        self.rows = rows
-        self.is_touched = False
-
-    def has_changed_rows(self) -> bool:
-        return self.is_touched
-
-    def read(self) -> Iterator[DeclaredSchedule]:
-        self.is_touched = False
-        yield from self.rows
 
 
 def work_off(scheduler: Scheduler) -> int:
@@ -152,18 +133,3 @@ def test_the_cleanup_of_results_is_scheduled_where_the_backend_needs_it(
     time.now += 86_400
     work_off(scheduler)
     assert set(slots_sent(scheduler.app)) == {"report", *cleanup}
-
-
-def test_one_off_schedule_is_sent_again_after_it_is_reenabled(beat: Callable[..., Any]) -> None:
-    scheduler, time = beat()
-    row = DeclaredSchedule(
-        "once", "shop.note", IntervalTimes(timedelta(seconds=60)), is_single=True, since=START
-    )
-    rows = Rows([row])
-    scheduler._reader.tables = rows
-    for turned_on_at, sent in ((START, ["once"]), (START, []), (START + 200, ["once"]), (START + 200, [])):
-        rows.rows, rows.is_touched = [replace(row, since=turned_on_at)], True
-        work_off(scheduler)
-        time.now += 100
-        work_off(scheduler)
-        assert slots_sent(scheduler.app) == sent

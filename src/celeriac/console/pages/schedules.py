@@ -62,6 +62,7 @@ class Schedules(msgspec.Struct, frozen=True, kw_only=True):
         upcoming: The next times at which each schedule will run.
         outcomes: How each schedule's runs ended.
         is_led: Whether a beat process is running.
+        other_scheduler: The app's own scheduler class, whose state is unknown.
         trouble: Why the schedules could not be loaded.
         after: The `after` parameter for the next page, or None if this is the last one.
     """
@@ -70,6 +71,7 @@ class Schedules(msgspec.Struct, frozen=True, kw_only=True):
     upcoming: dict[str, tuple[float, ...]] = {}
     outcomes: dict[str, Outcomes] = {}
     is_led: bool = True
+    other_scheduler: Public[str | None] = None
     trouble: Public[str | None] = None
     after: Public[str | None] = None
 
@@ -113,6 +115,7 @@ def list_schedules(context: ConsoleContext, request: PageRequest) -> PageContent
             runs = service.upcoming_runs([it.name for it in reports], _UPCOMING + 1) if reports else []
             is_stored = any(report.source == "stored" for report in reports)
             is_led = service.beat_leader_lease(is_stored=is_stored) is not None
+            other = service.other_scheduler
         return Schedules(
             schedules=tuple(
                 sorted(reports, key=lambda it: (it.fault is None, it.due_slot is None, it.state != "paused"))
@@ -122,6 +125,7 @@ def list_schedules(context: ConsoleContext, request: PageRequest) -> PageContent
                 for report, run in zip(reports, runs, strict=True)
             },
             is_led=is_led,
+            other_scheduler=other,
             after=stored[_PAGE_SIZE - 1] if len(stored) > _PAGE_SIZE else None,
         )
 

@@ -17,9 +17,11 @@ from celeriac.errors import ScheduleError
 from celeriac.message.user_data import Public
 from celeriac.pending import TaskFilter
 from celeriac.plan import Plan
+from celeriac.schedule.dispatch import find_last_missed
 from celeriac.schedule.ledger import ScheduleLedger, ScheduleState
+from celeriac.schedule.planned import ConditionalTimes
 from celeriac.schedule.sending import has_result_backend
-from celeriac.schedule.slots import DeclaredSchedule, last_missed_occurrence, occurrences_after
+from celeriac.schedule.slots import DeclaredSchedule, is_counted_from_last_run, occurrences_after
 from celeriac.schedule.stored import conflict_error
 
 _RESULT_STATES = {
@@ -89,6 +91,11 @@ class OccurrenceRuns:
         times = declared.slots
         if times is None:
             raise _range_error(f"the schedule is invalid: {declared.fault}", "correct the schedule")
+        if is_counted_from_last_run(times) or isinstance(times, ConditionalTimes):
+            raise _range_error(
+                "the schedule counts from its last run, so it has no fixed occurrences",
+                "send it without --from, or move it to the plan",
+            )
         first, last = _parse_time(start, times.zone, time.min), _parse_time(end, times.zone, time.max)
         if first > last:
             raise _range_error("the range ends before it starts", "swap --from and --to")
@@ -98,9 +105,7 @@ class OccurrenceRuns:
         with PendingTasks.of(self._app) as pending:
             queued = pending.scan(TaskFilter(task=declared.task), None, limit=_MAX_PENDING).tasks
         deadline_s = self._plan.beat.deadline.total_seconds()
-        missed = last_missed_occurrence(
-            times, declared.catch_up, entry.settled, now - declared.offset_s, deadline_s
-        )
+        missed = find_last_missed(self._app, declared, entry, now, deadline_s)
         is_active = entry.text == times.text and entry.paused_at is None
         found = []
         for item in self._look_up(slots, {task.id: task.state for task in queued}):

@@ -29,11 +29,13 @@ from celeriac.plan.report import truncate_known_values
 from celeriac.plan.rules.queues import application_task_names
 from celeriac.redaction import shell_quote
 from celeriac.schedule.definitions import declare_definition, decode_definition, encode_definition
-from celeriac.schedule.dispatch import DISPATCH_BATCH_SIZE
+from celeriac.schedule.dispatch import DISPATCH_BATCH_SIZE, apply_changes
 from celeriac.schedule.leadership import beat_lease_name
 from celeriac.schedule.ledger import OFF, LedgerEntry, ScheduleLedger, ScheduleState
+from celeriac.schedule.own import with_last_run
 from celeriac.schedule.planned import ConditionalTimes
 from celeriac.schedule.reading import app_plan_or_default, read_enabled_schedules
+from celeriac.schedule.selection import other_scheduler
 from celeriac.schedule.sending import ScheduledTask, SchedulePublisher, has_task_ended
 from celeriac.schedule.slots import Arguments, DeclaredSchedule, count_missed_occurrences, occurrences_after
 from celeriac.schedule.stored import StoredSchedules, conflict_error, retime_entry
@@ -48,6 +50,7 @@ from celeriac.units import format_count
 _MAX_WRITE_ATTEMPTS = 50
 _HORIZON_S = 36_525 * 86_400
 _MOVING = "`celeriac move` has stopped it. If that command was interrupted, repeat it"
+_UNSEEN = ScheduleState(text=OFF, settled=0.0)
 _Change = Callable[[DeclaredSchedule, ScheduleState], ScheduleState | None]
 
 
@@ -58,7 +61,8 @@ class ScheduleReport(msgspec.Struct, frozen=True, kw_only=True):
         source: "plan", "code" (`beat_schedule` or `add_periodic_task`), "django" (the admin's tables) or "stored"
             (created at run time).
         when: A description of when it runs.
-        state: "active", "paused", "new" (beat has not seen it yet) or "faulty" (`fault` has the reason).
+        state: "active", "paused", "new" (beat has not seen it yet), "faulty" (`fault` has the reason) or
+            "external" (another scheduler class sends it, so its times and counts are unknown).
         next_slot: The next occurrence. None if there is none, or if the schedule is paused indefinitely.
         due_slot: The first occurrence that is due and unsent. None if there is none, or if the schedule is paused.
         sent: The number of sent occurrences. `missed`, `skipped` and `waiting` are counted likewise.
@@ -133,9 +137,26 @@ class ScheduleService:
     def _declared(self) -> dict[str, DeclaredSchedule]:
         return {declared.name: declared for declared in read_enabled_schedules(self._app)}
 
+    @cached_property
+    def other_scheduler(self) -> str | None:
+        """The app's own scheduler class, whose state cannot be read or changed. None if Celeriac's is in use."""
+        other = other_scheduler(self._app)
+        # `celery beat -S celeriac` overrides the setting.
+        return other if other is not None and self.beat_leader_lease() is None else None
+
+    def _require_celeriac_scheduler(self, refused: str) -> None:
+        if self.other_scheduler is not None:
+            raise ScheduleError(
+                "SCHED-020",
+                f"{refused}, because beat runs {self.other_scheduler}, which does not use Celeriac's state.",
+                at="beat_scheduler",
+                fix="use that scheduler's own tools, or remove the setting to use Celeriac's scheduler",
+            )
+
     def reload(self) -> None:
         """Read the declared schedules again. Those in a database can change while the service is open."""
         self.__dict__.pop("_declared", None)
+        self.__dict__.pop("other_scheduler", None)
 
     def close(self) -> None:
         """Close the coordination store."""
@@ -195,7 +216,7 @@ class ScheduleService:
                     )
                 ),
             )
-            for declared in self.get(names)
+            for declared in self._with_last_runs(self.get(names))
         ]
 
     def set(self, name: str, schedule: Schedule) -> bool:
@@ -248,6 +269,7 @@ class ScheduleService:
                 name, f"it is a {type(schedule).__name__}", "pass a celeriac.Schedule"
             )
         self._require_not_declared(name)
+        self._require_celeriac_scheduler("a stored schedule would not be sent")
         if str(schedule.task) not in self._app.tasks:
             self._app.loader.import_default_modules()
         verify_schedule(self._plan, name, schedule, application_task_names(self._app.tasks))
@@ -335,6 +357,7 @@ class ScheduleService:
             BrokerError: If a task cannot be published. The earlier ones have been sent.
         """
         (declared,) = self.get([name])
+        self._require_celeriac_scheduler("the missed occurrences are unknown")
         entry, now = self._entry_of(declared), self._clock.wall()
         with closing(OccurrenceRuns(self._app, self._plan, self._store, declared, entry)) as runs:
             found = runs.plan_backfill(start, end, now, again=again)
@@ -412,6 +435,7 @@ class ScheduleService:
         They resume automatically at `until`, in epoch seconds. If it is None, they stay paused until `resume` is
         called.
         """
+        self._require_celeriac_scheduler("a schedule cannot be paused")
         now = self._clock.wall()
 
         def mark_paused(_: DeclaredSchedule, entry: ScheduleState) -> ScheduleState | None:
@@ -428,11 +452,12 @@ class ScheduleService:
             ScheduleError: If the schedule has no next occurrence.
         """
         declared = self.get([name])[0]
+        self._require_celeriac_scheduler("a run cannot be skipped")
         with audited_action(self._plan, "skip", f"schedule {name}") as entry:
             skipped: list[float] = []
 
             def skip_next_occurrence(_: DeclaredSchedule, entry: ScheduleState) -> ScheduleState:
-                slot = _next_occurrence_to_send(declared, entry, self._clock.wall())
+                slot = _next_occurrence_to_send(with_last_run(declared, entry), entry, self._clock.wall())
                 if slot is None:
                     raise ScheduleError(
                         "SCHED-007",
@@ -449,6 +474,7 @@ class ScheduleService:
 
     def resume(self, names: Iterable[str]) -> list[str]:
         """Resume schedules, and return those that were paused. Occurrences that fell within the pause are not sent."""
+        self._require_celeriac_scheduler("a schedule cannot be resumed")
         now = self._clock.wall()
 
         def mark_resumed(declared: DeclaredSchedule, entry: ScheduleState) -> ScheduleState | None:
@@ -504,7 +530,20 @@ class ScheduleService:
 
     def _entry_of(self, declared: DeclaredSchedule) -> ScheduleState:
         page = self._ledger_of(declared).read(declared.name)
-        return page.entry if page else ScheduleState(text=OFF, settled=0.0)
+        return page.entry if page else _UNSEEN
+
+    def _apply_changes(self, declared: DeclaredSchedule, entry: ScheduleState) -> ScheduleState:
+        """Return a schedule's state as it is once beat has seen the schedule in its present form."""
+        return apply_changes(declared, entry, self._clock.wall(), self._plan.beat.deadline.total_seconds())
+
+    def _with_last_runs(self, schedules: Sequence[DeclaredSchedule]) -> Iterator[DeclaredSchedule]:
+        for start in range(0, len(schedules), DISPATCH_BATCH_SIZE):
+            batch = schedules[start : start + DISPATCH_BATCH_SIZE]
+            pages = self._ledger.read_many([declared.name for declared in batch if declared.is_own])
+            for declared in batch:
+                page = pages.get(declared.name)
+                entry = page.entry if isinstance(page, LedgerEntry) else _UNSEEN
+                yield with_last_run(declared, self._apply_changes(declared, entry))
 
     def _update_ledger_entry(self, declared: DeclaredSchedule, change: _Change) -> bool:
         """Update a ledger entry, retrying on conflicts with beat. Return False if there is nothing to change."""
@@ -512,13 +551,8 @@ class ScheduleService:
             stored = self._ledger_of(declared).read(declared.name)
             if declared.source == "stored" and (stored is None or stored.entry.definition is None):
                 raise self.unknown_schedule_error(declared.name)
-            if stored is None:
-                # Beat has not seen this schedule yet, so create its entry. Its occurrences count from now.
-                text = declared.slots.text if declared.slots is not None else OFF
-                stored = LedgerEntry(
-                    declared.name, ScheduleState(text=text, settled=self._clock.wall()), ABSENT
-                )
-            changed = change(declared, stored.entry)
+            stored = stored or LedgerEntry(declared.name, _UNSEEN, ABSENT)
+            changed = change(declared, self._apply_changes(declared, stored.entry))
             if changed is None:
                 return False
             if self._ledger_of(declared).write(stored, changed) is not None:
@@ -530,7 +564,11 @@ class ScheduleService:
     ) -> ScheduleReport:
         if isinstance(stored, ScheduleError):
             raise stored
-        entry = stored.entry if stored is not None else ScheduleState(text="", settled=now)
+        is_external = self.other_scheduler is not None and declared.source != "stored"
+        if is_external:
+            stored = None
+        entry = self._apply_changes(declared, stored.entry if stored is not None else _UNSEEN)
+        declared = with_last_run(declared, entry)
         state = "new" if stored is None else "active" if entry.paused_at is None else "paused"
         running = entry.running if declared.overlap != "allow" else None
         if running is not None and has_task_ended(self._app, running, entry.running_since or now, now):
@@ -540,11 +578,11 @@ class ScheduleService:
             task=declared.task,
             source=declared.source,
             when=declared.slots.text if declared.slots is not None else "",
-            state="faulty" if declared.fault else state,
+            state="external" if is_external else "faulty" if declared.fault else state,
             catch_up=declared.catch_up,
             overlap=declared.overlap,
             next_slot=None
-            if declared.fault
+            if declared.fault or is_external
             else _send_time(declared, _next_occurrence_to_send(declared, entry, now)),
             paused_until=entry.paused_until,
             due_slot=_send_time(declared, _overdue_occurrence(declared, entry, now - declared.offset_s))
@@ -580,9 +618,8 @@ def _next_occurrence_to_send(declared: DeclaredSchedule, entry: ScheduleState, n
     is_paused = entry.paused_at is not None
     if declared.slots is None or (is_paused and entry.paused_until is None):
         return None
-    settled = entry.settled if entry.text == declared.slots.text else 0.0
     return declared.slots.next_occurrence_after(
-        max(settled, max(now, entry.paused_until or 0.0) - declared.offset_s)
+        max(entry.settled, max(now, entry.paused_until or 0.0) - declared.offset_s)
     )
 
 
@@ -590,10 +627,10 @@ def _overdue_occurrence(declared: DeclaredSchedule, entry: ScheduleState, now: f
     if entry.claimed is not None:
         return entry.claimed
     slots = declared.slots
-    # If the schedule's timing has changed, its past occurrences are not due. Only beat calls a custom `is_due`.
-    if slots is None or entry.text != slots.text or isinstance(slots, ConditionalTimes):
+    # Only beat calls a custom `is_due`.
+    if slots is None or entry.text == OFF or isinstance(slots, ConditionalTimes):
         return None
-    following = slots.next_occurrence_after(max(entry.settled, declared.since or 0.0))
+    following = slots.next_occurrence_after(entry.settled)
     return following if following is not None and following <= now else None
 
 
