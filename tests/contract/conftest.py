@@ -88,7 +88,7 @@ def coordination_url(request: pytest.FixtureRequest, tmp_path: Path) -> str:
     with psycopg.connect(url, autocommit=True) as connection:
         for table in tables.metadata.sorted_tables:
             if table is not tables.layout:
-                connection.execute(f"DELETE FROM {table.name}")
+                connection.execute(f"DELETE FROM celeriac.{table.name}")
     return url
 
 

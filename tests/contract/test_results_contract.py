@@ -47,7 +47,8 @@ def app(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Celery]:
     elif request.param == "postgres":
         place = request.getfixturevalue("postgres_results")
         with psycopg.connect(place, autocommit=True) as connection:
-            if connection.execute("SELECT to_regclass('celeriac_results')").fetchone() != (None,):
+            if connection.execute("SELECT to_regclass('celeriac.celeriac_results')").fetchone() != (None,):
+                connection.execute("SET search_path = celeriac")
                 connection.execute("TRUNCATE celeriac_results, celeriac_groups, celeriac_chords CASCADE")
     else:
         place = f"sqlite:///{tmp_path / 'deep' / 'results.db'}"

@@ -122,7 +122,7 @@ def test_the_demo_runs_on_redis_and_postgres(on_redis: Etl) -> None:
         # The sample, and the mended file.
         assert warehouse.execute("SELECT count(DISTINCT batch) FROM sales").fetchone() == (2,)
     with psycopg.connect(on_redis.environ["STATE_URL"]) as records:
-        assert records.execute("SELECT count(*) FROM letters").fetchone() == (1,)
+        assert records.execute("SELECT count(*) FROM celeriac.letters").fetchone() == (1,)
 
 
 @pytest.mark.soak

@@ -7,6 +7,7 @@ import importlib.util
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
+from dataclasses import replace
 from functools import lru_cache
 from typing import Any
 
@@ -59,10 +60,11 @@ LISTENER_LOCK = 0x43656C4C
 FINISHED_TASKS = NotificationChannel(CHANNEL, LISTENER_LOCK, linger_s=10.0, is_polled=True)
 #: A parameter in the notation that SQLite uses too.
 _PARAMETER = re.compile(r"(?<![:\w]):(\w+)")
+#: Stands for the schema in statements, which are built before a connection has shown where the tables are.
+_SCHEMA = "<schema>."
 
 
-def _build_postgres_dialect(url: PostgresUrl) -> SqlDialect:
-    prefix = url.qualified_table_name("celeriac_")
+def _build_postgres_dialect(prefix: str) -> SqlDialect:
     return SqlDialect(
         prefix=prefix,
         types={
@@ -134,8 +136,9 @@ def _encode_batch(batch: Sequence[PendingResultWrite]) -> tuple[str, bytes]:
 def schema_sql(url: PostgresUrl) -> str:
     """Return the statements that create the result tables in an existing schema."""
     table = url.qualified_table_name(_FORMAT_TABLE)
+    dialect = _build_postgres_dialect(url.qualified_table_name("celeriac_"))
     return (
-        f"{schema_statements(_build_postgres_dialect(url))}\n"
+        f"{schema_statements(dialect)}\n"
         f"CREATE TABLE {table} (version integer NOT NULL);\n"
         f"INSERT INTO {table} VALUES ({VERSION});\n"
     )
@@ -165,23 +168,24 @@ class PostgresDatabase:
                 fix="fix [celeriac].results",
             ) from error
         self.at = self._url.at
-        self.dialect = _build_postgres_dialect(self._url)
+        self.dialect = _build_postgres_dialect(f"{_SCHEMA}celeriac_")
         self.step = AdaptiveBatchSize(_DELETE_BATCH_S, _MAX_DELETE_ROWS)
         self._write_statement = build_results_statement(self.dialect)
         self.pool = get_shared_connection_pool(self._url)
         self.listener = self.pool.listener
         self._has_tables = self._is_in_use = False
+        self._schema, self._qualifier = self._url.schema, ""
 
     @contextmanager
     def autocommit_executor(self) -> Iterator[Execute]:
         with self._session() as session:
-            yield _make_statement_executor(session)
+            yield _make_statement_executor(session, self._qualifier)
 
     @contextmanager
     def transaction(self) -> Iterator[Execute]:
         # After an exception the pool closes the connection, which rolls the transaction back.
         with self._session() as session, session.begin():
-            yield _make_statement_executor(session)
+            yield _make_statement_executor(session, self._qualifier)
 
     def write(self, outcomes: Sequence[PendingResultWrite]) -> list[PendingResultWrite]:
         return self.write_with(self._write_statement, outcomes)
@@ -194,9 +198,8 @@ class PostgresDatabase:
         for batch in _split_into_batches_of_distinct_tasks(outcomes):
             values = (*_encode_batch(batch), *parameters)
             with self._session() as session:
-                refused += _announce(
-                    session, batch, *msgspec.json.decode(session.fetch_value(statement, *values))
-                )
+                reply = session.fetch_value(_qualify(statement, self._qualifier), *values)
+                refused += _announce(session, batch, *msgspec.json.decode(reply))
         return refused
 
     def write_along(
@@ -219,8 +222,14 @@ class PostgresDatabase:
 
     def _find_tables(self) -> bool:
         with self._translate_errors(), self.pool.borrow_connection(self, _LIMITS) as session:
-            session.use_schema(self._url.schema)
-            return read_format_version(session, self._url, _FORMAT_TABLE) is not None
+            return read_format_version(session, self._locate_tables(session), _FORMAT_TABLE) is not None
+
+    def _locate_tables(self, session: AutocommitConnection) -> PostgresUrl:
+        """Return the URL with the schema that has the tables, or will have them."""
+        url = replace(self._url, schema=self.pool.find_schema(session, self._url, "store"))
+        session.use_schema(url.schema)
+        self._schema, self._qualifier = url.schema, url.qualified_table_name("")
+        return url
 
     def reclaim_space(self, for_s: float) -> bool:
         # Autovacuum reclaims the space.
@@ -235,10 +244,10 @@ class PostgresDatabase:
     def _session(self) -> Iterator[AutocommitConnection]:
         self._is_in_use = True
         with self._translate_errors(), self.pool.borrow_connection(self, _LIMITS) as session:
-            session.use_schema(self._url.schema)
             if not self._has_tables:
-                _ensure_tables(session, self._url)
+                _ensure_tables(session, self._locate_tables(session))
                 self._has_tables = True
+            session.use_schema(self._schema)
             yield session
 
     @contextmanager
@@ -317,13 +326,18 @@ def _notify_finished_tasks(session: AutocommitConnection, task_ids: Sequence[str
 
 
 @lru_cache(maxsize=200)
+def _qualify(statement: str, qualifier: str) -> str:
+    return statement.replace(_SCHEMA, qualifier)
+
+
+@lru_cache(maxsize=200)
 def _to_psycopg_notation(statement: str) -> str:
     return _PARAMETER.sub(r"%(\1)s", statement.replace("%", "%%"))
 
 
-def _make_statement_executor(session: AutocommitConnection) -> Execute:
+def _make_statement_executor(session: AutocommitConnection, qualifier: str) -> Execute:
     def execute(statement: str, values: Mapping[str, Any]) -> Any:
-        return session.execute(_to_psycopg_notation(statement), values)
+        return session.execute(_to_psycopg_notation(_qualify(statement, qualifier)), values)
 
     return execute
 

@@ -87,7 +87,7 @@ def tables_exist(url: str, folder: Path = Path()) -> bool:
         outage_reason,
     )
 
-    with open_engine_if_database_exists(url, folder) as engine:
+    with open_engine_if_database_exists(url, folder, "store") as engine:
         if engine is None:
             return False
         try:

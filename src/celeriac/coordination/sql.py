@@ -98,7 +98,7 @@ class SqlCoordination:
 
         The tables are created on first use.
         """
-        self._engine = open_engine(url, folder)
+        self._engine = open_engine(url, folder, "store")
         self._engine.update_execution_options(sets_lock_timeout=True)
         self._clock = clock
         self._is_sqlite = self._engine.dialect.name == "sqlite"

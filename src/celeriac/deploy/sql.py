@@ -72,7 +72,7 @@ def _iter_postgres_store_urls(plan: Plan) -> Iterator[tuple[str, PostgresUrl]]:
         # Django's own migration creates celeriac_outbox.
         is_migrated = store == "outbox" and url.startswith("django:") and "schema=" not in url
         if is_postgres_url(url) and not is_migrated:
-            yield store, parse_url(url)
+            yield store, parse_url(url) if store == "outbox" else parse_broker_url(url)
 
 
 def _render_sql_file_for_database(plan: Plan, stores: dict[str, PostgresUrl]) -> str:

@@ -11,7 +11,7 @@ from celeriac.errors import PlanError
 from celeriac.redaction import redacted_url
 
 DJANGO_SCHEME = "django"
-#: The broker's schema. In `public`, the application's migration tool would find tables that it does not manage.
+#: Celeriac's schema. In `public`, the application's migration tool would find tables that it does not manage.
 DEFAULT_SCHEMA = "celeriac"
 
 _URL = re.compile(
@@ -30,15 +30,17 @@ class PostgresUrl:
 
     Attributes:
         at: The URL without its password, for error messages.
-        schema: The schema of Celeriac's tables, or None for the connection's default schema.
+        schema: The schema of Celeriac's tables, if the URL specifies one.
         django_alias: The key in Django's `DATABASES` that specifies the server, if the URL does not.
         options: The libpq parameters that the URL specifies.
+        credential_provider: The import path of the class that supplies each connection's password.
     """
 
     at: str
     schema: str | None
     django_alias: str | None
     options: dict[str, str] = field(repr=False, hash=False)
+    credential_provider: str | None = None
 
     def qualified_table_name(self, name: str) -> str:
         """Return the name of a table as SQL, with the schema if there is one."""
@@ -73,13 +75,13 @@ def parse_url(url: str) -> PostgresUrl:
         raise ValueError("an invalid form")
     query = _parse_query(found["query"] or "")
     options = dict(query)
-    schema = options.pop("schema", None)
+    schema, provider = options.pop("schema", None), options.pop("credential_provider", None)
     if schema is not None and not _SCHEMA.match(schema):
         raise ValueError("a schema that is not a lower-case SQL name of up to 63 characters")
     if found["scheme"] == DJANGO_SCHEME:
         if found["user"] is not None or found["database"] or not re.fullmatch(r"[\w-]*", found["hosts"]):
             raise ValueError("something other than the alias of a Django database")
-        return PostgresUrl(redacted_url(url), schema, found["hosts"] or "default", options)
+        return PostgresUrl(redacted_url(url), schema, found["hosts"] or "default", options, provider)
     address = {"user": found["user"], "password": found["password"], "dbname": found["database"]}
     parameters = {name: unquote(value) for name, value in address.items() if value}
     parameters |= _libpq_host_and_port_parameters(found["hosts"].split(","))
@@ -88,7 +90,7 @@ def parse_url(url: str) -> PostgresUrl:
         # SQLAlchemy's notation: ?host=a:5432&host=b:5432
         options |= _libpq_host_and_port_parameters(query_hosts)
     at = redacted_url(f"postgresql://{url.partition('://')[2]}")
-    return PostgresUrl(at, schema, None, parameters | options)
+    return PostgresUrl(at, schema, None, parameters | options, provider)
 
 
 def parse_broker_url(url: str) -> PostgresUrl:

@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any
+from typing import Any, Literal
+
+#: Whose tables a connection uses: those of the records, those of another store, or the application's own.
+TableOwner = Literal["records", "store", "application"]
 
 #: libpq parameters that the URL can override. The kernel closes a connection whose peer is silent for 15 s.
 LIBPQ_DEFAULTS = {

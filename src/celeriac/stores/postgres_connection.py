@@ -19,6 +19,7 @@ from psycopg.pq.abc import PGresult
 from psycopg.waiting import Ready
 
 from celeriac.plan.postgres import PostgresUrl
+from celeriac.stores.credentials import load_credential_provider
 from celeriac.stores.postgres import LIBPQ_DEFAULTS, create_schema, is_out_of_connections
 from celeriac.stores.postgres_text import TextEscaper, escaper_for_encoding
 from celeriac.system import silence
@@ -82,6 +83,8 @@ class _ServerState:
 
 
 _servers: ProcessLocal[defaultdict[object, _ServerState]] = ProcessLocal(lambda: defaultdict(_ServerState))
+#: One instance of each class, so that it can cache its token.
+_credential_providers: ProcessLocal[dict[str, Any]] = ProcessLocal(dict)
 
 
 def _server_state(url: PostgresUrl) -> _ServerState:
@@ -130,11 +133,11 @@ class PostgresConnection(psycopg.Connection[Any]):
             connect_timeout_s: How long to wait for each host, unless the URL has a `connect_timeout`.
             reply_timeout_s: The initial `timeout_s`.
         """
-        server = _server_state(url)
+        server, credentials = _server_state(url), _fetch_credentials(url)
         try:
             # Name resolution and TLS setup take process-wide locks, which a fork must not inherit.
             with delay_forks():
-                session = cls(_connect_to_any_host(url, connect_timeout_s))
+                session = cls(_connect_to_any_host(url, credentials, connect_timeout_s))
         except psycopg.OperationalError as error:
             if is_out_of_connections(error):
                 server.refused_at = time.monotonic()
@@ -399,9 +402,28 @@ def create_tables(
         return read_format_version(session, url, format_table) or 0
 
 
-def _connect_to_any_host(url: PostgresUrl, timeout_s: float) -> Any:
+def _fetch_credentials(url: PostgresUrl) -> dict[str, str]:
+    """Return the current password of the URL's credential provider, and its user if it gives one."""
+    if (name := url.credential_provider) is None:
+        return {}
+    providers = _credential_providers.get()
+    try:
+        if name not in providers:
+            providers[name] = load_credential_provider(name)
+        credentials = providers[name].get_credentials()
+    except Exception as error:  # A token service can be unavailable, like the server.
+        raise psycopg.OperationalError(f"{name} has given no credentials: {error}") from error
+    match credentials:
+        case (str(password),):
+            return {"password": password}
+        case (str(user), str(password)):
+            return {"user": user, "password": password}
+    raise psycopg.OperationalError(f"{name}.get_credentials must return (password,) or (user, password)")
+
+
+def _connect_to_any_host(url: PostgresUrl, credentials: dict[str, str], timeout_s: float) -> Any:
     """Return a libpq connection. psycopg's own loop waits at least 2 s for each host, regardless of a deadline."""
-    parameters = {**LIBPQ_DEFAULTS, **url.connect_arguments(), "client_encoding": "utf8"}
+    parameters = {**LIBPQ_DEFAULTS, **url.connect_arguments(), **credentials, "client_encoding": "utf8"}
     parameters = conninfo.conninfo_to_dict("", **parameters)
     if "connect_timeout" in parameters:
         timeout_s = conninfo.timeout_from_conninfo(parameters)

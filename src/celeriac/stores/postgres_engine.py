@@ -12,6 +12,7 @@ from psycopg.pq import TransactionStatus
 from sqlalchemy import Connection, Dialect, Engine, NullPool, create_engine, event, make_url
 
 from celeriac.plan.postgres import PostgresUrl
+from celeriac.stores.postgres import TableOwner
 from celeriac.stores.postgres_connection import AutocommitConnection
 from celeriac.stores.postgres_pool import PoolLimits, get_shared_connection_pool
 
@@ -26,11 +27,12 @@ class _BorrowedConnection:
     """Stands in for a psycopg connection. `close` restores its settings and returns it to the pool."""
 
     session: AutocommitConnection
+    schema: str | None
     _loan: ExitStack
     _pid: int
 
-    def __init__(self, session: AutocommitConnection, loan: ExitStack) -> None:
-        vars(self).update(session=session, _loan=loan, _pid=os.getpid())
+    def __init__(self, session: AutocommitConnection, schema: str | None, loan: ExitStack) -> None:
+        vars(self).update(session=session, schema=schema, _loan=loan, _pid=os.getpid())
         loan.callback(_restore_settings, session, session.prepare_threshold)
         # A cached plan could date from an empty table.
         session.autocommit, session.prepare_threshold = False, None
@@ -62,8 +64,10 @@ def _restore_settings(session: AutocommitConnection, prepare_threshold: int | No
         session.isolation_level = psycopg.IsolationLevel.READ_COMMITTED
 
 
-def create_borrowing_engine(url: PostgresUrl, limits: PoolLimits, options: Mapping[str, Any]) -> Engine:
-    """Return a fork-safe engine on which unqualified table names refer to the URL's schema.
+def create_borrowing_engine(
+    url: PostgresUrl, owner: TableOwner, limits: PoolLimits, options: Mapping[str, Any]
+) -> Engine:
+    """Return a fork-safe engine on which unqualified table names refer to the schema of `owner`.
 
     With the execution option `sets_lock_timeout`, the caller sets that timeout in its own transactions.
     """
@@ -72,8 +76,9 @@ def create_borrowing_engine(url: PostgresUrl, limits: PoolLimits, options: Mappi
     def borrow() -> _BorrowedConnection:
         with ExitStack() as loan:
             session = loan.enter_context(pool.borrow_connection(borrow, limits))
-            session.use_schema(url.schema)
-            return _BorrowedConnection(session, loan.pop_all())
+            schema = pool.find_schema(session, url, owner)
+            session.use_schema(schema)
+            return _BorrowedConnection(session, schema, loan.pop_all())
 
     if dialect := _initialized_dialects.get(url):
         engine = Engine(NullPool(borrow, dialect=dialect), dialect, _ENGINE_URL, execution_options=options)
@@ -103,7 +108,7 @@ def create_borrowing_engine(url: PostgresUrl, limits: PoolLimits, options: Mappi
         driver: Any = connection.connection.driver_connection
         settings = [
             driver.local_settings,
-            driver.is_pooled and url.schema and f'SET LOCAL search_path = "{url.schema}"',
+            driver.is_pooled and driver.schema and f'SET LOCAL search_path = "{driver.schema}"',
             not connection.get_execution_options().get("sets_lock_timeout") and _SET_LOCK_TIMEOUT,
         ]
         if any(settings) and not driver.autocommit:

@@ -6,12 +6,12 @@ import re
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
-from kombu.utils import imports
 from redis import Connection, ConnectionPool, Sentinel, SSLConnection
 from redis.connection import parse_url
 
 from celeriac.compat.redis_connection import Address, MasterConnection, MasterTlsConnection
 from celeriac.plan.brokers import cluster_node_urls, scheme_of, split_failover_urls
+from celeriac.stores.credentials import load_credential_provider
 from celeriac.stores.redis import DISCOVERY_OPTIONS, sentinel_connection_options
 from celeriac.stores.redis_cluster import ClusterTopology
 from celeriac.stores.redis_connection import configure_pool
@@ -83,21 +83,6 @@ def _create_plain_pool(url: str, tag: str, options: Mapping[str, Any]) -> Any:
     )
     pool.server_name = tuple(hosts)
     return pool
-
-
-def load_credential_provider(provider: object) -> object:
-    """Return a credential provider, instantiating it if it is given by the name of its class.
-
-    Raises:
-        ValueError: If the class cannot be imported.
-    """
-    if not isinstance(provider, str):
-        return provider
-    import_class: Callable[[str], Any] = imports.symbol_by_name
-    try:
-        return import_class(provider)()
-    except (ImportError, AttributeError) as error:
-        raise ValueError(f'the credential provider "{provider}" cannot be imported ({error})') from error
 
 
 def _per_server_urls(url: str) -> list[str]:

@@ -11,10 +11,10 @@ if TYPE_CHECKING:
 #: The pages of a PostgreSQL table that a sample reads. A table with no more pages is counted exactly.
 SAMPLED_PAGES = 200
 #: A table can grow from nothing to millions of rows between two runs of ANALYZE, so a bounded read on PostgreSQL must
-#: not be planned from statistics. This lasts until the end of the transaction.
-FORCE_INDEXES = "SELECT " + ", ".join(
-    f"set_config('{name}', 'off', true)"
-    for name in ("enable_seqscan", "enable_bitmapscan", "enable_sort", "jit")
+#: not be planned from statistics. This lasts until the end of the transaction. RDS Proxy would pin the session after
+#: `set_config`.
+FORCE_INDEXES = "; ".join(
+    f"SET LOCAL {name} = off" for name in ("enable_seqscan", "enable_bitmapscan", "enable_sort", "jit")
 )
 #: The rows of a SQLite table that a sample reads.
 _SAMPLED_ROWS = 2000

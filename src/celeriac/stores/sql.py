@@ -19,7 +19,7 @@ from celeriac.origin import install_command
 from celeriac.plan.brokers import is_postgres_url, scheme_of
 from celeriac.plan.postgres import PostgresUrl, parse_url
 from celeriac.stores import SQL_SCHEMES, sqlite
-from celeriac.stores.postgres import READ_ONLY_STATE, TRANSIENT_STATES, create_schema
+from celeriac.stores.postgres import READ_ONLY_STATE, TRANSIENT_STATES, TableOwner, create_schema
 from celeriac.system.forks import (
     no_fork,
     protect_inherited_from_gc,
@@ -42,19 +42,20 @@ _MAX_CONNECTIONS = 15
 _URL_OPTION = "celeriac_url"
 
 
-def open_engine(url: str, folder: Path) -> Engine:
+def open_engine(url: str, folder: Path, owner: TableOwner = "records") -> Engine:
     """Return a fork-safe engine that connects on first use.
 
     Args:
         url: "sqlite:///relative/file", "sqlite:////absolute/file", or a URL for `celeriac.plan.postgres.parse_url`.
         folder: The directory against which a relative path is resolved. Missing parent directories are created.
+        owner: Whose tables it uses, which decides their schema if a PostgreSQL URL specifies none.
 
     Raises:
         RecordsError: If the URL is invalid, the driver is missing, or the directory cannot be created.
     """
     try:
         if is_postgres_url(url) or scheme_of(url).startswith(("postgresql+", "postgres+")):
-            return _create_postgres_engine(parse_url(url))
+            return _create_postgres_engine(parse_url(url), owner)
         parsed = make_url(url)
     except (ArgumentError, ValueError) as error:
         raise RecordsError(
@@ -140,13 +141,15 @@ def _set_reply_timeout(connection: Connection, timeout_s: float) -> None:
 
 
 @contextmanager
-def open_engine_if_database_exists(url: str, folder: Path) -> Iterator[Engine | None]:
+def open_engine_if_database_exists(
+    url: str, folder: Path, owner: TableOwner = "records"
+) -> Iterator[Engine | None]:
     """Yield an engine like `open_engine`, or None if that would create an SQLite file."""
     scheme, _, path = url.partition("://")
     if scheme.partition("+")[0] == "sqlite" and not (folder / path.removeprefix("/")).exists():
         yield None
         return
-    engine = open_engine(url, folder)
+    engine = open_engine(url, folder, owner)
     try:
         yield engine
     finally:
@@ -223,7 +226,7 @@ def close_engine(engine: Engine) -> None:
     engine.dispose()
 
 
-def _create_postgres_engine(url: PostgresUrl) -> Engine:
+def _create_postgres_engine(url: PostgresUrl, owner: TableOwner) -> Engine:
     if importlib.util.find_spec("psycopg") is None:
         raise RecordsError(
             "RECORD-005",
@@ -236,7 +239,7 @@ def _create_postgres_engine(url: PostgresUrl) -> Engine:
     limits = postgres_pool.PoolLimits(
         "sql", _MAX_CONNECTIONS, CONNECT_TIMEOUT_S, REPLY_TIMEOUT_S, ping_timeout_s=PING_TIMEOUT_S
     )
-    return postgres_engine.create_borrowing_engine(url, limits, {_URL_OPTION: url})
+    return postgres_engine.create_borrowing_engine(url, owner, limits, {_URL_OPTION: url})
 
 
 def display_url(engine: Engine) -> str:
@@ -246,7 +249,7 @@ def display_url(engine: Engine) -> str:
 
 
 def create_missing_schema(connection: Connection) -> None:
-    """Create the PostgreSQL schema that the connection's URL specifies, if any, in the current transaction."""
-    url: PostgresUrl | None = connection.engine.get_execution_options().get(_URL_OPTION)
-    if url is not None:
-        create_schema(connection.exec_driver_sql, url.schema)
+    """Create the PostgreSQL schema of the connection's tables, if necessary, in the current transaction."""
+    if _URL_OPTION in connection.get_execution_options():
+        driver: Any = connection.connection.driver_connection
+        create_schema(connection.exec_driver_sql, driver.schema)

@@ -37,7 +37,7 @@ _HAND_OFFS_AT_START, _HAND_OFFS_PER_S = 500, 30
 #: A statement of the result backend, which shares its connections with the broker.
 _POSTGRES_RESULTS = re.compile(r"celeriac_(results|groups|chord)|^BEGIN")
 #: The stores share their connections, so the outage of one must not keep the others from connecting.
-_POSTGRES_SETUP = re.compile(r"pg_stat_get_activity|tcp_keepalives|SET search_path")
+_POSTGRES_SETUP = re.compile(r"pg_stat_get_activity|tcp_keepalives|letters_newest'|SET search_path")
 #: A statement that changes rows, including a call of one of the broker's functions.
 _POSTGRES_WRITE = re.compile(r"INSERT INTO|DELETE FROM|UPDATE \S+ (AS \w+ )?SET|\.celeriac_\w+\(")
 _HARNESS = "simulation"
@@ -84,7 +84,7 @@ _SCRIPT_CALL = re.compile(rb"EVALSHA\r\n\$40\r\n(\w+)")
 _TRACKING = b"*3\r\n$6\r\nCLIENT\r\n$7\r\nCACHING"
 
 _RESET_POSTGRES = """
-DROP SCHEMA IF EXISTS public, simulation, broker_1, broker_2, broker_3 CASCADE;
+DROP SCHEMA IF EXISTS public, celeriac, simulation, broker_1, broker_2, broker_3 CASCADE;
 CREATE SCHEMA public;
 CREATE SCHEMA simulation;
 CREATE TABLE simulation.clock AS SELECT 0::float8 AS epoch;

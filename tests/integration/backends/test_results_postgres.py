@@ -206,7 +206,9 @@ def test_concurrent_writers_store_one_result_for_each_task(place: str) -> None:
     writers = [subprocess.Popen([sys.executable, "-c", script, place, str(n)]) for n in range(4)]
     assert [writer.wait(60) for writer in writers] == [0] * 4
     with psycopg.connect(place) as connection:
-        found = connection.execute("SELECT state, count(*) FROM celeriac_results GROUP BY state").fetchall()
+        found = connection.execute(
+            "SELECT state, count(*) FROM celeriac.celeriac_results GROUP BY state"
+        ).fetchall()
     assert found == [("SUCCESS", 300)]
 
 

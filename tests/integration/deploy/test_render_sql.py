@@ -103,7 +103,7 @@ def test_every_table_of_the_records_is_rendered():
 def test_each_database_has_its_own_file():
     files = render(Plan(broker="postgresql://u:hunter2secret@h/shop", state="postgresql://h/history"), "sql")
     assert list(files) == ["celeriac.sql", "celeriac-state.sql"]
-    assert "CREATE TABLE letters" in files["celeriac-state.sql"]
+    assert "CREATE TABLE celeriac.letters" in files["celeriac-state.sql"]
     assert "letters (" not in files["celeriac.sql"]
     assert "hunter2secret" not in files["celeriac.sql"]
 

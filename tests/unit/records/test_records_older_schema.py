@@ -17,7 +17,7 @@ def test_letters_are_recorded_without_a_migration(tmp_path, request, kind):
     url = f"sqlite:///{tmp_path}/records.db"
     if kind == "postgres":
         url = request.getfixturevalue("postgres_server").new_database()
-    engine = open_engine(url, tmp_path)
+    engine = open_engine(url, tmp_path, "application")  # Earlier releases used the default schema.
     with engine.begin() as connection:
         config = Config(attributes={"connection": connection})
         config.set_main_option("script_location", str(Path(database.__file__).parent / "migrations"))

@@ -118,7 +118,7 @@ def test_reading_older_records_does_not_migrate_them(tmp_path, request, kind):
     url = f"sqlite:///{tmp_path}/records.db"
     if kind == "postgres":
         url = request.getfixturevalue("postgres_server").new_database()
-    engine = open_engine(url, tmp_path)
+    engine = open_engine(url, tmp_path, "application")  # Earlier releases used the default schema.
     first_schema(engine)
     records, runs = DeadLetterStore(url), RunStore(url)
 
@@ -141,7 +141,7 @@ def test_letters_survive_the_upgrade_from_the_first_schema_by_several_processes_
     url = f"sqlite:///{tmp_path}/records.db"
     if kind == "postgres":
         url = request.getfixturevalue("postgres_server").new_database()
-    engine = open_engine(url, tmp_path)
+    engine = open_engine(url, tmp_path, "application")  # Earlier releases used the default schema.
     first_schema(engine)
     openers = [
         subprocess.Popen(

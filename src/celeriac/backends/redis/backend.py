@@ -31,6 +31,7 @@ from celeriac.compat.python import cached_property
 from celeriac.errors import ResultsUnavailable, redacted
 from celeriac.events import emit
 from celeriac.plan.brokers import cluster_key_prefix, split_failover_urls
+from celeriac.stores.credentials import load_credential_provider
 from celeriac.stores.redis import (
     DISCOVERY_OPTIONS,
     open_redis,
@@ -39,7 +40,6 @@ from celeriac.stores.redis import (
 )
 from celeriac.stores.redis_connection import configure_pool
 from celeriac.stores.redis_errors import error_message
-from celeriac.stores.redis_pools import load_credential_provider
 from celeriac.system.deadlines import time_left_s
 
 #: The connect and read timeout, unless Celery's settings specify one.

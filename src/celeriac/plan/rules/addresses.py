@@ -228,8 +228,8 @@ def _find_postgres_url_problem(url: str, *, is_broker: bool) -> tuple[str, str] 
     if is_broker and unknown is not None:
         return f'the unknown parameter "{truncate_text(unknown)}"', spelling_suggestion_or_fix(
             unknown,
-            ("schema", *_LIBPQ_PARAMETERS),
-            "remove it; only schema and libpq's parameters are accepted",
+            ("schema", "credential_provider", *_LIBPQ_PARAMETERS),
+            "remove it; only schema, credential_provider and libpq's parameters are accepted",
         )
     if options.get("sslmode", "prefer") not in _SSL_MODES:
         return "an invalid sslmode", f"use one of {', '.join(_SSL_MODES)}"

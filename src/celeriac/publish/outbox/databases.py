@@ -44,7 +44,7 @@ def open_outbox_database(plan: Plan, url: str | None) -> OutboxDatabase:
     if url.startswith("sqlite"):
         path = (plan.folder / url.partition("://")[2].removeprefix("/")).absolute()
         return _open_sqlite_file(path, lambda: _connect_to_sqlite_file(path))
-    return OutboxDatabase(open_engine(url, plan.folder), None)
+    return OutboxDatabase(open_engine(url, plan.folder, "application"), None)
 
 
 def schema_of_auto_created_table(url: str) -> str | None:
@@ -100,7 +100,7 @@ def _open_django_database(alias: str) -> OutboxDatabase:
     if wrapper.vendor != "postgresql":
         raise unsupported_database_error(wrapper.vendor, f'settings.DATABASES["{alias}"]')
     if importlib.util.find_spec("psycopg") is not None:
-        return OutboxDatabase(open_engine(DJANGO + alias, Path()), None)
+        return OutboxDatabase(open_engine(DJANGO + alias, Path(), "application"), None)
     engine = create_engine(
         "postgresql+psycopg2://",
         creator=lambda: _connect_with_psycopg2(wrapper),

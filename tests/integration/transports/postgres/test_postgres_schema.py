@@ -5,14 +5,17 @@ from __future__ import annotations
 from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import ExitStack, closing
 from datetime import timedelta
+from uuid import uuid4
 
 import psycopg
 import pytest
 
 from celeriac.backends.postgres_database import PostgresDatabase
 from celeriac.coordination import open_coordination
-from celeriac.plan import Plan
+from celeriac.errors import CoordinationUnavailable
+from celeriac.plan import Plan, check
 from celeriac.plan.postgres import parse_url
+from celeriac.records import AuditLog
 from celeriac.records.database import has_current_schema, upgrade_schema
 from celeriac.stores import postgres, postgres_pool, sql
 from celeriac.stores.sql import open_engine
@@ -47,6 +50,81 @@ def test_stores_leave_the_tables_of_the_application_alone(postgres_server, tmp_p
         tables = application.execute(_TABLES).fetchall()
         assert [table for table in tables if table[0] != "jobs"] == [("public", "alembic_version")]
         assert application.execute("SELECT version_num FROM alembic_version").fetchall() == [("theirs",)]
+
+
+def use_stores(url, folder):
+    """Write to the records, the coordination store and the results, and return the schemas of their tables."""
+    with closing(AuditLog(url, folder)) as audit:
+        audit.prune(timedelta(days=1))
+    with closing(open_coordination(url)) as coordination:
+        assert coordination.acquire("beat", "me", timedelta(minutes=5))
+    with closing(PostgresDatabase(url)) as results, results.autocommit_executor() as execute:
+        assert execute(f"SELECT count(*) FROM {results.dialect.prefix}results", {}).fetchone() == (0,)
+    with psycopg.connect(url.partition("?")[0]) as connection:
+        tables = connection.execute(_TABLES).fetchall()
+    markers = ("audit", "celeriac_leases", "celeriac_results")
+    return [[schema for schema, table in tables if table == marker] for marker in markers]
+
+
+@pytest.mark.parametrize("is_pooled", [False, pytest.param(True, marks=pytest.mark.full)])
+def test_new_installation_keeps_its_tables_in_the_schema_celeriac(postgres_url, tmp_path, is_pooled):
+    with ExitStack() as stack:
+        url = (
+            stack.enter_context(running_pgbouncer(postgres_url, tmp_path, sessions=2))
+            if is_pooled
+            else postgres_url
+        )
+        application = stack.enter_context(psycopg.connect(postgres_url, autocommit=True))
+        application.execute("CREATE TABLE alembic_version AS SELECT 'theirs' AS version_num")
+        application.execute("CREATE TABLE letters ()")
+
+        assert use_stores(url, tmp_path) == [["celeriac"]] * 3
+
+        public = {table for schema, table in application.execute(_TABLES) if schema == "public"}
+        assert public == {"alembic_version", "letters"}
+
+
+@pytest.mark.parametrize(("has_alembic", "records"), [(False, "public"), (True, "celeriac")])
+def test_existing_installation_stays_in_the_default_schema(postgres_url, tmp_path, has_alembic, records):
+    with closing(open_coordination(f"{postgres_url}?schema=public")) as earlier:
+        assert earlier.compare_and_swap("kept", 0, b"value")
+    if has_alembic:
+        with psycopg.connect(postgres_url) as application:
+            application.execute("CREATE TABLE alembic_version AS SELECT 'theirs' AS version_num")
+
+    for _ in range(2):
+        assert use_stores(postgres_url, tmp_path) == [[records], ["public"], ["public"]]
+        postgres_pool.get_shared_connection_pool(parse_url(postgres_url))._implicit_schemas.clear()
+
+    with closing(open_coordination(postgres_url)) as coordination:
+        assert coordination.load_document("kept").value == b"value"
+
+
+class RotatingPassword:
+    current = ""
+
+    def get_credentials(self):
+        if not self.current:
+            raise TimeoutError("the token service is down")
+        return (self.current,)
+
+
+def test_each_connection_asks_the_credential_provider_for_its_password(
+    postgres_server, postgres_url, monkeypatch
+):
+    user, rules = f"user_{uuid4().hex}", postgres_server.folder / "data" / "pg_hba.conf"
+    rules.write_text(f"host all {user} 127.0.0.1/32 scram-sha-256\n{rules.read_text()}")
+    url = f"{postgres_url.replace('postgres@', f'{user}@')}?credential_provider={__name__}.RotatingPassword"
+    assert check(Plan(broker=url)) == check(Plan(broker=postgres_url))
+    with psycopg.connect(postgres_url, autocommit=True) as admin, closing(open_coordination(url)) as store:
+        admin.execute(f"SELECT pg_reload_conf(); CREATE ROLE {user} LOGIN SUPERUSER")
+        with pytest.raises(CoordinationUnavailable, match="the token service is down"):
+            store.load_document("any")
+        for password in ("first", "second"):
+            admin.execute(f"ALTER ROLE {user} PASSWORD '{password}'")
+            monkeypatch.setattr(RotatingPassword, "current", password)
+            store.close()
+            assert store.compare_and_swap(password, 0, b"")
 
 
 def test_further_connections_are_opened_on_demand_and_closed_later(postgres_url, tmp_path, monkeypatch):

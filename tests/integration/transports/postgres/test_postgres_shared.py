@@ -58,7 +58,7 @@ def total(parts):
 def _use_results(url: str) -> None:
     database = Database(url)
     with database.autocommit_executor() as execute:
-        execute("SELECT count(*) FROM celeriac_results", {})
+        execute(f"SELECT count(*) FROM {database.dialect.prefix}results", {})
     database.close()
 
 
