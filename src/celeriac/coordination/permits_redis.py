@@ -38,6 +38,8 @@ from celeriac.system.deadlines import size_allowance_s, time_left_s
 T = TypeVar("T")
 #: Limits per script call. A script blocks the server while it runs.
 _CHUNK = 500
+#: The messages in one call. Hosted servers limit the size of a request.
+_CHUNK_BYTES = 4 * 1024 * 1024
 #: A limit with more parked tasks than this is listed by itself, in pages.
 _SHORT_QUEUE = 20
 #: The encoded keys of a call are cached if it concerns one limit, and at most this many of its tasks.
@@ -121,8 +123,8 @@ class RedisPermitStore:
             self._run_permit_script("confirm_reservations", limits, to_ms(ttl), *tickets)
 
     def park_tasks(self, entries: Sequence[ParkTaskRequest], *, is_new: bool = True) -> ParkTasksResult:
-        result = ParkTasksResult([], [])
-        for number, chunk in enumerate(_split_into_chunks(entries)):
+        result, start = ParkTasksResult([], []), 0
+        for chunk in _split_by_size(entries, lambda entry: len(entry.message)):
             arguments: list[Any] = []
             for request, group, message, sweep_after in chunk:
                 member = _ParkedTaskIndexEntry(group, request.place, request.ticket, request.limit)
@@ -131,7 +133,8 @@ class RedisPermitStore:
             conflicts, handoffs = self._run_permit_script(
                 "park" if is_new else "park_accepted", limits, *arguments, self._give_up_at_ms()
             )
-            result.conflicts.extend(number * _CHUNK + index for index in conflicts)
+            result.conflicts.extend(start + index for index in conflicts)
+            start += len(chunk)
             result.handoffs.extend(_parse_parked_messages(handoffs))
         return result
 
@@ -139,7 +142,8 @@ class RedisPermitStore:
         self, transfers: Sequence[ParkedTaskTransfer], sweep_after: timedelta
     ) -> list[bool]:
         applied: list[bool] = []
-        for chunk in _split_into_chunks(transfers):
+        # Each transfer has the keys of two limits.
+        for chunk in _split_by_size(transfers, lambda move: len(move.handoff.message), _CHUNK // 2):
             limits = _flatten((move.limit, move.handoff.limit) for move in chunk)
             arguments = _flatten(
                 (move.limit, *move.handoff, len(move.tickets), *move.tickets) for move in chunk
@@ -457,6 +461,18 @@ def _split_into_chunks(items: Iterable[T]) -> Iterator[list[T]]:
     remaining = iter(items)
     while chunk := list(islice(remaining, _CHUNK)):
         yield chunk
+
+
+def _split_by_size(items: Iterable[T], size_of: Callable[[T], int], most: int = _CHUNK) -> list[list[T]]:
+    chunks: list[list[T]] = []
+    free_bytes = 0
+    for item in items:
+        if not chunks or len(chunks[-1]) >= most or size_of(item) > free_bytes:
+            chunks.append([])
+            free_bytes = _CHUNK_BYTES
+        chunks[-1].append(item)
+        free_bytes -= size_of(item)
+    return chunks
 
 
 def _flatten(rows: Iterable[Iterable[Any]]) -> list[Any]:

@@ -40,6 +40,8 @@ from celeriac.worker.task_lines import FINAL_EVENTS
 #: How long events are buffered. A start or an outcome is sent immediately if nothing was sent for this long.
 GATHER_S = 0.25
 BATCH_MAX = 1000
+#: Amazon MQ limits a message to 512 KiB. RabbitMQ refuses a larger one only after its send has returned.
+_BATCH_MAX_BYTES = 400 * 1024
 #: The delay before unsent events are retried.
 RETRY_DELAY_S = 1.0
 #: The number of events to buffer during a broker outage. Beyond it, the oldest are dropped.
@@ -202,7 +204,7 @@ class TaskEventDispatcher(EventDispatcher):
             self._buffered_events[:0] = other._buffered_events
             self._details_by_task_id |= other._details_by_task_id
 
-    def _send_batch(self, batch: list[dict[str, Any] | bytes]) -> None:
+    def _send_batch(self, batch: Sequence[dict[str, Any] | bytes]) -> None:
         common = _encode_event(
             {
                 "hostname": self.hostname,
@@ -221,6 +223,9 @@ class TaskEventDispatcher(EventDispatcher):
                 for number, event in enumerate(encoded, clock + 1)
             ]
         )
+        if len(events) > _BATCH_MAX_BYTES and len(batch) > 1:
+            self._send_halves(encoded)
+            return
         try:
             self.publisher.publish(
                 f"[{events.decode()}]",
@@ -234,9 +239,12 @@ class TaskEventDispatcher(EventDispatcher):
             )
         except MessageTooBig:
             # Sending the same batch again would block all later events. A single event that does not fit is dropped.
-            if middle := len(batch) // 2:
-                self._send_batch(batch[:middle])
-                self._send_batch(batch[middle:])
+            self._send_halves(encoded)
+
+    def _send_halves(self, batch: Sequence[bytes]) -> None:
+        if middle := len(batch) // 2:
+            self._send_batch(batch[:middle])
+            self._send_batch(batch[middle:])
 
     def _enrich_event(self, kind: str, fields: dict[str, Any]) -> None:
         """Add the task details that Celery's event lacks."""

@@ -21,6 +21,8 @@ from celeriac.transports.driver import GATE, BatchingChannel
 #: The limits of one batch. The server does nothing else while it stores a batch.
 MAX_BATCH_MESSAGES = 1000
 MAX_BATCH_BYTES = 4 * 1024 * 1024
+#: On Redis, each of a batch's queues and limits adds up to 12 keys, and hosted servers limit the keys of a request.
+_MAX_BATCH_QUEUES_AND_LIMITS = 230
 #: The approximate size of a message without its body.
 _ENVELOPE_BYTES = 1024
 OnPublished = Callable[[], None]
@@ -29,12 +31,16 @@ OnPublished = Callable[[], None]
 def split_into_batches(messages: Iterable[TaskMessage]) -> list[list[TaskMessage]]:
     """Split messages into batches, keeping their order. An oversized message gets its own batch."""
     batches: list[list[TaskMessage]] = []
-    free_bytes = 0
+    free_bytes, places = 0, set[object]()
     for message in messages:
         size = len(message.body) + _ENVELOPE_BYTES
-        if not batches or len(batches[-1]) >= MAX_BATCH_MESSAGES or size > free_bytes:
+        is_full = size > free_bytes or len(places) >= _MAX_BATCH_QUEUES_AND_LIMITS
+        if is_full or len(batches[-1]) >= MAX_BATCH_MESSAGES:
             batches.append([])
-            free_bytes = MAX_BATCH_BYTES
+            free_bytes, places = MAX_BATCH_BYTES, set()
+        places.add(message.routing_key)
+        if message.gate is not None:
+            places.update(message.gate.limits)
         batches[-1].append(message)
         free_bytes -= size
     return batches

@@ -14,6 +14,7 @@ from celeriac.events import emit
 from celeriac.message import TaskMessage
 from celeriac.message.codec import ATTEMPT, UnreadableRecord, decode_record
 from celeriac.plan.brokers import connection_capabilities
+from celeriac.publish.batching import split_into_batches
 from celeriac.publish.errors import NotSent
 from celeriac.publish.publisher import Publisher
 from celeriac.publish.shared import RaisingFallback, create_publishing_connection
@@ -117,7 +118,9 @@ class _CombinedBatchRejected(Exception):
 
 def _send_combined_batch(send: StoredMessageSender, messages: Sequence[TaskMessage]) -> None:
     try:
-        send(messages)
+        # If a later batch fails, the broker recognizes the messages of the earlier ones when they are sent again.
+        for batch in split_into_batches(messages):
+            send(batch)
     except BrokerOutage:
         raise
     except Exception as error:  # Each client library has its own exception classes.

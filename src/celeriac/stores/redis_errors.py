@@ -16,7 +16,7 @@ class RedisErrorKind(Enum):
     """The reason why a command failed.
 
     Attributes:
-        AWAY: The server is unreachable or temporarily not serving.
+        AWAY: The server is unreachable or temporarily not serving, or a provider's quota is used up.
         FULL: The server is out of memory.
         DENIED: The password is wrong or a permission is missing.
         WRONG: The command can never succeed.
@@ -63,6 +63,11 @@ _BY_CODE = {
 _CODE = re.compile(r"(?:^|: -?)([A-Z]+) ")
 #: A permission error inside a script has no code.
 _SCRIPT_DENIED = "can't run this command"
+#: A provider's quota has no code either. It is an outage, which ends with the next period or a larger subscription.
+_QUOTA = re.compile(
+    r"quota exceeded|max (\w+ )*(requests?|bandwidth|connections?) (limit )?exceeded|rate limit",
+    re.IGNORECASE,
+)
 
 
 def classify_error(error: BaseException) -> RedisErrorKind:
@@ -73,6 +78,8 @@ def classify_error(error: BaseException) -> RedisErrorKind:
     message = str(error)
     if _SCRIPT_DENIED in message:
         return RedisErrorKind.DENIED
+    if _QUOTA.search(message):
+        return RedisErrorKind.AWAY
     code = _CODE.search(message)
     return _BY_CODE.get(code[1], RedisErrorKind.WRONG) if code else RedisErrorKind.WRONG
 

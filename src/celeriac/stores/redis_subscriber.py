@@ -12,6 +12,7 @@ from redis import exceptions
 
 from celeriac.compat.redis_connection import create_unpooled_connection, socket_of_connection
 from celeriac.stores.resp import encode_command
+from celeriac.stores.scripts import split_arguments
 
 #: The connection is pinged after this long without input, and is lost if the reply takes as long again.
 PING_AFTER_S = 5.0
@@ -77,7 +78,11 @@ class Subscriber:
         without other subscriptions, and runs commands that arrive together without interruption.
         """
         commands = (("UNSUBSCRIBE", removed), ("GET", added if reads_key else ()), ("SUBSCRIBE", added))
-        request = b"".join(encode_command([command, *names]) for command, names in commands if names)
+        request = b"".join(
+            encode_command([command, *names])
+            for command, all_names in commands
+            for names in split_arguments(all_names)
+        )
         with self._closing_on_error():
             self._connection.send_packed_command([request], check_health=False)
 

@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from functools import cache
+from itertools import islice
 from pathlib import Path
+from typing import TypeVar
 
 from celeriac.stores.resp import Argument, encode_arguments, encode_arguments_as_bytes
 
+T = TypeVar("T")
 #: When Redis is out of memory it checks only a script's first write, and rejects it if it could allocate memory. This
 #: prefix is a write that changes nothing, on a key that the script declares. Leases and limits are small, and workers
 #: need them to drain the queues.
@@ -15,6 +19,19 @@ ALSO_WHEN_FULL = """do
   local ttl = redis.call('PTTL', KEYS[1])
   if ttl < 0 then redis.call('PERSIST', KEYS[1]) else redis.call('PEXPIRE', KEYS[1], ttl) end
 end
+"""
+#: ElastiCache Serverless refuses a request with more than 3,999 arguments. This leaves room for the command's own.
+MAX_ARGUMENTS = 3990
+#: Restores the arguments that `fit_arguments` has joined.
+_UNPACK = r"""local ARGV = (function(joined)
+  local arguments, at = {}, 1
+  while at <= #joined do
+    local _, last, size = string.find(joined, '(%d+)\r\n', at)
+    arguments[#arguments + 1] = string.sub(joined, last + 1, last + size)
+    at = last + size + 3
+  end
+  return arguments
+end)(ARGV[1])
 """
 _EVALSHA = b"$7\r\nEVALSHA\r\n$40\r\n%b\r\n"
 
@@ -36,6 +53,30 @@ class EncodedScriptKeys:
         self.wire = encode_arguments_as_bytes((self.count, *keys))
 
 
+def split_arguments(arguments: Iterable[T]) -> Iterator[list[T]]:
+    """Yield the arguments of a command that need not be atomic, in lists that fit into one request."""
+    remaining = iter(arguments)
+    while batch := list(islice(remaining, MAX_ARGUMENTS)):
+        yield batch
+
+
+def fit_arguments(
+    script: LuaScript, key_count: int, arguments: Sequence[Argument]
+) -> tuple[LuaScript, Sequence[Argument]]:
+    """Return an equivalent call with one argument, if this one has too many. It remains one atomic request.
+
+    Keys cannot be joined, so callers must limit their number.
+    """
+    if key_count + len(arguments) <= MAX_ARGUMENTS:
+        return script, arguments
+    return _with_unpacking(script), [encode_arguments_as_bytes(arguments)]
+
+
+@cache
+def _with_unpacking(script: LuaScript) -> LuaScript:
+    return LuaScript(_UNPACK + script.text.decode())
+
+
 def encode_script_call(
     script: LuaScript,
     keys: Sequence[str] | EncodedScriptKeys,
@@ -45,6 +86,7 @@ def encode_script_call(
 ) -> bytes:
     """Encode an EVALSHA command, or with `is_new` an EVAL command for a server that has not cached the script."""
     packed = keys if isinstance(keys, EncodedScriptKeys) else EncodedScriptKeys(keys)
+    script, arguments = fit_arguments(script, packed.count, arguments)
     count = b"*%d\r\n" % (3 + packed.count + len(arguments))
     command = encode_arguments_as_bytes((b"EVAL", script.text)) if is_new else _EVALSHA % script.sha
     return b"".join((count, command, packed.wire, *encode_arguments(arguments)))

@@ -79,6 +79,14 @@ def test_backlog_of_events_is_split_into_batches(worker):
     assert list(map(len, worker.publish())) == [BATCH_MAX] * 3
 
 
+def test_large_events_are_split_below_the_message_limit_of_amazon_mq(worker):
+    for number in range(100):
+        worker.parent.send("task-failed", uuid=str(number), exception="x" * 8000)
+    batches = worker.publish()
+    assert [event["uuid"] for batch in batches for event in batch] == list(map(str, range(100)))
+    assert max(len(json.dumps(batch)) for batch in batches) < 512 * 1024
+
+
 def test_events_are_not_published_after_they_have_been_disabled(worker):
     slot, _ = worker.start_slots()
     slot.send("task-started", uuid="a")

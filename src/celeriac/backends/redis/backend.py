@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import math
 import weakref
 from collections.abc import Iterator, Mapping, Sequence
@@ -40,6 +41,7 @@ from celeriac.stores.redis import (
 )
 from celeriac.stores.redis_connection import configure_pool
 from celeriac.stores.redis_errors import error_message
+from celeriac.stores.scripts import split_arguments
 from celeriac.system.deadlines import time_left_s
 
 #: The connect and read timeout, unless Celery's settings specify one.
@@ -182,7 +184,7 @@ class RedisBackend(ChordBackend, redis_results.RedisBackend):
             stored, stored_attempt = self.client.mget((key, run_key))
         if stored is None:
             return ResultWriteDecision.OPEN
-        attempt = self.decode(stored_attempt) if stored_attempt else ["", "", 0, 0, 0]
+        attempt = json.loads(stored_attempt) if stored_attempt else ["", "", 0, 0, 0]
         if attempt[0] == states.SUCCESS or stored.startswith(b'{"status": "SUCCESS"'):
             return ResultWriteDecision.SUCCEEDED
         attempt_order = (run.generation or 0, run.retries or 0, run.deliveries or 0)
@@ -200,7 +202,10 @@ class RedisBackend(ChordBackend, redis_results.RedisBackend):
     def _mget_once(self, keys: Any) -> Any:
         BUFFER.flush()
         with translating_errors():
-            return super().mget(keys)
+            values = []
+            for batch in split_arguments(keys):
+                values += super().mget(batch)
+            return values
 
     def store_value(self, key: Any, value: Any, expires_s: float | None) -> None:
         """Store and publish a value. Celery's own command accepts only whole seconds."""

@@ -15,7 +15,7 @@ from celeriac.backends.order import TaskAttempt
 from celeriac.errors import ResultsError, ResultsUnavailable
 from celeriac.stores.redis_errors import RedisErrorKind, classify_error, error_message
 from celeriac.stores.redis_scripts import ScriptRunner
-from celeriac.stores.scripts import LuaScript, read_script
+from celeriac.stores.scripts import LuaScript, fit_arguments, read_script
 
 #: The scripts by file name. Each one is atomic.
 _SCRIPTS = {path.stem: read_script(path) for path in (Path(__file__).parent / "scripts").glob("*.lua")}
@@ -60,6 +60,7 @@ class ResultScriptRunner:
                 return self._runner.run(script, keys, arguments)
             except (exceptions.ConnectionError, exceptions.TimeoutError):
                 # The connection may have been stale. The client applies its own retry policy.
+                script, arguments = fit_arguments(script, len(keys), arguments)
                 return self.client.eval(script.text, len(keys), *keys, *arguments)
 
 

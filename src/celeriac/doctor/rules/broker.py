@@ -99,7 +99,7 @@ def check_redis_eviction_policy(snapshot: SystemSnapshot) -> Iterator[Finding]:
         yield Finding(
             message="Redis evicts keys, including tasks, "
             f"by {server.policy} at {format_size(server.max_bytes)}{evicted}",
-            fix="run `CONFIG SET maxmemory-policy noeviction`, and set the same in redis.conf; "
+            fix="set maxmemory-policy to noeviction, in redis.conf or in your provider's settings; "
             "keep caches in another Redis",
             facts={
                 "maxmemory_policy": server.policy,
@@ -120,7 +120,7 @@ def check_redis_persistence(snapshot: SystemSnapshot) -> Iterator[Finding]:
     if server is not None and not server.appends and server.saves == "":
         yield Finding(
             message="Redis saves nothing to disk, so pending tasks are lost when it stops",
-            fix="run `CONFIG SET appendonly yes`, and set the same in redis.conf",
+            fix="turn on the append-only file (appendonly), in redis.conf or in your provider's settings",
             facts={"appendonly": "no", "save": ""},
         )
 
@@ -163,7 +163,7 @@ def check_redis_disk_writes(snapshot: SystemSnapshot) -> Iterator[Finding]:
     operation = "write to its append-only file" if server.append_failed else "snapshot"
     yield Finding(
         message=f"the last {operation} of Redis failed",
-        fix="check its log; usually its disk is full, or its directory (`CONFIG GET dir`) is not writable",
+        fix="check its log; usually its disk is full, or its data directory is not writable",
         facts={
             "rdb_last_bgsave_status": "err" if server.save_failed else "ok",
             "aof_last_write_status": "err" if server.append_failed else "ok",

@@ -33,7 +33,7 @@ def check_postgres_vacuum_blocked(snapshot: SystemSnapshot) -> Iterator[Finding]
         yield Finding(
             level="trouble",
             message="autovacuum is off, so the broker's tables grow without limit",
-            fix="ALTER SYSTEM SET autovacuum = on; SELECT pg_reload_conf();",
+            fix="set autovacuum = on, in postgresql.conf or in your provider's settings",
         )
     # A running statement inherits the horizon of the oldest writer, so one of unknown age may be innocent.
     suspects = [

@@ -2,6 +2,7 @@
 
 import re
 import shlex
+from collections import Counter
 from contextlib import suppress
 from datetime import timedelta
 from pathlib import Path
@@ -9,9 +10,10 @@ from pathlib import Path
 import pytest
 from kombu import Queue
 from redis import Redis
+from redis.connection import AbstractConnection
 from redis.exceptions import ResponseError
 
-from celeriac import Plan, create_app
+from celeriac import Operator, Plan, Policy, create_app, send_many
 from celeriac.coordination import open_coordination
 from celeriac.errors import BrokerUnavailable
 from servers.project import PLAN
@@ -86,6 +88,41 @@ def test_events_are_received_without_psubscribe(restricted, tmp_path, prefix):
                 dispatcher.send("worker-heartbeat")
                 drain_until(connection, lambda: received)
             assert received == ["worker-heartbeat"]
+
+
+@pytest.mark.parametrize("coordination", [0, pytest.param(1, marks=pytest.mark.full)])
+def test_bulk_requests_stay_within_the_arguments_that_elasticache_allows(
+    redis_server, tmp_path, monkeypatch, coordination
+):
+    redis_server.flush()
+    send, counts = AbstractConnection.send_packed_command, []
+
+    def count_arguments(connection, command, check_health=True):
+        request = command if isinstance(command, bytes) else b"".join(command)
+        counts.extend(map(int, re.findall(rb"(?:^|\r\n)\*(\d+)\r\n", request)))
+        send(connection, command, check_health)
+
+    monkeypatch.setattr(AbstractConnection, "send_packed_command", count_arguments)
+    plan = Plan(
+        broker=redis_server.url,
+        coordination=redis_server.database(coordination),
+        tasks={"limited": Policy(concurrency=1, key="customer")},
+        folder=tmp_path,
+    )
+    with create_app(plan) as app:
+
+        def run(customer):
+            pass
+
+        plain, limited = (app.task(name=name, shared=False)(run) for name in ("plain", "limited"))
+        texts = [f"{number}\r\n$2\r\n" for number in range(1000)]
+        send_many([plain.s(text).set(countdown=3600) for text in texts])
+        send_many([limited.s(number % 800) for number in range(1000)])
+        assert app.backend.mget([f"missing-{number}" for number in range(5000)]) == [None] * 5000
+
+        tasks = Operator(app).pending(limit=5000).tasks
+    assert Counter(task.state for task in tasks) == {"scheduled": 1000, "ready": 800, "blocked": 200}
+    assert 1000 < max(counts) <= 3999
 
 
 def test_scripts_touch_only_the_keys_that_they_declare(redis_server, tmp_path):
