@@ -30,14 +30,32 @@ class CronTimes(TimesWithBinarySearchForLatest):
     Each field is stored as a bit mask, because a beat may hold 100,000 schedules.
     """
 
-    __slots__ = ("__weakref__", "_hours", "_minutes", "_month_days", "_months", "_weekdays", "text", "zone")
+    __slots__ = (
+        "__weakref__",
+        "_fields",
+        "_hours",
+        "_minutes",
+        "_month_days",
+        "_months",
+        "_weekdays",
+        "text",
+        "zone",
+    )
 
     def __init__(self, cron: crontab, zone: tzinfo) -> None:
         self.zone = zone
         self._minutes, self._hours = _to_bitmask(cron.minute), _to_bitmask(cron.hour)
         self._month_days, self._months = _to_bitmask(cron.day_of_month), _to_bitmask(cron.month_of_year)
         self._weekdays = _to_bitmask(cron.day_of_week)
+        self._fields = original_crontab_fields(cron)
         self.text = _format_crontab_with_time_zone(cron, zone)
+
+    def as_crontab(self) -> crontab:
+        """Return a Celery crontab with the same fields and time zone."""
+        minute, hour, day_of_month, month, day_of_week = self._fields
+        cron = crontab(minute, hour, day_of_week, day_of_month, month)
+        vars(cron)["tz"] = self.zone
+        return cron
 
     def next_occurrence_after(self, moment: float) -> float | None:
         if self._hours == _ALL_HOURS:

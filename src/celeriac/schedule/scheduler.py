@@ -27,10 +27,10 @@ from celeriac.schedule.planned import CUSTOM_RECHECK_S, CustomScheduleTimes, Pla
 from celeriac.schedule.reading import BeatScheduleReader, InMemoryBeatScheduler, app_plan_or_default
 from celeriac.schedule.selection import CELERIAC_SCHEDULER, other_scheduler
 from celeriac.schedule.selection import is_celeriac_scheduler as is_celeriac_scheduler  # noqa: PLC0414 - released name
-from celeriac.schedule.sending import SchedulePublisher
 from celeriac.schedule.slots import DeclaredSchedule
 from celeriac.schedule.stored import StoredScheduleReader, StoredSchedules, logging_store_errors
 from celeriac.schedule.watchlist import WatchlistWriter
+from celeriac.schedule.wrapped_entries import BeatPublisher
 from celeriac.system.clock import SYSTEM, Clock
 from celeriac.transports.registry import probe_broker
 from celeriac.transports.settings import BrokerSettings
@@ -265,7 +265,7 @@ class Scheduler(InMemoryBeatScheduler):
 
     def _set_up_store_and_leader_election(self, plan: Plan) -> None:
         self._store = store = open_coordination(plan.coordination, plan.folder)
-        self._publisher = SchedulePublisher(self.app)
+        self._publisher = BeatPublisher(self.app)
         self._reader = BeatScheduleReader(self.app, self, str(self._schedule_file), self._clock)
         stored = StoredSchedules(store, plan.name)
 

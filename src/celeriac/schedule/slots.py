@@ -51,10 +51,11 @@ class TimesComparedByDescription:
 class IntervalTimes(TimesComparedByDescription):
     """Occurrences at a fixed interval, aligned to the Unix epoch."""
 
-    __slots__ = ("_every_ms",)
+    __slots__ = ("_every_ms", "every")
     zone: tzinfo = UTC
 
     def __init__(self, every: timedelta) -> None:
+        self.every = every
         self._every_ms = max(1, round(every.total_seconds() * 1000))
 
     @property
@@ -76,11 +77,10 @@ class IntervalTimes(TimesComparedByDescription):
 class ElapsedTimes(IntervalTimes):
     """Occurrences at a fixed interval after the last run, as in Celery. Without one, they are aligned to the epoch."""
 
-    __slots__ = ("_last_run_ms", "every")
+    __slots__ = ("_last_run_ms",)
 
     def __init__(self, every: timedelta, last_run: float = 0.0) -> None:
         super().__init__(every)
-        self.every = every
         self._last_run_ms = round(last_run * 1000)
 
     def __eq__(self, other: object) -> bool:

@@ -22,6 +22,7 @@ from celeriac.coordination.sql import SqlCoordination
 from celeriac.errors import CeleriacError, NotAllowed
 from celeriac.plan import Beat, Plan, Pool, Queue, Security
 from celeriac.plan.tables.security import Sender
+from celeriac.publish.publisher import Publisher
 from celeriac.schedule import scheduler as scheduler_module
 from celeriac.schedule.definitions import encode_definition
 from celeriac.schedule.ledger import ScheduleState
@@ -29,6 +30,7 @@ from celeriac.schedule.scheduler import Scheduler
 from celeriac.schedule.stored import StoredSchedules
 from celeriac.security import message_guard_of, new_key, new_signing_pair
 from celeriac.system.clock import Clock
+from servers import typical
 from servers.messages import take_all
 
 START = datetime(2026, 5, 4, 12, 0, 30, tzinfo=UTC).timestamp()
@@ -90,6 +92,36 @@ def make_shop(tmp_path, monkeypatch):
     for shop in shops:
         for opened in (*reversed(shop.opened), shop.app):
             opened.close()
+
+
+def test_sentry_gets_one_check_in_for_each_occurrence_of_every_kind_of_schedule(make_shop, monkeypatch):
+    hourly = Schedule(task="shop.report", cron="1 * * 5 1", timezone="Europe/Berlin", args=[1])
+    shop = make_shop(schedules={"planned": hourly})
+    shop.app.add_periodic_task(60.0, shop.app.signature("shop.report", [1]), name="coded")
+    shop.service.set("stored", MINUTELY)
+    publish, failures = Publisher.publish, [OSError("the broker is away")]
+
+    def fail_once(*args, **options):
+        if failures:
+            raise failures.pop()
+        publish(*args, **options)
+
+    monkeypatch.setattr(Publisher, "publish", fail_once)
+    with typical.libraries(monitor_beat_tasks=True):
+        beat = shop.beat()
+        for _ in range(80):
+            shop.now += 1
+            beat.tick()
+        check_ins = [item for kind, item in typical.SENTRY_ITEMS if kind == "check_in"]
+    interval = {"schedule": {"type": "interval", "value": 1, "unit": "minute"}, "timezone": "UTC"}
+    assert {item["monitor_slug"]: item["monitor_config"] for item in check_ins} == {
+        "planned": {"schedule": {"type": "crontab", "value": "1 * * 5 1"}, "timezone": "Europe/Berlin"},
+        "coded": interval,
+        "stored": interval,
+    }
+    sent_ids = [message.headers["headers"]["sentry-monitor-check-in-id"] for message in take_all(shop.app)]
+    assert sorted(sent_ids) == sorted(item["check_in_id"] for item in check_ins)
+    assert not failures
 
 
 def test_a_running_beat_follows_creation_edit_pause_and_deletion(make_shop):
