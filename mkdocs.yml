@@ -132,6 +132,7 @@ nav:
       - docs/reference/rabbitmq.md
       - docs/reference/sqs.md
       - docs/reference/executors.md
+      - docs/reference/libraries.md
       - docs/reference/autoscaling.md
       - docs/reference/deployment.md
       - docs/reference/security.md

@@ -48,6 +48,9 @@ def running_http_receiver() -> Iterator[HttpReceiver]:
         def do_GET(self) -> None:
             self.do_POST()
 
+        def do_PUT(self) -> None:
+            self.do_POST()
+
         def log_message(self, *_: object) -> None:
             pass
 

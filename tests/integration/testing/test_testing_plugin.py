@@ -101,6 +101,7 @@ INLINE = """\
 import datetime
 import threading
 
+import freezegun
 import pytest
 from celery import chain, chord, current_app, group
 
@@ -127,6 +128,16 @@ def test_retries_and_letters_follow_the_plan(celeriac_sent, celeriac_retried, ce
     celeriac_sent.times(2, shop.flaky)
     with pytest.raises(ConnectionError):
         failed.get(timeout=1)
+
+
+def test_time_can_be_frozen(celeriac_retried, celeriac_letters):
+    with freezegun.freeze_time("2030-01-01"):
+        assert shop.flaky.delay(1).get(timeout=1) == 1
+        assert shop.pay.apply_async([2], countdown=60).get(timeout=1) == 2
+        celeriac_letters.none()
+        shop.pay.delay(-1)
+        celeriac_letters.one(shop.pay)
+        assert celeriac_letters.replay(shop.pay) == 1
 
 
 def test_a_letter_can_be_replayed(celeriac_letters):
@@ -266,12 +277,40 @@ def run(pytester, *arguments):
 
 def test_tasks_run_inline_and_can_be_asserted_on(shop):
     shop.makepyfile(test_inline=INLINE)
-    run(shop).assert_outcomes(passed=12)
+    run(shop).assert_outcomes(passed=13)
 
 
 def test_tasks_run_on_real_workers(shop):
     shop.makepyfile(test_workers=WORKERS)
     run(shop, *WITHOUT_SLOW_PLUGINS).assert_outcomes(passed=6)
+
+
+@pytest.mark.full
+def test_an_app_can_be_adopted_under_celerys_app_trap(shop):
+    shop.makepyfile(
+        test_trap="""
+        import pytest
+
+        import celeriac
+
+        @pytest.fixture(scope="session")
+        def use_celery_app_trap():
+            return True
+
+        def test_adopted(celery_app, celery_config, tmp_path):
+            plan = celeriac.Plan(folder=tmp_path, broker="memory://", results="cache+memory://")
+            celeriac.adopt(celery_app, plan)
+            from celery.contrib.testing.worker import start_worker
+
+            @celery_app.task(name="double")
+            def double(number):
+                return 2 * number
+
+            with start_worker(celery_app, perform_ping_check=False):
+                assert double.delay(2).get(timeout=60) == 4
+        """
+    )
+    run(shop, *WITHOUT_SLOW_PLUGINS, "-p", "celery.contrib.pytest").assert_outcomes(passed=1)
 
 
 @pytest.mark.full
