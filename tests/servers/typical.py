@@ -105,7 +105,7 @@ def start_sentry(*, monitor_beat_tasks: bool = False, **options: Any) -> None:
         enable_backpressure_handling=False,
         integrations=[
             CeleryIntegration(monitor_beat_tasks=monitor_beat_tasks),
-            LoggingIntegration(),
+            LoggingIntegration(event_level=logging.ERROR),  # the default before 3.0
             DedupeIntegration(),
         ],
         **options,

@@ -15,6 +15,7 @@ from kombu.utils.encoding import str_to_bytes
 
 from celeriac.flow.identity import key_from_task_arguments
 from celeriac.message import TaskMessage, stubs, wire
+from celeriac.message.received import NESTED
 from celeriac.plan.tables.tasks import Arguments
 from celeriac.redaction import redacted, redacted_values
 
@@ -33,12 +34,13 @@ _DELIVERY_HEADERS = frozenset(
             "x-acquired-count",
             "traceparent",
             "tracestate",
+            "baggage",
         ),
         # These become options.
         *("timelimit", "shadow", "ignore_result"),
     }
 )
-_DELIVERY_HEADER_PREFIXES = (*wire.PREFIXES, "x-first-death-", "x-last-death-", "sentry-")
+_DELIVERY_HEADER_PREFIXES = (*wire.PREFIXES, "x-first-death-", "x-last-death-", "sentry-", "x-datadog-")
 _json: Any = kombu_json
 
 
@@ -137,17 +139,28 @@ def _is_shown_in_full(shown: object, *forms: object) -> bool:
         return False
 
 
+def _headers_of_call(headers: dict[str, Any]) -> dict[str, Any]:
+    """Return the headers that the application has added, without those of the delivery and its trace."""
+    found = {
+        name: value
+        for name, value in headers.items()
+        if name not in _DELIVERY_HEADERS
+        and (name in wire.SET_BY_APPLICATION or not name.startswith(_DELIVERY_HEADER_PREFIXES))
+        and (value or name not in ("stamps", "stamped_headers"))
+    }
+    if isinstance(found.get(NESTED), dict):
+        nested = _headers_of_call(found.pop(NESTED))
+        # Sentry copies the other headers into this one, and will do so again.
+        if not nested.items() <= found.items():
+            found[NESTED] = nested
+    return found
+
+
 def _options_of_request(request: Any) -> dict[str, Any]:
     headers: dict[str, Any] = request.message.headers
     time_limit, soft_time_limit = headers.get("timelimit") or (None, None)
     options = {
-        "headers": {
-            name: value
-            for name, value in headers.items()
-            if name not in _DELIVERY_HEADERS
-            and (name in wire.SET_BY_APPLICATION or not name.startswith(_DELIVERY_HEADER_PREFIXES))
-            and (value or name not in ("stamps", "stamped_headers"))
-        },
+        "headers": _headers_of_call(headers),
         "priority": request.message.properties.get("priority"),
         "time_limit": time_limit,
         "soft_time_limit": soft_time_limit,

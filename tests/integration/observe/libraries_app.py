@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import os
-import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from datetime import timedelta
@@ -130,11 +129,6 @@ def failing() -> None:
     note("failing")
     if not (FOLDER / "repaired").exists():
         raise ValueError("declined")
-
-
-@app.task(name="shop.stuck", time_limit=1)
-def stuck() -> None:
-    time.sleep(600)
 
 
 if LIBRARY == "celery_singleton":

@@ -13,6 +13,7 @@ from celeriac.history.runs import run_from_event
 from celeriac.plan import Records
 from celeriac.records import RunRecord, merge_runs
 from celeriac.records.run import compute_run_outcome
+from servers import typical
 from servers.console import app_of, plan_in
 
 
@@ -69,6 +70,14 @@ def test_copy_has_the_same_arguments_headers_and_options(app, value):
 def test_tuples_and_numeric_keys_run_again_as_the_worker_received_them(app):
     original, copy = run_again(app, [(1, "a")], {"source": {7: 8}})
     assert (copy.args, copy.kwargs) == (original.args, original.kwargs) == ([[1, "a"]], {"source": {"7": 8}})
+
+
+def test_trace_headers_do_not_keep_a_call_from_running_again(app):
+    with typical.libraries():
+        _, copy = run_again(app, [7], worker_allows="redacted", recorder_allows="redacted")
+        assert copy.args == [7]
+        _, copy = run_again(app, [7], headers={"headers": {"tenant": "acme"}})
+        assert copy.message.headers["headers"]["tenant"] == "acme"
 
 
 def test_call_without_text_can_run_again_when_arguments_are_masked(app):
