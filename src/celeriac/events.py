@@ -224,10 +224,17 @@ VOCABULARY: dict[str, tuple[int, str]] = {
         logging.WARNING,
         "stopping the running tasks, because the stop timeout of {timeout} is over",
     ),
+    "worker.not_interrupted": (logging.WARNING, "cannot interrupt task {task}[{task_id}] cleanly: {error}"),
     "task.files_exhausted": (
         logging.WARNING,
         "replacing this process, which is at its limit of {limit} open files after task {task}; look for a leak",
     ),
+    "task.on_failure_raised": (
+        logging.ERROR,
+        "the on_failure method of task {task}[{task_id}] raised {error}",
+    ),
+    "task.postponed": (logging.WARNING, "postponing the unknown task {task}[{task_id}], because {why}"),
+    "task.not_postponed": (logging.ERROR, "cannot postpone the unknown task {task}[{task_id}]: {error}"),
     "task.stopped": (logging.WARNING, "stopping task {task}[{task_id}], because {why}"),
     "task.stray_error": (logging.ERROR, "unexpected error while handling a message of {queue}: {error}"),
     "task.revoke_left": (
@@ -490,6 +497,7 @@ VOCABULARY: dict[str, tuple[int, str]] = {
         logging.WARNING,
         "RabbitMQ is blocking publishers because of a memory or disk alarm",
     ),
+    "rabbitmq.surplus_copy": (logging.INFO, "discarded a second copy of task {task_id} in queue {queue}"),
     "rabbitmq.not_renewed": (
         logging.WARNING,
         "could not reset the delivery count of a message in queue {queue}; RabbitMQ drops it at the delivery "

@@ -124,11 +124,18 @@ class SharedPublisher:
         message.declare = [declare] if declare else []
         self.publish_all([message])
 
-    def publish_all(self, messages: Sequence[TaskMessage]) -> None:
-        """Publish encoded messages straight to the broker, in batches. Errors are the same as for `publish`."""
+    def publish_all(self, messages: Sequence[TaskMessage], *, may_repeat: bool = True) -> None:
+        """Publish encoded messages straight to the broker, in batches. Errors are the same as for `publish`.
+
+        Unless `may_repeat` is true, only connecting is retried, so that no message is stored twice.
+        """
         with self.locked_publisher() as publisher:
             _validate(publisher, messages)
-            publisher.publish_batches_with_retries(split_into_batches(messages), True, {})
+            if not may_repeat:
+                publisher.connection.ensure_connection(
+                    interval_start=0, interval_step=0.2, interval_max=1, timeout=self._deadline_s
+                )
+            publisher.publish_batches_with_retries(split_into_batches(messages), may_repeat, {})
 
     def send_all(self, messages: Sequence[TaskMessage]) -> None:
         """Send encoded tasks under their limits, which may park them. Errors are the same as for `publish`."""

@@ -26,7 +26,7 @@ def test_a_retry_goes_to_the_queue_itself_unless_the_sender_chose_an_exchange(
     came_by: tuple[str, str], said: tuple[str, str]
 ) -> None:
     info: dict[str, Any] = dict(zip(("exchange", "routing_key"), came_by, strict=True))
-    message = SimpleNamespace(headers={}, delivery_info=info)
+    message = SimpleNamespace(headers={}, properties={}, delivery_info=info)
     nothing: Any = None
     assert not RabbitMQTaskDelayer(nothing, nothing, nothing).republish_if_not_due(message, LOW)
     assert (info["exchange"], info["routing_key"]) == said

@@ -29,7 +29,8 @@ from celeriac.transports.rabbitmq.delay_queues import (
     PREFIX,
     DelayQueues,
 )
-from celeriac.transports.rabbitmq.reconnecting import connection_with_timeouts
+from celeriac.transports.rabbitmq.reconnecting import connection_with_timeouts, temporary_connection
+from celeriac.transports.rabbitmq.renewals import is_renewed, is_surplus_copy, new_copy_id
 
 #: The header in which a quorum queue counts how often it has requeued a message.
 DELIVERY_COUNT = "x-delivery-count"
@@ -37,8 +38,8 @@ DELIVERY_COUNT = "x-delivery-count"
 ACQUIRED_COUNT = "x-acquired-count"
 #: A task is republished at this delivery count, which is half of RabbitMQ 4's default delivery limit.
 _RENEW_AT_COUNT = 10
-#: Marks the message id of such a copy. A header might invalidate the task's signature.
-_RENEWED_PREFIX = "renewed-"
+#: How often, and for how long, such a copy is published again after a failure.
+_RENEW_ATTEMPTS, _RENEW_WITHIN_S = 3, 10.0
 #: After a slow failure, the worker keeps early tasks for a while, so that timeouts do not stall its event loop.
 _SLOW_FAILURE_S, _FAILURE_BACKOFF_S = 2.0, 30.0
 #: How often a pool marks the delay queues as used: with delayed tasks, without any, and if there never were any.
@@ -49,11 +50,6 @@ def is_near_delivery_limit(message: Any) -> bool:
     """Return whether a quorum queue has requeued a message so often that it must be replaced with a copy."""
     count = message.headers.get(DELIVERY_COUNT)
     return isinstance(count, int) and count >= _RENEW_AT_COUNT
-
-
-def is_renewed(message: Any) -> bool:
-    """Return whether a message is a copy that was published to avoid the delivery limit."""
-    return str(message.properties.get("message_id")).startswith(_RENEWED_PREFIX)
 
 
 def copy_received_message(
@@ -115,7 +111,7 @@ class RabbitMQTaskDelayer:
         queue_type: Callable[[], str],
         management_url: str | None = None,
     ) -> None:
-        self._publish = publish
+        self._connect, self._publish = connect, publish
         self._client = ProcessLocal(connect)
         self._delay_queues = ProcessLocal(
             lambda: DelayQueues(lambda: connection_with_timeouts(connect), queue_type, management_url)
@@ -142,12 +138,15 @@ class RabbitMQTaskDelayer:
     def republish_if_not_due(self, message: Any, queue: Queue) -> bool:
         """Have RabbitMQ deliver a task again when it is due, and acknowledge it.
 
-        A task that is approaching a quorum queue's delivery limit is republished too. A crash between publishing and
-        acknowledging leaves two messages for the task.
+        A task that is approaching a quorum queue's delivery limit is republished too, and a surplus copy of one is
+        only acknowledged. A crash between publishing and acknowledging leaves two messages for a delayed task.
 
         Returns:
             False if the worker must keep the task, to run it now or at its ETA.
         """
+        if is_renewed(message) and self._is_surplus(message, queue.name):
+            message.ack()
+            return True
         headers = message.headers
         delay_s, needs_copy = 0, False
         due_s = 0.0 if headers.get("eta") is None else self._seconds_until_due(message)
@@ -180,8 +179,7 @@ class RabbitMQTaskDelayer:
             if delay_s >= 1:
                 self._publish_to_delay_queue(message, queue, delay_s)
             else:
-                marked = {"message_id": f"{_RENEWED_PREFIX}{uuid4()}"}
-                self._publish([copy_received_message(message, queue, properties=marked)])
+                self._renew(message, queue)
         except Exception as error:
             emit(
                 "broker",
@@ -193,6 +191,30 @@ class RabbitMQTaskDelayer:
                 self._retry_at = time.monotonic() + _FAILURE_BACKOFF_S
             return False
         return True
+
+    def _renew(self, message: Any, queue: str) -> None:
+        give_up_at = time.monotonic() + _RENEW_WITHIN_S
+        for attempt in range(1, _RENEW_ATTEMPTS + 1):
+            # A failed attempt may have stored its copy, so the publisher must not repeat it under the same id.
+            copy = copy_received_message(message, queue, properties={"message_id": new_copy_id(message)})
+            try:
+                self._publish([copy], may_repeat=False)
+            except Exception:
+                if attempt == _RENEW_ATTEMPTS or time.monotonic() > give_up_at:
+                    raise
+            else:
+                return
+
+    def _is_surplus(self, message: Any, queue: str) -> bool:
+        try:
+            with temporary_connection(connection_with_timeouts(self._connect)) as connection:
+                is_surplus = is_surplus_copy(connection.channel(), message, queue)
+        except Exception as error:  # The task runs, and the question is asked again at its next delivery.
+            emit("broker", "broker.trouble", error=error)
+            return False
+        if is_surplus:
+            emit("broker", "rabbitmq.surplus_copy", task_id=message.headers.get("id"), queue=queue)
+        return is_surplus
 
     def _publish_to_delay_queue(self, message: Any, queue: str, delay_s: int) -> None:
         delay_queues = self._delay_queues.get()

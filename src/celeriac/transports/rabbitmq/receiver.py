@@ -21,9 +21,9 @@ from celeriac.transports.rabbitmq.delays import (
     RabbitMQTaskDelayer,
     copy_received_message,
     is_near_delivery_limit,
-    is_renewed,
 )
 from celeriac.transports.rabbitmq.priorities import copy_ahead_of_equals, restore_priority
+from celeriac.transports.rabbitmq.renewals import is_renewed
 
 _RENEW_BACKOFF_S, _ALARM_WAIT_S = 60.0, 5.0
 #: A consumer timeout looks like a message that was given back, and must not make a task run forever.

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import closing, suppress
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 from amqp.exceptions import NotFound
@@ -105,3 +106,44 @@ def test_often_requeued_task_is_republished_before_the_delivery_limit(
         assert returns == 10
         again = eventually(jobs.get)
         assert (again.payload, again.headers.get("x-delivery-count", 0)) == ({"n": 1}, 0)
+
+
+@pytest.mark.parametrize("fault", ["lost acknowledgements", "lost confirmations"])
+def test_only_one_copy_of_a_task_survives_its_renewal(
+    rabbitmq_server: RabbitMQServer, eventually: Callable[..., Any], fault: str
+) -> None:
+    app = celeriac.create_app(celeriac.Plan(broker=rabbitmq_server.new_vhost()))
+    queue, publisher = Queue("jobs", queue_arguments={"x-queue-type": "quorum"}), SharedPublisher(app)
+    published = []
+
+    def publish(messages: list[Any], **options: Any) -> None:
+        publisher.publish_all(messages, **options)
+        published.extend(messages)
+        if fault == "lost confirmations" and len(published) % 3:
+            raise ConnectionResetError
+
+    def is_dropped(message: Any) -> bool:
+        # Each message reaches another worker, which shares nothing with the earlier ones.
+        return RabbitMQReceiver(app, publish, None).delays.republish_if_not_due(message, queue)
+
+    def renew(message: Any) -> list[Any]:
+        """Renew a message three times over, and return the copies that a worker would run."""
+        message.headers["x-delivery-count"] = 10
+        if fault == "lost acknowledgements":
+            with patch.object(type(message), "ack"):
+                assert is_dropped(message) and is_dropped(message)
+        assert is_dropped(message)
+        copies = [eventually(jobs.get) for _ in range(3)]
+        return [copy for copy in copies if not is_dropped(copy)]
+
+    with app.connection_for_write() as connection, closing(publisher):
+        jobs = queue(connection.default_channel)
+        jobs.declare()
+        connection.Producer().publish({}, routing_key="jobs", headers={"task": "long", "id": "1"})
+        (survivor,) = renew(eventually(jobs.get))
+        survivor.reject(requeue=True)
+        survivor = eventually(jobs.get)
+        assert not is_dropped(survivor)
+        (survivor,) = renew(survivor)
+        survivor.ack()
+        assert (len(published), jobs.get()) == (6, None)

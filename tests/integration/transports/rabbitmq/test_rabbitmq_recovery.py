@@ -6,6 +6,7 @@ import threading
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, suppress
 from functools import partial
+from types import SimpleNamespace
 from typing import Any
 from urllib.parse import urlsplit
 
@@ -326,6 +327,30 @@ def test_stopping_worker_repeats_only_the_acks_that_were_lost_with_its_connectio
     left = [host.admin.default_channel.basic_get("jobs") for _ in range(3)]
     flags = {raw.headers["id"]: raw.delivery_info["redelivered"] for raw in left}
     assert flags == {"unstarted": True, "new": True, "untouched": False}
+
+
+@pytest.mark.parametrize("other_workers", [0, 1])
+def test_finished_task_runs_again_only_if_another_worker_has_had_it(
+    host: Host, eventually: Eventually, other_workers: int
+) -> None:
+    """Even one other run has taken over the task's result, so acknowledging the redelivery would lose it."""
+    with NetworkLink(host.url) as link:
+        worker = Worker(host.connect(urlsplit(link.url).port), Queue("jobs", queue_arguments=QUORUM))
+        worker.transport.worker_consumer = SimpleNamespace(count_run_ids=lambda *_, **__: 0)
+        host.publish("jobs", "finished")
+        eventually(worker.received)
+        link.refuse()
+        worker.messages[0].ack()
+        eventually(lambda: host.count("jobs") == 1)
+        for _ in range(other_workers):
+            with host.admin.channel() as channel:
+                eventually(partial(channel.basic_get, "jobs"))
+            eventually(lambda: host.count("jobs") == 1)
+        host.publish("jobs", "next")
+        link.heal()
+        eventually(lambda: "next" in worker.received())
+        assert worker.received() == ["finished"] * (1 + other_workers) + ["next"]
+        worker.connection.close()
 
 
 def test_stopping_workers_do_not_use_up_the_deliveries_of_another_task(
