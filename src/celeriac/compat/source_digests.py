@@ -1,4 +1,4 @@
-"""Checks that library functions still have the source that their optimized copies were based on."""
+"""Checks that Celery's version has been tested, and that copied library functions still have the same source."""
 
 from __future__ import annotations
 
@@ -11,6 +11,12 @@ from pathlib import Path
 from types import CodeType
 from typing import Any
 
+import celery
+
+#: The minor versions of Celery that the tests run on. A new one can change any method that Celeriac overrides.
+TESTED_CELERY_VERSIONS = ("5.5", "5.6", "5.7")
+UNTESTED_CELERY_FIX = f"upgrade Celeriac, or install 'celery=={TESTED_CELERY_VERSIONS[-1]}.*'"
+
 #: A comma-separated list of fast paths to disable, or "all". Use it for benchmarks, or to rule out a fast path as
 #: the cause of a problem.
 VARIABLE = "CELERIAC_SLOW_PATHS"
@@ -21,6 +27,16 @@ Copied = Mapping[str, tuple[str, ...]]
 
 #: Whether each fast path is enabled, by name.
 _enabled_by_path: dict[str, bool] = {}
+
+
+def describe_untested_celery() -> str | None:
+    """Return a warning if the installed minor version of Celery has not been tested."""
+    if ".".join(celery.__version__.split(".")[:2]) in TESTED_CELERY_VERSIONS:
+        return None
+    tested = ", ".join(TESTED_CELERY_VERSIONS)
+    return (
+        f"this release of Celeriac has not been tested with Celery {celery.__version__}, only with {tested}"
+    )
 
 
 def slow_path_names() -> set[str]:
