@@ -17,6 +17,7 @@ PAGES = {
     "docs/reference/metrics.md, docs/reference/events.md": ("scripts/metrics_reference.py",),
     "docs/reference/doctor.md": ("scripts/doctor_reference.py",),
     "docs/reference/settings.md": ("scripts/settings_reference.py",),
+    "docs/reference/executors.md": ("scripts/executor_reference.py",),
     "docs/reference/renamed.md": ("scripts/renamed_reference.py",),
 }
 

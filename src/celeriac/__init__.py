@@ -62,6 +62,7 @@ if TYPE_CHECKING:
     from celeriac.streams.reading import StreamEvent, StreamReader
     from celeriac.streams.writing import awrite_stream, write_stream
     from celeriac.tasks import HeavyTask, Hooks, LightTask, ReportingTask, Task, result_of
+    from celeriac.tasks.cancelling import raise_if_cancelled
     from celeriac.tasks.typed.results import TaskResult
 
 __version__ = "0.4.0"
@@ -119,6 +120,7 @@ __all__ = [
     "outbox",
     "outbox_table",
     "pause_limit",
+    "raise_if_cancelled",
     "read_plan",
     "read_stream",
     "receive",
@@ -198,6 +200,7 @@ _EXPORT_MODULES = {
         ("HeavyTask", "Hooks", "LightTask", "ReportingTask", "Task", "result_of"), "celeriac.tasks"
     ),
     **dict.fromkeys(("NotSent", "PartlySent", "send_many"), "celeriac.publish"),
+    "raise_if_cancelled": "celeriac.tasks.cancelling",
     **dict.fromkeys(("step", "astep", "step_key", "on_cancel", "retrying"), "celeriac.steps"),
     **dict.fromkeys(("for_each", "afor_each", "for_each_page", "afor_each_page"), "celeriac.steps"),
     **dict.fromkeys(("each", "aeach", "sleep", "asleep", "receive", "areceive"), "celeriac.steps"),

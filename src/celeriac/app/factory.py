@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import weakref
 from collections.abc import Iterable
 from difflib import get_close_matches
 from operator import attrgetter
@@ -266,7 +265,7 @@ def install_celeriac_on_app(app: Celery, plan: Plan) -> Celery:
     )
     app.steps["worker"].add("celeriac.executors.lost_leases:LeaseGuard")
     app.steps["worker"].add("celeriac.executors.draining:DrainingControl")
-    app.steps["worker"].add("celeriac.executors.stopping:StopWatch")
+    app.steps["worker"].add("celeriac.executors.stopping:Shutdown")
     app.steps["worker"].add("celeriac.app.pending.predecessors:LostDependencyDetectorBootstep")
     if plan.records is not None:
         enable_task_events(app)
@@ -307,6 +306,8 @@ def _set_default_app_if_unset(app: Celery) -> None:
     Celery's implicit fallback app does not count, because it would publish to amqp://localhost.
     """
     default, _ = default_and_current_apps()
+    if default is not None and not isinstance(default, Celery):
+        return  # Celery's `use_celery_app_trap` fixture has set an object that raises on any use.
     is_implicit_default = default is None or (
         (default.main, default.set_as_current) == ("default", False) and not default.conf.broker_url
     )
@@ -329,11 +330,10 @@ def _apply_plan_settings_to_app(app: Celery, plan: Plan) -> None:
     declared, plan = plan, connection_settings.plan
     _warn_if_app_overrides_plan_urls(declared, plan)
     settings = planned_settings(plan)
-    if not is_set(conf, SOFT_SHUTDOWN):
-        limit_shutdown_to_one_grace_period(app)
-    if CANCEL_ON_CONNECTION_LOSS not in plan.celery:
-        # A worker distinguishes this default from the same value set by the app.
-        replace_default(conf, CANCEL_ON_CONNECTION_LOSS, settings.pop(CANCEL_ON_CONNECTION_LOSS))
+    for name in (CANCEL_ON_CONNECTION_LOSS, SOFT_SHUTDOWN):
+        if name not in plan.celery:
+            # A worker distinguishes this default from the same value set by the app.
+            replace_default(conf, name, settings.pop(name))
     _apply_settings_not_set_by_app(conf, settings, plan)
     if declared == Plan(folder=plan.folder) and plan.broker == declared.broker:
         emit("app", "app.no_plan", folder=plan.folder.absolute(), broker=conf.broker_url)
@@ -395,28 +395,6 @@ def select_pool_and_consumer_classes(sender: Any, **_: Any) -> None:
     consumer_factory = getattr(pool, "casting", None)
     if consumer_factory is not None:
         sender.consumer_cls = symbol_by_name(consumer_factory)(symbol_by_name(sender.consumer_cls))
-
-
-#: A weak collection, so that the signal does not keep an unused app and its connections alive.
-_apps_with_soft_shutdown: weakref.WeakSet[Celery] = weakref.WeakSet()
-
-
-def limit_shutdown_to_one_grace_period(app: Celery) -> None:
-    """Make a cold shutdown wait for running tasks, unless a warm shutdown has already started.
-
-    SIGQUIT alone gives tasks the pool's grace period. SIGQUIT after SIGTERM stops them immediately.
-    """
-
-    _apps_with_soft_shutdown.add(app)
-    signals.worker_shutting_down.connect(
-        _disable_soft_shutdown_after_warm_shutdown, dispatch_uid=SOFT_SHUTDOWN
-    )
-
-
-def _disable_soft_shutdown_after_warm_shutdown(how: str, **_: Any) -> None:
-    if how == "Warm":
-        for app in list(_apps_with_soft_shutdown):
-            write_settings(app.conf, worker_soft_shutdown_timeout=0.0)
 
 
 def enable_message_encryption_and_signing(app: Any, plan: Plan) -> None:

@@ -16,6 +16,7 @@ from celeriac.compat.worker import snapshot_request_set
 from celeriac.executors import stacks
 from celeriac.observe import worker_errors
 from celeriac.worker import task_lines
+from celeriac.worker.request import list_stopping_tasks
 
 
 def enable_stack_dumps_and_log_buffering(app: celery.Celery) -> None:
@@ -36,9 +37,14 @@ def report_task_stack_and_log_lines(panel: Any, task_id: str, **_: Any) -> dict[
     }
 
 
-def report_worker_versions_and_memory(panel: Any, vitals: bool = False, **_: Any) -> dict[str, Any]:
-    """Report this worker's versions and the resident memory of it and its child processes, or else its vitals."""
-    if vitals:  # A separate command would make the workers of earlier releases log an error.
+def report_worker_versions_and_memory(
+    panel: Any, vitals: bool = False, stopping: bool = False, **_: Any
+) -> dict[str, Any]:
+    """Report this worker's versions and its processes' resident memory, or else its vitals or its stopping tasks."""
+    # Separate commands would make the workers of earlier releases log an error.
+    if stopping:
+        return {"stopping": list_stopping_tasks()}
+    if vitals:
         report, pool = panel.app.celeriac_heart.measure_vitals(), panel.consumer.pool
         report = report and msgspec.structs.replace(
             report,

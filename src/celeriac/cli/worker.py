@@ -108,8 +108,9 @@ def patch_for_green_executor(pool: str, arguments: Sequence[str]) -> None:
     from celery import maybe_patch_concurrency
 
     from celeriac.origin import install_command
+    from celeriac.plan.executors import executor_named
 
-    if not any(option == "-P" and value in ("gevent", "eventlet") for option, value in pairwise(arguments)):
+    if not any(option == "-P" and executor_named(value).is_green for option, value in pairwise(arguments)):
         return
     try:
         maybe_patch_concurrency(["celery", *arguments])
@@ -153,6 +154,7 @@ def follow_cpu_limit(app: Celery, declared: Pool) -> None:
     """Size the worker by its CPU limit, unless the plan, the environment or the app sets its concurrency."""
     from celery import signals
 
+    from celeriac.plan.executors import EXECUTORS
     from celeriac.plan.workers import concurrency_for_cpu_limit, pool_with_defaults_and_env_overrides
 
     settings, limit = pool_with_defaults_and_env_overrides(declared), concurrency_for_cpu_limit(declared)
@@ -161,7 +163,8 @@ def follow_cpu_limit(app: Celery, declared: Pool) -> None:
 
     # The task modules can change the settings, and Celery imports them before it sends this signal.
     def set_concurrency(sender: Any, **_: Any) -> None:
-        if not app.conf.worker_concurrency and app.conf.worker_pool not in ("threads", "gevent", "eventlet"):
+        executor = EXECUTORS.get(app.conf.worker_pool)
+        if not app.conf.worker_concurrency and (executor is None or executor.has_processes):
             sender.concurrency = limit
 
     signals.worker_init.connect(set_concurrency, weak=False)
@@ -290,7 +293,6 @@ def install_lifecycle_handlers(app: Celery) -> list[Any]:
 
     from celery import signals
 
-    from celeriac.compat.configuration import write_settings
     from celeriac.supervise.parent_link import notify_ready
 
     workers: list[Any] = []
@@ -302,8 +304,6 @@ def install_lifecycle_handlers(app: Celery) -> list[Any]:
         notify_ready()
 
     def start_logging_tasks_on_shutdown(**_: Any) -> None:
-        # The grace period has started, so a later SIGQUIT must cancel tasks without waiting again.
-        write_settings(app.conf, worker_soft_shutdown_timeout=0)
         # `Thread.start` blocks until the thread runs, which gevent forbids in a signal handler.
         start_new_thread(log_running_tasks_until_exit, ())
 

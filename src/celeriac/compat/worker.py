@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
+from inspect import signature
 from types import FrameType
 from typing import TYPE_CHECKING, Any
 
@@ -71,6 +72,9 @@ class Request(CeleryRequest):
     def on_revoked(self, *, is_expired: bool) -> None:
         """Handle a revoked or expired task. This hook runs before the message is acknowledged."""
 
+    def call_on_failure(self, error: BaseException, exc_info: ExceptionInfo) -> None:
+        """Call the task's `on_failure` method. This hook runs after a hard time limit, where Celery 5.7 does that."""
+
     def on_revocation_error(self, error: Exception) -> None:
         """Handle an error while a revocation is being stored, after which Celery would not settle the message."""
         raise error
@@ -108,7 +112,10 @@ class Request(CeleryRequest):
             try:
                 raise TimeLimitExceeded(timeout)  # noqa: TRY301 - receivers expect a traceback
             except TimeLimitExceeded as error:
-                self._announce_failure(error, ExceptionInfo(), sends_event=True)
+                info = ExceptionInfo()
+                if self.acknowledged or not self.may_run_again_after_timeout():
+                    self.call_on_failure(error, info)
+                self._announce_failure(error, info, sends_event=True)
         if self.task.acks_late and self.may_run_again_after_timeout():
             self.reject(requeue=True)
 
@@ -174,9 +181,26 @@ def is_submitted_to_pool(request: Any) -> bool:
     return getattr(request, "_apply_result", None) is not None
 
 
-def cancel_running_requests(consumer: Any) -> None:
-    """Cancel the running tasks as a cold shutdown does. The method has a different name in Celery 5.5."""
-    (getattr(consumer, "cancel_active_requests", None) or consumer.cancel_all_unacked_requests)()
+def cancel_request(request: Any, pool: Any) -> None:
+    """Cancel a running task as Celery's cold shutdown does. Celery 5.5 stores RETRY even if it is redelivered."""
+    if "emit_retry" in signature(CeleryRequest.cancel).parameters:
+        request.cancel(pool, emit_retry=not request.task.acks_late)
+    else:
+        request.cancel(pool)
+
+
+def call_while_joining(pool: Any, function: Callable[[], None]) -> None:
+    """Make a stopping prefork pool call a function between two results, because billiard's wait has no hook."""
+    if pool._pool is None:
+        return
+    handler = pool._pool._result_handler
+    join_exited_workers = handler.join_exited_workers
+
+    def call_and_join(*args: Any, **options: Any) -> Any:
+        function()
+        return join_exited_workers(*args, **options)
+
+    handler.join_exited_workers = call_and_join
 
 
 def exit_like_prefork_child_on_signal(signum: int, frame: FrameType | None) -> None:
@@ -187,8 +211,9 @@ def exit_like_prefork_child_on_signal(signum: int, frame: FrameType | None) -> N
 def make_shutdown_signal_lock_reentrant() -> None:
     """Keep a second SIGTERM from deadlocking the handler of the first.
 
-    Celery's handler sends `worker_shutting_down`, which takes a non-reentrant lock if it has receivers. Two signals
-    arrive within microseconds when a wrapper such as `make` forwards one that its process group has also received.
+    While the pool starts, and during a task on `solo`, the handler sends `worker_shutting_down`, which takes a
+    non-reentrant lock. Two signals arrive within microseconds when a wrapper such as `make` forwards one that its
+    process group has also received.
     """
     shutting_down: Any = signals.worker_shutting_down
     shutting_down.lock = threading.RLock()

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from datetime import timedelta
 from functools import partial
@@ -22,13 +22,17 @@ from celeriac.control.broker import (
     unknown_queue_error,
 )
 from celeriac.control.explaining.results import read_backend_result
-from celeriac.control.fleet.worker_queries import open_remote_control, query_running_and_reserved_tasks
+from celeriac.control.fleet.worker_queries import (
+    open_remote_control,
+    query_running_and_reserved_tasks,
+    query_stopping_tasks,
+)
 from celeriac.control.listing.search import KEYS_UNKNOWN, TaskQuery, open_search
 from celeriac.control.runs import key_headers
 from celeriac.errors import BrokerError, CoordinationError
 from celeriac.events import emit
 from celeriac.flow import get_flow_control
-from celeriac.pending import TaskFilter, TaskLookupResult, UnavailableStore
+from celeriac.pending import PendingTask, TaskFilter, TaskLookupResult, UnavailableStore
 from celeriac.plan import Plan
 from celeriac.plan.brokers import capabilities_of, connection_capabilities
 from celeriac.redaction import shell_quote
@@ -229,7 +233,8 @@ def _cancel_tasks_by_id(plan: Plan, app: Celery, pending: PendingTasks, ids: Seq
     ended = [task_id for task_id in remaining if _has_ended(app, pending, task_id)]
     remaining = [task_id for task_id in remaining if task_id not in ended]
     # Workers store REVOKED for any id that they are sent, so leave out the ids that are known not to exist.
-    held = [task_id for task_id in remaining if _task_may_be_pending(pending.find(task_id), pending)]
+    lookups = {task_id: pending.find(task_id) for task_id in remaining}
+    held = [task_id for task_id in remaining if _task_may_be_pending(lookups[task_id], pending)]
     resumable: list[str] = []
     if held and not supports_remote_control(app):
         # A resumable task learns of it from the coordination store.
@@ -249,13 +254,16 @@ def _cancel_tasks_by_id(plan: Plan, app: Celery, pending: PendingTasks, ids: Seq
     else:
         held = []
 
-    gone, still_running = _wait_until_tasks_end(app, pending, held)
+    deadline = time.monotonic() + _STOP_TIMEOUT_S
+    gone, still_running = _wait_until_tasks_end(app, pending, held, deadline)
+    cleaning_up = _wait_for_cleanup(plan, app, {task_id: lookups[task_id].task for task_id in gone}, deadline)
+    gone = [task_id for task_id in gone if task_id not in cleaning_up]
     # Not every executor can interrupt a running task.
     completed = [task_id for task_id in gone if _read_result_state(app, task_id) in READY_STATES - {REVOKED}]
     return CancelResult(
         withdrawn=withdrawn,
         stopped=tuple(task_id for task_id in gone if task_id not in completed),
-        told=(*still_running, *resumable),
+        told=(*still_running, *cleaning_up, *resumable),
         ended=(*ended, *completed),
         unknown=tuple(task_id for task_id in remaining if task_id not in held),
         unseen=tuple(map(str, unavailable)) if remaining else (),
@@ -496,11 +504,10 @@ def _has_ended(app: Celery, pending: PendingTasks, task_id: str) -> bool:
 
 
 def _wait_until_tasks_end(
-    app: Celery, pending: PendingTasks, ids: Sequence[str]
+    app: Celery, pending: PendingTasks, ids: Sequence[str], deadline: float
 ) -> tuple[list[str], list[str]]:
-    """Return the tasks that end within the timeout, and those that do not."""
+    """Return the tasks that end before a monotonic deadline, and those that do not."""
     remaining = list(ids)
-    deadline = time.monotonic() + _STOP_TIMEOUT_S
     while True:
         # A task without a stored result has ended when its message is gone.
         remaining = [
@@ -511,6 +518,27 @@ def _wait_until_tasks_end(
         if not remaining or time.monotonic() > deadline:
             return [task_id for task_id in ids if task_id not in remaining], remaining
         time.sleep(_POLL_S)
+
+
+def _wait_for_cleanup(
+    plan: Plan, app: Celery, tasks: Mapping[str, PendingTask | None], deadline: float
+) -> list[str]:
+    """Return the tasks that are still cleaning up at the deadline. A worker reports a termination before that.
+
+    Args:
+        tasks: Where each task was before it was terminated, or None if the broker cannot tell.
+    """
+    workers: set[str] | None = {task.worker for task in tasks.values() if task and task.worker}
+    if None in tasks.values():
+        workers = None
+    while workers is None or workers:
+        replies = query_stopping_tasks(plan, app, None if workers is None else sorted(workers))
+        stopping = [task_id for task_id in tasks if task_id in replies]
+        if not stopping or time.monotonic() > deadline:
+            return stopping
+        workers = {replies[task_id] for task_id in stopping}
+        time.sleep(_POLL_S)
+    return []
 
 
 def _matching_tasks_on_workers(plan: Plan, app: Celery, choice: TaskFilter, queue: str | None) -> list[str]:

@@ -5,9 +5,7 @@ Celery stops remote control before that wait, so only SIGQUIT or SIGKILL could e
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from contextlib import suppress
-from functools import partial
 from types import SimpleNamespace
 from typing import Any
 
@@ -38,16 +36,11 @@ class _Terminations(list[tuple[int, int | None]]):
         self.append((pid, signal))
 
 
-def _begin_cold_shutdown(wait: Callable[[], None]) -> None:
-    SLOT.set_draining(is_draining=True)
-    wait()
-
-
 class DrainingControl(bootsteps.StartStopStep):
     """The worker bootstep that receives commands between the end of the consumer and the end of the pool."""
 
-    # Steps stop in reverse order, and the consumer is always the first.
-    requires: Any = ("celery.worker.components:Pool",)
+    # Steps stop in reverse order, and the consumer is always the first. `Shutdown` may wait for the tasks.
+    requires: Any = ("celeriac.executors.stopping:Shutdown",)
 
     def __init__(self, worker: Any, **options: Any) -> None:
         super().__init__(worker, **options)
@@ -60,11 +53,9 @@ class DrainingControl(bootsteps.StartStopStep):
             first_delay_s=_FIRST_DELAY_S,
             on_stop=self._disconnect,
         )
-        # Celery sends its signal for a cold shutdown only after it has waited for the tasks and stopped them.
-        worker.wait_for_soft_shutdown = partial(_begin_cold_shutdown, worker.wait_for_soft_shutdown)
 
     def stop(self, worker: Any) -> None:
-        """Start listening, because a warm shutdown is about to wait for the pool."""
+        """Start listening, because the worker is about to wait for the pool."""
         SLOT.set_draining(is_draining=True)
         control = worker.consumer.blueprint.steps.get(Control.name)
         if control in worker.consumer.steps and state.should_terminate is None:

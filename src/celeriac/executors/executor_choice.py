@@ -34,14 +34,6 @@ MIN_TASKS_PER_CHILD = 100
 _MAIN_PROCESS_SIGNALS = ("task_received", "task_revoked", "task_rejected", "task_unknown")
 _COMPONENT_SETTINGS = ("worker_consumer", "worker_autoscaler", "worker_timer", "worker_agent")
 _PREFORK = "celeriac.pools.prefork:TaskPool"
-_EXECUTORS_BY_MODULE = {
-    "celery.concurrency.prefork": "prefork",
-    "celery.concurrency.thread": "threads",
-    "celery.concurrency.solo": "solo",
-    "celery.concurrency.gevent": "gevent",
-    "celery.concurrency.eventlet": "eventlet",
-    "celeriac.executors.asyncio.pool": "asyncio",
-}
 
 
 class ExecutorChoice(NamedTuple):
@@ -107,12 +99,6 @@ def _switch_worker_to_chosen_executor(worker: Any, choice: ExecutorChoice) -> Ex
         # Celery lets `worker_pool` override `-P prefork`, and a signal handler can replace any pool.
         return ExecutorChoice(current, "the application specifies it")
     return choice
-
-
-def executor_of_pool_class(pool_class: type) -> str | None:
-    """Return the executor from which a pool class derives, if any. `processes` derives from `prefork`."""
-    modules = (base.__module__ for base in pool_class.__mro__)
-    return next((_EXECUTORS_BY_MODULE[name] for name in modules if name in _EXECUTORS_BY_MODULE), None)
 
 
 def _executor_name_of_pool_class(pool_class: str | type) -> str:

@@ -19,9 +19,10 @@ from celery.concurrency import get_implementation
 
 from celeriac.errors import PlanError
 from celeriac.events import emit
-from celeriac.executors.executor_choice import choose_executor, executor_of_pool_class
+from celeriac.executors.executor_choice import choose_executor
 from celeriac.executors.inherited_connections import find_shared_connections
 from celeriac.plan import Plan
+from celeriac.plan.executors import executor_named, executor_of_pool_class
 from celeriac.system.frames import thread_stacks
 from celeriac.units import format_count
 
@@ -41,12 +42,12 @@ def find_fork_hazards(plan: Plan, app: Celery) -> list[PlanError]:
         for name, pool in plan.pools.items()
         if pool.app in (None, plan.app)
     )
-    return hazards if hazards and not {"prefork", "processes"}.isdisjoint(executors) else []
+    return hazards if hazards and any(executor_named(name).has_processes for name in executors) else []
 
 
 def warn_of_fork_hazards(instance: Any, **_: Any) -> None:
     """Log the warnings of a worker that is about to fork. Connected to `celeryd_after_setup`."""
-    is_process_pool = executor_of_pool_class(get_implementation(instance.pool_cls)) == "prefork"
+    is_process_pool = executor_of_pool_class(get_implementation(instance.pool_cls)).has_processes
     if is_process_pool and hasattr(instance.app, "celeriac") and _forks(instance.app):
         for warning in _hazards():
             emit("worker", "app.misconfigured", problem=warning)

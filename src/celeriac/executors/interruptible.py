@@ -10,15 +10,14 @@ from celery import Celery
 from celeriac.errors import PlanError
 from celeriac.executors.time_limits import list_task_names, may_task_be_routed_to_queues
 from celeriac.plan import Plan, Policy, pool_with_profile_defaults
+from celeriac.plan.executors import ExecutorCapabilities, executor_named
 from celeriac.tasks.coroutines import is_async_function
 from celeriac.tasks.stages import policy_of
 
 
-def can_interrupt(executor: str | None, task: Any) -> bool:
-    """Return whether an executor can stop a running task. `executor` is None for an unknown pool class."""
-    if executor == "asyncio":
-        return is_async_function(task.run)
-    return executor in ("processes", "prefork", "gevent", "eventlet")
+def can_interrupt(executor: ExecutorCapabilities, task: Any) -> bool:
+    """Return whether an executor can stop a running task."""
+    return executor.can_interrupt(is_async=is_async_function(task.run))
 
 
 def find_limits_that_pools_can_exceed(plan: Plan, app: Celery) -> Iterator[PlanError]:
@@ -26,7 +25,7 @@ def find_limits_that_pools_can_exceed(plan: Plan, app: Celery) -> Iterator[PlanE
     if plan.coordination.startswith("sqlite"):
         return  # No network lies between a worker and a file.
     for name, pool in plan.pools.items():
-        executor = pool_with_profile_defaults(pool).executor or "prefork"
+        executor = executor_named(pool_with_profile_defaults(pool).executor)
         if pool.app not in (None, plan.app):
             continue
         names = [
@@ -37,11 +36,11 @@ def find_limits_that_pools_can_exceed(plan: Plan, app: Celery) -> Iterator[PlanE
             and may_task_be_routed_to_queues(app, task, pool.queues)
         ]
         if names:
-            kind = "synchronous" if executor == "asyncio" else "running"
+            kind = "synchronous" if executor.needs_coroutines else "running"
             yield PlanError(
                 "PLAN-256",
                 f'pool "{name}" can exceed the limits of {list_task_names(names)} while it is cut off from the '
-                f"coordination store, because the {executor} executor cannot stop a {kind} task.",
+                f"coordination store, because the {executor.name} executor cannot stop a {kind} task.",
                 at=f"[pools.{name}]",
                 fix='route these tasks to a pool with executor = "prefork", or accept the risk with '
                 'on_lease_loss = "continue" in their policy',

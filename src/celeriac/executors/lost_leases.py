@@ -17,16 +17,15 @@ from weakref import WeakSet
 
 from billiard.common import TERM_SIGNAL
 from celery import bootsteps
-from celery.concurrency import prefork
 from celery.worker import state
 
 from celeriac.compat.configuration import is_set
 from celeriac.compat.worker import snapshot_request_set
 from celeriac.events import emit
-from celeriac.executors.executor_choice import executor_of_pool_class
 from celeriac.executors.interruptible import can_interrupt
 from celeriac.flow.permits.held_permits import HeldPermit
 from celeriac.flow.permits.leases import validity_s
+from celeriac.plan.executors import executor_of_pool_class
 from celeriac.runtime import flow_of
 from celeriac.system.loops import BackgroundLoop
 from celeriac.system.running_tasks import RUNNING
@@ -103,7 +102,7 @@ class LeaseGuard(bootsteps.StartStopStep):
         """Start the loops. They run until the process exits, because a stopping worker still has running tasks."""
         app, pool = worker.app, worker.pool
         self._executor = executor_of_pool_class(type(pool))
-        self._has_processes = isinstance(pool, prefork.TaskPool)
+        self._has_processes = self._executor.has_processes
         self._consuming_pool = pool if isinstance(pool, ConsumingPool) else None
         self._default_action = None
         if is_set(app.conf, CANCEL_ON_CONNECTION_LOSS):

@@ -3,27 +3,24 @@
 from __future__ import annotations
 
 import os
-import signal
-from importlib import import_module
+from functools import partial
 from typing import Any
 
-from billiard.common import REMAP_SIGTERM
 from celery import signals
-from celery.apps.worker import install_worker_term_handler
 from celery.concurrency import get_implementation
 
-from celeriac.compat.configuration import write_settings
+from celeriac.compat.source_digests import UNTESTED_CELERY_FIX, describe_untested_celery
 from celeriac.compat.worker import make_event_dispatcher_thread_safe, make_shutdown_signal_lock_reentrant
 from celeriac.errors import AppError
 from celeriac.events import emit
-from celeriac.executors.cold_shutdown import defer_cold_shutdown, send_sigquit_after
-from celeriac.executors.executor_choice import executor_of_pool_class
 from celeriac.executors.fork_hazards import warn_of_fork_hazards
-from celeriac.executors.time_limits import unenforced_time_limit_warnings
+from celeriac.executors.time_limits import enforces, unenforced_time_limit_warnings
 from celeriac.plan.check import check_disk_durability
+from celeriac.plan.executors import UNKNOWN_EXECUTOR, ExecutorCapabilities, executor_of_pool_class
 from celeriac.system.children import REPORT_EDITS_VARIABLE
 from celeriac.system.posix import require_posix
 from celeriac.system.task_commands import COMMANDS
+from celeriac.tasks.cancelling import WORKER
 from celeriac.worker.edits import report_edits
 
 
@@ -45,50 +42,24 @@ def _on_worker_ready(sender: Any, **_: Any) -> None:
     worker = sender.controller
     if not hasattr(worker.app, "celeriac"):
         return
-    if REMAP_SIGTERM == "SIGQUIT":
-        _install_warm_then_cold_sigterm_handler(worker)
     executor = executor_of_pool_class(get_implementation(worker.pool_cls))
-    if executor in ("asyncio", "gevent", "eventlet"):
+    if executor.is_cooperative:
         COMMANDS.track_shared_process()
-    if executor in ("gevent", "eventlet"):
-        _run_cold_shutdown_in_greenlet(executor)
-    else:
-        defer_cold_shutdown(worker, runs_tasks_in_main_thread=executor == "solo")
+    WORKER.soft_s, WORKER.hard_s = worker.soft_time_limit, worker.time_limit
+    WORKER.enforces_soft_limit = partial(enforces, executor, "soft_time_limit")
     _warn_of_unenforced_time_limits(worker, executor)
+    if untested := describe_untested_celery():
+        emit("worker", "app.misconfigured", problem=f"{untested}. Fix: {UNTESTED_CELERY_FIX}")
     for warning in check_disk_durability(worker.app.celeriac.plan):
         emit("worker", "app.misconfigured", problem=warning)
     if os.environ.get(REPORT_EDITS_VARIABLE):
         report_edits(worker.app.celeriac.plan.folder)
 
 
-def _run_cold_shutdown_in_greenlet(library: str) -> None:
-    """Move Celery's handler of SIGQUIT out of the library's hub, where its wait for the running tasks would raise."""
-    handler = signal.getsignal(signal.SIGQUIT)
-    if callable(handler):
-        spawn = import_module(library).spawn
-        signal.signal(signal.SIGQUIT, lambda number, _frame: spawn(handler, number, None))
-
-
-def _warn_of_unenforced_time_limits(worker: Any, executor: str | None) -> None:
-    if executor is not None and executor != "prefork":
+def _warn_of_unenforced_time_limits(worker: Any, executor: ExecutorCapabilities) -> None:
+    if executor is not UNKNOWN_EXECUTOR:
         queues = worker.app.amqp.queues.consume_from
         for warning in unenforced_time_limit_warnings(
             worker.app, executor, queues, f"worker {worker.hostname}"
         ):
             emit("worker", "app.misconfigured", problem=warning)
-
-
-def _install_warm_then_cold_sigterm_handler(worker: Any) -> None:
-    """Make SIGTERM start a warm shutdown, which turns cold when the soft shutdown timeout expires.
-
-    Celery's own handler for `REMAP_SIGTERM=SIGQUIT` sleeps for the whole timeout, even if the tasks finish earlier.
-    """
-    conf = worker.app.conf
-
-    def start_cold_shutdown_timer(_worker: object) -> None:
-        timeout_s = conf.worker_soft_shutdown_timeout
-        write_settings(conf, worker_soft_shutdown_timeout=0)
-        # A second SIGTERM finds a timeout of 0 and cancels the tasks, as it does in Celery.
-        send_sigquit_after(timeout_s)
-
-    install_worker_term_handler(worker, how="Warm", callback=start_cold_shutdown_timer, exitcode=os.EX_OK)

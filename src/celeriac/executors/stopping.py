@@ -1,88 +1,354 @@
-"""Keeps a deploy from counting as a crash of the tasks that outlast it."""
+"""A worker's shutdown, from the signal to the exit.
+
+Celery runs a shutdown inside the signal handler, on top of whatever the main thread was doing, and can then wait for a
+lock that its own thread holds. Here, the handler only records the request. Every shutdown takes Celery's warm path,
+and the tasks that outlast it are interrupted from within the wait for the pool.
+"""
 
 from __future__ import annotations
 
+import faulthandler
+import math
+import os
+import signal
+import sys
+import threading
 import time
 from _thread import start_new_thread
+from collections import Counter, deque
+from collections.abc import Callable
+from contextlib import suppress
 from datetime import timedelta
-from typing import Any
+from enum import IntEnum
+from types import FrameType
+from typing import Any, Protocol, runtime_checkable
 from weakref import WeakKeyDictionary, WeakSet
 
+from billiard.common import REMAP_SIGTERM
 from celery import bootsteps, signals
+from celery.apps.worker import safe_say
+from celery.concurrency import thread
+from celery.platforms import EX_FAILURE, EX_OK
 from celery.worker import state
 
-from celeriac.compat.worker import snapshot_request_set
+from celeriac.compat.configuration import is_set
+from celeriac.compat.worker import call_while_joining, cancel_request, snapshot_request_set
 from celeriac.events import emit
-from celeriac.executors.cold_shutdown import send_sigquit_after
-from celeriac.executors.executor_choice import executor_of_pool_class
 from celeriac.executors.interruptible import can_interrupt
 from celeriac.executors.time_limits import longest_time_limit_in_app
 from celeriac.plan import Plan
+from celeriac.plan.executors import UNKNOWN_EXECUTOR, executor_of_pool_class
 from celeriac.plan.time_limits import stop_timeout
 from celeriac.publish.rescue import forward_rescued, wait_for_rescued
+from celeriac.system.pool_process import SLOT
+from celeriac.system.running_tasks import RUNNING
+from celeriac.system.threads import is_main_thread
+from celeriac.system.waker import EventLoopWaker
+from celeriac.tasks.cancelling import WORKER
 from celeriac.units import format_duration
 from celeriac.worker.run_log import run_log_of
 
-_POLL_S = 0.25
+#: How long an interrupted task has to end. A process manager kills the worker after five seconds.
+KILL_AFTER_S = 3.5
+#: How long after the interruption the process ends in any case. It covers the wait for the last acknowledgements.
+EXIT_AFTER_S = 25.0
+#: The same after the third request for a cold shutdown, at which Celery gives up too.
+_FORCED_EXIT_AFTER_S = 2.0
+#: How long the main thread has to send `worker_shutting_down`, before another thread does.
+_ANNOUNCE_AFTER_S = 0.25
+_POLL_S = 0.05
+_STDERR = 2
 #: By worker. One that Celery's own command has started has none, and waits for its tasks as it does in Celery.
 _STOP_TIMEOUTS: WeakKeyDictionary[Any, timedelta] = WeakKeyDictionary()
 
 
-class StopWatch(bootsteps.Step):
-    """The worker bootstep that watches a warm shutdown.
+class Stage(IntEnum):
+    """How far a shutdown has come. Only a signal and the clock change it, and never backwards."""
 
-    It removes the run ids of the running tasks at once, because a supervisor may kill the worker at any time. If the
-    worker has a stop timeout, it then starts a cold shutdown, which stops and requeues the remaining tasks. Until
-    then, it also waits for the broker to accept the messages that it has had to spool. The next worker sends the rest.
+    RUNNING = 0
+    #: No task starts, and the running ones may finish.
+    DRAINING = 1
+    #: The running tasks are terminated and requeued.
+    INTERRUPTING = 2
+    #: The remaining tasks are killed, and the worker only waits for its servers.
+    EXITING = 3
+
+
+class ShutdownTimes:
+    """When each stage begins, given the signals so far. It takes no lock, so a signal handler may use it.
+
+    Args:
+        stop_timeout_s: How long tasks may run after a warm shutdown has begun.
+        soft_timeout_s: The same for a cold shutdown.
+        waits_twice: Whether a cold shutdown still waits if it follows a warm one.
+
+    Attributes:
+        exit_at: When the process must have ended.
     """
+
+    def __init__(self, stop_timeout_s: float, soft_timeout_s: float, *, waits_twice: bool) -> None:
+        self._stop_timeout_s, self._soft_timeout_s = stop_timeout_s, soft_timeout_s
+        self._waits_twice = waits_twice
+        self._drain_at = self._interrupt_at = self._kill_at = self.exit_at = math.inf
+        self.cold_requests = 0
+
+    def request(self, now: float, *, is_cold: bool) -> None:
+        """Record a request to stop."""
+        self.cold_requests += is_cold
+        is_first = self._drain_at == math.inf
+        if not is_cold:
+            wait_s = self._stop_timeout_s
+        elif self.cold_requests == 1 and (is_first or self._waits_twice):
+            wait_s = self._soft_timeout_s
+        else:
+            wait_s = 0.0
+        self._drain_at = min(self._drain_at, now)
+        self._interrupt_at = min(self._interrupt_at, now + wait_s)
+        self._kill_at = min(self._kill_at, self._interrupt_at + KILL_AFTER_S)
+        self.exit_at = min(self.exit_at, self._interrupt_at + EXIT_AFTER_S)
+        if is_cold and self.cold_requests > 2:
+            self._kill_at = min(self._kill_at, now)
+            self.exit_at = min(self.exit_at, now + _FORCED_EXIT_AFTER_S)
+
+    def stage(self, now: float) -> Stage:
+        """Return the stage at a monotonic time."""
+        return Stage(
+            sum(now >= begins_at for begins_at in (self._drain_at, self._interrupt_at, self._kill_at))
+        )
+
+
+@runtime_checkable
+class PollingPool(Protocol):
+    """A pool that calls `while_stopping` in the main thread, again and again while it waits for its tasks."""
+
+    while_stopping: Callable[[], None]
+
+
+class Shutdown(bootsteps.StartStopStep):
+    """The worker bootstep that owns the shutdown.
+
+    The main thread calls `advance` between the event loop's callbacks and in the pool's wait. It may be blocked by a
+    server or by a task, so other threads see to the last stage and to the deadline.
+    """
+
+    # Steps stop in reverse order, so this one stops before the pool.
+    requires: Any = ("celery.worker.components:Pool",)
 
     def __init__(self, worker: Any, **options: Any) -> None:
         super().__init__(worker, **options)
-        self._worker = worker
-        self._is_watching = self._has_ended = False
-        self._created_at = time.time()
-        self._stopping_since: float | None = None
+        self._worker, self._pid, self._created_at = worker, os.getpid(), time.time()
+        self._times = ShutdownTimes(math.inf, 0.0, waits_twice=False)
+        self._waker: EventLoopWaker | None = None
+        self._received: Counter[int] = Counter()
+        #: The arguments of each `worker_shutting_down` that has yet to be sent.
+        self._unannounced: deque[dict[str, Any]] = deque()
+        #: Held while tasks are being stopped, so that the worker does not exit before their outcomes are stored.
+        self._stopping_tasks = threading.RLock()
+        self._interrupted: list[Any] = []
+        self._has_ended = False
         signals.worker_ready.connect(self._on_ready)
-        signals.worker_shutting_down.connect(self._on_shutting_down)
         signals.worker_shutdown.connect(self._on_shutdown)
+
+    @property
+    def stage(self) -> Stage:
+        """The current stage."""
+        return self._times.stage(time.monotonic())
+
+    # Celery's hooks.
+
+    def start(self, worker: Any) -> None:
+        """Replace Celery's signal handlers. A worker that is embedded in another program has none."""
+        conf, timeout = worker.app.conf, _STOP_TIMEOUTS.get(worker)
+        self._executor = executor_of_pool_class(type(worker.pool))
+        WORKER.is_interrupting = lambda: self.stage >= Stage.INTERRUPTING
+        self._times = ShutdownTimes(
+            math.inf if timeout is None else timeout.total_seconds(),
+            max(float(conf.worker_soft_shutdown_timeout or 0), 0.0),
+            waits_twice=timeout is None and is_set(conf, "worker_soft_shutdown_timeout"),
+        )
+        for number in (signal.SIGTERM, signal.SIGINT, signal.SIGQUIT):
+            is_celerys = getattr(signal.getsignal(number), "__module__", "") == "celery.apps.worker"
+            if is_celerys and is_main_thread():
+                self._waker = self._waker or EventLoopWaker()
+                signal.signal(number, self._on_signal)
+
+    def register_with_event_loop(self, worker: Any, hub: Any) -> None:
+        """Let a signal wake the event loop, which Celery leaves once `state.should_stop` is set."""
+        if self._waker is not None:
+            hub.add_reader(self._waker.fileno(), self._waker.clear)
+
+    def close(self, worker: Any) -> None:
+        """Tell the application, before the worker's components stop."""
+        self._announce()
+
+    def stop(self, worker: Any) -> None:
+        """See to it that `advance` is called for as long as the pool has tasks."""
+        pool = worker.pool
+        if isinstance(pool, PollingPool):
+            pool.while_stopping = self.advance
+        elif self._executor.has_processes:
+            call_while_joining(pool, self.advance)
+        else:
+            if isinstance(pool, thread.TaskPool):
+                # The messages of the tasks that have not started are requeued when the connection closes.
+                pool.executor.shutdown(wait=False, cancel_futures=True)
+            time.sleep(0)  # A greenlet that has just been spawned becomes an active request.
+            while state.active_requests:
+                self.advance()
+                time.sleep(_POLL_S)
+            self.advance()
 
     def _on_ready(self, **_: Any) -> None:
         forward_rescued(self._worker.app)
 
-    def _on_shutting_down(self, how: str, **_: Any) -> None:
-        if how == "Warm" and not self._is_watching:
-            self._is_watching, self._stopping_since = True, time.monotonic()
-            # This runs in a signal handler, in which gevent forbids `Thread.start`.
-            start_new_thread(self._watch, (time.monotonic(),))
-
     def _on_shutdown(self, sender: Any = None, **_: Any) -> None:
-        self._has_ended = True
-        if sender is self._worker:
-            timeout = _STOP_TIMEOUTS.get(self._worker, timedelta.max)
-            ends_at = (self._stopping_since or time.monotonic()) + timeout.total_seconds()
-            wait_for_rescued(
-                sender.app,
-                self._created_at,
-                lambda: state.should_terminate is None and time.monotonic() < ends_at,
-            )
+        if sender is not self._worker:
+            return
+        with self._stopping_tasks:
+            self._has_ended = True
+        self._announce()
+        timeout = _STOP_TIMEOUTS.get(sender, timedelta.max)
+        ends_at = time.monotonic() + timeout.total_seconds()
+        wait_for_rescued(
+            sender.app,
+            self._created_at,
+            lambda: self.stage < Stage.INTERRUPTING and time.monotonic() < ends_at,
+        )
+        if self._received and sender not in _STOP_TIMEOUTS:
+            # The program that has started this worker may go on without it.
+            faulthandler.cancel_dump_traceback_later()
 
-    def _watch(self, started_at: float) -> None:
-        log, seen = run_log_of(self._worker.app), WeakSet[Any]()
-        executor = executor_of_pool_class(type(self._worker.pool))
-        timeout = _STOP_TIMEOUTS.get(self._worker)
-        while not self._has_ended and state.should_terminate is None:
-            running = snapshot_request_set(state.active_requests)
-            # A task that cannot be stopped would be requeued, and might then still finish.
-            can_stop = running and all(can_interrupt(executor, request.task) for request in running)
-            if can_stop and timeout is not None and time.monotonic() - started_at >= timeout.total_seconds():
-                emit("worker", "worker.overdue", timeout=format_duration(timeout))
-                send_sigquit_after(0)
+    # The request.
+
+    def _on_signal(self, number: int, _frame: FrameType | None) -> None:
+        if os.getpid() != self._pid:
+            return  # A task has forked this process.
+        is_first, now = not self._received, time.monotonic()
+        self._received[number] += 1
+        is_cold = number == signal.SIGQUIT
+        if number == signal.SIGINT:
+            is_cold = self._received[number] > 1 or self._times.cold_requests > 0
+        is_remapped = number == signal.SIGTERM and REMAP_SIGTERM == "SIGQUIT"
+        self._times.request(now, is_cold=is_cold or is_remapped)
+        exitcode = EX_OK if number == signal.SIGTERM else EX_FAILURE
+        how = "Cold" if is_cold else "Warm"
+        self._unannounced.append({"sig": signal.Signals(number).name, "how": how, "exitcode": exitcode})
+        if state.should_stop is None:
+            # Celery reports a failure to the receivers of a cold shutdown, but exits without one.
+            state.should_stop = EX_OK if is_cold else exitcode
+        SLOT.set_draining(is_draining=True)
+        left_s = max(self._times.exit_at - now, _POLL_S)
+        if left_s < threading.TIMEOUT_MAX and not self._has_ended:
+            # Its thread needs neither the GIL nor a green library's hub, and logs where each thread was waiting.
+            faulthandler.dump_traceback_later(left_s, exit=True, file=_STDERR)
+        if self._waker is not None:
+            self._waker.wake()
+        if is_first:
+            # `Thread.start` would block, which gevent forbids in a signal handler.
+            with suppress(RuntimeError):  # The interpreter is exiting.
+                start_new_thread(self._watch_tasks, ())
+                start_new_thread(self._kill_tasks_when_due, ())
+        if self._executor.has_one_slot and RUNNING.has_own:
+            # The task has the main thread, and may be waiting for one of the application's receivers.
+            self._announce()
+
+    def _announce(self) -> None:
+        while self._unannounced:
+            try:
+                request = self._unannounced.popleft()
+            except IndexError:  # Another thread has taken it.
                 return
-            for request in running:
+            if request["sig"] == "SIGINT" and request["how"] == "Warm":
+                safe_say("worker: Press Ctrl+C again to interrupt the running tasks", sys.__stdout__)
+            safe_say(f"worker: {request['how']} shutdown (MainProcess)", sys.__stdout__)
+            signals.worker_shutting_down.send(sender=self._worker.hostname, **request)
+
+    # The stages.
+
+    def _watch_tasks(self) -> None:
+        """Remove the run ids of the running tasks at once, because a supervisor may kill the worker at any time."""
+        log, seen = run_log_of(self._worker.app), WeakSet[Any]()
+        while not self._has_ended:
+            for request in snapshot_request_set(state.active_requests):
                 if request not in seen:
                     seen.add(request)
                     log.record_stop(request.message)
+            time.sleep(_ANNOUNCE_AFTER_S)
+            self._announce()
+
+    def advance(self) -> None:
+        """Do what the current stage requires. The caller must not be in the middle of handling a message."""
+        self._announce()
+        if self.stage < Stage.INTERRUPTING:
+            return
+        with self._stopping_tasks:
+            for request in self._running_requests():
+                may_stop = self._executor is UNKNOWN_EXECUTOR or can_interrupt(self._executor, request.task)
+                if may_stop and request not in self._interrupted and not request.was_cancelled_by_worker:
+                    self._interrupt(request)
+
+    def _interrupt(self, request: Any) -> None:
+        if not self._interrupted and not self._times.cold_requests:
+            emit("worker", "worker.overdue", timeout=format_duration(_STOP_TIMEOUTS[self._worker]))
+        self._interrupted.append(request)
+        try:
+            cancel_request(request, self._worker.pool)
+        except Exception as error:  # The pool cannot stop tasks, or a server is unavailable.
+            emit("worker", "worker.not_interrupted", task=request.name, task_id=request.id, error=repr(error))
+            if not isinstance(error, NotImplementedError):
+                _give_up({request})
+
+    def _running_requests(self) -> list[Any]:
+        """Return the active requests, except those whose pool process is already storing the outcome."""
+        requests = snapshot_request_set(state.active_requests)
+        return [request for request in requests if not self._has_returned(request)]
+
+    def _has_returned(self, request: Any) -> bool:
+        return self._executor.has_processes and SLOT.is_exempt_from_time_limits(request.worker_pid)
+
+    def _kill_tasks_when_due(self) -> None:
+        while self.stage < Stage.EXITING and not self._has_ended:
             time.sleep(_POLL_S)
+        with self._stopping_tasks:
+            if self._has_ended:
+                return
+            if self._executor.has_processes:
+                self._kill_pool_processes()
+            elif state.active_requests or RUNNING.has_own:
+                self._exit_without_pool()
+
+    def _kill_pool_processes(self) -> None:
+        running = self._running_requests()
+        for request in running:
+            request.interrupt("shutdown")
+        for request in {*running, *self._interrupted}:
+            if not self._has_returned(request):
+                self._worker.pool.terminate_job(request.worker_pid, signal.SIGKILL)
+        _give_up({*running, *self._interrupted})
+
+    def _exit_without_pool(self) -> None:
+        """End the process, which is the only way to stop a thread, or a task that ignores its interruption."""
+        worker, running = self._worker, self._running_requests()
+        try:
+            for request in running:
+                request.interrupt("shutdown")
+                why = "its worker must exit"
+                emit("tasks", "task.stopped", task=request.name, task_id=request.id, why=why)
+            _give_up({*running, *self._interrupted})
+            if worker.hub is not None:
+                worker.hub.close()  # This sends the acknowledgements that wait for the event loop.
+            worker.on_stopped()
+            signals.worker_shutdown.send(sender=worker)
+        finally:
+            os._exit(state.should_stop or EX_OK)
+
+
+def _give_up(requests: set[Any]) -> None:
+    """Keep the tasks that the broker no longer has as dead letters. It redelivers the others."""
+    for request in requests:
+        if request.acknowledged and not request.task.acks_late:
+            request.interrupt("shutdown")
+            request.finish_interrupted()
 
 
 def set_stop_timeout(worker: Any, plan: Plan, pool: str) -> None:

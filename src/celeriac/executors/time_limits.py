@@ -10,17 +10,17 @@ from typing import Any
 from celery import Celery
 
 from celeriac.errors import PlanError
-from celeriac.executors.executor_choice import executor_of_pool_class
 from celeriac.plan import Plan, pool_with_profile_defaults
+from celeriac.plan.executors import TIME_LIMITS, ExecutorCapabilities, executor_named, executor_of_pool_class
 from celeriac.plan.time_limits import time_limit_from_setting
 from celeriac.tasks.coroutines import is_async_function
 
-#: The executors that enforce each limit. Celery's eventlet pool accepts a limit but ignores it.
-ENFORCED_BY = {
-    "time_limit": ("prefork", "processes", "asyncio", "gevent"),
-    "soft_time_limit": ("prefork", "processes", "asyncio"),
-}
 _MAX_NAMES = 5
+
+
+def enforces(executor: ExecutorCapabilities, limit: str, task: Any) -> bool:
+    """Return whether an executor enforces one of `TIME_LIMITS` on a task."""
+    return executor.enforces(limit, is_async=is_async_function(task.run))
 
 
 def find_time_limits_ignored_by_pools(plan: Plan, app: Celery) -> list[PlanError]:
@@ -33,7 +33,7 @@ def find_time_limits_ignored_by_pools(plan: Plan, app: Celery) -> list[PlanError
         for name, pool in plan.pools.items()
         if pool.app in (None, plan.app)
         for warning in unenforced_time_limit_warnings(
-            app, pool_with_profile_defaults(pool).executor or "prefork", pool.queues, f'pool "{name}"'
+            app, executor_named(pool_with_profile_defaults(pool).executor), pool.queues, f'pool "{name}"'
         )
     ]
 
@@ -41,8 +41,8 @@ def find_time_limits_ignored_by_pools(plan: Plan, app: Celery) -> list[PlanError
 def longest_time_limit_in_app(plan: Plan, app: Celery, pool: str) -> timedelta | None:
     """Return the longest hard or soft time limit of the app's settings, and of the tasks that may reach a pool."""
     tasks, limits = _tasks_and_scheduled_limits(plan, app, plan.pools[pool].queues)
-    limits += [app.conf[f"task_{key}"] for key in ENFORCED_BY]
-    limits += [getattr(task, key) for task in tasks for key in ENFORCED_BY]
+    limits += [app.conf[f"task_{key}"] for key in TIME_LIMITS]
+    limits += [getattr(task, key) for task in tasks for key in TIME_LIMITS]
     return max(filter(None, map(time_limit_from_setting, limits)), default=None)
 
 
@@ -57,11 +57,9 @@ def longest_hold_s(plan: Plan, consumer: Any, queues: Collection[str]) -> float:
     executor, options = executor_of_pool_class(type(consumer.pool)), consumer.pool.options
 
     def longest_run_s(task: Any) -> float:
-        if executor == "asyncio" and not is_async_function(task.run):
-            return math.inf
         for key, option in (("time_limit", "timeout"), ("soft_time_limit", "soft_timeout")):
             limit = time_limit_from_setting(getattr(task, key) or options.get(option))
-            if limit and executor in ENFORCED_BY[key]:
+            if limit and enforces(executor, key, task):
                 return limit.total_seconds()
         return math.inf
 
@@ -87,7 +85,7 @@ def _tasks_and_scheduled_limits(
             reaches_pool = getattr(queue, "name", queue) in queues
         if reaches_pool:
             scheduled.add(entry.get("task"))
-            limits += [options.get(key) for key in ENFORCED_BY]
+            limits += [options.get(key) for key in TIME_LIMITS]
     # A router function can choose the queue by a call's arguments.
     routes = app.conf.task_routes
     has_router_function = any(
@@ -103,34 +101,36 @@ def _tasks_and_scheduled_limits(
 
 
 def unenforced_time_limit_warnings(
-    app: Celery, executor: str, queues: Collection[str], worker: str
+    app: Celery, executor: ExecutorCapabilities, queues: Collection[str], worker: str
 ) -> Iterator[PlanError]:
     """Yield a warning for each kind of limit that `executor` ignores on the tasks routed to `queues`.
 
     Args:
         app: The app, with its tasks imported.
-        executor: The executor's name, as in the plan.
+        executor: The executor of the pool or the worker.
         queues: The queues that the worker consumes.
         worker: Names the pool or the worker in the message.
     """
     tasks = [task for name, task in sorted(app.tasks.items()) if not name.startswith("celery.")]
-    for limit, executors in ENFORCED_BY.items():
+    for limit in TIME_LIMITS:
         names = [
             task.name
             for task in tasks
             if (getattr(task, limit) or app.conf[f"task_{limit}"])
-            and (executor not in executors or (executor == "asyncio" and not is_async_function(task.run)))
+            and not enforces(executor, limit, task)
             and may_task_be_routed_to_queues(app, task, queues)
         ]
         if not names:
             continue
         listed = list_task_names(names)
-        reason = "enforces it only for `async def` tasks" if executor == "asyncio" else "cannot enforce it"
+        reason = (
+            "enforces it only for `async def` tasks" if executor.needs_coroutines else "cannot enforce it"
+        )
         yield PlanError(
             "PLAN-244",
-            f"{worker} ignores the {limit} of {listed}, because the {executor} executor {reason}.",
+            f"{worker} ignores the {limit} of {listed}, because the {executor.name} executor {reason}.",
             at=f"the task decorator, the task's base class or the task_{limit} setting",
-            fix=f'route these tasks to a pool with executor = "prefork", or remove the {limit}',
+            fix='route these tasks to a pool with executor = "prefork", or call celeriac.raise_if_cancelled() in them',
             severity="warning",
         )
 

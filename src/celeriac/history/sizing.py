@@ -13,6 +13,7 @@ import msgspec
 from celeriac.message.user_data import Public
 from celeriac.plan import Pool, pool_with_profile_defaults
 from celeriac.plan.cpus import cpu_count
+from celeriac.plan.executors import executor_named
 from celeriac.plan.tables.queues import ProfileName, Replicas
 from celeriac.plan.workers import PROCESS_BASED_EXECUTORS, max_worker_concurrency
 from celeriac.records.tally import AttemptTotals
@@ -25,7 +26,6 @@ _LARGE_BYTES = 512 * MIB
 #: A task this short does not delay others, even if it only computes.
 _SHORT_S = 0.05
 _MAX_PROCESSES_PER_CPU, _MAX_THREADS, _MAX_COROUTINES, _MAX_REPLICAS = 20, 100, 1000, 1000
-_COOPERATIVE = ("asyncio", "gevent", "eventlet")
 #: A pool is not made smaller on the evidence of a shorter time, or to save only a few slots.
 _MIN_OBSERVED_S, _MIN_SAVING = 1800.0, 0.3
 _NOTE_WIDTH = 86
@@ -202,9 +202,9 @@ class _Adviser:
     def _slots_per_worker(self) -> int:
         """Return the most slots that one worker can keep busy."""
         share, planned = self._load.totals.cpu_share or 0.0, _planned_concurrency(self._pool)
-        if self._executor == "solo":
+        if executor_named(self._executor).has_one_slot:
             return 1
-        if self._executor in _COOPERATIVE:
+        if executor_named(self._executor).is_cooperative:
             return max(_MAX_COROUTINES, planned)
         if self._profile == "cpu":
             return self._cpus
@@ -231,7 +231,7 @@ class _Adviser:
             return slots
         if load.has_waited:
             reason = "Tasks have had to wait, so the pool is not made smaller."
-        elif load.slots > (1 - _MIN_SAVING) * planned or self._executor in _COOPERATIVE:
+        elif load.slots > (1 - _MIN_SAVING) * planned or executor_named(self._executor).is_cooperative:
             reason = "The pool is large enough."
         elif load.observed_s < _MIN_OBSERVED_S:
             observed = format_elapsed_seconds(load.observed_s)
@@ -266,7 +266,7 @@ class _Adviser:
         if replicas > pool.replica_range.max:
             if self._profile == "cpu":
                 self._notes.append(f"Each worker needs {self._cpus} CPUs of its own.")
-            elif self._load.has_coroutines and self._executor not in _COOPERATIVE:
+            elif self._load.has_coroutines and not executor_named(self._executor).is_cooperative:
                 self._notes.append('For async def tasks, executor = "asyncio" has cheaper slots.')
         return concurrency, replicas
 

@@ -16,7 +16,9 @@ from pathlib import Path
 from typing import Any, NamedTuple, NotRequired, TypedDict
 
 from celery import signals
+from celery.concurrency import get_implementation
 
+from celeriac.plan.executors import executor_of_pool_class
 from celeriac.system.posix import IS_POSIX
 
 if IS_POSIX:
@@ -26,8 +28,6 @@ if IS_POSIX:
 _SLOT = struct.Struct("=qddQq")
 #: A task can overwrite another's slot before it is read, which loses that one measurement.
 _SLOTS = 8192
-#: Tasks on these executors share a thread, so their CPU time cannot be told apart.
-_COOPERATIVE = ("gevent", "eventlet", "asyncio")
 _RSS_UNIT_BYTES = 1 if sys.platform == "darwin" else 1024
 #: An earlier peak that is this far above the current size would hide the peak of the next task.
 _STALE_PEAK_BYTES = 8 * 2**20
@@ -194,10 +194,10 @@ _measurements: _TaskUsageMeasurements | None = None
 def start_measuring_task_usage(sender: Any, **_: Any) -> None:
     """Start measuring the tasks of a worker, if its executor allows it. This is a `worker_init` handler."""
     global _measurements  # noqa: PLW0603 - Celery's signals are global too
-    executor = str(sender.pool_cls).lower()
-    if _measurements is not None or any(name in executor for name in _COOPERATIVE):
+    executor = executor_of_pool_class(get_implementation(sender.pool_cls))
+    if _measurements is not None or executor.is_cooperative:
         return
-    _measurements = _TaskUsageMeasurements(owns_process="thread" not in executor)
+    _measurements = _TaskUsageMeasurements(owns_process=executor.has_processes or executor.has_one_slot)
     signals.task_prerun.connect(_measurements.start_measuring, weak=False)
     signals.task_postrun.connect(_measurements.stop_measuring, weak=False)
 

@@ -11,6 +11,7 @@ import msgspec
 
 from celeriac.origin import install_command
 from celeriac.plan.brokers import capabilities_of, scheme_of
+from celeriac.plan.executors import executor_named
 from celeriac.plan.model import Plan, uses_message_security
 from celeriac.plan.report import PlanPath, ProblemReport
 from celeriac.plan.stores import stores_of
@@ -71,9 +72,8 @@ def _find_required_extras(plan: Plan) -> Iterator[RequiredExtra]:
         ):
             yield RequiredExtra(extra, store.path)
     for name, pool in plan.pools.items():
-        executor = pool_with_profile_defaults(pool).executor
-        if executor in ("gevent", "eventlet"):
-            yield RequiredExtra(executor, ("pools", name, "executor"))
+        if extra := executor_named(pool_with_profile_defaults(pool).executor).extra:
+            yield RequiredExtra(extra, ("pools", name, "executor"))
     for name, schedule in plan.schedules.items():
         if schedule.sun is not None:
             yield RequiredExtra("sun", ("schedules", name, "sun"))

@@ -24,23 +24,21 @@ import msgspec
 
 from celeriac.errors import PlanError
 from celeriac.plan.cpus import cgroup_cpu_limit, cpu_count
+from celeriac.plan.executors import EXECUTORS, executor_named, executor_names
 from celeriac.plan.model import Plan
 from celeriac.plan.report import spelling_suggestion_or_fix, truncate_known_values, truncate_text
 from celeriac.plan.tables.queues import Autoscale, Pool, ProfileName
 from celeriac.units import parse_cpus
 
 #: The executors whose slots are processes, which can be recycled and autoscaled.
-PROCESS_BASED_EXECUTORS = ("prefork", "processes")
+PROCESS_BASED_EXECUTORS = executor_names(lambda executor: executor.has_processes)
 _GIB = 2**30
 _ASYNCIO_DEFAULTS = {"concurrency": 100, "prefetch": 1}
 
 
 LOG_LEVELS = ("DEBUG", "INFO", "WARNING", "ERROR", "CRITICAL", "FATAL")
 #: The pool class of each of Celeriac's own executors. Celery loads it with `-P custom`.
-POOLS: dict[str | None, str] = {
-    "asyncio": "celeriac.pools.asyncio:TaskPool",
-    "processes": "celeriac.pools.processes:TaskPool",
-}
+POOLS: dict[str | None, str] = {name: each.pool_class for name, each in EXECUTORS.items() if each.pool_class}
 _MAX_INTEGER = 1_000_000_000
 
 
@@ -78,12 +76,12 @@ def pool_with_profile_defaults(pool: Pool) -> Pool:
         values.pop("max_memory_per_child", None)
     if pool.autoscale is not None:
         values.pop("concurrency", None)
-    if executor == "asyncio":
+    if executor_named(executor).needs_coroutines:
         # Slots are cheap here, and prefetching more would only keep tasks from other workers.
         values.update(
             {name: value for name, value in _ASYNCIO_DEFAULTS.items() if getattr(pool, name) is None}
         )
-    if executor == "solo":
+    if executor_named(executor).has_one_slot:
         values["concurrency"] = 1
     elif pool.profile == "cpu" and "concurrency" in values:
         # A container sees all of the host's CPUs, regardless of its CPU limit.

@@ -41,6 +41,10 @@ class RunningTasks:
         """Return whether a run of this process is in progress."""
         return key in self._own
 
+    def is_running_in(self, pid: int | None) -> bool:
+        """Return whether a pool process has a run in progress. Other executors number their tasks with any integer."""
+        return pid is not None and 0 < pid < PID_LIMIT and self._shared[pid] != _IDLE and _is_alive(pid)
+
     def end(self, key: int) -> bool:
         """Record the end of a run, and return whether it was interrupted."""
         if SLOT.is_worker_stopping:

@@ -6,8 +6,10 @@ import re
 from typing import Any
 
 from billiard.einfo import ExceptionInfo, ExceptionWithTraceback
+from celery.app.task import Context, Task
 from celery.exceptions import Reject, TimeLimitExceeded, WorkerLostError
 
+from celeriac.events import emit
 from celeriac.tasks.outcomes import ProcessDied
 
 #: How a process ended, in the message of a `WorkerLostError`. The rest of the message may quote the task's data.
@@ -64,3 +66,18 @@ def exception_info(error: Exception) -> ExceptionInfo:
         raise error
     except type(error):
         return ExceptionInfo()
+
+
+def call_on_failure_method(
+    task: Any, context: Context, error: BaseException, exc_info: ExceptionInfo
+) -> None:
+    """Call a task's own `on_failure` for a failure that its tracer has not seen. An exception is only logged."""
+    if getattr(task.on_failure, "__func__", None) is Task.on_failure:
+        return  # Reading the arguments may need the payload store.
+    task.request_stack.push(context)
+    try:
+        task.on_failure(error, context.id, context.args, context.kwargs, exc_info)
+    except Exception as failure:
+        emit("tasks", "task.on_failure_raised", task=task.name, task_id=context.id, error=repr(failure))
+    finally:
+        task.request_stack.pop()

@@ -9,11 +9,12 @@ from celery.app.task import Context
 from celery.utils.log import get_logger
 
 from celeriac.backends.chords import ChordBackend
-from celeriac.message import TaskMessage
+from celeriac.message import TaskMessage, stubs
 from celeriac.redaction import sanitize
 from celeriac.tasks.outcomes import Failed, Outcome
-from celeriac.worker.crashes import unfinished_delivery_count
+from celeriac.worker.crashes import call_on_failure_method, exception_info, unfinished_delivery_count
 from celeriac.worker.finishing import BareMessage, finish, storing_failure
+from celeriac.worker.large_calls import StoredCallContext
 
 logger = get_logger("celeriac.worker.consumer")
 
@@ -64,3 +65,22 @@ class RefusedMessage(BareMessage):
         ):
             with storing_failure(name, task_id):
                 backend.fail_canvas_from_headers(self._fields, error)
+
+
+class PoisonMessage(RefusedMessage):
+    """A valid message whose task has killed too many workers, none of which could report its failure."""
+
+    def store_outcome(self, outcome: Outcome) -> None:
+        """Also call the task's `on_failure` method."""
+        super().store_outcome(outcome)
+        assert self._fields is not None
+        assert self._result is not None
+        payload, context = self.message.payload, Context(self._fields)
+        if isinstance(payload, dict):  # Protocol 1.
+            context.args, context.kwargs = payload.get("args", ()), payload.get("kwargs", {})
+        else:
+            context.args, context.kwargs = payload[:2]
+        if stubs.has_stored_body(self.message.headers):
+            context = StoredCallContext(self.app, self.message, context)
+        task = self.app.tasks[self._fields["task"]]
+        call_on_failure_method(task, context, self._result, exception_info(self._result))

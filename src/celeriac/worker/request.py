@@ -6,12 +6,13 @@ from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext, suppress
 from datetime import UTC, datetime, timedelta
 from functools import cache, wraps
+from operator import attrgetter
 from typing import TYPE_CHECKING, Any
 
 from billiard.einfo import ExceptionInfo
 from celery import signals, states
 from celery.app.task import Context
-from celery.exceptions import TimeLimitExceeded, WorkerLostError
+from celery.exceptions import Reject, TimeLimitExceeded, WorkerLostError
 from celery.utils.serialization import get_pickled_exception
 from celery.worker import state
 from kombu.utils.encoding import safe_repr
@@ -32,6 +33,8 @@ from celeriac.runtime import runtime_of
 from celeriac.security.guard import HIDDEN as _ENCRYPTED_ARGUMENTS
 from celeriac.steps.ending import has_started
 from celeriac.system.pool_process import SLOT
+from celeriac.system.running_tasks import RUNNING
+from celeriac.tasks.cancelling import TimedOut
 from celeriac.tasks.outcomes import (
     Continued,
     Crashed,
@@ -49,6 +52,7 @@ from celeriac.tasks.outcomes import (
 from celeriac.tasks.suspects import IS_SUSPECT, RUN_ID
 from celeriac.transports.driver import channel_extensions_or_default
 from celeriac.worker.crashes import (
+    call_on_failure_method,
     exception_info,
     requeue_cause,
     source_queue_name,
@@ -74,6 +78,8 @@ _WRAPPER_REPR = "ExceptionWithTraceback()"
 _CONTINUED = Continued()
 #: The cause of an interruption after which another delivery of the message reports the task's state.
 TAKEN_OVER = "taken-over"
+#: The latest terminated requests. Celery forgets one at once, although its function may still be cleaning up.
+_terminated: list[Request] = []
 
 
 class Request(compat.Request):
@@ -89,7 +95,7 @@ class Request(compat.Request):
     #: The error that the pool has reported.
     _error: BaseException | None = None
     _interruption: Interrupted | None = None
-    _is_started = _is_finished = _is_log_sent = False
+    _is_started = _is_finished = _is_log_sent = _has_called_on_failure = False
 
     def __init_subclass__(cls, **options: object) -> None:
         """Finish a success that Celery does not acknowledge. Its strategy overrides `on_success` in a subclass."""
@@ -158,6 +164,21 @@ class Request(compat.Request):
         if (may_have_run or self.delivery_info["deliveries"]) and not self.ignore_result:
             self._store_started_state_for_redelivery()
 
+    def terminate(self, pool: Any, signal: Any = None) -> None:
+        """Revoke the task. If its pool cannot stop it, it stops at its next `raise_if_cancelled`."""
+        _terminated[:] = [*filter(attrgetter("is_function_running"), _terminated), self]
+        try:
+            super().terminate(pool, signal)  # type: ignore[no-untyped-call]
+        except NotImplementedError:
+            if not self.is_function_running:
+                raise
+            state.revoked.add(self.id)
+
+    @property
+    def is_function_running(self) -> bool:
+        """Whether the task's function has begun and not ended, in this process or in its pool process."""
+        return RUNNING.is_running(id(self.delivery_info)) or RUNNING.is_running_in(self.worker_pid)
+
     def cancel(self, pool: Any, *args: Any, **kwargs: Any) -> None:
         """Stop the task for a cold shutdown, or after the loss of the connection. That is not a crash."""
         if pool.is_green and self.time_start:
@@ -186,6 +207,11 @@ class Request(compat.Request):
         if self._interruption is not None:
             return
         error = self._error = unwrap_pool_exception(exc_info)
+        if isinstance(error, TimedOut):
+            self.on_timeout(False, error.reason)
+            return
+        # Celery's tracer calls the method for every exception that it stores.
+        self._has_called_on_failure |= return_ok and not isinstance(error, Reject)
         self._outcome = self._failure_or(_CONTINUED)
         try:
             outcome = outcome_of(error, is_from_task=return_ok)
@@ -207,6 +233,8 @@ class Request(compat.Request):
                 if outcome.reason == "rejected":
                     self._fail_chord(error)
             is_rejected = isinstance(outcome, Failed) and outcome.reason == "rejected"
+            if isinstance(outcome, Failed):
+                self.call_on_failure(error, exc_info)
             with self._calling_handlers() if is_rejected else nullcontext():
                 super().on_failure(exc_info, send_failed_event=send_failed_event, return_ok=return_ok)
             self._finish_if_acked_early()
@@ -231,6 +259,12 @@ class Request(compat.Request):
                 self._finish_if_acked_early()
         except Exception as failure:
             self._requeue_after_error(failure)
+
+    def call_on_failure(self, error: BaseException, exc_info: ExceptionInfo) -> None:
+        """Call the task's `on_failure` method for a final failure, unless that has happened."""
+        if not self._has_called_on_failure:
+            self._has_called_on_failure = True
+            call_on_failure_method(self.task, self.context, error, exc_info)
 
     def adapt_context(self, context: Any) -> Any:
         """Give handlers and signal receivers the real arguments of a stored call."""
@@ -489,6 +523,7 @@ class Request(compat.Request):
                 self.task.backend.mark_as_failure(
                     self.id, error, exc_info.traceback, request=self.context, store_result=self.store_errors
                 )
+            self.call_on_failure(error, exc_info)
             signals.task_failure.send(
                 sender=self.task,
                 task_id=self.id,
@@ -532,6 +567,11 @@ class Request(compat.Request):
     def _failure_or(self, outcome: Outcome) -> Outcome:
         """Return `outcome`, unless the task has failed and its dead letter has yet to be written."""
         return self._outcome if isinstance(self._outcome, Failed) else outcome
+
+
+def list_stopping_tasks() -> list[str]:
+    """Return the ids of the tasks that have been terminated, but whose functions are still running."""
+    return [request.id for request in _terminated if request.is_function_running]
 
 
 def extend_custom_request_classes(app: Celery) -> None:

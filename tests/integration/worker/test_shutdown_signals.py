@@ -40,209 +40,162 @@ def test_second_sigterm_does_not_deadlock_the_shutdown(project):
     assert "Warm shutdown" in worker.log
 
 
-SLEEPS = """
-import signal, sys, time, traceback
-from pathlib import Path
-from celery import shared_task, signals
-from celery.worker import state
-
-@shared_task(name="sleeps")
-def sleeps(seconds):
-    time.sleep(seconds)
-
-def is_running():
-    return sum(bool(request.time_start) for request in state.active_requests) == 2
-
-@signals.worker_ready.connect
-def send_task(sender, **_):
-    sender.hub.call_repeatedly(0.05, sender.hub.call_soon, lambda: is_running() and Path("running").touch())
-    sleeps.delay({seconds})
-    sleeps.delay({seconds})
-"""
-
-#: Calls the signals' handlers as Python would, at the first line of a function at which a condition holds.
-INTERRUPTS = """
-from celeriac.history import task_events
-
-task_events.GATHER_S = 0  # Send each event immediately, as during a warm shutdown.
-
-@signals.worker_ready.connect
-def interrupt(sender, **_):
-    def on_line(frame, *_):
-        callers = [caller.f_code.co_name for caller, _ in traceback.walk_stack(frame)]
-        if {condition}:
-            sys.settrace(None)
-            Path("interrupted").touch()
-            for number in [getattr(signal, name) for name in "{signals}".split()]:
-                signal.getsignal(number)(number, frame)
-        return on_line
-
-    sys.settrace(lambda frame, *_: on_line if frame.f_code.co_name == "{function}" else None)
-"""
-HOLDS_LOOP_LOCK = "is_running() and sender.hub._ready_lock.locked()"
-RECORDS, EVENTS = "[records]", "[celery]\nworker_send_task_events = true"
-#: The plan's last table, a signal that comes first, and the signals, function and condition of the interruption.
-INTERRUPTIONS = {
-    "between-callbacks": (EVENTS, None, "SIGQUIT", "_pop_ready", HOLDS_LOOP_LOCK),
-    "in-a-callback": (EVENTS, None, "SIGQUIT", "call_soon", HOLDS_LOOP_LOCK),
-    "second-ctrl-c": (EVENTS, None, "SIGINT SIGINT", "_pop_ready", HOLDS_LOOP_LOCK),
-    "event-of-warm-shutdown": (RECORDS, signal.SIGTERM, "SIGQUIT", "publish", "'report_draining' in callers"),
-    "event-of-cold-shutdown": (RECORDS, signal.SIGQUIT, "SIGQUIT", "publish", "'cancel' in callers"),
-    "waking-the-watchdog": (
-        "",
-        signal.SIGTERM,
-        "SIGQUIT",
-        "notify_all",
-        "'_wait_for_any_slot_exit' in callers",
-    ),
-}
-
-
-def start_worker(project, broker, executor, table, tasks, grace="1s"):
+def make_shop(project, broker, executor, table, tasks, grace="1s"):
     plan = PLAN.replace("[celeriac]", f'[celeriac]\nbroker = "{broker}"')
     plan = plan if executor == "solo" else plan.replace("concurrency = 1", "concurrency = 2")
-    shop = project(plan=f'{plan}executor = "{executor}"\ngrace = "{grace}"\n{table}\n', tasks=tasks)
-    return shop, shop.start_celeriac("worker", "web")
+    return project(plan=f'{plan}executor = "{executor}"\ngrace = "{grace}"\n{table}\n', tasks=tasks)
 
 
-@pytest.mark.parametrize(
-    ("executor", "interruption"),
-    [
-        *(("processes", name) for name in INTERRUPTIONS),
-        *(pytest.param("prefork", name, marks=pytest.mark.full) for name in list(INTERRUPTIONS)[:-1]),
-    ],
-)
-def test_cold_shutdown_waits_for_a_lock_that_it_needs(project, tmp_path, executor, interruption):
-    table, first_signal, signals, function, condition = INTERRUPTIONS[interruption]
-    tasks = SLEEPS.format(seconds=600) + INTERRUPTS.format(
-        signals=signals, function=function, condition=condition
-    )
-    # After SIGTERM, only the interruption may start the cold shutdown.
-    grace = "1h" if first_signal == signal.SIGTERM else "1s"
-    with running_redis(tmp_path) as redis:
-        shop, worker = start_worker(project, redis.url, executor, table, tasks, grace)
-        if first_signal:
-            eventually((shop.folder / "running").exists)
-            worker.signal(first_signal)
-        worker.wait(within=90)
-    assert (shop.folder / "interrupted").exists(), worker.log
+#: At a random line of the main thread's work on a stream of tasks, Redis stalls and the signals arrive.
+INTERRUPTS = """
+import os, random, signal, sys, threading, time
+from pathlib import Path
+from celery import shared_task, signals
 
+@shared_task(name="sleeps", ignore_result=True)
+def sleeps(number, seconds):
+    with open("started", "a") as file:
+        print(number, file=file)
+    time.sleep(seconds)
 
-#: Another thread may write some of the acknowledgements.
-KEEPS_SENDING = """
 @signals.worker_ready.connect
-def keep_sending(sender, **_):
-    sender.hub.call_repeatedly(0.2, sleeps.delay, 0)
+def interrupt(**_):
+    lines_left = random.Random({seed}).randrange(1, 4000)
+
+    def on_line(frame, *_):
+        nonlocal lines_left
+        lines_left -= 1
+        if lines_left == 0:
+            sys.settrace(None)
+            print("interrupted at", frame.f_code.co_filename, frame.f_lineno, file=sys.__stderr__)
+            os.kill({redis_pid}, signal.SIGSTOP)
+            threading.Timer(2.5, os.kill, ({redis_pid}, signal.SIGCONT)).start()
+            for name in "{signals}".split():
+                signal.raise_signal(getattr(signal, name))
+        return on_line
+
+    sys.settrace(lambda *_: on_line if Path("started").exists() else None)
 """
+SEQUENCES = ("SIGTERM", "SIGQUIT", "SIGTERM SIGQUIT", "SIGINT SIGINT")
+SHORT_TASKS = 60
 
 
-def test_cold_shutdown_of_solo_waits_for_a_write_to_rabbitmq(project, rabbitmq_server):
-    condition = "state.all_total_count[0] and sender.connection.connection.transport._write_lock.locked()"
-    interrupts = INTERRUPTS.format(signals="SIGQUIT", function="write", condition=condition)
-    tasks = SLEEPS.format(seconds=0) + interrupts + KEEPS_SENDING
-    shop, worker = start_worker(project, rabbitmq_server.new_vhost(), "solo", "", tasks)
-    worker.wait(within=90)
-    assert (shop.folder / "interrupted").exists(), worker.log
-
-
-#: Freezes Redis as a heartbeat is sent, and lets it continue only after the signal has been deferred for too long.
-QUITS_DURING_FROZEN_HEARTBEAT = """
-import os, threading
-from celery.events.dispatcher import EventDispatcher
-from celeriac.executors import cold_shutdown
-
-def publish(self, event, *args, publish=EventDispatcher._publish, **options):
-    if "worker-heartbeat" in str(event) and is_running() and not Path("interrupted").exists():
-        Path("interrupted").touch()
-        os.kill({redis_pid}, signal.SIGSTOP)
-        cold_shutdown.send_sigquit_after(0)
-        threading.Timer(cold_shutdown._MAX_DELAY_S + 2, os.kill, ({redis_pid}, signal.SIGCONT)).start()
-    return publish(self, event, *args, **options)
-
-EventDispatcher._publish = publish
-"""
-
-
-def test_cold_shutdown_waits_for_an_event_that_a_frozen_broker_delays(project, tmp_path):
+@pytest.mark.full(except_for=["0-processes", "2-prefork"])
+@pytest.mark.parametrize("executor", ["processes", "prefork", "threads", "asyncio"])
+@pytest.mark.parametrize("seed", range(8))
+def test_signal_at_a_random_line_while_the_broker_stalls(project, tmp_path, executor, seed):
     with running_redis(tmp_path) as redis:
-        tasks = SLEEPS.format(seconds=600) + QUITS_DURING_FROZEN_HEARTBEAT.format(redis_pid=redis.pid)
+        tasks = INTERRUPTS.format(seed=seed, redis_pid=redis.pid, signals=SEQUENCES[seed % len(SEQUENCES)])
+        shop = make_shop(project, redis.url, executor, "[records]", tasks)
+        with closing(celeriac.create_app(shop.folder / "celeriac.toml")) as app:
+            app.send_task("sleeps", ("long", 600))
+            for number in range(SHORT_TASKS):
+                app.send_task("sleeps", (number, 0.01))
+        worker = shop.start_celeriac("worker", "web")
         try:
-            shop, worker = start_worker(project, redis.url, "processes", RECORDS, tasks)
-            worker.wait(within=90)
+            code = worker.wait(within=90)
         finally:
             os.kill(redis.pid, signal.SIGCONT)
-    assert (shop.folder / "interrupted").exists(), worker.log
+        assert "interrupted at" in worker.log
+        assert (code, "Timeout (" in worker.log) == (int(seed % 4 == 3), False), worker.log
+        finished = set((shop.folder / "started").read_text().split()) - {"long"}
+        # A short task may have been interrupted too, and then returns to the queue.
+        assert waiting_count(shop) - (1 + SHORT_TASKS - len(finished)) in (0, 1), worker.log
 
 
-WAITS_FOR_COLD_SHUTDOWN = """
-import time
+def waiting_count(shop):
+    """Return the number of tasks that are ready, of which none may still be held."""
+    queues = json.loads(shop.celeriac("status", "--json").stdout)["queues"]
+    (queue,) = (queue for queue in queues if queue["name"] == "default")
+    assert not queue["unacked"]
+    return queue["ready"]
+
+
+WAITS = """
+import signal, time
 from pathlib import Path
-from celery import shared_task
-from celery.worker.request import Request
+from celery import shared_task, signals
 
-def cancel(*args, cancel=Request.cancel, **options):
-    Path("cancelled").touch()
-    cancel(*args, **options)
-
-Request.cancel = cancel
+@signals.worker_shutting_down.connect
+def note(**_):
+    Path("announced").touch()
 
 @shared_task(name="waits")
 def waits():
     Path("running").touch()
-    while not Path("cancelled").exists():
+    while not Path("announced").exists():
         time.sleep(0.05)
     return "finished"
+
+def hang():
+    Path("running").touch()
+    while True:
+        try:
+            time.sleep(600)
+        except BaseException:
+            pass
+
+shared_task(name="hangs_late")(hang)
+shared_task(name="hangs_early", acks_late=False)(hang)
 """
 
 
-@pytest.mark.parametrize("executor", ["solo", "threads"])
-def test_task_that_cannot_be_interrupted_finishes_during_a_cold_shutdown(project, tmp_path, executor):
+def quit_during(shop, task):
+    """Start a worker, and send it SIGQUIT while it runs a task. Return the worker and the task's id."""
+    worker = shop.start_celeriac("worker", "web")
+    worker.wait_for_log("ready.")
+    with closing(celeriac.create_app(shop.folder / "celeriac.toml")) as app:
+        task_id = app.send_task(task).id
+    eventually((shop.folder / "running").exists, within=90)
+    worker.signal(signal.SIGQUIT)
+    return worker, task_id
+
+
+@pytest.mark.full(except_for=["processes", "solo"])
+@pytest.mark.parametrize("executor", ["processes", "prefork", "threads", "asyncio", "gevent", "solo"])
+def test_cold_shutdown_ends_as_soon_as_the_tasks_have_finished(project, tmp_path, executor):
     with running_redis(tmp_path) as redis:
-        shop, worker = start_worker(project, redis.url, executor, "", WAITS_FOR_COLD_SHUTDOWN)
+        shop = make_shop(project, redis.url, executor, "", WAITS, grace="1h")
+        worker, task_id = quit_during(shop, "waits")
+        assert worker.wait(within=90) == 0
         with closing(celeriac.create_app(shop.folder / "celeriac.toml")) as app:
-            result = app.send_task("waits")
-            eventually((shop.folder / "running").exists)
-            worker.signal(signal.SIGQUIT)
-            worker.wait(within=90)
-            assert (result.state, result.result) == ("SUCCESS", "finished"), worker.log
-        queues = json.loads(shop.celeriac("status", "--json").stdout)["queues"]
-    assert not any(queue["ready"] or queue["unacked"] for queue in queues)
+            assert app.AsyncResult(task_id).result == "finished", worker.log
+        assert waiting_count(shop) == 0
     assert "Traceback" not in worker.log
 
 
-#: Sends SIGQUIT from inside a heartbeat that never returns.
-QUITS_DURING_ENDLESS_HEARTBEAT = """
-from celery.events.dispatcher import EventDispatcher
-from celeriac.executors import cold_shutdown
+@pytest.mark.full(except_for=["early-threads"])
+@pytest.mark.parametrize("executor", ["processes", "prefork", "threads", "asyncio", "gevent", "solo"])
+@pytest.mark.parametrize("ack", ["late", "early"])
+def test_task_that_does_not_stop_is_killed_but_not_lost(project, tmp_path, executor, ack):
+    with running_redis(tmp_path) as redis:
+        shop = make_shop(project, redis.url, executor, "", WAITS)
+        worker, task_id = quit_during(shop, f"hangs_{ack}")
+        assert worker.wait(within=90) == 0, worker.log
+        assert waiting_count(shop) == (ack == "late"), worker.log
+        assert (task_id in shop.celeriac("dead", "list", "--json").stdout) == (ack == "early"), worker.log
 
-def publish(self, event, *args, publish=EventDispatcher._publish, **options):
-    if "worker-heartbeat" in str(event) and is_running() and state.should_terminate is None:
-        cold_shutdown.send_sigquit_after(0)
-        while state.should_terminate is None:
-            time.sleep(0.05)
-    return publish(self, event, *args, **options)
 
-EventDispatcher._publish = publish
-cold_shutdown._MAX_LOCKED_DELAY_S = 0.5
+#: Sends SIGTERM from a callback of the event loop that never returns.
+BLOCKS_THE_EVENT_LOOP = """
+import signal, threading
+from celery import signals
+from celeriac.executors import stopping
+
+stopping.EXIT_AFTER_S = 1.0
+
+def block_forever():
+    signal.raise_signal(signal.SIGTERM)
+    threading.Event().wait()
+
+@signals.worker_ready.connect
+def block_soon(sender, **_):
+    sender.call_soon(block_forever)
 """
 
 
-def test_cold_shutdown_does_not_wait_for_a_lock_forever(project, tmp_path):
-    with running_redis(tmp_path) as redis:
-        tasks = SLEEPS.format(seconds=600) + QUITS_DURING_ENDLESS_HEARTBEAT
-        _, worker = start_worker(project, redis.url, "prefork", EVENTS, tasks)
-        worker.wait(within=90)
-    assert "Cold shutdown" in worker.log
-
-
-def test_cold_shutdown_of_solo_keeps_an_acknowledged_task_as_a_dead_letter(project, tmp_path):
-    """The broker no longer has the task, so killing the worker would lose it."""
-    tasks = WAITS_FOR_COLD_SHUTDOWN.replace('name="waits"', 'name="waits", acks_late=False')
-    tasks = tasks.replace('not Path("cancelled").exists()', "True")
-    with running_redis(tmp_path) as redis:
-        shop, worker = start_worker(project, redis.url, "solo", "", tasks)
-        with closing(celeriac.create_app(shop.folder / "celeriac.toml")) as app:
-            task_id = app.send_task("waits").id
-        eventually((shop.folder / "running").exists)
-        worker.signal(signal.SIGQUIT)
-        eventually(lambda: task_id in shop.celeriac("dead", "list", "--json").stdout)
+def test_worker_exits_at_its_deadline_whatever_its_main_thread_waits_for(project):
+    shop = make_shop(project, "sqlite:///broker.db", "processes", "", BLOCKS_THE_EVENT_LOOP)
+    worker = shop.start_celeriac("worker", "web")
+    assert worker.wait(within=90) == 1
+    assert "in block_forever" in worker.log

@@ -274,7 +274,9 @@ def test_each_violation_is_reported_alone_with_its_location(broken, code, at):
     assert found(broken) == [(code, at)]
     [problem] = check(broken)
     assert problem.fix
-    assert problem.severity == ("warning" if code in WARNINGS else "error")
+    # A task can apply a time limit itself, with `raise_if_cancelled`.
+    is_unenforced_limit = code in ("PLAN-032", "PLAN-033", "PLAN-037") and at.endswith("time_limit")
+    assert problem.severity == ("warning" if code in WARNINGS or is_unenforced_limit else "error")
 
 
 GOOD = {

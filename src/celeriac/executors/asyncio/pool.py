@@ -5,7 +5,9 @@ from __future__ import annotations
 import asyncio
 import gc
 import threading
+import time
 from collections import deque
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from signal import Signals
 from typing import Any
@@ -50,6 +52,8 @@ class TaskPool(BasePool):
         self._is_woken = False
         #: The worker's time limits, for tasks that have none of their own.
         self._time_limits = {name: self.options.get(name) for name in ("soft_timeout", "timeout")}
+        #: Set by the worker's `Shutdown`.
+        self.while_stopping: Callable[[], None] = lambda: None
 
     def on_start(self) -> None:
         """Start the loop's thread."""
@@ -57,9 +61,11 @@ class TaskPool(BasePool):
         self._thread.start()
 
     def on_stop(self) -> None:
-        """Wait for all accepted tasks to finish. The supervisor enforces the time limit for stopping."""
+        """Wait for all accepted tasks to finish."""
         if self._thread.is_alive():
-            asyncio.run_coroutine_threadsafe(self._wait_until_idle(), self._loop).result()
+            while self._has_jobs():
+                time.sleep(_DRAIN_POLL_S)
+                self.while_stopping()
             self._threads.shutdown()
             self._stop_event_loop()
 
@@ -171,9 +177,9 @@ class TaskPool(BasePool):
         for job in running:
             job.cancel_until_finished()
 
-    async def _wait_until_idle(self) -> None:
-        while self._running or self._waiting:
-            await asyncio.sleep(_DRAIN_POLL_S)
+    def _has_jobs(self) -> bool:
+        with self._lock:
+            return bool(self._running or self._waiting)
 
     def _set_current_app(self) -> None:
         """Make the worker's app the current one of this thread, as Celery does in pool processes."""

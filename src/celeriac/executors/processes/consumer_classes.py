@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import cache, partial
+from functools import cache
 from typing import Any
 
 from celery.worker.consumer.control import Control
@@ -32,10 +32,6 @@ def build_parent_consumer_class(base: Any) -> Any:
             control = self.blueprint.steps.get(Control.name)
             if control is not None:
                 control.box.node.handlers = ControlCommandHandlers(self.pool)
-            # Celery sends no signal before it waits for the running tasks of a cold shutdown.
-            self.controller.wait_for_soft_shutdown = partial(
-                self.pool.wait_for_soft_shutdown, self.controller.wait_for_soft_shutdown
-            )
 
         def loop_args(self) -> Any:
             self.pool.require_supported_broker(self.connection)

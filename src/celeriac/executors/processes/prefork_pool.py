@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import math
 import signal
-import threading
 import time
 from collections.abc import Callable
 from contextlib import suppress
@@ -21,9 +20,7 @@ from celery.concurrency import prefork
 from celery.utils.log import get_logger
 from celery.worker import state
 
-from celeriac.compat.worker import cancel_running_requests
 from celeriac.errors import AppError
-from celeriac.executors.cold_shutdown import defer_signal
 from celeriac.executors.executor_choice import main_process_signal_handlers
 from celeriac.executors.forking import configure_fork_start_method, share_redis_connections
 from celeriac.executors.processes.dispatcher import Dispatcher
@@ -47,7 +44,7 @@ _WATCH_EVERY_S = 0.05
 _MAINTAIN_EVERY_S = 0.25
 #: If a slot crashes this soon after starting and before its first task, its replacement is delayed with backoff.
 _EARLY_CRASH_S, _FIRST_PAUSE_S, _MAX_PAUSE_S = 2.0, 0.1, 10.0
-#: How long a cold shutdown waits for the slots that are idle, or whose tasks have returned.
+#: How long `on_terminate` waits for the slots that are idle, or whose tasks have returned.
 _EXIT_TIMEOUT_S = 0.5
 #: How long a recycled slot still counts as ready while its new process starts.
 _RECYCLE_S = 10.0
@@ -79,9 +76,8 @@ class TaskPool(prefork.TaskPool):
         self._adopted_events = SharedQueue(QUEUE_BYTES)
         self.is_stopping = False
         self._is_killing_slots = False
-        self._is_cold_shutdown_waiting = False
-        #: Held by the watchdog while it updates the mirror for a main thread that is waiting in a signal handler.
-        self._mirror_lock = threading.RLock()
+        #: Set by the worker's `Shutdown`.
+        self.while_stopping: Callable[[], None] = lambda: None
         self._consumer: Any = None
         self._hub: Any = None
         self._timer: Any = None
@@ -96,8 +92,6 @@ class TaskPool(prefork.TaskPool):
         self._starting_pids: set[int] = set()
         #: The handlers that the slots have inherited for the signals that prefork sends in the main process.
         self._signal_handlers: list[tuple[str, object]] = []
-        #: The monotonic time at which Celery started a cold shutdown.
-        self._cold_shutdown_since: float | None = None
 
     # Celery's pool interface.
 
@@ -120,10 +114,8 @@ class TaskPool(prefork.TaskPool):
             slot.stop()
 
     def on_stop(self) -> None:
-        """Wait for all slots to exit. The supervisor enforces the time limit for stopping."""
+        """Wait for all slots to exit."""
         self.on_close()
-        if state.should_terminate is not None and state.should_terminate is not False:
-            self._cancel_tasks_after_shutdown_grace_period()
         self._wait_for_all_slots_to_exit()
 
     def on_terminate(self) -> None:
@@ -248,7 +240,6 @@ class TaskPool(prefork.TaskPool):
     def monitor_slots_from_event_loop(self, hub: Any) -> None:
         """Monitor the slots from the parent's event loop. This is called again after each reconnection."""
         self._hub = hub
-        defer_signal(signal.SIGQUIT)
         self.dispatcher.attach(self._consumer, hub)
         hub.add_reader(self._waker.fileno(), self._on_wakeup)
         self._is_timer_slow = True
@@ -282,25 +273,6 @@ class TaskPool(prefork.TaskPool):
         # The events of a task come before any that the parent sends about it.
         self._publish_events()
 
-    def wait_for_soft_shutdown(self, wait: Callable[[], None]) -> None:
-        """Start no more tasks, and call Celery's `wait`, after which it cancels the tasks that are still running."""
-        self._cold_shutdown_since = time.monotonic()
-        self.on_close()
-        self.mirror.update(self.slots)
-        self._is_cold_shutdown_waiting = True
-        try:
-            wait()
-            # Celery would cancel a task whose function has returned, and which is storing its result.
-            give_up_at = time.monotonic() + _EXIT_TIMEOUT_S
-            while time.monotonic() < give_up_at and any(
-                slot.current_run() and not slot.is_in_task_code for slot in self.slots
-            ):
-                time.sleep(_WATCH_EVERY_S)
-        finally:
-            self._is_cold_shutdown_waiting = False
-        with self._mirror_lock:
-            self.mirror.update(self.slots)
-
     def recover_and_replace_dead_slots(self) -> None:
         """Recover the tasks of dead slots, start replacements, and update Celery's worker state."""
         for slot in list(self.slots):
@@ -329,7 +301,7 @@ class TaskPool(prefork.TaskPool):
     # Sleeping.
 
     def _start_watching(self, **_: Any) -> None:
-        """Wake the event loop, and check the slots often for a while. Any thread or signal handler may call this."""
+        """Wake the event loop, and check the slots often for a while. Any thread may call this."""
         self._waker.wake()
 
     def _on_wakeup(self) -> None:
@@ -485,11 +457,6 @@ class TaskPool(prefork.TaskPool):
             slot.request_flush_if_task_is_slow(now)
             slot.write_commands()
             due_in_s = min(due_in_s, slot.seconds_until_check(now))
-        with self._mirror_lock:
-            if self._is_cold_shutdown_waiting:
-                # A second signal makes Celery cancel the running tasks before its wait has ended.
-                self.mirror.update(list(self.slots))
-                self.dispatcher.read_reports()
         pause_s = 0.0 if self.is_stopping or now < self._watch_until else min(due_in_s, UNWATCHED_S)
         if pause_s <= _WATCH_EVERY_S:
             self._is_watchdog_slow = False
@@ -500,24 +467,12 @@ class TaskPool(prefork.TaskPool):
         self.dispatcher.drain()
         wait([slot.process.sentinel for slot in self.slots if slot.process is not None], _WATCH_EVERY_S)
 
-    def _cancel_tasks_after_shutdown_grace_period(self) -> None:
-        """Cancel the tasks that outlast the grace period of a cold shutdown.
-
-        Celery has already cancelled the tasks that it knew about, but may have missed one that had only just started.
-        """
-        now = time.monotonic()
-        give_up_at = (self._cold_shutdown_since or now) + self.app.conf.worker_soft_shutdown_timeout
-        while any(slot.current_run() is not None for slot in self.slots) and time.monotonic() < give_up_at:
-            self._wait_for_any_slot_exit()
-            self.recover_and_replace_dead_slots()
-        self.refresh_worker_state()
-        cancel_running_requests(self._consumer)
-
     def _wait_for_all_slots_to_exit(self) -> None:
         """Wait for the remaining slots to exit, and recover their tasks."""
         while any(slot.process is not None for slot in self.slots):
             self._wait_for_any_slot_exit()
             self.recover_and_replace_dead_slots()
+            self.while_stopping()
         self.dispatcher.drain()
         self.dispatcher.wait_for_acks()
         self._publish_events()

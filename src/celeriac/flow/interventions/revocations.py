@@ -45,10 +45,14 @@ def has_stored_revocation(context: FlowContext, message: TaskMessage) -> bool:
 
     The id may be used again once Celery's workers would have forgotten its revocation.
     """
-    since = (message.sent or time.time()) - REVOKE_EXPIRES
+    return is_revoked_since(context, message.id, (message.sent or time.time()) - REVOKE_EXPIRES)
+
+
+def is_revoked_since(context: FlowContext, task_id: str, since: float) -> bool:
+    """Return whether a task was revoked after a time in epoch seconds. During an outage, assume that it was not."""
     if context.steering.has_stored_revocations(expiring_after=since + _KEPT_FOR.total_seconds()):
         with suppress(CeleriacError, ValueError):
-            revoked_at = context.steering.reader.get().read(_key_of(message.id))
+            revoked_at = context.steering.reader.get().read(_key_of(task_id))
             return revoked_at is not None and since < int(revoked_at)
     return False
 

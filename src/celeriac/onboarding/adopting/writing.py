@@ -19,6 +19,7 @@ from celeriac.onboarding.adopting.snapshot import AppSnapshot
 from celeriac.plan import Pool
 from celeriac.plan.app_urls import lacks_address, remove_address
 from celeriac.plan.brokers import capabilities_of
+from celeriac.plan.executors import executor_names
 from celeriac.units import format_duration
 
 _NAME = re.compile(r"[^A-Za-z0-9._-]+")
@@ -32,7 +33,7 @@ _POOL_KEY_BY_OPTION = {
     "max_tasks_per_child": ("max_tasks_per_child", "number"),
     "max_memory_per_child": ("max_memory_per_child", "kibibytes"),
 }
-_EXECUTORS = ("prefork", "threads", "solo", "gevent", "eventlet")
+_EXECUTORS = executor_names(lambda executor: executor.pool_class is None)
 #: A number, or a variable whose default is a number.
 _NUMBER = re.compile(r"(?:[0-9]+(?:\.[0-9]+)?|\$\{\w+:-[0-9]+(?:\.[0-9]+)?\})")
 #: Options that are converted or reported elsewhere.

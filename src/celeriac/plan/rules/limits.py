@@ -5,6 +5,7 @@ from __future__ import annotations
 from datetime import timedelta
 
 from celeriac.plan.brokers import BrokerCapabilities, capabilities_of, scheme_of, split_failover_urls
+from celeriac.plan.executors import TIME_LIMITS, executor_named, executor_names
 from celeriac.plan.model import Plan
 from celeriac.plan.report import PlanPath, ProblemReport, truncate_text
 from celeriac.plan.tables.queues import Pool
@@ -13,9 +14,6 @@ from celeriac.plan.time_limits import time_limit_from_setting
 from celeriac.plan.workers import PROCESS_BASED_EXECUTORS, pool_with_profile_defaults
 from celeriac.units import format_duration
 
-#: Executors that enforce time limits. Celery's eventlet pool accepts a limit but ignores it.
-_SUPPORTS_HARD_LIMITS = ("prefork", "processes", "asyncio", "gevent")
-_SUPPORTS_SOFT_LIMITS = ("prefork", "processes", "asyncio")
 _CHILD_PROCESS_KEYS = ("autoscale", "max_tasks_per_child", "max_memory_per_child")
 
 
@@ -104,25 +102,28 @@ def _check_executor_supports_pool_settings(
                 fix='remove it, or write executor = "prefork"',
                 needs=needs,
             )
-    if pool.soft_time_limit is not None and executor not in _SUPPORTS_SOFT_LIMITS:
+    enforced = executor_named(executor).time_limits
+    if pool.soft_time_limit is not None and "soft_time_limit" not in enforced:
         report.add(
             (*path, "soft_time_limit"),
             "PLAN-033",
             f'pool "{truncate_text(name)}" sets soft_time_limit, which the {executor} executor does not support.',
-            known=_SUPPORTS_SOFT_LIMITS,
-            fix='remove it, or write executor = "prefork"',
+            known=_executors_that_enforce("soft_time_limit"),
+            fix='write executor = "prefork", or call celeriac.raise_if_cancelled() in its tasks',
+            severity="warning",
             needs=needs,
         )
-    if pool.time_limit is not None and executor not in _SUPPORTS_HARD_LIMITS:
+    if pool.time_limit is not None and "time_limit" not in enforced:
         report.add(
             (*path, "time_limit"),
             "PLAN-032",
             f'pool "{truncate_text(name)}" has a time limit, which its executor {executor} cannot enforce.',
-            known=_SUPPORTS_HARD_LIMITS,
-            fix='remove it, or write executor = "prefork"',
+            known=_executors_that_enforce("time_limit"),
+            fix='write executor = "prefork", or call celeriac.raise_if_cancelled() in its tasks',
+            severity="warning",
             needs=needs,
         )
-    if executor == "solo" and pool.concurrency not in (None, 1):
+    if executor_named(executor).has_one_slot and pool.concurrency not in (None, 1):
         report.add(
             (*path, "concurrency"),
             "PLAN-036",
@@ -131,6 +132,10 @@ def _check_executor_supports_pool_settings(
             fix="remove concurrency, and use replicas to run more workers",
             needs=needs,
         )
+
+
+def _executors_that_enforce(limit: str) -> tuple[str, ...]:
+    return executor_names(lambda executor: limit in executor.time_limits)
 
 
 def _check_soft_limit_below_hard_limit(
@@ -151,18 +156,16 @@ def _check_task_time_limits_against_pool(
 ) -> None:
     executor = pool_with_profile_defaults(pool).executor
     needs: list[PlanPath] = [("pools", name, "executor"), ("pools", name, "profile"), (*path, "queue")]
-    for key, supporting_executors in (
-        ("time_limit", _SUPPORTS_HARD_LIMITS),
-        ("soft_time_limit", _SUPPORTS_SOFT_LIMITS),
-    ):
-        if getattr(policy, key) is not None and executor not in supporting_executors:
+    for key in TIME_LIMITS:
+        if getattr(policy, key) is not None and key not in executor_named(executor).time_limits:
             report.add(
                 (*path, key),
                 "PLAN-037",
                 f'these tasks have a {key}, but pool "{truncate_text(name)}" runs them on {executor}, which '
                 f"cannot enforce it.",
-                known=supporting_executors,
-                fix=f'send them to a pool with executor = "prefork", or remove {key}',
+                known=_executors_that_enforce(key),
+                fix='send them to a pool with executor = "prefork", or call celeriac.raise_if_cancelled() in them',
+                severity="warning",
                 needs=needs,
             )
     if policy.time_limit and policy.time_limit > pool.grace and policy.time_limit != pool.time_limit:

@@ -1,0 +1,139 @@
+"""`raise_if_cancelled`, with which a task stops itself where its executor cannot stop it."""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import NoReturn
+
+from celery.exceptions import Reject, SoftTimeLimitExceeded
+from celery.worker import state
+
+from celeriac.errors import CoordinationError
+from celeriac.flow import FlowControl
+from celeriac.flow.exceptions import Cancelled
+from celeriac.flow.interventions.revocations import is_revoked_since
+from celeriac.protocols import BoundTask
+from celeriac.steps.interruptions import Interruption
+from celeriac.steps.scopes import BLOCKING, drive
+from celeriac.steps.task_run import CURRENT_RUN, TaskRun
+from celeriac.system.pool_process import SLOT
+
+_READ_EVERY_S = 1.0
+#: A stored revocation has the time of another host, rounded down.
+_CLOCK_MARGIN_S = 30.0
+#: On a request: its `_Checks`.
+_CHECKS_FIELD = "celeriac_checks"
+
+
+class TimedOut(Reject):
+    """A task has found that it is past its hard time limit, which is its `reason`.
+
+    Celery neither stores nor retries a `Reject`, so the main process treats it like a limit that the pool has enforced.
+    """
+
+
+@dataclass
+class WorkerLimits:
+    """What the tasks in a worker's main process need to know about that worker.
+
+    Attributes:
+        soft_s, hard_s: The time limits of the tasks that have none of their own.
+        enforces_soft_limit: Returns whether the executor raises a task's soft time limit itself.
+        is_interrupting: Returns whether a shutdown has stopped waiting for the running tasks.
+    """
+
+    soft_s: float | None = None
+    hard_s: float | None = None
+    enforces_soft_limit: Callable[[BoundTask], bool] = lambda _: False
+    is_interrupting: Callable[[], bool] = lambda: False
+
+
+WORKER = WorkerLimits()
+
+
+@dataclass
+class _Checks:
+    """The state of one run's checks. As a context, it ends the run with `stop`, even if the task has caught that."""
+
+    read_at: float = -math.inf
+    has_raised_soft_limit: bool = False
+    stop: Exception | None = None
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
+        # Any other exception is the executor's, which is killing the task.
+        if self.stop is not None and isinstance(error, Exception | Interruption | BaseExceptionGroup | None):
+            raise self.stop from None
+
+    def unwind(self, run: TaskRun, stop: Exception) -> NoReturn:
+        if self.stop is None and not run.has_ended:
+            self.stop = stop
+            run.hold(self)
+        raise Interruption(repr(stop))
+
+
+def raise_if_cancelled() -> None:
+    """Stop the current task here if it has been cancelled, has exceeded a time limit, or must make way for a shutdown.
+
+    Call it regularly in a long task on `threads` or `solo`, which cannot be stopped from outside. It works on every
+    executor, reads the coordination store at most once a second, and does nothing outside a worker.
+
+    The task is unwound by an exception that `except Exception` does not catch, so `finally` blocks run. It then ends as
+    on `prefork`: as revoked, as failed with `TimeLimitExceeded`, or back in its queue.
+
+    Raises:
+        SoftTimeLimitExceeded: Once, if the task has exceeded its soft time limit.
+    """
+    run = CURRENT_RUN.get()
+    if run is None or run.flow is None or run.request.is_eager:
+        return
+    checks: _Checks = vars(run.request).setdefault(_CHECKS_FIELD, _Checks())
+    if checks.stop is not None:
+        checks.unwind(run, checks.stop)
+    if run.request.id in state.revoked:
+        checks.unwind(run, Cancelled())
+    if time.monotonic() >= checks.read_at + _READ_EVERY_S:
+        _check_store(run, run.flow, checks)
+    # The main process stops a pool process itself.
+    if not SLOT.is_forked:
+        _check_time_limits(run, checks)
+        if WORKER.is_interrupting():
+            checks.unwind(run, Reject("its worker is shutting down", requeue=True))  # type: ignore[no-untyped-call]
+
+
+def _check_store(run: TaskRun, flow: FlowControl, checks: _Checks) -> None:
+    """Look for a cancellation that has not reached this process, such as one that a busy `solo` worker cannot read."""
+    started_at = time.time() - (time.monotonic() - run.started_at)
+    is_revoked = is_revoked_since(flow.context, run.request.id, started_at - _CLOCK_MARGIN_S)
+    steps = run.steps
+    has_journal = steps is not None and steps.session.is_open and steps.session.journal_is_ours
+    if steps is not None and has_journal:
+        # As at a checkpoint, a write reveals that the task has been cancelled or asked to compensate.
+        with suppress(CoordinationError):
+            steps.session.write()
+    checks.read_at = time.monotonic()
+    if is_revoked:
+        checks.unwind(run, Cancelled())
+    if steps is not None and has_journal:
+        if not steps.session.journal_is_ours:
+            drive(steps.stopper.halt(BLOCKING))
+        drive(steps.stopper.unwind_if_cancelled(BLOCKING))
+
+
+def _check_time_limits(run: TaskRun, checks: _Checks) -> None:
+    task, age_s = run.task, time.monotonic() - run.started_at
+    sent_hard, sent_soft = run.request.timelimit or (None, None)
+    hard_s = sent_hard or task.time_limit or WORKER.hard_s
+    if hard_s and age_s >= float(hard_s):
+        checks.unwind(run, TimedOut(hard_s))  # type: ignore[no-untyped-call]
+    soft_s = sent_soft or task.soft_time_limit or WORKER.soft_s
+    is_raised = checks.has_raised_soft_limit or WORKER.enforces_soft_limit(task)
+    if soft_s and age_s >= float(soft_s) and not is_raised:
+        checks.has_raised_soft_limit = True
+        raise SoftTimeLimitExceeded
