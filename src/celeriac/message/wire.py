@@ -67,6 +67,8 @@ TICKET = "x-celeriac-ticket"
 RESERVED = "x-celeriac-reserved"
 #: On a task that a worker has deferred: the `BlockedReason`.
 BLOCKED = "x-celeriac-blocked"
+#: On a task that a worker did not know: when that first happened, in epoch seconds.
+UNKNOWN_SINCE = "x-celeriac-unknown"
 #: On a batch: the ids of its calls.
 CALLS = "celeriac-calls"
 #: On a call of a batched task that other tasks wait for: it forms a batch by itself.
@@ -100,7 +102,7 @@ PREFIXES = ("celeriac-", "x-celeriac-")
 #: These describe one call. Its retries keep them, and no other task may inherit them.
 CALL_HEADERS = frozenset(
     {KEY, EQUAL, CLAIM, MERGE, EDITION, TICKET, PLACE, RESERVED, HELD, BLOCKED, DEATHS, CALLS, ALONE, UNMET}
-    | {DEFERRED_RUN, RESUME, REWIND, CHILDREN}
+    | {DEFERRED_RUN, RESUME, REWIND, UNKNOWN_SINCE, CHILDREN}
 )
 #: Together with its id and retries, these tell the messages of one task apart. Hand-off keys depend on their order.
 COUNTERS = (PLACE, EDITION, GENERATION, HELD, DEATHS)

@@ -28,6 +28,7 @@ BlockedReason = Literal[
     "batch",
     "dependency",
     "event",
+    "deploy",  # a worker that received it did not know the task
 ]
 
 

@@ -11,6 +11,11 @@ from celeriac.plan.model import Plan, policy_for
 
 _LIMITS = ("time_limit", "soft_time_limit")
 
+#: Rendered files set this variable. Their deployment may update a sender before any worker.
+RENDERED_VARIABLE = "CELERIAC_RENDERED"
+#: How long a call of an unknown task waits for a deploy, unless a worker is known to have the task.
+DEPLOY_WAIT = timedelta(minutes=15)
+
 
 def longest_time_limit(plan: Plan, pool_name: str) -> timedelta | None:
     """Return the longest hard or soft time limit of the tasks that a pool may run."""

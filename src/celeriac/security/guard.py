@@ -164,8 +164,10 @@ class MessageGuard:
         self._check_sender_permission_and_encryption(decrypted, sender, was_sealed=received.is_encrypted)
         return decrypted
 
-    def encrypt_and_sign(self, plain: TaskMessage) -> TaskMessage:
+    def encrypt_and_sign(self, plain: TaskMessage, *, must_encrypt: bool = False) -> TaskMessage:
         """Re-encrypt and re-sign a decrypted message, using this process's keys and the current headers.
+
+        With `must_encrypt`, it is encrypted even if the plan does not require that.
 
         Raises:
             SecurityError: If this process lacks a key, or may not send the task.
@@ -180,7 +182,7 @@ class MessageGuard:
             plain.content_encoding or "binary",
             headers.get("compression"),
         )
-        done = self._encrypt_and_sign(tasks, encoded, headers, plain.properties)
+        done = self._encrypt_and_sign(tasks, encoded, headers, plain.properties, must_encrypt=must_encrypt)
         if done.compression is None:  # An encrypted body is compressed first.
             headers.pop("compression", None)
         return TaskMessage(done.body, done.content_type, done.content_encoding, headers, plain.properties)
@@ -191,10 +193,16 @@ class MessageGuard:
         return list(dict.fromkeys(task_names_in_message(headers["task"], body)))
 
     def _encrypt_and_sign(
-        self, tasks: list[str], plain: EncodedBody, headers: dict[str, Any], properties: Mapping[str, Any]
+        self,
+        tasks: list[str],
+        plain: EncodedBody,
+        headers: dict[str, Any],
+        properties: Mapping[str, Any],
+        *,
+        must_encrypt: bool = False,
     ) -> EncodedBody:
         protected = plain
-        if any(map(self.requires_encryption, tasks)):
+        if must_encrypt or any(map(self.requires_encryption, tasks)):
             ring, body, compression = self._key_ring, plain.body, None
             if plain.compression:
                 body, compression = compress(body, plain.compression)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator, Mapping
-from typing import Any, Literal, Protocol
+from typing import Any, Literal, Protocol, get_args
 
 import msgspec
 
@@ -11,9 +11,9 @@ from celeriac.message import TaskMessage
 from celeriac.pending.search_limits import search_stopped_error
 from celeriac.transports.payload import decode_envelope
 
-DeferralReason = Literal["rate", "breaker"]
+DeferralReason = Literal["rate", "breaker", "deploy"]
 #: The values of the `wire.BLOCKED` header with which a delayed task is blocked rather than scheduled.
-DEFERRAL_REASONS: tuple[DeferralReason, ...] = ("rate", "breaker")
+DEFERRAL_REASONS: tuple[DeferralReason, ...] = get_args(DeferralReason)
 #: The pseudo-queue under which a broker reports delayed messages that it cannot attribute to a queue.
 DELAYED = "celery_delayed"
 #: The suffix of the queue through which one worker receives remote control commands.
@@ -24,7 +24,7 @@ _MAX_COLLECTED_BYTES = 64 * 2**20
 
 
 class DeferredMessageCount(msgspec.Struct, frozen=True):
-    """The number of a queue's tasks that workers have postponed because of a rate limit or a circuit breaker.
+    """The number of a queue's tasks that workers have postponed for a rate limit, a circuit breaker or a deploy.
 
     Attributes:
         first_sent_at: When the oldest was first sent, in epoch seconds, if that is known.
@@ -42,8 +42,8 @@ class QueueState(msgspec.Struct, frozen=True, kw_only=True):
         ready: Messages that are waiting for a worker.
         delayed: Messages that are waiting for their ETA.
         due: Delayed messages whose ETA has passed. The next fetch makes them ready.
-        deferred: Those of the other delayed messages that are waiting for a rate or a circuit breaker. Only a listing
-            of all queues includes them.
+        deferred: Those of the other delayed messages that have a `DeferralReason`. Only a listing of all
+            queues includes them.
         unacked: Messages that workers are holding.
         abandoned: Those of the unacked messages whose lease has expired, if only a worker of this queue requeues them.
         oldest_age_s: The age of the oldest ready message, if there is one.

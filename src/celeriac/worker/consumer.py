@@ -54,7 +54,8 @@ from celeriac.transports.registry import driver_of, measure_clock_offset
 from celeriac.transports.settings import management_url_of
 from celeriac.worker.crashes import source_queue_name
 from celeriac.worker.isolation import Isolation
-from celeriac.worker.refusing import RefusedMessage
+from celeriac.worker.postponing import Postponer
+from celeriac.worker.refusing import PoisonMessage, RefusedMessage
 from celeriac.worker.request import extend_custom_request_classes
 from celeriac.worker.revoking import was_revoked_earlier
 from celeriac.worker.run_log import run_log_of
@@ -71,6 +72,7 @@ class Consumer(CeleryConsumer):
     event_dispatcher: Any  # set by Celery's Events step
     task_consumer: Any  # set by Celery's Tasks step
     _isolation: Isolation | None = None
+    _postponer: Postponer | None = None
 
     def __init__(self, on_task_request: Callable[[Any], None], **options: Any) -> None:
         app, worker = options["app"], options["controller"]
@@ -138,6 +140,8 @@ class Consumer(CeleryConsumer):
         """Stop consuming and close the connection."""
         for receiver in self._receivers.values():
             receiver.stop()
+        if self._postponer is not None:
+            self._postponer.close()
         super().shutdown()  # type: ignore[no-untyped-call]
 
     @property
@@ -271,7 +275,7 @@ class Consumer(CeleryConsumer):
         """Dead-letter a malformed or poison task message."""
         if isinstance(exc, PoisonTask):
             lost = WorkerLostError(f"Worker exited prematurely: {exc}.")
-            RefusedMessage(self, message, request_fields_for_result_backend(message), lost).dead_letter(
+            PoisonMessage(self, message, request_fields_for_result_backend(message), lost).dead_letter(
                 "poison", exc
             )
         else:
@@ -283,11 +287,14 @@ class Consumer(CeleryConsumer):
         self._fail_and_dead_letter(message, "malformed", exc)
 
     def on_unknown_task(self, body: Any, message: Any, exc: Exception) -> None:
-        """Dead-letter an unregistered task, and store its failure so that callers stop waiting for it."""
+        """Postpone an unregistered task during a deploy. Otherwise dead-letter it, so that callers stop waiting."""
         try:
             validate_task_message(message)
         except _MALFORMED as malformed:
             self.on_invalid_task(body, message, malformed)
+            return
+        self._postponer = self._postponer or Postponer(self)
+        if self._postponer.postpone(message):
             return
         headers = request_fields_for_result_backend(message)
         RefusedMessage(self, message, headers).dead_letter("unknown-task", NotRegistered(headers["task"]))

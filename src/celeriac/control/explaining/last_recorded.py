@@ -3,7 +3,12 @@
 from __future__ import annotations
 
 from celeriac.control.explaining.repeats import explain_repeats
-from celeriac.control.explaining.verdict import VerdictText, strip_final_punctuation
+from celeriac.control.explaining.verdict import (
+    FINISH_THE_DEPLOY,
+    WAITS_FOR_DEPLOY,
+    VerdictText,
+    strip_final_punctuation,
+)
 from celeriac.control.runs import current_state_start_time, workers_that_ran_task
 from celeriac.records import RunRecord, RunState
 from celeriac.units import format_local_time
@@ -67,6 +72,12 @@ def _describe_unfinished_run(name: str, record: RunRecord, *, is_broker_seen: bo
         "returned": f"{name} was requeued at {since}",
     }.get(state, f"{name} was sent at {since}")
     if state == "returned" and (reason := record.run.history[-1].blocked) and not is_broker_seen:
+        if reason == "deploy":
+            return (
+                "waiting",
+                f"{name} {WAITS_FOR_DEPLOY}. It was last postponed at {since}.",
+                FINISH_THE_DEPLOY,
+            )
         return "waiting", f"{name} was blocked ({reason}) at {since}, and has not started since.", None
     if is_broker_seen:
         return "lost-sight", f"{descriptions}; {_NO_END_EVENT}.", _LOST_EVENTS_HINT

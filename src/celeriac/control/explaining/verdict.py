@@ -26,6 +26,8 @@ Verdict = Literal[
 VerdictText = tuple[Verdict, str, str | None]
 
 _MAX_LISTED_HOLDERS = 3
+WAITS_FOR_DEPLOY = "is waiting for a deploy, because a worker that received it does not know the task"
+FINISH_THE_DEPLOY = "finish updating the workers of its queue; `celeriac doctor` lists those with older code"
 
 
 def describe_unpublished_task(task: PendingTask) -> VerdictText:
@@ -107,7 +109,7 @@ def _describe_batch_progress(task: PendingTask) -> str:
     return progress + ("" if task.due_at is None else f" The batch runs by {format_local_time(task.due_at)}.")
 
 
-def describe_queued_task(
+def describe_queued_task(  # noqa: PLR0911 - one for each kind of wait
     task: PendingTask,
     outcome: BackendResult,
     *,
@@ -156,6 +158,9 @@ def describe_queued_task(
     due = f"until {format_local_time(task.due_at)}" if task.due_at else "for its time"
     if task.state == "ready":
         sentence = f"{name} is waiting in queue {queue}, {_describe_queue_position(task.position or 0)}."
+    elif task.reason == "deploy":
+        sentence = f"{name} {WAITS_FOR_DEPLOY}. It returns to queue {queue} in a few seconds."
+        return "waiting", sentence + obstacle, next_step or FINISH_THE_DEPLOY
     elif place is not None and place.due_at is not None:
         sentence = (
             f"{name} is waiting until {format_local_time(place.due_at)} for the rate limit of {place.rate}."

@@ -294,7 +294,7 @@ class _TaskExplainer:
         if task.state == "blocked":
             if task.store != self._pending.broker.name:
                 return describe_blocked_task(task)
-            # A rate or a breaker has deferred it, so it also waits for a time and for a consumer.
+            # A worker has deferred it, so it also waits for a time and for a consumer.
             task = replace(task, state="scheduled")
         plan, app = self._plan, self._app
         reservation = (

@@ -60,7 +60,7 @@ def chart_values(plan: Plan, *, services: tuple[str, ...], bounded: frozenset[st
         "environment": CommentedValue(plan.environment or "", "the value of CELERIAC_ENV"),
         "application": CommentedValue(
             {name: value for name, value in fixed_variables(plan).items() if name != "CELERIAC_ENV"},
-            "The variables that select the app and Django's settings.",
+            "The variables that select the app and Django's settings, and mark a rendered deployment.",
         ),
         "variables": CommentedValue(
             _env_variables_read_from_secret(plan),
