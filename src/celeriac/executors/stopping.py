@@ -235,7 +235,7 @@ class Shutdown(bootsteps.StartStopStep):
         self._unannounced.append({"sig": signal.Signals(number).name, "how": how, "exitcode": exitcode})
         if state.should_stop is None:
             # Celery reports a failure to the receivers of a cold shutdown, but exits without one.
-            state.should_stop = EX_OK if is_cold else exitcode
+            state.should_stop = EX_OK if is_cold else exitcode  # type: ignore[assignment]
         SLOT.set_draining(is_draining=True)
         left_s = max(self._times.exit_at - now, _POLL_S)
         if left_s < threading.TIMEOUT_MAX and not self._has_ended:

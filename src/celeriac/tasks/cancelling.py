@@ -104,7 +104,7 @@ def raise_if_cancelled() -> None:
     if not SLOT.is_forked:
         _check_time_limits(run, checks)
         if WORKER.is_interrupting():
-            checks.unwind(run, Reject("its worker is shutting down", requeue=True))  # type: ignore[no-untyped-call]
+            checks.unwind(run, Reject("its worker is shutting down", requeue=True))
 
 
 def _check_store(run: TaskRun, flow: FlowControl, checks: _Checks) -> None:

@@ -14,7 +14,7 @@ from celery.utils.log import get_logger
 
 from celeriac.events import emit
 from celeriac.message import TaskMessage, wire
-from celeriac.message.codec import body_to_bytes, republishable
+from celeriac.message.codec import body_to_bytes, forwarded_properties, republishable
 from celeriac.plan.brokers import connection_capabilities
 from celeriac.plan.time_limits import DEPLOY_WAIT, RENDERED_VARIABLE
 from celeriac.publish.shared import SharedPublisher
@@ -146,11 +146,7 @@ class Postponer:
             message.crashes, message.deferred_run = unfinished_delivery_count(received), runs.own
         message.body = body_to_bytes(received.body)
         message.content_type, message.content_encoding = received.content_type, received.content_encoding
-        # With the same id, the copy could be mistaken for a redelivery. A worker reports an expiry, and RabbitMQ not.
-        omitted = ("message_id", "expiration")
-        message.properties = {
-            name: value for name, value in received.properties.items() if name not in omitted
-        }
+        message.properties = forwarded_properties(received.properties)
         if (guard := message_guard_of(self._app)) is not None:
             # The ETA is authenticated. This worker's plan may not say yet that the task is encrypted.
             arrived = TaskMessage(headers=message_before_decryption(received).headers)

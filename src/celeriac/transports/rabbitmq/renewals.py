@@ -13,6 +13,7 @@ import secrets
 from hashlib import sha256
 from typing import Any
 
+from amqp.channel import Channel  # type: ignore[import-untyped]
 from amqp.exceptions import PreconditionFailed  # type: ignore[import-untyped]
 
 from celeriac.message import wire
@@ -53,7 +54,8 @@ def is_surplus_copy(channel: Any, message: Any, queue: str) -> bool:
     }
     name = _QUEUE_PREFIX + _digest(copy["original"], queue, *call)
     try:
-        channel.queue_declare(name, durable=True, auto_delete=False, arguments=arguments)
+        # Celeriac's own channel would accept a queue that exists with other arguments.
+        Channel.queue_declare(channel, name, durable=True, auto_delete=False, arguments=arguments)
     except PreconditionFailed as error:
         if f"inequivalent arg '{_TOKEN_ARGUMENT}'" in str(error):
             return True
