@@ -16,7 +16,7 @@ from servers.mail_receiver import running_mail_receiver
 from servers.postgres_server import running_postgres
 from servers.redis_server import running_redis
 
-BASELINE_S = 240
+BASELINE_S = 1860
 PLAN = """
 [celeriac]
 name = "shop"
@@ -72,7 +72,7 @@ def send():
 
 
 @pytest.mark.soak
-@pytest.mark.timeout(2400)
+@pytest.mark.timeout(4000)
 @pytest.mark.parametrize("kind", ["redis", "postgres"])
 def test_each_fault_is_announced_once(kind, project, tmp_path_factory, eventually, time_budget):
     with ExitStack() as stack:

@@ -2,19 +2,24 @@
 
 from __future__ import annotations
 
+import json
 import os
+import subprocess
+import sys
 import threading
-from contextlib import closing
+from contextlib import closing, suppress
 
 import click
 
 from celeriac.cli.context import Project, pass_project
 from celeriac.cli.output import echo, json_option, print_json, print_table
-from celeriac.errors import CommandError
+from celeriac.errors import CommandError, PlanError
 from celeriac.units import format_local_time
 
 #: How long the check in progress may take during shutdown.
 _STOP_TIMEOUT_S = 4.0
+#: How long another process may take to start and to import the app.
+_IMPORT_TIMEOUT_S = 45.0
 
 
 @click.command()
@@ -31,26 +36,56 @@ def notifier_command(project: Project, is_test: bool) -> int:
     from celeriac.cli.doctor import prepare_examination
     from celeriac.doctor.notifying.notifier import INTERVAL_S, Notifier
     from celeriac.observe.logs import set_up_logs
-    from celeriac.supervise.parent_link import notify_ready
+    from celeriac.supervise.parent_link import notify_ready, restart_process
     from celeriac.system.loops import BackgroundLoop
-    from celeriac.system.stopping import stop_on_signals
+    from celeriac.system.stopping import has_received_stop_signal, stop_on_signals
 
     set_up_logs(project.declared_plan, (os.environ.get("CELERY_LOGLEVEL") or "").upper() or None)
-    stopping = threading.Event()
-    with closing(Notifier(*prepare_examination(project))) as notifier, stop_on_signals(stopping.set):
-        loop = BackgroundLoop("notifier", notifier.check, INTERVAL_S)
+    plan, load, problems = prepare_examination(project)
+    has_import_error = any(not isinstance(problem, PlanError) for problem in problems)
+    stopping, outdated, has_checked = threading.Event(), threading.Event(), False
+
+    def check() -> None:
+        nonlocal has_checked
+        if has_import_error and has_checked and _can_import_app(project):
+            outdated.set()
+            stopping.set()
+        else:
+            has_checked = True
+            notifier.check()
+
+    with closing(Notifier(plan, load, problems)) as notifier, stop_on_signals(stopping.set):
+        loop = BackgroundLoop("notifier", check, INTERVAL_S)
         loop.start()
         notify_ready()
         stopping.wait()
         loop.stop(_STOP_TIMEOUT_S)
+    if outdated.is_set() and not has_received_stop_signal():
+        # A failed import can leave modules half initialized, and Django cannot be set up twice.
+        restart_process()
     return 0
 
 
+def _can_import_app(project: Project) -> bool:
+    given = {"--plan": project.plan_path, "--env": project.environment, "-A": project.app_path}
+    options = [str(part) for name, value in given.items() if value for part in (name, value)]
+    with suppress(OSError, ValueError, KeyError, subprocess.TimeoutExpired):
+        child = subprocess.run(  # noqa: S603 - this interpreter and this project
+            [sys.executable, "-m", "celeriac", *options, "doctor", "app-import", "--json"],
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            timeout=_IMPORT_TIMEOUT_S,
+            check=False,
+        )
+        return not json.loads(child.stdout)["findings"]
+    return False
+
+
 def _send_test_messages(project: Project) -> int:
-    from celeriac.doctor.notifying.delivery import addresses_of, deliver, describe_test
+    from celeriac.doctor.notifying.delivery import addresses_of, deliver, deliver_test
 
     plan = project.declared_plan
-    errors = {name: deliver(url, describe_test(plan)) for name, url in addresses_of(plan).items()}
+    errors = {name: deliver_test(plan, url) for name, url in addresses_of(plan).items()}
     if plan.alerts.heartbeat:
         errors["heartbeat"] = deliver(plan.alerts.heartbeat, None)
     if not errors:
@@ -61,7 +96,7 @@ def _send_test_messages(project: Project) -> int:
             fix='write notify = ["${SLACK_URL}"], and set the variable',
         )
     for name, error in errors.items():
-        echo(f"{name}: {f'failed: {error}' if error else 'delivered'}")
+        echo(f"{name}: {f'failed: {error.reason}' if error else 'delivered'}")
     return int(any(errors.values()))
 
 

@@ -98,6 +98,7 @@ class QueueReport(msgspec.Struct, frozen=True, kw_only=True):
         paused_until: When the pause ends by itself.
         unseen: One sentence for each store that could not be counted.
         is_estimated: Some counts come from a sample, because the queue is long.
+        runnable: The tasks that another worker could start now, as autoscaling counts them. 0 if the queue is paused.
     """
 
     name: Public[str]
@@ -121,6 +122,7 @@ class QueueReport(msgspec.Struct, frozen=True, kw_only=True):
     staged_in: dict[str, int] = {}
     unseen: Public[tuple[str, ...]] = ()
     is_estimated: bool = False
+    runnable: int = 0
 
     @property
     def waiting(self) -> int:
@@ -521,4 +523,5 @@ def _build_queue_report(
         paused_until=pause.until if pause else None,
         unseen=tuple(map(str, pending_counts.gaps)),
         is_estimated=state.is_estimated or pending_counts.is_estimated(name),
+        runnable=0 if pause else pending_counts.runnable_count(name),
     )

@@ -10,7 +10,7 @@ from typing import NamedTuple
 from msgspec.structs import asdict, replace
 
 from celeriac.control.fleet.worker_queries import pool_of_worker
-from celeriac.doctor.changes import LONG_RUN_S, ExplainedChange
+from celeriac.doctor.changes import HARMFUL_RETRIES, LONG_RUN_S, ExplainedChange
 from celeriac.doctor.detector import Change
 from celeriac.doctor.error_kinds import CONTENTION, CRASH, STORAGE, classify_error
 from celeriac.doctor.fates import Fate
@@ -217,7 +217,7 @@ def describe_change(
         impact=_IMPACTS[signal],
         fix=account.fix,
         facts=_facts_of(change, details),
-        remedies=tuple(Remedy("recycle-worker", name) for name in idle[:1]),
+        remedies=_remedies_of(explained, idle),
         queues=(waiting[0].queue,) if waiting else change.queues,
         workers=change.silent_workers or change.workers,
         affected=change.affected,
@@ -247,6 +247,14 @@ def describe_change(
         quoted_key=explained.trait.value if explained.trait else "",
     )
     return _with_place(_with_pause(finding) if account.suggests_pause else finding, explained)
+
+
+def _remedies_of(explained: ExplainedChange, idle: Sequence[str]) -> tuple[Remedy, ...]:
+    if idle:
+        return (Remedy("recycle-worker", idle[0]),)
+    if explained.occupant and not explained.rate_limit:
+        return tuple(Remedy("terminate", task_id) for task_id in explained.occupying_ids[:1])
+    return ()
 
 
 def _query_of(explained: ExplainedChange, waiting: Sequence[PendingTask]) -> CallQuery:
@@ -439,8 +447,7 @@ def _account_of_failures(explained: ExplainedChange) -> _Account:
     kind = classify_error(explained.error or recent.error)
     # A task that cannot get a lock or a connection is usually the victim of another.
     is_mostly = is_mostly and kind is not CONTENTION
-    # If only the permanent failures have risen, the retries are routine.
-    if recent.retried > recent.failed and change.after * recent.attempts > 1.5 * recent.failed:
+    if not change.is_permanent:
         fix = kind.fix if kind else "check the service or the data that it needs"
         if (
             explained.trait and explained.trait.kind == "value"
@@ -448,7 +455,7 @@ def _account_of_failures(explained: ExplainedChange) -> _Account:
             fix += f"; {_KEY_FIX}"
         elif kind is None or (kind.follows_load and kind is not CONTENTION):
             fix += "; give the task a circuit breaker, since retries add to the load"
-        return _Account("is failing and retrying", message, fix, change.after >= 0.25, is_mostly)
+        return _Account("is failing and retrying", message, fix, change.after >= HARMFUL_RETRIES, is_mostly)
     return _Account(
         "is failing",
         message,

@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from celeriac.doctor.detector import Change, detect_changes
+from celeriac.doctor.detector import Change, detect_changes, find_failing_tasks
 from celeriac.doctor.error_kinds import classify_error, most_common_error
 from celeriac.doctor.fates import BLOCKED, Fate, find_fate
 from celeriac.doctor.finding import RuleDisabled
@@ -28,11 +28,11 @@ from celeriac.doctor.traits import (
     parse_call,
 )
 from celeriac.plan import Plan
-from celeriac.records import DeadLetterStore, LetterFilter, RunFilter, RunRecord
+from celeriac.records import DeadLetterStore, LetterFilter, RunEvent, RunFilter, RunRecord
 from celeriac.records.activity import COARSE, FINE, Activity, ActivityRow, ActivityStore
 from celeriac.records.database import has_current_schema
 from celeriac.records.runs import RunStore
-from celeriac.records.stats import StatsPeriod, StatsStore
+from celeriac.records.stats import PERIODS, StatsPeriod, StatsStore
 
 #: A running recorder stores the queue depths several times in this period.
 _RECORDER_PERIOD = StatsPeriod(60, 3)
@@ -40,8 +40,12 @@ _MAX_LOOKUPS, _SAMPLE_SIZE, _MAX_LETTERS, _MAX_LINEAGES = 5, 200, 20, 10
 #: The uncertainty of an onset.
 _SETTLING_S = 30
 LONG_RUN_S = 30
+#: From this share of failed attempts, retries are trouble.
+HARMFUL_RETRIES = 0.25
 #: How long a rolling deploy may take to reach the last sender.
 _DEPLOY_S = 600
+#: A task that has paused this recently is sent in batches.
+_STEADY_S = 3600
 _MAX_ANCESTORS, _MIN_LOOP_ROUNDS = 15, 5
 #: A task that has started more often than this is routine, and a call of it near an onset is a coincidence.
 _MAX_RARE_STARTS = 3
@@ -66,7 +70,7 @@ class ExplainedChange(NamedTuple):
         example: The id of an affected call.
         same_key_as: The id of a call whose key sets the affected calls apart.
         occupant: The task with the most calls that have run on its queues for `LONG_RUN_S`, and their number.
-        occupied_workers: The workers that started those calls.
+        occupied_workers, occupying_ids: The workers that started those calls, and their ids, the oldest first.
         is_hanging: Whether the calls of the occupant usually end within a tenth of that time.
         failing_ids: The recent calls that have had a failed attempt.
         rate_limit: Celery's `rate_limit` on its workers, if the task is running at that rate.
@@ -75,6 +79,7 @@ class ExplainedChange(NamedTuple):
         fate: What has become of the calls that did not run to an end.
         is_total: Whether every other task has stopped too.
         schedule: The schedule that sends the task.
+        has_daily_lull: Whether the task has also paused at some time of the last day.
     """
 
     change: Change
@@ -96,6 +101,8 @@ class ExplainedChange(NamedTuple):
     is_total: bool = False
     schedule: str = ""
     occupied_workers: frozenset[str | None] = frozenset()
+    occupying_ids: tuple[str, ...] = ()
+    has_daily_lull: bool = False
 
 
 def read_activity(plan: Plan, now: float) -> list[ActivityRow]:
@@ -118,14 +125,44 @@ def read_activity(plan: Plan, now: float) -> list[ActivityRow]:
 def explain_changes(plan: Plan, rows: Sequence[ActivityRow], now: float) -> list[ExplainedChange]:
     """Detect the changes in some activity, and look up the evidence for the largest of each kind."""
     found: list[ExplainedChange] = []
+    changes = _with_failing_tasks(detect_changes(rows, now, with_leads=True), rows, now, plan.alerts.failures)
+    if not changes:
+        return []
     with closing(RunStore(plan.state, plan.folder)) as runs:
-        for change in sorted(detect_changes(rows, now, with_leads=True), key=lambda each: each.is_lead):
-            explained = _with_activity(change, rows, now)
+        for change in sorted(changes, key=lambda each: each.is_lead):
+            explained = _with_lulls(plan, _with_activity(change, rows, now))
             if sum(each.change.signal == change.signal for each in found) < _MAX_LOOKUPS:
                 explained = _with_shared_tenant(plan, _with_runs(runs, explained))
                 explained = _with_long_runs(runs, explained, rows)
             found.append(explained)
     return found
+
+
+def _with_failing_tasks(
+    changes: list[Change], rows: Sequence[ActivityRow], now: float, percent: int
+) -> list[Change]:
+    """Add the tasks that exceed `[alerts].failures`, unless a change already says as much."""
+    for failing in find_failing_tasks(rows, now, percent):
+        own = [it for it in changes if it.task == failing.task and it.signal in ("failures", "crashes")]
+        if not any(it.signal == "crashes" or it.is_permanent or it.after >= HARMFUL_RETRIES for it in own):
+            changes = [*(it for it in changes if it not in own), failing]
+    return changes
+
+
+def _with_lulls(plan: Plan, explained: ExplainedChange) -> ExplainedChange:
+    """Look for times at which the task did not run. The activity begins with a batch, so it would seem steady."""
+    change, day = explained.change, PERIODS["day"]
+    if not change.steady_s:
+        return explained
+    with closing(StatsStore(plan.state, plan.folder)) as stats:
+        recorded = sorted(stats.peak_queue_depths(day))
+        active = {row.at for row in stats.stats_by_task(day, task=change.task)}
+    # The recorder may have started at the very end of its first interval.
+    finished = [at for at in recorded[1:] if at + day.interval_s <= change.since]
+    lulls = [at for at in finished if at not in active]
+    if lulls and lulls[-1] + day.interval_s > change.since - _STEADY_S:
+        change = replace(change, steady_s=0.0)
+    return explained._replace(change=change, has_daily_lull=len(lulls) > 0.1 * len(finished))
 
 
 def _with_activity(change: Change, rows: Sequence[ActivityRow], now: float) -> ExplainedChange:
@@ -173,22 +210,22 @@ def _with_long_runs(
         if change.workers or change.release or explained.trait:
             return explained
         return explained._replace(forerunner=_find_forerunner(running, rows, change.since + FINE.interval_s))
-    starts: defaultdict[str, list[float]] = defaultdict(list)
-    workers: defaultdict[str, set[str | None]] = defaultdict(set)
-    for record in running:
-        call, started_at = record.run.description, record.outcome.started_at
-        if call.task and call.queue in change.queues and started_at:
-            starts[call.task].append(started_at)
-            workers[call.task].add(record.outcome.worker)
-    if not starts:
+    calls: defaultdict[str, list[RunRecord]] = defaultdict(list)
+    for record in sorted(running, key=lambda each: each.outcome.started_at or 0):
+        call = record.run.description
+        if call.task and call.queue in change.queues and record.outcome.started_at:
+            calls[call.task].append(record)
+    if not calls:
         return explained
-    hanging = {task for task in starts if _is_usually_short(_activity_of(task, rows))}
-    task = max(starts, key=lambda it: (len(starts[it]), it in hanging))
+    hanging = {task for task in calls if _is_usually_short(_activity_of(task, rows))}
+    task = max(calls, key=lambda it: (len(calls[it]), it in hanging))
+    first_at = calls[task][0].outcome.started_at or 0
     return explained._replace(
-        occupant=(task, len(starts[task])),
-        occupied_workers=frozenset(workers[task]),
+        occupant=(task, len(calls[task])),
+        occupied_workers=frozenset(each.outcome.worker for each in calls[task]),
+        occupying_ids=tuple(each.run.task_id for each in calls[task]),
         is_hanging=task in hanging,
-        forerunner=_find_forerunner(running, rows, min(starts[task])) if task in hanging else None,
+        forerunner=_find_forerunner(running, rows, first_at) if task in hanging else None,
     )
 
 
@@ -238,6 +275,10 @@ def _with_runs(runs: RunStore, explained: ExplainedChange) -> ExplainedChange:
         explained = explained._replace(sender=sender, is_loop=is_loop, trait=None if is_loop else trait)
         return explained if is_loop else _with_shared_key(runs, explained, recent, earlier, are_earlier=True)
     affected = [each for each in recent if _is_affected(change, each)]
+    if change.signal == "failures" and change.is_permanent and len(affected) < MIN_CALLS:
+        # Other calls can push a few failures out of the sample.
+        failed = RunFilter(task=change.task, states=("failed", "dead"), seen_after=change.since)
+        affected = [each for each in runs.find(failed, _SAMPLE_SIZE) if _is_affected(change, each)]
     spared = [each for each in recent if each.outcome.state == "succeeded" and not _is_affected(change, each)]
     calls = _calls(affected)
     trait = find_trait(calls, _calls(spared), are_earlier=False)
@@ -247,7 +288,7 @@ def _with_runs(runs: RunStore, explained: ExplainedChange) -> ExplainedChange:
         explained = _with_fate(explained, affected)
     if trait is None and change.signal == "faster":
         trait = find_changed_result(_results(affected), _results(earlier))
-    if change.signal in ("failures", "crashes") and (error := most_common_error(affected)):
+    if change.signal in ("failures", "crashes") and (error := most_common_error(affected, earlier)):
         named = replace(change, recent=replace(change.recent, error=error.name or change.recent.error))
         explained = explained._replace(change=named, error=error.text)
     explained = explained._replace(
@@ -323,9 +364,15 @@ def _dated_calls(records: Sequence[RunRecord]) -> list[Call]:
     ]
 
 
+def _is_counted_failure(change: Change, event: RunEvent) -> bool:
+    if change.workers and event.worker not in change.workers:
+        return False
+    return event.state in ("failed", "dead") or (event.state == "retrying" and not change.is_permanent)
+
+
 def _is_affected(change: Change, record: RunRecord) -> bool:
     if change.signal == "failures":
-        return any(event.state in ("retrying", "failed", "dead") for event in record.run.history)
+        return any(_is_counted_failure(change, event) for event in record.run.history)
     if change.signal == "crashes":
         return record.was_interrupted
     border_s = change.after if change.is_tail else math.sqrt((change.before or 0) * change.after)

@@ -27,6 +27,7 @@ from celeriac.doctor.signals import (
     FAILURES,
     LEADS,
     LOAD_FACTORS,
+    LOSSES,
     MIN_CAUSE_SCORE,
     MIN_SCORE,
     SENDS,
@@ -38,6 +39,7 @@ from celeriac.doctor.signals import (
     Signal,
     SignalName,
 )
+from celeriac.plan.tables.observing import MIN_FAILURES
 from celeriac.records.activity import COARSE, FINE, Activity, ActivityRow
 
 #: A shorter disturbance is a blip, such as a restart.
@@ -61,6 +63,7 @@ _MIN_RATE_INTERVALS = 3
 _BACKLOG_LAG_S, _BACKLOG_BASELINE_S = 30, 600
 #: During a backlog, a worker that is silent for this long has left, or is busy with long tasks.
 _SILENT_WORKER_S = 45
+_FAILURE_WINDOW_S = 600
 Key = TypeVar("Key")
 
 
@@ -79,9 +82,10 @@ class Change(msgspec.Struct, frozen=True, kw_only=True):
         has_new_workers: Whether those workers joined the others when it began.
         release: The release with which it began, if any.
         is_tail: Whether only some calls are slower. The times are then arithmetic means.
-        was_steady: Whether the task had been sent continually, from the start of the records until the change.
+        steady_s: For how long the task had been sent continually, from the first activity until the change, or 0.
         backlog_queues: If it is reported only because of a backlog, the queues that would have it.
         silent_workers: For a loss of capacity, the workers that no longer start tasks.
+        is_threshold: Whether it exceeds `[alerts].failures`, instead of differing from the past.
         is_lead: Whether it is too small to report without other evidence of harm.
     """
 
@@ -97,10 +101,19 @@ class Change(msgspec.Struct, frozen=True, kw_only=True):
     has_new_workers: bool = False
     release: str | None = None
     is_tail: bool = False
-    was_steady: bool = False
+    steady_s: float = 0.0
     backlog_queues: tuple[str, ...] = ()
     silent_workers: tuple[str, ...] = ()
+    is_threshold: bool = False
     is_lead: bool = False
+
+    @property
+    def is_permanent(self) -> bool:
+        """For failures, whether they are mostly final. If only those have risen, the task's retries are routine."""
+        recent = self.recent
+        if self.is_threshold:
+            return True
+        return recent.retried <= recent.failed or self.after * recent.attempts <= 1.5 * recent.failed
 
 
 class _Point(NamedTuple):
@@ -131,7 +144,7 @@ def detect_changes(rows: Sequence[ActivityRow], now: float, *, with_leads: bool 
         totals = _totals_by_time(own)
         for signal in (*SIGNALS, *LEADS) if with_leads else SIGNALS:
             change = _find_change(signal, own, totals, timeline, now)
-            if change and signal.name in ("drop", "wait"):
+            if change and signal.name in ("drop", "wait", "slower", "faster"):
                 change = _with_steadiness(change, totals, timeline)
             if signal in (FAILURES, SLOWER) or (
                 change and signal.name not in ("crashes", "unfinished") and signal.kind == "share"
@@ -156,10 +169,30 @@ def detect_changes(rows: Sequence[ActivityRow], now: float, *, with_leads: bool 
             known = changes.get((cause.task, cause.signal))
             if known is None or known.before is None or known.is_lead:
                 changes[cause.task, cause.signal] = replace(
-                    cause, backlog_queues=wait.queues, is_lead=wait.is_lead
+                    cause, backlog_queues=wait.queues, is_lead=wait.is_lead, steady_s=wait.steady_s
                 )
     found = (change for change in changes.values() if with_leads or not change.is_lead)
     return sorted(found, key=lambda change: (-change.affected, change.task))
+
+
+def find_failing_tasks(rows: Sequence[ActivityRow], now: float, percent: int) -> Iterator[Change]:
+    """Yield the tasks of which more than a percentage of calls failed permanently in the last ten minutes.
+
+    This needs no past. A task is left out once its latest successes are too many to be chance.
+    """
+    recent = (row for row in rows if not row.worker and row.at >= now - _FAILURE_WINDOW_S)
+    for own in _group(recent, attrgetter("task")).values():
+        points = _series(LOSSES, _totals_by_time(own), {})
+        ended = _total(own)
+        share = ended.failed / max(ended.failed + ended.succeeded, 1)
+        if ended.failed < MIN_FAILURES or share <= percent / 100:
+            continue
+        failing = [at for at, sample in points if sample.total]
+        during = Sample.pooled(sample for at, sample in points if failing[0] <= at <= failing[-1])
+        successes = sum(sample.size for at, sample in points if at > failing[-1])
+        if successes * during.mean < MIN_FAILURES:
+            change = _describe(LOSSES, _Shift(failing[0], Sample(), during), own)
+            yield replace(change, after=share, affected=ended.failed, release=None, is_threshold=True)
 
 
 def settling_time(signal: str | None, since: float) -> float:
@@ -369,7 +402,8 @@ def _with_steadiness(
         sends = [point for point in sends if point.sample.total or point.at < change.since - _BACKLOG_LAG_S]
     if change.signal == "drop" and not _is_steady([sample for at, sample in sends if at >= first_at]):
         return None
-    return replace(change, was_steady=len(sends) >= 6 and _is_steady([point.sample for point in sends[1:]]))
+    is_steady = _is_steady([point.sample for point in sends[1:]])
+    return replace(change, steady_s=sum(point.sample.size for point in sends) if is_steady else 0.0)
 
 
 def _resembles_present(shift: _Shift, sample: Sample) -> bool:

@@ -37,6 +37,7 @@ CONTENTION = ErrorKind(
     "find what holds or leaks the connections or locks; more slots would make it worse",
     follows_load=True,
 )
+_ROUTINE_WEIGHT = 0.25
 #: The first match applies.
 _KINDS = (
     CRASH,
@@ -96,17 +97,26 @@ class CommonError(NamedTuple):
     records: list[RunRecord]
 
 
-def most_common_error(records: Sequence[RunRecord]) -> CommonError | None:
-    """Return the most common error of some runs, which are given newest first."""
+def most_common_error(records: Sequence[RunRecord], earlier: Sequence[RunRecord] = ()) -> CommonError | None:
+    """Return the most common error of some runs, which are given newest first.
+
+    An error that the `earlier` runs had too is routine, and yields to a new one that is not much rarer.
+    """
+    routine = {each.run.mishap.exception_name for each in earlier if each.run.mishap}
     groups: defaultdict[str, list[tuple[RunError, RunRecord]]] = defaultdict(list)
     for record in records:
         if (error := record.run.mishap) and error.error:
             groups[error.exception_name or ""].append((error, record))
     if not groups:
         return None
-    name = max(groups, key=lambda it: len(groups[it]))
+    name = max(groups, key=lambda it: len(groups[it]) * (_ROUTINE_WEIGHT if it in routine else 1))
     error = groups[name][0][0]
-    text = truncate(sanitize_line(error.error).removeprefix("builtins."), 200)
+    text, location = describe_error(error.error or "", error.traceback)
+    return CommonError(name, text, location, [record for _, record in groups[name]])
+
+
+def describe_error(error: str, traceback: str | None) -> tuple[str, Location]:
+    """Return an error as one short line, and where it was raised."""
     # The first traceback of a chain has the original failure. That of a retry comes later.
-    original = (error.traceback or "").partition("\nDuring handling of the above exception")[0]
-    return CommonError(name, text, locate(original), [record for _, record in groups[name]])
+    original = (traceback or "").partition("\nDuring handling of the above exception")[0]
+    return truncate(sanitize_line(error).removeprefix("builtins."), 200), locate(original)

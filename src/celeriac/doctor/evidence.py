@@ -1,7 +1,9 @@
 """Collects what an engineer would look up for any incident, whichever rule has found it.
 
 That is what the workers have logged, what changed just before, where calls fail or wait, and what uses the slots.
-Evidence never creates an incident. Where it is more specific than the finding, it changes the fix.
+Each source is limited to the calls, queues and workers of the incident. Only `new work` and `same time` report mere
+coincidences, and say so. Evidence never creates an incident. Where it is more specific than the finding, it changes
+the fix.
 """
 
 from __future__ import annotations
@@ -18,18 +20,19 @@ from celeriac.control.access.audit import read_audit_log
 from celeriac.control.explaining.progress import inspect_running_task
 from celeriac.control.fleet.worker_queries import pool_of_worker
 from celeriac.control.fleet.workers import list_running_and_reserved_tasks
-from celeriac.doctor.error_kinds import classify_error, most_common_error
-from celeriac.doctor.finding import RuleDisabled, format_short_name_list
+from celeriac.doctor.error_kinds import classify_error, describe_error, most_common_error
+from celeriac.doctor.finding import CallQuery, RuleDisabled, format_short_name_list
 from celeriac.doctor.incidents import Evidence, Incident, place_of
 from celeriac.doctor.locations import SUBTASK_FIX, locate
+from celeriac.doctor.muting import read_letter_groups
 from celeriac.doctor.snapshot import LazyBackgroundReading, ReadingUnavailable, SystemSnapshot
 from celeriac.message.user_data import mask_user_data
 from celeriac.observe.vitals import Vitals
-from celeriac.records import AuditEntry, RunFilter
+from celeriac.records import AuditEntry, DeadLetterStore, RunFilter, RunRecord
 from celeriac.records.activity import FINE, ActivityRow
 from celeriac.records.database import has_current_schema
 from celeriac.records.runs import RunStore
-from celeriac.redaction import sanitize_line
+from celeriac.redaction import redacted, sanitize_line
 from celeriac.units import format_count, format_elapsed_seconds, truncate
 from celeriac_probe import heartbeats
 
@@ -158,6 +161,12 @@ class _Inquiry:
             "restart": self._restarts,
             "same time": self._other_incidents,
         }
+        calls = self._cause.calls or CallQuery()
+        # What the workers are doing now says nothing about calls that have ended.
+        if calls.state == "dead":
+            sources = {"errors": partial(self._letter_errors, calls)}
+        elif calls.state == "failed":
+            sources = {"errors": self._task_errors}
         lookups = [
             LazyBackgroundReading(name, partial(_take_clues, it), within_s) for name, it in sources.items()
         ]
@@ -172,6 +181,8 @@ class _Inquiry:
         return self._onset is not None and -_ONSET_ERROR_S <= self._onset - at <= _LEAD_S
 
     def _is_involved(self, worker: str) -> bool:
+        if self._cause.signal and self._cause.task and self._cause.workers:
+            return worker in self._cause.workers
         pool = self._plan.pools.get(pool_of_worker(worker))
         return not (pool and self._queues and self._queues.isdisjoint(pool.queues))
 
@@ -228,11 +239,12 @@ class _Inquiry:
                 not entry.failed
                 and entry.verb not in ("mute", "reveal", "tell")
                 and self._is_near_onset(entry.at)
+                and self._may_have_reached(entry)
             ):
                 action = truncate(sanitize_line(f"{entry.verb} {entry.about}"), 80)
                 outcome = truncate(sanitize_line(entry.outcome), 120)
                 fix = f'review the operator action "{action}", and undo it if it is the cause'
-                is_suspect = entry.verb in _RISKY_VERBS.get(self._kind, ()) and self._may_have_reached(entry)
+                is_suspect = entry.verb in _RISKY_VERBS.get(self._kind, ())
                 text = f"{sanitize_line(entry.who)}, {self._ago(entry.at)}: {action} ({outcome})"
                 yield _Clue(text, fix if is_suspect else "", is_guess=True)
 
@@ -259,8 +271,7 @@ class _Inquiry:
             slow or (self._has_backlog and self._kind in _BACKLOGS)
         ):
             return
-        named = self._cause.workers if place_of(self._cause) else ()
-        workers = [name for name in self._vitals() if name in named] or list(self._vitals())
+        workers = list(self._vitals())
         if not workers:
             return
         app = self._snapshot.app.result()
@@ -280,24 +291,53 @@ class _Inquiry:
                 SUBTASK_FIX if place.awaits_task and count > places.total() / 2 else "",
             )
 
+    def _letter_errors(self, calls: CallQuery) -> Iterator[_Clue]:
+        groups = [
+            group
+            for group in read_letter_groups(self._plan)
+            if calls.queue in ("", group.queue) and calls.task in ("", group.task) and group.exception
+        ]
+        largest = sorted(groups, key=lambda group: -group.letters)[:_MAX_CLUES]
+        with closing(DeadLetterStore(self._plan.state, self._plan.folder)) as store:
+            newest = store.get_all([group.letter for group in largest])
+        for group in (each for each in largest if each.letter in newest):
+            letter = newest[group.letter]
+            error, location = describe_error(redacted(letter.error), letter.traceback)
+            text = f"{format_count(group.letters, 'dead letter')} of {group.task or 'no task'} raised {error}"
+            yield _Clue(f"{text} at {location.text}" if location.text else text, quoted_error=error)
+
+    def _failed_runs(self) -> list[RunRecord]:
+        """Return the calls that a finding counts as failing, or else those of the incident that have a new error."""
+        start = self._since - _ONSET_ERROR_S
+        failing = next((it for it in self._findings if it.kind in ("failures", "tasks-failed")), None)
+        if failing is not None and failing.calls is not None:
+            wanted = RunFilter(
+                task=failing.task,
+                states=("failed",) if failing.calls.state == "failed" else None,
+                worker=failing.calls.worker or None,
+                has_error=True,
+                seen_after=failing.calls.since - _ONSET_ERROR_S,
+            )
+            error = failing.change.error.rpartition(".")[2]
+            return [it for it, name in self._errors_of([wanted]) if error in ("", name.rpartition(".")[2])]
+        filters = [RunFilter(task=task, has_error=True, seen_after=start) for task in self._tasks]
+        if self._has_backlog:
+            filters = [RunFilter(queue=queue, has_error=True, seen_after=start) for queue in self._queues]
+        earlier = (row for row in self._task_rows() if row.at < start - _LEAD_S / 3)
+        routine = {(row.task, row.activity.error.rpartition(".")[2]) for row in earlier}
+        return [it for it, name in self._errors_of(filters) if (it.run.description.task, name) not in routine]
+
+    def _errors_of(self, filters: Sequence[RunFilter]) -> list[tuple[RunRecord, str]]:
+        if self._plan.records is None or not has_current_schema(self._plan.state, self._plan.folder):
+            return []
+        with closing(RunStore(self._plan.state, self._plan.folder)) as runs:
+            records = [each for wanted in filters for each in runs.find(wanted, _SAMPLE_SIZE)]
+        records.sort(key=lambda each: -each.outcome.seen_at)
+        return [(each, each.run.mishap.exception_name or "") for each in records if each.run.mishap]
+
     def _task_errors(self) -> Iterator[_Clue]:
         """Locate the error that a finding quotes, or else report a new error that is too rare to be a change."""
-        start, rows = self._since - _ONSET_ERROR_S, self._task_rows()
-        failing = next((it for it in self._findings if it.kind in ("failures", "letters-waiting")), None)
-        with closing(RunStore(self._plan.state, self._plan.folder)) as runs:
-            wanted = RunFilter(task=failing.task if failing else None, has_error=True, seen_after=start)
-            records = runs.find(wanted, _SAMPLE_SIZE)
-        routine = {
-            (row.task, row.activity.error.rpartition(".")[2]) for row in rows if row.at < start - _LEAD_S / 3
-        }
-        records = [
-            each
-            for each in records
-            if each.run.mishap
-            and (each.run.description.task in self._tasks or each.run.description.queue in self._queues)
-            and (failing or (each.run.description.task, each.run.mishap.exception_name) not in routine)
-        ]
-        if (common := most_common_error(records)) is None:
+        if (common := most_common_error(self._failed_runs())) is None:
             return
         tasks = sorted({each.run.description.task or "a task" for each in common.records})
         whose = "" if tasks == [self._cause.task] else f" of {format_short_name_list(tasks)}"
@@ -391,8 +431,13 @@ class _Inquiry:
             )
 
     def _deploys(self) -> Iterator[_Clue]:
+        own = {
+            row.release
+            for row in self._task_rows()
+            if row.task in self._tasks or row.queue in self._pool_queues
+        }
         for release, at in self._newcomers("release").items():
-            if release != self._cause.change.release:
+            if release in own and release != self._cause.change.release:
                 yield _Clue(f"release {release} first ran a task {self._ago(at)}, about when this began")
 
     def _restarts(self) -> Iterator[_Clue]:

@@ -18,6 +18,8 @@ from celeriac.units import format_count, format_names
 Level = Literal["trouble", "advice"]
 Fact = str | int | float | bool | None
 _MAX_LISTED_NAMES = 4
+#: The time that a deploy or an autoscaler may take to start a process. Prometheus's alerts wait as long.
+PATIENCE_S = 300.0
 
 SubjectKind = Literal[
     "task",  # a task id
@@ -116,6 +118,7 @@ class Finding(Quoting, frozen=True, kw_only=True):
         calls: The search that lists the affected calls. By default, those of its task, worker or queue.
         busy_slots: How many slots these calls occupy on average, if that is known.
         age_s: How long the oldest of these calls has been waiting or running.
+        patience_s: How long the notifier waits before announcing it, because it often ends by itself.
         since, signal, change: When a change began, in epoch seconds, what has changed, and the details.
         quoted_error, quoted_key: Task data in the texts, which not every user of the console may see.
     """
@@ -144,6 +147,7 @@ class Finding(Quoting, frozen=True, kw_only=True):
     calls: CallQuery | None = None
     busy_slots: float | None = None
     age_s: float | None = None
+    patience_s: float = 0.0
     since: float | None = None
     signal: Public[str | None] = None
     change: ChangeDetails = ChangeDetails()

@@ -86,10 +86,11 @@ _CAUSES: dict[str, tuple[str, ...]] = {
     "capacity": (*_NO_WORKERS, "worker-hung"),
     "queue-flooded": _LOST_CAPACITY,
     "tasks-blocked": (*_HANGS, "slower", "failures", "surge"),
-    "queue-unread": (*_SERVER_FAULTS, *_NO_WORKERS, "worker-hung"),
+    "queue-unread": (*_SERVER_FAULTS, *_NO_WORKERS, "worker-hung", "nothing-runs"),
+    "nothing-runs": ("app-import",),
     "queue-unwatched": _NO_WORKERS,
     "process-fails": ("app-import", "broker-away"),
-    "tasks-held": ("worker-hung", "process-fails"),
+    "tasks-held": ("worker-hung", "process-fails", "nothing-runs", "queue-unread"),
     "spool-waiting": _OUTAGES,
     "outbox-waiting": _OUTAGES,
     "schedule-skipped": (*_HANGS, "slower", "failures", "queue-unread"),
@@ -188,6 +189,12 @@ class Incident(msgspec.Struct, frozen=True, kw_only=True):
         return self.level == "trouble" and self.mute is None
 
     @property
+    def patience_s(self) -> float:
+        """How long it must last before the notifier announces it."""
+        findings = (self.cause, *self.related)
+        return min((each.patience_s for each in findings if each.level == "trouble"), default=0.0)
+
+    @property
     def needs_review(self) -> bool:
         """Whether it is a change that may or may not be intended, and is not muted."""
         has_change = any(each.signal or each.since for each in (self.cause, *self.related))
@@ -255,7 +262,9 @@ def _find_leader(plan: Plan, findings: Sequence[Finding], position: int) -> int:
     causes = [
         (other.level != "trouble", kinds.index(other.kind), -other.affected, index)
         for index, other in enumerate(findings)
-        if other.kind in kinds and _can_explain(plan, other, finding)
+        if other.kind in kinds
+        and not _is_merely_stopped(other, finding)
+        and _can_explain(plan, other, finding)
     ]
     if causes:
         return min(causes)[-1]
@@ -264,6 +273,11 @@ def _find_leader(plan: Plan, findings: Sequence[Finding], position: int) -> int:
         for index, other in enumerate(findings)
         if index == position or _have_one_cause(finding, other)
     )[-1]
+
+
+def _is_merely_stopped(*findings: Finding) -> bool:
+    """Return whether a finding says that nothing is running, although no schedule is overdue."""
+    return any(each.rule == "nothing-runs" and each.level != "trouble" for each in findings)
 
 
 def _can_explain(plan: Plan, cause: Finding, symptom: Finding) -> bool:
@@ -275,6 +289,7 @@ def _can_explain(plan: Plan, cause: Finding, symptom: Finding) -> bool:
         "worker-outdated",
         "worker-clock-skew",
         "tasks-paused",
+        "nothing-runs",
     ):
         return _is_in_reach(cause, symptom)
     if cause.signal == "surge" and symptom.signal in ("slower", "failures"):
@@ -382,7 +397,7 @@ def _have_one_cause(one: Finding, other: Finding) -> bool:
         is_together = abs((one.age_s or 0) - (other.age_s or 0)) <= _SAME_ONSET_S
         return one.level == other.level == "trouble" and is_together
     if not one.signal:
-        return one.rule in ("queue-unread", "process-fails") and one.pools == other.pools != ()
+        return one.rule in ("queue-unread", "queue-late", "process-fails") and one.pools == other.pools != ()
     if place_of(one) or place_of(other):
         return place_of(one) == place_of(other)
     kind = classify_error(_error_of(one))
@@ -536,5 +551,12 @@ def _build_incident(cause: Finding, related: list[Finding], mutes: Mapping[str, 
             for each in sorted(related, key=lambda each: (each.level != "trouble", -each.affected))
         ),
         affected=affected,
-        mute=mutes.get(incident_id),
+        mute=_covering_mute(mutes.get(incident_id), findings),
     )
+
+
+def _covering_mute(mute: Mute | None, findings: Sequence[Finding]) -> Mute | None:
+    """Return a mute, unless its incident has gained trouble that the operator has not seen."""
+    if mute is None:
+        return None
+    return mute if all(mute.covers(each.key) for each in findings if each.level == "trouble") else None

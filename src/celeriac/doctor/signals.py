@@ -128,6 +128,10 @@ def _traffic(activity: Activity, interval_s: int) -> Sample:
 FAILURES = Signal(
     "failures", "share", lambda it, _: Sample(it.attempts, it.failed + it.retried), _is_more_frequent
 )
+#: Routine retries must not hide a rise in permanent failures.
+LOSSES = Signal(
+    "failures", "share", lambda it, _: Sample(it.attempts, it.failed), _is_more_frequent, _LOSS_WEIGHT
+)
 SLOWER = Signal("slower", "time", _run_times, lambda before, after: _is_longer(before, after, 2.5, 0.1))
 #: A minority of very slow calls can fill every slot, and hardly moves the geometric mean.
 SLOW_TAIL = Signal(
@@ -174,10 +178,7 @@ _UNFINISHED = Signal(
 LEADS = (WAIT._replace(is_large=lambda before, after: _is_longer(before, after, 5, 4)), SENDS, _UNFINISHED)
 SIGNALS = (
     FAILURES,
-    # Routine retries must not hide a rise in permanent failures.
-    Signal(
-        "failures", "share", lambda it, _: Sample(it.attempts, it.failed), _is_more_frequent, _LOSS_WEIGHT
-    ),
+    LOSSES,
     Signal(
         "crashes",
         "share",

@@ -393,7 +393,7 @@ class SystemSnapshot:
         with PendingTasks(self.plan, self.load) as pending:
             for queue in self.queues.result():
                 counts: dict[PendingState, int | None] = {
-                    "ready": queue.ready,
+                    "ready": queue.ready or queue.runnable,
                     "scheduled": queue.delayed,
                     "blocked": queue.blocked,
                 }

@@ -39,16 +39,20 @@ MIN_STUCK_S = 30.0
 #: When a task is worth mentioning although its usual run time is unknown.
 _UNKNOWN_TASK_S = 900.0
 _MIN_SUCCESSES = 3
+#: Fewer runs say little about the next one, which is then certainly stuck only after `_RARE_TASK_S`.
+_TELLING_SUCCESSES, _RARE_TASK_S = 20, 3600.0
+_MAX_MARGIN = 10.0
 MIN_HELD_UP = 3
 #: Each of these can cost a round trip to a worker.
 _MAX_LOOKUPS = 3
 
 
 class UsualRunTime(NamedTuple):
-    """How long a task usually runs, and the run time above which it is probably stuck."""
+    """How long a task usually runs, and the run time above which it is probably stuck, and almost certainly."""
 
     median_s: float
     stuck_after_s: float
+    certain_after_s: float = 0.0
 
 
 class StuckTask(NamedTuple):
@@ -151,7 +155,13 @@ def usual_run_time(totals: AttemptTotals) -> UsualRunTime | None:
     # Earlier hangs must not count as usual. Most of them failed at a time limit, and the rest are outliers.
     longest_s = min(totals.longest_success_s or totals.run.max_s, 5 * rare_s)
     median_s = min(median_s, longest_s)
-    return UsualRunTime(median_s, max(MIN_STUCK_S, 2 * longest_s, 3 * median_s))
+    stuck_after_s = max(MIN_STUCK_S, 2 * longest_s, 3 * median_s)
+    # The more the runs have varied, the further the next one may exceed them.
+    spread = longest_s / median_s if median_s else 1.0
+    certain_after_s = max(stuck_after_s, longest_s * min(spread, _MAX_MARGIN))
+    if totals.succeeded < _TELLING_SUCCESSES:
+        certain_after_s = max(certain_after_s, _RARE_TASK_S)
+    return UsualRunTime(median_s, stuck_after_s, certain_after_s)
 
 
 def find_stuck_tasks(

@@ -32,6 +32,7 @@ class PendingTask(msgspec.Struct, frozen=True, kw_only=True):
         store: The name of the store that holds the task.
         sent_at: When the task was sent.
         due_at: When a scheduled task becomes ready, a batch closes, a pause ends or a wait times out.
+        ready_at: When a ready task became due: its ETA, or else when it was sent. Only a scan reports it.
         position: How many tasks are ahead of this one. 0 means that it is next.
         reason: Why the task is blocked.
         blocked_by: The name of the limit, breaker or event, the pause target as `celeriac resume` accepts it,
@@ -55,6 +56,7 @@ class PendingTask(msgspec.Struct, frozen=True, kw_only=True):
     store: Public[str]
     sent_at: float | None = None
     due_at: float | None = None
+    ready_at: float | None = None
     position: int | None = None
     reason: Public[BlockedReason | None] = None
     blocked_by: Keyed[str | None] = None

@@ -56,9 +56,12 @@ class IncidentRecord(msgspec.Struct, kw_only=True):
         key, keys: The key of its cause, and those of everything that has been joined to it.
         rules: The rules that must run to show that it has ended.
         page: The console's page about it.
-        seen_at, cause_seen_at: When a check last found any part of it, and its cause.
+        seen_at, cause_seen_at: When a check last found any part of it, and its cause. For dead letters, when
+            it last found new ones.
         quiet_since: When the checks stopped finding it.
-        settles_at: For a change, when the detector begins to take it for normal.
+        settles_at: For a change, when the detector begins to take it for normal. For dead letters, when a newer
+            record replaced this one.
+        letters_left: How many of its dead letters were unresolved when it ended.
         is_flapping: Whether it began soon after an earlier occurrence had ended.
     """
 
@@ -81,6 +84,7 @@ class IncidentRecord(msgspec.Struct, kw_only=True):
     settles_at: float | None = None
     is_muted: bool = False
     is_flapping: bool = False
+    letters_left: int = 0
     notifications: list[Notification] = []
 
     @property

@@ -10,13 +10,16 @@ import contextlib
 import os
 import signal
 import socket
+import sys
 import threading
 import time
+from typing import NoReturn
 
 #: The supervisor sets this variable to "<file descriptor>:<grace period in seconds>".
 VARIABLE = "CELERIAC_LIFELINE"
 
-_sockets: list[socket.socket] = []
+#: The socket, if there is one, with the value of the variable.
+_sockets: dict[socket.socket, str] = {}
 
 # gevent and eventlet patch `time.sleep` later. The watcher is a real thread and needs the original.
 _sleep = time.sleep
@@ -30,7 +33,7 @@ def start_supervisor_death_watcher() -> bool:
     descriptor, grace_s = setting.split(":")
     link_socket = socket.socket(fileno=int(descriptor))
     link_socket.set_inheritable(False)
-    _sockets.append(link_socket)
+    _sockets[link_socket] = setting
     arguments = (link_socket.fileno(), float(grace_s), threading.main_thread().ident)
     threading.Thread(target=_stop_when_supervisor_dies, args=arguments, daemon=True, name="lifeline").start()
     return True
@@ -39,6 +42,16 @@ def start_supervisor_death_watcher() -> bool:
 def is_supervised() -> bool:
     """Return whether `celeriac up` started this process."""
     return bool(_sockets)
+
+
+def restart_process() -> NoReturn:
+    """Run this process's command again, with the same process id and the same supervisor."""
+    for link_socket, setting in _sockets.items():
+        link_socket.set_inheritable(True)
+        os.environ[VARIABLE] = setting
+    sys.stdout.flush()
+    sys.stderr.flush()
+    os.execv(sys.executable, [sys.executable, *sys.orig_argv[1:]])  # noqa: S606 - this process's own command
 
 
 def notify_ready() -> None:

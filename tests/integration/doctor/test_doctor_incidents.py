@@ -112,8 +112,8 @@ def wait_until_recorded(shop: Project, attempts: int) -> dict[str, Any]:
 @pytest.mark.parametrize("executor", ["processes", "prefork", "threads", "solo"])
 def test_stuck_task_is_reported_until_it_ends(project, executor):
     shop = start(project, f'executor = "{executor}"\n')
-    run(shop, "for _ in range(5): fetch.delay().get(60)")
-    wait_until_recorded(shop, 5)
+    run(shop, "for _ in range(20): fetch.delay().get(60)")
+    wait_until_recorded(shop, 20)
     task_id = run(shop, "print(fetch.delay(True).id)")
 
     found = finding(shop, "task-stuck", "" if executor == "solo" else "in fetch")

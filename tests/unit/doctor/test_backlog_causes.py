@@ -9,6 +9,7 @@ from collections import defaultdict
 from types import SimpleNamespace
 
 import pytest
+from msgspec.structs import replace
 
 from celeriac.doctor.changes import ExplainedChange, _is_isolated
 from celeriac.doctor.detector import detect_changes
@@ -57,12 +58,14 @@ def simulate(seed, incident):
             ended.add_times(run_s, at - sent_at)
 
 
-def diagnose(incident, seed=0, live=(), running=2, tasks=None, rate_limit="", **queue):
+def diagnose(incident, seed=0, live=(), running=2, tasks=None, rate_limit="", steady_s=0, **queue):
     rows, age_s = simulate(seed, incident)
     plan = Plan(pools={"web": Pool(queues=("default",), concurrency=2)}, tasks=tasks or {})
     usual = {"ready": 50, "oldest_age_s": age_s, "paused_at": None, "max_wait_s": None, "blocked_by": {}}
     changes = [
-        ExplainedChange(it, is_isolated=_is_isolated(it, rows, NOW))
+        ExplainedChange(
+            replace(it, steady_s=steady_s or it.steady_s), is_isolated=_is_isolated(it, rows, NOW)
+        )
         for it in detect_changes(rows, NOW, with_leads=True)
     ]
     snapshot = SimpleNamespace(
@@ -92,7 +95,6 @@ def diagnose(incident, seed=0, live=(), running=2, tasks=None, rate_limit="", **
         ({"run_s": 4.8, "host": "b"}, "times slower since release b"),
         ({"hangs": 0.2}, "bill has some calls that take far longer"),
         ({"export": 0.15}, "export is being sent much more often"),
-        ({"bill": 0}, "bill has stopped running"),
     ],
 )
 def test_interrupted_flow_is_one_incident_named_after_its_cause(incident, title, seed):
@@ -146,4 +148,10 @@ def test_backlog_behind_a_declared_rate_is_not_reported():
     ],
 )
 def test_change_that_may_be_intended_needs_only_a_review(change, queue):
-    assert [each.needs_review for each in diagnose(change, **queue)] == [True]
+    assert [each.needs_review for each in diagnose(change, **queue, steady_s=3600)] == [True]
+
+
+@pytest.mark.parametrize(("steady_s", "is_trouble"), [(ONSET, False), (3600, True)])
+def test_stop_is_trouble_only_after_a_long_steady_past(steady_s, is_trouble):
+    (found,) = diagnose({"bill": 0}, steady_s=steady_s)
+    assert (found.title, found.needs_attention) == ("bill has stopped running", is_trouble)

@@ -26,9 +26,10 @@ from celeriac.observe.vitals import Vitals
 from celeriac.observe.worker_errors import LoggedError, latest_errors, remember_error
 from celeriac.pending import PendingTask
 from celeriac.plan import Pool, Queue, Records
+from celeriac.plan.tables.observing import Alerts
 from celeriac.records import AuditEntry, AuditLog, Description, EventDetail, Run, RunError, RunEvent
 from celeriac.records.activity import Activity, ActivityRow
-from servers.console import record
+from servers.console import keep, letter, record
 
 STACK = '  File "/app/shop.py", line 7, in bill\n    charge()\n  File "/x/site-packages/{}", line 1, in get\n'
 
@@ -177,6 +178,7 @@ def test_long_task_that_holds_the_slots_is_named(system, monkeypatch):
     assert incident.cause.message.endswith("export has held 2 slots for over 30s")
     assert incident.cause.fix.startswith("give export its own pool")
     assert incident.needs_attention
+    assert [each.action for each in incident.cause.remedies] == ["terminate"]
 
 
 @pytest.mark.parametrize(("age_s", "is_named"), [(103, True), (80, False), (240, False)])
@@ -212,7 +214,7 @@ def test_flow_with_a_countdown_was_steady_although_its_sends_end_before_its_star
         ActivityRow(10, at, "bill", "default", "", "", Activity(sent=10 * (at < 90), started=10))
         for at in range(0, 120, 10)
     ]
-    assert [(each.signal, each.was_steady) for each in detect_changes(rows, 220)] == [("drop", True)]
+    assert [(each.signal, each.steady_s) for each in detect_changes(rows, 220)] == [("drop", 90)]
 
 
 def test_shortened_and_nested_arguments_are_split():
@@ -297,7 +299,7 @@ def test_only_what_happened_just_before_is_a_possible_trigger(system, age_s, sou
         ("limit", "database", None, True),
     ],
 )
-def test_operator_action_is_blamed_only_if_it_may_have_reached_the_calls(
+def test_operator_action_is_shown_only_if_it_may_have_reached_the_calls(
     system, verb, about, replayed_in, is_blamed
 ):
     shop, now = shop_with(system, lambda _, bad: {"run_s": 0.1 + bad}), time.time()
@@ -307,7 +309,7 @@ def test_operator_action_is_blamed_only_if_it_may_have_reached_the_calls(
     with closing(AuditLog(shop.plan.state, shop.plan.folder)) as log:
         log.add_entry(AuditEntry(at=now - 110, who="root", via="cli", verb=verb, about=about, outcome="done"))
     (incident,) = shop.examine("task-changed").incidents
-    assert ("operator" in evidence(incident), "undo it" in incident.cause.fix) == (True, is_blamed)
+    assert ("operator" in evidence(incident), "undo it" in incident.cause.fix) == (is_blamed, is_blamed)
 
 
 @pytest.mark.parametrize(
@@ -378,6 +380,7 @@ def test_stopped_task_whose_calls_are_revoked_is_not_blamed_on_its_sender(system
 def test_total_stop_is_trouble_unless_the_recorder_has_stopped(system, monkeypatch, has_recorder):
     shop = shop_with(system, lambda *_: {}, rate=0)
     monkeypatch.setattr("celeriac.records.stats.StatsStore.peak_queue_depths", lambda *_: [1])
+    monkeypatch.setattr("celeriac.doctor.rules.changes._LONG_STEADY_S", 120)
     if has_recorder:
         shop.read(shop.plan.letters.queue)
     report = shop.examine("task-changed")
@@ -420,3 +423,49 @@ def test_pause_without_an_end_becomes_trouble_after_max_wait(system, monkeypatch
 def test_worker_error_is_reported_only_while_it_recurs(system, monkeypatch, error, levels):
     report_vitals(monkeypatch, errors=(error,))
     assert [each.level for each in system().found("worker-errors")] == levels
+
+
+def retried(number, at):
+    """Return a call that succeeded after a routine retry."""
+    first = run(number, at, error="TimeoutError('busy')")
+    history = (
+        first.history[0],
+        RunEvent(at + 0.1, "retrying", "web-1@host", 1, detail=EventDetail(retried_on="TimeoutError")),
+        RunEvent(at + 0.2, "running", "web-1@host", 2),
+        RunEvent(at + 0.3, "succeeded", "web-1@host", 2),
+    )
+    return replace(first, history=history)
+
+
+def test_dead_letters_quote_their_own_error_and_nothing_recent(system, monkeypatch):
+    report_vitals(monkeypatch, errors=(LoggedError("hook.failed", 5, "the hook failed"),))
+    shop, now = shop_with(system, lambda *_: {}), time.time()
+    record(shop.plan, *(retried(f"r{n}", now - n) for n in range(6)))
+    old = {"task": "bill", "queue": "default", "died_at": now - 86_400, "message": "hush"}
+    keep(shop.plan, letter(1, **old), letter(2, **old), letter(3, queue="typo", exception="OSError"))
+    report = shop.examine("letters-waiting")
+    (shown,) = next(each for each in report.incidents if each.cause.queues == ("default",)).evidence
+    assert shown.text.startswith("2 dead letters of bill raised KeyError: hush at ")
+    assert "hush" not in repr(PrivacyRules(shop.plan, None, Actor("v", may=ROLES["viewer"])).visible(report))
+
+
+def test_permanent_failures_quote_their_own_error_among_routine_retries(system):
+    shop = shop_with(system, lambda n, bad: {"error": "PermissionError()" if bad and n % 4 == 0 else None})
+    record(shop.plan, *(retried(f"r{n}", time.time() - n / 2) for n in range(1, 500)))
+    (incident,) = shop.examine("task-changed").incidents
+    assert "PermissionError" in incident.cause.message
+    assert "PermissionError" in evidence(incident)["errors"]
+    assert "TimeoutError" not in repr(incident)
+
+
+@pytest.mark.parametrize(("percent", "levels"), [(5, ["trouble"]), (20, [])])
+def test_task_that_has_always_failed_is_judged_by_the_threshold(system, percent, levels):
+    shop = shop_with(system, lambda n, _: {"error": "OSError()" if n % 8 == 0 else None})
+    shop.plan = replace(shop.plan, alerts=Alerts(failures=percent))
+    assert [each.level for each in shop.found("task-changed")] == levels
+
+
+def test_new_failures_within_the_threshold_are_advice(system):
+    shop = shop_with(system, lambda n, bad: {"error": "OSError()" if bad and n % 3 == 0 else None})
+    shop.plan = replace(shop.plan, alerts=Alerts(failures=50))
+    assert [each.level for each in shop.found("task-changed")] == ["advice"]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 import re
 import time
 from contextlib import closing
@@ -17,10 +18,11 @@ from celeriac.deploy.targets import read_plan_with_variable_defaults, render
 from celeriac.doctor import DoctorReport, Finding
 from celeriac.doctor.examination import SkippedRule
 from celeriac.doctor.incidents import join_findings
-from celeriac.doctor.muting import mute_incident, unmute_incident
+from celeriac.doctor.muting import mute_incident, read_mutes, unmute_incident
 from celeriac.doctor.notifying.delivery import deliver, describe_incident, describe_test, disarm_markup
 from celeriac.doctor.notifying.notifier import Notifier
 from celeriac.doctor.notifying.tracking import IncidentTracker
+from celeriac.errors import AppError
 from celeriac.plan import Plan, Pool, Queue, check, list_plan_processes
 from celeriac.plan.tables.observing import Alerts
 from celeriac.plan.tables.tasks import Records
@@ -28,7 +30,7 @@ from celeriac.records import FailureSummary
 from celeriac.records.incidents import read_incidents, read_open_incidents
 from celeriac.redaction import redacted
 from celeriac.runtime import find_runtime
-from servers.console import served
+from servers.console import keep, letter, served
 from servers.http_receiver import running_http_receiver
 from servers.mail_receiver import running_mail_receiver
 from servers.redis_server import free_port
@@ -55,19 +57,24 @@ class Checks:
         self.plan, self.now = Plan(name="shop", **SHOP, **fields), 100_000.0
         self.tracker = IncidentTracker(self.plan, None)
 
-    def run(self, count, *findings, dying=(), skipped=()):
+    def run(self, count, *findings, dying=(), skipped=(), mutes=None):
         """Return the kind of each record, and whether it is open."""
         for _ in range(count):
             self.now += 30
             report = DoctorReport(
                 findings=findings,
-                incidents=join_findings(self.plan, findings, {}),
+                incidents=join_findings(self.plan, findings, mutes or {}),
                 unjudged=tuple(SkippedRule(code="", rule=rule, look="", why="") for rule in skipped),
                 judged=1,
                 took_s=0,
             )
             self.tracker.update(report, [self.group(*each) for each in dying], self.now)
         return [(each.kind, each.ended_at is None) for each in self.tracker.records.values()]
+
+    def messages(self):
+        """Return the messages of each record in turn."""
+        records = self.tracker.records.values()
+        return [describe_incident(self.plan, it, each.event) for it in records for each in it.notifications]
 
     def group(self, exception, at=None):
         return FailureSummary(
@@ -149,6 +156,104 @@ def test_dead_letters_are_reported_once_for_each_cause_unless_they_are_old():
     assert checks.run(2, FAILING, LETTERS, dying=dying)[2:] == [("failures", True)]
 
 
+@pytest.fixture
+def paged():
+    return Checks(alerts=Alerts(notify=("http://127.0.0.1:1/",)))
+
+
+def test_dead_letters_stay_open_until_they_are_resolved(paged):
+    assert paged.run(500, LETTERS, dying=[["KeyError", paged.now]]) == [("dead-letters", True)]
+    assert paged.run(9, skipped=["letters-waiting"]) == [("dead-letters", True)]
+    paged.run(3, LETTERS, dying=[["OSError", 1.0]])
+    start, end = paged.messages()
+    assert (start.event, end.event) == ("opened", "ended")
+    assert start.id != end.id
+    assert start.occurrence == end.occurrence
+
+
+def test_dead_letters_that_cannot_be_read_have_not_ended(paged):
+    paged.run(2, LETTERS, dying=[["KeyError"]])
+    for _ in range(9):
+        paged.now += 30
+        paged.tracker.update(DoctorReport(findings=(), unjudged=(), judged=1, took_s=0), None, paged.now)
+    assert [each.event for each in paged.messages()] == ["opened"]
+
+
+def test_dead_letter_after_a_quiet_hour_replaces_the_open_alert(paged):
+    paged.run(200, LETTERS, dying=[["KeyError", paged.now]])
+    paged.run(5, LETTERS, dying=[["KeyError", paged.now]])
+    assert [each.event for each in paged.messages()] == ["opened", "lapsed", "opened"]
+
+
+def test_end_of_failures_mentions_the_dead_letters_that_remain(paged):
+    paged.run(4, FAILING, LETTERS, dying=[["KeyError"]])
+    paged.run(4, LETTERS, dying=[["KeyError", paged.now]])
+    assert "It has left 1 dead letter" in paged.messages()[1].text
+
+
+def test_failure_rate_waits_five_minutes_and_does_not_repeat_an_alert_about_its_dead_letters():
+    above = replace(FAILING, patience_s=300)
+    checks = Checks()
+    assert checks.run(10, above) == []
+    assert checks.run(2, above) == [("failures", True)]
+    assert Checks().run(40, above, LETTERS, dying=[["KeyError"]]) == [("dead-letters", True)]
+
+
+def test_mute_of_dead_letters_does_not_cover_a_new_cause(system, hook):
+    shop = system(**SHOP, alerts=Alerts(notify=(f"http://127.0.0.1:{hook.port}/hook",)))
+    keep(shop.plan, letter(1), letter(2))
+    [incident] = incidents = shop.examine("letters-waiting").incidents
+    mute_incident(shop.plan, incidents, incident.id, "known", time.time() + 3600)
+    keep(shop.plan, letter(3), letter(4, exception="OSError"))
+    with start_notifier(shop, "letters-waiting") as notifier:
+        notifier.check(), notifier.check()
+        assert [json.loads(it)["title"][-9:] for it in hook.bodies("/hook")] == ["(OSError)"]
+        unmute_incident(shop.plan, incident.id)
+        notifier.check()
+    assert (events(hook), read_mutes(shop.plan)) == (["opened", "opened"], {})
+
+
+def test_mute_stops_applying_when_its_incident_spreads(system):
+    shop = system(queues={"a": Queue(), "b": Queue()}, pools={"web": Pool(queues=("a", "b"))})
+    shop.send("mail", "a")
+    [incident] = incidents = shop.examine("queue-unread").incidents
+    mute_incident(shop.plan, incidents, incident.id, "planned", time.time() + 3600)
+    assert shop.examine("queue-unread").is_healthy
+    shop.send("mail", "b")
+    assert [(it.id, it.mute) for it in shop.examine("queue-unread").incidents] == [(incident.id, None)]
+
+
+def test_import_error_is_announced_with_its_place_and_without_its_text(system):
+    shop, checks = system(**SHOP), Checks()
+    error = AppError("APP-011", "the app cannot be loaded: OSError: hush", at="shop.py:3", fix="fix the code")
+    error.__cause__ = OSError("hush")
+    shop.problems.append(error)
+    checks.run(2, *shop.found("app-import"))
+    [record] = checks.tracker.records.values()
+    assert record.detail == "at shop.py:3, the app cannot be loaded: OSError"
+
+
+@pytest.mark.full
+def test_notifier_starts_again_when_its_app_can_be_imported(project, hook):
+    shop = project(tasks="import os\nassert not os.path.exists('down')")
+    plan = (shop.folder / "celeriac.toml").read_text()
+    url = f"http://127.0.0.1:{hook.port}"
+    shop.write("celeriac.toml", f'{plan}[alerts]\nnotify = ["{url}/hook"]\nheartbeat = "{url}/beat"')
+    down = shop.write("down", "")
+    up = shop.start_celeriac("up", "--only", "notifier")
+    eventually(lambda: hook.bodies("/beat"), within=120)
+    down.unlink()
+    eventually(lambda: len(hook.bodies("/beat")) >= 3, within=240)
+    assert events(hook) == []
+    assert up.stop() == 0
+
+
+@pytest.mark.parametrize(("status", "wait_s"), [(400, math.inf), (429, 0), (503, 0)])
+def test_refusal_is_not_retried_like_an_outage(hook, status, wait_s):
+    hook.status = status
+    assert deliver(f"http://127.0.0.1:{hook.port}", describe_test(Plan(name="shop"))).retry_after_s == wait_s
+
+
 def test_message_has_no_task_data_even_if_viewers_see_it():
     checks = Checks(records=Records(arguments="full"))
     quoting = {"quoted_error": "KeyError('hush')", "quoted_key": "hush", "commands": ("pause hush",)}
@@ -172,7 +277,9 @@ def test_markup_is_disarmed(text):
 
 
 def test_names_and_commands_are_intact():
-    text = 'shop.send_mail on web-1@host (see [celeriac].broker): celeriac dead list --queue "a"'
+    text = (
+        'shop.send_mail and shop._sync on web-1@host (see [celeriac].broker): celeriac dead list --queue "a"'
+    )
     assert disarm_markup(text) == text
 
 
@@ -191,9 +298,9 @@ def shop(system, hook):
     return made
 
 
-def start_notifier(shop):
+def start_notifier(shop, rule="queue-unread"):
     notifier = Notifier(shop.plan, lambda: shop.app)
-    notifier._examine = lambda: shop.examine("queue-unread")
+    notifier._examine = lambda: shop.examine(rule)
     return closing(notifier)
 
 
@@ -302,10 +409,10 @@ def test_every_deployment_runs_the_notifier_without_copying_its_address(target, 
 def test_other_addresses_go_through_apprise():
     message = describe_test(Plan(name="shop"))
     with running_mail_receiver() as mail:
-        assert deliver(mail.url, message) == ""
+        assert deliver(mail.url, message) is None
     assert [each["Subject"] for each in mail.messages] == ["[shop] Test message"]
-    assert "unreachable" in deliver(mail.url, message)
-    assert "does not accept" in deliver("nonsense://127.0.0.1", message)
+    assert "unreachable" in deliver(mail.url, message).reason
+    assert "does not accept" in deliver("nonsense://127.0.0.1", message).reason
 
 
 def test_command_sends_a_test_message_and_reports_failures(project, hook):

@@ -3,8 +3,15 @@
 from __future__ import annotations
 
 from datetime import timedelta
+from types import SimpleNamespace
 
-from celeriac.plan import Pool, Queue
+import pytest
+from msgspec.structs import replace
+
+from celeriac.doctor.backlogs import longest_wait_s
+from celeriac.pending import PendingTask
+from celeriac.plan import Pool, Queue, Replicas
+from celeriac.plan.tables.observing import Alerts
 from servers.waiting import eventually
 
 MANY = {
@@ -31,11 +38,40 @@ def test_queue_with_messages_and_a_consumer_has_no_finding(system):
     assert shop.found("queue-unread") == []
 
 
-def test_delayed_tasks_count_as_waiting(system):
+def test_tasks_that_are_not_due_are_only_advice(system):
     shop = system(**MANY)
     shop.send("shop.add", "low", countdown=3600)
     (found,) = shop.found("queue-unread")
-    assert (found.facts["ready"], found.facts["delayed"]) == (0, 1)
+    assert (found.facts["ready"], found.facts["delayed"], found.level) == (0, 1, "advice")
+
+
+def test_pool_that_scales_to_zero_has_time_to_start_a_worker(system):
+    pools = {"slow": Pool(queues=("low",), replicas=Replicas(min=0, max=2))}
+    shop = system(queues={"low": Queue(max_wait=timedelta(minutes=1))}, pools=pools)
+    shop.send("shop.add", "low", countdown=3600)
+    assert shop.found("queue-unread") == []
+    shop.send("shop.add", "low")
+    assert [each.level for each in shop.found("queue-unread")] == ["advice"]
+    shop.plan = replace(shop.plan, queues={"low": Queue(max_wait=timedelta(milliseconds=1))})
+    assert [each.level for each in shop.found("queue-unread")] == ["trouble"]
+
+
+@pytest.mark.parametrize("countdown", [None, 0.05])
+def test_queue_without_max_wait_is_late_after_oldest_age(system, countdown):
+    shop = system(**MANY, alerts=Alerts(oldest_age=timedelta(milliseconds=10)))
+    shop.read("default")
+    shop.send("shop.add", "default", countdown=countdown)
+    (found,) = eventually(lambda: shop.found("queue-late"))
+    assert (found.level, found.affected) == ("trouble", 1)
+    assert "[alerts].oldest_age" in found.message
+
+
+def test_wait_counts_from_when_a_task_became_due():
+    queue = SimpleNamespace(name="default", oldest_age_s=86_400.0)
+    task = PendingTask(
+        id="a", task="a", queue="default", state="ready", store="", sent_at=1.0, ready_at=86_391.0
+    )
+    assert longest_wait_s(queue, [task], 86_401.0) == 10
 
 
 def test_queue_is_late_when_its_oldest_message_exceeds_max_wait(system):
@@ -52,7 +88,7 @@ def test_queue_is_late_when_its_oldest_message_exceeds_max_wait(system):
     assert "web" in found.fix
 
 
-def test_a_queue_without_max_wait_is_never_late(system):
+def test_short_wait_in_a_queue_without_max_wait_is_not_late(system):
     shop = system(**MANY)
     shop.read("default")
     shop.send("shop.add", "default")

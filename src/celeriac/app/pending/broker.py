@@ -295,7 +295,10 @@ class BrokerPendingStore:
         reason = None if due is None else _deferral_reason_from_header(task.blocked)
         state: PendingState = "ready" if due is None else "blocked" if reason else "scheduled"
         sent_at = float(sent) if isinstance(sent, int | float) else None
-        return PendingTask.from_message(task, state, self.name, reason=reason, sent_at=sent_at, due_at=due)
+        ready_at = (max(sent_at or 0.0, task.due_at) or None) if due is None else None
+        return PendingTask.from_message(
+            task, state, self.name, reason=reason, sent_at=sent_at, due_at=due, ready_at=ready_at
+        )
 
     @contextmanager
     def _open_channel(self, settings: BrokerSettings) -> Iterator[Any]:

@@ -19,6 +19,7 @@ from celeriac.deploy.prometheus.rules import (
 )
 from celeriac.observe.metrics import names
 from celeriac.plan import Plan
+from celeriac.plan.tables.observing import MIN_FAILURES
 
 FAILURES = "celeriac:task_failures:rate10m"
 COMPLETIONS = "celeriac:task_completions:rate10m"
@@ -26,8 +27,6 @@ ENDS = "celeriac:task_ends:rate10m"
 RATIO = "celeriac:task_failures:ratio_rate10m"
 SUCCESS = "celeriac:tasks_success:ratio_rate10m"
 
-#: The failure ratio is only meaningful with at least this many failures in ten minutes.
-MIN_FAILURES = 3
 #: A task's usual run time is only known after this many runs in a day.
 MIN_RUNS = 10
 

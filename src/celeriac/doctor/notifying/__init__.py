@@ -1,1 +1,1 @@
-"""Notifications: `tracking` decides when an incident opens and ends, `delivery` sends, and `notifier` runs both."""
+"""Notifications: `tracking` decides when incidents open and end, `delivery` sends, and `notifier` runs both."""

@@ -15,13 +15,13 @@ from celery import Celery
 
 from celeriac.coordination import LeaseTerm, open_coordination
 from celeriac.doctor.examination import run_rules
+from celeriac.doctor.muting import read_letter_groups
 from celeriac.doctor.notifying.delivery import TIMEOUT_S, addresses_of, deliver, describe_incident
 from celeriac.doctor.notifying.tracking import IncidentTracker
 from celeriac.doctor.rules import RULES
 from celeriac.errors import CeleriacError
 from celeriac.events import emit
 from celeriac.plan import Plan
-from celeriac.records import DeadLetterStore, FailureSummary
 from celeriac.records.incidents import IncidentRecord, IncidentStore, read_incidents
 from celeriac.system.deadlines import call_with_timeout, start_call
 
@@ -64,14 +64,14 @@ class Notifier:
             self._save()  # The leader must end the incidents that this replica opened during an outage.
             return
         has_letters = any(each.rule == "letters-waiting" for each in report.findings)
-        groups: list[FailureSummary] = _try_store(self._read_letter_groups, []) if has_letters else []
+        groups = _try_store(partial(read_letter_groups, self._plan), None) if has_letters else []
         self._tracker.update(report, groups, time.time())
         self._save()
         for sending in [start_call(partial(self._send_due, name)) for name in self._addresses]:
             sending.result()
         self._save()
-        if self._plan.alerts.heartbeat and (error := deliver(self._plan.alerts.heartbeat, None)):
-            emit("doctor", "notifier.undelivered", to="the heartbeat address", error=error)
+        if self._plan.alerts.heartbeat and (failure := deliver(self._plan.alerts.heartbeat, None)):
+            emit("doctor", "notifier.undelivered", to="the heartbeat address", error=failure.reason)
 
     def close(self) -> None:
         """Let another replica take over."""
@@ -109,10 +109,6 @@ class Notifier:
         if self._is_loaded and unsaved and _try_store(save, False):
             self._saved |= {each.id: each for each in unsaved}
 
-    def _read_letter_groups(self) -> list[FailureSummary]:
-        with closing(DeadLetterStore(self._plan.state, self._plan.folder)) as store:
-            return store.failure_groups(("waiting",))[0]
-
     def _send_due(self, name: str) -> None:
         """Send the messages for one address, oldest first. An end never overtakes its start."""
         stop_at = time.monotonic() + TIMEOUT_S
@@ -122,11 +118,13 @@ class Notifier:
                     continue
                 if each.retry_at > time.time() or time.monotonic() > stop_at:
                     break
-                each.error = deliver(self._addresses[name], describe_incident(self._plan, record, each.event))
+                failure = deliver(self._addresses[name], describe_incident(self._plan, record, each.event))
+                each.error = failure.reason if failure else ""
                 each.attempts += 1
-                if each.error:
+                if failure:
                     # Waiting for half of the message's age makes the intervals grow.
-                    each.retry_at = time.time() + min((time.time() - each.created_at) / 2, _LONGEST_RETRY_S)
+                    delay_s = max((time.time() - each.created_at) / 2, failure.retry_after_s)
+                    each.retry_at = time.time() + min(delay_s, _LONGEST_RETRY_S)
                     emit("doctor", "notifier.undelivered", to=name, error=each.error)
                     break
                 each.delivered_at = time.time()

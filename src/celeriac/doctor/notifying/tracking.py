@@ -3,17 +3,20 @@
 from __future__ import annotations
 
 import secrets
-from collections import deque
-from collections.abc import Callable, Iterator, Sequence
+from collections import defaultdict, deque
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import NamedTuple
 
 from celery import Celery
 from msgspec.structs import replace
 
 from celeriac.control.access.privacy import PrivacyRules
 from celeriac.control.acting import Actor
+from celeriac.doctor.cards import card_of
 from celeriac.doctor.detector import settling_time
 from celeriac.doctor.examination import DoctorReport
-from celeriac.doctor.incidents import Incident, short_digest
+from celeriac.doctor.incidents import Incident
+from celeriac.doctor.muting import letter_group_key
 from celeriac.doctor.notifying.delivery import addresses_of
 from celeriac.plan import Plan
 from celeriac.plan.tables.tasks import Records
@@ -30,6 +33,20 @@ RECENT_S = 3600.0
 _FOLLOW_UP_S = 300.0
 _MAX_CHARS = 600
 _FAILURE_KINDS = ("failures", "crashes", "task-unknown", "signature-changed", "chord-part-dead")
+_HELD_UP = ("queue-late", "schedule-skipped")
+_LETTERS_RULE = "letters-waiting"
+
+
+class _Letters(NamedTuple):
+    """The dead letters of one cause. `incident` is that of their queue, if it has more than `[alerts].letters`."""
+
+    group: FailureSummary
+    incident: Incident | None
+
+    @property
+    def is_muted(self) -> bool:
+        mute = self.incident.mute if self.incident else None
+        return mute is not None and mute.covers(letter_group_key(self.group))
 
 
 class IncidentTracker:
@@ -47,39 +64,53 @@ class IncidentTracker:
             replace(plan, records=Records(arguments="none")), load, Actor("", may=frozenset())
         )
         self._earlier_keys: deque[set[str]] = deque(maxlen=2)
+        self._found_at: dict[str, float] = {}
 
-    def update(self, report: DoctorReport, groups: Sequence[FailureSummary], now: float) -> None:
+    def update(self, report: DoctorReport, groups: Sequence[FailureSummary] | None, now: float) -> None:
         """Apply one check. A problem opens an incident if one of the two previous checks found it too.
 
         Args:
             report: The result of the rules.
-            groups: The unresolved dead letters, by cause.
+            groups: The unresolved dead letters by cause, or None if they could not be read.
             now: The time of the check.
         """
-        problems = list(self._find_problems(report, groups, now))
+        incidents = self._privacy.visible(report.incidents)
+        letters = _letters_by_cause(groups or (), incidents)
+        problems = list(self._find_problems(incidents, letters, now))
         for problem in problems:
             if record := next((each for each in self._open() if _continues(each, problem)), None):
                 self._extend(record, problem)
             elif any(problem.key in keys for keys in self._earlier_keys):
-                problem.is_flapping = any(
-                    each.key == problem.key and (each.ended_at or 0) > now - RECENT_S
-                    for each in self.records.values()
-                )
-                self.records[problem.id] = problem
+                self._add(problem, now)
         present = {key for problem in problems for key in problem.keys}
         self._earlier_keys.append(present)
         unchecked = {each.rule for each in (*report.unjudged, *report.disabled)}
+        if groups is None:
+            unchecked.add(_LETTERS_RULE)
         for record in self._open():
-            if record.key in present:  # It may have become the symptom of another incident.
-                record.seen_at = now
-            if record.seen_at == now or record.rules & unchecked:
+            if record.kind == DEAD_LETTERS:
+                remains = _follow_letters(record, letters.get(record.key))
+            else:
+                if record.key in present:  # It may have become the symptom of another incident.
+                    record.seen_at = now
+                remains = record.seen_at == now
+            if remains or record.rules & unchecked:
                 record.quiet_since = None
             elif record.quiet_since is None:
                 record.quiet_since = now
             elif now - record.quiet_since >= _required_quiet_s(record):
                 record.ended_at = record.quiet_since
+                record.letters_left = sum(letters[key].group.letters for key in record.keys & letters.keys())
         for record in self.records.values():
             self._add_notifications(record, now)
+
+    def _add(self, problem: IncidentRecord, now: float) -> None:
+        earlier = [each for each in self.records.values() if each.key == problem.key]
+        problem.is_flapping = any((each.ended_at or 0) > now - RECENT_S for each in earlier)
+        for each in earlier:
+            if each.kind == DEAD_LETTERS and each.ended_at is None:  # One cause has one open alert.
+                each.ended_at = each.settles_at = now
+        self.records[problem.id] = problem
 
     def _add_notifications(self, record: IncidentRecord, now: float) -> None:
         """Announce an open incident once it is not muted, and its end to the addresses that were told of it."""
@@ -88,7 +119,7 @@ class IncidentTracker:
             record.notifications = [
                 Notification(event="opened", to=name, created_at=now) for name in addresses_of(self._plan)
             ]
-        elif record.ended_at is not None and record.kind != DEAD_LETTERS and events == {"opened"}:
+        elif record.ended_at is not None and events == {"opened"}:
             record.notifications += [
                 Notification(event="ended", to=each.to, created_at=now) for each in record.notifications
             ]
@@ -97,7 +128,7 @@ class IncidentTracker:
         return [each for each in self.records.values() if each.ended_at is None]
 
     def _extend(self, record: IncidentRecord, problem: IncidentRecord) -> None:
-        if record.kind == DEAD_LETTERS != problem.kind:
+        if record.kind == DEAD_LETTERS and problem.kind != DEAD_LETTERS:
             self.records[record.id] = replace(
                 problem, id=record.id, opened_at=record.opened_at, notifications=record.notifications
             )
@@ -109,53 +140,77 @@ class IncidentTracker:
             record.incident, record.is_muted = problem.incident, problem.is_muted
 
     def _find_problems(
-        self, report: DoctorReport, groups: Sequence[FailureSummary], now: float
+        self, incidents: Sequence[Incident], letters: Mapping[str, _Letters], now: float
     ) -> Iterator[IncidentRecord]:
         """Yield a new record for each incident, and for each cause of new dead letters that no incident covers."""
-        incidents = self._privacy.visible(report.incidents)
-        new = [group for group in groups if group.last_died_at > self._reported_until(group, now)]
+        new = {
+            key for key, each in letters.items() if each.group.last_died_at > self._reported_until(key, now)
+        }
+        found_at, self._found_at = self._found_at, {}
         for incident in (each for each in incidents if each.level == "trouble"):
             failing = {it.task for it in (incident.cause, *incident.related) if it.kind in _FAILURE_KINDS}
+            own = {key for key, each in letters.items() if each.group.task in failing}
             record = _describe_incident(incident, now)
-            record.keys |= {_key_of(group) for group in new if group.task in failing}
-            new = [group for group in new if group.task not in failing]
+            if incident.patience_s and not any(_continues(each, record) for each in self._open()):
+                # The alert about a task's dead letters already says that it fails.
+                if not any(each.key in own for each in self._open()):
+                    self._found_at[incident.key] = found_at.get(incident.key, now)
+                if now - self._found_at.get(incident.key, now) < incident.patience_s:
+                    continue
+            record.keys |= own & new
+            new -= own
             yield record
-        # The rule applies `[alerts].letters`, and its incident is the one to mute.
-        by_queue = {
-            finding.queues[0]: incident
-            for incident in incidents
-            for finding in (incident.cause, *incident.related)
-            if finding.rule == "letters-waiting"
-        }
-        for group in new:
-            if group.queue in by_queue:
-                count = sum(each.letters for each in groups if _key_of(each) == _key_of(group))
-                yield _describe_letters(replace(group, letters=count), by_queue[group.queue], now)
+        for key, each in letters.items():
+            if key in new and each.incident is not None:
+                yield _describe_letters(each, each.incident, now)
 
-    def _reported_until(self, group: FailureSummary, now: float) -> float:
-        key = _key_of(group)
+    def _reported_until(self, key: str, now: float) -> float:
         seen = (each.seen_at for each in self.records.values() if key in each.keys and not each.is_muted)
         return max(seen, default=now - RECENT_S)
 
 
+def _letters_by_cause(groups: Sequence[FailureSummary], incidents: Sequence[Incident]) -> dict[str, _Letters]:
+    by_queue = {
+        finding.queues[0]: incident
+        for incident in incidents
+        for finding in (incident.cause, *incident.related)
+        if finding.rule == _LETTERS_RULE
+    }
+    alike = defaultdict(list)
+    for group in groups:
+        alike[letter_group_key(group)].append(group)
+    found = {}
+    for key, own in alike.items():
+        newest = max(own, key=lambda each: (each.queue in by_queue, each.last_died_at))
+        total = replace(newest, letters=sum(each.letters for each in own))
+        found[key] = _Letters(total, by_queue.get(newest.queue))
+    return found
+
+
+def _follow_letters(record: IncidentRecord, letters: _Letters | None) -> bool:
+    """Update the mute of a record about dead letters, and return whether they still need a decision."""
+    if letters is None or letters.incident is None:
+        return False
+    record.incident, record.is_muted = letters.incident.id, letters.is_muted
+    return True
+
+
 def _continues(record: IncidentRecord, problem: IncidentRecord) -> bool:
-    """Return whether a problem is part of an open incident. A new cause of known symptoms is not."""
+    """Return whether a problem is part of an open incident. A new cause of known symptoms usually is not."""
+    if record.kind == problem.kind == DEAD_LETTERS:
+        return record.key == problem.key and problem.seen_at - record.seen_at < RECENT_S
     if record.kind == problem.kind:
         return record.key in problem.keys or problem.key in record.keys
     if record.kind == DEAD_LETTERS:
         return record.key in problem.keys and problem.seen_at - record.opened_at < _FOLLOW_UP_S
+    if record.kind in _HELD_UP and problem.kind == "task-stuck":  # The first message has named the call.
+        return record.key in problem.keys
     return problem.key in record.keys and problem.seen_at - record.cause_seen_at < _FOLLOW_UP_S
 
 
 def _required_quiet_s(record: IncidentRecord) -> float:
-    if record.kind == DEAD_LETTERS:
-        return RECENT_S
-    return FLAPPING_QUIET_S if record.is_flapping else QUIET_S
-
-
-def _key_of(group: FailureSummary) -> str:
-    # Without their messages, groups with the same exception class would look alike.
-    return short_digest(DEAD_LETTERS, group.task, group.reason, group.exception)
+    # Dead letters end by an operator's decision, and not by chance.
+    return FLAPPING_QUIET_S if record.is_flapping and record.kind != DEAD_LETTERS else QUIET_S
 
 
 def _clean(text: str) -> str:
@@ -163,7 +218,7 @@ def _clean(text: str) -> str:
 
 
 def _describe_incident(incident: Incident, now: float) -> IncidentRecord:
-    cause = incident.cause
+    cause, place = incident.cause, card_of(incident).place
     return IncidentRecord(
         id=secrets.token_hex(8),
         incident=incident.id,
@@ -172,7 +227,7 @@ def _describe_incident(incident: Incident, now: float) -> IncidentRecord:
         keys={each.key for each in (cause, *incident.related)},
         rules={cause.rule},
         title=_clean(incident.title),
-        detail=_clean(cause.message),
+        detail=_clean(f"at {place}, {cause.message}" if place else cause.message),
         impact=_clean(incident.impact),
         fix=_clean(cause.fix),
         opened_at=now,
@@ -183,15 +238,17 @@ def _describe_incident(incident: Incident, now: float) -> IncidentRecord:
     )
 
 
-def _describe_letters(group: FailureSummary, incident: Incident, now: float) -> IncidentRecord:
+def _describe_letters(found: _Letters, incident: Incident, now: float) -> IncidentRecord:
+    group = found.group
     cause = (group.exception or group.reason).removeprefix("builtins.")
     letters = format_count(group.letters, "dead letter")
     return replace(
         _describe_incident(incident, now),
         kind=DEAD_LETTERS,
-        key=_key_of(group),
-        keys={_key_of(group)},
-        rules=set(),
+        key=letter_group_key(group),
+        keys={letter_group_key(group)},
+        rules={_LETTERS_RULE},
+        is_muted=found.is_muted,
         settles_at=None,
         title=_clean(f"{group.task or 'A message'} has new dead letters ({cause})"),
         detail=_clean(f"queue {group.queue} has {letters} with this cause"),

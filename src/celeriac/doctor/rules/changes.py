@@ -12,7 +12,7 @@ from celeriac.control.broker import QueueReport
 from celeriac.doctor.accounts import RUNAWAY_PER_S, describe_change
 from celeriac.doctor.changes import ExplainedChange, may_hide_tenant
 from celeriac.doctor.detector import Change
-from celeriac.doctor.finding import Finding, RuleDisabled, rule
+from celeriac.doctor.finding import PATIENCE_S, Finding, RuleDisabled, rule
 from celeriac.doctor.incidents import can_overload
 from celeriac.doctor.snapshot import ReadingUnavailable, SystemSnapshot
 from celeriac.doctor.traits import Trait, find_retry_trait, parse_call
@@ -24,6 +24,10 @@ _INTERRUPTED_S = 60.0
 #: A backlog of this age confirms a small rise in the waits, which are known only once the calls have run.
 _CONFIRMING_AGE_S = 30.0
 _MIN_WAITING_CALLS = 5
+#: A comparison is trouble only after this much steady traffic. A stop that leaves no call waiting needs the longer.
+_STEADY_S, _LONG_STEADY_S = 120.0, 1800.0
+_COMPARED = ("slower", "faster", "capacity")
+_INTERRUPTIONS = ("drop", "wait", "capacity", "slots")
 
 
 @rule(code="DOC-601", name="task-changed", level="trouble", reads=("changes",), needs_plan=False)
@@ -32,7 +36,8 @@ def check_changes(snapshot: SystemSnapshot) -> Iterator[Finding]:
 
     Its failures, crashes, expiries, run time, wait time or number of calls have changed for at least 30 s. The finding
     names the workers, the release or the arguments in which the change is concentrated. Longer waits are traced to
-    fewer workers or slots, more calls or slower calls. This needs `[records]`.
+    fewer workers or slots, more calls or slower calls. A task that exceeds `[alerts].failures` is reported even if it
+    always has. This needs `[records]`.
     See [what the detector reports](../how-to/doctor.md#changes).
     """
     changes, findings, surges = list(_with_live_evidence(snapshot)), [], []
@@ -50,8 +55,12 @@ def check_changes(snapshot: SystemSnapshot) -> Iterator[Finding]:
             waiting = _waiting_calls(snapshot, change)
             finding = describe_change(explained, snapshot.now, waiting, idle)
             own = [queue for queue in queues if queue.name in change.queues]
-            is_interrupted = change.was_steady and _is_interrupted(explained, own, waiting, snapshot.now)
-            findings.append(replace(finding, level="trouble") if is_interrupted else finding)
+            was_flowing = change.signal in _INTERRUPTIONS and change.steady_s >= _STEADY_S
+            if was_flowing and _is_interrupted(explained, own, waiting, snapshot.now):
+                finding = replace(finding, level="trouble")
+            elif _is_tolerable(snapshot.plan, change):
+                finding = replace(finding, level="advice")
+            findings.append(replace(finding, patience_s=PATIENCE_S) if change.is_threshold else finding)
         elif change.signal == "surge" and change.before is not None and change.after >= 2 * change.before:
             surges.append(describe_change(explained, snapshot.now))
     yield from findings
@@ -179,20 +188,30 @@ def _has_rate(plan: Plan, task: str) -> bool:
     return any(each and (each.rate or each.rates) for each in (policy, plan.limits.get(policy.limit or "")))
 
 
+def _is_tolerable(plan: Plan, change: Change) -> bool:
+    """Return whether failures are within the plan's threshold, or a comparison has too little past to be trusted."""
+    if change.signal == "failures":
+        return change.after <= plan.alerts.failures / 100
+    return change.signal in _COMPARED and not change.workers and change.steady_s < _STEADY_S
+
+
 def _is_interrupted(
     explained: ExplainedChange, queues: Sequence[QueueReport], waiting: Sequence[PendingTask], now: float
 ) -> bool:
     """Return whether calls have unexpectedly stopped or fallen far behind."""
     change = explained.change
+    # Otherwise it is the end of a batch or of a working day.
+    never_stops = change.steady_s >= _LONG_STEADY_S and not explained.has_daily_lull
     if not queues:
-        return explained.is_total and now - change.since >= _INTERRUPTED_S
+        return never_stops and explained.is_total and now - change.since >= _INTERRUPTED_S
     if any(queue.paused_at is not None for queue in queues):
         return False
     if change.signal == "drop":
         is_paused = any(queue.blocked_by.get("pause") for queue in queues)
         # A deploy may retire a task, but then nothing sends it.
         is_deferred = any(call.state == "scheduled" for call in waiting)
-        is_unexpected = explained.is_isolated or explained.is_total or is_deferred
+        has_stopped = explained.is_isolated or explained.is_total
+        is_unexpected = is_deferred or (has_stopped and (never_stops or bool(waiting)))
         if is_unexpected and not is_paused and now - change.since >= _INTERRUPTED_S:
             return True
         # Without starts, no wait is recorded, and only the backlog shows that calls are still sent.

@@ -20,7 +20,7 @@ from celeriac.doctor.finding import (
 )
 from celeriac.doctor.snapshot import ReadingUnavailable, SystemSnapshot
 from celeriac.errors import PayloadError, PlanError
-from celeriac.redaction import shell_quote
+from celeriac.redaction import redacted, shell_quote
 from celeriac.units import format_count, format_elapsed_seconds, format_local_time
 
 #: The message with which Python refuses a call. It contains names of parameters, but no values.
@@ -57,11 +57,14 @@ def check_app_imports(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """
     for problem in snapshot.problems:
         if not isinstance(problem, PlanError):
+            cause = problem.__cause__
+            error = redacted(f"{type(cause).__name__}: {cause}")
             yield Finding(
                 at=problem.at or "the app",
                 message=problem.message,
                 fix=problem.fix or "fix the code at this location",
                 facts={"error": problem.code},
+                quoted_error=error if cause and error in problem.message else "",
             )
 
 

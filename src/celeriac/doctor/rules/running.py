@@ -52,7 +52,8 @@ def check_stuck_tasks(snapshot: SystemSnapshot) -> Iterator[Finding]:
     Otherwise, the finding is advice after 15 minutes. A resumable task is reported only after at least 15 minutes
     without a checkpoint. If a task has `stall_after`, the rule task-stalled applies instead. For a task that calls
     `update_state`, the time counts from its last report. A single call that is within its declared `time_limit` is
-    advice.
+    advice. So is the first hour if fewer than 20 runs are known, and up to ten times the slowest run if the runs vary
+    widely.
     """
     for calls in _group_by_task(stuck for stuck in snapshot.stuck.result() if stuck.stall_after is None):
         stuck, usual = calls[0], calls[0].usual
@@ -75,7 +76,7 @@ def check_stuck_tasks(snapshot: SystemSnapshot) -> Iterator[Finding]:
             snapshot.plan,
             calls,
             f"has been running for {format_elapsed_seconds(stuck.run.running_s)} on {stuck.worker}, {normally}",
-            "trouble" if usual and not is_tolerated else "advice",
+            "trouble" if usual and stuck.quiet_s > usual.certain_after_s and not is_tolerated else "advice",
             {"usual_s": round_to_ms(usual.median_s if usual else None)},
             _count_companions(stuck, snapshot.stuck.result()),
         )

@@ -7,6 +7,7 @@ from contextlib import suppress
 
 from celeriac.control.policies.schedules import ScheduleReport
 from celeriac.doctor.finding import (
+    PATIENCE_S,
     CallQuery,
     Finding,
     Remedy,
@@ -33,7 +34,7 @@ def check_beat_is_running(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """The plan has schedules and running processes, but no beat is leading.
 
     No scheduled task is sent. Apps with their own `beat_scheduler` are not checked, and Celery's built-in
-    `celery.backend_cleanup` does not count as a schedule.
+    `celery.backend_cleanup` does not count as a schedule. Until an occurrence is due, the notifier waits five minutes.
     """
     known = snapshot.schedules.result()
     paused = {schedule.name for schedule in known if schedule.state == "paused"}
@@ -66,6 +67,7 @@ def check_beat_is_running(snapshot: SystemSnapshot) -> Iterator[Finding]:
     yield Finding(
         at=f"plan {snapshot.plan.name}",
         message=f"{message}: {format_short_name_list(names)} {'is' if len(names) == 1 else 'are'} not being sent",
+        patience_s=0.0 if overdue else PATIENCE_S,
         fix="start one: celeriac beat; you can run several, and one of them leads",
         facts={
             "schedules": len(names),
@@ -73,6 +75,17 @@ def check_beat_is_running(snapshot: SystemSnapshot) -> Iterator[Finding]:
             "leader": leader.holder if leader else None,
         },
     )
+
+
+def find_overdue_schedules(snapshot: SystemSnapshot) -> list[ScheduleReport]:
+    """Return the schedules with an occurrence that Celeriac's beat should have sent within `[beat].deadline`."""
+    latest = snapshot.now - snapshot.plan.beat.deadline.total_seconds()
+    overdue = [
+        schedule
+        for schedule in snapshot.schedules.result()
+        if (schedule.due_slot or latest) < latest and schedule.task != "celery.backend_cleanup"
+    ]
+    return overdue if overdue and scheduler_class(snapshot.load()) == CELERIAC_SCHEDULER else []
 
 
 def _declared_and_stored(snapshot: SystemSnapshot) -> Iterator[DeclaredSchedule | ScheduleReport]:

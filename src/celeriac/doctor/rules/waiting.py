@@ -257,10 +257,10 @@ def check_limit_backlog(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """A concurrency or rate limit has a backlog, which more workers would not reduce.
 
     Its tasks are starting late. It is reported when the oldest blocked task is older than its queue's `max_wait`, or
-    else than one minute. It is trouble only for a concurrency limit in a queue with `max_wait`, because a rate delays
-    tasks by design.
+    else than one minute. It is trouble after `[alerts].oldest_age`, and for a concurrency limit also after `max_wait`.
+    A rate delays tasks by design.
     """
-    blocked = snapshot.blocked.result()
+    blocked, oldest_s = snapshot.blocked.result(), snapshot.plan.alerts.oldest_age.total_seconds()
     for name in blocked.queues:
         declared = snapshot.plan.queues.get(name)
         max_wait_s = declared.max_wait.total_seconds() if declared and declared.max_wait else None
@@ -269,7 +269,8 @@ def check_limit_backlog(snapshot: SystemSnapshot) -> Iterator[Finding]:
                 blocked.known_task_count(name, reason=reason),
                 blocked.oldest_age_s(name, reason=reason) or 0.0,
             )
-            if age_s > (max_wait_s or _LONG_BLOCKED_S):
+            if age_s > min(max_wait_s or _LONG_BLOCKED_S, oldest_s):
+                is_trouble = age_s > oldest_s or (max_wait_s and reason == "concurrency")
                 objective = f", and max_wait is {format_elapsed_seconds(max_wait_s)}" if max_wait_s else ""
                 task = _most_blocked_task(snapshot, name, reason)
                 yield Finding(
@@ -280,7 +281,7 @@ def check_limit_backlog(snapshot: SystemSnapshot) -> Iterator[Finding]:
                     calls=CallQuery(queue=name, state="blocked"),
                     age_s=age_s,
                     subject=Subject("queue", name),
-                    level="trouble" if max_wait_s and reason == "concurrency" else "advice",
+                    level="trouble" if is_trouble else "advice",
                     message=f"{format_waiting_count(count)} for a {reason} limit, "
                     f"the oldest for {format_elapsed_seconds(age_s)}{objective}"
                     + (f"; most are calls of {task}" if task else ""),

@@ -4,13 +4,20 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterator
+from contextlib import suppress
 
+from msgspec.structs import replace
+
+from celeriac.control.broker import QueueReport
 from celeriac.control.fleet.worker_queries import pool_of_worker
 from celeriac.control.listing.search import WAITING
+from celeriac.doctor.backlogs import Blocker, find_blocker, longest_wait_s
 from celeriac.doctor.error_kinds import classify_error
 from celeriac.doctor.finding import (
+    PATIENCE_S,
     CallQuery,
     Finding,
+    Remedy,
     Subject,
     format_once_or_n_times,
     format_short_name_list,
@@ -20,7 +27,9 @@ from celeriac.doctor.finding import (
     round_to_ms,
     rule,
 )
-from celeriac.doctor.snapshot import SystemSnapshot
+from celeriac.doctor.rules.schedules import find_overdue_schedules
+from celeriac.doctor.snapshot import ReadingUnavailable, SystemSnapshot
+from celeriac.pending import PendingTask
 from celeriac.plan import Plan, policy_for
 from celeriac.redaction import shell_quote
 from celeriac.system.alive import process_may_be_alive
@@ -39,57 +48,80 @@ _LOSSES = ("results.refused", "task.outcome_unstored", "letter.untold", "stream.
 def check_any_process_running(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """No process of the plan is running.
 
-    No task is run. There is no `celeriac up` in this directory, no consumer at the broker and no leading beat.
+    No task is run. There is no `celeriac up` in this directory, no consumer at the broker and no leading beat. It is
+    trouble once an occurrence of a schedule has been due for longer than `[beat].deadline`.
     """
-    if not snapshot.is_any_process_running() and snapshot.coordination.result() is None:
-        yield Finding(
-            at=f"plan {snapshot.plan.name}",
-            message="nothing is running: no worker, no beat and no `celeriac up`",
-            fix="celeriac up",
-            facts={"consumers": 0, "up": False, "beat leads": False},
-        )
+    if snapshot.is_any_process_running() or snapshot.coordination.result() is not None:
+        return
+    overdue: list[str] = []
+    with suppress(ReadingUnavailable):  # Another rule reports that the app cannot be imported.
+        overdue = [schedule.name for schedule in find_overdue_schedules(snapshot)]
+    message = "nothing is running: no worker, no beat and no `celeriac up`"
+    if overdue:
+        message += f"; {format_short_name_list(overdue)} {'are' if overdue[1:] else 'is'} overdue"
+    yield Finding(
+        at=f"plan {snapshot.plan.name}",
+        level="trouble" if overdue else "advice",
+        affected=len(overdue),
+        unit="overdue schedule",
+        message=message,
+        fix="celeriac up",
+        facts={"consumers": 0, "up": False, "beat leads": False},
+    )
 
 
 @rule(code="DOC-202", name="queue-unread", level="trouble", reads=("queues", "pulses"), needs_plan=False)
 def check_backlog_without_workers(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """A queue has pending tasks and no worker.
 
-    None of its tasks can start. Ready, scheduled and blocked tasks count. Stock Celery workers on Redis are seen only
-    if they answer remote control. It is advice for 30 s if a worker for the queue is starting on this host.
+    None of its tasks can start. It is trouble if some are ready or due, which is what autoscaling counts. It is advice
+    for 30 s if a worker for the queue is starting on this host. A pool that scales to zero has its queue's `max_wait`,
+    or else five minutes, to start one. Stock Celery workers on Redis are seen only if they answer remote control.
     """
     for queue in snapshot.queues.result():
-        if queue.is_unread:
-            pools = pools_consuming_queue(snapshot.plan, queue.name)
-            is_starting = (
-                any(
-                    beat.alive and beat.phase == heartbeats.STARTING and pool_of_worker(beat.name) in pools
-                    for beat in snapshot.pulses.result()
-                )
-                and (queue.oldest_age_s or 0.0) < _RESTART_S
-            )
-            draining = "".join(
-                f"; {beat.name} is draining, and exits only when its running tasks have ended"
-                for beat in snapshot.pulses.result()
-                if beat.alive and beat.phase == heartbeats.STOPPING and pool_of_worker(beat.name) in pools
-            )
-            yield Finding(
-                subject=Subject("queue", queue.name),
-                title=f'Queue "{queue.name}" has no worker',
-                affected=queue.waiting,
-                unit="waiting call",
-                calls=CallQuery(queue=queue.name, state=",".join(WAITING)),
-                age_s=queue.oldest_age_s,
-                level="advice" if is_starting else "trouble",
-                message=f"{format_waiting_count(queue.waiting)}, and no worker consumes from this queue{draining}",
-                fix=_suggest_fix_for_unconsumed_queue(snapshot.plan, queue.name),
-                facts={
-                    "ready": queue.ready,
-                    "delayed": queue.delayed,
-                    **({"blocked": queue.blocked} if queue.blocked != 0 else {}),
-                    "readers": queue.consumers,
-                    "oldest_age_s": round_to_ms(queue.oldest_age_s),
-                },
-            )
+        pools = pools_consuming_queue(snapshot.plan, queue.name)
+        ranges = [snapshot.plan.pools[name].replica_range for name in pools]
+        is_on_demand = not any(each.min for each in ranges) and any(each.max for each in ranges)
+        is_unread = queue.is_unread or (queue.runnable and queue.consumers == 0)
+        if not is_unread or (is_on_demand and not queue.runnable):
+            continue
+        local = [it for it in snapshot.pulses.result() if it.alive and pool_of_worker(it.name) in pools]
+        allowed_s = (queue.max_wait_s or PATIENCE_S) if is_on_demand else 0.0
+        age_s = _longest_wait_s(snapshot, queue)
+        is_starting = any(it.phase == heartbeats.STARTING for it in local) and (age_s or 0.0) < _RESTART_S
+        is_in_time = not queue.runnable or is_starting or (age_s is not None and age_s < allowed_s)
+        draining = "".join(
+            f"; {it.name} is draining, and exits only when its running tasks have ended"
+            for it in local
+            if it.phase == heartbeats.STOPPING
+        )
+        waiting = max(queue.waiting, queue.runnable)
+        yield Finding(
+            subject=Subject("queue", queue.name),
+            title=f'Queue "{queue.name}" has no worker',
+            affected=waiting,
+            unit="waiting call",
+            calls=CallQuery(queue=queue.name, state=",".join(WAITING)),
+            age_s=age_s,
+            patience_s=allowed_s if age_s is None else 0.0,
+            level="advice" if is_in_time else "trouble",
+            message=f"{format_waiting_count(waiting)}, and no worker consumes from this queue{draining}",
+            fix=_suggest_fix_for_unconsumed_queue(snapshot.plan, queue.name),
+            facts={
+                "ready": queue.ready,
+                "delayed": queue.delayed,
+                **({"blocked": queue.blocked} if queue.blocked != 0 else {}),
+                "readers": queue.consumers,
+                "oldest_age_s": round_to_ms(age_s),
+            },
+        )
+
+
+def _longest_wait_s(snapshot: SystemSnapshot, queue: QueueReport) -> float | None:
+    sample: list[PendingTask] = []
+    with suppress(ReadingUnavailable):
+        sample = snapshot.waiting_tasks.result() if queue.runnable else []
+    return longest_wait_s(queue, sample, snapshot.now)
 
 
 def _suggest_fix_for_unconsumed_queue(plan: Plan, queue: str) -> str:
@@ -105,35 +137,80 @@ def _suggest_fix_for_unconsumed_queue(plan: Plan, queue: str) -> str:
 
 @rule(code="DOC-203", name="queue-late", level="trouble", reads=("queues",))
 def check_queue_max_wait(snapshot: SystemSnapshot) -> Iterator[Finding]:
-    """The oldest ready task of a queue is older than the queue's `max_wait`.
+    """A task has been due for longer than its queue's `max_wait`, or else than `[alerts].oldest_age`.
 
     Its tasks are starting late. The queue has workers, but they are too few, too slow, or busy with another queue.
+    A queue without `max_wait` is also reported after a wait of `[alerts].saturated`. That is trouble if its workers
+    have started no task for as long, and advice while they are working through the backlog.
     """
+    alerts = snapshot.plan.alerts
+    saturated_s = alerts.saturated.total_seconds()
     for queue in snapshot.queues.result():
-        if queue.is_late and not queue.is_unread:
-            pools = pools_consuming_queue(snapshot.plan, queue.name)
-            waited, limit = (
-                format_elapsed_seconds(queue.oldest_age_s),
-                format_elapsed_seconds(queue.max_wait_s),
-            )
-            yield Finding(
-                subject=Subject("queue", queue.name),
-                title=f'Queue "{queue.name}" is late',
-                affected=queue.ready,
-                unit="ready call",
-                calls=CallQuery(queue=queue.name, state="ready"),
-                age_s=queue.oldest_age_s,
-                message=f"its oldest task has waited {waited}, and max_wait is {limit}",
-                fix=f"give the pool {format_short_name_list(pools)} more slots or workers; "
-                "run `celeriac stats` to learn how many. See CeleriacQueueLate in docs/runbooks.md",
-                facts={
-                    "oldest_age_s": round_to_ms(queue.oldest_age_s),
-                    "max_wait_s": queue.max_wait_s,
-                    "ready": queue.ready,
-                    "unacked": queue.unacked,
-                    "readers": queue.consumers,
-                },
-            )
+        if not queue.runnable or queue.consumers == 0:
+            continue
+        setting = "max_wait" if queue.max_wait_s else "[alerts].oldest_age"
+        limit_s = queue.max_wait_s or alerts.oldest_age.total_seconds()
+        least_s = queue.max_wait_s or min(limit_s, saturated_s)
+        if queue.runnable <= queue.ready and queue.oldest_age_s and queue.oldest_age_s <= least_s:
+            continue  # The sample could only lower the age, and costs a scan.
+        age_s, blocker = _longest_wait_s(snapshot, queue), None
+        if age_s is not None and age_s <= least_s:
+            continue
+        with suppress(ReadingUnavailable):
+            blocker = find_blocker(queue.name, snapshot.live_consumers(), snapshot.workers.result().vitals)
+        is_trouble = age_s is not None and age_s > limit_s
+        if not is_trouble:
+            is_trouble = blocker is not None and blocker.held_s > least_s
+            if least_s < limit_s:
+                setting, limit_s = "[alerts].saturated", saturated_s
+        if is_trouble or age_s is not None:
+            finding = _describe_late_queue(snapshot.plan, queue, age_s, setting, limit_s)
+            finding = replace(finding, level="trouble" if is_trouble else "advice")
+            yield _with_blocker(finding, blocker) if blocker else finding
+
+
+def _describe_late_queue(
+    plan: Plan, queue: QueueReport, age_s: float | None, setting: str, limit_s: float
+) -> Finding:
+    pools = format_short_name_list(pools_consuming_queue(plan, queue.name))
+    waited = format_waiting_count(queue.runnable)
+    if age_s is not None:
+        waited = f"its oldest task has waited {format_elapsed_seconds(age_s)}"
+    return Finding(
+        subject=Subject("queue", queue.name),
+        title=f'Queue "{queue.name}" is late',
+        affected=queue.runnable,
+        unit="ready call",
+        calls=CallQuery(queue=queue.name, state="ready"),
+        age_s=age_s,
+        # If the broker reports no ages, the notifier measures the wait itself.
+        patience_s=limit_s if age_s is None else 0.0,
+        message=f"{waited}, and {setting} is {format_elapsed_seconds(limit_s)}",
+        fix=f"give the pool {pools} more slots or workers; "
+        "run `celeriac stats` to learn how many. See CeleriacQueueLate in docs/runbooks.md",
+        facts={
+            "oldest_age_s": round_to_ms(age_s),
+            "max_wait_s": queue.max_wait_s,
+            "ready": queue.ready,
+            "unacked": queue.unacked,
+            "readers": queue.consumers,
+        },
+    )
+
+
+def _with_blocker(late: Finding, blocker: Blocker) -> Finding:
+    run = blocker.run
+    if blocker.held_s < min(late.age_s or _RESTART_S, _RESTART_S) / 2:
+        return late
+    cancel = f"celeriac cancel {shell_quote(run.task_id)}"
+    return replace(
+        late,
+        message=f"{late.message}; every slot is held, the longest by {run.task} on {blocker.worker}, "
+        f"for {format_elapsed_seconds(run.running_s)}",
+        fix=f"give {run.task} its own pool, or add slots; to free a slot now, stop that call: {cancel}",
+        remedies=(Remedy("terminate", run.task_id),),
+        commands=(cancel,),
+    )
 
 
 @rule(code="DOC-204", name="queue-unwatched", level="advice", reads=("queues", "holders", "up"))

@@ -113,8 +113,12 @@ class Metrics(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
     auth: Annotated[str, SecretMarker()] = ""
 
 
+#: Fewer failures in ten minutes raise no alert, whatever their percentage.
+MIN_FAILURES = 3
+
+
 class Alerts(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """Notifications of incidents, and thresholds for the rules that `celeriac render prometheus` generates.
+    """Notifications of incidents, and the thresholds of `celeriac doctor`, the notifier and the Prometheus rules.
 
     notify: The addresses to report incidents to, such as "${SLACK_URL}". An HTTP URL receives JSON. Any other is an
         Apprise URL, and requires the `notify` extra. Empty strings are ignored. With an empty list, incidents are
