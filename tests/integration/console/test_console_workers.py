@@ -102,9 +102,10 @@ def test_worker_list_shows_slots_memory_and_draining(project):
         (row,) = wait_for(
             client,
             "/workers",
-            lambda page: [it for it in page["workers"] if it["running"] and it["memory_bytes"]],
+            lambda page: [it for it in page["workers"] if it["oldest_tasks"] and it["memory_bytes"]],
         )
         assert (row["slots"], row["is_draining"]) == (1, False)
+        assert [task["task"] for task in row["oldest_tasks"]] == ["shop.hold"]
         path = f"/workers/{row['name']}"
         assert wait_for(client, path, lambda page: page["details"])["can_resize"] is False
         assert act(client, f"{path}/grow") == "CONSOLE-041"

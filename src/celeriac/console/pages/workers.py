@@ -30,6 +30,7 @@ from celeriac.control.fleet.workers import (
     WorkerDetails,
     drain_worker,
     enable_task_events_on_workers,
+    list_running_and_reserved_tasks,
     query_worker_details,
     query_worker_sizes,
     resize_pool,
@@ -38,10 +39,12 @@ from celeriac.control.fleet.workers import (
 from celeriac.doctor import Subject
 from celeriac.message.user_data import Public
 from celeriac.observe.heartbeat import WorkerHealth, heartbeats_folder, read_worker_health
+from celeriac.pending import PendingTask
 from celeriac.transports.admin import ConsumerState
 from celeriac.units import format_count
 
 _SIZES_TIMEOUT_S = 3.5
+_MAX_NAMED_TASKS = 3
 _SLOTS = {"slots": "The number of slots. Defaults to 1."}
 
 
@@ -52,6 +55,7 @@ class WorkerView(msgspec.Struct, frozen=True, kw_only=True):
         held: The number of its reserved and running tasks.
         memory_bytes: The memory use of all its processes.
         is_draining: It is finishing its tasks before it exits. This is known only for workers on this host.
+        oldest_tasks: The tasks that it has been running for the longest. `sent_at` is when each started.
     """
 
     name: Public[str]
@@ -64,6 +68,7 @@ class WorkerView(msgspec.Struct, frozen=True, kw_only=True):
     slots: int | None = None
     memory_bytes: int | None = None
     is_draining: bool = False
+    oldest_tasks: tuple[PendingTask, ...] = ()
 
 
 class Workers(msgspec.Struct, frozen=True, kw_only=True):
@@ -122,6 +127,11 @@ def list_workers(context: ConsoleContext, _: PageRequest) -> PageContent:
     workers = tuple(
         _add_details(worker, sizes.get(worker.name), local.get(worker.name)) for worker in workers
     )
+    tasks = _read_running_tasks(context, [it.name for it in workers if it.running and it.name in sizes])
+    workers = tuple(
+        replace(worker, oldest_tasks=tuple(it for it in tasks if it.worker == worker.name)[:_MAX_NAMED_TASKS])
+        for worker in workers
+    )
     draining = {name.partition("@")[0] for name, health in local.items() if health.phase == "stopping"}
     supervisor = context.cached_read("up", lambda: read_supervisor_state(context.plan)).value
     shortfall = {
@@ -140,7 +150,7 @@ def list_workers(context: ConsoleContext, _: PageRequest) -> PageContent:
             missing={name: count for name, count in shortfall.items() if workers and count > 0},
             trouble=reading.error,
         ),
-        {"fixed": {name for name, size in sizes.items() if not size.can_resize}},
+        {"fixed": {name for name, size in sizes.items() if not size.can_resize}, "now": time.time()},
         status=503 if reading.error else 200,
     )
 
@@ -218,6 +228,21 @@ def enable_task_events(context: ConsoleContext, _: PageRequest) -> ActionResult:
         "/tasks",
         {"workers": workers},
     )
+
+
+def _read_running_tasks(context: ConsoleContext, workers: list[str]) -> list[PendingTask]:
+    """Ask some workers for their running tasks, and return the oldest first."""
+    if not workers:
+        return []
+    held = context.cached_read(
+        ("running tasks", *workers),
+        lambda: list_running_and_reserved_tasks(context.plan, context.app(), workers),
+        timeout_s=_SIZES_TIMEOUT_S,
+        ttl_s=2.0,
+        stale_s=6.0,
+    )
+    running = [task for task in held.value or () if task.state == "running"]
+    return sorted(running, key=lambda task: task.sent_at or 0.0)
 
 
 def _read_local_worker_health(context: ConsoleContext) -> dict[str, WorkerHealth]:
