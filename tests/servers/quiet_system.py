@@ -123,6 +123,8 @@ class QuietSystem:
         for slot in range(self._every_s, WEEK, self._every_s):
             at = self._next_up("beat", slot)
             yield Call(at, at, "sync", "default", chance.lognormvariate(1, 0.5))
+        if at := self._stalls.get("autoscaler"):
+            yield Call(at, at, "export", "exports", 2)
         if at := self._stalls.get("hang"):
             yield from [Call(at, at, "backfill", "default", STALL_S)] * self._slots
 

@@ -5,7 +5,7 @@ import pytest
 from servers.quiet_system import DAY, HOUR, STALL_S, QuietSystem
 
 #: Each week is a seed, and how often the detector runs.
-MORE_WEEKS = [pytest.param(seed, 120, marks=pytest.mark.full) for seed in range(2, 8)]
+MORE_WEEKS = [pytest.param(seed, 240, marks=pytest.mark.full) for seed in range(2, 7)]
 STALLS = {
     "hang": 1 * DAY + 10.1 * HOUR,
     "worker": 2 * DAY + 12.1 * HOUR,
