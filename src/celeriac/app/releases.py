@@ -66,7 +66,7 @@ def read_releases(plan: Plan) -> list[Release]:
     if not tables_exist(plan.coordination, plan.folder):
         return []
     with closing(open_coordination(plan.coordination, plan.folder)) as store:
-        found = store.load_document(_document_key(plan))
+        found = store.load_document(releases_key(plan))
     return _decode(found.value if found else b"")
 
 
@@ -86,15 +86,17 @@ def record_release(plan: Plan, app: Celery, pool_app: str | None = None) -> bool
                 replace_file_atomically(file, _encode_with(release, known, plan))
             return is_locked
     with closing(open_coordination(plan.coordination, plan.folder)) as store:
-        value, version = store.load_document(_document_key(plan)) or (b"", ABSENT)
+        value, version = store.load_document(releases_key(plan)) or (b"", ABSENT)
         known = _decode(value)
         return release in known or bool(
-            store.compare_and_swap(_document_key(plan), version, _encode_with(release, known, plan))
+            store.compare_and_swap(releases_key(plan), version, _encode_with(release, known, plan))
         )
 
 
 def record_in_background(consumer: Any) -> None:
-    """Record the release of a worker that has become ready. The thread and its connection end after that."""
+    """Record the release and the stores of a worker that has become ready. The thread and its connection then end."""
+    from celeriac.app.store_locations import record_stores  # noqa: PLC0415 - it imports this module
+
     app = consumer.app
     if (runtime := find_runtime(app)) is None:
         return
@@ -104,6 +106,7 @@ def record_in_background(consumer: Any) -> None:
 
     def record() -> float:
         if record_release(plan, app, plan.pools[own].app if own else None):
+            record_stores(plan, is_frugal=True)
             loop.stop()
         return 1.0
 
@@ -111,7 +114,8 @@ def record_in_background(consumer: Any) -> None:
     loop.start()
 
 
-def _document_key(plan: Plan) -> str:
+def releases_key(plan: Plan) -> str:
+    """Return the key of the record in a coordination store."""
     return f"{plan.name[:100]}:releases"
 
 

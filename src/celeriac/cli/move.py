@@ -11,12 +11,28 @@ from celeriac.units import format_count
 
 
 @click.command()
-@click.option("--from", "source", metavar="URL", help="The old broker. Default: the plan's broker.")
-@click.option("--to", "target", metavar="URL", required=True, help="The new broker.")
+@click.option("--from", "source", metavar="URL", help="The old broker or store. Default: the plan's.")
+@click.option("--to", "target", metavar="URL", help="The new broker.")
+@click.option(
+    "--coordination",
+    is_flag=True,
+    help="Keep the broker, and empty a former coordination store into the plan's.",
+)
+@click.option(
+    "--forget", is_flag=True, help="With --coordination, move nothing and stop reporting former stores."
+)
 @json_option
 @pass_project
-def move_command(project: Project, source: str | None, target: str, *, as_json: bool) -> int:
-    """Move pending tasks to another broker.
+def move_command(
+    project: Project,
+    source: str | None,
+    target: str | None,
+    *,
+    coordination: bool,
+    forget: bool,
+    as_json: bool,
+) -> int:
+    """Move pending tasks to another broker or coordination store.
 
     This moves ready, scheduled and blocked tasks, unrecorded dead letters, stored schedules, and the position of each
     schedule. Tasks in the spool or the outbox stay there, and are published to the broker that the plan uses next.
@@ -29,11 +45,21 @@ def move_command(project: Project, source: str | None, target: str, *, as_json: 
     If the coordination store changes too, the old workers run no limited tasks during the move. The command waits up
     to a minute for those that are running.
     """
-    from celeriac.control.storage.moving import move_between_brokers
+    from celeriac.control.storage.moving import forget_former_stores, move_between_brokers, move_coordination
 
+    if coordination == (target is not None):
+        raise click.UsageError("pass either --to or --coordination")
+    if forget and (source or not coordination):
+        raise click.UsageError("--forget requires --coordination, without --from")
     plan = project.plan
+    if forget:
+        _print_forgotten(forget_former_stores(plan), as_json=as_json)
+        return 0
     with progress_reporter("moving") as advance:
-        moved = move_between_brokers(plan, source or plan.broker, target, advance, project.app)
+        if target is None:
+            moved = move_coordination(plan, source, lambda: project.app(with_tasks=True), advance)
+        else:
+            moved = move_between_brokers(plan, source or plan.broker, target, advance, project.app)
     if as_json:
         print_json(moved)
         return 1 if moved.unseen else 0
@@ -62,6 +88,13 @@ def move_command(project: Project, source: str | None, target: str, *, as_json: 
     for problem in (*moved.left, *moved.unseen):
         echo(problem, err=True)
     return 1 if moved.unseen else 0
+
+
+def _print_forgotten(urls: list[str], *, as_json: bool) -> None:
+    if as_json:
+        print_json({"forgotten": urls})
+    else:
+        echo(f"Forgot {', '.join(urls) or 'no store'}.")
 
 
 @click.command()

@@ -241,6 +241,8 @@ def check_command(
     problems = [*find_plan_and_app_problems(project, no_app), *find_deployment_warnings(project)]
     if not no_app and all(problem_severity(problem) == "warning" for problem in problems):
         problems += find_fork_hazards(project.declared_plan, project.app())
+    if not pending and not no_app and all(problem_severity(problem) == "warning" for problem in problems):
+        problems += _warn_of_former_stores(project)
     release = _check_release(project, problems, ignored_queues, ignored_tasks) if pending else None
     problems += release.errors() if release else ()
     errors = [problem for problem in problems if problem_severity(problem) == "error"]
@@ -284,6 +286,15 @@ def check_command(
         f"({', '.join(format_count(len(items), noun) for items, noun in counts)})"
     )
     return 0
+
+
+def _warn_of_former_stores(project: Project) -> list[PlanError]:
+    """Return a warning for each former store. In a folder where nothing has run, `check` needs no server."""
+    from celeriac.app.store_locations import StoreLocations
+
+    if project.declared_plan.brokers or not project.declared_plan.state_folder.exists():
+        return []
+    return [store.as_error("warning") for store in StoreLocations(project.plan).find_former_stores()]
 
 
 def _check_release(

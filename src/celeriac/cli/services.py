@@ -36,6 +36,7 @@ def recorder_command(project: Project) -> None:
     with long_lived_objects():
         from celeriac.app.pending.monitor import count_ready_tasks
         from celeriac.app.retention import chores_of
+        from celeriac.app.store_locations import record_stores
         from celeriac.deadletters import DeadLetterRecorder, LostChordMonitor
         from celeriac.deadletters.chord_retention import chord_renewal_chore
         from celeriac.events import emit
@@ -55,6 +56,7 @@ def recorder_command(project: Project) -> None:
     letters, app = plan.letters, project.app()
     for warning in check_disk_durability(plan):
         emit("deadletters", "app.misconfigured", problem=warning)
+    record_stores(plan)
     # This imports the broker's client before the threads do. Concurrent imports of one package can deadlock.
     driver = driver_of(app.connection_for_write())
     with (
@@ -102,6 +104,7 @@ def beat_command(project: Project) -> None:
     from celery import platforms, signals
     from celery.apps.beat import Beat
 
+    from celeriac.app.store_locations import record_stores
     from celeriac.app.verification import require_plan_in_effect
     from celeriac.cli.worker import use_compact_log_format
     from celeriac.schedule.scheduler import (
@@ -119,6 +122,7 @@ def beat_command(project: Project) -> None:
     scheduler = scheduler_class(app)
 
     def notify_supervisor_ready(**_: Any) -> None:
+        record_stores(project.plan)
         notify_ready()
 
     class GracefullyStoppingBeat(Beat):

@@ -16,12 +16,8 @@ from celeriac.plan.postgres import PostgresUrl, parse_broker_url, parse_url
 from celeriac.plan.stores import main_stores_of
 from celeriac.publish.outbox.table import TABLE, define_auto_created_outbox_table
 from celeriac.records import schema as records
-from celeriac.records import stats
-from celeriac.records.activity import task_activity
-from celeriac.records.incidents import incident_log
-from celeriac.records.letter_totals import installation_statements, letter_totals
-from celeriac.records.mutes import incident_mutes
-from celeriac.records.run_keys import run_key_salt, run_keys
+from celeriac.records.letter_totals import installation_statements
+from celeriac.records.tables import TABLES as RECORDS_TABLES
 from celeriac.transports.registry import load_database_driver
 
 _DIALECT = make_url("postgresql+psycopg://").get_dialect()()
@@ -102,18 +98,8 @@ def _create_tables_sql_for_store(plan: Plan, store: str, url: PostgresUrl) -> st
         return postgres_database.schema_sql(url)
     if store == "state":
         versions = url.qualified_table_name("alembic_version")
-        tables = [
-            *records.metadata.sorted_tables,
-            *stats.task_stats.metadata.sorted_tables,
-            letter_totals,
-            task_activity,
-            incident_mutes,
-            incident_log,
-            run_keys,
-            run_key_salt,
-        ]
         return (
-            f"{_create_tables_and_indexes_sql(tables, url)}"
+            f"{_create_tables_and_indexes_sql(RECORDS_TABLES, url)}"
             f"{_letter_totals_sql(url)}"
             f"CREATE TABLE {versions} (version_num VARCHAR(32) CONSTRAINT alembic_version_pkc PRIMARY KEY);\n"
             f"INSERT INTO {versions} VALUES ('{records.HEAD}');"

@@ -19,6 +19,7 @@ from celeriac.app.manifest import Manifest, describe_app
 from celeriac.app.pending import PendingTasks
 from celeriac.app.pending.broker import BrokerPendingStore
 from celeriac.app.releases import Release, read_releases, sqlite_file
+from celeriac.app.store_locations import FormerStore, StoreLocations
 from celeriac.control.policies.schedules import open_schedule_service
 from celeriac.control.storage.probing import first_line_of_error
 from celeriac.coordination import tables_exist
@@ -54,7 +55,7 @@ from celeriac.plan import Plan
 from celeriac.records import DeadLetterStore, Letter, LetterFilter
 from celeriac.records.database import schema_revision
 from celeriac.records.schema import HEAD
-from celeriac.redaction import shell_quote
+from celeriac.redaction import redacted_url, shell_quote
 from celeriac.schedule.reading import ScheduleReader
 from celeriac.schedule.slots import DeclaredSchedule
 from celeriac.tasks.pickled import has_pickled_arguments
@@ -162,6 +163,7 @@ class ReleaseReport(msgspec.Struct, frozen=True, kw_only=True):
         checked: The number of inspected calls by source.
         not_inspected: What could be neither read nor judged by a recorded release, as sentences.
         unavailable: The error of each store that did not respond, by the name of the store.
+        left_behind: What each former coordination store still holds, by its URL.
     """
 
     verdict: Verdict
@@ -171,12 +173,14 @@ class ReleaseReport(msgspec.Struct, frozen=True, kw_only=True):
     broken: list[BrokenCalls]
     not_inspected: list[str]
     unavailable: dict[str, str]
+    left_behind: dict[str, tuple[str, ...]] = {}
 
     def errors(self) -> list[CeleriacError]:
         """Return what is broken, and the stores that did not respond."""
         return [
             *(calls.as_error() for calls in self.broken),
             *(change.as_error() for change in self.incompatible if change.is_breaking),
+            *(FormerStore(url, contents).as_error() for url, contents in self.left_behind.items()),
             *(
                 CommandError(
                     "UP-103",
@@ -213,6 +217,7 @@ def check_release(
     check.inspect_newest_calls()
     check.inspect_dead_letters()
     check.inspect_schedules()
+    check.inspect_former_stores()
     return check.report()
 
 
@@ -243,6 +248,7 @@ class _ReleaseCheck:
             [] if plan.pools else ["the names of the queues, because the plan has no pools"]
         )
         self._unavailable: dict[str, str] = {}
+        self._left_behind: dict[str, tuple[str, ...]] = {}
 
     def report(self) -> ReleaseReport:
         for calls in self._broken.values():
@@ -257,7 +263,7 @@ class _ReleaseCheck:
         verdict: Verdict = "unknown" if incompatible or not_inspected or self._unavailable else "safe"
         return ReleaseReport(
             verdict="broken"
-            if self._broken or any(change.is_breaking for change in incompatible)
+            if self._broken or self._left_behind or any(change.is_breaking for change in incompatible)
             else verdict,
             compared_with=list(dict.fromkeys(release.name for release in self._releases)),
             incompatible=incompatible,
@@ -265,7 +271,16 @@ class _ReleaseCheck:
             broken=sorted(self._broken.values(), key=lambda calls: -sum(calls.counts.values())),
             not_inspected=not_inspected,
             unavailable=self._unavailable,
+            left_behind=self._left_behind,
         )
+
+    def inspect_former_stores(self) -> None:
+        for store in StoreLocations(self._plan).find_former_stores():
+            url = redacted_url(store.url)
+            if store.trouble is None:
+                self._left_behind[url] = store.contents
+            else:
+                self._notes.append(f"the former coordination store {url} (PLAN-361): {store.trouble}")
 
     def load_releases(self) -> None:
         try:

@@ -6,7 +6,7 @@ The publisher uses short timeouts and never sends a task twice on its own.
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from datetime import timedelta
 from typing import Any, NamedTuple
 
@@ -15,6 +15,7 @@ from celery.backends.base import DisabledBackend
 from celery.beat import BeatLazyFunc
 from celery.states import PENDING, READY_STATES
 
+from celeriac.errors import QueueFull
 from celeriac.message import TaskMessage
 from celeriac.plan.brokers import connection_capabilities
 from celeriac.publish.publisher import Publisher
@@ -26,6 +27,8 @@ from celeriac.transports.registry import driver_of
 _STEP_TIMEOUT_S = 5.0
 #: An operation that takes this long is assumed to have timed out, and no further sends are started.
 _TIMEOUT_S = 0.8 * _STEP_TIMEOUT_S
+#: How long a batch may spend on failures that were to be expected. Other schedules become due in the meantime.
+_EXPECTED_FAILURES_S = 0.2
 
 
 class ScheduledTask(NamedTuple):
@@ -42,6 +45,8 @@ class SchedulePublisher(SharedPublisher):
 
     def __init__(self, app: Any) -> None:
         super().__init__(app, _STEP_TIMEOUT_S)
+        #: When each schedule whose last send failed was last attempted.
+        self._failed_at: dict[str, float] = {}
 
     def send(
         self, declared: DeclaredSchedule, task_id: str, slot: float | None = None, once: str | None = None
@@ -81,20 +86,64 @@ class SchedulePublisher(SharedPublisher):
                 # Idempotency keys prevent duplicates of any messages that the broker did store.
                 pass
             else:
+                for task in tasks if self._failed_at else ():
+                    self._failed_at.pop(task.declared.name, None)
                 return errors
-        for index, task in enumerate(tasks):
-            if errors[index] is not None:
-                continue
+        unsent = {index: task for index, task in enumerate(tasks) if errors[index] is None}
+        failures = self._send_each(unsent, give_up_at, may_go_on)
+        return [failures.get(index, error) for index, error in enumerate(errors)]
+
+    def _send_each(
+        self, tasks: Mapping[int, ScheduledTask], give_up_at: float, may_go_on: Callable[[], bool]
+    ) -> dict[int, Exception]:
+        """Send tasks one by one, and return the failures. Those that are likely to fail go last, and take turns."""
+        errors: dict[int, Exception] = {}
+        full_queues: set[str | None] = set()
+
+        def send(index: int) -> None:
+            name = tasks[index].declared.name
             if time.monotonic() >= give_up_at:
                 errors[index] = TimeoutError("the broker did not confirm the earlier occurrences in time")
             elif not may_go_on():
                 errors[index] = TimeoutError("this beat is no longer the leader; the next leader sends it")
             else:
                 try:
-                    self.send(*task)
+                    self.send(*tasks[index])
                 except Exception as error:
-                    errors[index] = error
+                    errors[index], self._failed_at[name] = error, time.monotonic()
+                    if isinstance(error, QueueFull):
+                        full_queues.add(self._guess_queue(tasks[index].declared))
+                else:
+                    self._failed_at.pop(name, None)
+
+        doubtful = []
+        for index, (declared, *_) in tasks.items():
+            if declared.name in self._failed_at or (
+                full_queues and self._guess_queue(declared) in full_queues
+            ):
+                doubtful.append(index)
+            else:
+                send(index)
+        failing_s = 0.0
+        for index in sorted(doubtful, key=lambda index: self._failed_at.get(tasks[index].declared.name, 0.0)):
+            if failing_s >= _EXPECTED_FAILURES_S:
+                errors[index] = TimeoutError(
+                    "it is waiting for its turn among the occurrences that were refused"
+                )
+                continue
+            started_at = time.monotonic()
+            send(index)
+            if index in errors:
+                failing_s += time.monotonic() - started_at
         return errors
+
+    def _guess_queue(self, declared: DeclaredSchedule) -> str | None:
+        task = self._app.tasks.get(declared.task)
+        options = {"queue": getattr(task, "queue", None), **declared.options}
+        try:
+            return str(self._app.amqp.router.route(options, declared.task, (), {}, task)["queue"].name)
+        except Exception:  # The application's router may need the call's arguments.
+            return None
 
     def _publish_scheduled_task(self, task: ScheduledTask, publisher: Publisher) -> None:
         declared = task.declared

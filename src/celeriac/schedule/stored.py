@@ -40,12 +40,17 @@ _MAX_WRITE_ATTEMPTS = 50
 Edit = Callable[[ScheduleState | None], ScheduleState | None]
 
 
+def index_key(project: str) -> str:
+    """Return the key of the index's head, which exists once a project has stored a schedule."""
+    return f"{project}/schedule-index"
+
+
 class StoredSchedules:
     """Lists, writes and deletes one project's stored schedules. Methods raise `CoordinationError` on failure."""
 
     def __init__(self, store: Coordination, project: str) -> None:
         self._store = store
-        self._index = f"{project}/schedule-index"
+        self._index = index_key(project)
         self._watchlist = f"{project}/schedule-watchlist"
         self.ledger = ScheduleLedger(store, project, kind="stored-schedule")
 
@@ -96,20 +101,25 @@ class StoredSchedules:
                     yield page
 
     def write(self, edits: Mapping[str, Edit]) -> None:
-        """Create or change up to 500 schedules. An edit is applied again if beat has changed the entry meanwhile."""
+        """Create or change up to 500 schedules. An edit is applied again if beat has changed the entry meanwhile.
+
+        An unchanged schedule is listed again too, which repairs an index that has lost it and makes beat read it.
+        """
         remaining = dict(edits)
         for _ in range(_MAX_WRITE_ATTEMPTS):
-            with self._lock() as lock:
-                pages, changes = self.ledger.read_many(list(remaining)), []
+            with self.lock() as lock:
+                pages, changes, names = self.ledger.read_many(list(remaining)), [], []
                 for name, edit in remaining.items():
                     page = pages.get(name) or LedgerEntry(name, _DELETED, ABSENT)
                     if isinstance(page, ScheduleError):
                         raise page
                     if (entry := edit(page.entry if page.entry.definition else None)) is not None:
                         changes.append((page, entry))
-                if not changes:
+                    if (entry or page.entry).definition is not None:
+                        names.append(name)
+                if not names:
                     return
-                index = self._index_writes([page.name for page, _ in changes], is_listed=True)
+                index = self._index_writes(names, is_listed=True)
                 written = self.ledger.write_many(changes, lock, together_with=index)
             failed = (page.name for (page, _), done in zip(changes, written, strict=True) if done is None)
             if not (remaining := {name: edits[name] for name in failed}):
@@ -118,7 +128,7 @@ class StoredSchedules:
 
     def delete(self, pages: Sequence[LedgerEntry]) -> list[str]:
         """Delete up to 500 schedules, except those that have changed since they were read. Return the deleted names."""
-        with self._lock() as lock:
+        with self.lock() as lock:
             written = self.ledger.write_many([(page, _DELETED) for page in pages], lock, ttl=_AT_ONCE)
             deleted = [page.name for page in written if page is not None]
             # If this is interrupted, the index has a name without an entry, which readers ignore.
@@ -156,7 +166,12 @@ class StoredSchedules:
     def _index_writes(self, names: Sequence[str], *, is_listed: bool) -> list[ConditionalWrite]:
         numbers = {name: crc32(name.encode()) % _SHARDS for name in names}
         shards, head = self._load_shards(list(set(numbers.values()))), self._store.load_document(self._index)
-        revisions = msgspec.json.decode(head.value) if head else [0] * _SHARDS
+        if head:
+            revisions = msgspec.json.decode(head.value)
+        else:  # A server that evicts keys may still have the shards.
+            revisions = [
+                max(shard.values(), default=0) for shard, _ in self._load_shards(range(_SHARDS)).values()
+            ]
         for name, number in numbers.items():
             if is_listed:
                 shards[number][0][name] = revisions[number] = revisions[number] + 1
@@ -170,9 +185,10 @@ class StoredSchedules:
         return [*writes, ConditionalWrite(self._index, version, msgspec.json.encode(revisions))]
 
     @contextmanager
-    def _lock(self) -> Iterator[LeaseTerm]:
+    def lock(self, suffix: str = "") -> Iterator[LeaseTerm]:
+        """Hold the writers' lock or, with a suffix, another one."""
         holder, give_up_at = uuid4().hex, time.monotonic() + _LOCK_TIMEOUT_S
-        while (term := self._store.acquire(self._index, holder, _LOCK_TTL)) is None:
+        while (term := self._store.acquire(self._index + suffix, holder, _LOCK_TTL)) is None:
             if time.monotonic() > give_up_at:
                 raise conflict_error("index")
             time.sleep(random.uniform(0.002, 0.05))  # noqa: S311 - only spreads the writers

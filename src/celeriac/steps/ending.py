@@ -261,12 +261,21 @@ def copy_journals(source: FlowContext, target: FlowContext) -> None:
     Mailboxes(source).copy_to(Mailboxes(target))
     copy_reports(source, target)
     old, new = JournalStore(source), JournalStore(target)
-    for slot in old.all_slots():
-        # A repeated move must not bring back the journal of a task that has since finished there.
-        marker = f"moved:{short_sha256_digest(f'{slot.key} {slot.version}')}"
-        if target.store.load_document(marker) is None:
-            old.copy_to(new, slot)
-            target.store.compare_and_swap(marker, ABSENT, b"", _COPY_REMEMBERED)
+    # A repeated move must not bring back the journal of a task that has since finished there.
+    for slot in uncopied_slots(source, target):
+        old.copy_to(new, slot)
+        target.store.compare_and_swap(_copy_marker(slot), ABSENT, b"", _COPY_REMEMBERED)
+
+
+def uncopied_slots(source: FlowContext, target: FlowContext | None) -> Iterator[Slot]:
+    """Yield the journals that have not been copied to `target` in their present state. None is an empty store."""
+    for slot in JournalStore(source).all_slots():
+        if target is None or target.store.load_document(_copy_marker(slot)) is None:
+            yield slot
+
+
+def _copy_marker(slot: Slot) -> str:
+    return f"moved:{short_sha256_digest(f'{slot.key} {slot.version}')}"
 
 
 def _is_live(head: Head | None) -> bool:

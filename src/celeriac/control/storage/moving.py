@@ -1,4 +1,4 @@
-"""Moving a plan's pending tasks, unrecorded dead letters and schedule positions to another broker.
+"""Moving a plan's pending tasks, unrecorded dead letters and schedule positions to another broker or store.
 
 Senders and workers of both brokers can keep running. If the coordination store changes, the old workers run no limited
 tasks during the move. An interrupted move loses nothing and can be repeated.
@@ -12,22 +12,25 @@ from collections.abc import Callable
 from contextlib import closing
 
 import msgspec
+from celery import Celery
 
 from celeriac.app.payload_sweeper import record_arrival, record_departure
 from celeriac.app.pending import PendingTasks
+from celeriac.app.pending.blocked import BlockedTaskStore
 from celeriac.app.pending.predecessors import record_move
 from celeriac.app.pending.siblings import (
     copy_plan_with_single_broker,
     count_unfinished_chords,
     get_or_create_app_for_plan_broker,
 )
+from celeriac.app.store_locations import FormerStore, StoreLocations, with_coordination
 from celeriac.control.acting import audited_action
 from celeriac.control.broker import LoadApp, queue_reports_without_dead_letter_counts
 from celeriac.control.fleet.worker_queries import require_reachable_broker
 from celeriac.coordination import ABSENT, open_coordination, tables_exist
 from celeriac.errors import CommandError, redacted
 from celeriac.flow import get_flow_control
-from celeriac.flow.blocked.export import pause_limited_tasks_during_export
+from celeriac.flow.blocked.export import is_same_store, pause_limited_tasks_during_export
 from celeriac.flow.context import FlowContext
 from celeriac.payloads.store import require_payload_store
 from celeriac.pending import TaskExportResult
@@ -35,6 +38,7 @@ from celeriac.plan import Plan
 from celeriac.plan.brokers import find_broker_scheme
 from celeriac.plan.postgres import parse_broker_url
 from celeriac.plan.stores import stores_of
+from celeriac.redaction import redacted_url
 from celeriac.schedule.ledger import LedgerEntry, ScheduleLedger
 from celeriac.schedule.stored import StoredSchedules
 from celeriac.steps.ending import copy_journals
@@ -153,6 +157,90 @@ def move_between_brokers(
             if not store.is_moved and store not in stores_of(new)
         ),
     )
+
+
+def move_coordination(
+    plan: Plan, source: str | None, load: LoadApp, on_progress: Callable[[int], object] = lambda count: None
+) -> MoveResult:
+    """Move the schedules, blocked tasks, checkpoints and pauses of a former coordination store to the plan's.
+
+    Args:
+        plan: The plan, with the broker that is in use.
+        source: The URL of the old store. The default is each former store that holds something.
+        load: Returns the plan's app.
+        on_progress: Called with the size of each batch of moved tasks.
+
+    Raises:
+        CommandError: If `source` is the plan's own store, or if limited tasks keep running under it.
+        CoordinationError: If a store is unavailable.
+    """
+    locations = StoreLocations(plan)
+    former = [FormerStore(source)] if source else locations.find_former_stores()
+    queues, schedules = Counter[str](), list[str]()
+    for store in former:
+        if store.trouble is None and tables_exist(store.url, plan.folder):
+            with audited_action(
+                plan, "move", f"{redacted(store.url)} to {redacted(plan.coordination)}"
+            ) as entry:
+                schedules += _move_coordination(
+                    with_coordination(plan, store.url), load(), queues, on_progress
+                )
+                entry.outcome = (
+                    f"{format_count(queues.total(), 'message')}, {format_count(len(schedules), 'schedule')}"
+                )
+            locations.set_status(store.url, "empty")
+        elif source:
+            raise CommandError(
+                "UP-131", "there is no coordination store here.", at=redacted(source), fix="correct --from"
+            )
+    locations.save()
+    unseen = [
+        f"{redacted(it.url)} was not moved: {it.trouble}. Pass --from with its URL."
+        for it in former
+        if it.trouble
+    ]
+    return MoveResult(queues=dict(+queues), held=None, schedules=tuple(schedules), unseen=tuple(unseen))
+
+
+def forget_former_stores(plan: Plan) -> list[str]:
+    """Stop reporting the former coordination stores, and return their URLs without passwords. Nothing is deleted."""
+    locations = StoreLocations(plan)
+    with audited_action(plan, "move", "former coordination stores") as entry:
+        urls = [redacted_url(store.url) for store in locations.find_former_stores()]
+        for url in urls:
+            locations.set_status(url, "forgotten")
+        locations.save()
+        entry.outcome = f"forgot {', '.join(urls) or 'none'}"
+    return urls
+
+
+def _move_coordination(
+    old: Plan, app: Celery, queues: Counter[str], on_progress: Callable[[int], object]
+) -> tuple[str, ...]:
+    """Move one store's content to the store of `app`. Add the tasks to `queues`, and return the schedules."""
+    new_flow = get_flow_control(app).context
+    with (
+        closing(FlowContext(old, app=app)) as old_flow,
+        closing(BlockedTaskStore(old, lambda: app)) as blocked,
+    ):
+        if is_same_store(old_flow, new_flow):
+            raise CommandError(
+                "UP-130",
+                "this is the plan's own coordination store.",
+                at=redacted(old.coordination),
+                fix="change the plan first, and pass the old store with --from",
+            )
+        with pause_limited_tasks_during_export(old_flow, new_flow, _RUNS_TIMEOUT_S):
+            started_at = time.time()
+            if old.payloads is not None:
+                record_departure(old_flow, require_payload_store(app), started_at)
+            schedules = _move_schedule_state(old, new_flow.plan)
+            copy_journals(old_flow, new_flow)
+            for batch in blocked.export(app):
+                queues.update(batch)
+                on_progress(sum(batch.values()))
+            copy_journals(old_flow, new_flow)
+    return schedules
 
 
 def _has_consumers(plan: Plan, load: LoadApp) -> bool:

@@ -1,0 +1,283 @@
+"""The record of where a deployment's stores are, and of the work that is left in a former coordination store.
+
+Any store can move, so starting processes keep the record in several places: in `.celeriac/`, and in each server of the
+plan that can be a coordination store. It has no passwords.
+"""
+
+from __future__ import annotations
+
+import time
+from contextlib import closing, suppress
+from typing import Literal
+
+import msgspec
+from msgspec.structs import replace
+
+from celeriac.app.pending.blocked import BlockedTaskStore
+from celeriac.app.pending.siblings import create_app_without_tasks
+from celeriac.app.releases import read_releases, releases_key, sqlite_file
+from celeriac.coordination import ABSENT, open_coordination, open_document_reader, tables_exist
+from celeriac.errors import CeleriacError, PlanError, Severity
+from celeriac.events import emit
+from celeriac.flow.context import FlowContext
+from celeriac.flow.identity import short_sha256_digest
+from celeriac.plan import Plan
+from celeriac.plan.brokers import (
+    default_coordination_url,
+    default_sqlite_file_url,
+    is_host_local_store,
+    is_postgres_url,
+)
+from celeriac.plan.stores import stores_of
+from celeriac.redaction import HIDDEN, redacted_url
+from celeriac.schedule.stored import StoredSchedules, index_key
+from celeriac.steps.ending import uncopied_slots
+from celeriac.system.deadlines import deadline
+from celeriac.system.private_files import make_private_folder, replace_file_atomically
+from celeriac.units import format_count
+
+#: How long processes of the previous plan may still write to its store.
+_WATCH_S = 7 * 86_400.0
+_RECORD_TIMEOUT_S = 5.0
+_MAX_LOCATIONS = 30
+#: A former store is "left" until it has been found "empty". Nothing looks at a "forgotten" one.
+Status = Literal["used", "left", "empty", "forgotten"]
+
+
+class Location(msgspec.Struct, frozen=True):
+    """A present or former location of one of `STORES`, and when it got its status."""
+
+    name: str
+    url: str
+    status: Status
+    changed_at: float
+
+
+class _Record(msgspec.Struct):
+    """`own_urls` are those under which the store that holds this copy has been the coordination store."""
+
+    locations: list[Location] = []
+    own_urls: list[str] = []
+
+
+class FormerStore(msgspec.Struct, frozen=True):
+    """A coordination store that the plan no longer uses.
+
+    Attributes:
+        contents: What it still holds, such as "3 stored schedules".
+        trouble: Why it could not be inspected.
+    """
+
+    url: str
+    contents: tuple[str, ...] = ()
+    trouble: str | None = None
+
+    def as_error(self, severity: Severity = "error") -> PlanError:
+        """Describe the problem and its fix. A store that was not inspected is only a warning."""
+        shown = redacted_url(self.url)
+        if self.trouble is None:
+            return PlanError(
+                "PLAN-360",
+                f"the coordination store has changed, and the old one still holds {', '.join(self.contents)}. "
+                "Processes with this plan do not see them.",
+                at=shown,
+                fix="run `celeriac move --coordination`, or set [celeriac].coordination to the old store",
+                severity=severity,
+            )
+        return PlanError(
+            "PLAN-361",
+            "the coordination store has changed, and the old one may hold stored schedules, blocked tasks or "
+            f"checkpoints. It cannot be inspected: {self.trouble}.",
+            at=shown,
+            fix="run `celeriac move --coordination --from URL`; if it is gone, pass --forget instead of --from",
+            severity="warning",
+        )
+
+
+class StoreLocations:
+    """Reads the record of one deployment. A copy that is unavailable is skipped.
+
+    Args:
+        plan: The plan, with the broker that is in use.
+        is_frugal: Whether to skip PostgreSQL, unless it is the coordination store. This saves a worker the driver.
+    """
+
+    def __init__(self, plan: Plan, *, is_frugal: bool = False) -> None:
+        self._plan = plan
+        deployment = short_sha256_digest(f"{plan.name}/{plan.environment or ''}")[:16]
+        self._key, self._file = f"stores:{deployment}", plan.state_folder / f"stores-{deployment}.json"
+        # These were the default before `state` or `coordination` was set, also for releases that kept no record.
+        local_state = default_sqlite_file_url(plan.broker, "records.db")
+        self._candidates = [default_coordination_url(plan.broker, it) for it in (local_state, plan.state)]
+        if "global_keyprefix" in plan.celery.get("broker_transport_options", {}):
+            # Without the prefix, the broker's database belongs to another deployment.
+            self._candidates = [url for url in self._candidates if url == plan.state]
+        self._candidates.append(plan.state)
+        if is_frugal and not is_postgres_url(plan.coordination):
+            self._candidates = [url for url in self._candidates if not is_postgres_url(url)]
+        self._known: dict[tuple[str, str], Location] = {}
+        self._copies: dict[str, _Record] = {}
+        with suppress(OSError):
+            self._merge(_decode(self._file.read_bytes()))
+        with deadline(_RECORD_TIMEOUT_S):
+            for url in dict.fromkeys([plan.coordination, *self._candidates]):
+                if not is_host_local_store(url):
+                    with suppress(CeleriacError):
+                        self._copies[url] = _decode(self._read(url, self._key))
+                        self._merge(self._copies[url])
+
+    def find_former_stores(self) -> list[FormerStore]:
+        """Return the former coordination stores that hold work or may do so. This changes no store."""
+        plan, found = self._plan, []
+        own = self._copies.get(plan.coordination, _Record()).own_urls
+        # Processes forward the tasks of a fallback broker themselves.
+        current = [plan.coordination, *(plan.with_broker(url, "").coordination for url in plan.brokers)]
+        urls = {it.url: it.url for it in self._known.values() if it.name == "coordination"}
+        urls |= {redacted_url(url): url for url in self._candidates}
+        for shown, url in urls.items():
+            known = self._known.get(("coordination", shown))
+            if shown in (*own, *map(redacted_url, current)):
+                continue
+            if known is None and not self._has_been_used(url):
+                continue
+            status = known.status if known else "used"
+            is_recent = known is None or status == "used" or time.time() < known.changed_at + _WATCH_S
+            if status == "forgotten" or (status == "empty" and not is_recent):
+                continue
+            former = self._inspect(url)
+            if former.trouble is None:
+                self.set_status(url, "left" if former.contents else "empty")
+            elif status == "used":
+                self.set_status(url, "left")
+            if former.contents or (former.trouble and is_recent and status != "empty"):
+                found.append(former)
+        return found
+
+    def note_plan(self) -> list[Location]:
+        """Mark the plan's stores as used, and return the earlier locations of those that have just changed."""
+        current = {(it.name, redacted_url(it.url)) for it in stores_of(self._plan) if it.scope != "host"}
+        replaced = [it for key, it in self._known.items() if it.status == "used" and key not in current]
+        for location in replaced:
+            self.set_status(location.url, "left", location.name)
+        for name, url in current:
+            self.set_status(url, "used", name)
+        return replaced
+
+    def set_status(self, url: str, status: Status, name: str = "coordination") -> None:
+        """Change the status of a location, which `save` stores."""
+        key = name, redacted_url(url)
+        if key not in self._known or self._known[key].status != status:
+            self._known[key] = Location(*key, status, time.time())
+
+    def save(self) -> None:
+        """Write every copy of the record that could be read."""
+        plan = self._plan
+        locations = sorted(self._known.values(), key=lambda it: (it.status != "used", -it.changed_at))
+        locations = locations[:_MAX_LOCATIONS]
+        with suppress(OSError):
+            make_private_folder(self._file.parent)
+            replace_file_atomically(self._file, msgspec.json.encode(_Record(locations)))
+        shared = [it for it in locations if not is_host_local_store(it.url)]
+        for url, old in self._copies.items():
+            own = {*old.own_urls, redacted_url(url)} if url == plan.coordination else old.own_urls
+            if (new := _Record(shared, sorted(own))) == old:
+                continue
+            with suppress(CeleriacError), closing(open_coordination(url, plan.folder)) as store:
+                found = store.load_document(self._key)
+                store.compare_and_swap(
+                    self._key, found.version if found else ABSENT, msgspec.json.encode(new)
+                )
+
+    def _merge(self, record: _Record) -> None:
+        for location in record.locations:
+            known = self._known.setdefault((location.name, location.url), location)
+            if location.changed_at > known.changed_at:
+                self._known[location.name, location.url] = location
+
+    def _read(self, url: str, key: str) -> bytes:
+        if not is_host_local_store(url) and not tables_exist(url, self._plan.folder):
+            return b""
+        with closing(open_document_reader(url, self._plan.folder)) as reader:
+            return reader.read(key) or b""
+
+    def _has_been_used(self, url: str) -> bool:
+        """Return whether a store that is not in the record has been this project's coordination store."""
+        if not is_host_local_store(url):
+            if url not in self._copies:
+                return False
+        elif url != default_coordination_url(self._plan.broker, url) or self._has_development_broker():
+            return False
+        with suppress(CeleriacError, OSError):
+            old = with_coordination(self._plan, url)
+            return bool(read_releases(old) or self._read(url, index_key(old.name)))
+        return False
+
+    def _has_development_broker(self) -> bool:
+        """Return whether the files in `.celeriac/` belong to an SQLite broker that this plan does not use."""
+        plan = self._plan
+        return not is_host_local_store(plan.broker) and (plan.state_folder / "broker.db").exists()
+
+    def _inspect(self, url: str) -> FormerStore:
+        if HIDDEN in url:
+            return FormerStore(url, trouble="its password is not recorded")
+        try:
+            return FormerStore(url, _list_contents(with_coordination(self._plan, url), self._plan))
+        except CeleriacError as error:
+            return FormerStore(url, trouble=error.message.splitlines()[0].rstrip("."))
+
+
+def with_coordination(plan: Plan, url: str) -> Plan:
+    """Return a copy of a plan with another coordination store."""
+    derived = tuple(name for name in plan.beside_broker if name != "coordination")
+    return replace(plan, coordination=url, beside_broker=derived)
+
+
+def record_stores(plan: Plan, *, is_frugal: bool = False) -> None:
+    """Record the stores of a starting process, and log those that have changed or hold work that it will not see."""
+    locations = StoreLocations(plan, is_frugal=is_frugal)
+    former = locations.find_former_stores()
+    replaced = {location.name: location.url for location in locations.note_plan()}
+    locations.save()
+    for store in former:
+        emit("app", "app.misconfigured", problem=store.as_error())
+    for changed in stores_of(plan):
+        # `move` transfers the others. With fallback brokers, the stores beside them are expected to change.
+        if changed.name in replaced and not changed.is_moved and not plan.brokers:
+            problem = (
+                f"{changed.key} has changed. The {changed.content} in {replaced[changed.name]} stay there."
+            )
+            emit("app", "app.misconfigured", problem=problem)
+
+
+def _list_contents(old: Plan, new: Plan) -> tuple[str, ...]:
+    if not tables_exist(old.coordination, old.folder):
+        return ()
+    with closing(FlowContext(old)) as source, closing(FlowContext(new)) as target:
+        has_target = tables_exist(new.coordination, new.folder)
+        if has_target and _is_same_data(source, target):
+            return ()
+        with closing(BlockedTaskStore(old, lambda: create_app_without_tasks(old))) as blocked:
+            counts = {
+                "stored schedule": len(StoredSchedules(source.store, old.name).names()),
+                "blocked task": sum(row.count for row in blocked.count()),
+            }
+        slots = uncopied_slots(source, target if has_target else None)
+        counts["checkpointed task"] = sum(1 for slot in slots if slot.head and not slot.head.has_ended)
+    return tuple(format_count(count, noun) for noun, count in counts.items() if count)
+
+
+def _is_same_data(first: FlowContext, second: FlowContext) -> bool:
+    """Return whether two URLs reach one store, or a store and its restored copy. Versions are random, so they tell."""
+    files = {sqlite_file(it.plan.coordination, it.plan.folder) for it in (first, second)}
+    if len(files) == 1 and None not in files:
+        return True
+    keys = [releases_key(first.plan), index_key(first.plan.name)]
+    pairs = zip(first.store.load_documents(keys), second.store.load_documents(keys), strict=True)
+    return any(one is not None and one == other for one, other in pairs)
+
+
+def _decode(value: bytes) -> _Record:
+    try:
+        return msgspec.json.decode(value, type=_Record)
+    except msgspec.DecodeError:  # There is none yet, or the next starting process replaces a damaged one.
+        return _Record()
