@@ -153,7 +153,7 @@ A cron expression has five fields: minute, hour, day of month, month and day of 
 
 - Each field is `*` or a comma-separated list of numbers, names (`jan`, `mon`) and ranges (`1-5`).
 - `*` and ranges accept a step (`*/15`, `8-18/2`). A range may wrap around (`fri-mon`).
-- Sunday is `0` or `7`.
+- Sunday is `0` or `7`. As a day of the month, `L` is the last day.
 - `@hourly`, `@daily`, `@midnight`, `@weekly`, `@monthly`, `@yearly` and `@annually` replace all five fields.
 - If you restrict both the day of month and the day of week, a date must match both, as in Celery.
 - An expression that matches no date, such as February 31, is an error.

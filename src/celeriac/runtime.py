@@ -66,12 +66,14 @@ class Runtime:
         sink: The publisher of dead letters.
         gate: The app's flow control.
         hooks: The registered hooks.
+        change_schedule: Applies a change to a stored schedule that the outbox has held.
     """
 
     plan: Plan
     sink: DeadLetterSink
     gate: FlowControl | None = None
     hooks: HookList = field(default_factory=HookList)
+    change_schedule: Callable[[Celery, bytes], None] | None = None
 
 
 def attach_runtime(app: Any, runtime: Runtime) -> None:

@@ -219,7 +219,7 @@ def _to_beat_schedule_entry(entry: Schedule) -> dict[str, Any]:
         "schedule": PlannedSchedule(entry),
         "args": entry.args,
         "kwargs": entry.kwargs,
-        "options": {"queue": entry.queue} if entry.queue else {},
+        "options": entry.send_options,
     }
 
 

@@ -17,6 +17,7 @@ from celeriac.app.pending.blocked import BlockedTaskStore
 from celeriac.app.pending.siblings import create_app_without_tasks
 from celeriac.app.releases import read_releases, releases_key, sqlite_file
 from celeriac.coordination import ABSENT, open_coordination, open_document_reader, tables_exist
+from celeriac.coordination.document_reader import schedule_index_key
 from celeriac.errors import CeleriacError, PlanError, Severity
 from celeriac.events import emit
 from celeriac.flow.context import FlowContext
@@ -30,7 +31,7 @@ from celeriac.plan.brokers import (
 )
 from celeriac.plan.stores import stores_of
 from celeriac.redaction import HIDDEN, redacted_url
-from celeriac.schedule.stored import StoredSchedules, index_key
+from celeriac.schedule.stored import StoredSchedules
 from celeriac.steps.ending import uncopied_slots
 from celeriac.system.deadlines import deadline
 from celeriac.system.private_files import make_private_folder, replace_file_atomically
@@ -209,7 +210,7 @@ class StoreLocations:
             return False
         with suppress(CeleriacError, OSError):
             old = with_coordination(self._plan, url)
-            return bool(read_releases(old) or self._read(url, index_key(old.name)))
+            return bool(read_releases(old) or self._read(url, schedule_index_key(old.name)))
         return False
 
     def _has_development_broker(self) -> bool:
@@ -271,7 +272,7 @@ def _is_same_data(first: FlowContext, second: FlowContext) -> bool:
     files = {sqlite_file(it.plan.coordination, it.plan.folder) for it in (first, second)}
     if len(files) == 1 and None not in files:
         return True
-    keys = [releases_key(first.plan), index_key(first.plan.name)]
+    keys = [releases_key(first.plan), schedule_index_key(first.plan.name)]
     pairs = zip(first.store.load_documents(keys), second.store.load_documents(keys), strict=True)
     return any(one is not None and one == other for one, other in pairs)
 

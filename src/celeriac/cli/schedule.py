@@ -167,10 +167,10 @@ def set_schedule(
     )
     with _open_schedule_service(project) as schedules:
         is_changed = schedules.set(name, schedule)
-        has_leader = schedules.beat_leader_lease() is not None
+        reason = schedules.why_unsent()
     _print_schedule_changes("set", [name], [name] if is_changed else [], as_json=as_json)
-    if not has_leader:
-        echo("no beat is running: start `celeriac beat`, or set [beat] replicas = 1", fg="yellow", err=True)
+    if reason:
+        echo(reason, fg="yellow", err=True)
 
 
 @schedule_command.command("delete")

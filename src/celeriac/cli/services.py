@@ -91,8 +91,9 @@ def recorder_command(project: Project) -> None:
 
 
 @click.command()
+@click.option("--on-demand", is_flag=True, hidden=True)
 @pass_project
-def beat_command(project: Project) -> None:
+def beat_command(project: Project, on_demand: bool) -> None:
     """Run the scheduler, which sends periodic tasks.
 
     You can run several. One is the leader, and another takes over if it stops. Schedules come from the plan, the app's
@@ -109,6 +110,7 @@ def beat_command(project: Project) -> None:
     from celeriac.cli.worker import use_compact_log_format
     from celeriac.schedule.scheduler import (
         is_celeriac_scheduler,
+        on_demand_scheduler_class,
         remove_schedules_unsupported_by_scheduler,
         scheduler_class,
     )
@@ -130,7 +132,9 @@ def beat_command(project: Project) -> None:
             super().init_loader()
             # The task modules have now had their chance to change the settings.
             require_plan_in_effect(app)
-            if not is_celeriac_scheduler(scheduler):
+            if on_demand:
+                self.scheduler_cls = on_demand_scheduler_class(app)
+            elif not is_celeriac_scheduler(scheduler):
                 remove_schedules_unsupported_by_scheduler(app, scheduler)
 
         def install_sync_handler(self, service: Any) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import closing, suppress
 from typing import TYPE_CHECKING
 
 import click
@@ -10,7 +11,7 @@ import click
 from celeriac.cli.completion import complete_pool_names
 from celeriac.cli.context import Project, pass_project
 from celeriac.cli.output import echo
-from celeriac.errors import CommandError
+from celeriac.errors import CeleriacError, CommandError
 from celeriac.system.private_files import make_private_file
 
 if TYPE_CHECKING:
@@ -46,6 +47,8 @@ def up_command(
 
     Press Ctrl-C to stop gracefully: beat stops, workers finish their running tasks, and then the recorder stops.
     Press it again to kill all processes. Running tasks then return to their queues, unless they are acknowledged early.
+
+    Unless the plan sets [beat] replicas, a beat is added as soon as there is a stored schedule that no beat sends.
 
     In a terminal, this also starts the web console at http://127.0.0.1:5580 or the next free port. Without a
     terminal, the console starts only if the plan has a [console] table.
@@ -93,6 +96,13 @@ def up_command(
             select_autoscaled_pools(edited_plan, only),
         )
 
+    def find_needed_beat() -> Process | None:
+        edited_plan = latest_plan[-1]
+        if only or edited_plan.beat.replicas is not None or not _needs_beat(plan):
+            return None
+        (beat,) = select_processes(replace(edited_plan, beat=replace(edited_plan.beat, replicas=1)), ["beat"])
+        return replace(beat, argv=(*beat.argv, "--on-demand"))
+
     initial_processes = list_processes_to_run()
     wait_for_services(project.declared_plan)
     plan = project.lock_broker_choice(imports_app=False)
@@ -113,6 +123,7 @@ def up_command(
             reload=ReloadSettings(plan=plan.source, processes=list_processes_to_run) if reload else None,
             companion=ForegroundUserCommand(argv, environ) if argv else None,
             elastic=build_autoscaler,
+            beat=find_needed_beat,
             worker=lambda pool, replica: worker_process(latest_plan[-1], pool, replica),
         ).run()
 
@@ -187,6 +198,19 @@ def restart_command(project: Project, pool: str | None, timeout: float, delay: f
         )
     request = RestartRequest(supervisor_pid=state.pid, pool=pool, timeout_s=timeout, delay_s=delay)
     RestartRequestAndStatusFiles(plan.state_folder).request_restart_and_wait(request, echo)
+
+
+def _needs_beat(plan: Plan) -> bool:
+    from celeriac.coordination import open_document_reader
+    from celeriac.coordination.document_reader import schedule_index_key
+
+    with suppress(CeleriacError), closing(open_document_reader(plan.coordination, plan.folder)) as reader:
+        if reader.read(schedule_index_key(plan.name)) is not None:
+            # This imports Celery, which the supervisor of most projects never needs.
+            from celeriac.control.policies.beats import needs_beat
+
+            return needs_beat(plan)
+    return False
 
 
 def require_broker_in_use_still_listed(edited: Plan, project: Project) -> None:

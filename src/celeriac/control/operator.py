@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable
 from contextlib import closing, suppress
-from datetime import timedelta
+from datetime import UTC, date, datetime, timedelta
 from typing import TYPE_CHECKING, TypeVar, get_args
 
 from msgspec.structs import replace
@@ -15,9 +15,11 @@ from celeriac.control.broker import QueueReport
 from celeriac.control.cancelling import CancelResult
 from celeriac.control.letters import OPEN, DeadLetterService, LetterOperationResult
 from celeriac.control.listing.search import TaskQuery, TaskSearchPage, open_search
+from celeriac.control.policies.occurrences import Occurrence
 from celeriac.control.policies.schedules import ScheduleReport, ScheduleService
 from celeriac.control.runs import History, key_headers, run_filter
 from celeriac.errors import AppError, BrokerError
+from celeriac.events import emit
 from celeriac.pending import PendingState, TaskFilter, TaskLookupResult, TaskScanResult
 from celeriac.plan import Plan, Schedule
 from celeriac.records import Letter, LetterFilter, RunRecord, RunState
@@ -32,8 +34,9 @@ S = TypeVar("S", bound=str)
 class Operator:
     """Inspects and changes a project's tasks from Python, as the command line does.
 
-    Each call opens and closes its own connections, so threads can share an instance. Actions are written to the
-    audit log. A `task` argument is a task name, or a pattern with `*` and `?`.
+    Each call opens and closes its own connections, so threads can share an instance, and the caller's transaction
+    stays open. Actions are written to the audit log. A `task` argument is a task name, or
+    a pattern with `*` and `?`.
 
     Args:
         app: An app that Celeriac created or adopted.
@@ -186,12 +189,19 @@ class Operator:
     def set_schedule(self, name: str, schedule: Schedule) -> bool:
         """Create or replace a stored schedule, and return whether that changed anything. New times count from now.
 
+        It logs a warning if no beat is running. Inside `celeriac.outbox()`, this and the other changes to a stored
+        schedule take effect shortly after the commit.
+
         Raises:
             PlanError: If the schedule's times, task or queue are invalid.
-            ScheduleError: If the task rejects the arguments, or the plan or the code declares this name.
+            ScheduleError: If its time has passed, the task rejects the arguments, the plan or the code declares
+                this name, or no beat could read the schedule.
         """
         with self._open_schedules() as schedules:
-            return schedules.set(name, schedule)
+            is_changed = schedules.set(name, schedule)
+            if reason := schedules.why_unsent():
+                emit("schedule", "schedule.unsent", error=reason)
+            return is_changed
 
     def delete_schedule(self, name: str) -> bool:
         """Delete a stored schedule, and return whether it existed. An occurrence that is already due may be sent.
@@ -201,6 +211,60 @@ class Operator:
         """
         with self._open_schedules() as schedules:
             return schedules.delete(name)
+
+    def pause_schedule(self, name: str, *, until: datetime | timedelta | None = None) -> bool:
+        """Pause a schedule until `resume_schedule` or `until`, and return whether that changed anything.
+
+        Args:
+            name: The schedule.
+            until: A future time with a time zone, or a duration.
+
+        Raises:
+            ScheduleError: If there is no such schedule.
+        """
+        with self._open_schedules() as schedules:
+            return bool(schedules.pause([name], None if until is None else _future_timestamp(until)))
+
+    def resume_schedule(self, name: str) -> bool:
+        """Resume a schedule, and return whether it was paused. Occurrences within the pause are not sent.
+
+        Raises:
+            ScheduleError: If there is no such schedule.
+        """
+        with self._open_schedules() as schedules:
+            return bool(schedules.resume([name]))
+
+    def backfill_schedule(
+        self,
+        name: str,
+        start: date | str,
+        end: date | str | None = None,
+        *,
+        dry_run: bool = False,
+        again: bool = False,
+        force: bool = False,
+    ) -> list[Occurrence]:
+        """Send a schedule's past occurrences, except those that may have succeeded or have not finished.
+
+        Args:
+            name: The schedule.
+            start: A date or a time. Without a time zone, it is in the schedule's.
+            end: The end of the range, which is included. A date includes its whole day. Defaults to `start`.
+            dry_run: Only report what would be sent.
+            again: Also send the occurrences that have succeeded, or whose outcome is unknown.
+            force: Ignore the schedule's `overlap`.
+
+        Returns:
+            The occurrences of the range. Those that were sent have `is_selected`.
+
+        Raises:
+            ScheduleError: If the range is invalid or has over 1,000 occurrences, the runs could overlap, or the
+                call is inside `celeriac.outbox()`.
+        """
+        with self._open_schedules() as schedules:
+            return schedules.backfill(
+                name, str(start), str(end or start), dry_run=dry_run, again=again, force=force
+            )
 
     def _open_schedules(self) -> closing[ScheduleService]:
         _ = self._plan
@@ -231,6 +295,17 @@ def _states(states: Collection[S] | None, kind: object) -> tuple[S, ...] | None:
     if isinstance(states, str) or not set(states) <= set(known):
         raise _argument_error(f"{states!r} is not a list of states", f"pass a list of {', '.join(known)}")
     return tuple(states)
+
+
+def _future_timestamp(until: datetime | timedelta) -> float:
+    now = datetime.now(UTC)
+    with suppress(TypeError, OverflowError):  # A time without a zone cannot be compared.
+        end = now + until if isinstance(until, timedelta) else until
+        if end > now:
+            return end.timestamp()
+    raise _argument_error(
+        f"{until!r} is not a future time", "pass a datetime with a time zone, or a timedelta"
+    )
 
 
 def _checked_limit(limit: int) -> int:

@@ -27,6 +27,11 @@ EXPIRED_TABLES_QUERY = " UNION ALL ".join(
 )
 
 
+def schedule_index_key(project: str) -> str:
+    """Return the key of the document that exists once a project has stored a schedule."""
+    return f"{project}/schedule-index"
+
+
 class DocumentReader(Protocol):
     """Reads documents."""
 

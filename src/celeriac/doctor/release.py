@@ -453,7 +453,7 @@ class _ReleaseCheck:
 
     def inspect_schedules(self) -> None:
         reader = ScheduleReader(self._app)
-        for schedule in [*reader.read(), *self._read_stored_schedules()]:
+        for schedule in [*map(reader.as_after_restart, reader.read()), *self._read_stored_schedules()]:
             if schedule.slots is None or schedule.task == "celery.backend_cleanup":
                 continue
             if schedule.source == "plan":

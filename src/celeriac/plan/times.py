@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import re
-from datetime import datetime
+from datetime import UTC, datetime, timedelta
+from functools import lru_cache
 from typing import NamedTuple
 from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
@@ -14,9 +15,12 @@ _CRON_RANGE = re.compile(
 )
 _LONGEST_MONTH = {1: 31, 2: 29, 3: 31, 4: 30, 5: 31, 6: 30, 7: 31, 8: 31, 9: 30, 10: 31, 11: 30, 12: 31}
 _MAX_CRON_LENGTH = 500
+#: Stands for the last day of the month.
+LAST_DAY = "L"
 
 
 _LOCAL_TIME = re.compile(r"\d{4}-\d{2}-\d{2}[T ]\d{2}:\d{2}(:\d{2})?\Z", re.ASCII)
+_WITH_OFFSET = re.compile(r"\d{4}-\d{2}-\d{2}[T ][\d:.]{5,18}(Z|[+-][\d:]{2,5})\Z", re.ASCII)
 _ZONE = re.compile(r"[A-Za-z][A-Za-z0-9_+-]*(/[A-Za-z0-9_+-]+){0,2}\Z", re.ASCII)
 _COORDINATES = re.compile(r"\s*(-?\d{1,3}(?:\.\d{1,10})?)\s*,\s*(-?\d{1,3}(?:\.\d{1,10})?)\s*\Z", re.ASCII)
 
@@ -56,7 +60,7 @@ def normalize_cron(expression: str) -> str:
 
     Each of the five fields is `*` or a comma-separated list of numbers, names (jan, mon) and ranges. `*` and ranges
     accept a step, as in `*/15`, and a range may wrap around, as in `fri-mon`. Celery supports neither shortcuts such
-    as `@daily` nor 7 for Sunday, so both are rewritten.
+    as `@daily` nor 7 for Sunday, so both are rewritten. `LAST_DAY` is kept, and the caller must replace it.
 
     Raises:
         ValueError: If the expression is invalid or matches no date.
@@ -68,14 +72,24 @@ def normalize_cron(expression: str) -> str:
         raise ValueError(f"the supported shortcuts are {', '.join(_SHORTCUTS)}")
     if len(fields) != len(_CRON_FIELDS):
         raise ValueError(f"expected 5 fields, found {len(fields)}")
+    parts = [LAST_DAY if part.upper() == LAST_DAY else part for part in fields[2].split(",")]
+    # Like its first day, the last day exists in every month.
+    fields[2] = ",".join("1" if part == LAST_DAY else part for part in parts)
     _, _, days, months, weekdays = (
         _parse_cron_field(text.lower(), field) for text, field in zip(fields, _CRON_FIELDS, strict=True)
     )
+    fields[2] = ",".join(parts)
     if min(days) > max(_LONGEST_MONTH[month] for month in months):
         raise ValueError("none of the months has that day, so the schedule would never run")
     if _WEEKDAY_SEVEN.search(fields[-1]):
         fields[-1] = ",".join(map(str, sorted(weekdays)))
     return " ".join(fields)
+
+
+@lru_cache(256)  # many schedules share an expression
+def has_last_day(expression: str) -> bool:
+    """Return whether a valid cron expression names the last day of the month, which Celery's `crontab` cannot."""
+    return LAST_DAY in normalize_cron(expression).split()[2]
 
 
 def cron_validation_error(expression: str) -> str | None:
@@ -131,8 +145,28 @@ def _parse_cron_number_or_name(text: str, field: _CronField) -> int:
     return number
 
 
-def parse_local_time(text: str) -> datetime | None:
+def to_local_time(at: str | datetime, zone: str) -> tuple[str, str]:
+    """Return a datetime, or text with an offset, as a local time and its zone. Other text is returned unchanged.
+
+    A fraction of a second is rounded up. The second of two equal local times is given in UTC.
+    """
+    if isinstance(at, str):
+        if not _WITH_OFFSET.match(at):
+            return at, zone
+        at = datetime.fromisoformat(at)
+    if at.tzinfo is not None:
+        at = at.astimezone(UTC)
+    if at.microsecond:
+        at += timedelta(microseconds=1_000_000 - at.microsecond)
+    if at.tzinfo is not None and is_known_time_zone(zone):
+        local = at.astimezone(ZoneInfo(zone))
+        at, zone = (at, "UTC") if local.fold else (local, zone)
+    return at.replace(tzinfo=None).isoformat(), zone
+
+
+def parse_local_time(at: str | datetime) -> datetime | None:
     """Parse "2026-12-24T18:00" as a naive datetime. Return None if the text is invalid."""
+    text = str(at)
     if not _LOCAL_TIME.match(text):
         return None
     try:

@@ -39,7 +39,8 @@ _EXIT_WAIT_S = 3.0
 class StoredMessageSender:
     """Publishes stored messages. `takes_once` means that the broker deduplicates them by idempotency key."""
 
-    def __init__(self, publisher: Publisher, takes_once: bool) -> None:
+    def __init__(self, publisher: Publisher, takes_once: bool, app: Celery) -> None:
+        self.app = app
         self._publisher = publisher
         self.takes_once = takes_once
 
@@ -174,7 +175,7 @@ def make_stored_message_sender(app: Any) -> StoredMessageSender:
         deadline_s,
         _RaiseOutageFallback(),
     )
-    return StoredMessageSender(publisher, connection_capabilities(publisher.connection).stores_once)
+    return StoredMessageSender(publisher, connection_capabilities(publisher.connection).stores_once, app)
 
 
 def drain_spool_before_exit(app: Any, spool: Spool) -> None:

@@ -6,7 +6,7 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING, Any, Protocol
 
 from celery.canvas import maybe_signature
 
@@ -70,15 +70,23 @@ class UnsentMessageHandler(Protocol):
 
 
 class OutboxMessageStore(Protocol):
-    """Stores messages instead of publishing them."""
+    """Stores messages instead of publishing them.
+
+    Attributes:
+        schedules: The state that each stored schedule which the block has changed will have, by name.
+    """
 
     is_open: bool
+    schedules: dict[str, Any]
 
     def store_messages(self, app: Celery, messages: Sequence[TaskMessage]) -> bool:
         """Store the messages, or return False if they must be published immediately."""
         ...
 
 
+#: The content type of a change to a stored schedule. The outbox stores its body, a JSON object, in place of a record.
+#: A relay of 0.4 therefore quarantines the row instead of publishing it.
+SCHEDULE_CHANGE = "application/x-celeriac-schedule-change"
 #: The `celeriac.outbox()` block that the current code is running in.
 CURRENT_OUTBOX_BLOCK: ContextVar[OutboxMessageStore | None] = ContextVar("celeriac-keeper", default=None)
 

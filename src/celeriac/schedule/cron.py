@@ -18,6 +18,8 @@ from celeriac.compat.celery import original_crontab_fields
 from celeriac.schedule.slots import TimesWithBinarySearchForLatest
 
 _ALL_HOURS = (1 << 24) - 1
+#: The bit for the last day of the month, because no month has a day 0.
+_LAST_DAY_BIT = 1
 _DAY = timedelta(days=1)
 _DAY_S = 86_400.0
 #: How far ahead to search. 29 February can take 40 years to fall on a given weekday.
@@ -42,13 +44,16 @@ class CronTimes(TimesWithBinarySearchForLatest):
         "zone",
     )
 
-    def __init__(self, cron: crontab, zone: tzinfo) -> None:
+    def __init__(self, cron: crontab, zone: tzinfo, days: str | None = None) -> None:
+        """`days` is the original day-of-month field, if it has "L". `cron` has 31 in its place."""
         self.zone = zone
         self._minutes, self._hours = _to_bitmask(cron.minute), _to_bitmask(cron.hour)
         self._month_days, self._months = _to_bitmask(cron.day_of_month), _to_bitmask(cron.month_of_year)
         self._weekdays = _to_bitmask(cron.day_of_week)
         self._fields = original_crontab_fields(cron)
-        self.text = _format_crontab_with_time_zone(cron, zone)
+        if days is not None:
+            self._month_days |= _LAST_DAY_BIT
+        self.text = _format_crontab_with_time_zone(cron, zone, days)
 
     def as_crontab(self) -> crontab:
         """Return a Celery crontab with the same fields and time zone."""
@@ -111,10 +116,10 @@ class CronTimes(TimesWithBinarySearchForLatest):
         return None
 
     def _matches_day(self, day: date) -> bool:
-        days = (
-            self._month_days >> day.day & self._months >> day.month & self._weekdays >> day.isoweekday() % 7
-        )
-        return bool(days & 1)
+        is_last_day = self._month_days & _LAST_DAY_BIT and (day + _DAY).day == 1
+        if not (is_last_day or self._month_days >> day.day & 1):
+            return False
+        return bool(self._months >> day.month & self._weekdays >> day.isoweekday() % 7 & 1)
 
     def _first_matching_time_in_hour(self, hour: int) -> time:
         return time(hour, _next_set_bit(self._minutes, -1) or 0)
@@ -123,17 +128,18 @@ class CronTimes(TimesWithBinarySearchForLatest):
 _cron_times_by_description: WeakValueDictionary[str, CronTimes] = WeakValueDictionary()
 
 
-def get_cached_cron_times(cron: crontab, zone: tzinfo) -> CronTimes:
+def get_cached_cron_times(cron: crontab, zone: tzinfo, days: str | None = None) -> CronTimes:
     """Return the occurrences of a crontab. Equal crontabs share one object."""
-    text = _format_crontab_with_time_zone(cron, zone)
+    text = _format_crontab_with_time_zone(cron, zone, days)
     times = _cron_times_by_description.get(text)
     if times is None:
-        times = _cron_times_by_description[text] = CronTimes(cron, zone)
+        times = _cron_times_by_description[text] = CronTimes(cron, zone, days)
     return times
 
 
-def _format_crontab_with_time_zone(cron: crontab, zone: tzinfo) -> str:
-    return " ".join(map(str, (*original_crontab_fields(cron), zone)))
+def _format_crontab_with_time_zone(cron: crontab, zone: tzinfo, days: str | None) -> str:
+    minute, hour, own_days, month, weekday = original_crontab_fields(cron)
+    return " ".join(map(str, (minute, hour, days or own_days, month, weekday, zone)))
 
 
 def timestamp_to_local_time(moment: float, zone: tzinfo) -> datetime:

@@ -19,7 +19,7 @@ from celeriac.compat.python import cached_property
 from celeriac.errors import ScheduleError
 from celeriac.origin import install_command
 from celeriac.plan import Schedule
-from celeriac.plan.times import normalize_cron, parse_coordinates, parse_local_time
+from celeriac.plan.times import LAST_DAY, has_last_day, normalize_cron, parse_coordinates, parse_local_time
 from celeriac.schedule.cron import get_cached_cron_times, local_time_to_timestamp
 from celeriac.schedule.slots import (
     ElapsedTimes,
@@ -136,8 +136,10 @@ class ConditionalTimes(CustomScheduleTimes):
 
 @lru_cache(256)  # many schedules share an expression
 def parse_cron(text: str) -> crontab:
-    """Parse a cron expression that has already been validated."""
-    return crontab.from_string(normalize_cron(text))
+    """Parse a cron expression that has already been validated. Of the last days of months, it matches only the 31st."""
+    fields = normalize_cron(text).split()
+    fields[2] = fields[2].replace(LAST_DAY, "31")
+    return crontab.from_string(" ".join(fields))
 
 
 def times_from_plan_schedule(declared: Schedule) -> ScheduleTimes:
@@ -150,7 +152,8 @@ def times_from_plan_schedule(declared: Schedule) -> ScheduleTimes:
         return IntervalTimes(declared.every)
     zone = ZoneInfo(declared.timezone)
     if declared.cron is not None:
-        return get_cached_cron_times(parse_cron(declared.cron), zone)
+        days = declared.cron.split()[2].upper() if has_last_day(declared.cron) else None
+        return get_cached_cron_times(parse_cron(declared.cron), zone, days)
     at = parse_local_time(declared.at) if declared.at else None
     if at is not None:
         return OneOffTime(local_time_to_timestamp(at, zone), zone)

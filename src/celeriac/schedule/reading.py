@@ -187,7 +187,7 @@ def declare_schedule(
         task=schedule.task,
         slots=times,
         source="plan" if load_arguments is None else "stored",
-        options={"queue": schedule.queue} if schedule.queue else {},
+        options=schedule.send_options,
         catch_up=schedule.catch_up,
         overlap=schedule.overlap,
         fault=fault,

@@ -20,6 +20,7 @@ from celeriac.coordination import Coordination, LeaseTerm, open_coordination
 from celeriac.errors import CeleriacError, CoordinationError
 from celeriac.events import emit
 from celeriac.plan import Plan
+from celeriac.plan.times import has_last_day
 from celeriac.schedule.dispatch import DISPATCH_BATCH_SIZE, ScheduleDispatcher
 from celeriac.schedule.leadership import LeaderElection
 from celeriac.schedule.ledger import ScheduleLedger
@@ -29,6 +30,7 @@ from celeriac.schedule.selection import CELERIAC_SCHEDULER, other_scheduler
 from celeriac.schedule.selection import is_celeriac_scheduler as is_celeriac_scheduler  # noqa: PLC0414 - released name
 from celeriac.schedule.slots import DeclaredSchedule
 from celeriac.schedule.stored import StoredScheduleReader, StoredSchedules, logging_store_errors
+from celeriac.schedule.tables import has_django_beat_tables
 from celeriac.schedule.watchlist import WatchlistWriter
 from celeriac.schedule.wrapped_entries import BeatPublisher
 from celeriac.system.clock import SYSTEM, Clock
@@ -166,6 +168,8 @@ def remove_schedules_unsupported_by_scheduler(app: Any, scheduler: str) -> None:
         if isinstance(clock, PlannedSchedule):
             has_other_time_zone = clock.planned.cron and clock.planned.timezone != str(app.timezone)
             key = "at" if clock.planned.at else "timezone" if has_other_time_zone else None
+            if clock.planned.cron and has_last_day(clock.planned.cron):
+                key = "cron"
         if key is None:
             supported[name] = entry
         else:
@@ -248,6 +252,7 @@ class Scheduler(InMemoryBeatScheduler):
     """A Celery beat scheduler that sends tasks only while it holds the lease."""
 
     Entry = ScheduleEntry
+    sends_only_stored = False
 
     def __init__(
         self, app: Any, *args: Any, lazy: bool = False, clock: Clock = SYSTEM, **kwargs: Any
@@ -283,7 +288,9 @@ class Scheduler(InMemoryBeatScheduler):
                 leadership, dispatcher, ledger, open_reader, self._is_broker_reachable, self._clock, watchlist
             )
 
-        self._loops = [create_loop(ScheduleLedger(store, plan.name), lambda: self._reader)]
+        self._loops = []
+        if not self.sends_only_stored:
+            self._loops.append(create_loop(ScheduleLedger(store, plan.name), lambda: self._reader))
         # Compete for the second lease only after the first schedule has been stored.
         self._stored_loop = create_loop(stored.ledger, lambda: StoredScheduleReader(stored, self._clock))
         self._has_stored = StoredScheduleReader(stored, self._clock).may_have_changed_since_last_read
@@ -299,7 +306,7 @@ class Scheduler(InMemoryBeatScheduler):
         try:
             if self._stored_loop not in self._loops and self._has_stored():
                 self._loops.append(self._stored_loop)
-            return min(_LONGEST_SLEEP_S, *(loop.tick() for loop in self._loops))
+            return min([_LONGEST_SLEEP_S, *(loop.tick() for loop in self._loops)])
         finally:
             self._in_tick = False
 
@@ -334,3 +341,15 @@ class Scheduler(InMemoryBeatScheduler):
             self._publisher.close()
             store.close()
         super().close()
+
+
+class StoredScheduler(Scheduler):
+    """Sends only the stored schedules, and leaves the application's own to whichever scheduler sends them."""
+
+    sends_only_stored = True
+
+
+def on_demand_scheduler_class(app: Any) -> str:
+    """Return the scheduler of a beat that the plan does not ask for, which must not duplicate another's tasks."""
+    has_own = app.conf.beat_schedule or has_django_beat_tables() or other_scheduler(app)
+    return f"{__name__}:{StoredScheduler.__name__}" if has_own else CELERIAC_SCHEDULER

@@ -20,6 +20,7 @@ import msgspec
 from msgspec.structs import replace
 
 from celeriac.coordination import ABSENT, ConditionalWrite, Coordination, LeaseTerm
+from celeriac.coordination.document_reader import schedule_index_key
 from celeriac.errors import CoordinationError, CoordinationUnavailable, ScheduleError
 from celeriac.events import emit
 from celeriac.schedule.dispatch import DISPATCH_BATCH_SIZE, MAX_QUEUED_OCCURRENCES
@@ -40,17 +41,12 @@ _MAX_WRITE_ATTEMPTS = 50
 Edit = Callable[[ScheduleState | None], ScheduleState | None]
 
 
-def index_key(project: str) -> str:
-    """Return the key of the index's head, which exists once a project has stored a schedule."""
-    return f"{project}/schedule-index"
-
-
 class StoredSchedules:
     """Lists, writes and deletes one project's stored schedules. Methods raise `CoordinationError` on failure."""
 
     def __init__(self, store: Coordination, project: str) -> None:
         self._store = store
-        self._index = index_key(project)
+        self._index = schedule_index_key(project)
         self._watchlist = f"{project}/schedule-watchlist"
         self.ledger = ScheduleLedger(store, project, kind="stored-schedule")
 

@@ -28,6 +28,7 @@ from celeriac.supervise.instance import SupervisorLock
 from celeriac.supervise.output import PrefixedOutput
 from celeriac.supervise.process import SupervisedProcess
 from celeriac.supervise.restart import POLL_S, RestartRequest, RestartRequestAndStatusFiles, RestartStatus
+from celeriac.system.deadlines import start_call
 from celeriac_probe import heartbeats
 
 #: Stop the notifier before it can report the shutdown, then producers, the recorder after the workers' last dead
@@ -37,6 +38,7 @@ DRAIN_ORDER = ("notifier", "beat", "worker", "recorder", "metrics", "console", "
 FINISHED, FORCED = 0, 1
 
 _SCALE_EVERY_S = 1.0
+_BEAT_CHECK_EVERY_S = 5.0
 
 _STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
@@ -73,6 +75,7 @@ class Supervisor:
         companion: A command to run once all processes are ready. They stop when it exits.
         elastic: Returns the autoscaled pools of the most recently read plan.
         worker: Returns the process for a pool and a replica number. `celeriac restart` requires it.
+        beat: Returns a beat if one has become necessary. It is called in a thread while none is running.
     """
 
     def __init__(
@@ -88,6 +91,7 @@ class Supervisor:
         companion: ForegroundUserCommand | None = None,
         elastic: Callable[[], AutoscaledPoolGroup | None] = _no_autoscaler,
         worker: Callable[[str, int], Process] | None = None,
+        beat: Callable[[], Process | None] | None = None,
     ) -> None:
         self._processes = tuple(processes)
         self._folder = folder
@@ -100,6 +104,7 @@ class Supervisor:
         self._get_autoscaler = elastic
         self._scaling: asyncio.Task[None] | None = None
         self._worker = worker
+        self._beat = beat
         self._restart_files = RestartRequestAndStatusFiles(instance.folder)
         #: Held during a reload or a restart, which must not overlap with each other or with scaling.
         self._replacement_lock = asyncio.Lock()
@@ -131,6 +136,8 @@ class Supervisor:
                 watchers.append(asyncio.create_task(self._reload_on_file_changes(self._reload)))
             if self._worker is not None:
                 watchers.append(asyncio.create_task(self._handle_restart_requests()))
+            if self._beat is not None:
+                watchers.append(asyncio.create_task(self._start_beat_when_needed(self._beat)))
             companion_task = None
             if self._companion is not None:
                 companion_task = asyncio.create_task(self._run_user_command_then_shut_down(self._companion))
@@ -185,6 +192,19 @@ class Supervisor:
             changed=self._write_state_file,
             hold=self._reload is not None,
         )
+
+    async def _start_beat_when_needed(self, find_beat: Callable[[], Process | None]) -> None:
+        def has_beat() -> bool:
+            return any(child.process.kind == "beat" for child in self._supervised)
+
+        while True:
+            await asyncio.sleep(_BEAT_CHECK_EVERY_S)
+            beat = None if has_beat() else await asyncio.wrap_future(start_call(find_beat))
+            if beat is not None and not (has_beat() or self._replacement_lock.locked()):
+                self._output.register_process_names([beat.name])
+                self._supervised.append(child := self._create_supervised_process(beat))
+                child.start()
+                self._write_state_file()
 
     async def _run_autoscaling(self, autoscaler: AutoscaledPoolGroup) -> None:
         """Adjust the number of workers in the autoscaled pools every second, until cancelled."""

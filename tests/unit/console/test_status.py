@@ -138,6 +138,7 @@ def test_stored_schedules_are_set_searched_paged_edited_and_deleted(console, mon
         for page in (client.get(path), client.get(path, headers=JSON)):
             assert page.status_code == 200
             assert "ann@" not in page.text
+    assert all(f'name="{key}"' in client.get("/set-schedule").text for key in Schedule.__struct_fields__)
     form = client.get("/set-schedule?name=eu/1", headers=JSON).json()["fields"]
     assert client.post("/schedules", json=form).json()["data"] == {"is_changed": False}
     assert client.post("/schedules", json={**form, "name": "copy"}).json()["error"]["code"] == "CONSOLE-038"

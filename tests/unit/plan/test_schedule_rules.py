@@ -45,7 +45,7 @@ def test_every_kind_of_schedule_is_valid(declared: dict[str, Any]) -> None:
         ({"at": "2026-12-24T18:00", "sun": "sunset", "place": "1, 1"}, "PLAN-050"),
         ({"at": "tomorrow"}, "PLAN-054"),
         ({"at": "2026-02-30T18:00"}, "PLAN-054"),
-        ({"at": "2026-12-24T18:00+01:00"}, "PLAN-054"),
+        ({"at": "2026-12-24T18:00+25:00"}, "PLAN-054"),
         ({"at": "2026-12-24T18:00", "overlap": "skip"}, "PLAN-055"),
         ({"cron": "0 9 * * *", "timezone": "Europe/Atlantis"}, "PLAN-056"),
         ({"cron": "0 9 * * *", "timezone": "../../etc/passwd"}, "PLAN-056"),

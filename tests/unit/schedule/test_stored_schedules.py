@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import random
 from collections import Counter
 from datetime import UTC, datetime, timedelta
@@ -10,11 +11,13 @@ from types import SimpleNamespace
 from zoneinfo import ZoneInfo
 
 import pytest
+from kombu.utils.imports import symbol_by_name
 from msgspec.structs import replace
 
 import celeriac
 from celeriac import Schedule
 from celeriac.cli.metrics import read_schedule_states
+from celeriac.cli.schedule import set_schedule
 from celeriac.control.acting import ROLES, Actor, acting_as
 from celeriac.control.policies import schedules as service_module
 from celeriac.control.policies.schedules import ScheduleService
@@ -26,7 +29,7 @@ from celeriac.publish.publisher import Publisher
 from celeriac.schedule import scheduler as scheduler_module
 from celeriac.schedule.definitions import encode_definition
 from celeriac.schedule.ledger import ScheduleState
-from celeriac.schedule.scheduler import Scheduler
+from celeriac.schedule.scheduler import Scheduler, on_demand_scheduler_class
 from celeriac.schedule.stored import StoredSchedules
 from celeriac.security import message_guard_of, new_key, new_signing_pair
 from celeriac.system.clock import Clock
@@ -473,3 +476,85 @@ def test_send_many_spreads_calls_over_a_duration(make_shop):
     for calls, over in (([task.s(1)], "soon"), ([task.s(1)], 60), ([task.s(1).set(countdown=5)], "1h")):
         with pytest.raises(CeleriacError, match="SEND-027"):
             celeriac.send_many(calls, over=over)
+
+
+@pytest.mark.parametrize("lost", ["shop/schedule-index", "shop/schedule-index/", "shop/stored-schedule/"])
+def test_saving_a_schedule_again_repairs_what_the_store_has_lost(make_shop, lost):
+    shop = make_shop()
+    shop.service.set("a", MINUTELY)
+    store = shop.open_store()
+    keys = store.document_keys(lost) if lost.endswith("/") else [lost]
+    for key in keys:
+        assert store.compare_and_swap(key, store.load_document(key).version, b"", timedelta(seconds=1))
+    shop.now += 2
+    beat = shop.beat()
+    assert shop.run(beat, 4) == []
+
+    shop.service.set("a", MINUTELY)
+
+    assert shop.run(beat, 30) == [("a", START + 30)]
+
+
+def test_beat_that_up_adds_leaves_the_applications_schedules_alone(make_shop):
+    shop = make_shop()
+    assert symbol_by_name(on_demand_scheduler_class(shop.app)) is Scheduler
+    shop.app.conf.beat_schedule = {"own": {"task": "shop.report", "schedule": 10.0, "args": [2]}}
+    shop.service.set("a", MINUTELY)
+    shop.opened.append(symbol_by_name(on_demand_scheduler_class(shop.app))(shop.app, clock=shop.clock))
+    assert shop.run(shop.opened[-1], 40) == [("a", START + 30)]
+    assert shop.service.beat_leader_lease() is None
+
+
+@pytest.mark.parametrize(
+    ("cron", "days"),
+    [
+        ("0 9 L * *", ["05-31", "06-30", "07-31"]),
+        ("0 9 15,l 2 *", ["02-15", "02-28", "02-15", "02-29"]),
+        ("0 9 L * fri", ["07-31", "04-30", "12-31"]),
+    ],
+)
+def test_cron_can_name_the_last_day_of_the_month(make_shop, cron, days):
+    shop = make_shop()
+    shop.service.set("a", Schedule(task="shop.report", cron=cron, timezone="Asia/Tokyo", args=[1]))
+    (runs,) = shop.service.upcoming_runs(["a"], len(days))
+    assert [f"{datetime.fromtimestamp(slot, ZoneInfo('Asia/Tokyo')):%m-%d}" for slot in runs.slots] == days
+    assert shop.service.schedule_reports(["a"])[0].when == f"{cron.replace('l', 'L')} Asia/Tokyo"
+
+
+@pytest.mark.parametrize(
+    ("at", "utc"),
+    [
+        (datetime(2026, 12, 24, 18), "2026-12-24 17:00:00"),
+        (datetime(2026, 12, 24, 18, 0, 0, 1, UTC), "2026-12-24 18:00:01"),
+        (datetime(2026, 10, 25, 2, 30, tzinfo=ZoneInfo("Europe/Berlin")), "2026-10-25 00:30:00"),
+        (datetime(2026, 10, 25, 2, 30, fold=1, tzinfo=ZoneInfo("Europe/Berlin")), "2026-10-25 01:30:00"),
+        ("2026-12-24T18:00+09:00", "2026-12-24 09:00:00"),
+        ("2026-12-24T18:00:00Z", "2026-12-24 18:00:00"),
+    ],
+)
+def test_one_off_time_can_be_a_datetime_or_have_an_offset(make_shop, at, utc):
+    shop, schedule = make_shop(), Schedule(task="shop.report", at=at, timezone="Europe/Berlin", args=[1])
+    shop.service.set("a", schedule)
+    assert shop.service.upcoming_runs(["a"])[0].slots == (datetime.fromisoformat(f"{utc}Z").timestamp(),)
+    assert shop.service.stored_schedule("a") == schedule
+
+
+def test_every_field_reaches_beat_from_the_plan_as_from_the_store_and_has_an_option(make_shop):
+    common = {"task": "shop.report", "args": (1,), "queue": "default", "jitter": "5s", "catch_up": "all"}
+    samples = {
+        "cron": {**common, "cron": "@daily", "timezone": "Asia/Tokyo", "overlap": "skip"},
+        "every": {**common, "every": "1h", "args": (), "kwargs": {"customer": 1}},
+        "at": {**common, "at": "2030-01-01T00:00"},
+        "sun": {**common, "sun": "sunset", "place": "52, 13"},
+    }
+    fields = set(Schedule.__struct_fields__)
+    assert {key for sample in samples.values() for key in sample} == fields
+    assert fields <= {option.name for option in set_schedule.params}
+    schedules = {name: Schedule(**sample) for name, sample in samples.items()}
+    planned, stored = make_shop(schedules=schedules), make_shop()
+    for name, schedule in schedules.items():
+        stored.service.set(name, schedule)
+        (first,), (second,) = (shop.service.get([name]) for shop in (planned, stored))
+        assert [list(first.args), first.kwargs] == list(second.arguments())
+        differing = {"source": "plan", "load_arguments": None, "args": first.args, "kwargs": first.kwargs}
+        assert dataclasses.replace(second, **differing) == first

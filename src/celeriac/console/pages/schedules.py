@@ -35,10 +35,18 @@ from celeriac.message.description import TaskDescription
 from celeriac.message.user_data import Masked, Public
 from celeriac.pending.states import state_word
 from celeriac.plan import Schedule
+from celeriac.plan.kinds import parse_struct_docstring, table_fields_by_name
 from celeriac.records import FINAL, RunFilter
 from celeriac.units import format_count, format_duration
 
 _UPCOMING, _RECENT_RUNS, _PAGE_SIZE = 3, 10, 50
+_DESCRIPTIONS = parse_struct_docstring(Schedule).fields
+#: The form has an input for every field of a schedule. Those that are not listed here have their own markup.
+_INPUTS = [
+    (field, _DESCRIPTIONS[name].replace("`", ""))
+    for name, field in table_fields_by_name(Schedule).items()
+    if name not in ("task", "args", "kwargs", "queue")
+]
 
 
 class Outcomes(msgspec.Struct, frozen=True, kw_only=True):
@@ -183,12 +191,17 @@ def show_schedule_form(context: ConsoleContext, request: PageRequest) -> PageCon
         values = {**msgspec.structs.asdict(schedule), "name": name}
         for key, (masked, _) in _masked_arguments(context, request, schedule).items():
             values[key] = json.dumps(masked, ensure_ascii=False)
-        fields = {
-            key: format_duration(value) if isinstance(value, timedelta) else value or ""
-            for key, value in values.items()
-        }
+        fields = {key: _format_field(value) for key, value in values.items()}
     tasks, queues = tuple(app_task_names(context.app())), tuple(context.plan.queues)
-    return PageContent(ScheduleForm(tasks=tasks, queues=queues, fields=fields))
+    return PageContent(ScheduleForm(tasks=tasks, queues=queues, fields=fields), {"inputs": _INPUTS})
+
+
+def _format_field(value: object) -> str:
+    if isinstance(value, timedelta):
+        return format_duration(value)
+    if isinstance(value, str | None):
+        return value or ""
+    return json.dumps(value)
 
 
 def set_schedule(context: ConsoleContext, request: PageRequest) -> ActionResult:
@@ -205,9 +218,18 @@ def set_schedule(context: ConsoleContext, request: PageRequest) -> ActionResult:
     for key, edited in given.items():
         restored = restore_masked_values(edited, *hidden.get(key, (None, False)), key)
         keys[key] = typed_json.loads(json.dumps(restored))
+    for field, _ in _INPUTS:
+        if field.name in keys and field.kind.base not in ("text", "choice", "duration"):
+            with suppress(
+                ValueError, RecursionError
+            ):  # Validation reports text in the place of another type.
+                keys[field.name] = json.loads(keys[field.name])
     with open_schedule_service(context.app()) as service:
         is_changed = service.set(name, Schedule(task=task, **keys))
+        reason = service.why_unsent()
     said = f'Saved schedule "{name}".' if is_changed else f'Schedule "{name}" is unchanged.'
+    if reason:
+        said += f" However, {reason}."
     return ActionResult(said, _page_path(name), {"is_changed": is_changed})
 
 
@@ -313,7 +335,7 @@ _FORM = PageRoute(
     permission="schedule",
 )
 _FIELDS = {
-    **{key: f"As `{key}` of a schedule in the plan." for key in Schedule.__struct_fields__},
+    **_DESCRIPTIONS,
     "name": "The schedule's name.",
     "args": "Positional arguments, as a JSON list.",
     "kwargs": "Keyword arguments, as a JSON object.",

@@ -5,10 +5,11 @@ from __future__ import annotations
 import dataclasses
 from collections import ChainMap
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import closing, contextmanager, suppress
+from contextlib import closing, contextmanager
 from datetime import UTC, datetime
 from difflib import get_close_matches
 from itertools import islice
+from typing import Literal
 from uuid import uuid4
 
 import msgspec
@@ -18,7 +19,8 @@ from msgspec.structs import replace
 
 from celeriac.compat.python import cached_property
 from celeriac.compat.sending import describe_argument_mismatch
-from celeriac.control.acting import audited_action
+from celeriac.control.acting import AuditedAction, audited_action
+from celeriac.control.policies.beats import explain_missing_beat, require_store_that_beat_can_read
 from celeriac.control.policies.occurrences import Occurrence, OccurrenceRuns
 from celeriac.coordination import ABSENT, LeaseTerm, open_coordination
 from celeriac.errors import CeleriacError, ScheduleError
@@ -27,7 +29,17 @@ from celeriac.plan import Schedule
 from celeriac.plan.check import verify_schedule
 from celeriac.plan.report import truncate_known_values
 from celeriac.plan.rules.queues import application_task_names
+from celeriac.publish.fallback import is_in_outbox_block
 from celeriac.redaction import shell_quote
+from celeriac.schedule.changes import (
+    Outcome,
+    ScheduleChange,
+    ScheduleEditor,
+    invalid_schedule_error,
+    is_staged,
+    pause_entry,
+    resume_entry,
+)
 from celeriac.schedule.definitions import declare_definition, decode_definition, encode_definition
 from celeriac.schedule.dispatch import DISPATCH_BATCH_SIZE, apply_changes
 from celeriac.schedule.leadership import beat_lease_name
@@ -38,7 +50,7 @@ from celeriac.schedule.reading import app_plan_or_default, read_enabled_schedule
 from celeriac.schedule.selection import other_scheduler
 from celeriac.schedule.sending import ScheduledTask, SchedulePublisher, has_task_ended
 from celeriac.schedule.slots import Arguments, DeclaredSchedule, count_missed_occurrences, occurrences_after
-from celeriac.schedule.stored import StoredSchedules, conflict_error, retime_entry
+from celeriac.schedule.stored import StoredSchedules, conflict_error
 from celeriac.schedule.tables import find_django_beat_tables
 from celeriac.schedule.watchlist import WATCHLIST_SIZE
 from celeriac.system.clock import SYSTEM, Clock
@@ -48,7 +60,6 @@ from celeriac.units import format_count
 #: Beat writes a ledger entry only a few times per occurrence, so this many conflicts in a row indicate another
 #: problem.
 _MAX_WRITE_ATTEMPTS = 50
-_HORIZON_S = 36_525 * 86_400
 _MOVING = "`celeriac move` has stopped it. If that command was interrupted, repeat it"
 _UNSEEN = ScheduleState(text=OFF, settled=0.0)
 _Change = Callable[[DeclaredSchedule, ScheduleState], ScheduleState | None]
@@ -132,6 +143,7 @@ class ScheduleService:
         self._store = open_coordination(plan.coordination, plan.folder)
         self._ledger = ScheduleLedger(self._store, plan.name)
         self._stored = StoredSchedules(self._store, plan.name)
+        self._editor = ScheduleEditor(app, plan, self._store)
 
     @cached_property
     def _declared(self) -> dict[str, DeclaredSchedule]:
@@ -229,43 +241,29 @@ class ScheduleService:
         """
         with audited_action(self._plan, "schedule", f"schedule {name}") as action:
             self._validate(name, schedule)
-            definition = encode_definition(self._app, name, schedule, self._ledger.store_time())
-            new, deadline_s = declare_definition(self._app, name, definition), self._plan.beat.deadline
-            if new.fault or new.slots is None:
-                raise _invalid_schedule_error(name, str(new.fault), "correct the schedule or the plan")
-            times = new.slots
+            if self.beat_leader_lease() is None:
+                require_store_that_beat_can_read(self._plan, self._app)
+            now = self._ledger.store_time()
+            change = ScheduleChange("set", name, now, encode_definition(self._app, name, schedule, now))
+            return self._submit(change, action) != "unchanged"
 
-            def edit(entry: ScheduleState | None) -> ScheduleState | None:
-                now = self._ledger.store_time()
-                if entry is None or entry.text != times.text:
-                    _require_occurrence(name, times.next_occurrence_after(now), now)
-                if entry is None or entry.definition is None:
-                    action.outcome = "created"
-                    return ScheduleState(text=times.text, settled=now, definition=definition)
-                action.outcome = "changed"
-                with suppress(CeleriacError, ValueError):  # A definition that cannot be read is replaced.
-                    present, given = (
-                        decode_definition(self._app, name, it) for it in (entry.definition, definition)
-                    )
-                    action.outcome = "unchanged" if present == given else "changed"
-                # An unchanged schedule is still written if it is encrypted, so that it gets the newest key.
-                if (entry.definition.headers, entry.definition.body) == (definition.headers, definition.body):
-                    return None
-                old = declare_definition(self._app, name, entry.definition)
-                return replace(
-                    retime_entry(entry, old, new, now, deadline_s.total_seconds()), definition=definition
-                )
+    def why_unsent(self) -> str | None:
+        """Return why stored schedules are not being sent and how to fix that, or None if they are."""
+        is_led = self.beat_leader_lease() or self.beat_leader_lease(is_stored=True)
+        return None if is_led else explain_missing_beat(self._plan)
 
-            self._stored.write({name: edit})
-            return action.outcome != "unchanged"
+    def _submit(self, change: ScheduleChange, action: AuditedAction) -> Outcome:
+        outcome, is_staged = self._editor.submit(change)
+        action.outcome = f"{outcome}, if its transaction commits" if is_staged else outcome
+        return outcome
 
     def _validate(self, name: str, schedule: Schedule) -> None:
         if not (
             isinstance(name, str) and name.isprintable() and name == name.strip() and 0 < len(name) <= 200
         ):
-            raise _invalid_schedule_error(name, "its name is invalid", "use 1 to 200 printable characters")
+            raise invalid_schedule_error(name, "its name is invalid", "use 1 to 200 printable characters")
         if not isinstance(schedule, Schedule):
-            raise _invalid_schedule_error(
+            raise invalid_schedule_error(
                 name, f"it is a {type(schedule).__name__}", "pass a celeriac.Schedule"
             )
         self._require_not_declared(name)
@@ -274,7 +272,7 @@ class ScheduleService:
             self._app.loader.import_default_modules()
         verify_schedule(self._plan, name, schedule, application_task_names(self._app.tasks))
         if not (isinstance(schedule.args, tuple) and isinstance(schedule.kwargs, dict)):
-            raise _invalid_schedule_error(
+            raise invalid_schedule_error(
                 name, "its arguments are invalid", "pass a list as args, a dict as kwargs"
             )
         self._check_arguments(name, schedule.task, (schedule.args, schedule.kwargs))
@@ -314,15 +312,11 @@ class ScheduleService:
             ScheduleError: If the schedule is read-only.
         """
         with audited_action(self._plan, "schedule", f"schedule {name}") as action:
-            for _ in range(_MAX_WRITE_ATTEMPTS):
-                if not (pages := list(self._stored.read([name]))):
-                    self._require_not_declared(name)
-                    action.outcome = "not found"
-                    return False
-                if self._stored.delete(pages):
-                    action.outcome = "deleted"
-                    return True
-            raise conflict_error(name)
+            if not any(self._stored.read([name])):
+                self._require_not_declared(name)
+            return (
+                self._submit(ScheduleChange("delete", name, self._ledger.store_time()), action) == "deleted"
+            )
 
     def recent_occurrences(self, name: str) -> list[Occurrence]:
         """Return the last ten occurrences that beat handled, newest first, with the states of their runs."""
@@ -364,6 +358,7 @@ class ScheduleService:
             count = sum(occurrence.is_selected for occurrence in found)
             if dry_run:
                 return found
+            _require_no_transaction("a backfill")
             with audited_action(self._plan, "run", f"schedule {name} from {start} to {end}") as action:
                 if declared.overlap != "allow" and count > 1 and not force:
                     raise ScheduleError(
@@ -436,14 +431,7 @@ class ScheduleService:
         called.
         """
         self._require_celeriac_scheduler("a schedule cannot be paused")
-        now = self._clock.wall()
-
-        def mark_paused(_: DeclaredSchedule, entry: ScheduleState) -> ScheduleState | None:
-            if entry.paused_at is not None and entry.paused_until == until:
-                return None
-            return replace(entry, paused_at=entry.paused_at or now, paused_until=until)
-
-        return self._update_schedules_with_audit("pause", names, mark_paused)
+        return self._set_paused("pause", names, until)
 
     def skip_next_run(self, name: str) -> float:
         """Skip a schedule's next occurrence, and return its time in epoch seconds.
@@ -475,25 +463,40 @@ class ScheduleService:
     def resume(self, names: Iterable[str]) -> list[str]:
         """Resume schedules, and return those that were paused. Occurrences that fell within the pause are not sent."""
         self._require_celeriac_scheduler("a schedule cannot be resumed")
+        return self._set_paused("resume", names)
+
+    def _set_paused(
+        self, verb: Literal["pause", "resume"], names: Iterable[str], until: float | None = None
+    ) -> list[str]:
+        """Pause or resume several schedules under one audit entry, and return the names of those that changed."""
         now = self._clock.wall()
 
-        def mark_resumed(declared: DeclaredSchedule, entry: ScheduleState) -> ScheduleState | None:
-            if entry.paused_at is None:
-                return None
-            return replace(
-                entry, paused_at=None, paused_until=None, settled=max(entry.settled, now - declared.offset_s)
+        def change(declared: DeclaredSchedule, entry: ScheduleState) -> ScheduleState | None:
+            return (
+                pause_entry(entry, now, until)
+                if verb == "pause"
+                else resume_entry(entry, now - declared.offset_s)
             )
 
-        return self._update_schedules_with_audit("resume", names, mark_resumed)
-
-    def _update_schedules_with_audit(self, verb: str, names: Iterable[str], change: _Change) -> list[str]:
-        """Apply a change to several schedules under one audit entry, and return the names of those that changed."""
-        selected = self.get(names)
-        with audited_action(
-            self._plan, verb, f"schedule {', '.join(declared.name for declared in selected)}"
-        ) as entry:
-            changed = [declared.name for declared in selected if self._update_ledger_entry(declared, change)]
+        named = list(names) or self.find_names()
+        # The store does not have the schedules that the caller's transaction has created.
+        if unstaged := [name for name in named if not is_staged(name)]:
+            self.get(unstaged)
+        if declared := [name for name in named if name in self._declared]:
+            _require_no_transaction(f'"{declared[0]}" is not a stored schedule, so its pause')
+        with audited_action(self._plan, verb, f"schedule {', '.join(named)}") as entry:
+            changed = []
+            for name in named:
+                if name in self._declared:
+                    is_changed = self._update_ledger_entry(self._declared[name], change)
+                else:
+                    request = ScheduleChange(verb, name, self._ledger.store_time(), until=until)
+                    is_changed = self._editor.submit(request)[0] == "changed"
+                if is_changed:
+                    changed.append(name)
             entry.outcome = f"changed {', '.join(changed) or 'none'}"
+            if is_in_outbox_block():
+                entry.outcome += ", if its transaction commits"
             return changed
 
     def get(self, names: Iterable[str] = ()) -> list[DeclaredSchedule]:
@@ -638,16 +641,14 @@ def _send_time(declared: DeclaredSchedule, occurrence: float | None) -> float | 
     return None if occurrence is None else occurrence + declared.offset_s
 
 
-def _require_occurrence(name: str, first: float | None, now: float) -> None:
-    if first is None:
-        raise _invalid_schedule_error(name, "its time has passed", "choose a time in the future")
-    # Dates end with the year 9999, and one time beyond that could not be shown on any page that lists it.
-    if first - now > _HORIZON_S:
-        raise _invalid_schedule_error(name, "it is over a hundred years away", "pause or delete it instead")
-
-
-def _invalid_schedule_error(name: object, problem: str, fix: str) -> ScheduleError:
-    return ScheduleError("SCHED-011", f"schedule {name!r:.100} cannot be set: {problem}.", fix=fix)
+def _require_no_transaction(subject: str) -> None:
+    if is_in_outbox_block():
+        raise ScheduleError(
+            "SCHED-031",
+            f"{subject} cannot be part of a transaction. Nothing was changed.",
+            at="celeriac.outbox()",
+            fix="make this call after the commit",
+        )
 
 
 def _time_zone_name(declared: DeclaredSchedule) -> str:

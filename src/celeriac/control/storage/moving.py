@@ -302,7 +302,7 @@ def _move_schedule_state(old: Plan, new: Plan) -> tuple[str, ...]:
         closing(open_coordination(new.coordination, new.folder)) as new_store,
     ):
         old_ledger, new_ledger = ScheduleLedger(old_store, old.name), ScheduleLedger(new_store, new.name)
-        for name in old.schedules:
+        for name in dict.fromkeys([*old.schedules, *old_ledger.names_in_code()]):
             while (page := old_ledger.read(name)) is not None and new_ledger.read(name) is None:
                 paused = msgspec.structs.replace(page.entry, paused_at=time.time(), paused_until=None)
                 # The write is conditional, so an occurrence that is being sent now is included.

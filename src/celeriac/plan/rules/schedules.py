@@ -39,8 +39,8 @@ def validate_schedules(plan: Plan, report: ProblemReport, task_names: Collection
             ("coordination",),
             "PLAN-096",
             "beat elects its leader through a local SQLite file, so a beat process on another host would "
-            "send every scheduled task a second time.",
-            fix="set coordination to a shared Redis or PostgreSQL server, or run beat on only one host",
+            "send every scheduled task a second time. It would not see the stored schedules either.",
+            fix="set coordination to a shared Redis or PostgreSQL server, unless all processes run on one host",
             severity="warning",
             needs=[("broker",), ("state",)],
         )
@@ -77,7 +77,7 @@ def _check_one_off_schedule_time(report: ProblemReport, path: PlanPath, schedule
         report.add(
             (*path, "at"),
             "PLAN-054",
-            f'"{truncate_text(schedule.at)}" is not a valid local date and time.',
+            f'"{truncate_text(str(schedule.at))}" is not a valid local date and time.',
             fix='use the form "2026-12-24T18:00", and set the time zone with `timezone`',
         )
     if schedule.overlap != "allow":

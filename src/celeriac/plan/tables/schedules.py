@@ -3,21 +3,24 @@
 from __future__ import annotations
 
 from contextlib import suppress
-from datetime import timedelta
+from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 import msgspec
 
 from celeriac.plan.tables import Duration, RangeConstraint
+from celeriac.plan.times import to_local_time
 from celeriac.units import parse_duration
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    # Callers may pass a string and a list.
+    # Callers may pass a datetime, a string and a list.
+    Moment = str | datetime
     Jitter = timedelta | str
     Arguments = Sequence[Any]
 else:
+    Moment = str
     Jitter = Annotated[timedelta, RangeConstraint(0.001, 31 * 86_400)]
     Arguments = tuple[Any, ...]
 
@@ -35,7 +38,8 @@ class Schedule(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     task: The full name of the task.
     cron: A five-field cron expression, such as "0 9 * * mon-fri", or a shortcut such as "@daily".
     every: A fixed interval, aligned to the Unix epoch. For example, "5m" runs at :00, :05, :10 and so on.
-    at: A single date and time, such as "2026-12-24T18:00".
+    at: A single date and time, such as "2026-12-24T18:00". It is in `timezone`, unless it has an offset. In Python,
+        it can be a `datetime`.
     sun: A solar event at `place`. Requires the `sun` extra.
     place: The latitude and longitude for `sun`, in degrees, such as "52.52, 13.40".
     timezone: The time zone for `cron` and `at`, such as "Europe/Berlin".
@@ -51,7 +55,7 @@ class Schedule(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     task: str
     cron: str | None = None
     every: Duration | None = None
-    at: str | None = None
+    at: Moment | None = None
     sun: SunEvent | None = None
     place: str | None = None
     timezone: str = "UTC"
@@ -65,11 +69,21 @@ class Schedule(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     def __post_init__(self) -> None:
         if isinstance(self.args, list):
             msgspec.structs.force_setattr(self, "args", tuple(self.args))
+        if isinstance(self.at, str | datetime) and isinstance(self.timezone, str):
+            with suppress(ValueError, OverflowError):  # Validation reports it.
+                at, timezone = to_local_time(self.at, self.timezone)
+                msgspec.structs.force_setattr(self, "at", at)
+                msgspec.structs.force_setattr(self, "timezone", timezone)
         # Applications write durations as a plan file does. Validation reports the text that is not a duration.
         for key in ("every", "jitter"):
             if isinstance(text := getattr(self, key), str):
                 with suppress(ValueError):
                     msgspec.structs.force_setattr(self, key, parse_duration(text))
+
+    @property
+    def send_options(self) -> dict[str, Any]:
+        """The options of `apply_async` that the schedule sets."""
+        return {"queue": self.queue} if self.queue else {}
 
 
 class Beat(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -78,7 +92,7 @@ class Beat(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
     lease: How long the leader may be unresponsive before another process takes over.
     deadline: How late an occurrence may be sent. After that, it counts as missed and `catch_up` applies.
     replicas: The number of beat processes that `celeriac up` starts. Defaults to 1 if the plan has schedules. Set it
-        to 1 if your schedules are defined only in code, or created at run time.
+        to 1 if your schedules are defined only in code, or if a rendered deployment stores schedules at run time.
     """
 
     lease: Annotated[timedelta, RangeConstraint(1, 3600)] = timedelta(seconds=10)

@@ -9,7 +9,7 @@ from typing import Any, ParamSpec, TypeVar
 from celeriac.errors import SendingError
 from celeriac.message import TaskMessage
 from celeriac.plan.brokers import capabilities_of
-from celeriac.publish.fallback import CURRENT_OUTBOX_BLOCK, is_new_task_message
+from celeriac.publish.fallback import CURRENT_OUTBOX_BLOCK, SCHEDULE_CHANGE, is_new_task_message
 from celeriac.publish.outbox.relay import get_relay
 from celeriac.publish.outbox.transactions import (
     AsyncPsycopgTransaction,
@@ -25,7 +25,7 @@ def outbox(database: Any = "default") -> OutboxContext:
     """Publish the tasks sent in this block when the database transaction commits, or never if it rolls back.
 
     Use it with `with` or `async with`, or as the decorator of a plain function. `delay()` returns a result as usual.
-    Do not wait for it before the commit.
+    Do not wait for it before the commit. `Operator`'s changes to stored schedules are part of the transaction too.
 
     Args:
         database: A SQLAlchemy `Session`, `scoped_session` or `Connection`, a psycopg `Connection`, the async variant
@@ -93,6 +93,7 @@ class _TransactionMessageStore:
         self.transaction = transaction
         # A coroutine that was started in the block inherits its context and can outlive it.
         self.is_open = True
+        self.schedules: dict[str, Any] = {}
 
     def store_messages(self, app: Any, messages: Sequence[TaskMessage]) -> bool:
         """Write messages in the transaction, or return False if they must be published immediately."""
@@ -109,4 +110,4 @@ def _belongs_in_outbox(app: Any, message: TaskMessage) -> bool:
     # Control commands are excluded because the caller is waiting for their replies.
     if message.is_task:
         return is_new_task_message(message) and not message.headers.get("replaced_task_nesting")
-    return bool(message.exchange == app.conf.event_exchange)
+    return bool(message.content_type == SCHEDULE_CHANGE or message.exchange == app.conf.event_exchange)

@@ -8,12 +8,13 @@ import random
 import threading
 import time
 import weakref
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Sequence
 from contextlib import closing, suppress
 from typing import Any
 
 from celery import signals
 
+from celeriac.errors import CeleriacError, CoordinationError
 from celeriac.events import emit
 from celeriac.publish.draining import (
     BrokerOutage,
@@ -26,6 +27,7 @@ from celeriac.publish.outbox.databases import outbox_not_configured_error
 from celeriac.publish.outbox.destination import OutboxTableLocator
 from celeriac.publish.outbox.direct import DirectBrokerInserter
 from celeriac.publish.outbox.store import Outbox, OutboxLocked
+from celeriac.publish.spool import SpoolRecord
 from celeriac.runtime import runtime_of
 from celeriac.system.forks import ProcessLocal, protect_inherited_from_gc, reset_after_fork, reset_if_forked
 from celeriac.system.loops import BackgroundLoop
@@ -58,17 +60,38 @@ def drain_outbox(outbox: Outbox, send: StoredMessageSender) -> tuple[int, bool]:
         OutboxLocked: If another process is publishing from the same SQLite file.
     """
     published, last_id, full_queues = 0, 0, set[str]()
+    is_store_available = True
     while True:
         try:
             with outbox.lock_pending_rows(last_id, _BATCH_SIZES[send.takes_once]) as records:
                 if not records:
-                    return published, bool(full_queues)
+                    return published, bool(full_queues) or not is_store_available
                 last_id = records[-1].number
-                published += publish_and_delete_records(outbox, send, records, full_queues)
+                changes = [record for record in records if record.payload.startswith(b"{")]
+                is_store_available = is_store_available and _change_schedules(outbox, send.app, changes)
+                if messages := [record for record in records if record not in changes]:
+                    published += publish_and_delete_records(outbox, send, messages, full_queues)
         except OutboxLocked:
             if not published:
                 raise
             return published, True
+
+
+def _change_schedules(outbox: Outbox, app: Any, changes: Sequence[SpoolRecord]) -> bool:
+    """Apply and delete staged changes to schedules, in order. Return False if the remaining ones must wait."""
+    for change in changes:
+        apply = runtime_of(app).change_schedule
+        assert apply is not None
+        try:
+            apply(app, change.payload)
+        except CoordinationError as error:
+            emit("schedule", "schedule.store_unavailable", error=error.message)
+            return False
+        except (CeleriacError, ValueError) as error:
+            outbox.quarantine(change.number, str(error))
+        else:
+            outbox.remove([change.number])
+    return True
 
 
 def drain_outbox_completely(outbox: Outbox, send: StoredMessageSender) -> int:

@@ -26,6 +26,7 @@ from celeriac.compat.sqlalchemy import (
 from celeriac.errors import SendingError
 from celeriac.message import TaskMessage
 from celeriac.message.codec import encode_record
+from celeriac.publish.fallback import SCHEDULE_CHANGE
 from celeriac.publish.outbox.databases import unsupported_database_error
 from celeriac.publish.outbox.destination import CallerConnection
 from celeriac.publish.outbox.direct import InsertStatement
@@ -139,7 +140,7 @@ def _to_outbox_row(message: TaskMessage) -> dict[str, Any]:
         "written_at": time.time(),
         "task": str(message.headers["task"]) if message.is_task else None,
         "task_id": message.id if message.is_task else None,
-        "payload": encode_record([message]),
+        "payload": message.body if message.content_type == SCHEDULE_CHANGE else encode_record([message]),
     }
 
 
