@@ -131,6 +131,7 @@ nav:
       - docs/reference/redis.md
       - docs/reference/rabbitmq.md
       - docs/reference/sqs.md
+      - docs/reference/hosted-services.md
       - docs/reference/executors.md
       - docs/reference/libraries.md
       - docs/reference/autoscaling.md

@@ -292,6 +292,7 @@ VOCABULARY: dict[str, tuple[int, str]] = {
         logging.WARNING,
         "schedule {schedule} continues from now, after a beat whose clock was {ahead_s:.0f} s ahead",
     ),
+    "schedule.unsent": (logging.WARNING, "a schedule was saved, but {error}"),
     "schedule.faulty": (logging.ERROR, "schedule {schedule} is invalid and will not run: {error}"),
     "schedule.trouble": (logging.ERROR, "schedule {schedule} cannot be handled, retrying: {error}"),
     "schedule.tables_unavailable": (
@@ -556,6 +557,7 @@ _THROTTLED_EVENTS = frozenset(
         "steps.waiting",
         "schedule.store_unavailable",
         "schedule.tables_unavailable",
+        "schedule.unsent",
     )
 )
 _THROTTLE_INTERVAL_S = 60.0

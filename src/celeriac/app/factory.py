@@ -200,6 +200,12 @@ def _prepare_executor_on_worker_init(**kwargs: Any) -> None:
     symbol_by_name("celeriac.executors.startup:on_worker_init")(**kwargs)
 
 
+def _change_schedule(app: Celery, payload: bytes) -> None:
+    from celeriac.schedule.changes import apply_staged_change  # noqa: PLC0415 - most processes never need it
+
+    apply_staged_change(app, payload)
+
+
 def _record_release(sender: Any, **_: Any) -> None:
     symbol_by_name("celeriac.app.releases:record_in_background")(sender)
 
@@ -223,6 +229,7 @@ def install_celeriac_on_app(app: Celery, plan: Plan) -> Celery:
             plan,
             LetterPublisher(app, plan.letters.queue),
             FlowControl(plan, app=app),
+            change_schedule=_change_schedule,
         ),
     )
     if app.amqp_cls == Celery.amqp_cls and "amqp" not in vars(app):

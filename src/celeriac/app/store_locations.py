@@ -260,10 +260,10 @@ def _list_contents(old: Plan, new: Plan) -> tuple[str, ...]:
         with closing(BlockedTaskStore(old, lambda: create_app_without_tasks(old))) as blocked:
             counts = {
                 "stored schedule": len(StoredSchedules(source.store, old.name).names()),
-                "blocked task": sum(row.count for row in blocked.count()),
+                "blocked task": sum(row.count or 0 for row in blocked.count()),
             }
         slots = uncopied_slots(source, target if has_target else None)
-        counts["checkpointed task"] = sum(1 for slot in slots if slot.head and not slot.head.has_ended)
+        counts["checkpointed task"] = len([slot for slot in slots if slot.head and not slot.head.has_ended])
     return tuple(format_count(count, noun) for noun, count in counts.items() if count)
 
 

@@ -340,7 +340,8 @@ def _check_tls_certificate_verification(plan: Plan, report: ProblemReport) -> No
                 "PLAN-085",
                 "this rediss URL does not set ssl_cert_reqs, so the certificate is not checked.",
                 known=["ssl_cert_reqs=required", "ssl_cert_reqs=optional", "ssl_cert_reqs=none"],
-                fix="end the URL in ?ssl_cert_reqs=required, with &ssl_ca_certs=/path for a private CA",
+                fix="end the URL in ?ssl_cert_reqs=required, with &ssl_ca_certs=/path for a private CA; "
+                "a provider that publishes no CA, such as Heroku, needs ?ssl_cert_reqs=none",
             )
 
         elif re.search(r"[?&]ssl_cert_reqs=(CERT_)?NONE(&|$)", url, re.IGNORECASE):
@@ -349,7 +350,8 @@ def _check_tls_certificate_verification(plan: Plan, report: ProblemReport) -> No
                 "PLAN-086",
                 "the server's certificate is not checked: "
                 "an attacker on the network can read and change the traffic.",
-                fix="write ssl_cert_reqs=required, with &ssl_ca_certs=/path for a private CA",
+                fix="write ssl_cert_reqs=required, with &ssl_ca_certs=/path for a private CA, "
+                "unless your provider publishes no CA",
                 severity="warning",
             )
 
