@@ -23,6 +23,11 @@ VERSIONS_lowest := celery==5.5.0 kombu==5.5.2 redis==5.0.1 sqlalchemy==2.0.0 amq
 VERSIONS_5.5 := celery==5.5.3 kombu==5.5.4 redis==5.2.1
 VERSIONS_5.6 := celery==5.6.3 kombu==5.6.2 redis==6.4.0
 VERSIONS_5.7 :=
+# Libraries that hook into Celery, and what they need. OpenTelemetry's instrumentation requires its own release of the SDK.
+VERSIONS_libraries := $(VERSIONS_5.6) celery-singleton==0.3.1 tenant-schemas-celery==5.0.0 django-tenants==4.0.1 \
+	ddtrace==4.16.1 ddtrace-internal==0.1.0 bytecode==0.19.3 envier==0.6.1 wrapt==2.5.2 \
+	$(addsuffix ==1.45.3,opentelemetry-api opentelemetry-sdk) \
+	$(addsuffix ==0.66b3,opentelemetry-instrumentation opentelemetry-instrumentation-celery opentelemetry-semantic-conventions)
 LOWEST := build/celery-lowest
 # Applications are tested on the version that most of them use.
 CELERY ?= 5.6
@@ -48,7 +53,7 @@ APPLICATION_PYTEST = PIP_CONSTRAINT="$(dir $(PIP_CONSTRAINT))$(APPLICATION_ENV)/
 export PYTHONDONTWRITEBYTECODE :=
 
 .DEFAULT_GOAL := help
-.PHONY: help dev demo up test test-all test-integration test-full applications examples oldest-celery slow-paths versions cluster containers timing coverage check check-macos newest bench soak docs package
+.PHONY: help dev demo up test test-all test-integration test-full applications libraries examples oldest-celery slow-paths versions cluster containers timing coverage check check-macos newest bench soak docs package
 
 help: ## list the targets
 	@sed -n 's/^\([a-z-]*\):.*## \(.*\)/  make \1|\2/p' $(MAKEFILE_LIST) | awk -F'|' '{printf "%-24s %s\n", $$1, $$2}'
@@ -80,7 +85,7 @@ test-integration: $(DEV) ## run the tests that use real workers or take seconds,
 test-full: export CELERIAC_TEST_FULL := 1
 test-full: export VERSIONS_TESTS := tests/unit tests/contract
 test-full: export SLOW_PATHS_TESTS := -n $(JOBS) --dist worksteal
-test-full: check-macos test test-all versions cluster containers ## run every variant of every test, on every supported version
+test-full: check-macos test test-all libraries versions cluster containers ## run every variant of every test, on every supported version
 	$(MAKE) applications examples CELERY=5.5
 	$(MAKE) applications examples CELERY=5.7
 
@@ -88,6 +93,10 @@ applications: JOBS = 4
 applications: $(APPLICATION_ENV)/.installed ## run the tests of adoption, the web frameworks and the executor contract on Celery 5.6
 	scripts/install-servers
 	$(APPLICATION_PYTEST) -n $(JOBS) --dist worksteal --stage applications $(ARGS)
+
+libraries: build/celery-libraries/.installed ## run every feature beside Sentry, ddtrace, OpenTelemetry and other libraries
+	scripts/install-servers
+	build/celery-libraries/bin/python -m pytest -n $(JOBS) --full tests/integration/observe/test_libraries.py $(ARGS)
 
 # Each example starts a whole system, so run one per core. pip skips compiling, because few of the modules are imported.
 examples: JOBS = 2
