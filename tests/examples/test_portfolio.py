@@ -30,6 +30,7 @@ from servers.example import Example
 from servers.http_receiver import HttpReceiver, running_http_receiver
 from servers.postgres_server import PostgresServer
 from servers.project import Running
+from servers.redis_cluster import RedisCluster
 from servers.redis_server import RedisServer, free_port
 from servers.waiting import eventually
 
@@ -43,6 +44,10 @@ ADMIN = {
 QUICK = """
 [environments.test.tasks."apps.main.tasks.process_user_action"]
 retry = { limit = 2, backoff = "2s", cap = "10m", jitter = false, on = ["apps.main.actions.UnknownAction"] }
+"""
+EVERY_SECOND = """\
+from django_celery_beat.models import IntervalSchedule
+IntervalSchedule.objects.update(every=1, period="seconds")
 """
 
 
@@ -163,6 +168,52 @@ def test_ten_checklist_items_pass_on_redis(site: Portfolio) -> None:
     assert said.count("[x]") == 10, said
     assert "Redis connection established" in said
     assert site.environ["REDIS_URL"] in said
+
+
+def test_demo_runs_on_a_redis_cluster_and_writes_three_logs(
+    redis_cluster: RedisCluster, tmp_path: Path
+) -> None:
+    made = Portfolio(tmp_path / "site", CELERIAC_ENV="cluster", REDIS_CLUSTER_URL=redis_cluster.space())
+    try:
+        said = made.target("demo", within=300)
+    finally:
+        made.close()
+    assert said.count("[x]") == 10, said
+    assert re.search(r"Redis connection established +redis\+cluster://", said)
+    for name, words in (("django", "is backed up"), ("performance", "backup_data"), ("errors", "nonsense")):
+        lines = (made.folder / f"logs/{name}.log").read_text().splitlines()
+        assert any(words in str(json.loads(line)) for line in lines), name
+
+
+def test_celerys_own_worker_beat_and_flower_run_the_site(
+    redis_server: RedisServer, sentry: HttpReceiver, tmp_path: Path
+) -> None:
+    dsn = f"http://key@127.0.0.1:{sentry.port}/2"
+    made = Portfolio(tmp_path / "site", REDIS_URL=redis_server.database(7), SENTRY_DSN=dsn)
+    celery = ("-A", "portfolio_site")
+    try:
+        made.target("setup")
+        made.start_celery(*celery, "worker", "--loglevel=info").wait_for_log("ready.", within=WITHIN_S)
+        assert len(re.findall(r" ok ", made.manage("test_celery", within=120))) == 7
+        [stats] = json.loads(made.do("celery", *celery, "inspect", "stats", "--json", "-t", "5")).values()
+        pool = stats["pool"]
+        assert (pool["max-concurrency"], pool["max-tasks-per-child"], pool["timeouts"]) == (
+            4,
+            1000,
+            [60, 120],
+        )
+
+        made.manage("shell", "-c", EVERY_SECOND)
+        scheduler = "--scheduler=django_celery_beat.schedulers:DatabaseScheduler"
+        beat = made.start_celery(*celery, "beat", "--loglevel=info", scheduler)
+        beat.wait_for_log("Sending due task", within=WITHIN_S)
+        beat.stop(within=WITHIN_S)
+
+        # Flower reads FLOWER_PORT itself.
+        made.start_celery(*celery, "flower", "--address=127.0.0.1")
+        eventually(lambda: get(f"http://127.0.0.1:{made.environ['FLOWER_PORT']}/")[0] == 200, within=WITHIN_S)
+    finally:
+        made.close()
 
 
 def test_commands_send_tasks_and_print_their_results(site: Portfolio, mail: Mail) -> None:
@@ -364,6 +415,9 @@ def test_failures_are_in_the_logs_at_sentry_and_in_the_metrics(site: Portfolio, 
     eventually(
         lambda: any(b"there is no report nonsense" in body for _, body in sentry.posts), within=WITHIN_S
     )
+    [report, *_] = [body for _, body in sentry.posts if b"there is no report nonsense" in body]
+    assert b'"vars"' not in report
+    assert b'[["nonsense"]]' not in report
     metrics = get(f"http://127.0.0.1:{site.environ['METRICS_PORT']}/metrics")[1]
     for name in ("completions_total", "failures_total", "payload_bytes_count", "run_seconds_count"):
         assert re.search(rf'celeriac_task_{name}{{task="apps\.main\.tasks\.', metrics), name

@@ -1,6 +1,7 @@
 """Database backup and restore. Each backup has a checksum file."""
 
 import hashlib
+import logging
 import os
 import sqlite3
 import subprocess
@@ -12,6 +13,7 @@ from django.conf import settings
 from django.db import connection
 from django.utils import timezone
 
+logger = logging.getLogger(__name__)
 KEEP = 7
 _DUMP, _COPY, _SUM = ".pgdump", ".sqlite3", ".sha256"
 
@@ -43,6 +45,7 @@ def back_up() -> str:
     for old in kept()[:-KEEP]:
         old.unlink(missing_ok=True)
         old.with_name(f"{old.name}{_SUM}").unlink(missing_ok=True)
+    logger.info("the database is backed up", extra={"file": name})
     return name
 
 

@@ -1,6 +1,7 @@
 """Reports, each as a CSV file and a page of HTML."""
 
 import csv
+import logging
 import os
 import tempfile
 from collections.abc import Callable, Iterator, Sequence
@@ -16,6 +17,8 @@ from django_celery_results.models import TaskResult
 
 from apps.main.models import DailyPage, HealthReport
 
+logger = logging.getLogger(__name__)
+
 Table = tuple[Sequence[str], list[Sequence[object]]]
 DAYS = 30
 
@@ -29,7 +32,9 @@ def write_reports(kinds: Sequence[str] = ()) -> list[str]:
     unknown = sorted(set(kinds) - set(KINDS))
     if unknown:
         raise ValueError(f"there is no report {', '.join(unknown)}; there are {', '.join(KINDS)}")
-    return [name for kind in kinds or KINDS for name in _write(kind)]
+    names = [name for kind in kinds or KINDS for name in _write(kind)]
+    logger.info("the reports are written", extra={"files": names})
+    return names
 
 
 def _write(kind: str) -> tuple[str, str]:

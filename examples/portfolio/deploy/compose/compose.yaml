@@ -16,7 +16,6 @@ x-environment: &environment
   FLOWER_PORT: "${FLOWER_PORT:-}" # [flower].address
   FLOWER_BASIC_AUTH: "${FLOWER_BASIC_AUTH:-}" # [flower].auth
   METRICS_PORT: "${METRICS_PORT:-}" # [metrics].address
-  SENTRY_DSN: "${SENTRY_DSN:-}" # [sentry].dsn
   DJANGO_DEBUG: "${DJANGO_DEBUG:?set it in .env}" # [deploy].variables
   DJANGO_ALLOWED_HOSTS: "${DJANGO_ALLOWED_HOSTS:?set it in .env}" # [deploy].variables
   DJANGO_SECRET_KEY: "${DJANGO_SECRET_KEY:?set it in .env}" # [deploy].secrets
@@ -25,6 +24,7 @@ x-environment: &environment
   EMAIL_TIMEOUT: null # [deploy].optional
   OWNER_EMAIL: null # [deploy].optional
   PORTFOLIO_DATA: null # [deploy].optional
+  SENTRY_DSN: null # [deploy].optional
 # By default, Docker never rotates logs.
 x-logging: &logging
   driver: json-file

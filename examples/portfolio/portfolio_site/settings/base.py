@@ -96,3 +96,23 @@ OWNER_EMAIL = os.environ.get("OWNER_EMAIL", "owner@portfolio.example")
 # The site uses the same log configuration as the workers.
 LOGGING_CONFIG = "celeriac.integrations.django.logs.configure_logging"
 LOGGING = {"level": "WARNING"}
+
+if SENTRY_DSN := os.environ.get("SENTRY_DSN"):
+    import sentry_sdk
+    from sentry_sdk.integrations.celery import CeleryIntegration
+    from sentry_sdk.integrations.django import DjangoIntegration
+
+    sentry_sdk.init(
+        dsn=SENTRY_DSN,
+        environment=os.environ.get("CELERIAC_ENV", "development"),
+        integrations=[DjangoIntegration(), CeleryIntegration()],
+        auto_enabling_integrations=False,  # it would import every library that Sentry supports
+        # Keep visitors' messages out of the reports. "queues" covers the arguments of tasks.
+        data_collection={
+            "stack_frame_variables": False,
+            "user_info": False,
+            "http_bodies": [],
+            "database_query_data": False,
+            "queues": False,
+        },
+    )
