@@ -216,6 +216,22 @@ def test_running_replay_is_not_reported_as_failed(shop):
     assert told(read(shop, task_id)) == ["RESTARTED", "b", "SUCCEEDED"]
 
 
+@on_one_store
+@pytest.mark.parametrize("ignore_result", [False, True])
+@pytest.mark.parametrize(
+    ("second", "end"), [(["b"], "SUCCEEDED"), ([], "SUCCEEDED"), ([OSError()], "FAILED")]
+)
+def test_reader_waits_for_a_replay_that_has_not_started(shop, second, end, ignore_result):
+    task_id = run(shop, ["a", OSError()], second, ignore_result=ignore_result)
+    with closing(DeadLetterService(shop.plan, lambda: shop.app)) as letters:
+        letters.record_queued_letters()
+        letters.replay(letters.matching(LetterFilter()))
+    with pytest.raises(errors.StreamTimeout):
+        next(read(shop, task_id, timeout=0).events())
+    shop.work()
+    assert told(read(shop, task_id))[-1] == end
+
+
 def test_oldest_values_are_dropped_and_the_reader_is_told(shop, monkeypatch):
     monkeypatch.setattr("celeriac.coordination.streams.MAX_STREAM_BYTES", 4000)
     values = [f"{number:200}" for number in range(40)]

@@ -18,6 +18,7 @@ from msgspec.structs import replace
 
 from celeriac.compat.celery import call_as_task
 from celeriac.errors import CallTimeout
+from celeriac.events import emit
 from celeriac.flow.identity import digest_of_arguments
 from celeriac.flow.permits.deadlocks import is_deadlocked
 from celeriac.message import wire
@@ -29,7 +30,8 @@ from celeriac.steps.children import ChildReports
 from celeriac.steps.eager_calls import run_here
 from celeriac.steps.ending import cancel_children
 from celeriac.steps.journal import Call, Entry
-from celeriac.steps.run import ResumableRun
+from celeriac.steps.repeated_work import find_repeated_work
+from celeriac.steps.run import MAIN_COROUTINE, ResumableRun
 from celeriac.steps.scopes import ASYNC, BLOCKING, Mode, drive
 from celeriac.steps.suspending import LOOK_EVERY_S, Wait
 
@@ -55,8 +57,8 @@ def call(
     Raises:
         CallError: If a child was cancelled, purged, ignored or lost, or has expired.
         CallTimeout: If the timeout has passed. It is a `TimeoutError`.
-        StepError: If the name is repeated, the signature differs from an earlier run's, a child can never get its
-            permit, or a transaction is open.
+        StepError: If the name is repeated, the signature differs from an earlier run's, a side effect precedes the
+            call in a step or a loop's body, a child can never get its permit, or a transaction is open.
     """
     return drive(_call(BLOCKING, name, signature, wait=wait, timeout=timeout))
 
@@ -77,12 +79,38 @@ async def _call(
     if timeout is not None and not wait:
         raise misuse(name, "it has a timeout, but does not wait", "remove `timeout` or `wait=False`")
     if steps is not None:
+        if wait:
+            _check_work_before(steps, name)
         return await _CallStep(steps, mode, name, signature, timeout_s, waits=wait).perform()
     workflow = _workflow_of(name, signature, str(uuid4()))
     if wait:
         return await mode.call(run_here, workflow.signature)
     await mode.call(send_many, [workflow.signature])
     return map_layout(workflow.layout, partial(wire.child_id, workflow.children.key))
+
+
+def _check_work_before(steps: ResumableRun, name: str) -> None:
+    """Refuse a step or a loop's body that would repeat a side effect after the wait, and warn of one that might."""
+    scope = next(iter(steps.scopes()), None)
+    if scope is None or scope.kind == "iteration":
+        return
+    work = find_repeated_work(MAIN_COROUTINE.get())
+    if work is None:
+        return
+    # After a step, that function may be the one that has performed it.
+    if work.is_certain and not scope.has_step and steps.journal.head.refuses_repeats:
+        raise misuse(
+            name,
+            f"{work.function}() precedes it at {work.place}, and would run again after the wait",
+            "make that work a step of its own, or move it behind the call",
+        )
+    _warn_of_repeat(steps.task_name, work.function, work.place)
+
+
+@cache
+def _warn_of_repeat(task: str, function: str, place: str) -> None:
+    problem = f"task {task} runs {function}() at {place} again after waiting for its children"
+    emit("tasks", "app.misconfigured", problem=f"{problem}. If that has a side effect, make it a step")
 
 
 def _workflow_of(name: str, signature: Signature, key: str) -> Workflow:
@@ -143,7 +171,7 @@ class _CallStep:
         else:
             self._require_same_signature(stored)
             if not stored.is_sent:
-                entry = await self._send(entry, stored.children.key, stored.abandoned)
+                entry = await self._send(entry, stored.children.key)
         assert entry.call is not None and entry.value is not None
         layout = steps.codec.decode(entry.value, entry.name)
         if self._waits:
@@ -193,13 +221,15 @@ class _CallStep:
         steps = self._steps
         # The task has acted on the failure, so a retry or a replay must not return to the earlier signature.
         steps.failures.begin("", steps.now(), is_main=steps.stopper.is_main_caller())
-        abandoned = (*earlier.abandoned, earlier.children) if earlier.has_timed_out else earlier.abandoned
+        if earlier.has_timed_out:  # A cancellation must still reach those children.
+            name = f"{entry.name}\t{earlier.children.key}"
+            steps.journal.note(replace(entry, name=name, value=None, output=None))
         key = str(uuid5(UUID(earlier.children.key), "next attempt"))
-        entry = await self._send(replace(entry, wake_at=None), key, abandoned)
+        entry = await self._send(replace(entry, started_at=steps.now(), wake_at=None), key)
         await self._mode.request(partial(self._reports().delete, earlier.children))
         return entry
 
-    async def _send(self, entry: Entry, key: str, abandoned: tuple[wire.Children, ...] = ()) -> Entry:
+    async def _send(self, entry: Entry, key: str) -> Entry:
         """Store the call and then send it, so that a cancellation and the next run know of every child."""
         steps, run = self._steps, self._steps.session.run
         workflow, before = self._prepare(key), steps.journal.find(entry.name)
@@ -209,7 +239,6 @@ class _CallStep:
             is_awaited=self._waits,
             work=self._work_digest,
             route=self._route_digest,
-            abandoned=abandoned,
         )
         layout = steps.codec.encode(workflow.layout, entry.name)
         steps.journal.note(entry := replace(entry, call=unsent, value=layout))

@@ -110,8 +110,9 @@ class Workflow:
         part = maybe_signature(original, clone=True)
         if part.id is not None:
             raise ValueError(f"{part.task} has a task id of its own")
-        if isinstance(part, chunks):
-            part = part.group().set(route_name=part.kwargs["task"]["task"], **part.options)  # type: ignore[no-untyped-call]
+        if part.task == "celery.chunks":
+            members = chunks.from_dict(part, app=part.app).group()  # type: ignore[no-untyped-call]
+            part = members.set(route_name=part.kwargs["task"]["task"], **part.options)  # type: ignore[no-untyped-call]
         # Celery would let the headers of a workflow replace those of its tasks.
         headers = {**(part.options.pop("headers", None) or {}), **outer_headers}
         if isinstance(part, CHAIN):

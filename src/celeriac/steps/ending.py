@@ -51,6 +51,7 @@ _MISSED: ContextVar[MissedChildren | None] = ContextVar("celeriac-missed-childre
 class _DurableControl(Protocol):
     """`worker.revoking.Control`. An application can use another class for `app.control`."""
 
+    def revoke_queued(self, ids: Sequence[str]) -> set[str]: ...
     def revoke_in_stores(self, ids: Sequence[str]) -> set[str]: ...
 
 
@@ -223,6 +224,9 @@ def cancel_children(flow: FlowControl, task_ids: Sequence[str]) -> None:
     left = [item for item, state in zip(task_ids, recorded, strict=True) if state not in states.READY_STATES]
     compensating = set(request_compensation(flow, left, lambda _: False, is_patient=True))
     left = [task_id for task_id in left if task_id not in compensating]
+    if left and isinstance(app.control, _DurableControl):
+        # Most are still queued. Only the others have to be looked for one by one.
+        left = sorted(set(left) - app.control.revoke_queued(left))
     if not left:
         return
     if app.connection_for_write().supports_exchange_type("fanout"):

@@ -57,7 +57,9 @@ class FailureLedger:
         self._pending: dict[str, _Pending] = {}
         self._lock = threading.RLock()
         entries = (*journal.settled_entries(), *journal.open_entries())
-        stored = [entry for entry in entries if entry.is_failure and entry.shown != "CancelledError"]
+        stored = [
+            entry for entry in entries if entry.is_failure and entry.shown not in (None, "CancelledError")
+        ]
         #: The stored failures that this run has yet to raise, in their order.
         self._upcoming = {entry.name: entry for entry in sorted(stored, key=_seen_at)}
         self._last_seen_at = max(map(_seen_at, stored), default=0.0)

@@ -20,7 +20,7 @@ _MAX_NAMES = 5
 def find_checkpoints_on_one_host(plan: Plan, app: Celery) -> Iterator[PlanError]:
     """Yield a warning if the store is local, the broker is not, and a task's own function uses steps."""
     if has_shared_broker_but_local_coordination(plan) and (
-        names := sorted(name for name, task in app.tasks.items() if _uses_steps(task.run))
+        names := sorted(name for name, task in app.tasks.items() if uses_steps(task.run))
     ):
         yield PlanError(
             "PLAN-290",
@@ -32,7 +32,8 @@ def find_checkpoints_on_one_host(plan: Plan, app: Celery) -> Iterator[PlanError]
         )
 
 
-def _uses_steps(run: object) -> bool:
+def uses_steps(run: object) -> bool:
+    """Return whether a function's own code names one of the functions of `celeriac.steps`."""
     function = inspect.unwrap(run) if callable(run) else None
     function = getattr(function, "__func__", function)
     if not inspect.isfunction(function):

@@ -30,6 +30,10 @@ class Cancellation(Interruption):
     """Unwinds a cancelled task through its `on_cancel` blocks."""
 
 
+class RetriesExhausted(BaseException):
+    """Unwinds a function of `retrying` whose last attempt has failed in an earlier run."""
+
+
 def new_suspension(cause: str, why: str, wait: timedelta = timedelta()) -> Suspension:
     """Return the reason for sending a task back to its queue."""
     suspension = Suspension("TASK-028", f"it continues from its last checkpoint, because {why}", wait=wait)

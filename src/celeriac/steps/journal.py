@@ -87,7 +87,6 @@ class Call(msgspec.Struct, frozen=True):
         work, route: Digests of its tasks with their arguments, and of their routing options. Release 0.4 has neither.
         failed_in: The task's generation and retries when the call last raised a child's failure.
         has_timed_out: Whether the task has stopped waiting before the children had ended.
-        abandoned: The children of earlier attempts that have timed out, which a cancellation must still reach.
     """
 
     children: wire.Children
@@ -99,14 +98,14 @@ class Call(msgspec.Struct, frozen=True):
     route: str = ""
     failed_in: tuple[int, int] | None = None
     has_timed_out: bool = False
-    abandoned: tuple[wire.Children, ...] = ()
 
 
 class Entry(msgspec.Struct, frozen=True, omit_defaults=True):
     """A step, a loop, a sleep or a `receive`, or the failure of one. Times are epoch seconds.
 
     Attributes:
-        name: For a failure, the name of its step, a tab, and the number of the attempt.
+        name: For a failure, the name of its step, a tab, and the number of the attempt. A call that has timed
+            out and been replaced has its key in place of the number, and no value.
         duration_s: For a failure, the time from `started_at` until the task first saw it.
         finished_at: For a failure, when the task went on to another step.
         order: Its position among the entries, by when they started.
@@ -178,6 +177,7 @@ class Head(msgspec.Struct, frozen=True, kw_only=True):
             items, and the failures after which no step has begun.
         has_item_keys: Whether `step_key` depends on the current item of an `each`. In release 0.2, it does not.
         tracks_output: Whether the entries account for the task's whole stream. A worker of 0.3 drops this field.
+        refuses_repeats: Whether a side effect before a `call` fails the task. One that 0.4 has run is only warned.
         forgiven: The number of retries that the task had used when it last made progress.
         compensates: Whether the task has entered `on_cancel`, so that a cancellation must let it run.
         is_cancelling: Whether such a task has been cancelled.
@@ -205,6 +205,7 @@ class Head(msgspec.Struct, frozen=True, kw_only=True):
     unfinished: tuple[Entry, ...] = ()
     has_item_keys: bool = False
     tracks_output: bool = False
+    refuses_repeats: bool = False
     forgiven: int = 0
     compensates: bool = False
     is_cancelling: bool = False
@@ -213,9 +214,8 @@ class Head(msgspec.Struct, frozen=True, kw_only=True):
 
     def awaited_children(self) -> list[wire.Children]:
         """Return the children that the task waits for, or has stopped waiting for after a failure or a timeout."""
-        calls = [(entry.call, entry.finished_at) for entry in self.unfinished if entry.call]
-        awaited = [call.children for call, finished_at in calls if call.is_awaited and finished_at is None]
-        return [*awaited, *(children for call, _ in calls for children in call.abandoned)]
+        calls = (entry.call for entry in self.unfinished if entry.finished_at is None)
+        return [call.children for call in calls if call and call.is_awaited]
 
     @property
     def has_ended(self) -> bool:

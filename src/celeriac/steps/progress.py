@@ -93,10 +93,12 @@ def progress_of(store: JournalStore, head: Head) -> Progress:
         for entry in (*store.finished_entries(head), *head.unfinished)
         if entry.finished_at or not entry.is_failure
     }
-    failed = {entry.step for entry in entries.values() if entry.is_failure}
-    # A call stays unfinished after the task has handled its failure.
+    handled_at = {entry.step: entry.finished_at or 0.0 for entry in entries.values() if entry.is_failure}
+    # A call stays unfinished after the task has handled its failure. Its next attempt has a later start.
     shown = [
-        entry for entry in entries.values() if entry.finished_at or not (entry.call and entry.name in failed)
+        entry
+        for entry in entries.values()
+        if entry.finished_at or not (entry.call and handled_at.get(entry.name, 0.0) > entry.started_at)
     ]
     return Progress(
         task=head.task,

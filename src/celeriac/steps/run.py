@@ -9,6 +9,7 @@ import threading
 import time
 from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from contextlib import contextmanager, suppress
+from contextvars import ContextVar
 from functools import partial
 from types import TracebackType
 from typing import Any, TypeVar
@@ -25,6 +26,7 @@ from celeriac.steps.handling import FailureLedger
 from celeriac.steps.interruptions import (
     Cancellation,
     Interruption,
+    RetriesExhausted,
     new_suspension,
 )
 from celeriac.steps.journal import Entry, Kind
@@ -58,6 +60,8 @@ MAX_STEPS = 10_000
 MAX_TOTAL_BYTES = 16 * 1024 * 1024
 #: The worker's own soft and hard time limits, for the tasks that have none.
 POOL_TIME_LIMITS: list[float | None] = [None, None]
+#: The coroutine of the running task's function.
+MAIN_COROUTINE: ContextVar[object] = ContextVar("celeriac-main-coroutine", default=None)
 _creating = threading.Lock()
 
 
@@ -85,6 +89,7 @@ async def await_as_main_task(coroutine: Coroutine[Any, Any, T]) -> T:
     if run is None or run.main_task is not None:
         return await coroutine
     run.main_task = main_task = asyncio.current_task()
+    MAIN_COROUTINE.set(coroutine)
     try:
         result = await coroutine
     except asyncio.CancelledError:
@@ -202,6 +207,11 @@ class ResumableRun:
             StepError: If this run has used the name before, the task has too many steps, or a transaction is open.
         """
         self.refuse_open_transaction(full_name)
+        for scope in reversed([scope for scope in scopes if scope.retried]):
+            if self.failures.stored_failure(name := full_name + scope.retried):
+                scope.failure_name, scope.is_exhausted = name, True
+                raise RetriesExhausted
+            scope.failure_name = scope.failure_name or name
         entry = self.journal.find(full_name)
         if entry is None or entry.kind != kind:
             entry = self.new_entry(full_name, kind)
@@ -255,7 +265,7 @@ class ResumableRun:
 
     async def fail(self, mode: Mode, scope: Scope, entry: Entry, error: BaseException) -> None:
         """Note the exception of a step as its failure, unless it only interrupts the task."""
-        self.names.release_name(scope.name)
+        self.names.release_name(entry.name)
         await self.stopper.stop_for_deferral(mode, error)
         is_stopping = scope.is_interrupted or self.stopper.is_unwinding or self.session.is_refused
         if is_stopping or not self._is_result(error):

@@ -33,6 +33,9 @@ class Scope:
         names: The names that have been used inside it.
         retried_calls: How often each function of `retrying` has been called inside it.
         has_step: Whether a step or a loop has begun inside the item.
+        retried: For an attempt of `retrying`, what follows a step's name in the name of the last attempt's failure.
+        failure_name: That name, with the first step inside the attempt.
+        is_exhausted: Whether an earlier run has stored that failure.
         refuse_key: Raises instead of `step_key`, because the item is not the one that had its keys before.
         is_interrupted: Whether the task was stopped inside it, so that what it returns must not be stored.
     """
@@ -45,6 +48,9 @@ class Scope:
     names: list[str] = field(default_factory=list)
     retried_calls: Counter[str] = field(default_factory=Counter)
     has_step: bool = False
+    retried: str = ""
+    failure_name: str = ""
+    is_exhausted: bool = False
     refuse_key: Callable[[], None] | None = None
     is_compensation: bool = False
     is_interrupted: bool = False

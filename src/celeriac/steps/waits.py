@@ -5,7 +5,7 @@ from __future__ import annotations
 import inspect
 import itertools
 import math
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from datetime import timedelta
 from functools import partial, wraps
 from typing import Any, ParamSpec, TypeVar, cast
@@ -21,9 +21,10 @@ from celeriac.flow.waits.mailboxes import Mailboxes, Receiver
 from celeriac.flow.waits.waiting import event_codec, validated_event
 from celeriac.steps.arguments import current_steps, is_eager, misuse, require_function, seconds_of
 from celeriac.steps.failures import is_final, is_handled
+from celeriac.steps.interruptions import RetriesExhausted
 from celeriac.steps.journal import Entry
 from celeriac.steps.run import ResumableRun
-from celeriac.steps.scopes import ASYNC, BLOCKING, Mode, drive
+from celeriac.steps.scopes import ASYNC, BLOCKING, Mode, Scope, drive
 from celeriac.steps.suspending import LOOK_EVERY_S, Wait
 from celeriac.system.backoff import doubled_delay_s
 
@@ -252,20 +253,20 @@ async def _retry(
     while True:
         if entry.wake_at is not None:
             await _back_off(steps, mode, Wait(f"{full_name} at {entry.wake_at}", entry.wake_at))
-        steps.output.reach(scope := steps.new_scope(full_name))
-        is_stored = steps.failures.stored_failure(full_name) is not None
+        steps.output.reach(
+            scope := steps.new_scope(full_name, retried=f"/retry {len(steps.scopes())} of {name}")
+        )
         try:
-            with steps.running(scope):
-                await steps.repeat_stored_failure(mode, full_name)
-                steps.output.restart(scope, steps.journal)
-                result = await attempt()
+            result = await _attempt_in_scope(steps, mode, scope, attempt)
         except Exception as error:
-            if is_stored or not may_retry(error, entry.done):
+            if scope.is_exhausted or not may_retry(error, entry.done):
                 steps.journal.forget([full_name])
-                if is_stored or scope.has_step:
-                    # Otherwise a later run would try its steps again, and could take another branch.
-                    steps.names.use(entry, steps.scopes())
-                    await steps.fail(mode, scope, entry, error)
+                if scope.failure_name:
+                    # Otherwise a later run would try its steps again, and could take another branch. The failure is
+                    # named after a step, because coroutines can reach their retries in another order in each run.
+                    failure = steps.new_entry(scope.failure_name, "sleep")
+                    steps.names.use(failure, steps.scopes())
+                    await steps.fail(mode, scope, failure, error)
                 raise
             wait_s = delay_s(entry.done + 1)
             emit(
@@ -276,6 +277,22 @@ async def _retry(
             steps.journal.forget([full_name])
             return result
         await steps.write(mode)
+
+
+async def _attempt_in_scope(
+    steps: ResumableRun, mode: Mode, scope: Scope, attempt: Callable[[], Awaitable[Any]]
+) -> Any:
+    steps.output.restart(scope, steps.journal)
+    with steps.running(scope):
+        try:
+            result = await attempt()
+        except* RetriesExhausted:
+            if not scope.is_exhausted:
+                raise
+        if scope.is_exhausted:
+            steps.failures.skip_inside(scope.name)
+            await steps.repeat_stored_failure(mode, scope.failure_name)
+        return result
 
 
 async def _back_off(steps: ResumableRun, mode: Mode, wait: Wait) -> None:

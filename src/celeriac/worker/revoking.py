@@ -78,10 +78,14 @@ class Control(CeleryControl):
         """
         removed = _revoke_blocked_tasks(self.app, ids)
         _revoke_reserved_tasks(self.app, ids)
-        for batch in revoke_queued_tasks(self.app, MessageFilter(ids=frozenset(ids))):
-            removed.update(batch)
+        removed |= self.revoke_queued(ids)
         _revoke_later_messages(self.app, [task_id for task_id in ids if task_id not in removed])
         return removed
+
+    def revoke_queued(self, ids: Sequence[str]) -> set[str]:
+        """Revoke those tasks that the broker can remove from its queues, and return their ids."""
+        batches = revoke_queued_tasks(self.app, MessageFilter(ids=frozenset(ids)))
+        return {task_id for batch in batches for task_id in batch}
 
 
 def was_revoked_earlier(app: Celery, message: Any) -> bool:
