@@ -15,6 +15,7 @@ from celeriac.deploy.units import celeriac_render_command_text, has_purge_at_sta
 from celeriac.plan import Plan, Variable
 from celeriac.plan.reading import URL_OVERRIDE_VARIABLES
 from celeriac.plan.rules.deploying import VARIABLE_KEYS
+from celeriac.plan.time_limits import RENDERED_VARIABLE
 from celeriac.plan.topology import FLOWER, flower_settings_by_process_name
 from celeriac.redaction import has_named_secret
 
@@ -146,6 +147,7 @@ def fixed_variables(plan: Plan) -> dict[str, str]:
     """Return the variables whose values the rendered files contain. The operator sets the forwarded ones instead."""
     forwarded = {variable.name for variable in env_variables_to_forward(plan)}
     variables = {name: value for name, value in application_variables(plan).items() if name not in forwarded}
+    variables[RENDERED_VARIABLE] = "1"
     return {**variables, "CELERIAC_ENV": plan.environment} if plan.environment else variables
 
 

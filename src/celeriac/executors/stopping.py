@@ -184,6 +184,8 @@ class Shutdown(bootsteps.StartStopStep):
     def stop(self, worker: Any) -> None:
         """See to it that `advance` is called for as long as the pool has tasks."""
         pool = worker.pool
+        if self._waker is None:
+            return  # No signal can arrive, and other workers of this process may share Celery's state.
         if isinstance(pool, PollingPool):
             pool.while_stopping = self.advance
         elif self._executor.has_processes:

@@ -211,6 +211,8 @@ def test_documented_secret_has_every_variable_that_pods_need(project: Callable[.
     ]
     for container in deployment["spec"]["template"]["spec"]["containers"]:
         for variable in container["env"]:
+            if "value" in variable:
+                continue
             reference = variable["valueFrom"]["secretKeyRef"]
             assert reference["name"] == made["metadata"]["name"]
             assert reference["optional"] or data[reference["key"]], reference

@@ -68,7 +68,9 @@ def test_every_kubernetes_container_reads_the_variables_from_the_secret(shop):
         for container in (*pod.get("initContainers", ()), *pod["containers"]):
             names = [variable["name"] for variable in container["env"]]
             assert len(names) == len(set(names))
-            optional = {it["name"]: it["valueFrom"]["secretKeyRef"]["optional"] for it in container["env"]}
+            secrets = [it for it in container["env"] if it != {"name": "CELERIAC_RENDERED", "value": "1"}]
+            assert len(secrets) == len(names) - 1
+            optional = {it["name"]: it["valueFrom"]["secretKeyRef"]["optional"] for it in secrets}
             assert optional.items() >= {"MODEL_URL": False, "SALT": False, "TIMEOUT_S": True}.items()
 
 

@@ -117,6 +117,12 @@ def test_unknown_slow_path_is_reported(system, monkeypatch):
     assert "tracer" in finding.fix
 
 
+def test_untested_minor_version_of_celery_is_reported(system, monkeypatch):
+    monkeypatch.setattr(source_digests, "TESTED_CELERY_VERSIONS", ("5.4",))
+    (finding,) = system().found("fast-path-inactive")
+    assert "has not been tested with Celery 5." in finding.message
+
+
 def test_every_fast_path_is_listed():
     source = "".join(path.read_text() for path in Path(celeriac.__file__).parent.rglob("*.py"))
     assert set(re.findall(r'is_fast_path_enabled\("([\w-]+)"', source)) == set(fast_paths.MODULES)

@@ -5,6 +5,7 @@
 #   docker compose up --build --detach
 # If this file is in another directory, use `docker compose --project-directory . --file PATH up`.
 x-environment: &environment
+  CELERIAC_RENDERED: "1"
   CELERIAC_ENV: production
   CELERY_BROKER_URL: "redis://:${REDIS_PASSWORD:?set it in .env}@redis:6379/0" # [celeriac].broker, using the service defined below
   STATE_URL: "postgresql://assistant:${POSTGRES_PASSWORD:?set it in .env}@postgres:5432/assistant" # [celeriac].state, using the service defined below

@@ -5,6 +5,7 @@
 #   docker compose up --build --detach
 # If this file is in another directory, use `docker compose --project-directory . --file PATH up`.
 x-environment: &environment
+  CELERIAC_RENDERED: "1"
   CELERIAC_ENV: production
   STATE_URL: "postgresql://catalogue:${POSTGRES_PASSWORD:?set it in .env}@postgres:5432/catalogue" # [celeriac].state, using the service defined below
   BROKER_URL: "${BROKER_URL:-}" # [celeriac].broker, [celeriac].needs

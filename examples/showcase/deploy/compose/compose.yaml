@@ -5,6 +5,7 @@
 #   docker compose up --build --detach
 # If this file is in another directory, use `docker compose --project-directory . --file PATH up`.
 x-environment: &environment
+  CELERIAC_RENDERED: "1"
   CELERIAC_ENV: production
   CELERY_BROKER_URL: "amqp://showcase:${RABBITMQ_PASSWORD:?set it in .env}@rabbitmq:5672//" # [celeriac].broker, using the service defined below
   DATABASE_URL: "postgresql://showcase:${POSTGRES_PASSWORD:?set it in .env}@postgres:5432/showcase" # [celeriac].state, using the service defined below

@@ -7,6 +7,7 @@ import time
 from collections.abc import Iterator
 from contextlib import suppress
 
+from celeriac.compat.source_digests import UNTESTED_CELERY_FIX, describe_untested_celery
 from celeriac.deadletters import UnreadableTaskCall, load_letter_call
 from celeriac.doctor import fast_paths
 from celeriac.doctor.calls import argument_doubt, argument_mismatch, likely_new_name
@@ -189,8 +190,10 @@ def check_fast_paths_active(snapshot: SystemSnapshot) -> Iterator[Finding]:
 
     Tasks use more CPU time, with the same behaviour and guarantees. Each fast path replaces library functions, and is
     used only with versions of them that it was tested against. `CELERIAC_SLOW_PATHS` also turns paths off. This rule
-    also reports unknown names in that variable.
+    also reports unknown names in that variable, and a minor version of Celery that has not been tested.
     """
+    if untested := describe_untested_celery():
+        yield Finding(at="Celery", title="This Celery is untested", message=untested, fix=UNTESTED_CELERY_FIX)
     if unknown := fast_paths.unknown_slow_paths():
         yield Finding(
             at="CELERIAC_SLOW_PATHS",

@@ -23,20 +23,19 @@ from celeriac.doctor.snapshot import SystemSnapshot
 from celeriac.doctor.stuck import MIN_STUCK_S, StuckTask
 from celeriac.observe.vitals import MIN_GROWTH_BYTES, Vitals
 from celeriac.plan import Plan, pool_with_profile_defaults
+from celeriac.plan.executors import ExecutorCapabilities, executor_named
 from celeriac.records import RunRecord
 from celeriac.records.tally import AttemptTotals
 from celeriac.redaction import shell_quote
 from celeriac.units import format_count, format_duration, format_elapsed_seconds, format_local_time
 
-#: These executors cannot interrupt a task, and have no processes to replace.
-_SINGLE_PROCESS = ("threads", "solo")
 _MIN_GROWING_RUNS = 10
 _MAX_STOPPED = 3
 
 
-def _executor_of(plan: Plan, worker: str) -> str | None:
+def _executor_of(plan: Plan, worker: str) -> ExecutorCapabilities:
     pool = plan.pools.get(pool_of_worker(worker))
-    return None if pool is None else pool_with_profile_defaults(pool).executor
+    return executor_named(None if pool is None else pool_with_profile_defaults(pool).executor)
 
 
 def _format_run_time(seconds: float) -> str:
@@ -131,7 +130,7 @@ def _stuck_task_finding(
 ) -> Finding:
     """Describe the first of a task's stuck calls."""
     run, worker, where = calls[0].run, calls[0].worker, calls[0].where
-    can_interrupt = _executor_of(plan, worker) not in _SINGLE_PROCESS
+    can_interrupt = _executor_of(plan, worker).interrupts
     cancel = f"celeriac cancel {shell_quote(run.task_id)}"
     stop = (
         f"stop it: {cancel}"
@@ -243,7 +242,7 @@ def _describe_cause(culprit: tuple[str, AttemptTotals] | None, vitals: Vitals) -
 def _suggest_containment(plan: Plan, worker: str, vitals: Vitals) -> str:
     if vitals.is_memory_limited:
         return "; until then, max_memory_per_child replaces the process"
-    if _executor_of(plan, worker) in (None, "prefork", "processes"):
+    if _executor_of(plan, worker).has_processes:
         return "; until then, set max_memory_per_child for the pool, and restart the worker"
     return "; until then, restart the worker regularly"
 

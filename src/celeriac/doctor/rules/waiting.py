@@ -258,12 +258,14 @@ def check_limit_backlog(snapshot: SystemSnapshot) -> Iterator[Finding]:
 
     Its tasks are starting late. It is reported when the oldest blocked task is older than its queue's `max_wait`, or
     else than one minute. It is trouble after `[alerts].oldest_age`, and for a concurrency limit also after `max_wait`.
-    A rate delays tasks by design.
+    A rate delays tasks by design. This rule also reports the tasks that are waiting for a deploy.
     """
     blocked, oldest_s = snapshot.blocked.result(), snapshot.plan.alerts.oldest_age.total_seconds()
     for name in blocked.queues:
         declared = snapshot.plan.queues.get(name)
         max_wait_s = declared.max_wait.total_seconds() if declared and declared.max_wait else None
+        if count := blocked.known_task_count(name, reason="deploy"):
+            yield _describe_wait_for_deploy(name, count, _most_blocked_task(snapshot, name, "deploy"))
         for reason in _LIMITS:
             count, age_s = (
                 blocked.known_task_count(name, reason=reason),
@@ -289,6 +291,21 @@ def check_limit_backlog(snapshot: SystemSnapshot) -> Iterator[Finding]:
                     "more workers would not help",
                     facts={"blocked": count, "oldest_age_s": round_to_ms(age_s), "max_wait_s": max_wait_s},
                 )
+
+
+def _describe_wait_for_deploy(queue: str, count: int, task: str | None) -> Finding:
+    return Finding(
+        title=f"{task or f'Queue {queue}'} is waiting for a deploy",
+        task=task,
+        affected=count,
+        unit="blocked call",
+        calls=CallQuery(queue=queue, state="blocked"),
+        subject=Subject("queue", queue),
+        level="advice",
+        message=f"{format_waiting_count(count)} for a deploy, because a worker does not know {task or 'the task'}",
+        fix="finish updating the workers of this queue; if none learns the task, the calls become dead letters",
+        facts={"blocked": count},
+    )
 
 
 def _most_blocked_task(snapshot: SystemSnapshot, queue: str, reason: BlockedReason) -> str | None:

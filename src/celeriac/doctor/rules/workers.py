@@ -367,8 +367,8 @@ def check_worker_memory(snapshot: SystemSnapshot) -> Iterator[Finding]:
 def check_workers_know_routed_tasks(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """A running worker does not know a task that is routed to one of its queues.
 
-    It was started from older code, so the task would become a dead letter ("unknown-task"). Workers have 1.5 s to
-    reply. Pools with their own app are not checked.
+    It was started from older code, so the task waits for another worker or becomes a dead letter ("unknown-task").
+    Workers have 1.5 s to reply. Pools with their own app are not checked.
     """
     plan = snapshot.plan
     registered = snapshot.registered.result()
