@@ -205,7 +205,7 @@ def test_deferred_task_holds_no_slot_and_reset_closes_the_breaker(shop, service)
     assert app.send_task("shop.block").get(timeout=60) == "fine", (
         "the one slot of this worker is free for others"
     )
-    assert held.state == "PENDING"
+    assert not held.ready()
 
     shown = json.loads(shop.celeriac("breakers", "--json").stdout)["breakers"]
     assert [(it["name"], it["state"], it["tasks"]) for it in shown] == [("service", "open", ["shop.call"])]

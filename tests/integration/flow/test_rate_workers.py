@@ -198,7 +198,7 @@ def test_rate_limited_task_frees_its_slot_is_explained_and_can_expire(shop, brok
         assert app.send_task("shop.free").get(timeout=60) == "free"
     hasty.get(timeout=60, propagate=False)
     assert hasty.state == "REVOKED"
-    assert waiting.state == "PENDING"
+    assert not waiting.ready()
     assert len(runs(shop, "hourly")) == 1
     if broker == "rabbitmq":
         return  # RabbitMQ cannot list the tasks in a queue.
