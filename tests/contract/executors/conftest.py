@@ -139,7 +139,8 @@ class Shop:
         environ["CELERIAC_SLOW_PATHS"] = ",".join(slow_path_names())
         self.project = Project(folder, plan=plan, tasks=tasks, environ=environ)
         # Sentry wraps the tracer, which turns off the fast one. SQLite's variants are bare, so that they cover that.
-        if not broker.startswith("sqlite"):
+        self.is_typical = not broker.startswith("sqlite")
+        if self.is_typical:
             self.project.make_typical()
         self.folder = folder
         self._letters: list[Letter] = []

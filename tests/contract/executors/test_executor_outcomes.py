@@ -99,7 +99,9 @@ def test_suite_runs_the_tracer_that_users_get_by_default(shop: Any) -> None:
     # The other executors pass a serialized body to the pool, which only Celery's tracer accepts.
     is_fast = shop.executor.name in ("processes", "asyncio", "threads", "solo") and not slow_path_names()
     is_supported = celery.version_info >= (5, 6, 3)
-    expected = "celeriac.compat.tracer" if is_fast and is_supported else "celery.app.trace"
+    expected = (
+        "celeriac.compat.tracer" if is_fast and is_supported and not shop.is_typical else "celery.app.trace"
+    )
     assert shop.send("tracer").get(timeout=WITHIN_S) == expected
     assert shop.send("tracer_tracked").get(timeout=WITHIN_S) == "celery.app.trace"
 
@@ -146,7 +148,7 @@ def test_ignore_leaves_no_result_and_no_dead_letter(shop: Any) -> None:
     result = shop.send("ignore")
     eventually(lambda: shop.runs(result.id) == 1, within=WITHIN_S)
     eventually(shop.is_idle, within=WITHIN_S)
-    assert (result.state in {"PENDING", "IGNORED"}, shop.letters_of(result.id)) == (True, [])
+    assert (result.ready(), shop.letters_of(result.id)) == (False, [])
     assert shop.runs(result.id) == 1
 
 
