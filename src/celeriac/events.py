@@ -188,6 +188,11 @@ VOCABULARY: dict[str, tuple[int, str]] = {
     ),
     "recorder.waiting": (logging.WARNING, "the recorder cannot work, retrying in {pause_s:.1f}s: {error}"),
     "runs.dropped": (logging.WARNING, "the recorder dropped {count} task events: {reason}"),
+    "app.adopted_without_plan": (
+        logging.WARNING,
+        "NO PLAN for the app {app}: there is none above {folder} or the module that calls adopt(), and CELERIAC_PLAN "
+        "is not set. This process uses Celeriac's defaults, such as acks_late, without your plan's routes and limits",
+    ),
     "app.no_plan": (
         logging.WARNING,
         "NO PLAN in {folder} or its parents, and CELERIAC_PLAN is not set. This process is using the default "

@@ -1,11 +1,9 @@
-"""Creation of a Celery app from a plan, and adoption of an existing app."""
+"""Creation of a Celery app from a plan, and installation of Celeriac on an app."""
 
 from __future__ import annotations
 
-import os
 from collections.abc import Iterable
 from difflib import get_close_matches
-from operator import attrgetter
 from pathlib import Path
 from typing import Any
 
@@ -13,6 +11,8 @@ from celery import Celery, concurrency, signals
 from celery.app.amqp import AMQP as CeleryAMQP  # noqa: N811 - a class, not a constant
 from kombu.utils.imports import symbol_by_name
 
+from celeriac.app.adoption import adopt as adopt  # noqa: PLC0414 - a released import path
+from celeriac.app.adoption import load_plan, prepare_app
 from celeriac.app.connection_settings import BrokerSettingsDeriver
 from celeriac.app.settings import (
     CANCEL_ON_CONNECTION_LOSS,
@@ -26,8 +26,6 @@ from celeriac.backends.results import extend_result_classes
 from celeriac.compat.celery import (
     clear_cached_pool_and_backend,
     copy_amqp_options_and_queues,
-    default_and_current_apps,
-    resolve_app_proxy,
 )
 from celeriac.compat.configuration import (
     KNOWN_SETTINGS,
@@ -50,18 +48,12 @@ from celeriac.message.validation import install_size_limited_decompressors
 from celeriac.observe import observe
 from celeriac.payloads import install_payload_store
 from celeriac.plan import (
-    PLAN_VARIABLE,
     Plan,
     Policy,
-    find_plan,
     policy_for,
-    read_plan,
     uses_message_security,
-    verify,
 )
 from celeriac.plan.brokers import make_sqlite_url_absolute
-from celeriac.plan.effective import register_celery_settings_source
-from celeriac.plan.env_file import warn_if_unloaded_dotenv_sets_other_broker
 from celeriac.publish.amqp import AMQP, drain_spool_when_worker_is_ready
 from celeriac.runtime import POLICIES_SETTING, Runtime, attach_runtime, plan_with_only_policies
 from celeriac.security import install_message_guard
@@ -73,14 +65,6 @@ from celeriac.tasks.policy import (
     merge_declared_policy_with_plan,
 )
 
-#: Celeriac's replacement for each of Celery's default task classes, which depend on the web framework.
-_TASKS = {
-    Celery.task_cls: "celeriac.tasks.task:Task",
-    "celery.contrib.django.task:DjangoTask": "celeriac.integrations.django.task:Task",
-}
-_CONTROL = "celeriac.worker.revoking:Control"
-_AMQP = "celeriac.publish.amqp:AMQP"
-
 
 def create_app(plan: Plan | Path | str | None = None, **conf: Any) -> Celery:
     """Create a Celery app from a plan, with production defaults.
@@ -89,15 +73,15 @@ def create_app(plan: Plan | Path | str | None = None, **conf: Any) -> Celery:
     uses in all threads, unless there already is one.
 
     Args:
-        plan: A `Plan` or the path of a plan file. Defaults to `CELERIAC_PLAN`, then to the nearest plan file. Without
-            a plan, the app uses default settings and logs a warning.
+        plan: A `Plan` or the path of a plan file. Defaults to `CELERIAC_PLAN`, then to the nearest plan file above
+            the working directory, then above the calling module. Without a plan, a warning is logged.
         **conf: Celery settings, in lowercase. They override the plan and Celeriac's defaults.
 
     Raises:
         PlanError: If the plan is invalid.
         AppError: If Celery has no setting with one of the given names.
     """
-    plan = _load_or_validate_plan(plan)
+    plan = load_plan(plan) or Plan(folder=Path.cwd())
     _reject_unknown_celery_settings(conf, "create_app()")
     app = Celery(plan.name)
     write_settings(app.conf, **conf)
@@ -106,48 +90,16 @@ def create_app(plan: Plan | Path | str | None = None, **conf: Any) -> Celery:
     return install_celeriac_on_app(app, plan)
 
 
-def adopt(app: Celery, plan: Plan | Path | str | None = None) -> Celery:
-    """Apply a plan to an existing Celery app and return the app.
-
-    Settings already configured on the app take precedence. Routes and policies apply from now on, even if the app has
-    already sent tasks. In a worker, call this before using any task, because Celery copies settings such as
-    `task_acks_late` to a task when it is first used.
-
-    Args:
-        app: The Celery app, or a proxy for it such as `celery.current_app`.
-        plan: A `Plan` or the path of a plan file, with the same default as in `create_app`.
-
-    Raises:
-        PlanError: If the plan is invalid.
-        AppError: If `app` is not a Celery app, or if `plan` is given and the app already has one.
-    """
-    app = resolve_app_proxy(app)
-    if not isinstance(app, Celery):
-        raise AppError(
-            "APP-002",
-            f"a {type(app).__name__} cannot be adopted",
-            at="adopt()",
-            fix="pass the Celery app object",
-        )
-    if isinstance(getattr(app, "celeriac", None), Runtime):
-        if plan is None:
-            return app
-        raise AppError(
-            "APP-007",
-            f'the app "{app.main}" has a plan already',
-            at="adopt()",
-            fix="call celeriac.adopt() only once for each app",
-        )
-    resolved = _load_or_validate_plan(plan)
+def install_on_existing_app(app: Celery, plan: Plan, *, is_finalizing: bool = False) -> None:
+    """Install Celeriac on an app that may already have bound or sent tasks. See `install_celeriac_on_app`."""
     # If messages must be protected, `enable_message_encryption_and_signing` refuses an app that may already have sent
     # some without protection.
-    stock_amqp = None if uses_message_security(resolved) else _pop_cached_celery_amqp_instance(app)
-    install_celeriac_on_app(app, resolved)
+    stock_amqp = None if uses_message_security(plan) else _pop_cached_celery_amqp_instance(app)
+    install_celeriac_on_app(app, plan, is_finalizing=is_finalizing)
     apply_policy_to_bound_tasks(app)
     if stock_amqp is not None:
         copy_amqp_options_and_queues(stock_amqp, app.amqp)
         clear_cached_pool_and_backend(app)
-    return app
 
 
 def _pop_cached_celery_amqp_instance(app: Celery) -> CeleryAMQP | None:
@@ -171,17 +123,6 @@ def _reject_unknown_celery_settings(names: Iterable[str], at: str) -> None:
                 known=close,
                 fix=f'write "{close[0]}"' if close else "see Celery's configuration reference",
             )
-
-
-def _load_or_validate_plan(plan: Plan | Path | str | None) -> Plan:
-    if isinstance(plan, Plan):
-        return verify(plan)
-    path = plan if plan is not None else os.environ.get(PLAN_VARIABLE) or find_plan(Path.cwd())
-    if path is None:
-        return Plan(folder=Path.cwd())
-    resolved = read_plan(path)
-    warn_if_unloaded_dotenv_sets_other_broker(resolved)
-    return resolved
 
 
 def _preload_flow_control_store_driver(sender: Any, **_: Any) -> None:
@@ -215,12 +156,13 @@ def _enable_task_stack_and_log_inspection(sender: Any, **_: Any) -> None:
     symbol_by_name("celeriac.app.live:enable_stack_dumps_and_log_buffering")(sender.app)
 
 
-def install_celeriac_on_app(app: Celery, plan: Plan) -> Celery:
-    """Load the app's configuration, install Celeriac's runtime, and apply the plan's settings."""
+def install_celeriac_on_app(app: Celery, plan: Plan, *, is_finalizing: bool = False) -> Celery:
+    """Load the app's configuration, install Celeriac's runtime, and apply the plan's settings.
+
+    With `is_finalizing`, Celery is still binding the app's tasks, possibly in another thread that holds their lock.
+    """
     _reject_unknown_celery_settings(plan.celery, f"{plan.source}, [celery]" if plan.source else "Plan.celery")
-    app.task_cls = _TASKS.get(app.task_cls, app.task_cls)
-    _set_default_app_if_unset(app)
-    register_celery_settings_source(plan, app, attrgetter("conf"))
+    prepare_app(app, plan)
     was_configured = app.configured
     app.conf.finalize()
     attach_runtime(
@@ -232,10 +174,6 @@ def install_celeriac_on_app(app: Celery, plan: Plan) -> Celery:
             change_schedule=_change_schedule,
         ),
     )
-    if app.amqp_cls == Celery.amqp_cls and "amqp" not in vars(app):
-        app.amqp_cls = _AMQP
-    if app.control_cls == Celery.control_cls and "control" not in vars(app):
-        app.control_cls = _CONTROL
     if plan.sending.spool is not None:
         drain_spool_when_worker_is_ready(app)
     if plan.outbox_url is not None:
@@ -277,6 +215,9 @@ def install_celeriac_on_app(app: Celery, plan: Plan) -> Celery:
     if plan.records is not None:
         enable_task_events(app)
     _keep_plan_applied(app, plan)
+    if app.finalized and not is_finalizing:
+        apply_policies_to_all_tasks(app)
+        _warn_of_tasks_bound_before_adoption(app)
     if not was_configured:
         call_later_configuration_handlers(app)
     return app
@@ -296,30 +237,12 @@ def _keep_plan_applied(app: Celery, plan: Plan) -> None:
     events.on_after_configure.connect(apply_plan_after_app_configured, weak=False)
     events.on_after_finalize.connect(apply_task_policies_on_finalize, weak=False)
     apply_plan_after_app_configured()
-    if app.finalized:
-        apply_task_policies_on_finalize()
-        _warn_of_tasks_bound_before_adoption(app)
 
 
 def _enable_payloads(app: Celery, plan: Plan) -> None:
     if plan.payloads is not None:
         install_payload_store(app, plan)
         load_calls_before_run()
-
-
-def _set_default_app_if_unset(app: Celery) -> None:
-    """Make `app` the default app for all threads, unless the program already has one.
-
-    Celery's implicit fallback app does not count, because it would publish to amqp://localhost.
-    """
-    default, _ = default_and_current_apps()
-    if default is not None and not isinstance(default, Celery):
-        return  # Celery's `use_celery_app_trap` fixture has set an object that raises on any use.
-    is_implicit_default = default is None or (
-        (default.main, default.set_as_current) == ("default", False) and not default.conf.broker_url
-    )
-    if app.set_as_current and is_implicit_default:
-        app.set_default()
 
 
 def _warn_of_tasks_bound_before_adoption(app: Celery) -> None:

@@ -13,7 +13,8 @@ from typing import Any
 from celery import Celery, concurrency, signals
 from celery.app.utils import find_app
 
-from celeriac.app.factory import adopt, create_app
+from celeriac.app.adoption import adopt
+from celeriac.app.factory import create_app
 from celeriac.app.misrouting import check_tasks_owned_by_other_apps
 from celeriac.compat.celery import has_user_created_app, resolve_app_proxy
 from celeriac.compat.configuration import write_settings
@@ -22,7 +23,7 @@ from celeriac.events import emit
 from celeriac.plan import PLAN_VARIABLE, Plan, find_plan, read_plan
 from celeriac.plan.env_file import warn_if_unloaded_dotenv_sets_other_broker
 from celeriac.plan.reading import DJANGO_SETTINGS_VARIABLE
-from celeriac.runtime import Runtime
+from celeriac.runtime import configured_plan, find_runtime
 
 
 def load_app(plan: Plan, app_path: str | None = None) -> Celery:
@@ -45,9 +46,10 @@ def load_app(plan: Plan, app_path: str | None = None) -> Celery:
     if path is None:
         return create_app(plan)
     app = _import_celery_app(path, plan)
-    if isinstance(getattr(app, "celeriac", None), Runtime):
-        return app
-    return adopt(app, plan)
+    if find_runtime(app) is None:
+        adopt(app, plan)
+    configured_plan(app)  # Raise now if the plan cannot be applied.
+    return app
 
 
 _loading_default = threading.RLock()

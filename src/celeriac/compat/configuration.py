@@ -10,6 +10,7 @@ Reading `conf.name` always returns the value that Celery uses. Everything else g
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Callable, Mapping, MutableMapping, Sequence
 from typing import Any
 
@@ -103,6 +104,55 @@ def call_on_setting_change(conf: Any, on_change: Callable[[], None]) -> None:
     """
     # An assignment to `conf.changes` would create a setting of that name.
     conf.maps[0] = vars(conf)["changes"] = ChangeNotifyingDict(conf.changes, on_change)
+
+
+def call_when_configured(app: Any, function: Callable[[], None]) -> Callable[[], None]:
+    """Call a function once, when Celery loads the configuration of an app that is not configured yet.
+
+    `on_after_configure` alone is not enough. Celery only logs a handler's exception, and other threads can read the
+    settings before the handlers have run. Here they wait, and every read raises the exception.
+
+    Returns:
+        A function that loads the configuration now.
+    """
+    conf, lock = app.conf, threading.RLock()
+    settings_class: Any = type(conf)
+    is_called = False
+    failure: Exception | None = None
+
+    def call_once(**_: Any) -> None:
+        nonlocal is_called, failure
+        with lock:
+            if is_called:
+                return
+            is_called = True
+            try:
+                function()
+            except Exception as error:
+                failure = error
+                conf_now = app.conf  # `config_from_object(force=True)` replaces the object.
+                object.__setattr__(conf_now, "__class__", GuardedSettings)
+            else:
+                object.__setattr__(conf, "__class__", settings_class)
+
+    class GuardedSettings(settings_class):  # type: ignore[misc]
+        def __getitem__(self, key: str) -> Any:
+            with lock:
+                try:
+                    return settings_class.__getitem__(self, key)
+                finally:
+                    if failure is not None:
+                        raise failure
+
+    def load() -> None:
+        app.conf.finalize()
+        call_once()  # An earlier handler may be the caller.
+        if failure is not None:
+            raise failure
+
+    object.__setattr__(conf, "__class__", GuardedSettings)
+    app.on_after_configure.connect(call_once, weak=False)
+    return load
 
 
 def call_later_configuration_handlers(app: Any) -> None:

@@ -95,7 +95,7 @@ class Celeriac:
             celery.task_cls = _TASK
         celery.flask_app = app
         write_settings(celery.conf, **dict(config.get("CELERY") or {}))
-        adopt(celery, plan)
+        adopt(celery, plan).conf.finalize()  # Fail now if the plan cannot be applied.
         celery.set_default()
         app.extensions["celery"] = celery
         app.extensions[_EXTENSION] = self

@@ -150,8 +150,7 @@ def test_configuration_handlers_run_as_on_stock_celery(plan, has_plan, first_use
     connect("after")
     if first_use == "reconfigured":
         app.config_from_object({"task_ignore_result": True})
-    if not has_plan:
-        app.conf.finalize()
+    app.conf.finalize()
     if first_use == "worker":
         app.loader.import_default_modules()
     app.finalize()
@@ -192,13 +191,14 @@ def test_read_only_schedule_is_copied(plan):
 )
 def test_worker_refuses_an_app_that_replaced_a_setting(plan, setting, value, lost):
     app = celeriac.adopt(configured("object"), plan)
-    app.conf[setting] = value
+    app.conf.finalize()[setting] = value
     with pytest.raises(AppError, match=f"APP-155 the {setting} .* {lost}"):
         app.WorkController(pool="solo")
 
 
 def test_failure_while_applying_the_plan_is_noticed(plan, monkeypatch):
     app = celeriac.adopt(configured("namespace"), plan)
+    app.conf.finalize()
     monkeypatch.setattr("celeriac.app.factory.planned_settings", lambda _: 1 / 0)
     app.config_from_object({})
     assert any("task_acks_late" in error.message for error in find_lost_settings(app))

@@ -61,7 +61,9 @@ def project_app() -> Celery:
     plan = project_plan()
     if plan.app is not None and plan.app != APP_PATH:
         return load_app(plan)
-    return adopt(existing_app or _create_celery_app(plan), plan)
+    app = adopt(existing_app or _create_celery_app(plan), plan)
+    app.conf.finalize()  # Fail now if the plan cannot be applied.
+    return app
 
 
 def _existing_celery_app() -> Celery | None:
