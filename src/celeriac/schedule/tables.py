@@ -204,8 +204,8 @@ class MaintainedBeatTables(DjangoBeatTables):
                 changed_at = rows.values_list("date_changed", flat=True).first()
                 if changed_at is not None or name in self._to_create:
                     model_entry.from_entry(name, **entry)
-                if changed_at is not None:
-                    # A row that has not run yet counts from its last change, which every restart would postpone.
+                if changed_at is not None and not hasattr(entry["schedule"], "run_every"):
+                    # A row that has not run yet counts from its last change, so it would lose a time just missed.
                     rows.update(date_changed=changed_at)
         except (self._db.OperationalError, self._db.InterfaceError, self._db.ProgrammingError):
             raise

@@ -189,8 +189,9 @@ def start_database_scheduler(app: Celery) -> Any:
     Stock(app)._finalize.cancel()
     for row in PeriodicTask.objects.filter(name__in=before):
         rows, old = PeriodicTask.objects.filter(pk=row.pk), before[row.name]
-        # Difference: Celery counts a row that has not run yet from each restart.
-        rows.update(date_changed=old.date_changed)
+        if row.interval is None:
+            # Difference: Celery loses the first run of an entry's crontab if beat is down at that time.
+            rows.update(date_changed=old.date_changed)
         if row.enabled and has_fixed_times(row.schedule) and row.scheduler != old.scheduler:
             changed_at = now() - timedelta(minutes=1)
             rows.update(last_run_at=ignore_earlier_times(row.last_run_at or old.date_changed, changed_at))
