@@ -182,8 +182,8 @@ def adopt_command(
     """Generate a plan for the Celery project in PATH, and suggest improvements.
 
     The app is imported in a subprocess, with the same modules as in a worker. Its settings, queues, tasks, routes and
-    schedules are compared with and without the plan. Whatever the project's worker commands and supervisor files
-    specify and the plan does not is listed. No file is overwritten.
+    each schedule's next call are compared with and without the plan. The recommended edit is tried in memory. Whatever
+    the project's worker commands and supervisor files specify and the plan does not is listed. No file is overwritten.
 
     Exits with 1 if the plan would change something, or if the project cannot be imported.
     """
@@ -199,6 +199,14 @@ def adopt_command(
         if output is None:
             _raise_if_file_exists(app_folder / "celeriac.toml")
 
+    def save_plan(app_folder: Path, text: str) -> Path | None:
+        if output == _STDOUT:
+            return None
+        file = output or app_folder / "celeriac.toml"
+        _raise_if_file_exists(file)
+        _write_plan(file, text)
+        return file
+
     adoption = adopt_project(
         folder.absolute(),
         app_path,
@@ -206,11 +214,9 @@ def adopt_command(
         allow_connections=allow_connections,
         timeout_s=timeout_s,
         on_found=raise_if_default_plan_file_exists,
+        save=save_plan,
     )
     path = output or adoption.folder / "celeriac.toml"
-    if path != _STDOUT:
-        _raise_if_file_exists(path)
-        _write_plan(path, adoption.text)
     if as_json:
         print_json({"plan": None if path == _STDOUT else str(path), **_adoption_to_json_document(adoption)})
     elif path == _STDOUT:
@@ -273,11 +279,8 @@ def _adoption_to_json_document(adoption: AdoptionResult) -> dict[str, object]:
 
 
 def _print_comparison(adoption: AdoptionResult, *, err: bool) -> None:
-    tasks, schedules = (
-        format_count(adoption.tasks, "task"),
-        format_count(adoption.schedules, "schedule"),
-    )
-    counted = f"{adoption.settings} settings, {tasks}, {schedules}"
+    tasks, schedules = format_count(adoption.tasks, "task"), format_count(adoption.next_calls, "schedule")
+    counted = f"{adoption.settings} settings, the options and routes of {tasks}, the next call of {schedules}"
     compared = f"\nCompared without the plan and with it: {counted}."
     if adoption.differences:
         echo(f"{compared} These differ:", fg="red", err=err)
@@ -286,9 +289,10 @@ def _print_comparison(adoption: AdoptionResult, *, err: bool) -> None:
             if difference.fix:
                 echo(f"    fix: {difference.fix}", err=err)
     else:
-        echo(
-            f"{compared} {'None of those differs.' if adoption.omissions else 'They are the same.'}", err=err
-        )
+        is_partial = adoption.omissions or adoption.not_compared
+        echo(f"{compared} {'None of those differs.' if is_partial else 'They are the same.'}", err=err)
+    for reason in adoption.not_compared:
+        echo(f"Not compared: {reason}.", fg="yellow", err=err)
     if adoption.omissions:
         echo(
             f"\nMissing from the plan ({len(adoption.omissions)}):",
@@ -328,6 +332,13 @@ def _print_adoption_result(adoption: AdoptionResult, path: str, *, err: bool = F
             f"process.\nAdd this line at the end of {file}:\n\n  {adoption.sender_line}",
             err=err,
         )
+        if adoption.is_line_tried:
+            echo("\nThe comparison includes the app with this line, loaded from another directory.", err=err)
+        else:
+            echo(
+                "\nThe line was not tried, which needs a plan file and an app that loads from any directory.",
+                err=err,
+            )
     relative_folder = os.path.relpath(adoption.folder)
     cd_hint = "" if relative_folder == "." else f"cd {quote(relative_folder)}, then "
     echo(f"\nNext: {cd_hint}celeriac check, then celeriac up in place of the commands above.", err=err)

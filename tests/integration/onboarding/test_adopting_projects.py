@@ -1,6 +1,6 @@
 """`celeriac adopt` on small projects with various layouts.
 
-Each adoption starts three Python processes, so a test checks several independent properties of one project.
+Each adoption starts four Python processes, so a test checks several independent properties of one project.
 """
 
 import json
@@ -10,6 +10,7 @@ import pytest
 
 from celeriac.errors import AdoptError
 from celeriac.onboarding.adopting.adoption import snapshot_app_in_subprocess
+from celeriac.onboarding.adopting.discovery import find_queries_of_delayed_tasks
 from celeriac.plan import read_plan
 
 PLAIN = """\
@@ -108,7 +109,7 @@ def test_a_plain_module_keeps_routes_limits_and_its_secret(place):
     assert (plan.app, list(plan.queues), plan.beat.replicas) == ("tasks", ["celery", "slow"], 1)
     assert (plan.pools["main"].queues, plan.pools["main"].concurrency) == (("celery", "slow"), 4)
     assert plan.celery["task_acks_late"] is False
-    assert said["tasks"] == 2
+    assert (said["tasks"], said["next_calls"], said["is_line_tried"]) == (2, 1, True)
     assert said["connected"] == []
     assert {"ADOPT-101", "ADOPT-103", "ADOPT-112"} <= set(codes(said))
     assert "ADOPT-104" not in codes(said)
@@ -469,3 +470,97 @@ def test_plan_takes_effect_in_a_django_site_and_a_lost_schedule_is_an_error(plac
     for command in (["check"], ["beat"], ["worker", "all"]):
         done = place.celeriac(*command)
         assert done.returncode != 0 and "APP-155" in done.stderr and "Traceback" not in done.stderr
+
+
+def differences(place):
+    done = place.celeriac("adopt", "--json", within=120)
+    assert done.returncode == 1, done.stdout + done.stderr
+    return {it["what"]: it for it in json.loads(done.stdout)["differences"]}
+
+
+BREAKS_WITH_THE_LINE = """
+def is_exporting():
+    return any(app.control.inspect().scheduled().values())
+
+
+class Sealed(Celery):
+    def __setattr__(self, name, value):
+        if name == "celeriac" and __import__("os").getcwd() != __import__("os").path.dirname(__file__):
+            raise RuntimeError("sealed")
+        super().__setattr__(name, value)
+
+
+app.__class__ = Sealed
+"""
+
+
+@pytest.mark.full
+def test_line_that_breaks_the_app_and_a_query_of_delayed_tasks_are_differences(place):
+    place.write("tasks.py", MINIMAL + BREAKS_WITH_THE_LINE)
+    place.write("Procfile", "worker: celery -A tasks worker\n")
+    found = differences(place)
+    assert "RuntimeError: sealed" in found.pop("the app with the added line")["after"]
+    assert list(found) == ["inspect().scheduled() or query_task() at tasks.py:6"]
+    assert "adopt" not in (place.folder / "tasks.py").read_text()
+
+
+@pytest.mark.parametrize(
+    ("code", "is_found"),
+    [
+        ("workers = app.control.inspect()\nworkers.scheduled()", True),
+        (
+            "for name in ('active', 'reserved', 'scheduled'):\n    getattr(app.control.inspect(), name)()",
+            True,
+        ),
+        ("get_inspector().query_task(task_id)", True),
+        ("os.system('celery -A shop inspect scheduled')", True),
+        ("app.control.inspect().active()", False),
+        ("import inspect\nOrder.objects.scheduled()", False),
+    ],
+)
+def test_queries_of_delayed_tasks_are_found_in_the_code(tmp_path, code, is_found):
+    (tmp_path / "views.py").write_text(code)
+    assert bool(find_queries_of_delayed_tasks(tmp_path)) == is_found
+
+
+WITH_ROWS = """\
+from pathlib import Path
+from site_of_test import __version__
+
+SECRET_KEY = "of a test"
+INSTALLED_APPS = ["django_celery_beat"]
+USE_TZ = True
+DATABASES = {"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": Path(__file__).with_name("site.db")}}
+CELERY_BROKER_URL = "redis://127.0.0.1:1/0"
+CELERY_BEAT_SCHEDULER = "django_celery_beat.schedulers:DatabaseScheduler"
+"""
+ROWS = """\
+import datetime, django
+django.setup()
+django.core.management.call_command("migrate", verbosity=0)
+from django_celery_beat.models import *
+now, day = django.utils.timezone.now(), datetime.timedelta(days=1)
+daily, yearly = IntervalSchedule.objects.create(every=1, period="days"), CrontabSchedule.objects.create(
+    minute="0", hour="0", day_of_month="1", month_of_year="1")
+for name, fields in {
+    "starts later": dict(interval=daily, start_time=now + day / 2),
+    "has run": dict(interval=daily, last_run_at=now - day / 2),
+    "expired": dict(interval=daily, expires=now - day),
+    "yearly": dict(crontab=yearly),
+    "started": dict(crontab=yearly, start_time=now - datetime.timedelta(seconds=1)),
+}.items():
+    PeriodicTask.objects.create(name=name, task="shop.work", **fields)
+"""
+
+
+@pytest.mark.full
+def test_next_calls_of_rows_are_compared_without_writing_and_the_line_reads_no_settings(place):
+    place.write("site_of_test/__init__.py", "from site_of_test.celery import app\n\n__version__ = '1'\n")
+    place.write("site_of_test/settings.py", WITH_ROWS)
+    place.write("site_of_test/celery.py", DJANGO_CELERY.format(settings="site_of_test.settings", name="site"))
+    place.write("Procfile", "worker: celery -A site_of_test worker\nbeat: celery -A site_of_test beat\n")
+    filled = place.run("python", "-c", f"import site_of_test, django.core.management\n{ROWS}")
+    assert filled.returncode == 0, filled.stderr
+    before = (place.folder / "site_of_test/site.db").read_bytes()
+    assert list(differences(place)) == ["the next call of schedule started"]
+    assert (place.folder / "site_of_test/site.db").read_bytes() == before

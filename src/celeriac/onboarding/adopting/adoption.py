@@ -14,8 +14,9 @@ from pathlib import Path
 from typing import IO, Any
 
 import msgspec
+from msgspec.structs import replace
 
-from celeriac.errors import AdoptError
+from celeriac.errors import AdoptError, redacted
 from celeriac.onboarding.adopting import dagster
 from celeriac.onboarding.adopting.advice import Advice, advice_on_requirements, collect_advice
 from celeriac.onboarding.adopting.comparison import (
@@ -37,9 +38,16 @@ from celeriac.onboarding.adopting.discovery import (
     find_app_location,
     find_celery_command_lines,
     find_node_references,
+    find_queries_of_delayed_tasks,
     find_task_modules,
 )
-from celeriac.onboarding.adopting.snapshot import AppSnapshot, IncludeError, SnapshotFailure, SnapshotRequest
+from celeriac.onboarding.adopting.snapshot import (
+    AppSnapshot,
+    IncludeError,
+    SnapshotFailure,
+    SnapshotRequest,
+    Trial,
+)
 from celeriac.onboarding.adopting.writing import (
     PoolDraft,
     draft_pools_from_worker_commands,
@@ -47,6 +55,7 @@ from celeriac.onboarding.adopting.writing import (
     settings_from_options,
     split_comma_separated_option,
 )
+from celeriac.plan import PLAN_VARIABLE
 from celeriac.plan.brokers import BROKERS, scheme_of
 from celeriac.plan.reading import DJANGO_SETTINGS_VARIABLE
 from celeriac.system.children import kill_process_group, popen_options_for_detached_child
@@ -196,6 +205,9 @@ class AdoptionResult(msgspec.Struct, frozen=True, kw_only=True):
         sender_line: The Python statement that applies the plan in processes that send tasks, or None if the app
             already applies one or its senders cannot.
         sender_file: The file to add it to, or None if the app is in an installed package or has a launcher.
+        is_line_tried: Whether the app was loaded with that statement, from another directory.
+        next_calls: The number of schedules whose next calls were compared between the schedulers.
+        not_compared: What could not be compared, and why.
     """
 
     text: str
@@ -212,6 +224,9 @@ class AdoptionResult(msgspec.Struct, frozen=True, kw_only=True):
     connected: list[str]
     sender_line: str | None = None
     sender_file: str | None = None
+    is_line_tried: bool = False
+    next_calls: int = 0
+    not_compared: list[str] = []
 
 
 def adopt_project(
@@ -222,8 +237,9 @@ def adopt_project(
     allow_connections: bool = False,
     timeout_s: float = DEADLINE_S,
     on_found: Callable[[Path], object] = lambda _: None,
+    save: Callable[[Path, str], Path | None] = lambda *_: None,
 ) -> AdoptionResult:
-    """Generate a plan that preserves a project's behaviour. No file is written.
+    """Generate a plan that preserves a project's behaviour. Only `save` writes a file.
 
     Args:
         folder: The project's directory.
@@ -232,6 +248,8 @@ def adopt_project(
         allow_connections: Whether the app may open network connections while it is imported.
         timeout_s: How long each import of the app may take.
         on_found: Called with the app's directory before the app is imported, which can take minutes.
+        save: Called with that directory and the plan. If it returns the file that it has written, the recommended
+            edit is tried with that file.
 
     Raises:
         AdoptError: If no app is found, or if it cannot be imported.
@@ -272,7 +290,9 @@ def adopt_project(
     )
     launched = [line for line in lines if line.launcher]
 
-    def draft_plan_and_snapshot_app(pins: Mapping[str, Any]) -> tuple[str, AppSnapshot]:
+    def draft_plan_and_snapshot_app(
+        pins: Mapping[str, Any], request: SnapshotRequest
+    ) -> tuple[str, AppSnapshot]:
         beats = int(_project_uses_beat(before, lines))
         text = render_plan_toml(
             before,
@@ -286,14 +306,14 @@ def adopt_project(
         )
         return text, _snapshot_app_with_draft_plan(text, location.root, request, before, timeout_s)
 
-    _, unpinned = draft_plan_and_snapshot_app({})
+    _, unpinned = draft_plan_and_snapshot_app({}, request)
     pins = settings_needed_to_preserve_behaviour(
         before, unpinned, has_pool_limits=any("time_limit" in pool.values for pool in pools)
     )
     from_options = {
         name: value for name, value in settings_from_options(lines).items() if name not in before.own
     }
-    text, after = draft_plan_and_snapshot_app(pins | from_options)
+    text, after = draft_plan_and_snapshot_app(pins | from_options, replace(request, compares_schedules=True))
     differences = [
         difference
         for difference in compare_app_snapshots(before, after, location.root)
@@ -305,6 +325,14 @@ def adopt_project(
         control = snapshot_without_plan()
         unstable = [difference.what for difference in compare_app_snapshots(before, control, location.root)]
     sender_line, sender_file = _adopt_statement_for_senders(before, is_launched=bool(launched))
+    plan_file, tried = save(location.root, text), None
+    if plan_file is not None and sender_line is not None:
+        django_settings = before.django_settings if before.is_django else None
+        trial = Trial(
+            root=str(location.root), django_settings=django_settings, line=sender_line, file=sender_file
+        )
+        variables = environ | _url_variables_of_plan(text, before)
+        tried = _try_edit(replace(request, trial=trial), after, plan_file, variables, timeout_s)
     return AdoptionResult(
         text=text,
         folder=location.root,
@@ -323,6 +351,9 @@ def adopt_project(
                 ConfigDifference(what=problem.rstrip("."), before="planned", after="not in effect", fix=fix)
                 for problem, fix in after.unapplied
             ),
+            *(tried or ()),
+            *_report_next_calls(after),
+            *_report_queries_of_delayed_tasks(folder, pins),
         ],
         omissions=[
             *list_second_apps(after),
@@ -340,7 +371,85 @@ def adopt_project(
         connected=before.connected,
         sender_line=sender_line,
         sender_file=sender_file,
+        is_line_tried=tried is not None,
+        next_calls=after.next_calls.count,
+        not_compared=[redacted(reason) for reason in after.next_calls.not_compared],
     )
+
+
+def _try_edit(
+    request: SnapshotRequest,
+    expected: AppSnapshot,
+    plan_file: Path,
+    environ: Mapping[str, str],
+    timeout_s: float,
+) -> list[ConfigDifference] | None:
+    """Load the edited app from another directory, and return how it differs from the app under `celeriac up`.
+
+    The result is None if the app cannot be loaded from there even without the edit.
+    """
+    trial = request.trial
+    assert trial is not None
+    root = Path(trial.root)
+    is_in_root = plan_file.absolute() == root / "celeriac.toml"
+    variables = {**environ, PLAN_VARIABLE: "" if is_in_root else str(plan_file.absolute())}
+
+    def load(trial: Trial, folder: Path | None = None) -> AppSnapshot:
+        with tempfile.TemporaryDirectory() as elsewhere:
+            return snapshot_app_in_subprocess(
+                folder or Path(elsewhere),
+                replace(request, trial=trial),
+                environ=variables,
+                deadline_s=timeout_s,
+            )
+
+    unedited = replace(trial, line=None)
+    try:
+        found = compare_app_snapshots(expected, load(trial), root)
+    except AdoptError as error:
+        try:
+            load(unedited)
+        except AdoptError:
+            return None
+        fix = "enable the Django or Flask integration instead, or add the line to a module that is imported later"
+        return [
+            ConfigDifference(what="the app with the added line", before="loads", after=error.message, fix=fix)
+        ]
+    if not found:
+        return []
+    # The app's own settings can depend on the directory, or change with each import.
+    unrelated = {it.what for it in compare_app_snapshots(load(unedited, root), load(unedited), root)}
+    if not is_in_root:
+        unrelated.add("broker")  # The path of a file is relative to the plan.
+    fix = f"set {PLAN_VARIABLE} for that process"
+    return [
+        replace(it, what=f"{it.what}, in a sender that starts in another directory", fix=fix)
+        for it in found
+        if it.what not in unrelated
+    ]
+
+
+def _report_next_calls(snapshot: AppSnapshot) -> list[ConfigDifference]:
+    fix = "see docs/how-to/existing-schedules.md; if beat runs with -S django, set beat_scheduler to that"
+    return [
+        ConfigDifference(what=f"the next call of schedule {name}", before=before, after=after, fix=fix)
+        for name, before, after in snapshot.next_calls.differences
+    ]
+
+
+def _report_queries_of_delayed_tasks(folder: Path, pins: Mapping[str, Any]) -> list[ConfigDifference]:
+    """Report the uses of `inspect().scheduled()`, unless kombu's transport still leaves delayed tasks to workers."""
+    if "broker_transport" in pins:
+        return []
+    return [
+        ConfigDifference(
+            what=f"inspect().scheduled() or query_task() at {at}",
+            before="finds delayed tasks and retries",
+            after="omits them, because they wait in the broker",
+            fix="also ask celeriac.Operator(app).pending(), or prevent duplicates with the policy `unique`",
+        )
+        for at in find_queries_of_delayed_tasks(folder)
+    ]
 
 
 def _django_settings_variable(lines: Sequence[CeleryCommandLine]) -> dict[str, str]:
@@ -471,19 +580,23 @@ def _require_supported_broker(snapshot: AppSnapshot, location: AppLocation) -> N
     )
 
 
-def _snapshot_app_with_draft_plan(
-    text: str, root: Path, request: SnapshotRequest, before: AppSnapshot, timeout_s: float
-) -> AppSnapshot:
-    # Plans never contain passwords. If the project's code has one in a URL, pass that URL in the environment.
-    environ = {
+def _url_variables_of_plan(text: str, before: AppSnapshot) -> dict[str, str]:
+    """Return the variables that a plan uses for URLs with a password, which it never contains itself."""
+    return {
         variable: url
         for variable, url in _broker_and_result_urls(before)
         if f"${{{variable}}}" in text and url
     }
+
+
+def _snapshot_app_with_draft_plan(
+    text: str, root: Path, request: SnapshotRequest, before: AppSnapshot, timeout_s: float
+) -> AppSnapshot:
+    environ = _url_variables_of_plan(text, before)
     with tempfile.TemporaryDirectory() as directory:
         draft = Path(directory) / "celeriac.toml"
         draft.write_text(text)
-        with_plan = msgspec.structs.replace(request, plan=str(draft))
+        with_plan = replace(request, plan=str(draft))
         return snapshot_app_in_subprocess(root, with_plan, environ=environ, deadline_s=timeout_s)
 
 

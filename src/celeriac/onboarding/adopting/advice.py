@@ -319,15 +319,15 @@ def _advice_on_settings_kept_at_celery_defaults(
             if has_beat:
                 yield make_advice(
                     "ADOPT-153",
-                    "`celeriac beat` runs the same schedules with Celeriac's scheduler. It does not read the last run "
-                    "times in the celerybeat-schedule file, so intervals start again.",
+                    "`celeriac beat` uses Celeriac's scheduler. Intervals start again, unless it first starts within "
+                    "a day, in the directory of the celerybeat-schedule file.",
                     at="[beat]",
                     fix="stop `celery beat` before `celeriac up`, or each schedule is sent twice",
                 )
         elif name in reasons and name != "task_acks_late":
             yield make_advice(
                 "ADOPT-150",
-                f"kept at {value!r}, as it was. {reasons[name]}",
+                f"kept at {value!r}, as it was. With Celeriac's default: {reasons[name]}",
                 at=f"[celery].{name}",
                 fix="remove the line",
             )

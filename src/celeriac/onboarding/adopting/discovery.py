@@ -38,6 +38,9 @@ _SCRIPT_SUFFIXES = (".sh", ".yml", ".yaml", ".conf", ".service", ".ini", ".toml"
 _SKIPPED = {"node_modules", "venv", "env", "site-packages", "__pycache__", "docs", "tests", "build", "dist"}
 #: A directory that contains one of these is a virtual environment, whatever its name.
 _ENVIRONMENT_MARKERS = ("pyvenv.cfg", "conda-meta")
+_INSPECT_COMMAND = re.compile(r"^[^#]*\bcelery\b.*\binspect\b.*\b(scheduled|query_task)\b")
+#: Excludes the modules that use only the standard library's `inspect`.
+_INSPECTS_WORKERS = re.compile(r"[iI]nspect(or)?\(|[iI]nspector|celery")
 _MAX_FILES = 20_000
 _MAX_FILE_BYTES = 500_000
 #: The options of `celery` itself that take a value, and may precede the subcommand.
@@ -136,6 +139,33 @@ def find_node_references(folder: Path) -> list[NodeReference]:
             number = code.count("\n", 0, match.start(1)) + 1
             found.append(NodeReference(match[1], f"{path.relative_to(folder)}:{number}"))
     return found
+
+
+def find_queries_of_delayed_tasks(folder: Path) -> list[str]:
+    """Return the lines at which the project's code or scripts ask workers for their delayed tasks."""
+    found = [
+        f"{path.relative_to(folder)}:{number}"
+        for path, text in _read_small_text_files(_find_script_and_config_files(folder))
+        for number, line in enumerate(text.splitlines(), 1)
+        if _INSPECT_COMMAND.search(line)
+    ]
+    for path, tree in _parse_python_modules_containing(folder, containing="inspect"):
+        if _INSPECTS_WORKERS.search(ast.unparse(tree)):
+            numbers = {
+                node.lineno for node in ast.walk(tree) if isinstance(node, ast.expr) and _is_query(node)
+            }
+            found += [f"{path.relative_to(folder)}:{number}" for number in sorted(numbers)]
+    return found
+
+
+def _is_query(node: ast.expr) -> bool:
+    if isinstance(node, ast.List | ast.Tuple | ast.Set):
+        # The names of methods for `getattr`, or the words of a command.
+        words = {item.value for item in node.elts if isinstance(item, ast.Constant)}
+        return "scheduled" in words and not words.isdisjoint(("reserved", "inspect"))
+    if isinstance(node, ast.Constant):
+        return isinstance(node.value, str) and bool(_INSPECT_COMMAND.search(node.value))
+    return isinstance(node, ast.Attribute) and node.attr in ("scheduled", "query_task")
 
 
 def _read_commands(folder: Path, path: Path, texts: Mapping[Path, str]) -> Iterable[ServiceCommand]:

@@ -17,6 +17,8 @@ from typing import Any
 
 import msgspec
 
+from celeriac.onboarding.adopting.trial import append_line_on_import
+
 #: The audit events of network access. Clients written in C, such as psycopg2, do not raise them.
 _NETWORK_EVENTS = ("socket.connect", "socket.getaddrinfo")
 
@@ -29,6 +31,34 @@ _TASK_ATTRIBUTES = (
 )  # fmt: skip
 
 
+class Trial(msgspec.Struct, frozen=True, kw_only=True):
+    """How to load the app as a sender does that starts outside the project.
+
+    Attributes:
+        root: The project's directory, which is added to the import path.
+        django_settings: The settings module, which `manage.py` imports before anything else.
+        line: The statement that adopts the app, or None to load the app unchanged.
+        file: The file to whose end it is added. Without one, it runs after the app has been imported.
+    """
+
+    root: str
+    django_settings: str | None
+    line: str | None = None
+    file: str | None = None
+
+
+class ScheduleComparison(msgspec.Struct, kw_only=True):
+    """The number of schedules whose next calls were compared, those that differ, and what was left out.
+
+    Attributes:
+        differences: Each schedule's name, with its next call under Celery's scheduler and under Celeriac's.
+    """
+
+    count: int = 0
+    differences: list[tuple[str, str, str]] = []
+    not_compared: list[str] = []
+
+
 class SnapshotRequest(msgspec.Struct, frozen=True, kw_only=True):
     """What to take a snapshot of.
 
@@ -39,6 +69,8 @@ class SnapshotRequest(msgspec.Struct, frozen=True, kw_only=True):
         suspected: Modules that appear to define tasks. They are never imported.
         queues: Queues that workers consume in addition to those that the app declares.
         allow_connections: Whether the app may open network connections while it is imported.
+        trial: Set to load the app as a sender.
+        compares_schedules: Whether to compare the schedulers' next calls, which needs `plan`.
     """
 
     app: str
@@ -47,6 +79,8 @@ class SnapshotRequest(msgspec.Struct, frozen=True, kw_only=True):
     suspected: tuple[str, ...] = ()
     queues: tuple[str, ...] = ()
     allow_connections: bool = False
+    trial: Trial | None = None
+    compares_schedules: bool = False
 
 
 class AppSnapshot(msgspec.Struct, kw_only=True):
@@ -72,6 +106,8 @@ class AppSnapshot(msgspec.Struct, kw_only=True):
         unimported: The suspected task modules that the app does not import.
         second_apps: With a plan, the import paths of the other apps that own tasks and have no plan.
         unapplied: With a plan, the message and the fix for each of its values that is not in effect.
+        next_calls: The comparison of the schedulers, if it was requested.
+        django_settings: The name of Django's settings module.
     """
 
     name: str
@@ -96,6 +132,8 @@ class AppSnapshot(msgspec.Struct, kw_only=True):
     module: str | None = None
     file: str | None = None
     variable: str = "app"
+    next_calls: ScheduleComparison = msgspec.field(default_factory=ScheduleComparison)
+    django_settings: str | None = None
 
 
 class SnapshotFailure(msgspec.Struct, kw_only=True):
@@ -136,6 +174,8 @@ def intercept_network_connections(
 
 def import_app_and_take_snapshot(request: SnapshotRequest, connected: list[str]) -> AppSnapshot:
     """Import the app and its tasks as a worker would, and return its configuration."""
+    if request.trial is not None:
+        _start_as_sender(request.trial)
     app = _import_app_with_optional_plan(request.app, request.plan)
     app.loader.import_default_modules()
     for module in request.includes:
@@ -187,10 +227,33 @@ def import_app_and_take_snapshot(request: SnapshotRequest, connected: list[str])
         module=module_name,
         file=getattr(sys.modules.get(module_name or ""), "__file__", None),
         variable=variable,
+        django_settings=os.environ.get("DJANGO_SETTINGS_MODULE"),
     )
     if request.plan is not None:
         _verify_plan(app, snapshot)
+    if request.compares_schedules:
+        snapshot.next_calls = _compare_next_calls(app, request)
     return snapshot
+
+
+def _start_as_sender(trial: Trial) -> None:
+    sys.path.insert(0, trial.root)
+    if trial.line and trial.file:
+        append_line_on_import(trial.file, trial.line)
+    if trial.django_settings:
+        os.environ["DJANGO_SETTINGS_MODULE"] = trial.django_settings
+        import_module("django").setup()
+    if trial.line and not trial.file:
+        exec(trial.line, {"__file__": str(Path(trial.root, "sender.py"))})  # noqa: S102 - our own statement
+
+
+def _compare_next_calls(app: Any, request: SnapshotRequest) -> ScheduleComparison:
+    from celeriac.onboarding.adopting.next_calls import compare_next_calls  # noqa: PLC0415 - imports Celery
+
+    try:
+        return compare_next_calls(app, may_connect=request.allow_connections)
+    except Exception as error:  # An invalid entry would also stop Celery's beat, but not the workers.
+        return ScheduleComparison(not_compared=[f"the schedules: {type(error).__name__}: {error}"])
 
 
 def _verify_plan(app: Any, snapshot: AppSnapshot) -> None:
