@@ -68,6 +68,7 @@ _NEUTRAL_HEADERS = (
         "*span[-_]id",
         "__django_structlog__",
         "django-guid",
+        "celery_parent_id",
     ),
 )
 

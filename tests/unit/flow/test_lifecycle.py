@@ -148,6 +148,7 @@ def test_calls_of_different_tenants_are_neither_merged_nor_batched(
 ) -> None:
     def stamp(headers: dict[str, Any], **_: object) -> None:
         headers.update(tenant=tenant, traceparent=uuid4().hex, attempt=uuid4().hex)
+        headers["CELERY_PARENT_ID"] = uuid4().hex  # django-guid
 
     batch = Policy(batch=Batch(size=2, wait=HOUR))
     shop = make(Policy(unique=Unique()), batch, sending=Sending(ignore_headers=("attempt",)))
