@@ -68,7 +68,7 @@ import celeriac
 
 @celeriac.task(name="shop.report")
 def report(customer):
-    print("report for", customer, flush=True)
+    print(f"report for {customer}", flush=True)
     assert customer != "failing"
 """
 PLAN = """

@@ -21,9 +21,11 @@ from types import ModuleType
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 from starlette.testclient import TestClient
 
 import celeriac
+from celeriac.app.store_locations import record_stores
 from celeriac.cli.main import run
 from celeriac.console import asgi
 from celeriac.errors import StreamFailed
@@ -44,6 +46,7 @@ name = "shop"
 app = "operated_shop:app"
 broker = "{broker}"
 results = "sqlite:///results.db"
+{stores}
 
 [queues.default]
 
@@ -118,6 +121,7 @@ class Shop:
     def __init__(self, kind: str, state: str, brokers: list[str], request, stack: ExitStack) -> None:
         self.name, self.kind, self.state = kind, KINDS[kind], state
         self.broker, self.other_broker = brokers
+        self.stores = ""
         self._folder, self._monkeypatch, self._capsys = map(
             request.getfixturevalue, ("tmp_path", "monkeypatch", "capsys")
         )
@@ -142,7 +146,7 @@ class Shop:
 
         entry = self.kind.entry.replace("FOLDER", str(self._folder))
         (self._folder / "celeriac.toml").write_text(
-            PLAN.format(broker=self.broker, entry=f"{entry}\n{tables}")
+            PLAN.format(broker=self.broker, stores=self.stores, entry=f"{entry}\n{tables}")
         )
         self.app = self._stack.enter_context(celeriac.create_app(str(self._folder / "celeriac.toml")))
         self.task = self.app.task(name=TASK, bind=True, shared=False)(function or ship)
@@ -346,6 +350,16 @@ def move(shop: Shop) -> None:
     shop.command("move", "--to", shop.other_broker)
     shop.broker = shop.other_broker
     shop.deploy()
+    shop.assert_ships()
+
+
+@action(*STATES)
+def move_coordination(shop: Shop) -> None:
+    old = shop.app.celeriac.plan.coordination
+    shop.stores = 'coordination = "sqlite:///coordination.db"'
+    shop.deploy()
+    record_stores(replace(shop.app.celeriac.plan, coordination=old))
+    shop.command("move", "--coordination")
     shop.assert_ships()
 
 

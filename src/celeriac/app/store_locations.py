@@ -6,6 +6,7 @@ plan that can be a coordination store. It has no passwords.
 
 from __future__ import annotations
 
+import re
 import time
 from contextlib import closing, suppress
 from typing import Literal
@@ -29,6 +30,7 @@ from celeriac.plan.brokers import (
     is_host_local_store,
     is_postgres_url,
 )
+from celeriac.plan.model import uses_message_security
 from celeriac.plan.stores import stores_of
 from celeriac.redaction import HIDDEN, redacted_url
 from celeriac.schedule.stored import StoredSchedules
@@ -134,10 +136,10 @@ class StoreLocations:
         # Processes forward the tasks of a fallback broker themselves.
         current = [plan.coordination, *(plan.with_broker(url, "").coordination for url in plan.brokers)]
         urls = {it.url: it.url for it in self._known.values() if it.name == "coordination"}
-        urls |= {redacted_url(url): url for url in self._candidates}
+        urls |= {_recorded_url(url): url for url in self._candidates}
         for shown, url in urls.items():
             known = self._known.get(("coordination", shown))
-            if shown in (*own, *map(redacted_url, current)):
+            if shown in (*own, *map(_recorded_url, current)):
                 continue
             if known is None and not self._has_been_used(url):
                 continue
@@ -156,7 +158,7 @@ class StoreLocations:
 
     def note_plan(self) -> list[Location]:
         """Mark the plan's stores as used, and return the earlier locations of those that have just changed."""
-        current = {(it.name, redacted_url(it.url)) for it in stores_of(self._plan) if it.scope != "host"}
+        current = {(it.name, _recorded_url(it.url)) for it in stores_of(self._plan) if it.scope != "host"}
         replaced = [it for key, it in self._known.items() if it.status == "used" and key not in current]
         for location in replaced:
             self.set_status(location.url, "left", location.name)
@@ -166,7 +168,7 @@ class StoreLocations:
 
     def set_status(self, url: str, status: Status, name: str = "coordination") -> None:
         """Change the status of a location, which `save` stores."""
-        key = name, redacted_url(url)
+        key = name, _recorded_url(url)
         if key not in self._known or self._known[key].status != status:
             self._known[key] = Location(*key, status, time.time())
 
@@ -180,7 +182,7 @@ class StoreLocations:
             replace_file_atomically(self._file, msgspec.json.encode(_Record(locations)))
         shared = [it for it in locations if not is_host_local_store(it.url)]
         for url, old in self._copies.items():
-            own = {*old.own_urls, redacted_url(url)} if url == plan.coordination else old.own_urls
+            own = {*old.own_urls, _recorded_url(url)} if url == plan.coordination else old.own_urls
             if (new := _Record(shared, sorted(own))) == old:
                 continue
             with suppress(CeleriacError), closing(open_coordination(url, plan.folder)) as store:
@@ -221,6 +223,11 @@ class StoreLocations:
     def _inspect(self, url: str) -> FormerStore:
         if HIDDEN in url:
             return FormerStore(url, trouble="its password is not recorded")
+        if url not in self._candidates and (
+            "credential_provider" in url or uses_message_security(self._plan)
+        ):
+            # Any client of a store can write the record, and must not choose what this process imports or contacts.
+            return FormerStore(url, trouble="its URL is known only from the record, which is not signed")
         try:
             return FormerStore(url, _list_contents(with_coordination(self._plan, url), self._plan))
         except CeleriacError as error:
@@ -245,7 +252,7 @@ def record_stores(plan: Plan, *, is_frugal: bool = False) -> None:
         # `move` transfers the others. With fallback brokers, the stores beside them are expected to change.
         if changed.name in replaced and not changed.is_moved and not plan.brokers:
             problem = (
-                f"{changed.key} has changed. The {changed.content} in {replaced[changed.name]} stay there."
+                f"{changed.key} has changed. No {changed.content} were moved from {replaced[changed.name]}."
             )
             emit("app", "app.misconfigured", problem=problem)
 
@@ -282,3 +289,9 @@ def _decode(value: bytes) -> _Record:
         return msgspec.json.decode(value, type=_Record)
     except msgspec.DecodeError:  # There is none yet, or the next starting process replaces a damaged one.
         return _Record()
+
+
+def _recorded_url(url: str) -> str:
+    """Return a URL without its secrets. A PostgreSQL user name is kept, because it is not a token."""
+    anonymous = re.sub(r"://[^:/?@]*@", "://", url, count=1)
+    return url if is_postgres_url(url) and redacted_url(anonymous) == anonymous else redacted_url(url)

@@ -32,14 +32,12 @@ from celeriac.coordination.permits import (
 )
 from celeriac.coordination.permits_scripts import LIMIT_KEYS, SCRIPTS, SHARED_KEYS, to_ms
 from celeriac.stores.redis import ANSWER_TIMEOUT_S
-from celeriac.stores.scripts import EncodedScriptKeys, LuaScript
+from celeriac.stores.scripts import EncodedScriptKeys, LuaScript, split_into_requests
 from celeriac.system.deadlines import size_allowance_s, time_left_s
 
 T = TypeVar("T")
 #: Limits per script call. A script blocks the server while it runs.
 _CHUNK = 500
-#: The messages in one call. Hosted servers limit the size of a request.
-_CHUNK_BYTES = 4 * 1024 * 1024
 #: A limit with more parked tasks than this is listed by itself, in pages.
 _SHORT_QUEUE = 20
 #: The encoded keys of a call are cached if it concerns one limit, and at most this many of its tasks.
@@ -124,7 +122,7 @@ class RedisPermitStore:
 
     def park_tasks(self, entries: Sequence[ParkTaskRequest], *, is_new: bool = True) -> ParkTasksResult:
         result, start = ParkTasksResult([], []), 0
-        for chunk in _split_by_size(entries, lambda entry: len(entry.message)):
+        for chunk in split_into_requests(entries, lambda entry: len(entry.message), _CHUNK):
             arguments: list[Any] = []
             for request, group, message, sweep_after in chunk:
                 member = _ParkedTaskIndexEntry(group, request.place, request.ticket, request.limit)
@@ -143,7 +141,7 @@ class RedisPermitStore:
     ) -> list[bool]:
         applied: list[bool] = []
         # Each transfer has the keys of two limits.
-        for chunk in _split_by_size(transfers, lambda move: len(move.handoff.message), _CHUNK // 2):
+        for chunk in split_into_requests(transfers, lambda move: len(move.handoff.message), _CHUNK // 2):
             limits = _flatten((move.limit, move.handoff.limit) for move in chunk)
             arguments = _flatten(
                 (move.limit, *move.handoff, len(move.tickets), *move.tickets) for move in chunk
@@ -461,18 +459,6 @@ def _split_into_chunks(items: Iterable[T]) -> Iterator[list[T]]:
     remaining = iter(items)
     while chunk := list(islice(remaining, _CHUNK)):
         yield chunk
-
-
-def _split_by_size(items: Iterable[T], size_of: Callable[[T], int], most: int = _CHUNK) -> list[list[T]]:
-    chunks: list[list[T]] = []
-    free_bytes = 0
-    for item in items:
-        if not chunks or len(chunks[-1]) >= most or size_of(item) > free_bytes:
-            chunks.append([])
-            free_bytes = _CHUNK_BYTES
-        chunks[-1].append(item)
-        free_bytes -= size_of(item)
-    return chunks
 
 
 def _flatten(rows: Iterable[Iterable[Any]]) -> list[Any]:

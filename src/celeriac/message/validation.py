@@ -98,7 +98,7 @@ def validate_task(headers: Mapping[str, Any], payload: Any, body: object) -> Non
             if not isinstance(canvas, dict):
                 raise MalformedTask(f"the canvas is {_type_name(canvas)}, not an object")
             _check_canvas(canvas)
-    _check_nesting_depth(body, payload)
+    check_nesting_depth(body, payload)
 
 
 def request_fields_for_result_backend(message: Any) -> dict[str, Any]:
@@ -242,7 +242,8 @@ def _is_signature(value: Any) -> bool:
     return isinstance(value, dict) and type(value.get("task")) is str
 
 
-def _check_nesting_depth(body: object, payload: Any) -> None:
+def check_nesting_depth(body: object, payload: Any) -> None:
+    """Raise `MalformedTask` if a payload, whose serialized form is `body`, is nested too deeply."""
     if isinstance(body, bytes | str) and (
         len(body) <= _MAX_NESTING or _has_too_few_brackets_to_nest_deeply(body)
     ):

@@ -16,6 +16,7 @@ from msgspec.structs import asdict, replace
 
 from celeriac.errors import CeleriacError, ScheduleError
 from celeriac.message import TaskMessage
+from celeriac.message.validation import MalformedTask, check_nesting_depth
 from celeriac.plan import Schedule
 from celeriac.schedule.ledger import Definition
 from celeriac.schedule.planned import times_from_plan_schedule
@@ -37,8 +38,10 @@ def encode_definition(app: Celery, name: str, schedule: Schedule, now: float) ->
         SecurityError: If this process lacks a key, or may not send the task.
     """
     try:
-        body = json.dumps([schedule.args, schedule.kwargs, {}]).encode()
-    except (TypeError, ValueError, RecursionError) as error:
+        payload = [schedule.args, schedule.kwargs, {}]
+        body = json.dumps(payload).encode()
+        check_nesting_depth(body, payload)
+    except (TypeError, ValueError, RecursionError, MalformedTask) as error:
         raise _arguments_error(name, str(error)) from error
     if len(body) > _MAX_ARGUMENT_BYTES:
         raise _arguments_error(name, "they are larger than 64 KiB")

@@ -18,6 +18,7 @@ import msgspec
 from celeriac.coordination import ABSENT, ConditionalWrite, Coordination, LeaseTerm, VersionedValue
 from celeriac.errors import ScheduleError
 from celeriac.schedule.slots import RowState
+from celeriac.stores.scripts import split_into_requests
 
 _TASK_ID_NAMESPACE = UUID("0a3a9d0e-6d0b-5f0e-9d8e-5c6c1c8f1f57")
 _KEY_CHARACTERS_MAX = 200
@@ -162,14 +163,16 @@ class ScheduleLedger:
         ttl: timedelta | None = None,
         together_with: Sequence[ConditionalWrite] = (),
     ) -> list[LedgerEntry | None]:
-        """Replace up to 1,000 entries and other documents in one request, with the same conditions as `write`."""
+        """Replace up to 1,000 entries and other documents as `write` does. Only 4 MiB are atomic."""
         writes = [
             ConditionalWrite(
                 self._store_key_for_schedule(page.name), page.version, msgspec.json.encode(entry)
             )
             for page, entry in changes
         ]
-        written = self._store.compare_and_swap_many([*writes, *together_with], ttl=ttl, under=under)
+        written = []
+        for request in split_into_requests([*writes, *together_with], lambda write: len(write.value)):
+            written += self._store.compare_and_swap_many(request, ttl=ttl, under=under)
         return [
             LedgerEntry(ledger_entry.name, entry, version) if version else None
             for (ledger_entry, entry), version in zip(changes, written, strict=False)

@@ -12,7 +12,7 @@ from redis import exceptions
 
 from celeriac.compat.redis_connection import create_unpooled_connection, socket_of_connection
 from celeriac.stores.resp import encode_command
-from celeriac.stores.scripts import split_arguments
+from celeriac.stores.scripts import split_into_requests
 
 #: The connection is pinged after this long without input, and is lost if the reply takes as long again.
 PING_AFTER_S = 5.0
@@ -81,7 +81,7 @@ class Subscriber:
         request = b"".join(
             encode_command([command, *names])
             for command, all_names in commands
-            for names in split_arguments(all_names)
+            for names in split_into_requests(all_names)
         )
         with self._closing_on_error():
             self._connection.send_packed_command([request], check_health=False)

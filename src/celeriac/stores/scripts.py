@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import cache
-from itertools import islice
 from pathlib import Path
 from typing import TypeVar
 
@@ -22,6 +21,7 @@ end
 """
 #: ElastiCache Serverless refuses a request with more than 3,999 arguments. This leaves room for the command's own.
 MAX_ARGUMENTS = 3990
+_MAX_REQUEST_BYTES = 4 * 1024 * 1024
 #: Restores the arguments that `fit_arguments` has joined.
 _UNPACK = r"""local ARGV = (function(joined)
   local arguments, at = {}, 1
@@ -53,11 +53,19 @@ class EncodedScriptKeys:
         self.wire = encode_arguments_as_bytes((self.count, *keys))
 
 
-def split_arguments(arguments: Iterable[T]) -> Iterator[list[T]]:
-    """Yield the arguments of a command that need not be atomic, in lists that fit into one request."""
-    remaining = iter(arguments)
-    while batch := list(islice(remaining, MAX_ARGUMENTS)):
-        yield batch
+def split_into_requests(
+    items: Iterable[T], size_of: Callable[[T], int] = lambda _: 0, most: int = MAX_ARGUMENTS
+) -> list[list[T]]:
+    """Split items that need not be sent atomically, by their number and their size in bytes."""
+    requests: list[list[T]] = []
+    free_bytes = 0
+    for item in items:
+        if not requests or len(requests[-1]) >= most or size_of(item) > free_bytes:
+            requests.append([])
+            free_bytes = _MAX_REQUEST_BYTES
+        requests[-1].append(item)
+        free_bytes -= size_of(item)
+    return requests
 
 
 def fit_arguments(

@@ -98,6 +98,14 @@ def test_another_url_of_the_same_store_is_no_change(deploy, redis_server):
     assert Operator(new.app).get_schedule("daily") == DAILY
 
 
+def test_recorded_postgres_store_without_a_password_is_inspected(tmp_path, postgres_url):
+    old = Shop(tmp_path, state=postgres_url)
+    with old.app:
+        record_stores(old.plan)
+        Operator(old.app).set_schedule("daily", DAILY)
+    assert contents(Plan(folder=tmp_path)) == [("1 stored schedule",)]
+
+
 def test_password_is_not_recorded_and_its_store_is_not_called_empty(tmp_path, postgres_url, caplog):
     record_stores(Plan(state=postgres_url.replace("postgres@", "postgres:first-secret@"), folder=tmp_path))
     assert contents(Plan(state=postgres_url.replace("postgres@", "postgres:rotated@"), folder=tmp_path)) == []

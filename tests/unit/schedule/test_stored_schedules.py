@@ -7,6 +7,7 @@ import random
 from collections import Counter
 from datetime import UTC, datetime, timedelta
 from decimal import Decimal
+from functools import reduce
 from types import SimpleNamespace
 from zoneinfo import ZoneInfo
 
@@ -168,6 +169,7 @@ def test_a_running_beat_follows_creation_edit_pause_and_deletion(make_shop):
         ("a", {"args": "x"}, "SCHED-011"),
         ("a", {"args": [object()]}, "SCHED-009"),
         ("a", {"args": ["x" * 70_000]}, "SCHED-009"),
+        ("a", {"args": [reduce(lambda inner, _: [inner], range(420), [])]}, "SCHED-009"),
         ("", {}, "SCHED-011"),
         ("planned", {}, "SCHED-012"),
     ],

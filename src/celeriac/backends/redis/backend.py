@@ -41,13 +41,14 @@ from celeriac.stores.redis import (
 )
 from celeriac.stores.redis_connection import configure_pool
 from celeriac.stores.redis_errors import error_message
-from celeriac.stores.scripts import split_arguments
+from celeriac.stores.scripts import split_into_requests
 from celeriac.system.deadlines import time_left_s
 
 #: The connect and read timeout, unless Celery's settings specify one.
 _TIMEOUT_S = 5.0
 #: The hash tag of all result keys on a cluster.
 _TAG = "results"
+_WRITES_PER_REQUEST = 1000
 _CREDENTIALS = ("username", "password", "credential_provider")
 
 #: Under gevent and eventlet every greenlet has a backend. They share one client per app and URL.
@@ -168,13 +169,14 @@ class RedisBackend(ChordBackend, redis_results.RedisBackend):
     # Single results.
 
     def write(self, outcomes: list[PendingResultWrite]) -> None:
-        """Store outcomes atomically and in order, skipping those that the rules in `order` reject."""
-        keys: list[str] = []
-        arguments: list[bytes] = []
-        for outcome in outcomes:
-            keys += self.keys_of_task(outcome.task_id)
-            arguments += write_script_arguments(outcome)
-        _report_late_writes(outcomes, self.store.run("write", keys, arguments))
+        """Store outcomes in order, skipping those that the rules in `order` reject."""
+        for batch in split_into_requests(outcomes, lambda outcome: len(outcome.payload), _WRITES_PER_REQUEST):
+            keys: list[str] = []
+            arguments: list[bytes] = []
+            for outcome in batch:
+                keys += self.keys_of_task(outcome.task_id)
+                arguments += write_script_arguments(outcome)
+            _report_late_writes(batch, self.store.run("write", keys, arguments))
 
     def check_write_allowed(self, task_id: str, run: TaskAttempt) -> ResultWriteDecision:
         """Return whether a write by this attempt would be accepted."""
@@ -203,7 +205,7 @@ class RedisBackend(ChordBackend, redis_results.RedisBackend):
         BUFFER.flush()
         with translating_errors():
             values = []
-            for batch in split_arguments(keys):
+            for batch in split_into_requests(keys):
                 values += super().mget(batch)
             return values
 

@@ -27,13 +27,17 @@ def needs_beat(plan: Plan) -> bool:
 
 def require_store_that_beat_can_read(plan: Plan, app: Celery) -> None:
     """Raise `ScheduleError` if the coordination store is a file on this host, and the workers run elsewhere."""
-    if not has_shared_broker_but_local_coordination(plan) or read_releases(plan):
+    if (
+        not has_shared_broker_but_local_coordination(plan)
+        or read_releases(plan)
+        or read_supervisor_state(plan)
+    ):
         return
     try:
         queues = queue_reports_without_dead_letter_counts(plan, lambda: app)
     except CeleriacError:
         return  # The caller is warned that no beat is running.
-    if any(queue.consumers for queue in queues):
+    if any(queue.consumers for queue in queues if queue.name != plan.letters.queue):
         raise ScheduleError(
             "SCHED-030",
             "the schedule would never be sent. It would be stored in a local file, which no beat or worker uses.",

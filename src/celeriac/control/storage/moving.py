@@ -206,10 +206,11 @@ def forget_former_stores(plan: Plan) -> list[str]:
     """Stop reporting the former coordination stores, and return their URLs without passwords. Nothing is deleted."""
     locations = StoreLocations(plan)
     with audited_action(plan, "move", "former coordination stores") as entry:
-        urls = [redacted_url(store.url) for store in locations.find_former_stores()]
+        urls = [store.url for store in locations.find_former_stores()]
         for url in urls:
             locations.set_status(url, "forgotten")
         locations.save()
+        urls = list(map(redacted_url, urls))
         entry.outcome = f"forgot {', '.join(urls) or 'none'}"
     return urls
 
