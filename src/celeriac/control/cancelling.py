@@ -191,7 +191,8 @@ def cancel(plan: Plan, app: Celery, ids: Sequence[str], *, is_patient: bool = Fa
 
 
 def _with_missed_children(result: _Result, missed: MissedChildren) -> _Result:
-    unseen = [
+    unseen = list(result.unseen)
+    unseen += [
         f"The children of task {task_id} may not have been cancelled: {error}. "
         f"Run `celeriac cancel {shell_quote(task_id)}` again."
         for task_id, error in missed.errors.items()
@@ -202,7 +203,7 @@ def _with_missed_children(result: _Result, missed: MissedChildren) -> _Result:
             "those that are queued. Those that are running continue to their next checkpoint or their end."
         )
     is_complete = result.is_complete and not missed.errors
-    return msgspec.structs.replace(result, unseen=(*result.unseen, *unseen), is_complete=is_complete)
+    return msgspec.structs.replace(result, unseen=tuple(unseen), is_complete=is_complete)
 
 
 def _cancel_or_compensate(

@@ -111,8 +111,8 @@ class Workflow:
         if part.id is not None:
             raise ValueError(f"{part.task} has a task id of its own")
         if part.task == "celery.chunks":
-            members = chunks.from_dict(part, app=part.app).group()  # type: ignore[no-untyped-call]
-            part = members.set(route_name=part.kwargs["task"]["task"], **part.options)  # type: ignore[no-untyped-call]
+            members = chunks.from_dict(part, app=part.app).group()
+            part = members.set(route_name=part.kwargs["task"]["task"], **part.options)
         # Celery would let the headers of a workflow replace those of its tasks.
         headers = {**(part.options.pop("headers", None) or {}), **outer_headers}
         if isinstance(part, CHAIN):

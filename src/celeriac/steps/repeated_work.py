@@ -177,7 +177,8 @@ def _callees(value: ast.expr) -> Iterator[tuple[str, ...]]:
     elif isinstance(value, ast.Call):
         node, names = value.func, list[str]()
         while isinstance(node, ast.Attribute):
-            node, names = node.value, [node.attr, *names]
+            names.insert(0, node.attr)
+            node = node.value
         if isinstance(node, ast.Name):
             yield node.id, *names
         else:

@@ -326,7 +326,8 @@ def wrap_task_run(task: BoundTask) -> None:  # noqa: PLR0915
 
 def _later_steps_of(run: RunContext) -> list[str]:
     # The tracer sends what its own request names. A base class's `__call__` can push a copy of that.
-    stack = run.task.request_stack.stack if run.task.request_stack is not None else ()
+    task: Any = run.task
+    stack = task.request_stack.stack
     request = next((request for request in stack if request.id == run.request.id), run.request)
     return later_steps(request.chain, request.chord)
 
