@@ -27,7 +27,8 @@ from celeriac.control.fleet.worker_queries import (
     query_running_and_reserved_tasks,
     query_stopping_tasks,
 )
-from celeriac.control.listing.search import KEYS_UNKNOWN, TaskQuery, open_search
+from celeriac.control.listing.filters import TaskQuery
+from celeriac.control.listing.search import KEYS_UNKNOWN, open_search
 from celeriac.control.runs import key_headers
 from celeriac.errors import BrokerError, CoordinationError
 from celeriac.events import emit

@@ -135,7 +135,7 @@ def missing_result_error(task_id: str) -> CallError:
     return CallError(
         "TASK-090",
         f"the child task {task_id} has no result: it was cancelled, purged, ignored or lost, it has expired, "
-        "or it was never sent",
+        "its chain was cut short, or its own apply_async has dropped it as a duplicate",
         fix=f"see `celeriac why {task_id}`. To send the children again, replay the parent with --from-step",
     )
 

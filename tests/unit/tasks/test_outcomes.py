@@ -22,6 +22,7 @@ from celeriac.tasks.outcomes import (
     Crashed,
     Deferred,
     Failed,
+    Ignored,
     Interrupted,
     Merged,
     Outcome,
@@ -124,7 +125,7 @@ def test_a_task_whose_dead_letter_is_refused_keeps_its_claim_and_its_message_unt
         (TaskDeferred("waiting", "rate"), Deferred, "rate"),
         (Superseded("2"), Merged, None),
         (Retry(), Continued, None),
-        (Ignore(), Continued, None),
+        (Ignore(), Ignored, None),
     ],
 )
 def test_a_pools_report_has_one_outcome(error: Exception, kind: type, reason: str | None) -> None:
