@@ -466,7 +466,7 @@ def test_plan_takes_effect_in_a_django_site_and_a_lost_schedule_is_an_error(plac
     checked = place.celeriac("check")
     assert "2 schedules" in checked.stdout and "PLAN-341" not in checked.stderr
 
-    place.write("shop.py", app + "app.conf.CELERY_BEAT_SCHEDULE = {}\n")
+    place.write("shop.py", app + "app.conf.finalize().CELERY_BEAT_SCHEDULE = {}\n")
     for command in (["check"], ["beat"], ["worker", "all"]):
         done = place.celeriac(*command)
         assert done.returncode != 0 and "APP-155" in done.stderr and "Traceback" not in done.stderr

@@ -18,7 +18,8 @@ from celeriac.doctor.finding import (
 )
 from celeriac.doctor.snapshot import ReadingUnavailable, SystemSnapshot
 from celeriac.redaction import shell_quote
-from celeriac.schedule.scheduler import CELERIAC_SCHEDULER, is_celeriac_scheduler, scheduler_class
+from celeriac.schedule.scheduler import scheduler_class
+from celeriac.schedule.selection import CELERIAC_SCHEDULER, is_celeriac_scheduler
 from celeriac.schedule.slots import DeclaredSchedule
 from celeriac.system.alive import lease_holder_may_be_alive
 from celeriac.units import format_elapsed_seconds, format_local_time

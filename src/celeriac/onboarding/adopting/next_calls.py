@@ -44,9 +44,10 @@ def compare_next_calls(app: Celery, *, may_connect: bool) -> ScheduleComparison:
         return result
     reader, rows = ScheduleReader(app), {}
     if reader.tables is not None:
+        errors = (*reader.tables.errors, ConnectionError, FileNotFoundError)
         try:
             rows = _read_rows(may_connect=may_connect)
-        except (*reader.tables.errors, ConnectionError, FileNotFoundError) as error:
+        except errors as error:
             result.not_compared.append(f"{_ROWS}: {str(error).strip().splitlines()[0]}")
             reader.tables = None
     last_runs = read_last_runs(str(app.conf.beat_schedule_filename))
