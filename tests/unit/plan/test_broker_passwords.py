@@ -43,3 +43,9 @@ def test_banner_shows_a_result_backend_with_several_hosts(tmp_path):
     url = "postgresql://shop:S3cr%40tPw@one.example:5432,two.example:5432/shop"
     backend = create_app(Plan(broker=url, folder=tmp_path)).backend
     assert backend.as_uri() == "postgresql://shop:***@one.example:5432,two.example:5432/shop?schema=celeriac"
+
+
+def test_banner_shows_a_redis_cluster_with_several_hosts(tmp_path):
+    url = "redis+cluster://:S3cr%40tPw@one.example:7000;two.example:7001/shop"
+    backend = create_app(Plan(broker=url, folder=tmp_path)).backend
+    assert backend.as_uri() == "redis+cluster://:***@one.example:7000;two.example:7001/shop"

@@ -136,8 +136,10 @@ class RedisBackend(ChordBackend, redis_results.RedisBackend):
         return open_redis(self._routed_url, _TAG, {**options, **discovery})
 
     def as_uri(self, include_password: bool = False) -> str:
-        """Return the URL. Celery would hide only the first password of a failover list."""
-        if self._routed_url and not self._cluster and not include_password:
+        """Return the URL. Celery cannot parse a cluster's hosts, and hides only a failover list's first password."""
+        if self._cluster and not include_password:
+            return redacted(self._cluster)
+        if self._routed_url and not include_password:
             return ";".join(map(redacted, split_failover_urls(self._routed_url)))
         return str(super().as_uri(include_password))
 
