@@ -15,6 +15,8 @@ endif
 help: ## list the targets
 	@sed -n 's/^\([a-z-]*\):.*## \(.*\)/  make \1|\2/p' Makefile | awk -F'|' '{printf "%-16s %s\n", $$1, $$2}'
 
+# Another example's Flower may be using port 5555.
+demo: export FLOWER_ADDRESS ?= 127.0.0.1:5556
 demo: $(READY) ## process orders while a Redis Cluster master is killed, then exit
 	$(RUN) python -m servers celeriac --env laptop up -- python demo.py
 

@@ -31,6 +31,7 @@ _STAGES = {
     "redis:7-alpine": "redis",
     "postgres:17-alpine": "postgres",
     "rabbitmq:4-management-alpine": "rabbitmq",
+    "mongo:8": "mongo",
 }
 _TIMEOUT_S = 1800
 
@@ -83,6 +84,8 @@ class PrivatePodman(Docker):
 
     def provide_images(self, images: Iterable[str]) -> None:
         for image in sorted(_STAGES.keys() & set(images)):
+            if _STAGES[image] == "mongo":
+                _install_mongodb(self._cache / "store/packages/mongodb")
             cached = f"localhost/{_STAGES[image]}:{_digest_of_files(STAND_INS)}"
             if not self.cli("images", "--quiet", cached):
                 self._import_roots()
@@ -194,6 +197,18 @@ def private_podman(cache: Path) -> Iterator[tuple[PrivatePodman, Path]]:
             # Every container, mount and network ends with the namespace's first process.
             os.kill(init_pid, signal.SIGKILL)
             process.wait()
+
+
+def _install_mongodb(folder: Path) -> None:
+    """Install the server from conda-forge and its shell from npm, unless they are there."""
+    if (folder / "bin/mongosh").exists():
+        return
+    create = ["micromamba", "create", "--yes", "--prefix", folder, "--channel=conda-forge"]
+    run_command([*create, "mongodb=8", "nodejs"])
+    run_command(
+        ["npm", "install", "--global", "--prefix", folder, "--ignore-scripts", "mongosh@2"],
+        env={**os.environ, "PATH": f"{folder}/bin:{os.environ['PATH']}"},
+    )
 
 
 def _digest_of_files(folder: Path) -> str:

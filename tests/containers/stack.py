@@ -34,6 +34,12 @@ class Stack:
         self.engine, self.folder, self._wheel = engine, folder, wheel
         #: The command that renders the files.
         self.celeriac: list[object] = [PROGRAMS / "celeriac", *options]
+        #: Whether the project brings the `.env.example` and the `compose.override.yaml` to deploy it with.
+        self.has_own_files = False
+
+    @property
+    def _override_name(self) -> str:
+        return "compose.test.yaml" if self.has_own_files else "compose.override.yaml"
 
     def write(self, files: Mapping[str, str]) -> None:
         for name, text in files.items():
@@ -56,20 +62,26 @@ class Stack:
             is_secret = line[1].endswith(("_PASSWORD", "SECRET_KEY"))
             return line[0] + values.get(line[1], PASSWORD if is_secret else "")
 
-        self.write({".env": re.sub(r"^(\w+)=$", fill_in, self.render("env"), flags=re.MULTILINE)})
-        services = YAML(typ="safe", pure=True).load(self.folder / "compose.yaml")["services"]
+        blank = (self.folder / ".env.example").read_text() if self.has_own_files else self.render("env")
+        self.write({".env": re.sub(r"^(\w+)=$", fill_in, blank, flags=re.MULTILINE)})
+        services = self._read_services("compose.yaml")
         self._write_override(services, more_services)
+        if self.has_own_files:
+            more_services = {**more_services, **self._read_services("compose.override.yaml")}
         self.engine.provide_images(
-            service["image"] for service in (*services.values(), *more_services.values())
+            service.get("image", "") for service in (*services.values(), *more_services.values())
         )
         self.engine.build(self.folder, services["recorder"]["image"], self._requirements())
+
+    def _read_services(self, name: str) -> dict[str, Any]:
+        return dict(YAML(typ="safe", pure=True).load(self.folder / name)["services"])
 
     def _write_override(self, services: Mapping[str, Any], more_services: Mapping[str, Any]) -> None:
         lines = [f"  {name}: {json.dumps(service)}\n" for name, service in more_services.items()]
         if not self.engine.has_cgroups:
             limited = [name for name, service in services.items() if "resources" in service.get("deploy", {})]
             lines += [f"  {name}:\n    deploy:\n      resources: !reset null\n" for name in limited]
-        self.write({"compose.override.yaml": "services:\n" + "".join(lines) if lines else "services: {}\n"})
+        self.write({self._override_name: "services:\n" + "".join(lines) if lines else "services: {}\n"})
 
     def _requirements(self) -> list[str]:
         """Return what the Dockerfile installs, with the wheel in place of Celeriac's name."""
@@ -88,7 +100,9 @@ class Stack:
         ]
 
     def compose(self, *arguments: str, check: bool = True) -> str:
-        return self.engine.run(*self.engine.compose_command(), *arguments, cwd=self.folder, check=check)
+        files = ("compose.yaml", "compose.override.yaml", self._override_name) if self.has_own_files else ()
+        command = [*self.engine.compose_command(), *(f"--file={name}" for name in files)]
+        return self.engine.run(*command, *arguments, cwd=self.folder, check=check)
 
     def up(self, *arguments: str) -> None:
         """Start the services, and wait until all of them are healthy. The release command must have succeeded."""
@@ -97,7 +111,7 @@ class Stack:
 
     def up_with_one_worker_per_pool(self) -> None:
         """Like `up`, for a production plan whose replicas would not fit on a small machine."""
-        services = YAML(typ="safe", pure=True).load(self.folder / "compose.yaml")["services"]
+        services = self._read_services("compose.yaml")
         scaled = [
             name for name, service in services.items() if service.get("deploy", {}).get("replicas", 1) > 1
         ]
@@ -133,7 +147,7 @@ class Stack:
         )
 
     def close(self) -> None:
-        if (self.folder / "compose.override.yaml").exists():
+        if (self.folder / self._override_name).exists():
             # pytest shows this if the test has failed.
             sys.stdout.write(self.compose("logs", "--tail", "25", check=False))
             self.compose("down", "--volumes", "--timeout", "0", check=False)

@@ -81,29 +81,6 @@ def test_assistant_example_runs_a_task(stack: Callable[..., Stack]) -> None:
     assert assistant.send("app.tasks.leaderboard.refresh").endswith("0")
 
 
-def test_cluster_example_runs_a_task(stack: Callable[..., Stack]) -> None:
-    catalogue = example(stack, "cluster")
-    node = ["redis-server", "--cluster-enabled", "yes", "--protected-mode", "no"]
-    preferred = ["--cluster-announce-hostname", "redis-0", "--cluster-preferred-endpoint-type", "hostname"]
-    catalogue.build(
-        {
-            "BROKER_URL": "redis+cluster://redis-0:6379/production",
-            # The workers wait until this address accepts connections.
-            "SUPPLIERS_URL": "tcp://postgres:5432",
-            "DATABASE_URL": f"postgresql://catalogue:{PASSWORD}@postgres/catalogue",
-        },
-        {"redis-0": {"image": "redis:7-alpine", "command": [*node, *preferred]}},
-    )
-    catalogue.up("redis-0")
-    eventually(lambda: "PONG" in catalogue.exec("redis-0", "redis-cli", "ping", check=False), within=WITHIN_S)
-    catalogue.exec("redis-0", "redis-cli", "cluster", "addslotsrange", "0", "16383")
-    eventually(
-        lambda: "state:ok" in catalogue.exec("redis-0", "redis-cli", "cluster", "info"), within=WITHIN_S
-    )
-    catalogue.up_with_one_worker_per_pool()
-    assert catalogue.send("catalogue.housekeeping.remove_old_lists").endswith("0")
-
-
 def test_portfolio_example_migrates_and_runs_a_task(stack: Callable[..., Stack]) -> None:
     portfolio = example(stack, "portfolio")
     private, public = new_signing_pair()

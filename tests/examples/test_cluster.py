@@ -14,6 +14,7 @@ from urllib.error import HTTPError
 import pytest
 
 from servers.example import Example
+from servers.project import Running
 from servers.redis_server import free_port
 from servers.waiting import eventually
 
@@ -22,11 +23,15 @@ AUTH = "ada:secret"
 
 
 class Catalogue(Example):
-    """A copy of the example, on ports of its own."""
+    """A copy of the example, on ports of its own. `up` is its `make up`."""
+
+    up: Running
 
     def __init__(self, folder: Path) -> None:
         ports = {f"{name}_ADDRESS": f"127.0.0.1:{free_port()}" for name in ("METRICS", "FLOWER")}
-        super().__init__("cluster", folder, {"CELERIAC_ENV": "laptop", "FLOWER_BASIC_AUTH": AUTH, **ports})
+        settings = {"CELERIAC_ENV": "laptop", "FLOWER_BASIC_AUTH": AUTH, "LOG_FORMAT": "json"}
+        super().__init__("cluster", folder, settings | ports)
+        (folder / ".env").unlink()  # It is for Compose.
         self.environ["PYTHONPATH"] = str(folder / "src")
 
     def get(self, address: str, **headers: str) -> str:
@@ -46,8 +51,8 @@ def catalogue(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Catalogue]:
 @pytest.fixture(scope="module")
 def running(catalogue: Catalogue) -> Iterator[Catalogue]:
     """`make up`, and what it tells other terminals."""
-    up = catalogue.start_make("up")
-    up.wait_for_log("ready: 9 running", within=WITHIN_S)
+    catalogue.up = catalogue.start_make("up")
+    catalogue.up.wait_for_log("ready: 9 running", within=WITHIN_S)
     told = (catalogue.folder / "servers.env").read_text()
     catalogue.environ.update(re.findall(r"^export (\w+)='(.*)'$", told, re.MULTILINE))
     sent = catalogue.celeriac("send", "catalogue.workflow.refresh", "--wait", within=WITHIN_S)
@@ -70,6 +75,51 @@ def test_every_order_is_confirmed_though_a_master_is_killed(tmp_path: Path) -> N
     assert done.returncode == 0, done.stdout + done.stderr
     assert re.search(r"a master of the Redis Cluster is killed.\nAll 200 orders are confirmed", done.stdout)
     assert "Next week gear-20 will cost 8.28." in done.stdout
+
+
+def test_production_checklist_lacks_only_flowers_password(tmp_path: Path) -> None:
+    catalogue = Catalogue(tmp_path / "catalogue")
+    catalogue.environ["BROKER_URL"] = f"redis+cluster://127.0.0.1:{free_port()}/production"
+    catalogue.environ["STATE_URL"] = f"postgresql://127.0.0.1:{free_port()}/catalogue"
+    checklist = ("--env", "production", "doctor", "--checklist")
+    assert "15 of 15 kept" in catalogue.celeriac(*checklist, within=WITHIN_S).stdout
+    del catalogue.environ["FLOWER_BASIC_AUTH"]
+    assert "14 of 15 kept" in catalogue.celeriac(*checklist, within=WITHIN_S).stdout
+
+
+def test_an_order_is_logged_with_its_values(running: Catalogue) -> None:
+    sent = running.celeriac(
+        "send", "catalogue.orders.confirm", "mine", "gear-20", "3", "--wait", within=WITHIN_S
+    )
+    [line] = eventually(lambda: re.findall(r'\{.*"order confirmed".*', running.up.log), within=WITHIN_S)
+    record = json.loads(line)
+    assert record["task"] == "catalogue.orders.confirm"
+    assert record["extra"] == {"order_id": "mine", "part": "gear-20", "cents": int(sent.stdout.split()[-1])}
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        "--concurrency=8 --pool=prefork --autoscale=10,2 --max-tasks-per-child=1000 --time-limit=3600 "
+        "--soft-time-limit=3300 -Q high_priority_queue,data_queue,sync_queue,workflow_queue,monitoring_queue,celery",
+        "--concurrency=50 --pool=gevent",
+    ],
+    ids=["prefork", "gevent"],
+)
+def test_celerys_own_worker_runs_on_the_cluster(running: Catalogue, tmp_path: Path, options: str) -> None:
+    # Another prefix keeps the workers of `make up` away from this task.
+    alone = Catalogue(tmp_path / "catalogue")
+    alone.environ["BROKER_URL"] = f"{running.environ['BROKER_URL']}-alone"
+    try:
+        alone.start_celery(
+            "-A", "catalogue.celery_app_factory", "worker", "--loglevel=info", *options.split()
+        )
+        sent = alone.celeriac(
+            "send", "catalogue.housekeeping.remove_old_lists", "--wait", "100", within=WITHIN_S
+        )
+        assert sent.stdout.split()[-1:] == ["0"], sent.stderr
+    finally:
+        alone.close()
 
 
 def test_web_application_reports_workers_and_tasks_to_review(running: Catalogue) -> None:

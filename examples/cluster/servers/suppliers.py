@@ -1,4 +1,7 @@
-"""An HTTP server for the suppliers' price lists, with a simulated outage."""
+"""An HTTP server for the suppliers' price lists, with a simulated outage.
+
+`python -m servers.suppliers` runs it in a container, on port 8000.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +21,7 @@ def price_list(supplier: str) -> str:
 
 
 @contextmanager
-def running(folder: Path) -> Iterator[str]:
+def running(folder: Path, address: tuple[str, int] = ("127.0.0.1", 0)) -> Iterator[str]:
     """Serve the price lists and yield the server's URL.
 
     Every supplier responds with 503 while `folder` contains a file named `away`.
@@ -34,7 +37,12 @@ def running(folder: Path) -> Iterator[str]:
         def log_message(self, *_: object) -> None:
             """Disable the access log, because the tasks do their own logging."""
 
-    with ThreadingHTTPServer(("127.0.0.1", 0), Supplier) as server:
+    with ThreadingHTTPServer(address, Supplier) as server:
         threading.Thread(target=server.serve_forever, daemon=True).start()
         yield f"http://127.0.0.1:{server.server_address[1]}"
         server.shutdown()
+
+
+if __name__ == "__main__":
+    with running(Path("data"), ("0.0.0.0", 8000)):
+        threading.Event().wait()

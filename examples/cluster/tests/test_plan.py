@@ -48,7 +48,7 @@ def test_each_kind_of_work_has_its_workers(plan):
 def test_the_worker_for_everything_is_the_one_recommended_for_production(plan):
     pool = plan.pools["everything"]
     assert (pool.executor, pool.autoscale.min, pool.autoscale.max) == ("prefork", 2, 10)
-    assert (pool.prefetch, pool.max_tasks_per_child) == (1, 1000)
+    assert (pool.replicas, pool.concurrency, pool.prefetch, pool.max_tasks_per_child) == (3, 8, 1, 1000)
     assert (pool.soft_time_limit, pool.time_limit) == (timedelta(minutes=55), timedelta(hours=1))
 
 
@@ -67,12 +67,16 @@ def test_celery_is_told_to_lose_nothing(plan):
     assert (conf.task_serializer, list(conf.accept_content)) == ("json", ["json"])
 
 
-@pytest.mark.parametrize(
-    ("environment", "prefix", "most", "level", "kept_days"),
-    [("staging", "staging", 2, "DEBUG", 1), ("production", "production", 6, "INFO", 7)],
-)
-def test_environments_share_a_cluster_and_differ_in_size(environment, prefix, most, level, kept_days):
-    plan = read_plan(PLAN, env=environment)
-    assert plan.broker.endswith(f"/{prefix}")
-    assert (plan.pools["data"].workers.max, plan.logs.level) == (most, level)
-    assert plan.celery["result_expires"] == kept_days * 86_400
+def test_staging_has_two_small_workers_verbose_logs_and_short_lived_results():
+    plan = read_plan(PLAN, env="staging")
+    assert {name: pool.replicas for name, pool in plan.pools.items() if pool.replicas} == {"everything": 2}
+    size = plan.pools["everything"].resources
+    assert (size.cpu, size.memory, size.cpu_reserved, size.memory_reserved) == ("1", 2**30, "0.5", 2**29)
+    assert (plan.logs.level, plan.celery["result_expires"]) == ("DEBUG", 86_400)
+
+
+def test_production_has_three_workers_for_every_queue_and_json_logs():
+    plan = read_plan(PLAN, env="production")
+    for queue in plan.queues:
+        assert sum(pool.replica_range.min for pool in plan.pools.values() if queue in pool.queues) >= 3
+    assert (plan.logs.format, plan.celery["result_expires"]) == ("json", 7 * 86_400)

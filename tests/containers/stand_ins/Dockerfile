@@ -28,3 +28,11 @@ RUN install -d -o rabbitmq /etc/rabbitmq /var/lib/rabbitmq /var/log/rabbitmq \
  && echo '[rabbitmq_management].' > /etc/rabbitmq/enabled_plugins
 ENTRYPOINT ["docker-entrypoint.sh"]
 CMD ["rabbitmq-server"]
+
+# Debian has no MongoDB. The programs are in the directory of packages, which every container mounts.
+FROM localhost/bookworm AS mongo
+ENV PATH=/usr/local/bin:/usr/sbin:/usr/bin:/var/cache/packages/mongodb/bin
+COPY --chmod=755 docker-entrypoint.sh /usr/local/bin/
+RUN useradd --system --user-group mongodb
+ENTRYPOINT ["docker-entrypoint.sh"]
+CMD ["mongod"]

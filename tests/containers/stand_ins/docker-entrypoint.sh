@@ -5,6 +5,7 @@ case $1 in
   redis-server) user=redis folders=/data ;;
   postgres) user=postgres folders="$PGDATA /var/run/postgresql" ;;
   rabbitmq-server) user=rabbitmq folders=/var/lib/rabbitmq ;;
+  mongod) user=mongodb folders=/data/db ;;
   *) exec "$@" ;;
 esac
 if [ "$(id -u)" = 0 ]; then

@@ -9,6 +9,7 @@ x-environment: &environment
   CELERIAC_ENV: production
   STATE_URL: "postgresql://catalogue:${POSTGRES_PASSWORD:?set it in .env}@postgres:5432/catalogue" # [celeriac].state, using the service defined below
   BROKER_URL: "${BROKER_URL:-}" # [celeriac].broker, [celeriac].needs
+  MONGODB_URL: "${MONGODB_URL:-}" # [celeriac].needs
   SUPPLIERS_URL: "${SUPPLIERS_URL:?set it in .env}" # [celeriac].needs, [deploy].variables
   DATABASE_URL: "${DATABASE_URL:?set it in .env}" # [celeriac].needs, [deploy].secrets
   SYNC_EXECUTOR: "${SYNC_EXECUTOR:-}" # [pools.sync].executor
@@ -25,7 +26,7 @@ x-logging: &logging
     max-file: "5"
 services:
   # [pools.high] consumes high_priority_queue
-  high:
+  celery-worker-high-priority:
     image: catalogue:latest
     command: [celeriac, worker, high, --purge-once]
     environment: *environment
@@ -59,7 +60,7 @@ services:
         delay: 10s
         order: start-first
   # [pools.sync] consumes sync_queue
-  sync:
+  celery-worker-sync:
     image: catalogue:latest
     command: [celeriac, worker, sync, --purge-once]
     environment: *environment
@@ -93,7 +94,7 @@ services:
         delay: 10s
         order: start-first
   # [pools.workflow] consumes workflow_queue
-  workflow:
+  celery-worker-workflow:
     image: catalogue:latest
     command: [celeriac, worker, workflow, --purge-once]
     environment: *environment
@@ -127,7 +128,7 @@ services:
         delay: 10s
         order: start-first
   # [pools.data] consumes data_queue
-  data:
+  celery-worker-data:
     image: catalogue:latest
     command: [celeriac, worker, data, --purge-once]
     environment: *environment
@@ -168,7 +169,7 @@ services:
         delay: 10s
         order: start-first
   # [pools.default] consumes celery, monitoring_queue, dead_letter
-  default:
+  celery-worker-default:
     image: catalogue:latest
     command: [celeriac, worker, default, --purge-once]
     environment: *environment
@@ -202,7 +203,7 @@ services:
         delay: 10s
         order: start-first
   # [pools.everything] consumes high_priority_queue, sync_queue, workflow_queue, data_queue, monitoring_queue, celery, dead_letter
-  everything:
+  celery-worker:
     image: catalogue:latest
     command: [celeriac, worker, everything, --purge-once]
     environment: *environment
@@ -225,7 +226,7 @@ services:
       start_period: 60s
     logging: *logging
     deploy:
-      replicas: 0 # [pools.everything].replicas
+      replicas: 3 # [pools.everything].replicas
       resources:
         limits:
           cpus: "2" # [pools.everything].resources.cpu
@@ -334,9 +335,9 @@ services:
         delay: 10s
         order: stop-first
   # [flower]
-  flower:
+  celery-flower:
     image: catalogue:latest
-    command: [celeriac, flower, --require-auth, --address, 0.0.0.0:5556]
+    command: [celeriac, flower, --require-auth, --address, 0.0.0.0:5555]
     environment: *environment
     init: true # reaps orphaned processes
     restart: unless-stopped
@@ -349,9 +350,9 @@ services:
     depends_on:
       postgres:
         condition: service_healthy
-    ports: [127.0.0.1:5556:5556] # localhost only; use a reverse proxy for remote access
+    ports: [127.0.0.1:5555:5555] # localhost only; use a reverse proxy for remote access
     healthcheck:
-      test: [CMD-SHELL, "python -c \"import urllib.request as u; u.urlopen('http://127.0.0.1:5556/flower/healthcheck', timeout=3)\""]
+      test: [CMD-SHELL, "python -c \"import urllib.request as u; u.urlopen('http://127.0.0.1:5555/flower/healthcheck', timeout=3)\""]
       interval: 10s
       timeout: 5s
       start_period: 30s

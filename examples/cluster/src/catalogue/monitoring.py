@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-import logging
 import time
+
+import structlog
 
 import celeriac
 from catalogue.rows import folder
 
 _OLD_S = 2 * 3600
-logger = logging.getLogger(__name__)
+logger = structlog.get_logger(__name__)
 
 
 @celeriac.task(name="catalogue.monitoring.check")

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import structlog
 from sqlalchemy import delete, func, insert, select
 
 import celeriac
 from catalogue.rows import orders, prices, rows
+
+logger = structlog.get_logger(__name__)
 
 
 @celeriac.task(name="catalogue.orders.confirm")
@@ -22,4 +25,5 @@ def confirm(order_id: str, part: str, amount: int) -> int:
         cents = int(lowest) * amount
         connection.execute(delete(orders).where(orders.c.id == order_id))
         connection.execute(insert(orders).values(id=order_id, part=part, cents=cents))
+    logger.info("order confirmed", order_id=order_id, part=part, cents=cents)
     return cents

@@ -13,8 +13,8 @@ from starlette.requests import Request
 from starlette.responses import JSONResponse
 from starlette.routing import Mount, Route
 
+from catalogue.celery_app_factory import app as celery_app
 from catalogue.rows import folder, reviews, rows
-from celeriac import create_app
 from celeriac.integrations.asgi import health_check_app
 
 
@@ -32,5 +32,5 @@ def review(_: Request) -> JSONResponse:
 
 
 app = Starlette(
-    routes=[Route("/", catalogue), Route("/review", review), Mount("/health", health_check_app(create_app()))]
+    routes=[Route("/", catalogue), Route("/review", review), Mount("/health", health_check_app(celery_app))]
 )
