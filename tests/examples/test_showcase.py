@@ -241,6 +241,27 @@ def test_tasks_are_measured_and_get_pools_of_their_size(laptop):
     assert re.search(r"\[pools.light\]\n(\w.*\n)+# The tasks", output), output
 
 
+def test_the_beat_runs_in_the_foreground(laptop):
+    beat = laptop.start_make("beat")
+    beat.wait_for_log("now leading the schedules", within=WITHIN_S)
+    beat.signal_group(signal.SIGINT)
+    beat.wait(within=WITHIN_S)
+    assert "stopped leading the schedules" in beat.log
+
+
+def test_make_render_writes_the_files_that_the_readme_names(laptop):
+    laptop.done("render")
+    readme = (laptop.folder / "README.md").read_text()
+    folders, templates = (
+        re.findall(r"\| `(deploy/\w+)` \|", readme),
+        re.findall(r"workload-\w+\.yaml", readme),
+    )
+    assert (len(folders), len(templates)) == (4, 4)
+    assert all(any((laptop.folder / name).iterdir()) for name in folders)
+    assert all((laptop.folder / "deploy/helm/templates" / name).exists() for name in templates)
+    assert "kind: ScaledObject" in (laptop.folder / "deploy/keda/showcase-heavy.yaml").read_text()
+
+
 def test_the_beat_runs_in_the_background_until_it_is_stopped(laptop):
     assert "no beat runs" in laptop.done("beat_stop")
     laptop.write(".celeriac/beat.pid", f"{os.getpid()}\n")  # left behind; the id is another program's now

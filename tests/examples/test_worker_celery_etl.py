@@ -77,6 +77,7 @@ def on_redis(new_etl: Callable[..., Etl], redis_server: Any, postgres_server: An
         CELERY_RESULT_BACKEND=redis_server.database(5),
         DATABASE_URL=postgres_server.new_database(),
         STATE_URL=postgres_server.new_database(),
+        LOG_FORMAT="json",
     )
 
 
@@ -181,6 +182,8 @@ def test_failed_task_appears_in_flower_and_its_dead_letter_can_be_replayed(
         f"from src.celery_app import app; print(app.AsyncResult({last!r}).get(timeout=60))"
     )
     assert loaded == "{'rows_loaded': 1}"
+    [logged] = re.findall(r'\{.*"extracted 1 rows.*', running.log)
+    assert json.loads(logged)["task_id"] == letter["task_id"]
     eventually(lambda: page.reload() and "SUCCESS" in page.inner_text("body"), within=WITHIN_S)
 
 
@@ -270,15 +273,26 @@ def test_report_overtakes_queued_tasks_and_a_late_report_expires(
     worker.wait(within=WITHIN_S)
 
 
-def test_celery_itself_runs_a_worker_of_a_queue(new_etl: Callable[..., Etl]) -> None:
+@pytest.mark.parametrize("options", ["", "-Q etl", "-Q etl,ml", "--concurrency=4", "--autoscale=10,3"])
+def test_celery_itself_runs_a_worker_of_a_queue(new_etl: Callable[..., Etl], options: str) -> None:
     etl = new_etl()
-    worker = etl.start_celery(
-        "-A", "src.celery_app", "worker", "-Q", "etl", "--autoscale=10,3", "--loglevel=info"
-    )
+    worker = etl.start_celery("-A", "src.celery_app", "worker", *options.split(), "--loglevel=info")
     worker.wait_for_log("ready", within=WITHIN_S)
     code = f"from {TASKS} import *; print(process_chunk.delay(1, {ROWS}).get(timeout=60)['processed'])"
     assert etl.python(code) == "1"
     worker.stop(within=WITHIN_S)
+
+
+def test_celery_itself_runs_beat_and_flower(new_etl: Callable[..., Etl], redis_server: Any) -> None:
+    etl, port = new_etl(CELERY_BROKER_URL=redis_server.database(8)), free_port()
+    beat = etl.start_celery("-A", "src.celery_app", "beat", "--loglevel=info")
+    flower = etl.start_celery("-A", "src.celery_app", "flower", f"--port={port}", "--address=127.0.0.1")
+    beat.wait_for_log("now leading the schedules", within=WITHIN_S)
+    flower.wait_for_log("Connected to", within=WITHIN_S)
+    with urllib.request.urlopen(f"http://127.0.0.1:{port}/healthcheck", timeout=WITHIN_S) as answer:
+        assert answer.read() == b"OK"
+    for process in (beat, flower):
+        process.stop(within=WITHIN_S)
 
 
 def test_help_lists_the_make_targets(new_etl: Callable[..., Etl]) -> None:
