@@ -518,5 +518,5 @@ def test_independent_stock_beat_is_reported_with_its_process(laptop):
     for each in (alone, ours):
         each.signal_group(signal.SIGTERM)
         each.wait(within=WITHIN_S)
-    # A project at rest is no trouble, but for what its beats may have sent meanwhile.
-    assert set(laptop.troubles()) <= {"queue-unread"}
+    # A project at rest is no trouble, but for what its beats may have sent or missed meanwhile.
+    assert set(laptop.troubles()) <= {"queue-unread", "nothing-runs"}

@@ -11,6 +11,7 @@ import pytest
 import celeriac
 from celeriac.console.page import ConsoleSection, PageContent, PageRoute
 from celeriac.console.pages import SECTIONS
+from celeriac.control.access.audit import read_audit_log
 from celeriac.control.acting import VERBS
 from celeriac.control.actions.steps import tell_event
 from celeriac.doctor.rules import waiting as waiting_rules
@@ -114,6 +115,20 @@ def plant_secret(client):
         "schedule": ["report"],
         "worker": ["web-1@host"],
     }
+
+
+def test_arguments_of_a_schedule_are_revealed_with_permission_and_audited(console):
+    client, path = console(console=USERS, records=Records()), "/schedules/report"
+    schedule = {"name": "report", "task": "shop.import_row", "every": "1d", "args": [SECRET]}
+    assert client.post("/schedules", json=schedule, auth=ADMIN).status_code == 200
+    hidden = client.get(path, auth=ADMIN).text
+    assert (SECRET in hidden, "?reveal=true" in hidden) == (False, True)
+    assert "?reveal=true" not in client.get(path, auth=VIEWER).text
+    assert client.get(f"{path}?reveal=true", auth=VIEWER).status_code == 403
+    assert SECRET in client.get(f"{path}?reveal=true", auth=ADMIN).text
+    assert ("ann", "reveal", "schedule report") in [
+        (it.who, it.verb, it.about) for it in read_audit_log(client.plan, 10)
+    ]
 
 
 @pytest.mark.parametrize("hiding", HIDING_PLANS)

@@ -23,7 +23,7 @@ from celeriac.console.page import (
     PageRequest,
     PageRoute,
 )
-from celeriac.console.pages.task import task_page_path
+from celeriac.console.pages.task import REVEAL_PARAMETER, authorize_and_audit_reveal, task_page_path
 from celeriac.control.access.arguments import mask_arguments, restore_masked_values
 from celeriac.control.actions.submitting import app_task_names
 from celeriac.control.policies.occurrences import Occurrence, read_run_state
@@ -154,6 +154,9 @@ def list_schedules(context: ConsoleContext, request: PageRequest) -> PageContent
 def show_schedule(context: ConsoleContext, request: PageRequest) -> PageContent:
     """Show a schedule with its next occurrences, its past ones and their outcomes."""
     name, call, trouble = request.path["schedule"], TaskDescription(), None
+    is_revealed = request.bool_parameter("reveal")
+    if is_revealed:
+        authorize_and_audit_reveal(context, request, f"schedule {name}", about=f"schedule {name}")
     with open_schedule_service(context.app()) as service:
         (declared,), (report,) = service.get([name]), service.schedule_reports([name])
         (runs,), past = service.upcoming_runs([name], _RECENT_RUNS), service.recent_occurrences(name)
@@ -165,7 +168,7 @@ def show_schedule(context: ConsoleContext, request: PageRequest) -> PageContent:
     privacy = context.privacy_rules_for(request.actor)
     details = ScheduleDetails(
         schedule=report,
-        call=privacy.visible(call, report.task),
+        call=privacy.visible(call, report.task, is_revealed=is_revealed),
         upcoming=_upcoming_run_times(report, runs.slots),
         past=tuple(past),
         trouble=trouble,
@@ -177,7 +180,8 @@ def show_schedule(context: ConsoleContext, request: PageRequest) -> PageContent:
     return PageContent(
         details,
         {
-            "arguments": privacy.format_recorded_call(report.task, call),
+            "arguments": privacy.format_recorded_call(report.task, call, is_revealed=is_revealed),
+            "are_hidden": details.call != call,
             "origin": origin.value or report.source,
             "yesterday": today - timedelta(days=1),
         },
@@ -358,6 +362,7 @@ SECTION = ConsoleSection(
             "One schedule",
             ScheduleDetails,
             "/schedules",
+            query=REVEAL_PARAMETER,
         ),
         _FORM,
     ],

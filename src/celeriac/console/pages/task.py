@@ -64,6 +64,9 @@ _EMPTY = ("()", "[]", "{}")
 _RESULT_MAX_CHARS = 16 * 1024
 #: A page that refreshes itself adds one audit entry in this period, not one per refresh.
 _REVEAL_AUDIT_S = 300.0
+REVEAL_PARAMETER = {
+    "reveal": 'If true, show hidden data. This requires the "reveal" permission and is audited.'
+}
 #: The second of two simultaneous answers would be kept, and would answer the task's next question.
 _ANSWERING = threading.Lock()
 _QUESTION = {
@@ -534,9 +537,7 @@ SECTION = ConsoleSection(
             "A task's state, history, arguments and result",
             TaskView,
             "/tasks",
-            query={
-                "reveal": 'If true, show hidden data. This requires the "reveal" permission and is audited.'
-            },
+            query=REVEAL_PARAMETER,
         )
     ],
     [

@@ -145,12 +145,17 @@ class PrivacyRules:
         return format_argument_values(call, self.argument_visibility(task))
 
     def format_recorded_call(
-        self, task: str | Letter | None, described: TaskDescription, call: DecodedCall | None = None
+        self,
+        task: str | Letter | None,
+        described: TaskDescription,
+        call: DecodedCall | None = None,
+        *,
+        is_revealed: bool = False,
     ) -> str:
         """Format a task's arguments on one line: the exact ones of `call`, or else the description's."""
         if call is not None:
             return join_formatted_arguments(self.format_arguments(task, call))
-        level = self.argument_visibility(task)
+        level = "full" if is_revealed and self.can_reveal else self.argument_visibility(task)
         texts = (mask_arguments_for_storage(text, level) for text in (described.args, described.kwargs))
         # A text that was cut off has no closing bracket.
         inner = (
