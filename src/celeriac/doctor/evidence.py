@@ -302,7 +302,7 @@ class _Inquiry:
             newest = store.get_all([group.letter for group in largest])
         for group in (each for each in largest if each.letter in newest):
             letter = newest[group.letter]
-            error, location = describe_error(redacted(letter.error), letter.traceback)
+            error, location = describe_error(redacted(letter.error or ""), letter.traceback)
             text = f"{format_count(group.letters, 'dead letter')} of {group.task or 'no task'} raised {error}"
             yield _Clue(f"{text} at {location.text}" if location.text else text, quoted_error=error)
 

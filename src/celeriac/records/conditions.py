@@ -87,7 +87,8 @@ def _whether(condition: Sql, is_wanted: bool) -> Sql:
 
 
 def _seen_before(it: _Scope, end: float) -> Sql:
-    return (it.c.began_at if it.wanted.has_error else it.c.seen_at) < end
+    at: ColumnElement[float] = it.c.began_at if it.wanted.has_error else it.c.seen_at
+    return at < end
 
 
 def _has_error(it: _Scope, is_wanted: bool) -> Sql:
@@ -95,8 +96,9 @@ def _has_error(it: _Scope, is_wanted: bool) -> Sql:
     start, end = it.wanted.seen_after or 0.0, it.wanted.seen_before
     if not is_wanted:
         return true()
+    is_recent: Sql = it.c.failed_at >= start
     if end is None:
-        return it.c.failed_at >= start
+        return is_recent
     events = (
         func.json_array_elements(cast(it.c.history, JSON))
         if it.dialect == "postgresql"
@@ -104,7 +106,7 @@ def _has_error(it: _Scope, is_wanted: bool) -> Sql:
     ).table_valued(sql_column("value", JSON))
     at, state = events.c.value[0].as_float(), events.c.value[1].as_string()
     earlier = select(events).where(at >= start, at < end, state.in_(("retrying", "failed")))
-    return and_(it.c.failed_at >= start, or_(it.c.failed_at < end, earlier.exists()))
+    return and_(is_recent, or_(it.c.failed_at < end, earlier.exists()))
 
 
 def _ran_for(it: _Scope, seconds: float) -> Sql:
@@ -135,7 +137,8 @@ def _was_interrupted(it: _Scope, is_wanted: bool) -> Sql:
 
 
 def _history_has(it: _Scope, value: object, border: str = "") -> Sql:
-    return it.c.history.contains(f"{border}{msgspec.json.encode(value).decode()}{border}", autoescape=True)
+    history: ColumnElement[str] = it.c.history
+    return history.contains(f"{border}{msgspec.json.encode(value).decode()}{border}", autoescape=True)
 
 
 def _run_has_key(it: _Scope, key: KeyMatch) -> Sql:

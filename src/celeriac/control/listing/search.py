@@ -42,6 +42,18 @@ from celeriac.system.deadlines import start_call
 if TYPE_CHECKING:
     from celery import Celery
 
+__all__ = [
+    "HELD_UNTIL_DUE",
+    "KEYS_UNKNOWN",
+    "STATES",
+    "WAITING",
+    "TaskMatch",
+    "TaskQuery",
+    "TaskSearch",
+    "TaskSearchPage",
+    "open_search",
+]
+
 #: Filters accept the lifecycle states, and the states that the history records.
 STATES: tuple[str, ...] = tuple(dict.fromkeys([*LIFECYCLE, *RUN_STATES]))
 #: The states in which a store, and not a worker, holds the task.

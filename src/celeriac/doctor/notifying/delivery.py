@@ -163,8 +163,9 @@ def _retry_after_s(error: HTTPError) -> float:
     seconds = error.headers.get("Retry-After", "").strip()
     if seconds.isdecimal():
         return float(seconds)
+    status = error.code
     # The server will refuse the same request again, until somebody repairs the address.
-    is_refusal = 400 <= error.code < 500 and error.code not in (408, 425, 429)
+    is_refusal = 400 <= status < 500 and status not in (408, 425, 429)
     return math.inf if is_refusal else 0.0
 
 
