@@ -130,7 +130,7 @@ def set_starting_size(app: Celery, slots: int) -> None:
     class StartingSize(bootsteps.Step):
         """Celery constructs all steps before any of them creates its component, both in the order of `requires`."""
 
-        requires = ("celery.worker.autoscale:WorkerComponent",)
+        requires: Any = ("celery.worker.autoscale:WorkerComponent",)
 
         def __init__(self, worker: Any, **options: Any) -> None:
             super().__init__(worker, **options)
