@@ -70,13 +70,12 @@ class PublishRelay(messaging.Producer):
         vars(self).update(vars(producer))
         self._send = send
 
-    def _prepare(
-        self, body: Any, serializer: Any, content_type: Any, content_encoding: Any, compression: Any, _: Any
-    ) -> tuple[Any, Any, Any]:
+    def _prepare(self, *values: Any, **_: Any) -> tuple[Any, Any, Any]:
+        body, serializer, content_type, content_encoding, compression, _headers = values
         self._encoding = {"serializer": serializer, "compression": compression}
         return body, content_type, content_encoding
 
-    def _publish(self, *values: Any) -> None:
+    def _publish(self, *values: Any, **_: Any) -> None:
         options = dict(zip(_PUBLISH_PARAMETERS, values, strict=False))
         properties = options.pop("properties")
         if "expiration" in properties:

@@ -49,14 +49,15 @@ def _hide_in_message(record: logging.LogRecord, cleaned: str) -> None:
         record.args = tuple(_redact_text(value) if type(value) is str else value for value in record.args)
     if record.getMessage() != cleaned:
         # The credential is in an object or in the template. An attribute of the record would be shown as a field.
-        record.__class__ = _redacting_class(type(record))
+        record_class: Any = type(record)
+        record.__class__ = _redacting_class(record_class)
 
 
 @cache
 def _redacting_class(record_class: Any) -> Any:
     """Return a subclass of a record's class, whose text is redacted whenever it is formatted."""
 
-    class RedactingLogRecord(record_class):  # type: ignore[misc]
+    class RedactingLogRecord(record_class):
         def getMessage(self) -> str:  # noqa: N802
             return _redact_text(super().getMessage())
 

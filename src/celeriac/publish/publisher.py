@@ -128,7 +128,8 @@ class Publisher(ValidatingProducer):
         own = {
             name: options.pop(name) for name in ("retry", "retry_policy", "chord", "done") if name in options
         }
-        PublishRelay(self, partial(self._publish_message, **own)).publish(*args, **options)
+        relay: Any = PublishRelay(self, partial(self._publish_message, **own))
+        relay.publish(*args, **options)
 
     def _publish_message(
         self,

@@ -202,9 +202,10 @@ def send_with_policy(
 
 def send_without_overrides(task: BoundTask, call: Signature) -> None:
     """Send a signature under its task's policy, bypassing the `apply_async` of the task's own classes."""
+    apply_async: Callable[..., AsyncResult] = Task.apply_async
 
     def send(args: Args | None, kwargs: Kwargs | None, options: Options) -> AsyncResult:
-        return Task.apply_async(task, args, kwargs, **options)
+        return apply_async(task, args, kwargs, **options)
 
     has_links = bool(call.options.get("link") or call.options.get("link_error"))
     send_with_policy(task, send, call.args, call.kwargs, call.options, call.id, has_links=has_links)
