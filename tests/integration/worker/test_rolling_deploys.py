@@ -126,16 +126,18 @@ def test_task_that_no_worker_knows_becomes_a_dead_letter(project, request, broke
 
 
 @pytest.mark.full
-def test_rendered_deployment_waits_for_a_worker_and_keeps_the_call_encrypted(project, request):
+def test_rendered_deployment_waits_for_a_worker_and_keeps_the_call_encrypted(project, request, monkeypatch):
     security = '[security]\nkeys = "${KEYS}"\n[tasks."receipt1"]\nencrypt = true'
     with closing(Shop(project, broker_url("redis", request))) as shop:
         key = shop.project.celeriac("keys", "new").stdout.split()[-1]
+        shop.project.environ["KEYS"] = key
+        monkeypatch.setenv("KEYS", key)
         plan = shop.project.folder / "celeriac.toml"
         old_plan = plan.read_text()
         shop.project.environ["CELERIAC_RENDERED"] = "1"
-        plan.write_text(old_plan + security.replace("${KEYS}", key).replace("receipt1", "receipt0"))
+        plan.write_text(old_plan + security.replace("receipt1", "receipt0"))
         old = shop.start(0)
-        plan.write_text(old_plan + security.replace("${KEYS}", key))
+        plan.write_text(old_plan + security)
         with closing(create_app(plan)) as app:
             result = app.send_task("receipt1", (7,))
             old.wait_for_log("postponing the unknown task receipt1")
