@@ -65,8 +65,8 @@ class Postponer:
         """Postpone a verified message whose task is unknown. Return False if it must become a dead letter."""
         message = TaskMessage(headers=remove_delivery_history_headers(received.headers))
         queue, now = source_queue_name(received), time.time()
-        # kombu's transports would deliver it again at once. Protocol 1 has its ETA in the body.
-        if not (connection_capabilities(self._consumer.broker_connection).is_ours and message.name):
+        # kombu's transports, which have no slots, would deliver it again at once. Protocol 1 has its ETA in the body.
+        if not (connection_capabilities(self._consumer.broker_connection).settles_for_slots and message.name):
             return False
         # A retry or a replay removes the reason, and waits anew.
         since = min(message.unknown_since or now, now) if message.blocked == _REASON else now
