@@ -135,7 +135,7 @@ def call_when_configured(app: Any, function: Callable[[], None]) -> Callable[[],
             else:
                 object.__setattr__(conf, "__class__", settings_class)
 
-    class GuardedSettings(settings_class):  # type: ignore[misc]
+    class GuardedSettings(settings_class):
         def __getitem__(self, key: str) -> Any:
             with lock:
                 try:

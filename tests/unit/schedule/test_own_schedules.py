@@ -124,8 +124,14 @@ def test_commands_count_an_interval_from_its_last_run(make_app: Callable[..., Ce
         service.resume(["s"])
         assert service.schedule_reports(["s"])[0].next_slot == START + 310
         assert sent_during(beat, clock, 200) == [310]
-        with pytest.raises(ScheduleError, match="no fixed occurrences"):
-            service.backfill("s", "2026-05-04", "2026-05-04")
+        first, last = (datetime.fromtimestamp(START + at, UTC).isoformat() for at in (-150, 320))
+        found = service.backfill("s", first, last)
+        assert [(it.slot - START, it.state) for it in found if it.slot > START + 100] == [
+            (110, "unknown"),
+            (210, "skipped"),
+            (310, "unknown"),
+        ]
+        assert sum(it.is_selected for it in found) == len(found) - 2
 
 
 def next_run(declared: DeclaredSchedule, entry: ScheduleState, now: float) -> float | None:

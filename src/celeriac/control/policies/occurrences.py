@@ -19,9 +19,8 @@ from celeriac.pending import TaskFilter
 from celeriac.plan import Plan
 from celeriac.schedule.dispatch import find_last_missed
 from celeriac.schedule.ledger import ScheduleLedger, ScheduleState
-from celeriac.schedule.planned import ConditionalTimes
 from celeriac.schedule.sending import has_result_backend
-from celeriac.schedule.slots import DeclaredSchedule, is_counted_from_last_run, occurrences_after
+from celeriac.schedule.slots import DeclaredSchedule, count_from, is_counted_from_last_run, occurrences_after
 from celeriac.schedule.stored import conflict_error
 
 _RESULT_STATES = {
@@ -91,17 +90,15 @@ class OccurrenceRuns:
         times = declared.slots
         if times is None:
             raise _range_error(f"the schedule is invalid: {declared.fault}", "correct the schedule")
-        if is_counted_from_last_run(times) or isinstance(times, ConditionalTimes):
-            raise _range_error(
-                "the schedule counts from its last run, so it has no fixed occurrences",
-                "send it without --from, or move it to the plan",
-            )
+        times = count_from(times, 0.0)
         first, last = _parse_time(start, times.zone, time.min), _parse_time(end, times.zone, time.max)
         if first > last:
             raise _range_error("the range ends before it starts", "swap --from and --to")
         in_range = takewhile(lambda slot: slot <= min(last, now), occurrences_after(times, first - 0.001))
         if len(slots := list(islice(in_range, _MAX_BACKFILL + 1))) > _MAX_BACKFILL:
             raise _range_error(f"the range has more than {_MAX_BACKFILL:,} occurrences", "split the range")
+        if is_counted_from_last_run(times):
+            slots = [self._run_in_period(slot, times.next_occurrence_after(slot)) for slot in slots]
         with PendingTasks.of(self._app) as pending:
             queued = pending.scan(TaskFilter(task=declared.task), None, limit=_MAX_PENDING).tasks
         deadline_s = self._plan.beat.deadline.total_seconds()
@@ -115,6 +112,11 @@ class OccurrenceRuns:
             is_selected = state in _UNDONE or (again and state in ("succeeded", "unknown"))
             found.append(replace(item, state=state, is_selected=is_selected))
         return found
+
+    def _run_in_period(self, start: float, end: float | None) -> float:
+        """Return the occurrence that beat has handled in one period of a drifting interval, or else its start."""
+        handled = (at for at, _ in self._entry.recent if at >= start and (end is None or at < end))
+        return next(handled, start)
 
     def new_task_id(self, slot: float) -> str:
         """Record and return the id for another run of an occurrence. An earlier id may be revoked or have a result."""

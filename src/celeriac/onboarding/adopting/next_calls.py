@@ -44,7 +44,7 @@ def compare_next_calls(app: Celery, *, may_connect: bool) -> ScheduleComparison:
         return result
     reader, rows = ScheduleReader(app), {}
     if reader.tables is not None:
-        errors = (*reader.tables.errors, ConnectionError, FileNotFoundError)
+        errors: tuple[type[Exception], ...] = (*reader.tables.errors, ConnectionError, FileNotFoundError)
         try:
             rows = _read_rows(may_connect=may_connect)
         except errors as error:
