@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import heapq
 import logging
 import time
 from collections.abc import Iterator
@@ -125,6 +126,11 @@ def bodies(shop, send):
         validate(item)
         call("receipt", send.s(item))
 
+    def changes_its_data(item):
+        numbers = [item, 0]
+        heapq.heapify(numbers)
+        call("receipt", send.s(numbers[1]))
+
     def uses_the_result(item):
         text = shop.note(f"credit {item}")
         call("receipt", send.s(text))
@@ -154,7 +160,8 @@ def test_a_side_effect_before_a_call_is_refused_before_it_repeats(shop, send, na
 
 
 @pytest.mark.parametrize(
-    ("name", "warnings"), [("prepares", 0), ("checks", 1), ("uses_the_result", 1), ("follows_a_step", 1)]
+    ("name", "warnings"),
+    [("prepares", 0), ("checks", 1), ("changes_its_data", 1), ("uses_the_result", 1), ("follows_a_step", 1)],
 )
 def test_other_code_before_a_call_runs_and_is_reported_once_if_it_may_have_effects(
     shop, send, name, warnings, caplog

@@ -1,7 +1,7 @@
 """Finds the statements before a `call` in a step or a loop's body, which run again after the wait.
 
 Python cannot tell whether a function has a side effect. But a statement that passes the body's data to a function and
-discards the result can have no other purpose, unless it only logs or checks something.
+discards the result can have no other purpose, unless it logs, checks something or changes that data in place.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ _HARMLESS_PACKAGES = frozenset(
 _HARMLESS_NAME = re.compile("s|si|signature|update_state|debug|info|warning|error|exception")
 _SENDING_NAME = re.compile("delay|apply_async|send_task|send_many|tell")
 _CHECKING_NAME = re.compile(
-    "_*a?(check|validate|verify|assert|ensure|require|raise|refresh|full_clean|log|print).*"
+    "_*a?(check|validate|verify|assert|ensure|require|raise|refresh|full_clean|log|print|.*progress).*"
 )
 
 
@@ -59,6 +59,8 @@ class _Candidate(NamedTuple):
     path: tuple[str, ...]
     line: int
     is_for_effect: bool
+    #: The local variables that the statement uses.
+    variables: frozenset[str]
 
 
 def find_repeated_work(coroutine: Any) -> RepeatedWork | None:
@@ -95,7 +97,7 @@ def _body_frames(frames: list[FrameType]) -> list[FrameType]:
 
 def _work_before(frame: FrameType) -> Iterator[RepeatedWork]:
     code = frame.f_code
-    for path, line, is_for_effect in _candidates(code, frame.f_lineno):
+    for path, line, is_for_effect, variables in _candidates(code, frame.f_lineno):
         names = {**frame.f_builtins, **frame.f_globals, **frame.f_locals}
         if path[0] not in names or _HARMLESS_NAME.fullmatch(path[-1]):
             continue
@@ -110,7 +112,9 @@ def _work_before(frame: FrameType) -> Iterator[RepeatedWork]:
             inspect.isfunction(root) and uses_steps(root)
         ):
             continue
-        is_certain = is_for_effect and not (is_harmless or _CHECKING_NAME.fullmatch(path[-1]))
+        may_change_data = any(isinstance(names.get(name), list | dict | set) for name in variables)
+        may_be_harmless = is_harmless or may_change_data or _CHECKING_NAME.fullmatch(path[-1])
+        is_certain = is_for_effect and (not may_be_harmless or bool(_SENDING_NAME.fullmatch(path[-1])))
         yield RepeatedWork(".".join(path), f"{code.co_filename}:{line}", is_certain)
 
 
@@ -136,12 +140,14 @@ def _calls_before(
     for statement in takewhile(lambda statement: statement.lineno <= line, block):
         if isinstance(statement, ast.Expr | ast.Assign | ast.AnnAssign | ast.AugAssign):
             if statement.value is not None and (statement.end_lineno or line) < line:
-                uses_data = any(
-                    isinstance(node, ast.Name) and node.id in variables for node in ast.walk(statement)
+                used = (
+                    frozenset(node.id for node in ast.walk(statement) if isinstance(node, ast.Name))
+                    & variables
                 )
-                is_for_effect = has_run and uses_data and isinstance(statement, ast.Expr)
+                is_for_effect = has_run and bool(used) and isinstance(statement, ast.Expr)
                 yield from (
-                    _Candidate(path, statement.lineno, is_for_effect) for path in _callees(statement.value)
+                    _Candidate(path, statement.lineno, is_for_effect, used)
+                    for path in _callees(statement.value)
                 )
         elif not isinstance(statement, (*_FUNCTIONS, ast.ClassDef)):
             yield from _calls_in_blocks(statement, line, variables, has_run=has_run)
