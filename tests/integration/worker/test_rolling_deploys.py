@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 import json
+import random
 import threading
 from collections import Counter
 from contextlib import closing
@@ -79,9 +80,12 @@ def deploy_under_load(shop, deploys):
     sent, is_over = [], threading.Event()
 
     def send():
-        while not is_over.wait(0.1):
-            shop.app.send_task("order", (len(sent),))
-            sent.append(len(sent))
+        # With a regular rhythm, RabbitMQ's round robin can give the new worker every call of the new task.
+        bursts = random.Random(0)
+        while not is_over.wait(0.2):
+            for _ in range(bursts.randint(1, 3)):
+                shop.app.send_task("order", (len(sent),))
+                sent.append(len(sent))
 
     sender, old = threading.Thread(target=send), shop.start(0)
     sender.start()
