@@ -550,7 +550,7 @@ def test_chord_needs_every_failed_header_task_replayed(three: Any, sent: Any) ->
     three(0, ValueError())
     three(1, ValueError())
     three(2, 2)
-    three(0, 0, headers={"celeriac-replay": 1})
+    three(0, 0, **{"celeriac-replay": 1})
     assert sent() == []
     three(1, ValueError(), headers={"celeriac-replay": 1})
     assert sent() == []
@@ -573,7 +573,7 @@ def test_concurrent_replays_recover_a_chord_once(
         return step
 
     monkeypatch.setattr(backend.chords, "record_header_task_outcome", arrive_together)
-    three(0, 0, headers={"celeriac-replay": 1})
+    three(0, 0, **{"celeriac-replay": 1})
     (body,) = sent()
     assert _argument(body) == [0, 1, 2]
 
@@ -599,7 +599,7 @@ def test_a_part_delivered_again_while_its_chord_fires_publishes_no_second_body(
 
 def test_header_task_replayed_before_the_others_finish_does_not_fail_the_chord(three: Any, sent: Any) -> None:
     three(0, ValueError())
-    three(0, 0, headers={"celeriac-replay": 1})
+    three(0, 0, **{"celeriac-replay": 1})
     three(1, 1)
     three(2, 2)
     assert len(sent()) == 1
@@ -700,7 +700,7 @@ def test_revoked_header_task_fails_the_chord_until_it_is_replayed(
     assert "not wanted" in str(failure)
     three(0, "not wanted", revoked=True, deliveries=1)
     assert sent() == []
-    three(0, 0, headers={"celeriac-replay": 1})
+    three(0, 0, **{"celeriac-replay": 1})
     (body,) = sent()
     assert _argument(body) == [0, 1, 2]
 

@@ -450,7 +450,7 @@ def test_dead_letters_quote_their_own_error_and_nothing_recent(system, monkeypat
 
 
 def test_permanent_failures_quote_their_own_error_among_routine_retries(system):
-    shop = shop_with(system, lambda n, bad: {"error": "PermissionError()" if bad and n % 4 == 0 else None})
+    shop = shop_with(system, lambda n, bad: {"error": "PermissionError()" if bad and n % 2 == 0 else None})
     record(shop.plan, *(retried(f"r{n}", time.time() - n / 2) for n in range(1, 500)))
     (incident,) = shop.examine("task-changed").incidents
     assert "PermissionError" in incident.cause.message
