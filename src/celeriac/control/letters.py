@@ -169,6 +169,8 @@ class DeadLetterService:
         Raises:
             LetterError: If no letter matches, or several do.
         """
+        if not prefix:  # An unset shell variable must not select the only letter.
+            return get_letter_or_raise(self._records, prefix).id
         ids = self._records.ids_with_prefix(prefix, limit=5)
         ids = ids or [letter.id for letter in self._records.find(LetterFilter(task_id=prefix), limit=1)]
         if prefix in ids:

@@ -325,7 +325,13 @@ class _Inquiry:
             filters = [RunFilter(queue=queue, has_error=True, seen_after=start) for queue in self._queues]
         earlier = (row for row in self._task_rows() if row.at < start - _LEAD_S / 3)
         routine = {(row.task, row.activity.error.rpartition(".")[2]) for row in earlier}
-        return [it for it, name in self._errors_of(filters) if (it.run.description.task, name) not in routine]
+        new = [it for it, name in self._errors_of(filters) if (it.run.description.task, name) not in routine]
+        return [record for record in new if self._is_affected(record)]
+
+    def _is_affected(self, record: RunRecord) -> bool:
+        """Return whether a call is of the incident's tasks, or has added to its backlog by going back to the queue."""
+        is_requeued = any(event.state in ("retrying", "returned") for event in record.run.history)
+        return is_requeued or record.run.description.task in self._tasks
 
     def _errors_of(self, filters: Sequence[RunFilter]) -> list[tuple[RunRecord, str]]:
         if self._plan.records is None or not has_current_schema(self._plan.state, self._plan.folder):

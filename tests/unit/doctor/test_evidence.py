@@ -144,6 +144,16 @@ def test_stopped_task_is_traced_to_its_waiting_calls(system, options, title):
     assert [each.title for each in shop.found("task-changed")] == [title]
 
 
+def test_backlog_does_not_quote_the_error_of_another_task_that_has_simply_failed(system):
+    shop = shop_with(system, lambda *_: {}, rate=0)
+    other = run("other", time.time() - 50, error="ValueError('declined')")
+    record(shop.plan, replace(other, description=Description(True, 1.0, "refund", "default")))
+    for _ in range(6):
+        shop.send("bill", queue="default")
+    (incident,) = shop.examine("task-changed").incidents
+    assert "declined" not in repr(incident)
+
+
 def running(task, *ages_s, queue="default"):
     return [
         Run(

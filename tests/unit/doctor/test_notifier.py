@@ -133,6 +133,16 @@ def test_new_cause_of_a_known_symptom_is_another_incident():
     assert checks.run(5, AWAY, STOPPED) == [("drop", True), ("broker-away", True)]
 
 
+def test_second_queue_of_an_incident_gets_its_own_alert_once_the_first_has_recovered():
+    checks = Checks()
+    rare = replace(UNREAD, key="rare")
+    checks.run(2, UNREAD)
+    [record] = checks.tracker.records.values()
+    record.keys |= {"rare"}  # One check has joined the two queues.
+    assert checks.run(5, rare) == [("queue-unread", True)]
+    assert checks.run(10, rare) == [("queue-unread", False), ("queue-unread", True)]
+
+
 def test_symptom_becomes_an_incident_only_if_it_long_outlasts_its_cause():
     checks = Checks()
     checks.run(2, AWAY, STOPPED)

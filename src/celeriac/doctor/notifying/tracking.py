@@ -136,7 +136,9 @@ class IncidentTracker:
         record.keys |= problem.keys
         record.seen_at = problem.seen_at
         if record.kind == problem.kind:
-            record.cause_seen_at, record.settles_at = problem.seen_at, problem.settles_at
+            if record.key in problem.keys:
+                record.cause_seen_at = problem.seen_at
+            record.settles_at = problem.settles_at
             record.incident, record.is_muted = problem.incident, problem.is_muted
 
     def _find_problems(
@@ -199,8 +201,8 @@ def _continues(record: IncidentRecord, problem: IncidentRecord) -> bool:
     """Return whether a problem is part of an open incident. A new cause of known symptoms usually is not."""
     if record.kind == problem.kind == DEAD_LETTERS:
         return record.key == problem.key and problem.seen_at - record.seen_at < RECENT_S
-    if record.kind == problem.kind:
-        return record.key in problem.keys or problem.key in record.keys
+    if record.kind == problem.kind and record.key in problem.keys:
+        return True
     if record.kind == DEAD_LETTERS:
         return record.key in problem.keys and problem.seen_at - record.opened_at < _FOLLOW_UP_S
     if record.kind in _HELD_UP and problem.kind == "task-stuck":  # The first message has named the call.

@@ -1,0 +1,20 @@
+"""Selecting a dead letter by the start of its id."""
+
+from contextlib import closing
+
+import pytest
+
+from celeriac.control.letters import DeadLetterService
+from celeriac.errors import LetterError
+
+
+def test_an_empty_prefix_does_not_select_the_only_letter(make_shop):
+    shop = make_shop()
+    failed = shop.a.delay(fails=True)
+    shop.work()
+    with closing(DeadLetterService(shop.plan, lambda: shop.app)) as letters:
+        letters.record_queued_letters()
+        letter_id = letters.resolve_id_prefix(failed.id)
+        assert letters.resolve_id_prefix(letter_id[:4]) == letter_id
+        with pytest.raises(LetterError):
+            letters.resolve_id_prefix("")
