@@ -42,7 +42,6 @@ from celeriac.plan.time_limits import stop_timeout
 from celeriac.publish.rescue import forward_rescued, wait_for_rescued
 from celeriac.system.pool_process import SLOT
 from celeriac.system.running_tasks import RUNNING
-from celeriac.system.threads import is_main_thread
 from celeriac.system.waker import EventLoopWaker
 from celeriac.tasks.cancelling import WORKER
 from celeriac.units import format_duration
@@ -167,10 +166,12 @@ class Shutdown(bootsteps.StartStopStep):
             waits_twice=timeout is None and is_set(conf, "worker_soft_shutdown_timeout"),
         )
         for number in (signal.SIGTERM, signal.SIGINT, signal.SIGQUIT):
-            is_celerys = getattr(signal.getsignal(number), "__module__", "") == "celery.apps.worker"
-            if is_celerys and is_main_thread():
-                self._waker = self._waker or EventLoopWaker()
+            if getattr(signal.getsignal(number), "__module__", "") != "celery.apps.worker":
+                continue
+            # Only the main thread may set a handler. Under eventlet, `threading` cannot tell which thread that is.
+            with suppress(ValueError):
                 signal.signal(number, self._on_signal)
+                self._waker = self._waker or EventLoopWaker()
 
     def register_with_event_loop(self, worker: Any, hub: Any) -> None:
         """Let a signal wake the event loop, which Celery leaves once `state.should_stop` is set."""
