@@ -6,8 +6,8 @@ either, because many processes of an application never use a task.
 
 from __future__ import annotations
 
+import inspect
 import os
-import sys
 from operator import attrgetter
 from pathlib import Path
 from typing import Any
@@ -87,7 +87,8 @@ def load_plan(plan: Plan | Path | str | None) -> Plan | None:
     """
     if isinstance(plan, Plan):
         return verify(plan)
-    caller = sys._getframe(2).f_globals
+    frame: Any = inspect.currentframe()
+    caller = frame.f_back.f_back.f_globals
     path = plan if plan is not None else os.environ.get(PLAN_VARIABLE) or find_plan(Path.cwd())
     if path is None and caller.get("__file__") and not caller.get("__name__", "").startswith("celeriac."):
         path = find_plan(Path(caller["__file__"]).parent)

@@ -87,8 +87,10 @@ def _change_schedules(outbox: Outbox, app: Any, changes: Sequence[SpoolRecord]) 
         except CoordinationError as error:
             emit("schedule", "schedule.store_unavailable", error=error.message)
             return False
-        except (CeleriacError, ValueError) as error:
+        except CeleriacError as error:
             outbox.quarantine(change.number, str(error))
+        except ValueError as error:
+            outbox.quarantine(change.number, f"the record cannot be read: {error!r}")
         else:
             outbox.remove([change.number])
     return True
