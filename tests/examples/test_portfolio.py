@@ -100,7 +100,7 @@ class Portfolio(Example):
 
     def begin(self) -> None:
         """Start everything, and the site."""
-        self.target("superuser", ARGS="--no-input")
+        self.target("superuser", within=300, ARGS="--no-input")  # The first target installs the project.
         self.up = self.start_make("up")
         self.start_make("site", ARGS=f"--noreload {self.url.removeprefix('http://')}")
         self.up.wait_for_log("ready:", within=WITHIN_S)
