@@ -26,6 +26,8 @@ BUILT_BY_US = {
     "PostgresBackend",
     "Producers",
     "Publisher",
+    "PublishRelay",
+    "_EntrySender",
     "NonBlockingPassiveDeclare",
     "MultiprocessRotatingFileHandler",
     "SharedTokenBucket",
