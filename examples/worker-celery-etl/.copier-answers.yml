@@ -16,7 +16,7 @@ _digests:
   "AGENTS.md": 02a8b909561d81118af4021bd73b395efd49d063
   "Dockerfile": c7505ab147cb4b6c9c085a08f2f0dae94c38d06a
   "Makefile": 723216a78660ac46a9a588d0f3d7fe66cbd80520
-  "README.md": 77279fa8b0b643a17cff753f3b6ccd98c440a6cf
+  "README.md": 2a15991ecac2aed6cea63f6ce1abe1368d3d8167
   "celeriac.toml": b0844923e5ada6a189a263ee622566659230ab35
   "demo/__init__.py": 0763266599257e49e631aeced675a26c7ee8bc0e
   "demo/__main__.py": 82bd01cd7144488be1c172cb0f6b1701690c0ad4
