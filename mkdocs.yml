@@ -78,6 +78,7 @@ nav:
       - docs/how-to/autoscaling.md
       - docs/how-to/keda.md
   - Deploy:
+      - docs/production.md
       - docs/how-to/deploy.md
       - docs/how-to/compose.md
       - docs/how-to/systemd.md
@@ -112,6 +113,7 @@ nav:
   - How it works:
       - docs/reliability.md
       - docs/performance.md
+      - docs/tested.md
   - Reference:
       - docs/reference/plan.md
       - docs/reference/cli.md
@@ -206,7 +208,7 @@ plugins:
         docs/how-to/deploy.md#upgrade-on-compose: docs/how-to/compose.md#upgrade
         docs/how-to/deploy.md#upgrade-on-kubernetes: docs/how-to/kubernetes.md#upgrade
         docs/how-to/deploy.md#upgrade-on-systemd: docs/how-to/systemd.md#upgrade
-        docs/how-to/deploy.md#what-has-been-tested: docs/reference/deployment.md#what-has-been-tested
+        docs/how-to/deploy.md#what-has-been-tested: docs/tested.md
         docs/how-to/discard-dead-letters.md: docs/how-to/dead-letters.md#discard-or-export
         docs/how-to/django-admin.md: docs/how-to/django.md#manage-failed-tasks-in-the-admin
         docs/how-to/django-tasks.md: docs/how-to/django.md#use-djangos-tasks-framework
@@ -315,6 +317,7 @@ plugins:
         docs/performance.md#the-console: benchmarks/README.md
         docs/reference/conformance.md: tests/celery_suite/README.md
         docs/reference/dead-letters.md: docs/reference/records.md
+        docs/reference/deployment.md#what-has-been-tested: docs/tested.md
         docs/reference/history.md: docs/reference/records.md
         docs/reference/upgrading-from-git.md: CHANGELOG.md#upgrading-from-an-early-commit
         docs/reliability.md#crashes-and-poison-tasks: docs/reference/faults.md#crashes-and-poison-tasks

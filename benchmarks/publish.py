@@ -46,7 +46,7 @@ KINDS = {
     "defaults": Publication(
         PERFORMANCE_PAGE, tables.defaults_table, (*_ON_REDIS, "taskiq", "huey", "postgresql", "rabbitmq")
     ),
-    "tuned": Publication(PERFORMANCE_PAGE, tables.tuned_table, (*_ON_REDIS, "taskiq", "huey", "saq")),
+    "tuned": Publication(BENCHMARKS_PAGE, tables.tuned_table, (*_ON_REDIS, "taskiq", "huey", "saq")),
     "postgres": Publication(
         BENCHMARKS_PAGE, tables.postgres_table, ("postgresql", "celery", "pgqueuer", "procrastinate")
     ),
@@ -88,9 +88,9 @@ def _render_readme_figures(run: dict[str, Any]) -> str:
         f"Throughput on {run['machine']['cores']} cores, as multiples of stock Celery † on Redis, "
         f"or on RabbitMQ where the row says so.{_load_warning(run)}\n\n"
         f"{tables.defaults_table(rounds, shown)}\n\n"
-        "† This system can lose tasks when its worker is killed. "
-        "The `get()` of taskiq and huey is slow because they poll.\n"
-        f"[Performance]({PERFORMANCE_LINK}) has the method and more figures."
+        "† Stock Celery can lose tasks when its worker is killed. "
+        f"[Performance]({PERFORMANCE_LINK}) has the method, more systems, "
+        "and a test of chains on RabbitMQ in which Celeriac had no advantage."
     )
 
 

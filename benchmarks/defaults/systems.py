@@ -128,7 +128,6 @@ SYSTEMS = (
         "taskiq",
         "with_taskiq",
         ("taskiq", "worker", f"{_APPS}.with_taskiq:broker"),
-        is_in_readme=True,
     ),
     DefaultConfigSystem(
         "huey",
@@ -136,7 +135,6 @@ SYSTEMS = (
         "with_huey",
         ("huey_consumer", f"{_APPS}.with_huey.huey", "-k", "process", "-w", "4"),
         can_lose_tasks=True,
-        is_in_readme=True,
     ),
     STOCK_ON_RABBITMQ,
     CELERIAC_ON_RABBITMQ,

@@ -6,6 +6,7 @@ import sys
 from pathlib import Path
 
 import pytest
+from ruamel.yaml import YAML
 
 from celeriac.plan import check, read_plan
 
@@ -63,16 +64,51 @@ def test_introductory_plans_are_valid(page, tmp_path):
         assert check(read_plan(path, environ={})) == []
 
 
-def test_the_quick_start_of_the_readme_works(project, eventually):
-    shop = project()
-    page = (ROOT / "README.md").read_text().partition("## Quick start")[2]
+def write_quick_start(shop) -> str:
+    """Write the files of the README's quick start, and return its text."""
+    page = (ROOT / "README.md").read_text().partition("## Quick start")[2].partition("\n## ")[0]
     for name, text in re.findall(r"`([\w.]+)`:\n\n```\w+\n(.*?)```", page, re.DOTALL):
         shop.write(name, text)
     assert (shop.folder / "tasks.py").exists()
-    run_it, send_it = re.findall(r"^    (celeriac .*)$", page, re.MULTILINE)
-    up = shop.start(*run_it.split())
-    eventually(lambda: "ready: " in up.log, within=60)
-    sent = shop.run(*send_it.split())
-    assert sent.stdout == "5\n", sent.stderr
-    sent = shop.run(sys.executable, "send.py")
-    assert sent.stdout == "5\n", sent.stderr
+    return page
+
+
+def test_the_quick_start_of_the_readme_works(project, eventually):
+    shop = project()
+    page = write_quick_start(shop)
+    [start] = re.findall(r"^    (celeriac .*)$", page, re.MULTILINE)
+    send, why_dead, fix, replay, why_succeeded = re.findall(r"^\$ (.*)\n([^$`]*)", page, re.MULTILINE)
+    shop.start(*start.split()).wait_for_log("ready: ")
+
+    sent = shop.run(*send[0].split())
+    task_id = re.search(r"sent as (\S+)", sent.stderr)[1]
+
+    def has_lines(output: str, shown: str) -> bool:
+        return all(line in output for line in shown.replace("TASK_ID", task_id).splitlines())
+
+    def works(command: str, shown: str) -> bool:
+        done = shop.run("bash", "-c", command.replace("TASK_ID", task_id))
+        return done.returncode == 0 and has_lines(done.stdout, shown)
+
+    assert has_lines(sent.stderr, send[1])
+    eventually(lambda: works(*why_dead), within=60)
+    assert works(*fix)
+    assert works(*replay)
+    eventually(lambda: works(*why_succeeded), within=60)
+
+
+def test_the_production_page_takes_the_quick_start_to_a_compose_project(project):
+    shop = project()
+    write_quick_start(shop)
+    page = (ROOT / "docs/production.md").read_text()
+    plan = (shop.folder / "celeriac.toml").read_text()
+    shop.write("celeriac.toml", "\n".join([plan, *re.findall(r"```toml\n(.*?)```", page, re.DOTALL)]))
+
+    done = shop.run("bash", "-ec", "\n".join(re.findall(r"^    (celeriac .*)$", page, re.MULTILINE)))
+
+    assert done.returncode == 0, done.stderr
+    services = YAML(typ="safe").load(shop.folder / "compose.yaml")["services"]
+    assert set(services) == {"web", "recorder", "redis", "postgres"}
+    assert services["web"]["stop_grace_period"] == f"{4 * 3600 + 5}s"
+    assert "pip wheel" in (shop.folder / "Dockerfile").read_text()
+    assert "POSTGRES_PASSWORD=" in (shop.folder / ".env").read_text()

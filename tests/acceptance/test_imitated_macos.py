@@ -76,6 +76,7 @@ def shop(project):
     tasks, plan = (re.search(rf"```{kind}\n(.*?)```", text, re.DOTALL)[1] for kind in ("python", "toml"))
     made = project(plan=plan)
     made.write("tasks.py", tasks)
+    made.write("orders.csv", "1\n2\n3\n")
     made.write("sitecustomize.py", SITECUSTOMIZE)
     return made
 
@@ -91,8 +92,8 @@ def test_quick_start_runs_a_task(shop, executor):
     up = shop.start_celeriac("up")
     up.wait_for_log("ready: ")
 
-    sent = shop.celeriac("send", "tasks.add", "2", "3", "--wait", anew=True)
-    assert sent.stdout.split()[-1:] == ["5"], sent.stderr + up.log
+    sent = shop.celeriac("send", "tasks.count_lines", "orders.csv", "--wait", anew=True)
+    assert sent.stdout.split()[-1:] == ["3"], sent.stderr + up.log
     assert shop.celeriac("probe", anew=True).returncode == 0
     assert up.stop() == 0
     assert "Traceback" not in up.log

@@ -115,7 +115,7 @@ def test_an_empty_environment_runs_every_command_that_the_pages_show(
     shop = "cd shop && . .venv/bin/activate && "
     up = beside_the_clone.start("bash", "-c", f"{shop} exec celeriac up")
     up.wait_for_log("ready: ")
-    assert typed(f"{shop} celeriac send tasks.add 2 3 --wait") == "5\n"
+    assert typed(f"{shop} seq 3 > orders.csv && celeriac send tasks.count_lines orders.csv --wait") == "3\n"
     typed(f"{shop} pip install 'celeriac[redis]' && python -c 'import redis'")
     up.signal(signal.SIGINT)
     assert up.wait() == 0
