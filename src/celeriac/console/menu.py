@@ -25,6 +25,8 @@ ENTRIES: dict[str, str] = {
     "/operations": "Bulk actions",
     "/audit": "Audit log",
 }
+#: On a phone, the other entries are folded.
+_PINNED = ("/", "/failures", "/tasks", "/queues")
 
 
 class MenuItem(NamedTuple):
@@ -34,6 +36,10 @@ class MenuItem(NamedTuple):
     label: str
     is_current: bool
     badge: int = 0
+
+    @property
+    def is_folded(self) -> bool:
+        return self.path not in _PINNED
 
 
 def menu_items(context: ConsoleContext, current: str) -> list[MenuItem]:

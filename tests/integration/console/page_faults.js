@@ -9,7 +9,6 @@ async ({ runsAxe }) => {
   // Charts follow a resize in the next frame.
   await new Promise((resolve) => requestAnimationFrame(() => setTimeout(resolve)));
 
-  if (shown("nav a").length !== document.querySelectorAll("nav a").length) faults.push("part of the menu is hidden");
   if (isPhone) {
     const height = document.documentElement.scrollHeight;
     if (innerWidth === 390 && height > MAX_PAGE_PX) faults.push(`the page is ${height} px tall`);
@@ -25,6 +24,7 @@ async ({ runsAxe }) => {
   const closed = [...document.querySelectorAll("details:not([open], .confirm)"), ...shown(".confirm").slice(0, 1)];
   for (const details of closed) details.open = true;
 
+  if (shown("nav a").length !== document.querySelectorAll("nav a").length) faults.push("part of the menu is hidden");
   if (document.documentElement.scrollWidth > innerWidth) faults.push("the page scrolls sideways");
   const outside = shown(isPhone ? "#page :not(.unseen, wbr)" : "nav a, .confirm > form").filter((element) => {
     const { left, right } = element.getBoundingClientRect();
