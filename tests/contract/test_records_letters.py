@@ -1,7 +1,9 @@
 """Storing, finding and changing dead letters on SQLite and PostgreSQL."""
 
+import random
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
+from fnmatch import fnmatchcase
 
 import pytest
 from msgspec.structs import replace
@@ -145,7 +147,8 @@ def test_tasks_that_have_letters_are_named_once_each_in_order(records):
         (LetterFilter(task="shop.*"), {"a", "b"}),
         (LetterFilter(task="shop.pric?"), {"a"}),
         (LetterFilter(task="SHOP.*"), set()),
-        (LetterFilter(task="x[ab]*"), {"d"}),
+        (LetterFilter(task="x[ab]c"), {"d"}),
+        (LetterFilter(task="shop.[!a-o]ric[ex]"), {"a"}),
         (LetterFilter(task="x_"), {"e"}),
         (LetterFilter(queue="low"), {"c"}),
         (LetterFilter(reason="poison", task="*"), {"b"}),
@@ -190,6 +193,17 @@ def test_pruning_deletes_only_settled_dead_letters_past_retention(records, now):
     now.now += 50
     assert records.prune(timedelta(seconds=120)) == 1
     assert set(records.ids(EVERY)) == {"fresh", "waits", "claimed"}
+
+
+def test_task_glob_matches_the_same_names_as_for_a_pending_task(records):
+    rng = random.Random(0)
+    names = ["".join(rng.choices("ab-[]!^:\\%.", k=rng.randint(1, 3))) for _ in range(150)]
+    records.insert_letters([replace(LETTER, id=name, task=name) for name in set(names)])
+    parts = [*"ab*?[]![]^-:\\%.", "[a-b]", "[!a]", "[b-a]", "[a[:]", "[]a]", "[\\[]"]
+    for _ in range(200):
+        glob = "".join(rng.choices(parts, k=rng.randint(1, 4)))
+        expected = {name for name in names if name == glob or fnmatchcase(name, glob)}
+        assert set(records.ids(LetterFilter(task=glob))) == expected, glob
 
 
 def test_id_prefix_search_treats_no_character_as_a_wildcard(records):

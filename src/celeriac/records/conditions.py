@@ -75,7 +75,7 @@ def _among(column: str) -> _Condition:
 
 
 def _is_glob(pattern: str | None) -> bool:
-    return bool(set("*?") & set(pattern or ""))
+    return bool(set("*?[") & set(pattern or ""))
 
 
 def _named(column: ColumnElement[Any], pattern: str, dialect: str) -> Sql:

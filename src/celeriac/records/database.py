@@ -6,7 +6,9 @@ store new data in new tables and do not add a revision.
 
 from __future__ import annotations
 
+import fnmatch
 import logging
+import re
 import threading
 import time
 from collections.abc import Iterator
@@ -211,17 +213,31 @@ class RecordsDatabase:
 
 #: The advisory lock for migrations. It must be unique on the server, and is "cel" in ASCII.
 _POSTGRES_LOCK = 0x63656C
+#: A set in brackets, or one character.
+_GLOB_PART = re.compile(r"\[!?+\]?+[^\]]*\]|.", re.DOTALL)
 #: Alembic keeps the running migration in global variables.
 _alembic_lock = ProcessLocal(threading.Lock)
 
 
 def sql_glob_condition(names: ColumnElement[str], pattern: str, dialect: str) -> ColumnElement[bool]:
-    """Build a case-sensitive glob condition for either dialect. Only * and ? are wildcards."""
+    """Build a case-sensitive glob condition for either dialect. It matches what `fnmatch` does, and its own text."""
+    if "[" in pattern:
+        regex = fnmatch.translate(pattern)
+        if dialect != "sqlite":
+            regex = "".join(map(_postgres_regex, _GLOB_PART.findall(pattern))) + "$"
+        return (names == pattern) | names.regexp_match(f"^{regex}")
     if dialect == "sqlite":
-        # SQLite's LIKE ignores case. GLOB is case-sensitive, but its [sets] must be escaped.
-        return names.op("GLOB", is_comparison=True)(pattern.replace("[", "[[]"))
+        # SQLite's LIKE ignores case.
+        return names.op("GLOB", is_comparison=True)(pattern)
     escaped = pattern.replace("/", "//").replace("%", "/%").replace("_", "/_")
     return names.like(escaped.replace("*", "%").replace("?", "_"), escape="/")
+
+
+def _postgres_regex(glob_part: str) -> str:
+    # Remove the group and the anchor that `translate` adds.
+    regex = fnmatch.translate(glob_part)[len("(?s:") : -len(r")\Z")]
+    # Inside a set, PostgreSQL would read "[:" as the start of a named class. "\:" and "\." are still literal.
+    return regex[:1] + re.sub(r"(?<=\[)([:.=])", r"\\\1", regex[1:])
 
 
 def sql_substring_condition(texts: ColumnElement[str], part: str, dialect: str) -> ColumnElement[bool]:
