@@ -16,6 +16,7 @@ class HttpReceiver:
 
     port: int = 0
     status: int = 200
+    retry_after: str = ""
     posts: list[tuple[str, bytes]] = field(default_factory=list)
 
     def bodies(self, path: str) -> list[bytes]:
@@ -42,6 +43,8 @@ def running_http_receiver() -> Iterator[HttpReceiver]:
             receiver.posts.append((self.path, body))
             self.send_response(receiver.status)
             self.send_header("Location", "/moved")
+            if receiver.retry_after:
+                self.send_header("Retry-After", receiver.retry_after)
             self.send_header("Content-Length", "0")
             self.end_headers()
 

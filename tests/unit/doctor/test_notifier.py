@@ -258,9 +258,12 @@ def test_notifier_starts_again_when_its_app_can_be_imported(project, hook):
     assert up.stop() == 0
 
 
-@pytest.mark.parametrize(("status", "wait_s"), [(400, math.inf), (429, 0), (503, 0)])
-def test_refusal_is_not_retried_like_an_outage(hook, status, wait_s):
-    hook.status = status
+@pytest.mark.parametrize(
+    ("status", "retry_after", "wait_s"),
+    [(400, "", math.inf), (429, "", 0), (429, "120", 120), (503, "soon", 0)],
+)
+def test_refusal_is_not_retried_like_an_outage(hook, status, retry_after, wait_s):
+    hook.status, hook.retry_after = status, retry_after
     assert deliver(f"http://127.0.0.1:{hook.port}", describe_test(Plan(name="shop"))).retry_after_s == wait_s
 
 

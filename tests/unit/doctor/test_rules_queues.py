@@ -56,6 +56,29 @@ def test_pool_that_scales_to_zero_has_time_to_start_a_worker(system):
     assert [each.level for each in shop.found("queue-unread")] == ["trouble"]
 
 
+def test_tasks_that_are_not_due_do_not_count_as_affected(system):
+    shop = system(**MANY)
+    shop.send("shop.add", "low")
+    shop.send("shop.add", "low", countdown=3600)
+    (found,) = shop.found("queue-unread")
+    assert found.affected == 1
+    assert "1 task is waiting (1 more cannot start yet)" in found.message
+
+
+@pytest.mark.parametrize("max_wait", [None, timedelta(hours=1)])
+def test_saturated_applies_to_every_queue_as_in_prometheus(system, max_wait):
+    shop = system(
+        queues={"default": Queue(max_wait=max_wait)},
+        pools={"web": Pool(queues=("default",))},
+        alerts=Alerts(saturated=timedelta(milliseconds=10)),
+    )
+    shop.read("default")
+    shop.send("shop.add", "default")
+    (found,) = eventually(lambda: shop.found("queue-late"))
+    assert found.level == "trouble"
+    assert "[alerts].saturated" in found.message
+
+
 @pytest.mark.parametrize("countdown", [None, 0.05])
 def test_queue_without_max_wait_is_late_after_oldest_age(system, countdown):
     shop = system(**MANY, alerts=Alerts(oldest_age=timedelta(milliseconds=10)))

@@ -19,6 +19,7 @@ from celeriac.deploy.prometheus.rules import (
 )
 from celeriac.observe.metrics import names
 from celeriac.plan import Plan
+from celeriac.plan.tables.observing import DEFAULT_SATURATED
 from celeriac.units import format_duration
 
 WORKERS_UP = "celeriac:pool_workers_up:sum"
@@ -198,7 +199,7 @@ def _pool_saturated_alert(
     slots = promtool_input_series(plan, names.WORKER_SLOTS.name, worker=f"{pool}-1@a")
     busy = promtool_input_series(plan, names.WORKER_BUSY.name, worker=f"{pool}-1@a")
     ready = promtool_input_series(plan, names.QUEUE_MESSAGES.name, queue=queues[0], state="ready")
-    duration = plan.alerts.saturated
+    duration = plan.alerts.saturated or DEFAULT_SATURATED
     waiting = select.recording_rule_selector(
         MESSAGES, f'queue=~"{regex_matching_any_name(queues)}"', 'state="ready"'
     )

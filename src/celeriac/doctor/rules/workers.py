@@ -31,6 +31,7 @@ from celeriac.doctor.rules.schedules import find_overdue_schedules
 from celeriac.doctor.snapshot import ReadingUnavailable, SystemSnapshot
 from celeriac.pending import PendingTask
 from celeriac.plan import Plan, policy_for
+from celeriac.plan.tables.observing import DEFAULT_SATURATED
 from celeriac.redaction import shell_quote
 from celeriac.system.alive import process_may_be_alive
 from celeriac.units import format_count, format_elapsed_seconds, format_names
@@ -95,7 +96,10 @@ def check_backlog_without_workers(snapshot: SystemSnapshot) -> Iterator[Finding]
             for it in local
             if it.phase == heartbeats.STOPPING
         )
-        waiting = max(queue.waiting, queue.runnable)
+        waiting = queue.runnable or queue.waiting
+        counts = format_waiting_count(waiting)
+        if queue.waiting > waiting:
+            counts += f" ({queue.waiting - waiting:,} more cannot start yet)"
         yield Finding(
             subject=Subject("queue", queue.name),
             title=f'Queue "{queue.name}" has no worker',
@@ -105,7 +109,7 @@ def check_backlog_without_workers(snapshot: SystemSnapshot) -> Iterator[Finding]
             age_s=age_s,
             patience_s=allowed_s if age_s is None else 0.0,
             level="advice" if is_in_time else "trouble",
-            message=f"{format_waiting_count(waiting)}, and no worker consumes from this queue{draining}",
+            message=f"{counts}, and no worker consumes from this queue{draining}",
             fix=_suggest_fix_for_unconsumed_queue(snapshot.plan, queue.name),
             facts={
                 "ready": queue.ready,
@@ -140,17 +144,16 @@ def check_queue_max_wait(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """A task has been due for longer than its queue's `max_wait`, or else than `[alerts].oldest_age`.
 
     Its tasks are starting late. The queue has workers, but they are too few, too slow, or busy with another queue.
-    A queue without `max_wait` is also reported after a wait of `[alerts].saturated`. That is trouble if its workers
-    have started no task for as long, and advice while they are working through the backlog.
+    `[alerts].saturated` also limits the wait, if the plan sets it. Otherwise, a queue without `max_wait` is reported
+    after 15 minutes. That is trouble if its workers have started no task for as long, and advice during a batch.
     """
-    alerts = snapshot.plan.alerts
-    saturated_s = alerts.saturated.total_seconds()
     for queue in snapshot.queues.result():
         if not queue.runnable or queue.consumers == 0:
             continue
-        setting = "max_wait" if queue.max_wait_s else "[alerts].oldest_age"
-        limit_s = queue.max_wait_s or alerts.oldest_age.total_seconds()
-        least_s = queue.max_wait_s or min(limit_s, saturated_s)
+        setting, limit_s = _wait_limit(snapshot.plan, queue)
+        least_s = limit_s
+        if not queue.max_wait_s and snapshot.plan.alerts.saturated is None:
+            least_s = min(limit_s, DEFAULT_SATURATED.total_seconds())
         if queue.runnable <= queue.ready and queue.oldest_age_s and queue.oldest_age_s <= least_s:
             continue  # The sample could only lower the age, and costs a scan.
         age_s, blocker = _longest_wait_s(snapshot, queue), None
@@ -162,11 +165,22 @@ def check_queue_max_wait(snapshot: SystemSnapshot) -> Iterator[Finding]:
         if not is_trouble:
             is_trouble = blocker is not None and blocker.held_s > least_s
             if least_s < limit_s:
-                setting, limit_s = "[alerts].saturated", saturated_s
+                setting, limit_s = "[alerts].saturated", least_s
         if is_trouble or age_s is not None:
             finding = _describe_late_queue(snapshot.plan, queue, age_s, setting, limit_s)
             finding = replace(finding, level="trouble" if is_trouble else "advice")
             yield _with_blocker(finding, blocker) if blocker else finding
+
+
+def _wait_limit(plan: Plan, queue: QueueReport) -> tuple[str, float]:
+    """Return the strictest setting that limits the wait in a queue, and its value in seconds."""
+    setting, limit_s = "[alerts].oldest_age", plan.alerts.oldest_age.total_seconds()
+    if queue.max_wait_s:
+        setting, limit_s = "max_wait", queue.max_wait_s
+    saturated = plan.alerts.saturated
+    if saturated is not None and saturated.total_seconds() < limit_s:
+        return "[alerts].saturated", saturated.total_seconds()
+    return setting, limit_s
 
 
 def _describe_late_queue(

@@ -117,6 +117,10 @@ class Metrics(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
 MIN_FAILURES = 3
 
 
+#: Stands in for `[alerts].saturated` if the plan does not set it.
+DEFAULT_SATURATED = timedelta(minutes=15)
+
+
 class Alerts(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """Notifications of incidents, and the thresholds of `celeriac doctor`, the notifier and the Prometheus rules.
 
@@ -128,7 +132,8 @@ class Alerts(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     failures: The highest acceptable failure percentage for a task, measured over ten minutes.
     letters: The highest acceptable number of unresolved dead letters per queue.
     oldest_age: The longest acceptable wait in a queue that has no `max_wait`.
-    saturated: How long all of a pool's slots may be busy while messages are waiting.
+    saturated: How long all of a pool's slots may be busy while messages are waiting. If this is not set, Prometheus
+        warns after 15 minutes. The notifier then reports only a queue that has started no task for as long.
     runbooks: Where alerts link to. Either a .md or .html page with a heading per alert, or a directory with a page
         per alert.
     labels: Labels to add to every alert, such as the responsible team.
@@ -140,7 +145,7 @@ class Alerts(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     failures: Annotated[int, RangeConstraint(0, 100)] = 5
     letters: Annotated[int, RangeConstraint(0, 1_000_000_000)] = 0
     oldest_age: Duration = timedelta(hours=1)
-    saturated: Duration = timedelta(minutes=15)
+    saturated: Duration | None = None
     runbooks: str = "docs/runbooks.md"
     labels: dict[str, str] = {}
 
