@@ -208,6 +208,14 @@ def test_example_matches_its_template():
     )
 
 
+@pytest.mark.parametrize("template", TEMPLATES)
+def test_every_template_has_instructions_whose_paths_exist(template):
+    files = render_project_files(answers(template))
+    paths = re.findall(r"^\| `(\S+)` \|", files["AGENTS.md"], re.MULTILINE)
+    assert paths
+    assert [path for path in paths if not any(name.startswith(path) for name in files)] == []
+
+
 def test_the_etl_template_has_the_layout_that_people_know():
     expected = {
         *(f"src/{each}.py" for each in ("celery_app", "config")),
