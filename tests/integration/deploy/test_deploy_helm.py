@@ -117,6 +117,12 @@ def test_chart_of_a_plan_with_a_long_name_matches_its_own_schema(tmp_path: Path)
     assert (done.returncode, done.stderr) == (0, "")
 
 
+def test_a_pool_with_every_field_passes_none_to_a_pool_of_its_profile(tmp_path: Path) -> None:
+    shutil.copy(ASSISTANT.with_name("every_pool_field.toml"), tmp_path / "celeriac.toml")
+    plan = read_plan_with_variable_defaults(tmp_path / "celeriac.toml")
+    assert templated(chart_of(plan), plan) == rendered(plan)
+
+
 def test_chart_matches_render_kubernetes(plan: Plan) -> None:
     assert templated(chart_of(plan), plan) == rendered(plan)
 

@@ -26,6 +26,8 @@ EXTENSION_POINTS = frozenset(
         "_delete_group", "_forget", "_get_task_meta_for", "_restore_group", "_save_group", "_store_result",
     }
 )  # fmt: skip
+#: Names that a module outside `compat` has as a string: a keyword of kombu's `_put`.
+QUOTED = {"celeriac/transports/redis/deduplicating.py": {"_publish_batch"}}
 #: Python's own, where a name of the libraries is the same
 PYTHONS = frozenset({"_asdict", "_current_frames", "_exit", "_fields", "_make", "_meta", "_replace"})
 
@@ -87,11 +89,24 @@ def own_names(tree: ast.Module) -> frozenset[str]:
     return frozenset(own)
 
 
+def looked_up_name(node: ast.AST) -> str | None:
+    """Return the string by which a node reaches an attribute or a key."""
+    match node:
+        case (
+            ast.Call(func=ast.Name("getattr" | "hasattr" | "setattr"), args=[_, ast.Constant(str(name)), *_])
+            | ast.Call(func=ast.Attribute(attr="get" | "pop"), args=[ast.Constant(str(name)), *_])
+            | ast.Subscript(slice=ast.Constant(str(name)))
+        ):
+            return name
+    return None
+
+
 def touched(path: Path) -> Iterator[str]:
     """Yield the private names of the libraries that a module of ours touches, each with its line."""
     tree = ast.parse(path.read_text("utf-8"))
     module = ".".join(path.relative_to(SOURCES).with_suffix("").parts).removesuffix(".__init__")
     own = own_names(tree)
+    quoted = QUOTED.get(path.relative_to(SOURCES).as_posix(), set())
 
     def visit(node: ast.AST, inherited: frozenset[str]) -> Iterator[str]:
         for each in ast.iter_child_nodes(node):
@@ -109,6 +124,8 @@ def touched(path: Path) -> Iterator[str]:
                 is_theirs = each.attr in names_in_libraries() and each.attr not in own
                 if each.attr in inherited if is_self else is_theirs:
                     yield f"{each.lineno}: {receiver}.{each.attr}"
+            elif (name := looked_up_name(each)) in names_in_libraries() and name not in own | quoted:
+                yield f"{each.lineno}: {name!r}"
             yield from visit(each, within)
 
     return visit(tree, frozenset())

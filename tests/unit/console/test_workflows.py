@@ -5,6 +5,7 @@ import time
 import pytest
 
 from celeriac.app.pending.broker import BrokerPendingStore
+from celeriac.control.actions import workflows
 from celeriac.history.canvas import upcoming_canvas_tasks, upcoming_task_ids
 from celeriac.plan import Records, Security
 from celeriac.records import Description, EventDetail, PlannedStep, Run, RunEvent
@@ -67,6 +68,23 @@ def test_cancel_removes_queued_members_of_a_group(console):
     operation = finished(client, "/workflows/rows/cancel")
     assert (operation["done"], operation["total"], operation["errors"]) == (1, 1, [])
     assert [it["id"] for it in client.get("/tasks?state=ready", headers=JSON).json()["runs"]] == ["bystander"]
+
+
+def test_cancel_removes_a_member_that_is_queued_just_after_the_first_search(console, monkeypatch):
+    client = console(records=Records())
+    record(client.plan, run("done", "shop.import_row", group_id="rows"))
+    search, late = workflows.find_pending_members, ["late"]
+
+    def search_and_then_send(*args):
+        found = search(*args)
+        while late:
+            app_of(client.plan).send_task("shop.import_row", task_id=late.pop(), group_id="rows")
+        return found
+
+    monkeypatch.setattr(workflows, "find_pending_members", search_and_then_send)
+    monkeypatch.setattr(workflows, "_HISTORY_LAG_S", 0.0)
+    assert finished(client, "/workflows/rows/cancel")["done"] == 1
+    assert client.get("/tasks?state=ready", headers=JSON).json()["runs"] == []
 
 
 @pytest.mark.parametrize("form", ["compressed", "encrypted", "unreadable"])

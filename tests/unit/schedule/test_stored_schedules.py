@@ -299,6 +299,27 @@ def test_an_interrupted_move_stops_the_schedule_and_can_be_repeated(make_shop, t
     assert old.names() == old.move_to(new) == []
 
 
+@pytest.mark.parametrize("is_new_store_ahead", [False, True])
+def test_a_move_keeps_the_newer_definition_and_the_later_position(make_shop, tmp_path, is_new_store_ahead):
+    shop = make_shop()
+    old = StoredSchedules(shop.open_store(), "shop")
+    new = StoredSchedules(shop.open_store(f"sqlite:///{tmp_path}/new.db"), "shop")
+    has_run, was_edited = (
+        ScheduleState(
+            text="every 60s", settled=settled, definition=encode_definition(shop.app, "a", MINUTELY, set_at)
+        )
+        for settled, set_at in ((START + 600, START), (START + 1, START + 1))
+    )
+    ahead, behind = (new, old) if is_new_store_ahead else (old, new)
+    ahead.write({"a": lambda _: has_run})
+    behind.write({"a": lambda _: was_edited})
+
+    assert old.move_to(new) == ["a"]
+
+    (page,) = new.read(["a"])
+    assert (page.entry.definition, page.entry.settled) == (was_edited.definition, has_run.settled)
+
+
 def test_idle_requests_and_the_cost_of_an_edit_do_not_depend_on_the_number_of_schedules(make_shop):
     shop = make_shop()
     rare = replace(MINUTELY, every="1000d")
