@@ -11,6 +11,7 @@ from celery import Celery
 from celeriac.errors import AppError
 from celeriac.events import emit
 from celeriac.hooks import HookList, Hooks, connect_hooks
+from celeriac.message.wire import KEEP_KEYS_S
 from celeriac.plan import Plan, Policy, Sending, policy_for
 from celeriac.records import Letter
 
@@ -144,6 +145,12 @@ def sending_settings(app: Celery) -> Sending:
     """Return the plan's `[sending]` settings, or the defaults for an unpickled app in a pool process."""
     runtime = find_runtime(app)
     return runtime.plan.sending if isinstance(runtime, Runtime) else Sending()
+
+
+def keep_keys_s(app: Celery) -> int:
+    """Return the plan's `keep_keys`, or the default for an unpickled app in a pool process."""
+    runtime = find_runtime(app)
+    return int(runtime.plan.keep_keys.total_seconds()) if isinstance(runtime, Runtime) else KEEP_KEYS_S
 
 
 def overflow_actions_by_queue(app: Celery) -> dict[str, str]:

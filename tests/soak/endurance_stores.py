@@ -8,7 +8,7 @@ import sqlite3
 import time
 from collections import Counter
 from collections.abc import Iterator
-from contextlib import closing
+from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any
 
@@ -34,6 +34,18 @@ WHERE t.type = 'table' AND t.name NOT LIKE 'sqlite%'
 _POSTGRES_COLUMNS = """
 SELECT table_schema || '.' || table_name, column_name, data_type
 FROM information_schema.columns JOIN pg_stat_user_tables ON (schemaname, relname) = (table_schema, table_name)
+"""
+_SQLITE_BYTES = """
+SELECT (page_count - freelist_count) * page_size FROM pragma_page_count, pragma_freelist_count, pragma_page_size
+"""
+_POSTGRES_BYTES = """
+SELECT CASE WHEN relname LIKE 'celeriac%' THEN 'PostgreSQL' ELSE 'PostgreSQL records' END,
+    sum(pg_total_relation_size(relid))::bigint
+FROM pg_stat_user_tables GROUP BY 1
+"""
+_SHORTEN = """
+local left = redis.call('TTL', KEYS[1])
+if left > tonumber(ARGV[1]) and left <= tonumber(ARGV[2]) then redis.call('EXPIRE', KEYS[1], ARGV[1]) end
 """
 
 
@@ -85,6 +97,50 @@ class Stores:
 
     def largest_file_mb(self) -> float:
         return max((path.stat().st_size for path in self._folder.glob("*.db")), default=0) / 2**20
+
+    def bytes_used(self, *, compacts: bool = False) -> dict[str, int]:
+        """Return the size of each SQLite database, of the other files, and of the server's data."""
+        sizes = Counter({"files": 0})
+        for path in self._paths():
+            with suppress(FileNotFoundError):
+                sizes["files"] += 0 if ".db" in path.name else path.stat().st_size
+        for db, _ in self._databases():
+            if isinstance(db, sqlite3.Connection):
+                name = Path(db.execute("PRAGMA database_list").fetchone()[2]).name
+                sizes[name] = db.execute(_SQLITE_BYTES).fetchone()[0]
+            else:
+                if compacts:
+                    db.execute("VACUUM FULL")
+                sizes.update(dict(db.execute(_POSTGRES_BYTES).fetchall()))
+        if self._url.startswith("redis"):
+            with Redis.from_url(self._url) as client:
+                keys = client.scan_iter(count=5000)
+                sizes["Redis"] = sum(client.memory_usage(key, samples=0) or 0 for key in keys)
+        return dict(sizes)
+
+    def count_recorded_successes(self) -> int:
+        return sum(
+            db.execute(f"SELECT count(*) FROM {table} WHERE state = 'succeeded'").fetchone()[0]
+            for db, columns in self._databases()
+            for table, column, _ in columns
+            if column == "state" and table.rpartition(".")[2] == "runs"
+        )
+
+    def shorten_lifetimes(self, up_to_s: int, to_s: int) -> None:
+        """Let whatever would expire within `up_to_s` expire within `to_s`. Anything that lasts longer is untouched."""
+        now = time.time()
+        for db, columns in self._databases():
+            for table, column, type_ in columns:
+                if column in ("expires", "expires_at"):
+                    form = "to_timestamp({})" if type_.startswith("timestamp") else "{}"
+                    soon, late = form.format(now + to_s), form.format(now + up_to_s)
+                    db.execute(
+                        f"UPDATE {table} SET {column} = {soon} WHERE {column} BETWEEN {soon} AND {late}"
+                    )
+        if self._url.startswith("redis"):
+            with Redis.from_url(self._url) as client:
+                for key in client.scan_iter(count=5000):
+                    client.eval(_SHORTEN, 1, key, to_s, up_to_s)
 
     def age(self, seconds: int) -> None:
         """Make everything older, while no process is running. Only Redis deletes anything by itself."""

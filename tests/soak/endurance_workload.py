@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import os
 
-from celery import shared_task
+from celery import group, shared_task
+from celery.utils.log import get_task_logger
 
 import celeriac
 
@@ -41,3 +42,18 @@ def retried(self, number: int) -> None:
 def stepped(number: int, fails: bool) -> None:
     celeriac.step("first", str, number)
     record(number, fails=fails)
+
+
+@shared_task(name="endure.parent")
+def parent(number: int, key: str) -> None:
+    celeriac.call("children", group(chatty.s(key) for _ in range(3)))
+    celeriac.sleep("rest", 0.5)
+    assert celeriac.receive("approved", key=key) == {"by": key}
+    record(number)
+
+
+@shared_task(name="endure.chatty")
+def chatty(text: str) -> str:
+    get_task_logger(__name__).info("writing %d characters", len(text))
+    celeriac.write_stream(text[:100])
+    return text

@@ -81,17 +81,17 @@ class Sender:
         self._partial_line = b""
         self.sent = self.failing = 0
 
-    def _number(self) -> int:
+    def new_number(self) -> int:
         self._unfinished.add(number := next(self._numbers))
         return number
 
-    def send_round(self, blocks: int) -> None:
-        self._app.control.revoke([task_id for _ in range(blocks) for task_id in self._send_block()])
-        self.sent += blocks * BLOCK
+    def send_round(self, blocks: int, size: int = BLOCK) -> None:
+        self._app.control.revoke([task_id for _ in range(blocks) for task_id in self._send_block(size)])
+        self.sent += blocks * size
 
-    def _send_block(self) -> list[str]:
+    def _send_block(self, size: int) -> list[str]:
         """Send a block with a key of its own, and return the ids of the tasks to cancel."""
-        new, plain, key, before = self._number, tasks.plain, uuid4().hex, len(self._unfinished)
+        new, plain, key, before = self.new_number, tasks.plain, uuid4().hex, len(self._unfinished)
         for task in (tasks.limited, tasks.limited, tasks.rated, tasks.rated):
             task.delay(new(), key)
         for task in (tasks.unique, tasks.debounced):
@@ -103,6 +103,8 @@ class Sender:
         celeriac.wait_for("paid", key=key, then=plain.si(new()))
         celeriac.tell("paid", key=key)
         tasks.stepped.delay(new(), False)
+        tasks.parent.delay(new(), key)
+        celeriac.tell("approved", key=key, value={"by": key})
         chord([plain.si(new()), plain.si(new())], plain.si(new())).delay()
 
         plain.delay(new(), fails=True)
@@ -116,7 +118,7 @@ class Sender:
             tasks.unique.apply_async((-1, f"{key}0"), countdown=86_400),
             celeriac.wait_for("never", key=key, then=plain.si(-1)),
         ]
-        group([plain.si(new()) for _ in range(BLOCK - len(self._unfinished) + before)]).delay()
+        group([plain.si(new()) for _ in range(size - len(self._unfinished) + before)]).delay()
         return [result.id for result in cancelled]
 
     def count_unfinished(self) -> int:

@@ -10,7 +10,9 @@ the redelivered part publishes the body again.
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterable, Mapping
+from contextlib import suppress
 from enum import Enum
 from typing import Any, NamedTuple, Protocol
 
@@ -30,13 +32,18 @@ from celeriac.backends.order import TaskAttempt, writing_attempt
 from celeriac.backends.successors import DownstreamTask, last_tasks_of_canvas, read_downstream_tasks_header
 from celeriac.compat.celery import CHAIN, CHORD
 from celeriac.events import emit
-from celeriac.message import TaskMessage
+from celeriac.message import TaskMessage, wire
+from celeriac.message.keys import noting_keys, release_keys
 from celeriac.payloads import Note
 from celeriac.payloads.results import store_result
 
 _LAST_POSITION = 2**31
 #: How long a chord is kept without any progress. A header task may be delayed, or asleep, for a year.
 IDLE_CHORD_KEPT_S = 400 * 86_400.0
+_SHARED = ".shared"
+#: A worker that fires a chord within this time has kept its lease. That matters because a successor of release 0.4
+#: does not call `mark_shared`.
+_UNDISTURBED_S = 3.0
 
 
 class ChordAction(Enum):
@@ -45,12 +52,13 @@ class ChordAction(Enum):
     WAIT = "wait"
     STORED = "wait; the part's result has been stored with it"
     FIRE = "all parts are in: publish the body, or call the errbacks if one has failed"
+    REFIRE = "the same, but all parts were in before, so another process may be doing that too"
     MEND = "no part of a chord that had failed is a failure any more: publish the body"
 
     @property
     def completes_chord(self) -> bool:
         """Whether all parts have arrived and the caller must finish the chord."""
-        return self in (ChordAction.FIRE, ChordAction.MEND)
+        return self in (ChordAction.FIRE, ChordAction.REFIRE, ChordAction.MEND)
 
 
 class HeaderTaskOutcome(msgspec.Struct, frozen=True, kw_only=True):
@@ -142,15 +150,17 @@ class ChordStore(Protocol):
         """Set the remaining lifetime of a failed chord. Any other chord is unchanged."""
 
 
-def decide_chord_action(size: int | None, arrived: int, failed: int, state: str) -> ChordAction:
+def decide_chord_action(
+    size: int | None, arrived: int, failed: int, state: str, *, is_new: bool = False
+) -> ChordAction:
     """Decide whether a chord keeps waiting, finishes, or completes after an earlier failure.
 
-    `size` is None until all header tasks have been sent.
+    `size` is None until all header tasks have been sent. `is_new` means that this part had not been counted before.
     """
     if state == "fired" or size is None or arrived < size:
         return ChordAction.WAIT
     if state == "open":
-        return ChordAction.FIRE
+        return ChordAction.FIRE if is_new and arrived == size else ChordAction.REFIRE
     return ChordAction.WAIT if failed else ChordAction.MEND
 
 
@@ -268,13 +278,35 @@ class ChordBackend(ResultBackend):
 
         This raises the same errors as `on_chord_part_return`.
         """
+        started_at = time.time()
         step: ChordAction = self.call_with_retries(self.chords.record_header_task_outcome, part)
-        if step.completes_chord:
+        if step is ChordAction.FIRE:
+            with noting_keys(wire.CHORD_ONCE) as keys:
+                has_fired = self._end_chord(part.group_id, body)
+            if has_fired and time.time() - started_at < _UNDISTURBED_S and not self._is_shared(part.group_id):
+                release_keys(self.app, keys)
+        elif step.completes_chord:
             self.end_chord(part.group_id, body, is_mended=step is ChordAction.MEND)
         return step
 
+    def mark_shared(self, group_id: str) -> None:
+        """Record that a second process may send a chord's body, so that its idempotency keys are not released."""
+        with suppress(Exception):  # A full store must still finish its chords.
+            self.set(self.get_key_for_chord(group_id, _SHARED), b"1")
+
+    def _is_shared(self, group_id: str) -> bool:
+        try:
+            return self.get(self.get_key_for_chord(group_id, _SHARED)) is not None
+        except Exception:  # Each store has its own errors, and the chord itself has ended.
+            return True
+
     def end_chord(self, group_id: str, body: Any, *, is_mended: bool = False) -> None:
         """Publish the body of a chord whose header has finished, or fail the chord if a header task has failed."""
+        self.mark_shared(group_id)
+        self._end_chord(group_id, body, is_mended=is_mended)
+
+    def _end_chord(self, group_id: str, body: Any, *, is_mended: bool = False) -> bool:
+        """Return whether this has published the body and recorded that."""
         # The body and the errbacks may read the results of the parts.
         BUFFER.flush()
         body = maybe_signature(body, app=self.app)
@@ -283,7 +315,7 @@ class ChordBackend(ResultBackend):
         )
         if not parts:
             # A duplicate of this part has already fired the chord.
-            return
+            return False
         failed = next((part for part in parts if part.failed), None)
         if failed is not None:
             failure = ChordError(f"Dependency {failed.task_id} raised {failed.value!r}")
@@ -292,17 +324,18 @@ class ChordBackend(ResultBackend):
             # A revoked task leaves no dead letter to replay.
             if any(part.failed and isinstance(part.value, TaskRevokedError) for part in parts):
                 self.abandon_chord(group_id)
-            return
-        self._fire_chord(group_id, body, parts)
+            return False
+        has_fired = self._fire_chord(group_id, body, parts)
         if is_mended:
             emit("backends", "chord.mended", group_id=group_id)
+        return has_fired
 
     def encode_part_outcome(self, task_id: str, state: str, value: Any) -> Payload:
         """Encode the state and value of a chord's header task. `value` is the output of `encode_result`."""
         payload: Payload = self.encode({"status": state, "result": value})
         return payload
 
-    def _fire_chord(self, group_id: str, body: Signature, parts: list[FinishedHeaderTask]) -> None:
+    def _fire_chord(self, group_id: str, body: Signature, parts: list[FinishedHeaderTask]) -> bool:
         try:
             add_dedup_headers_to_body(body, group_id).delay(self.join_part_values(group_id, parts))
         except (OperationalError, Reject):
@@ -312,8 +345,9 @@ class ChordBackend(ResultBackend):
             failure = ChordError(f"Callback error: {error!r}")
             failure.__cause__ = error
             self.fail_chord(group_id, body, failure)
-            return
+            return False
         self.call_with_retries(self.chords.mark_fired, group_id)
+        return True
 
     def fail_chord(self, group_id: str, body: Signature, failure: ChordError) -> None:
         """Mark a chord's body as failed and call its errbacks.
@@ -409,9 +443,9 @@ def compute_dedup_keys_for_body(body: Signature, group_id: str) -> tuple[Signatu
     copy = body.clone()
     first = _first_tasks_of_signature(copy)
     if len(first) == 1:
-        return copy, [(f"chord:{group_id}", first[0])]
+        return copy, [(f"{wire.CHORD_ONCE}{group_id}", first[0])]
     # Use the index, because the tasks of an unfrozen body get new ids each time it is sent.
-    return copy, [(f"chord:{group_id}:{index}", task) for index, task in enumerate(first)]
+    return copy, [(f"{wire.CHORD_ONCE}{group_id}:{index}", task) for index, task in enumerate(first)]
 
 
 def _first_tasks_of_signature(signature: Any) -> list[Any]:

@@ -128,7 +128,9 @@ class SqlChordStore:
                 "WHERE group_id = :id",
                 {**chord, "arrived": arrived, "failed": failed},
             )
-            action = decide_chord_action(None if size is None else size + added, arrived, failed, state)
+            action = decide_chord_action(
+                None if size is None else size + added, arrived, failed, state, is_new=bool(new_arrivals)
+            )
             if action is ChordAction.WAIT and self._store_header_task_result(part):
                 return ChordAction.STORED
         return action

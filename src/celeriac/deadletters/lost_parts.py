@@ -164,6 +164,7 @@ class LostChordMonitor:
     ) -> None:
         """Publish the body as a dead letter, with a placeholder for each missing result."""
         app: Any = self._app
+        backend.mark_shared(chord.group_id)
         returned = {part.task_id: part for part in backend.chords.read_finished_header_tasks(chord.group_id)}
         ids = dict.fromkeys([*(part[0] for part in chord.parts), *returned])
         values = [

@@ -30,7 +30,7 @@ from celeriac.payloads.calls import store_if_large
 from celeriac.publish.shared import SharedPublisher
 from celeriac.records import Letter
 from celeriac.redaction import shell_quote
-from celeriac.runtime import flow_of
+from celeriac.runtime import flow_of, keep_keys_s
 from celeriac.security import message_guard_of
 from celeriac.steps.ending import step_names
 from celeriac.steps.journal import START
@@ -46,7 +46,7 @@ if TYPE_CHECKING:
 
 #: After this long, a claim can be taken over even if its holder may be alive. Publishing takes far less time.
 CLAIM_TIMEOUT_S = 30.0
-#: How long deduplication is relied on. The brokers retain keys for 30 days.
+#: How long deduplication is relied on, unless the brokers retain keys for less than twice as long.
 DEDUPLICATION_WINDOW_S = 7 * 86400.0
 _BATCH_SIZE = 100
 #: Errors after which the message has certainly not been sent.
@@ -267,9 +267,8 @@ class DeadLetterReplayer:
                 f"dead letter {letter.id} is being replayed by another process.",
                 fix=f"if that process is dead, replay again in {CLAIM_TIMEOUT_S:.0f} s",
             )
-        if not force and not (
-            self._publisher.capabilities.stores_once and claimed_s < DEDUPLICATION_WINDOW_S
-        ):
+        window_s = min(DEDUPLICATION_WINDOW_S, keep_keys_s(self._app) / 2)
+        if not force and not (self._publisher.capabilities.stores_once and claimed_s < window_s):
             raise LetterError(
                 "LETTER-005",
                 f"the replay of dead letter {letter.id} was interrupted, and its task may have been sent.",

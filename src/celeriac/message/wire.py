@@ -24,6 +24,12 @@ ONCE = "celeriac-once"
 SEND_ONCE = "send:"
 #: The prefix of the idempotency keys of deferred tasks, which a full queue does not reject.
 HELD_ONCE = "held:"
+#: The prefixes of the idempotency keys of a `call`'s children, a chord's body and a scheduled run.
+CALL_ONCE, CHORD_ONCE, SCHEDULE_ONCE = "call:", "chord:", "schedule:"
+#: How long a broker keeps an idempotency key by default.
+KEEP_KEYS_S = 30 * 86_400
+#: How long it keeps one that only has to outlast the requests and the messages that are in flight.
+IN_FLIGHT_S = 3600
 #: On a replayed task: the number of times that it has been replayed.
 GENERATION = "celeriac-replay"
 #: On a replayed task: the id of the dead letter that it came from.
@@ -264,6 +270,16 @@ class Children(NamedTuple):
 def child_id(key: str, position: int) -> str:
     """Return the id of a task of a `call`. A single task has the step's key as its id."""
     return str(uuid5(_LETTER_ID_NAMESPACE, f"child {position} of {key}")) if position else key
+
+
+def may_be_child_id(task_id: str) -> bool:
+    """Return whether a task id is a UUID of version 5, like that of every child. Celery's own ids have version 4."""
+    return task_id[13:15] == "-5"
+
+
+def key_lifetime_s(key: str | None, keep_s: int) -> int:
+    """Return how long Redis and PostgreSQL keep a new idempotency key."""
+    return min(keep_s, IN_FLIGHT_S) if key and key.startswith(HELD_ONCE) else keep_s
 
 
 def has_attempt_counters(headers: Mapping[str, Any]) -> bool:

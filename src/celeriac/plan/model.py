@@ -13,6 +13,7 @@ from typing import Annotated, Any
 import msgspec
 
 from celeriac import redaction
+from celeriac.message.wire import KEEP_KEYS_S
 from celeriac.plan.brokers import (
     capabilities_of,
     default_coordination_url,
@@ -73,6 +74,11 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     state: The URL of the SQL database for dead letters and task history. Defaults to the database of a PostgreSQL
         broker, to a file next to a SQLite broker, and otherwise to `.celeriac/records.db`.
     keep_audit: How long to retain an entry of the audit log. The recorder deletes older ones.
+    keep_events: How long to retain the value of an event from `tell`. No task can receive it afterwards.
+    keep_keys: How long the broker retains an idempotency key whose send may still be repeated. A process that resumes
+        a send after a longer interruption can duplicate a task.
+    keep_outcomes: How long to retain the outcome of a task for its dependents (`after=`), or for a parent that is
+        waiting for its other children. Set it above the longest such wait.
     coordination: The Redis, SQLite or PostgreSQL URL of the coordination store, which holds limits, unique keys and
         the scheduler's lease. Defaults to the broker if that is Redis or PostgreSQL and `state` is a file.
         Otherwise, and with Sentinel or a failover list, it defaults to `state`.
@@ -123,6 +129,9 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     results: str = ""
     state: str = ""
     keep_audit: Annotated[Duration | None, NoneKeyword("forever")] = None
+    keep_events: Annotated[timedelta, RangeConstraint(60)] = timedelta(days=30)
+    keep_keys: Annotated[timedelta, RangeConstraint(60)] = timedelta(seconds=KEEP_KEYS_S)
+    keep_outcomes: Annotated[timedelta, RangeConstraint(60)] = timedelta(days=30)
     coordination: str = ""
     needs: tuple[str, ...] = ()
     # Capped because process supervisors allow two minutes for startup.

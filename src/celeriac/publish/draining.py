@@ -5,14 +5,15 @@ from __future__ import annotations
 import atexit
 import os
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, NoReturn, Protocol
 
 from celeriac.errors import QueueFull
 from celeriac.events import emit
-from celeriac.message import TaskMessage
+from celeriac.message import TaskMessage, wire
 from celeriac.message.codec import ATTEMPT, UnreadableRecord, decode_record
+from celeriac.message.keys import keys_of
 from celeriac.plan.brokers import connection_capabilities
 from celeriac.publish.batching import split_into_batches
 from celeriac.publish.errors import NotSent
@@ -34,6 +35,7 @@ _BATCH_SIZE = 200
 _FULL_QUEUE_WAIT_S = 0.2
 #: How long an exiting process waits for a drain that is in progress.
 _EXIT_WAIT_S = 3.0
+DecodedRecord = tuple[SpoolRecord, list[TaskMessage]]
 
 
 class StoredMessageSender:
@@ -50,6 +52,10 @@ class StoredMessageSender:
             for message in batch:
                 message.once = None
         self._publisher.send_stored_messages(batch)
+
+    def release_keys(self, deleted: Iterable[DecodedRecord]) -> None:
+        """Release the idempotency keys of records that are durably deleted, and that no other process has read."""
+        self._publisher.release_keys([key for _, batch in deleted for key in keys_of(batch, wire.SEND_ONCE)])
 
 
 class BrokerOutage(Exception):
@@ -82,21 +88,23 @@ def drain_spool(spool: Spool, send: StoredMessageSender) -> int:
         last = 0
         while has_lock and (records := spool.pending_records(last, _BATCH_SIZE)):
             last = records[-1].number
-            drained += publish_and_delete_records(spool, send, records, full)
+            deleted = publish_and_delete_records(spool, send, records, full)
+            send.release_keys(deleted)
+            drained += sum(record.tasks for record, _ in deleted)
     return drained
 
 
 def publish_and_delete_records(
     store: UnsentRecordStore, send: StoredMessageSender, records: Sequence[SpoolRecord], full: set[str]
-) -> int:
-    """Publish records, delete them from their store, and return the number of their tasks.
+) -> list[DecodedRecord]:
+    """Publish records, delete them from their store, and return those that were deleted.
 
     Records for the queues in `full` are skipped, and queues that turn out to be full are added to it.
 
     Raises:
         BrokerOutage: If the broker is unavailable.
     """
-    readable: list[tuple[SpoolRecord, list[TaskMessage]]] = []
+    readable: list[DecodedRecord] = []
     for record in records:
         try:
             readable.append((record, decode_record(record.payload)))
@@ -109,8 +117,10 @@ def publish_and_delete_records(
         with suppress(_CombinedBatchRejected):
             _send_combined_batch(send, [message for _, batch in combinable for message in batch])
             store.remove([record.number for record, _ in combinable])
-            return sum(record.tasks for record, _ in combinable)
-    return sum(_send_single_record(store, send, record, batch, full) for record, batch in readable)
+            return combinable
+    return [
+        (record, batch) for record, batch in readable if _send_single_record(store, send, record, batch, full)
+    ]
 
 
 class _CombinedBatchRejected(Exception):
@@ -134,22 +144,22 @@ def _send_single_record(
     record: SpoolRecord,
     batch: list[TaskMessage],
     full: set[str],
-) -> int:
+) -> bool:
     queues = {message.queue for message in batch}
     if queues & full:
-        return 0
+        return False
     try:
         send(batch)
     except (QueueFull, PartlyRejected):
         full |= queues
-        return 0
+        return False
     except BrokerOutage:
         raise
     except Exception as error:  # Each client library has its own exception classes.
         store.quarantine(record.number, repr(error))
-        return 0
+        return False
     store.remove([record.number])
-    return record.tasks
+    return True
 
 
 def _may_have_been_published(batch: Sequence[TaskMessage]) -> bool:

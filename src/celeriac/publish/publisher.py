@@ -25,6 +25,7 @@ from celeriac.compat.kombu import PublishRelay, is_wrapped
 from celeriac.errors import BrokerUnavailable, QueueFull, SendingError
 from celeriac.message import TaskMessage, wire
 from celeriac.message.codec import ForwardedBody
+from celeriac.message.keys import IdempotencyKey, note_published
 from celeriac.payloads import payload_store_of
 from celeriac.plan.brokers import connection_capabilities
 from celeriac.publish.admission import ATTEMPTS_PER_DEADLINE, Admission, CallMerged, HeldCall, Publication
@@ -38,10 +39,11 @@ from celeriac.publish.fallback import (
 )
 from celeriac.publish.large_calls import serialize_or_store
 from celeriac.publish.validation import ValidatingProducer, is_task_message, max_message_size
-from celeriac.runtime import flow_of
+from celeriac.runtime import flow_of, keep_keys_s
 from celeriac.security import message_guard_of
 from celeriac.system.deadlines import deadline, time_left_s, transfer_time_s
 from celeriac.transports.confirmed import PartlyRejected
+from celeriac.transports.driver import DeduplicatingChannel
 from celeriac.transports.host_clock import clock_offset, stamp_sender_clock
 from celeriac.transports.registry import driver_of, measure_clock_offset
 
@@ -56,6 +58,7 @@ _DEFAULT_PUBLISH_ARGUMENTS: dict[str, Any] = {"mandatory": False, "immediate": F
 _PAUSE_S = 0.05
 #: An attempt gets at least this share of the deadline, however long the earlier steps have taken.
 _MIN_ATTEMPT_SHARE = 0.1
+_KEYS_PER_REQUEST = 1000
 
 
 class Publisher(ValidatingProducer):
@@ -93,6 +96,7 @@ class Publisher(ValidatingProducer):
             over = min(over, self.max_size_bytes // 2) if self.max_size_bytes else over
             self._serialize_or_store = partial(serialize_or_store, app, over_bytes=over)
         self._blocking = blocking
+        self._released_keys_s = min(keep_keys_s(app), wire.IN_FLIGHT_S)
         self._guard = message_guard_of(app)
         flow = flow_of(app)
         self.admission: Admission | None = None if flow is None else flow.admission
@@ -395,6 +399,17 @@ class Publisher(ValidatingProducer):
         else:
             self.send(list(batch), False, {}, is_one_batch=True)
 
+    def release_keys(self, keys: Sequence[IdempotencyKey]) -> None:
+        """Let idempotency keys expire soon. See `message.keys`. After a failure, they keep their whole lifetime."""
+        if not keys or self.is_overflow:
+            return
+        try:
+            if isinstance(channel := self.channel, DeduplicatingChannel):
+                for start in range(0, len(keys), _KEYS_PER_REQUEST):
+                    channel.expire_keys(keys[start : start + _KEYS_PER_REQUEST], self._released_keys_s)
+        except Exception:  # Each client library has its own errors, and the send itself has succeeded.
+            self._drop_failed_connection()
+
     def publish_batches_with_retries(
         self,
         waiting: list[list[TaskMessage]],
@@ -494,6 +509,7 @@ class Publisher(ValidatingProducer):
                 fallback.handle_unsent(error, sent=sent, left=waiting, in_doubt=in_doubt)
                 return
             else:
+                note_published(batch)
                 sent += batch
                 waiting[0] = []
             if not waiting[0]:

@@ -16,11 +16,12 @@ from celeriac.compat.python import cached_property
 from celeriac.errors import BrokerUnavailable
 from celeriac.message import TaskMessage
 from celeriac.message.codec import republishable
+from celeriac.message.keys import noting_keys
 from celeriac.plan.brokers import BrokerCapabilities, connection_capabilities
 from celeriac.publish.admission import ATTEMPTS_PER_DEADLINE
 from celeriac.publish.batching import split_into_batches
 from celeriac.publish.publisher import Publisher
-from celeriac.runtime import sending_settings
+from celeriac.runtime import keep_keys_s, sending_settings
 from celeriac.system.deadlines import time_left_s
 
 if TYPE_CHECKING:
@@ -51,6 +52,7 @@ def create_publishing_connection(
         options["blocked_timeout"] = deadline_s
     options |= app.conf.broker_transport_options
     options["send_within"] = deadline_s if room_s is None else room_s
+    options["keep_keys"] = keep_keys_s(app)
     # Turn off kombu's connection retries, which would add to the publisher's own.
     options |= {"max_retries": 0, "interval_start": 0}
     return app.connection_for_write(
@@ -129,7 +131,8 @@ class SharedPublisher:
 
         Unless `may_repeat` is true, only connecting is retried, so that no message is stored twice.
         """
-        with self.locked_publisher() as publisher:
+        # Another process may repeat the hand-off of a parked task, so the caller must not release its key.
+        with self.locked_publisher() as publisher, noting_keys(""):
             _validate(publisher, messages)
             if not may_repeat:
                 publisher.connection.ensure_connection(

@@ -18,6 +18,8 @@ from msgspec.structs import replace
 from celeriac.coordination import ABSENT, LeaseTerm
 from celeriac.errors import CeleriacError, ScheduleError
 from celeriac.events import emit
+from celeriac.message import wire
+from celeriac.message.keys import IdempotencyKey, noting_keys
 from celeriac.schedule.definitions import declare_definition
 from celeriac.schedule.leadership import LeaderElection
 from celeriac.schedule.ledger import OFF, LedgerEntry, ScheduleLedger, ScheduleState
@@ -93,6 +95,8 @@ class ScheduleDispatcher:
         self._on_sent = on_sent
         self._clock = clock
         self._sent_but_unrecorded: dict[str, float] = {}
+        #: For each schedule whose occurrence this beat was the first to claim, the version of that claim in the ledger.
+        self._first_claims: dict[str, int] = {}
         #: The backoff and the time of the next attempt, for each schedule whose last publish failed.
         self._failures: dict[str, tuple[Backoff, float]] = {}
         #: Each schedule object that has its own `is_due`, and when that wants to be called next.
@@ -196,8 +200,11 @@ class ScheduleDispatcher:
             else:
                 (sent if step is ClaimedOccurrenceAction.SENT else to_send).append(job)
         unfinished = self._write_ledger_entries(changed, term, next_due_times)
-        sent += self._publish_tasks_of_claimed_occurrences(to_send, next_due_times) if to_send else []
-        return unfinished + (self._record_sent_occurrences_in_ledger(sent, next_due_times) if sent else [])
+        with noting_keys(wire.SCHEDULE_ONCE) as keys:
+            sent += self._publish_tasks_of_claimed_occurrences(to_send, next_due_times) if to_send else []
+        return unfinished + (
+            self._record_sent_occurrences_in_ledger(sent, keys, next_due_times) if sent else []
+        )
 
     def _decide_next_action(self, job: DueSchedule, term: LeaseTerm) -> Step:  # noqa: PLR0911 - one for each state of an entry
         declared, ledger_entry = job
@@ -370,7 +377,10 @@ class ScheduleDispatcher:
         )
         jobs = []
         for (job, _), ledger_entry in zip(changed, written, strict=True):
+            self._first_claims.pop(job.page.name, None)
             if ledger_entry is not None:
+                if job.page.entry.claimed is None and ledger_entry.entry.claimed is not None:
+                    self._first_claims[ledger_entry.name] = ledger_entry.version
                 jobs.append(DueSchedule(job.declared, ledger_entry))
                 continue
             # An operator changed the entry, or the term has ended. Check both again.
@@ -416,18 +426,25 @@ class ScheduleDispatcher:
         return sent
 
     def _record_sent_occurrences_in_ledger(
-        self, jobs: Sequence[DueSchedule], next_due_times: NextDueTimes
+        self, jobs: Sequence[DueSchedule], keys: Sequence[IdempotencyKey], next_due_times: NextDueTimes
     ) -> list[DueSchedule]:
-        """Record sent occurrences in the ledger, even if this beat is no longer the leader."""
+        """Record sent occurrences, even if this beat is no longer the leader, and release the `keys` that it can."""
+        unshared = set()
         now, settled, is_retry = self._clock.wall(), [], False
         self._on_sent([job.declared for job in jobs], now)
         while jobs:
             changes = [(job.page, self._ledger_entry_after_send(job, now)) for job in jobs]
             conflicts = []
             for job, ledger_entry in zip(jobs, self._ledger.write_many(changes), strict=True):
+                first_claim, claimed = self._first_claims.pop(job.page.name, None), job.page.entry
                 if ledger_entry is None:
                     conflicts.append(job)
                     continue
+                # Another leader would have changed the entry before sending the task.
+                if claimed.claimed is not None and first_claim == job.page.version:
+                    unshared.add(
+                        self._ledger.idempotency_key(job.page.name, claimed.claimed, claimed.rewound_from)
+                    )
                 self._sent_but_unrecorded.pop(ledger_entry.name, None)
                 if job.declared.is_single:
                     next_due_times.append((job.declared, math.inf))
@@ -447,6 +464,8 @@ class ScheduleDispatcher:
                 self._sent_but_unrecorded.pop(job.page.name, None)
                 self._leadership.make_lease_renewal_due_now()
                 next_due_times.append((job.declared, 0.0))
+        with self._publisher.locked_publisher() as publisher:
+            publisher.release_keys([key for key in keys if key.key in unshared])
         return settled
 
     def _ledger_entry_after_send(self, job: DueSchedule, now: float) -> ScheduleState:

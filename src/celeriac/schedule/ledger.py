@@ -17,6 +17,7 @@ import msgspec
 
 from celeriac.coordination import ABSENT, ConditionalWrite, Coordination, LeaseTerm, VersionedValue
 from celeriac.errors import ScheduleError
+from celeriac.message import wire
 from celeriac.schedule.slots import RowState
 from celeriac.stores.scripts import split_into_requests
 
@@ -218,7 +219,7 @@ class ScheduleLedger:
 
     def idempotency_key(self, name: str, slot: float, rewound_from: float = 0.0) -> str:
         """Return the idempotency key that lets the broker discard a duplicate of an occurrence's task."""
-        return f"schedule:{self.task_id(name, slot, rewound_from)}"
+        return wire.SCHEDULE_ONCE + self.task_id(name, slot, rewound_from)
 
     def _store_key_for_schedule(self, name: str) -> str:
         key = f"{self._project}/{self._kind}/{name}"

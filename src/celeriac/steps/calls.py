@@ -22,6 +22,7 @@ from celeriac.events import emit
 from celeriac.flow.identity import digest_of_arguments
 from celeriac.flow.permits.deadlocks import is_deadlocked
 from celeriac.message import wire
+from celeriac.message.keys import noting_keys, release_keys
 from celeriac.publish import PartlySent, send_many
 from celeriac.publish.continuations import continuing
 from celeriac.steps.arguments import current_steps, misuse, refusal, seconds_of
@@ -171,7 +172,7 @@ class _CallStep:
         else:
             self._require_same_signature(stored)
             if not stored.is_sent:
-                entry = await self._send(entry, stored.children.key)
+                entry = await self._send(entry, stored.children.key, is_first=False)
         assert entry.call is not None and entry.value is not None
         layout = steps.codec.decode(entry.value, entry.name)
         if self._waits:
@@ -229,8 +230,11 @@ class _CallStep:
         await self._mode.request(partial(self._reports().delete, earlier.children))
         return entry
 
-    async def _send(self, entry: Entry, key: str) -> Entry:
-        """Store the call and then send it, so that a cancellation and the next run know of every child."""
+    async def _send(self, entry: Entry, key: str, *, is_first: bool = True) -> Entry:
+        """Store the call and then send it, so that a cancellation and the next run know of every child.
+
+        Unless this is the first attempt, an earlier run may be frozen, and may still send the same messages.
+        """
         steps, run = self._steps, self._steps.session.run
         workflow, before = self._prepare(key), steps.journal.find(entry.name)
         unsent = Call(
@@ -246,7 +250,8 @@ class _CallStep:
         await steps.stopper.unwind_if_cancelled(self._mode)
         send = partial(continuing(send_many), [workflow.signature], app=self._flow.context.app)
         try:
-            await self._mode.request(partial(call_as_task, run.task, run.request, send))
+            with noting_keys(wire.CALL_ONCE) as keys:
+                await self._mode.request(partial(call_as_task, run.task, run.request, send))
         except Exception as error:
             if not isinstance(error, Reject | PartlySent):  # A corrected release may send others.
                 steps.journal.forget([entry.name])
@@ -261,6 +266,8 @@ class _CallStep:
         steps.session.note_progress()
         self._has_sent = True
         await steps.write(self._mode)
+        if is_first and steps.session.journal_is_ours:
+            await self._mode.request(partial(release_keys, self._flow.context.app, keys))
         return entry
 
     def _prepare(self, key: str) -> Workflow:

@@ -129,7 +129,7 @@ class Workflow:
             part.__class__, part.dropped = _WatchedSignature, self.dropped  # type: ignore[attr-defined]
         message = TaskMessage(headers=headers)
         part.id = wire.child_id(self._key, len(self.tasks))
-        message.once = f"call:{part.id}"
+        message.once = wire.CALL_ONCE + part.id
         self.tasks.append(part.set(headers=message.headers))
         return part, len(self.tasks) - 1
 

@@ -23,7 +23,7 @@ from celeriac.errors import CallError, CoordinationError, CoordinationUnavailabl
 from celeriac.events import emit
 from celeriac.flow import FlowControl
 from celeriac.flow.context import FlowContext
-from celeriac.flow.waits.dependencies import OUTCOME_TTL, child_report_key
+from celeriac.flow.waits.dependencies import AWAITED, child_report_key, task_outcome_document_key
 from celeriac.flow.waits.value_types import Flattener
 from celeriac.flow.waits.values import StoredValue, ValueCodec
 from celeriac.message import TaskMessage, wire
@@ -67,7 +67,10 @@ class ChildReports:
         store, key = self._context.store, self._key(child.id, state)
         report, found = _Report(child.name, (child.generation, child.retries), value), None
         while not store.compare_and_swap(
-            key, found.version if found else ABSENT, msgspec.msgpack.encode(report), OUTCOME_TTL
+            key,
+            found.version if found else ABSENT,
+            msgspec.msgpack.encode(report),
+            self._context.plan.keep_outcomes,
         ):
             if (found := store.load_document(key)) and _decode(found.value).attempt == report.attempt:
                 return
@@ -97,16 +100,28 @@ class ChildReports:
             return first, error
 
     def delete(self, children: wire.Children) -> None:
-        """Delete the reports of a call. After an error, they expire by themselves."""
+        """Delete the reports of a call, and let its outcomes expire soon. After an error, they expire by themselves."""
+        store, all_ids = self._context.store, children.ids()
+        soon = min(self._context.plan.keep_outcomes, timedelta(seconds=wire.IN_FLIGHT_S))
         with suppress(CoordinationError):
-            ids = children.ids()
-            for state in (states.SUCCESS, states.FAILURE):
-                found = self._load(ids, state)
-                writes = [ConditionalWrite(key, item.version, b"") for key, item in found if item]
-                for start in range(0, len(writes), _CHUNK):
-                    self._context.store.compare_and_swap_many(
-                        writes[start : start + _CHUNK], timedelta(milliseconds=1)
-                    )
+            for start in range(0, len(all_ids), _CHUNK):
+                ids = all_ids[start : start + _CHUNK]
+                for state in (states.SUCCESS, states.FAILURE):
+                    if writes := [
+                        ConditionalWrite(key, item.version, b"")
+                        for key, item in self._load(ids, state)
+                        if item
+                    ]:
+                        store.compare_and_swap_many(writes, timedelta(milliseconds=1))
+                # A dependent task writes its mark and then the outcome, so this sees the first or loses to the second.
+                keys = list(map(task_outcome_document_key, ids))
+                outcomes = zip(keys, store.load_documents(keys), self._load(ids, AWAITED), strict=True)
+                writes = [
+                    ConditionalWrite(key, item.version, item.value)
+                    for key, item, (_, mark) in outcomes
+                    if item and not mark
+                ]
+                store.compare_and_swap_many(writes, soon)
 
     def _read_result(self, task_id: str, state: str) -> Any:
         """Ask the result backend about a child without a report. A worker of 0.3 makes none."""
@@ -231,4 +246,4 @@ def copy_reports(source: FlowContext, target: FlowContext) -> None:
     """Add the reports of all children to another store."""
     for key in source.store.document_keys(child_report_key(source)):
         if (found := source.store.load_document(key)) is not None:
-            target.store.compare_and_swap(key, ABSENT, found.value, OUTCOME_TTL)
+            target.store.compare_and_swap(key, ABSENT, found.value, target.plan.keep_outcomes)

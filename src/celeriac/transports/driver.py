@@ -11,6 +11,7 @@ if TYPE_CHECKING:
     from kombu.entity import Queue
 
     from celeriac.message import TaskMessage
+    from celeriac.message.keys import IdempotencyKey
     from celeriac.message.wire import MessageFilter
     from celeriac.plan import Plan
     from celeriac.plan.postgres import PostgresUrl
@@ -323,6 +324,14 @@ class BatchingChannel(Protocol):
 
     def create_publish_batch(self, max_size: int) -> Any:
         """Return a batch that has `publish`, `flush` and `close`."""
+
+
+@runtime_checkable
+class DeduplicatingChannel(Protocol):
+    """The channel of a transport that has the capability `stores_once`."""
+
+    def expire_keys(self, keys: Sequence[IdempotencyKey], after_s: int) -> None:
+        """Set the remaining lifetime of those keys that exist. The change does not have to survive a crash."""
 
 
 @runtime_checkable

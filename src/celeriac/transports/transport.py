@@ -13,6 +13,7 @@ from typing import Any, Protocol
 from kombu.transport import base
 
 from celeriac.errors import BrokerUnavailable
+from celeriac.message.wire import KEEP_KEYS_S
 from celeriac.system.clock import SYSTEM, Clock
 from celeriac.system.polling import wait_until_readable
 from celeriac.transports.connection import FailoverConnection
@@ -148,6 +149,7 @@ class LeasingTransport(EventLoopTransport):
     - `consumer_name`, `lease`, `clock`: The consumer's name, its lease in seconds, and the clock to use.
     - `before_acks`: The import path of a `PreAckBuffer`, which writes buffered results before acknowledgements.
     - `send_within`: How many seconds a send may wait for a full queue.
+    - `keep_keys`: How many seconds the broker keeps an idempotency key.
     - `takes_early`: Deliver the delayed messages that `make_delayed_messages_ready` made ready, with a unique
     `sent_as`.
     """
@@ -158,6 +160,7 @@ class LeasingTransport(EventLoopTransport):
         self.clock: Clock = options.get("clock", SYSTEM)
         self.queue_bounds: dict[str, dict[str, Any]] = dict(options.get("queues", {}))
         self.room_patience_s = float(options.get("send_within", FULL_QUEUE_TIMEOUT_S))
+        self.keep_keys_s = int(options.get("keep_keys", KEEP_KEYS_S))
         self.before_acks: PreAckBuffer = load_pre_ack_buffer(options)
         self.letters_queue: str = options.get("letters_queue", "celeriac.dead")
         self.takes_early = bool(options.get("takes_early"))

@@ -110,3 +110,17 @@ def test_cancelling_waits_for_the_relay_and_then_excludes_it(relays: tuple[Outbo
             relay.quarantine(2, "unreadable")
         assert page.result(60) == [2, 3]
     assert relay.quarantined_errors(10) == [(2, "unreadable")]
+
+
+def test_row_stays_shared_after_the_relay_that_took_it_over_has_given_it_back(
+    relays: tuple[Outbox, Outbox], postgres_url: str
+) -> None:
+    frozen, other = relays
+    with frozen.lock_pending_rows(0, 2), psycopg.connect(postgres_url, autocommit=True) as observer:
+        observer.execute(
+            "UPDATE celeriac.celeriac_staged SET trouble = 'being published until 1 by x' WHERE id = 1"
+        )
+        assert lockable_rows(other) == lockable_rows(other) == [1, 3]
+        assert [other.was_shared(number) for number in (1, 3)] == [True, False]
+    assert [frozen.was_shared(number) for number in (1, 2)] == [True, False]
+    assert (other.last_claimed_row(), other.stats().tasks, other.stats().aside) == (None, 3, 0)

@@ -35,8 +35,10 @@ from celeriac.message.dependencies import split_event
 
 #: How long an event also counts for tasks that start waiting after it.
 _EVENT_TTL = timedelta(days=1)
-#: How long the outcome of an awaited task is kept, for dependents that are still waiting for another task.
+#: How long a dependent waits for the outcome of a task that cannot be found, and may not have been sent yet.
 OUTCOME_TTL = timedelta(days=30)
+#: In place of a state: the report that a task with `after=` needs a child's outcome, and not only its parent.
+AWAITED = "AWAITED"
 _CHUNK = 500
 
 
@@ -97,6 +99,10 @@ class TaskDependencyTracker:
         task_ids = [task_id for task_id in task_ids if task_id not in children]
         for start in range(0, len(task_ids), _CHUNK):
             chunk = task_ids[start : start + _CHUNK]
+            possible_children = filter(wire.may_be_child_id, chunk)
+            self.overwrite_documents(
+                [child_report_key(self._context, item, AWAITED) for item in possible_children], b""
+            )
             changes = []
             for task_id, found in zip(
                 chunk,
@@ -105,15 +111,17 @@ class TaskDependencyTracker:
             ):
                 state = self.read_result_state_or_pending(task_id)
                 # A known state that is not final means that the task is running again, after a replay.
-                if found is None or state != states.PENDING:
-                    value = state.encode() if state in states.READY_STATES else b""
-                    if found is None or value != found.value:
-                        changes.append(
-                            ConditionalWrite(
-                                task_outcome_document_key(task_id), found.version if found else ABSENT, value
-                            )
-                        )
-            self._context.store.compare_and_swap_many(changes, OUTCOME_TTL)
+                value = state.encode() if state in states.READY_STATES else b""
+                if found is not None and state == states.PENDING:
+                    value = found.value
+                if found is None or value != found.value:
+                    version = found.version if found else ABSENT
+                    changes.append(ConditionalWrite(task_outcome_document_key(task_id), version, value))
+                elif value and wire.may_be_child_id(
+                    task_id
+                ):  # Its parent may have shortened the outcome's life.
+                    self._store_final_task_state(task_id, value.decode())
+            self._context.store.compare_and_swap_many(changes, self._context.plan.keep_outcomes)
 
     def record_outcomes_and_release_dependents(
         self, outcomes: Mapping[str, str | None]
@@ -161,7 +169,7 @@ class TaskDependencyTracker:
                 ConditionalWrite(key, found.version if found else ABSENT, value)
                 for key, found in zip(chunk, store.load_documents(chunk), strict=True)
             ]
-            versions = store.compare_and_swap_many(writes, OUTCOME_TTL)
+            versions = store.compare_and_swap_many(writes, self._context.plan.keep_outcomes)
             left[-_CHUNK:] = [key for key, version in zip(chunk, versions, strict=True) if version == ABSENT]
 
     def read_recorded_states(self, task_ids: Sequence[str]) -> Iterator[str]:

@@ -24,7 +24,7 @@ from celeriac.message.dependencies import ROUND_SEPARATOR
 
 #: The built-in task that carries a report through the outbox or the broker. Its prefix keeps it out of listings.
 TELL_TASK = "celery.tell"
-#: How long a mailbox remains after its last report with a value, or after a task last began to wait at it.
+#: How long a mailbox remains after a task last began to wait at it, and a value whose report has no `keep_s`.
 KEPT = timedelta(days=30)
 _KEPT_WITHOUT_VALUE = timedelta(days=1)
 _MAX_REPORTS = 100
@@ -37,11 +37,14 @@ class Report(msgspec.Struct, frozen=True):
     at: float
     value: StoredValue | None = None
     is_taken: bool = False
+    keep_s: float = KEPT.total_seconds()
 
     @property
     def expires_at(self) -> float:
         """When it is forgotten."""
-        return self.at + (_KEPT_WITHOUT_VALUE if self.value is None else KEPT).total_seconds()
+        return self.at + (
+            min(self.keep_s, _KEPT_WITHOUT_VALUE.total_seconds()) if self.value is None else self.keep_s
+        )
 
 
 class Mailbox(msgspec.Struct, frozen=True):
@@ -91,7 +94,8 @@ class Mailboxes:
             if all(report.id != report_id for report in reports):
                 if len(reports) >= _MAX_REPORTS:
                     reports.remove(_least_needed(reports, event))
-                reports.append(Report(report_id, self._context.clock.now(), value))
+                keep_s = self._context.plan.keep_events.total_seconds()
+                reports.append(Report(report_id, self._context.clock.now(), value, keep_s=keep_s))
             return Mailbox(tuple(reports), "", (*mailbox.ended, *filter(None, [mailbox.round])))
 
         key = self._key(event)
@@ -116,7 +120,11 @@ class Mailboxes:
             chosen = next((report for report, _, found in receipts if found and found.value == name), None)
             for report, receipt, found in receipts if chosen is None else ():
                 is_new = found is None and not (report.is_taken and report.at < receiver.since)
-                if is_new and store.compare_and_swap(receipt, ABSENT, name, KEPT) != ABSENT:
+                if (
+                    is_new
+                    and store.compare_and_swap(receipt, ABSENT, name, timedelta(seconds=report.keep_s))
+                    != ABSENT
+                ):
                     chosen = report
                     break
             if chosen is not None:
@@ -128,10 +136,10 @@ class Mailboxes:
 
     def copy_to(self, target: Mailboxes) -> None:
         """Add the reports, receipts and rounds to another store, in which the same tasks are parked."""
-        store = self._context.store
+        store, ttl = self._context.store, max(KEPT, self._context.plan.keep_events)
         for key in store.document_keys(self._receipts):
             if (found := store.load_document(key)) is not None:
-                target._context.store.compare_and_swap(key, ABSENT, found.value, KEPT)
+                target._context.store.compare_and_swap(key, ABSENT, found.value, ttl)
         for key in store.document_keys(self._mailboxes):
             target._merge(key, self._read(key)[1])
 
@@ -170,8 +178,9 @@ class Mailboxes:
         )
 
     def _write(self, key: str, version: int, mailbox: Mailbox) -> bool:
-        is_needed = mailbox.round or mailbox.ended or any(report.value for report in mailbox.reports)
-        ttl = KEPT if is_needed else _KEPT_WITHOUT_VALUE
+        ttl = timedelta(seconds=max((report.expires_at - report.at for report in mailbox.reports), default=1))
+        if mailbox.round or mailbox.ended:
+            ttl = max(ttl, KEPT)
         return self._context.store.compare_and_swap(key, version, _encode(mailbox), ttl) != ABSENT
 
     def _key(self, event: str) -> str:

@@ -23,6 +23,7 @@ from sqlalchemy import (
     cast,
     func,
     or_,
+    select,
     update,
 )
 
@@ -31,6 +32,8 @@ from celeriac.system.loops import BackgroundLoop
 #: How long the rows of a process that has died or been cut off stay claimed.
 CLAIM_S = 10.0
 _PREFIX = "being published until "
+#: What a holder leaves in a row that it has taken over, because the earlier holder may still publish it.
+LAPSED = f"{_PREFIX}0 by nobody"
 _NOW = cast(func.extract("epoch", func.clock_timestamp()), DOUBLE_PRECISION)
 
 
@@ -45,6 +48,9 @@ class RowClaims:
     Args:
         table: The table.
         connect: Lends a connection to its database.
+
+    Attributes:
+        unshared: The rows of the last claim that no other holder had before it, or has taken over since.
     """
 
     def __init__(self, table: Table, connect: Callable[[], AbstractContextManager[Connection]]) -> None:
@@ -52,6 +58,7 @@ class RowClaims:
         suffix = f" by {secrets.token_hex(8)}"
         self._is_own = table.c.trouble.endswith(suffix)
         self._claim = func.concat(_PREFIX, _NOW + CLAIM_S, suffix)
+        self.unshared: set[int] = set()
         # A renewal and a release could otherwise deadlock on the rows.
         self._lock = threading.Lock()
 
@@ -66,6 +73,7 @@ class RowClaims:
     def claim(self, connection: Connection, ids: Sequence[int]) -> None:
         """Claim rows that the connection has locked, and commit."""
         if ids:
+            self.unshared = self._find(connection, ids, self._table.c.trouble.is_(None))
             self._set_claim(connection, ids)
 
     @contextmanager
@@ -85,9 +93,15 @@ class RowClaims:
             renewal.stop()
             # Also after a broker failure, so that the rows that were published before it are deleted.
             with self._lock, self._connect() as connection:
-                for change in [*changes, self._update(ids).where(self._is_own).values(trouble=None)]:
+                self.unshared &= self._find(connection, ids, self._is_own)
+                left = case((self._table.c.id.in_(self.unshared), None), else_=LAPSED)
+                for change in [*changes, self._update(ids).where(self._is_own).values(trouble=left)]:
                     connection.execute(change)
                 connection.commit()
+
+    def _find(self, connection: Connection, ids: Sequence[int], condition: ColumnElement[bool]) -> set[int]:
+        query = select(self._table.c.id).where(self._table.c.id.in_(ids), condition)
+        return set(connection.scalars(query.with_for_update()))
 
     def _renew(self, ids: Sequence[int]) -> None:
         with self._lock, self._connect() as connection:

@@ -69,8 +69,12 @@ def drain_outbox(outbox: Outbox, send: StoredMessageSender) -> tuple[int, bool]:
                 last_id = records[-1].number
                 changes = [record for record in records if record.payload.startswith(b"{")]
                 is_store_available = is_store_available and _change_schedules(outbox, send.app, changes)
-                if messages := [record for record in records if record not in changes]:
-                    published += publish_and_delete_records(outbox, send, messages, full_queues)
+                messages = [record for record in records if record not in changes]
+                deleted = publish_and_delete_records(outbox, send, messages, full_queues) if messages else []
+            published += sum(record.tasks for record, _ in deleted)
+            send.release_keys(
+                (record, batch) for record, batch in deleted if not outbox.was_shared(record.number)
+            )
         except OutboxLocked:
             if not published:
                 raise

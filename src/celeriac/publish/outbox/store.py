@@ -17,7 +17,7 @@ from celeriac.errors import SendingError
 from celeriac.events import emit
 from celeriac.plan import Plan
 from celeriac.publish.outbox import table
-from celeriac.publish.outbox.claims import RowClaims, quarantine_error
+from celeriac.publish.outbox.claims import LAPSED, RowClaims, quarantine_error
 from celeriac.publish.outbox.databases import open_outbox_database, schema_of_auto_created_table
 from celeriac.publish.outbox.table import TABLE, DatabaseInfo, SchemaTablesAndPrivileges
 from celeriac.publish.spool import SpoolRecord
@@ -117,12 +117,16 @@ class Outbox:
         with self._keep_claimed_rows(rows) as records:
             yield records
 
+    def was_shared(self, number: int) -> bool:
+        """Return whether another process, which may be frozen, has ever held one of the rows that were last locked."""
+        return self._file is None and number not in self._claims.unshared
+
     def last_claimed_row(self, up_to: int | None = None) -> int | None:
         """Return the highest id, of at most `up_to`, that another process is publishing or was when it died."""
         if self._file is not None or not self._has_table():
             return None
         query = select(func.max(self._table.c.id)).where(
-            self._table.c.trouble.is_not(None), self._error.is_(None)
+            self._table.c.trouble != LAPSED, self._error.is_(None)
         )
         if up_to is not None:
             query = query.where(self._table.c.id <= up_to)

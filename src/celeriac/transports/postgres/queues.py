@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any
 from uuid import uuid4
 
@@ -10,12 +10,18 @@ from amqp.protocol import queue_declare_ok_t  # type: ignore[import-untyped]
 from kombu.exceptions import ChannelError
 
 from celeriac.compat.python import cached_property
+from celeriac.message.keys import IdempotencyKey
 from celeriac.transports.postgres.database import SLOW_TIMEOUT_S, BrokerDatabase
+from celeriac.transports.postgres.rows import receipt_of_key
 from celeriac.transports.postgres.schema import NOW, PLANS_EXCHANGE
 from celeriac.transports.sql import SqlChannel
 
 #: The number of messages that a purge deletes in one transaction.
 _PURGE_BATCH_SIZE = 20_000
+_EXPIRE_KEYS = f"""
+UPDATE {{schema}}.celeriac_receipts SET expires = {NOW} + %s
+WHERE key = ANY(%s::uuid[]) AND set_config('synchronous_commit', 'off', true) IS NOT NULL
+"""
 #: Redeclaring an unchanged permanent queue writes nothing. For a temporary one, it restarts the expiry.
 _DECLARE_QUEUE = f"""
 INSERT INTO {{schema}}.celeriac_queues (name, message_ttl_s, unused_ttl_s, auto_delete)
@@ -59,6 +65,12 @@ class PublishingChannel(SqlChannel):
     def ensure_tables(self) -> None:
         """Create the broker's tables, unless they exist."""
         self.database.has_tables(create=True)
+
+    def expire_keys(self, keys: Sequence[IdempotencyKey], after_s: int) -> None:
+        """See `DeduplicatingChannel`."""
+        self.database.execute_if_tables_exist(
+            _EXPIRE_KEYS, (after_s, [receipt_of_key(key) for _, key in keys])
+        )
 
     # Declaring.
 

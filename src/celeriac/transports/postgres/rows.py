@@ -23,8 +23,6 @@ STORED_ROW_COLUMNS = (
     "m.id, m.queue, m.priority, m.deliveries, m.redelivered, m.sent, m.task_id, m.task, "
     "p.envelope, p.body, p.is_text"
 )
-#: How long an idempotency key is remembered. That of a deferred task only has to outlast the original message.
-_DEDUP_KEY_TTL_S, _DEFERRED_DEDUP_KEY_TTL_S = 30 * 86_400, 3600
 
 
 class MessageColumns(msgspec.Struct, omit_defaults=True, kw_only=True):
@@ -69,7 +67,7 @@ class UnackedMessageRef(NamedTuple):
 
 
 def encode_message_columns_and_content(
-    message: Mapping[str, Any], queue: str, now: float, copy: int = 0
+    message: Mapping[str, Any], queue: str, now: float, copy: int = 0, keep_keys_s: int = wire.KEEP_KEYS_S
 ) -> tuple[MessageColumns, bytes, bytes | None]:
     """Return the columns, envelope and body of a kombu payload. `copy` numbers the queues that it is routed to."""
     if ATTEMPT in message["properties"]:
@@ -91,11 +89,14 @@ def encode_message_columns_and_content(
     if row.due is not None:
         columns.deferred_by, columns.first_sent = deferral_reason_and_send_time(message["headers"])
     if row.once is not None:
-        columns.once = hash_to_uuid(f"once {copy} {row.once}")
-        columns.once_s = (
-            _DEFERRED_DEDUP_KEY_TTL_S if row.once.startswith(wire.HELD_ONCE) else _DEDUP_KEY_TTL_S
-        )
+        columns.once = receipt_of_key(row.once, copy)
+        columns.once_s = wire.key_lifetime_s(row.once, keep_keys_s)
     return columns, row.envelope, body
+
+
+def receipt_of_key(key: str, copy: int = 0) -> str:
+    """Return the UUID under which an idempotency key is stored."""
+    return hash_to_uuid(f"once {copy} {key}")
 
 
 def deferral_reason_and_send_time(headers: dict[str, Any]) -> tuple[str | None, float | None]:

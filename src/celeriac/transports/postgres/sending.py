@@ -229,7 +229,9 @@ class MessageWriter:
             if (gate := payload.get(GATE)) is not None:
                 gates[len(batch)], payload = gate, {**payload, "headers": gate.headers}
             for copy, queue in enumerate(route):
-                columns, envelope, body = encode_message_columns_and_content(payload, queue, now, copy)
+                columns, envelope, body = encode_message_columns_and_content(
+                    payload, queue, now, copy, self._transport.keep_keys_s
+                )
                 if columns.ttl_s is None:
                     columns.ttl_s = route[queue]
                 batch.append((columns, envelope, body))

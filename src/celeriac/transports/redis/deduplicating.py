@@ -2,17 +2,16 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from functools import cache
 from typing import Any
 
 from kombu.utils.json import dumps
 from msgspec.structs import replace
 
-from celeriac.message.wire import pop_idempotency_key
+from celeriac.message.keys import IdempotencyKey
+from celeriac.message.wire import KEEP_KEYS_S, pop_idempotency_key
 from celeriac.plan.brokers import STOCK_REDIS
-
-#: How long idempotency keys are retained. This exceeds any realistic delay before an occurrence is resent.
-IDEMPOTENCY_KEY_TTL_S = 30 * 86_400
 
 #: KEYS: idempotency key, queue. ARGV: lifetime in seconds, message. Returns 1 if stored, or 0 for a duplicate.
 _PUSH_ONCE = """
@@ -20,6 +19,7 @@ if not redis.call('SET', KEYS[1], '1', 'NX', 'EX', ARGV[1]) then return 0 end
 redis.call('LPUSH', KEYS[2], ARGV[2])
 return 1
 """
+_EXPIRE_ALL = "for _, key in ipairs(KEYS) do redis.call('EXPIRE', key, ARGV[1]) end"
 
 
 @cache
@@ -39,13 +39,19 @@ def make_deduplicating_redis_transport(transport: type[Any]) -> type[Any]:
                 f"{self.global_keyprefix}celeriac:once:{idempotency_key}",
                 f"{self.global_keyprefix}{ready}",
             ]
-            push = (_PUSH_ONCE, 2, *keys, IDEMPOTENCY_KEY_TTL_S, dumps(message))
+            keep_s = int(self.connection.client.transport_options.get("keep_keys", KEEP_KEYS_S))
+            push = (_PUSH_ONCE, 2, *keys, keep_s, dumps(message))
             batch = kwargs.get("_publish_batch")
             if batch is not None:
                 batch.add("eval", *push)
                 return
             with self.conn_or_acquire() as client:
                 client.eval(*push)
+
+        def expire_keys(self, keys: Sequence[IdempotencyKey], after_s: int) -> None:
+            names = [f"{self.global_keyprefix}celeriac:once:{key}" for _, key in keys]
+            with self.conn_or_acquire() as client:
+                client.eval(_EXPIRE_ALL, len(names), *names, after_s)
 
     return type(
         "OnceTransport",

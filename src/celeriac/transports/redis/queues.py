@@ -15,6 +15,7 @@ from redis.exceptions import RedisError
 from celeriac.compat import redis_transport as stock
 from celeriac.compat.redis_connection import Address, MasterConnection, MasterTlsConnection
 from celeriac.errors import BrokerOutOfMemory, BrokerUnavailable
+from celeriac.message.keys import IdempotencyKey
 from celeriac.stores.redis_cluster import ClusterTopology
 from celeriac.stores.redis_connection import configure_pool
 from celeriac.transports.redis.client import Client
@@ -55,7 +56,9 @@ class PublishingChannel(MessageEditingMixin, stock.Channel):
         super().__init__(*args, **kwargs)
         self.keys = self._create_key_names()
         self._server = self.create_dedicated_client(Client)
-        inserter = MessageInserter(self._server, self.keys, self.connection.wait_replicas)
+        inserter = MessageInserter(
+            self._server, self.keys, self.connection.wait_replicas, self.connection.keep_keys_s
+        )
         self._sender: BatchSender = DeduplicatingPublisher(
             inserter,
             self.connection.clock,
@@ -220,6 +223,10 @@ class PublishingChannel(MessageEditingMixin, stock.Channel):
         return self._ttls_s.get(queue)
 
     # Publishing.
+
+    def expire_keys(self, keys: Sequence[IdempotencyKey], after_s: int) -> None:
+        """See `DeduplicatingChannel`."""
+        self._server.run_pipeline([("EXPIRE", self.keys.dedup_key(*key), after_s) for key in keys])
 
     def basic_publish(
         self, message: Mapping[str, Any], exchange: str, routing_key: str, **kwargs: Any

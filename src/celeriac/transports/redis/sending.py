@@ -42,10 +42,6 @@ from celeriac.transports.sending import (
 
 #: How long the server recognizes a retried send. It covers a long wait in the spool.
 SENDER_KEY_TTL_S = 86_400
-#: How long a deduplication key is remembered.
-DEDUP_KEY_TTL_S = 30 * 86_400
-#: The same for a task that a worker has deferred. It only has to outlast the original message.
-DEFERRED_DEDUP_KEY_TTL_S = 3600
 #: The maximum number of messages in one push, which is limited by Lua's stack.
 _PUSHED_MAX = 4000
 #: How long a sender assumes that the server is still out of memory. A refusal costs it a new connection.
@@ -94,7 +90,10 @@ class EncodedMessage(msgspec.Struct, frozen=True, gc=False):
 class MessageInserter:
     """Runs the commands that store one channel's messages, and waits for `wait_replicas` replicas."""
 
-    def __init__(self, server: Client, keys: KeyNames, wait_replicas: int = 0) -> None:
+    def __init__(
+        self, server: Client, keys: KeyNames, wait_replicas: int = 0, keep_keys_s: int = wire.KEEP_KEYS_S
+    ) -> None:
+        self._keep_keys_s = keep_keys_s
         self._server = server
         self._keys = keys
         self._run = partial(self._run_and_wait, wait_replicas) if wait_replicas else server.run_script
@@ -129,7 +128,7 @@ class MessageInserter:
             self._keys, self._keys.sender_sequence_key(queue, sender), number, when_full
         )
         for message in messages:
-            request.add_message(message)
+            request.add_message(message, self._keep_keys_s)
         script = SEND
         if any(gates := [message.gate for message in messages]):
             script = GATED_SEND
@@ -197,14 +196,14 @@ class _SendScriptArguments:
         self._indexes = {name: 1}
         self.arguments: list[Argument] = [number, SENDER_KEY_TTL_S, when_full.value]
 
-    def add_message(self, message: EncodedMessage) -> None:
+    def add_message(self, message: EncodedMessage, keep_keys_s: int) -> None:
         names, queue, delay_s = self._names, message.queue, message.delay_s
         self.arguments += (
             self._add_key_and_get_index(names.ready_list_key(queue, message.priority)),
             0 if delay_s is None else self._add_key_and_get_index(names.delayed_set_key(queue)),
             0 if delay_s is None else delay_ms(delay_s),
             0 if message.once is None else self._add_key_and_get_index(names.dedup_key(queue, message.once)),
-            DEFERRED_DEDUP_KEY_TTL_S if (message.once or "").startswith(wire.HELD_ONCE) else DEDUP_KEY_TTL_S,
+            wire.key_lifetime_s(message.once, keep_keys_s),
             message.max_length or 0,
             0 if message.max_length is None else self._add_queue_keys_and_get_index(queue),
             message.priority,

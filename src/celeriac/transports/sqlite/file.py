@@ -96,7 +96,8 @@ _BROKER = FileFormat(
     1,
     tuple(_split_schema_statements()),
     added_indexes=[
-        "CREATE INDEX IF NOT EXISTS delayed_by_queue ON messages (queue, due) WHERE due IS NOT NULL"
+        "CREATE INDEX IF NOT EXISTS delayed_by_queue ON messages (queue, due) WHERE due IS NOT NULL",
+        "CREATE INDEX IF NOT EXISTS receipts_by_age ON receipts (at)",
     ],
 )
 

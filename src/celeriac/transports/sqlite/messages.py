@@ -6,6 +6,7 @@ import sqlite3
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
+from celeriac.message.wire import KEEP_KEYS_S
 from celeriac.transports.message_rows import NewMessageRow, StoredMessageRow, to_dead_letter
 from celeriac.transports.sending import queue_full_error
 from celeriac.transports.sqlite import queues
@@ -26,6 +27,7 @@ def insert_message(
     *,
     is_new_work: bool = True,
     bounds: queues.QueueLimits | None = None,
+    keep_keys_s: int = KEEP_KEYS_S,
 ) -> bool:
     """Store a message, or return False if its deduplication key is already known.
 
@@ -40,7 +42,7 @@ def insert_message(
         queues.declare_queue(db, row.queue, now=row.sent)
     elif is_new_work and bounds.max_length is not None and bounds.length >= bounds.max_length:
         raise queue_full_error(row.queue, bounds.length, bounds.max_length)
-    if row.once is not None and not _insert_dedup_key_if_new(db, row.once, row.sent):
+    if row.once is not None and not _insert_dedup_key_if_new(db, row.once, row.sent + keep_keys_s):
         return False
     db.execute(
         "INSERT INTO messages (queue, priority, due, expires, sent, task_id, task, envelope, body)"
@@ -60,8 +62,16 @@ def insert_message(
     return True
 
 
-def _insert_dedup_key_if_new(db: sqlite3.Connection, key: str, now: float) -> bool:
-    return db.execute("INSERT OR IGNORE INTO receipts VALUES (?, ?)", (key, now)).rowcount == 1
+def _insert_dedup_key_if_new(db: sqlite3.Connection, key: str, expires_at: float) -> bool:
+    at = expires_at - _RECEIPT_TTL_S
+    return db.execute("INSERT OR IGNORE INTO receipts VALUES (?, ?)", (key, at)).rowcount == 1
+
+
+def expire_dedup_keys(db: sqlite3.Connection, keys: Iterable[str], expires_at: float) -> None:
+    """Set the time at which existing deduplication keys expire."""
+    db.executemany(
+        "UPDATE receipts SET at = ? WHERE key = ?", [(expires_at - _RECEIPT_TTL_S, key) for key in keys]
+    )
 
 
 def promote_due_messages(
@@ -202,16 +212,16 @@ def dead_letter(
     )
 
 
-#: How long a deduplication key is remembered.
-DEDUP_KEY_TTL_S = 30 * 86400.0
+#: Every release deletes a receipt this long after its column `at`, so another lifetime is stored by shifting that.
+_RECEIPT_TTL_S = 30 * 86400.0
 
 
 def has_expired_messages(db: sqlite3.Connection, now: float) -> bool:
     """Return whether `delete_expired_messages` has anything to delete."""
     found = db.execute(
         "SELECT EXISTS (SELECT 1 FROM messages WHERE expires <= ? AND owner IS NULL)"
-        " OR EXISTS (SELECT 1 FROM (SELECT at FROM receipts ORDER BY rowid LIMIT 1) WHERE at < ?)",
-        (now, now - DEDUP_KEY_TTL_S),
+        " OR EXISTS (SELECT 1 FROM receipts WHERE at < ?)",
+        (now, now - _RECEIPT_TTL_S),
     ).fetchone()
     return bool(found[0])
 
@@ -220,8 +230,7 @@ def delete_expired_messages(db: sqlite3.Connection, now: float) -> None:
     """Delete up to `DELETE_BATCH_SIZE` expired messages that are not leased, and as many expired deduplication keys."""
     expired = "SELECT id FROM messages WHERE expires <= ? AND owner IS NULL LIMIT ?"
     db.execute(f"DELETE FROM messages WHERE id IN ({expired})", (now, queues.DELETE_BATCH_SIZE))
-    oldest = "SELECT rowid AS number, at FROM receipts ORDER BY rowid LIMIT ?"
     db.execute(
-        f"DELETE FROM receipts WHERE rowid IN (SELECT number FROM ({oldest}) WHERE at < ?)",
-        (queues.DELETE_BATCH_SIZE, now - DEDUP_KEY_TTL_S),
+        "DELETE FROM receipts WHERE rowid IN (SELECT rowid FROM receipts WHERE at < ? LIMIT ?)",
+        (now - _RECEIPT_TTL_S, queues.DELETE_BATCH_SIZE),
     )

@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from celeriac.errors import BrokerError, QueueFull
+from celeriac.message.keys import IdempotencyKey
 from celeriac.system.clock import Clock
 from celeriac.transports.follow_ups import find_continued_task
 from celeriac.transports.message_rows import payload_to_message_row
@@ -29,9 +30,16 @@ class PublishingChannel(SqlChannel):
     def __init__(self, connection: Any, **kwargs: Any) -> None:
         super().__init__(connection, **kwargs)
         self.store: BrokerFileConnection = connection.store
-        self._sender = MessageWriter(self.store, connection.clock, connection.room_patience_s)
+        self._sender = MessageWriter(
+            self.store, connection.clock, connection.room_patience_s, connection.keep_keys_s
+        )
         self._declared: set[tuple[Any, ...]] = set()
         self._auto_delete_queues: dict[str, dict[str, Any]] = {}
+
+    def expire_keys(self, keys: Sequence[IdempotencyKey], after_s: int) -> None:
+        """See `DeduplicatingChannel`."""
+        with self.store.write_transaction() as db:
+            messages.expire_dedup_keys(db, (key for _, key in keys), self.connection.clock.wall() + after_s)
 
     # Declaring.
 
@@ -156,7 +164,8 @@ class PublishingChannel(SqlChannel):
 class MessageWriter:
     """Stores messages and notifies their consumers."""
 
-    def __init__(self, store: BrokerFileConnection, clock: Clock, timeout_s: float) -> None:
+    def __init__(self, store: BrokerFileConnection, clock: Clock, timeout_s: float, keep_keys_s: int) -> None:
+        self._keep_keys_s = keep_keys_s
         self._store = store
         self._group_commit = get_group_commit_for_file(store.location.path)
         self._clock = clock
@@ -223,7 +232,7 @@ class MessageWriter:
         now = self._clock.wall()
         for message in outgoing:
             for queue in find_destination_queues(db, message):
-                _insert_message_if_queue_has_room(db, message, queue, now)
+                _insert_message_if_queue_has_room(db, message, queue, now, self._keep_keys_s)
                 touched.add(queue)
         return touched
 
@@ -238,12 +247,14 @@ def _has_eta(message: OutgoingMessage) -> bool:
 
 
 def _insert_message_if_queue_has_room(
-    db: sqlite3.Connection, message: OutgoingMessage, queue: str, now: float
+    db: sqlite3.Connection, message: OutgoingMessage, queue: str, now: float, keep_keys_s: int
 ) -> None:
     bounds = queues.read_queue_limits(db, queue)
     row = payload_to_message_row(message.message, queue, now, bounds.message_ttl_s if bounds else None)
     try:
-        messages.insert_message(db, row, is_new_work=message.is_subject_to_max_length, bounds=bounds)
+        messages.insert_message(
+            db, row, is_new_work=message.is_subject_to_max_length, bounds=bounds, keep_keys_s=keep_keys_s
+        )
     except QueueFull as full:
         if bounds is not None and bounds.when_full == "block":
             raise BlockingQueueFull(full) from full

@@ -8,7 +8,8 @@
 --   the run's line, 11 to 13 its generation, retries and deliveries, 14 the offset of the task id in every payload (a
 --   return value may contain other ids).
 -- Returns "former" if the chord has the legacy format, "recorded" if a stored success overrides this outcome, "wait",
---   "fire" if every task has finished, or "mend" if every task has finished and the chord had failed (see claim.lua).
+--   "fire" if this task is the last to finish, "refire" if every task had finished before, or "mend" if every task has
+--   finished and the chord had failed (see claim.lua).
 local parts, names, claim, ordered = KEYS[1], KEYS[4], KEYS[5], ARGV[5] == '1'
 local count = ordered and 'ZCARD' or 'LLEN'
 if redis.call('EXISTS', KEYS[9]) == 1 then
@@ -19,7 +20,7 @@ local claimed = redis.call('GET', claim)
 if claimed == 'done' then
   return 'wait'
 end
-local counts = true
+local counts, is_added = true, false
 local on_record, run = unpack(redis.call('MGET', KEYS[7], KEYS[8]))
 if on_record and ARGV[9] ~= '1' then
   local state_before, line_before, g, r, d = '', '', 0, 0, 0
@@ -64,6 +65,7 @@ if counts then
     end
   end
   if had_failed or (is_new and not known) then
+    is_added = not had_failed
     if ordered then
       local payload = ARGV[3]
       while redis.call('ZSCORE', parts, payload) do
@@ -88,7 +90,8 @@ if redis.call('PTTL', KEYS[6]) >= 0 then
 end
 local size = redis.call('GET', KEYS[3])
 local arrived = redis.call(count, parts)
-if not size or arrived < size + (redis.call('GET', KEYS[2]) or 0) then
+size = size and size + (redis.call('GET', KEYS[2]) or 0)
+if not size or arrived < size then
   return 'wait'
 elseif claimed == 'failed' then
   return 'mend'
@@ -97,4 +100,4 @@ elseif claimed and claimed ~= 'celeriac:' .. ARGV[1] then
 end
 -- A redelivery of this task takes the claim again.
 redis.call('SET', claim, 'celeriac:' .. ARGV[1], 'PX', ARGV[8])
-return 'fire'
+return is_added and arrived == size and 'fire' or 'refire'

@@ -1,0 +1,239 @@
+"""A finished hand-off releases its idempotency key, unless a frozen process could still repeat it."""
+
+from __future__ import annotations
+
+import signal
+import sqlite3
+import subprocess
+import sys
+import time
+from collections.abc import Iterator
+from contextlib import ExitStack, closing
+from pathlib import Path
+
+import psycopg
+import pytest
+from redis import Redis
+
+from servers.redis_server import running_redis
+from servers.waiting import eventually
+
+#: The last commit of 0.4, which neither releases keys nor knows that others do.
+PREVIOUS_RELEASE = "39c51df0"
+HOUR_S, MONTH_S = 3600, 30 * 86_400
+PLAN = """
+[celeriac]
+name = "shop"
+imports = ["shop_tasks"]
+broker = "{broker}"
+coordination = "{coordination}"
+[queues.default]
+[pools.web]
+queues = ["default"]
+executor = "threads"  # Its tasks go on after their worker has lost its lease.
+concurrency = 2
+[sending.outbox]
+database = "{outbox}"
+"""
+SCHEDULE = '[schedules.often]\ntask = "shop.target"\nevery = "2s"\n'
+TASKS = """
+import os, signal, time
+from celery import shared_task
+import celeriac
+from celeriac.publish import publisher
+
+def note(name, line):
+    with open(name, "a") as file:
+        file.write(f"{line}\\n")
+
+@shared_task(name="shop.target", bind=True)
+def target(self, *_):
+    note("ran", self.request.id)
+
+@shared_task(name="shop.part")
+def part():
+    pass
+
+@shared_task(name="shop.parent")
+def parent():
+    celeriac.call("child", target.s())
+    note("finished", "parent")
+
+def publish_batch(channel, messages, declare, publish=publisher.publish_batch):
+    freezes = messages[0].name == "shop.target" and os.environ.pop("FREEZE", None)
+    if freezes:
+        note("frozen", messages[0].id)
+        os.killpg(os.getpgrp(), signal.SIGSTOP)
+        time.sleep(0.5)  # This thread may not be the first to be stopped.
+    publish(channel, messages, declare)
+    if freezes:
+        note("resumed", messages[0].id)
+
+publisher.publish_batch = publish_batch
+"""
+SEND = """
+import os, sys, sqlalchemy, celeriac
+from celery import chord
+app = celeriac.create_app()
+from shop_tasks import *
+
+if "child" in sys.argv:
+    parent.delay()
+if "chord" in sys.argv:
+    chord([part.s()], target.s()).delay()
+if "outbox" in sys.argv:
+    from celeriac.publish.outbox.relay import OutboxRelay
+    OutboxRelay._start_and_wake_thread = lambda _: None  # A worker publishes the row.
+    engine = sqlalchemy.create_engine(app.celeriac.plan.outbox_url.replace("postgresql:", "postgresql+psycopg:"))
+    celeriac.outbox_table(sqlalchemy.MetaData()).create(engine, checkfirst=True)
+    with engine.begin() as connection, celeriac.outbox(connection):
+        target.delay()
+if "probe" in sys.argv:
+    part.delay().get(timeout=120)
+"""
+
+
+class Shop:
+    """A project on one broker, whose idempotency keys can be read and aged."""
+
+    def __init__(self, project, broker: str, old_source: Path) -> None:
+        self.project, self._broker, self._old_source = project, broker, old_source
+        self._replica = 0
+
+    def send(self, *kinds: str) -> None:
+        done = self.project.run(sys.executable, "-c", SEND, *kinds, within=180)
+        assert done.returncode == 0, done.stderr
+
+    def start(self, role: str, release: str = "new", *, freezes: bool = False):
+        self._replica += 1
+        arguments = ["beat"] if role == "beat" else ["worker", "web", f"--replica={self._replica}"]
+        variables = ["FREEZE=1"] if freezes else []
+        if release == "old":
+            variables.append(f"PYTHONPATH={self.project.folder}:{self._unpack_previous_release()}")
+        return self.project.start("env", *variables, sys.executable, "-m", "celeriac", *arguments)
+
+    def _unpack_previous_release(self) -> Path:
+        command = ["git", "archive", PREVIOUS_RELEASE, "src"]
+        archive = subprocess.run(command, cwd=Path(__file__).parents[3], capture_output=True, check=False)
+        if archive.returncode:
+            pytest.skip(f"this checkout's history does not include {PREVIOUS_RELEASE}")
+        subprocess.run(["tar", "-xC", str(self._old_source)], input=archive.stdout, check=True)
+        return self._old_source / "src"
+
+    def notes(self, name: str) -> list[str]:
+        path = self.project.folder / name
+        return path.read_text().split() if path.exists() else []
+
+    def lifetimes_s(self, *, drops_within_s: int = 0) -> list[float]:
+        """Return the remaining lifetime of each key, after deleting those that expire within some time."""
+        if self._broker.startswith("redis"):
+            with Redis.from_url(self._broker) as client:
+                left = {key: client.ttl(key) for key in client.scan_iter("*:once:*")}
+                return [ttl for key, ttl in left.items() if ttl > drops_within_s or not client.delete(key)]
+        if self._broker.startswith("sqlite"):
+            db = sqlite3.connect(self._broker.removeprefix("sqlite:///"), timeout=60, isolation_level=None)
+            table, left_s = "receipts", f"at + {MONTH_S} - {time.time()}"
+            which = "key NOT LIKE 'held:%'"
+        else:
+            db = psycopg.connect(self._broker, autocommit=True)
+            which = f"expires - {time.time()} NOT BETWEEN 80000 AND 86500"  # Each sender's last send.
+            query = (
+                "SELECT schemaname || '.' || tablename FROM pg_tables WHERE tablename = 'celeriac_receipts'"
+            )
+            table, left_s = db.execute(query).fetchone()[0], f"expires - {time.time()}"
+        with closing(db):
+            db.execute(f"DELETE FROM {table} WHERE {left_s} < {drops_within_s}")
+            return [row[0] for row in db.execute(f"SELECT {left_s} FROM {table} WHERE {which}")]
+
+
+@pytest.fixture
+def make(request, project, tmp_path) -> Iterator:
+    with ExitStack() as servers:
+
+        def make_shop(broker: str, more: str = "", *, shares_outbox: bool = False) -> Shop:
+            url = f"sqlite:///{tmp_path}/broker.db"
+            if broker == "redis":
+                url = servers.enter_context(running_redis(tmp_path)).url
+            elif broker == "postgres":
+                url = request.getfixturevalue("postgres_server").new_database()
+            coordination = f"sqlite:///{tmp_path}/coordination.db" if broker == "sqlite" else url
+            outbox = f"sqlite:///{tmp_path}/app.db"
+            if shares_outbox:
+                outbox = request.getfixturevalue("postgres_server").new_database()
+            plan = PLAN.format(broker=url, coordination=coordination, outbox=outbox)
+            return Shop(project(plan=plan + more, tasks=TASKS), url, tmp_path)
+
+        yield make_shop
+
+
+BROKERS = ["redis", "postgres", "sqlite"]
+
+
+@pytest.mark.full(except_for=["redis"])
+@pytest.mark.parametrize("broker", BROKERS)
+def test_undisturbed_hand_offs_leave_keys_for_an_hour(make, broker):
+    # A chord or a beat that stalls for a few seconds would rightly keep its key.
+    shop = make(broker, SCHEDULE + '[beat]\nlease = "60s"', shares_outbox=broker == "postgres")
+    shop.project.write(
+        "shop_tasks.py", TASKS + "from celeriac.backends import chords; chords._UNDISTURBED_S = 60"
+    )
+    shop.send("child", "chord", "outbox")
+    shop.start("worker")
+    eventually(lambda: len(shop.notes("ran")) == 3 and shop.notes("finished"), within=120)
+    beat = shop.start("beat")
+    eventually(lambda: len(shop.notes("ran")) >= 4, within=120)
+    beat.stop()
+    lifetimes_s = shop.lifetimes_s()
+    assert sum(seconds <= HOUR_S for seconds in lifetimes_s) == len(lifetimes_s) >= 4
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("broker", BROKERS)
+def test_key_that_cannot_be_released_lasts_as_long_as_the_plan_says(make, broker):
+    shop = make(broker)
+    plan = shop.project.folder / "celeriac.toml"
+    plan.write_text(plan.read_text().replace("[celeriac]", '[celeriac]\nkeep_keys = "3d"'))
+    script = "import celeriac; celeriac.create_app().send_task('shop.target', headers={'celeriac-once': 'replay:1'})"
+    assert shop.project.run(sys.executable, "-c", script).returncode == 0
+    assert shop.lifetimes_s() == [pytest.approx(3 * 86_400, abs=600)]
+
+
+#: A frozen worker keeps its messages on SQLite, so only a beat or a relay can have a successor there.
+HAND_OFFS = [
+    (broker, kind)
+    for broker in BROKERS
+    for kind in ("child", "chord", "schedule", "outbox")
+    if broker != "sqlite" or kind in ("schedule", "outbox")
+]
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("release", ["new", "old"])
+@pytest.mark.parametrize("late", ["first", "successor"])
+@pytest.mark.parametrize(("broker", "kind"), HAND_OFFS)
+def test_sender_that_resumes_hours_after_the_other_has_finished_sends_no_duplicate(
+    make, broker, kind, late, release
+):
+    shop = make(broker, SCHEDULE if kind == "schedule" else "", shares_outbox=kind == "outbox")
+    role = "beat" if kind == "schedule" else "worker"
+    if kind == "schedule":
+        shop.start("worker")
+    else:
+        shop.send(kind)
+    first = shop.start(role, release if late == "first" else "new", freezes=True)
+    (task_id,) = eventually(lambda: shop.notes("frozen"), within=120)
+    if late == "first":
+        shop.start(role)
+        frozen = first
+    else:
+        frozen = shop.start(role, release, freezes=True)
+        eventually(lambda: shop.notes("frozen") == [task_id] * 2, within=120)
+        first.signal_group(signal.SIGCONT)
+    eventually(lambda: task_id in shop.notes("ran"), within=120)
+    shop.send("probe")  # The other sender has had time to record the send.
+
+    shop.lifetimes_s(drops_within_s=20 * HOUR_S)
+    frozen.signal_group(signal.SIGCONT)
+    eventually(lambda: shop.notes("resumed") == shop.notes("frozen"), within=120)
+    shop.send("probe")
+    assert shop.notes("ran").count(task_id) == 1

@@ -1,0 +1,185 @@
+"""Under a steady load that uses every feature, each store and each process stops growing.
+
+Every retention setting is two minutes. Fixed lifetimes of up to a week are cut to that too, so that anything that lasts
+longer, or for ever, shows as growth. `CELERIAC_SOAK_MINUTES` sets the duration. The default is 25.
+"""
+
+from __future__ import annotations
+
+import os
+import statistics
+import time
+import urllib.request
+from collections import Counter
+from contextlib import ExitStack
+from pathlib import Path
+from uuid import uuid4
+
+import endurance_workload as tasks
+import psutil
+import pytest
+import sqlalchemy
+from celery import chain
+from endurance_stores import Stores
+from test_endurance import PLAN, Sender, start_worker, url  # noqa: F401 - `url` is a fixture
+
+import celeriac
+from celeriac.console.menu import ENTRIES
+from servers.redis_server import free_port
+from servers.waiting import eventually
+
+MINUTES = float(os.environ.get("CELERIAC_SOAK_MINUTES", "25"))
+KEEP_S, WEEK_S = 120, 7 * 86_400
+ROUND_S, ROUNDS_PER_SAMPLE, BLOCK = 10, 3, 30
+#: These tables get rows as time passes, whatever the load, and keep them for an hour or more.
+TIME_SERIES = ("queue_depths", "stats", "activity", "incident")
+MORE_PLAN = """
+[payloads]
+store = "file://{folder}/.celeriac/payloads"
+over = "4KiB"
+grace = "1m"
+
+[sending.outbox]
+database = "sqlite:///{folder}/.celeriac/application.db"
+
+[schedules.often]
+task = "endure.chatty"
+args = ["scheduled"]
+every = "2s"
+
+[tasks."endure.chatty"]
+breaker = {{ name = "service", failures = 5, window = "60s", cool_down = "60s" }}
+"""
+
+
+def make_shop(project, broker: str):
+    settings = "\n".join(f'keep_{name} = "2m"' for name in ("audit", "events", "keys", "outcomes"))
+    shop = project(plan="", tasks=None)
+    plan = PLAN.format(url=broker).replace('keep_audit = "30d"', settings).replace('"30d"', '"2m"')
+    shop.write("celeriac.toml", plan + MORE_PLAN.format(folder=shop.folder))
+    shop.write("endurance_workload.py", Path(tasks.__file__).read_text())
+    (shop.folder / ".celeriac" / "payloads").mkdir(parents=True)
+    engine = sqlalchemy.create_engine(f"sqlite:///{shop.folder}/.celeriac/application.db")
+    celeriac.outbox_table(sqlalchemy.MetaData()).create(engine)
+    return shop, engine
+
+
+def send_round(number: int, sender: Sender, engine, operator) -> None:
+    sender.send_round(1, BLOCK)
+    with engine.begin() as connection, celeriac.outbox(connection):
+        tasks.plain.delay(sender.new_number())
+    chain(tasks.chatty.s(uuid4().hex * 200), tasks.plain.si(sender.new_number())).delay()
+    operator.set_schedule(
+        f"customer-{number}", celeriac.Schedule(task="endure.chatty", args=("stored",), every="5s")
+    )
+    if number >= 2:
+        operator.delete_schedule(f"customer-{number - 2}")
+
+
+def visit(port: int, path: str) -> bool:
+    try:
+        with urllib.request.urlopen(f"http://127.0.0.1:{port}{path}", timeout=60) as reply:
+            return bool(reply.read())
+    except OSError:
+        return False
+
+
+def take_sample(stores: Stores, processes: dict[str, psutil.Process]) -> dict[str, float]:
+    sample: dict[str, float] = {f"entries: {kind}": count for kind, count in stores.count().items()}
+    sample |= {f"KiB: {name}": size // 1024 for name, size in stores.bytes_used().items()}
+    for name, process in processes.items():
+        memory = process.memory_full_info()
+        sample[f"RSS MiB: {name}"], sample[f"private MiB: {name}"] = memory.rss / 2**20, memory.uss / 2**20
+        sample[f"descriptors: {name}"], sample[f"threads: {name}"] = process.num_fds(), process.num_threads()
+    return sample
+
+
+def medians_by_fifth(samples: list[dict[str, float]]) -> dict[str, list[float]]:
+    fifths = [samples[len(samples) * part // 5 : len(samples) * (part + 1) // 5] for part in range(5)]
+    return {
+        name: [round(statistics.median(sample.get(name, 0) for sample in fifth), 1) for fifth in fifths]
+        for name in sorted({name for sample in samples for name in sample})
+    }
+
+
+def is_growing(name: str, medians: list[float]) -> bool:
+    """Compare the last fifth with the third. Whatever accumulates from the start grows by 80% between them."""
+    middle, last = medians[2], medians[4]
+    if name.startswith("entries"):
+        return last > middle * 1.25 + 8 and not any(table in name for table in TIME_SERIES)
+    if name.startswith("KiB"):
+        return last > middle * 1.25 + 64
+    return last > middle + (3 if "MiB" in name else 6) and not name.startswith("private")
+
+
+@pytest.mark.soak
+@pytest.mark.timeout(MINUTES * 60 + 900)
+def test_running_system_reaches_a_plateau(url, project, record_property):  # noqa: F811
+    shop, engine = make_shop(project, url)
+    stores, ran = Stores(shop.folder / ".celeriac", url), shop.write("ran", "")
+    ports = {"console": free_port(), "metrics": free_port()}
+    roles = {role: shop.start_celeriac(role) for role in ("recorder", "beat", "notifier")}
+    roles |= {role: shop.start_celeriac(role, f"--address=127.0.0.1:{port}") for role, port in ports.items()}
+    worker = start_worker(shop, 1)
+    with ExitStack() as stack:
+        app = stack.enter_context(celeriac.create_app(shop.folder / "celeriac.toml"))
+        app.set_current()
+        operator, sender = celeriac.Operator(app), Sender(app, stack.enter_context(ran.open("rb")))
+        eventually(lambda: visit(ports["console"], "/") and visit(ports["metrics"], "/metrics"), within=200)
+        processes = {
+            "sender": psutil.Process(),
+            **{role: psutil.Process(process.pid) for role, process in roles.items()},
+            **{f"worker {index}": process for index, process in enumerate(worker.family())},
+        }
+        pages, samples, visits, started_at, number = list(ENTRIES), [], Counter(), time.monotonic(), 0
+        while time.monotonic() - started_at < MINUTES * 60:
+            send_round(number, sender, engine, operator)
+            visits[visit(ports["console"], pages[number % len(pages)])] += 1
+            number += 1
+            if number % ROUNDS_PER_SAMPLE == 0:
+                visits[visit(ports["metrics"], "/metrics")] += 1
+                shop.celeriac("dead", "discard", "--all", "--yes", within=600)
+                stores.shorten_lifetimes(WEEK_S, KEEP_S)
+                samples.append(take_sample(stores, processes))
+                shop.write("latest-sample", repr(samples[-1]))
+            time.sleep(max(started_at + number * ROUND_S - time.monotonic(), 0))
+        medians = medians_by_fifth(samples)
+        record_property("minutes", round((time.monotonic() - started_at) / 60, 1))
+        record_property("rounds", number)
+        record_property("requests", {"answered": visits[True], "failed": visits[False]})
+        record_property("medians_by_fifth", medians)
+        eventually(lambda: not sender.count_unfinished(), within=200)
+        record_property("numbered_runs", len(ran.read_text().split()))
+    assert "-1" not in ran.read_text()
+    assert not {name: values for name, values in medians.items() if is_growing(name, values)}
+
+
+@pytest.mark.soak
+@pytest.mark.timeout(1800)
+def test_bytes_for_each_task(url, project, record_property):  # noqa: F811
+    """Measure how much each store grows for a task with one small argument, while it is queued and afterwards."""
+    count = 3000
+    shop = project(plan=PLAN.format(url=url).replace('"2m"', '"1d"').replace("= 120", "= 86400"), tasks=None)
+    shop.write("endurance_workload.py", Path(tasks.__file__).read_text())
+    shop.write("ran", "")
+    stores = Stores(shop.folder / ".celeriac", url)
+
+    def run_until(total: int) -> None:
+        recorder, worker = shop.start_celeriac("recorder"), start_worker(shop, 1)
+        eventually(lambda: stores.count_recorded_successes() == total, within=900, every=2)
+        assert (worker.stop(), recorder.stop()) == (0, 0)
+
+    def growth_per_task() -> dict[str, int]:
+        grown = Counter(stores.bytes_used(compacts=True)) - empty
+        return {name: round(size / count) for name, size in grown.items() if name != "files"}
+
+    with celeriac.create_app(shop.folder / "celeriac.toml") as app:
+        app.set_current()
+        tasks.plain.delay(0)
+        run_until(1)
+        empty = Counter(stores.bytes_used(compacts=True))
+        for number in range(count):
+            tasks.plain.delay(number)
+        record_property("queued", growth_per_task())
+        run_until(count + 1)
+        record_property("finished", growth_per_task())
