@@ -1,4 +1,4 @@
-"""A real PgBouncer in transaction mode, in front of a PostgreSQL server."""
+"""A real PgBouncer in front of a PostgreSQL server."""
 
 from __future__ import annotations
 
@@ -20,7 +20,9 @@ from servers.waiting import eventually
 
 
 @contextmanager
-def running_pgbouncer(database: str, folder: Path, *, sessions: int) -> Iterator[str]:
+def running_pgbouncer(
+    database: str, folder: Path, *, sessions: int, mode: str = "transaction"
+) -> Iterator[str]:
     """Yield a URL that reaches `database` through a PgBouncer with a fixed number of server sessions.
 
     If PgBouncer is not installed, the test is skipped, or fails in CI.
@@ -32,7 +34,7 @@ def running_pgbouncer(database: str, folder: Path, *, sessions: int) -> Iterator
     settings.write_text(
         f"[databases]\n{name} = host={behind.hostname} port={behind.port} user=postgres\n"
         f"[pgbouncer]\nlisten_addr = 127.0.0.1\nlisten_port = {port}\nunix_socket_dir =\nauth_type = any\n"
-        f"pool_mode = transaction\ndefault_pool_size = {sessions}\nmax_client_conn = 200\n"
+        f"pool_mode = {mode}\ndefault_pool_size = {sessions}\nmax_client_conn = 200\n"
     )
     # Opening /dev/stdin checks the file's permissions again, whatever the umask has made them.
     settings.chmod(0o644)
@@ -58,5 +60,6 @@ def running_pgbouncer(database: str, folder: Path, *, sessions: int) -> Iterator
         eventually(answers)
         yield url
     finally:
-        process.send_signal(signal.SIGINT)
+        # SIGINT waits until the server sessions are free, which in session mode takes until the clients leave.
+        process.send_signal(signal.SIGKILL if mode == "session" else signal.SIGINT)
         process.wait(60)

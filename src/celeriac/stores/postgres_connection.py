@@ -75,11 +75,13 @@ class _ServerState:
     Attributes:
         abandoned: The backends that may still be running a statement or holding a lock for this process.
         refused_at: When the server last had no free connection.
+        is_pooled: Whether the latest connection passed through a pooler.
     """
 
     def __init__(self) -> None:
         self.abandoned: deque[str] = deque(maxlen=100)
         self.refused_at = float("-inf")
+        self.is_pooled = False
 
 
 _servers: ProcessLocal[defaultdict[object, _ServerState]] = ProcessLocal(lambda: defaultdict(_ServerState))
@@ -145,7 +147,10 @@ class PostgresConnection(psycopg.Connection[Any]):
         session._server, session.timeout_s = server, reply_timeout_s
         try:
             session._configure(dict(TRANSACTION_SETTINGS), url.assumed_role())
-        except BaseException:
+        except BaseException as error:
+            # A pooler that has no free session accepts the connection, and delays its first statement.
+            if server.is_pooled and isinstance(error, NoAnswerError):
+                server.refused_at = time.monotonic()
             session.close()
             raise
         return session
@@ -162,7 +167,7 @@ class PostgresConnection(psycopg.Connection[Any]):
         if role:
             settings["role"] = role
         # A pooler reports its own id in the protocol's cancellation key.
-        self.is_pooled = pid != self.info.backend_pid
+        self.is_pooled = self._server.is_pooled = pid != self.info.backend_pid
         if self.is_pooled:
             self.prepare_threshold = None
             self.local_settings = "; ".join(

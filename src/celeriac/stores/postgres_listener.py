@@ -7,20 +7,24 @@ import time
 from collections.abc import Callable
 from contextlib import closing
 from typing import NamedTuple
+from uuid import uuid4
 
 import psycopg
 
 from celeriac.errors import PlanError
 from celeriac.plan.postgres import PostgresUrl
 from celeriac.stores.postgres_connection import AutocommitConnection, seconds_since_refusal
-from celeriac.system.backoff import Backoff
+from celeriac.system.backoff import Backoff, idle_poll_interval_s
 from celeriac.system.forks import protect_inherited_from_gc, reset_after_fork, reset_if_forked
 from celeriac.system.polling import wait_until_readable
 from celeriac.system.waker import EventLoopWaker
 
 #: How long the listener takes to notice that it should stop listening, or can listen again.
 _CHECK_S = 1.0
+#: The first interval between the calls of a polled channel's subscribers. It grows until there is a new subscriber.
 _POLL_S = 0.1
+#: How long a pooler has to provide a second session, and then to pass on a notification.
+_PROBE_TIMEOUT_S = 2.0
 #: How long the connection may be silent before it is tested, and how long the server has to answer.
 PING_AFTER_S, REPLY_TIMEOUT_S = 5.0, 6.0
 _CONNECT_TIMEOUT_S = 10.0
@@ -37,7 +41,7 @@ class NotificationChannel(NamedTuple):
     Attributes:
         lock: An advisory lock that is held in shared mode while listening, so that writers can skip notifying.
         linger_s: How long to keep listening after the last subscriber has left.
-        is_polled: Whether to call subscribers every 100 ms where LISTEN cannot be used.
+        is_polled: Whether to call subscribers at intervals where LISTEN cannot be used.
     """
 
     name: str
@@ -49,7 +53,7 @@ class NotificationChannel(NamedTuple):
 class NotificationListener:
     """Calls subscribers from one thread, which runs while there are any. It is thread-safe and fork-safe.
 
-    Notifications are missed during an outage and do not pass through a pooler, so subscribers must also poll.
+    Notifications are missed during an outage and behind most poolers, so subscribers must also poll.
 
     Attributes:
         unsubscribed_at: When a subscriber last left, such as a caller that has received its result.
@@ -57,7 +61,8 @@ class NotificationListener:
 
     def __init__(self, url: PostgresUrl) -> None:
         self._url = url
-        self._is_pooled = False
+        self._is_deliverable = True
+        self._subscribed_at = 0.0
         self.unsubscribed_at = float("-inf")
         self._session: AutocommitConnection | None = None
         self._reset_after_fork()
@@ -86,7 +91,11 @@ class NotificationListener:
             subscribers = self._subscribers.setdefault(channel, [])
             if subscriber not in subscribers:
                 subscribers.append(subscriber)
-            if self._waker is not None and is_new:
+            is_polling_slowly = (
+                channel.is_polled and not self._listening and self._poll_interval_s() > _POLL_S
+            )
+            self._subscribed_at = time.monotonic()
+            if self._waker is not None and (is_new or is_polling_slowly):
                 self._waker.wake()
             if self._thread is None or not self._thread.is_alive():
                 self._thread = threading.Thread(target=self._run, name="celeriac-listener", daemon=True)
@@ -114,7 +123,10 @@ class NotificationListener:
             return list(self._subscribers)
 
     def _can_listen(self) -> bool:
-        return not self._is_pooled and seconds_since_refusal(self._url) > _YIELD_S
+        return self._is_deliverable and seconds_since_refusal(self._url) > _YIELD_S
+
+    def _poll_interval_s(self) -> float:
+        return idle_poll_interval_s(time.monotonic() - self._subscribed_at, _POLL_S)
 
     def _run(self) -> None:
         backoff = Backoff(0.25, 2.0)
@@ -127,7 +139,7 @@ class NotificationListener:
                     return
             if not self._can_listen():
                 polled = [channel for channel in channels if channel.is_polled]
-                _wait(waker, _POLL_S if polled else _CHECK_S)
+                _wait(waker, self._poll_interval_s() if polled else _CHECK_S)
                 for channel in polled:
                     self.dispatch(channel, None)
                 continue
@@ -135,7 +147,8 @@ class NotificationListener:
                 with closing(
                     AutocommitConnection.open(self._url, _CONNECT_TIMEOUT_S, REPLY_TIMEOUT_S)
                 ) as session:
-                    self._session, self._is_pooled = session, session.is_pooled
+                    self._session = session
+                    self._is_deliverable = not session.is_pooled or _passes_notifications(session, self._url)
                     backoff.reset()
                     self._listen(session, waker)
             except (psycopg.Error, PlanError, OSError):
@@ -172,6 +185,24 @@ class NotificationListener:
                 self._listening[channel.name] = channel
                 # Whatever was announced before LISTEN took effect has been missed.
                 self.dispatch(channel, None)
+
+
+def _passes_notifications(session: AutocommitConnection, url: PostgresUrl) -> bool:
+    """Return whether a pooler delivers notifications to this connection, as PgBouncer does in session mode."""
+    with closing(AutocommitConnection.open(url, _CONNECT_TIMEOUT_S, _PROBE_TIMEOUT_S)) as other:
+        # In transaction mode, LISTEN would remain in a session that other clients use. Whether the pooler reuses its
+        # latest session or takes them in turns, this order shows that a connection does not have one of its own.
+        turns = (session, session, other, other, session, other)
+        pairs = {(turn is other, turn.fetch_value("SELECT pg_backend_pid()")) for turn in turns}
+        if not len(pairs) == len({backend for _, backend in pairs}) == 2:
+            return False
+        name = f"celeriac_probe_{uuid4().hex}"
+        session.execute(f"LISTEN {name}".encode())
+        other.execute(f"NOTIFY {name}".encode())
+    wait_until_readable([session.fileno()], _PROBE_TIMEOUT_S)
+    has_arrived = bool(list(session.notifies(timeout=0)))
+    session.execute(f"UNLISTEN {name}".encode())
+    return has_arrived
 
 
 def _wait(waker: EventLoopWaker, timeout_s: float, session: AutocommitConnection | None = None) -> None:

@@ -1,9 +1,17 @@
-"""Exponential backoff between attempts, for example to reach a server or to restart a process."""
+"""Backoff between attempts, for example to reach a server, to restart a process or to find a message."""
 
 from __future__ import annotations
 
 import time
 from collections.abc import Iterator
+
+#: The longest interval between polls of a server that sends no notifications. A task still starts within a second.
+IDLE_POLL_MAX_S = 0.5
+
+
+def idle_poll_interval_s(idle_s: float, shortest_s: float) -> float:
+    """Return the interval between polls that have found nothing for `idle_s`. It adds a tenth to the wait at most."""
+    return min(max(idle_s / 10, shortest_s), IDLE_POLL_MAX_S)
 
 
 def doubled_delay_s(previous_s: float, first_s: float, longest_s: float) -> float:

@@ -108,6 +108,16 @@ def test_emptied_queue_is_fetched_again_once_the_unannounced_messages_have_arriv
     assert not schedule.is_pausing
 
 
+@pytest.mark.parametrize(("is_competing", "longest_s"), [(True, 0.5), (False, 0.25)])
+def test_polling_slows_down_until_a_message_arrives(is_competing, longest_s):
+    schedule, pauses = FetchSchedule(), []
+    for size in [0] * 200 + [1, 0]:
+        schedule.record_start(10)
+        schedule.record_batch(size, LIMIT)
+        pauses.append(schedule.next_fetch_at(is_listening=False, is_competing=is_competing) - 10)
+    assert (pauses[0], max(pauses), pauses[-1]) == pytest.approx((0.005, longest_s, 0.005))
+
+
 def test_senders_that_wait_for_their_results_end_the_pauses():
     assert pause_after(notified(STREAM_PAUSE_S, senders=8), 10, size=8) == pytest.approx(COALESCE_S)
 

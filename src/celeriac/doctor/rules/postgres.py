@@ -186,12 +186,12 @@ def check_postgres_connections(snapshot: SystemSnapshot) -> Iterator[Finding]:
 def check_postgres_pooler(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """The broker is behind a connection pooler such as PgBouncer.
 
-    Idle workers and `get()` poll, which adds latency. Poolers are supported, but LISTEN does not work there.
+    Poolers are supported, but LISTEN works only in session mode. Otherwise, idle workers and `get()` poll.
     """
     server = snapshot.postgres.result()
     if server is not None and server.is_pooled:
         yield Finding(
-            message="connections pass through a pooler, so idle workers poll instead of being notified",
+            message="connections pass through a pooler, so idle workers poll unless it is in session mode",
             fix="do nothing, unless latency matters more than connections; then give workers the server's own address",
         )
 

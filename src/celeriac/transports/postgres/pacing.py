@@ -5,12 +5,15 @@ from __future__ import annotations
 import math
 from collections import deque
 
+from celeriac.system.backoff import IDLE_POLL_MAX_S
 from celeriac.transports.delivery import POLL_INTERVAL_S
 
 #: A process notifies each queue at most once in this time, so consumers fetch again this long after a notification.
 COALESCE_S = 0.005
-#: Without notifications, the polling interval grows from the first value to the second while the queues stay empty.
-_POLL_MIN_S, _POLL_MAX_S = 0.005, 0.1
+#: Without notifications, the polling interval grows by this much with each empty fetch.
+_POLL_MIN_S = 0.005
+#: It grows less for commands, whose senders wait only a second for the replies.
+_MAILBOX_POLL_MAX_S = 0.25
 #: Commands and events are never sent in an application's transaction, so their notifications are rarely missing.
 _MAILBOX_POLL_S = 5.0
 #: Every idle consumer receives each notification. One whose last few fetches were empty waits between fetches, longer
@@ -128,8 +131,11 @@ class FetchSchedule:
             # An immediate fetch from emptied queues would be a commit for the acknowledgements alone.
             is_unchanged = self._has_emptied_queues and is_listening and self._notified_at < self._fetched_at
             return self._fetched_at + COALESCE_S if is_unchanged else -math.inf
-        listening_s = POLL_INTERVAL_S if is_competing else _MAILBOX_POLL_S
-        poll_s = listening_s if is_listening else min(_POLL_MIN_S * self._empty_fetches, _POLL_MAX_S)
+        if is_listening:
+            poll_s = POLL_INTERVAL_S if is_competing else _MAILBOX_POLL_S
+        else:
+            longest_s = IDLE_POLL_MAX_S if is_competing else _MAILBOX_POLL_MAX_S
+            poll_s = min(_POLL_MIN_S * self._empty_fetches, longest_s)
         next_at, notified_at = min(self._fetched_at + poll_s, self._due_at), self._notified_at
         if notified_at + COALESCE_S <= self._fetched_at:
             return next_at

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import binascii
 import hashlib
+import time
 from base64 import b64decode
 from collections.abc import Iterable, Sequence
 from itertools import groupby
@@ -15,6 +16,7 @@ import msgspec
 from celeriac.errors import BrokerError
 from celeriac.stores.resp import Argument
 from celeriac.stores.scripts import EncodedScriptKeys
+from celeriac.system.backoff import idle_poll_interval_s
 from celeriac.transports import delivery
 from celeriac.transports.admin import REPLY_SUFFIX
 from celeriac.transports.pacing import BATCH_MAX
@@ -22,11 +24,13 @@ from celeriac.transports.payload import MalformedEnvelope, decode_envelope, eta_
 from celeriac.transports.redis.client import KeyTrackingCommands
 from celeriac.transports.redis.envelope import message_expiry_time, was_timed_by_server
 from celeriac.transports.redis.lease import MARKS_KEPT_S
-from celeriac.transports.redis.notifier import UNTRACKED_POLL_INTERVAL_S, build_key_tracking_commands
+from celeriac.transports.redis.notifier import build_key_tracking_commands
 from celeriac.transports.redis.scripts import FENCE, FETCH, GIVE_BACK
 
 #: The interval between fetches while the server reports changes. Lease renewals find what a lost report would hide.
 _TRACKED_POLL_INTERVAL_S = 10.0
+#: The first interval on a server without client tracking. It grows while the queues stay empty.
+_UNTRACKED_POLL_INTERVAL_S = 0.05
 #: The number of queue sequences whose packed keys are cached.
 _MAX_CACHED_KEY_SETS = 200
 #: The maximum number of acknowledgements in one fetch, which is limited by Lua's stack.
@@ -81,11 +85,21 @@ class RedisDeliverer(delivery.MessageDeliverer[FetchedMessage]):
         self._has_leftovers = False
         #: The server's time at the last fetch, in seconds since the epoch.
         self._server_time = 0.0
+        #: When a fetch last found a message, or was the first from its queues.
+        self._active_at = 0.0
+        self._polled_queues: frozenset[str] = frozenset()
 
-    def _choose_poll_interval_s(self) -> float:
+    def _choose_untracked_interval_s(self, *, has_found: bool) -> float:
+        now, queues = time.monotonic(), frozenset(self._channel.consumed_queue_names)
+        # A new queue may be that of the replies to a remote control command, which has a short timeout.
+        if has_found or queues != self._polled_queues:
+            self._active_at, self._polled_queues = now, queues
+        return idle_poll_interval_s(now - self._active_at, _UNTRACKED_POLL_INTERVAL_S)
+
+    def _choose_poll_interval_s(self, *, has_found: bool) -> float:
         for server in self._channel.lease.server.used_server_clients:
             if not server.supports_client_tracking:
-                return UNTRACKED_POLL_INTERVAL_S
+                return self._choose_untracked_interval_s(has_found=has_found)
         return _TRACKED_POLL_INTERVAL_S if self._is_tracking else delivery.POLL_INTERVAL_S
 
     def _queue_of_message(self, item: FetchedMessage) -> str:
@@ -155,7 +169,7 @@ class RedisDeliverer(delivery.MessageDeliverer[FetchedMessage]):
             if self._has_leftovers and not found:
                 found = self.fetch_messages_and_send_acks(acking, no_ack_queues, room, tracks=True)
             self._is_tracking = not (is_recovering or self._queues_with_unconfirmed_fetch)
-            self._idle_poll_s = self._choose_poll_interval_s()
+            self._idle_poll_s = self._choose_poll_interval_s(has_found=bool(found))
         self._is_caught_up = (
             self._is_tracking
             and not self._has_leftovers

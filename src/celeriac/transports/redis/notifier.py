@@ -29,13 +29,12 @@ from celeriac.compat.redis_connection import (
 )
 from celeriac.events import emit
 from celeriac.stores.redis_errors import RedisErrorKind, classify_error
+from celeriac.system.backoff import IDLE_POLL_MAX_S
 from celeriac.system.forks import reset_after_fork
 from celeriac.transports.redis.client import Client, KeyTrackingCommands
 
 #: The channel of tracking notifications in RESP2.
 _INVALIDATIONS = "__redis__:invalidate"
-#: The polling interval on a server without client tracking.
-UNTRACKED_POLL_INTERVAL_S = 0.05
 #: The delay before tracking is tried again on a server that was full.
 _RETRY_WHEN_FULL_S = 5.0
 
@@ -93,12 +92,7 @@ class KeyChangeListener:
                 # Redis 8.8 refuses subscriptions while it is full, and only consuming makes room.
                 self.retry_at = time.monotonic() + _RETRY_WHEN_FULL_S
             if self.is_tracking_supported:
-                emit(
-                    "broker",
-                    "broker.no_bell",
-                    every_ms=round(UNTRACKED_POLL_INTERVAL_S * 1000),
-                    error=str(error),
-                )
+                emit("broker", "broker.no_bell", every_ms=round(IDLE_POLL_MAX_S * 1000), error=str(error))
             self.is_tracking_supported = False
             return
         except BaseException:

@@ -25,7 +25,9 @@ from celeriac.backends.order import TaskAttempt
 from celeriac.backends.postgres_database import PostgresDatabase
 from celeriac.errors import BrokerError, BrokerUnavailable, QueueFull, ResultsUnavailable
 from celeriac.message import TaskMessage, wire
-from celeriac.plan.postgres import parse_broker_url
+from celeriac.plan.postgres import parse_broker_url, parse_url
+from celeriac.stores.postgres_connection import AutocommitConnection, NoAnswerError
+from celeriac.stores.postgres_listener import NotificationChannel, NotificationListener
 from celeriac.transports import registry
 from celeriac.transports.postgres import pacing, renewal, restoring, schema
 from celeriac.transports.postgres.rows import to_json
@@ -397,6 +399,33 @@ def test_pooler_in_transaction_mode_is_polled(postgres_server: Any, tmp_path: An
                 "SELECT current_setting('transaction_isolation')"
             )
             assert (isolation, broker.count("messages")) == ([("read committed",)], 0)
+
+
+def test_pooler_in_session_mode_is_listened_to(broker: Broker, tmp_path: Any) -> None:
+    with running_pgbouncer(broker.database, tmp_path, sessions=10, mode="session") as pooled, closing(broker):
+        reader = broker.connect(f"{pooled}?schema={broker.schema}")
+        messages = consume(reader, Queue("jobs"))
+        eventually(lambda: reader.transport.notifier.is_listening)
+        notified: list[str | None] = []
+        reader.transport.notifier.subscribe(notified.append)
+        send(broker.connect(), "announced")
+        eventually(lambda: "jobs" in notified)
+        assert receive(reader, messages, 1) == ["announced"]
+
+
+@pytest.mark.full
+def test_listener_gives_up_its_session_when_the_pooler_has_no_other(broker: Broker, tmp_path: Any) -> None:
+    with running_pgbouncer(broker.database, tmp_path, sessions=2, mode="session") as pooled:
+        url, channel = parse_url(pooled), NotificationChannel("jobs")
+        listener = NotificationListener(url)
+        listener.subscribe(channel, print)
+        eventually(lambda: listener.is_listening(channel))
+        with closing(AutocommitConnection.open(url, 10, 10)):
+            with pytest.raises(NoAnswerError):
+                AutocommitConnection.open(url, 10, 0.2)
+            AutocommitConnection.open(url, 10, 30).close()
+        assert not listener.is_listening(channel)
+        listener.unsubscribe(channel, print)
 
 
 # Lost replies.

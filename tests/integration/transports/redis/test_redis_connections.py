@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import psutil
 import pytest
@@ -29,6 +30,7 @@ from celeriac.stores.redis import open_redis
 from celeriac.stores.redis_scripts import ScriptRunner
 from celeriac.stores.scripts import LuaScript
 from celeriac.transports.location import to_kombu_url_and_transport
+from celeriac.transports.redis import delivery
 from celeriac.transports.redis.client import Client
 from celeriac.transports.redis.keys import KeyNames
 from servers.loops import stopping_endless_loops
@@ -120,6 +122,28 @@ def test_consumer_polls_without_permission_for_client_tracking(
         with connect(f"redis://shop:secret@127.0.0.1:{server.port}/0") as connection:
             goes_through(connection, "found by looking", within=60.0)
         assert any(record.event == "broker.no_bell" for record in caplog.records if hasattr(record, "event"))
+
+
+def test_polling_slows_down_until_a_message_or_a_queue_is_added(tmp_path: Path, monkeypatch: Any) -> None:
+    clock = Mock(**{"monotonic.return_value": 100.0})
+    monkeypatch.setattr(delivery, "time", clock)
+    with started(tmp_path / "server") as server:
+        with Redis.from_url(server.url) as client:
+            client.execute_command("ACL", "SETUSER", "default", "-client|tracking")
+        with connect(server.url) as connection, connection.Consumer([JOBS], callbacks=[Mock()]) as consumer:
+
+            def interval_after(seconds: float) -> float:
+                clock.monotonic.return_value += seconds
+                consumer.channel.request_fetch()
+                consumer.channel.deliver_available_messages()
+                return consumer.channel.poll_interval_s
+
+            assert [interval_after(seconds) for seconds in (0, 2, 3600)] == [0.05, 0.2, 0.5]
+            connection.Producer().publish("wakes it", routing_key="jobs")
+            assert [interval_after(seconds) for seconds in (0, 3600)] == [0.05, 0.5]
+            consumer.add_queue(Queue("other"))
+            consumer.consume()
+            assert interval_after(0) == 0.05
 
 
 def test_wrong_password_is_reported(tmp_path: Path) -> None:
