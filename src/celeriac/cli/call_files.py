@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import codecs
 import csv
-import io
 import json
 import re
-from collections.abc import Callable, Iterator, Sequence
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import date, datetime, time
@@ -15,14 +15,18 @@ from decimal import Decimal
 from itertools import islice
 from pathlib import PurePath
 from types import NoneType
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeVar
 
 from celeriac.cli import notations
 from celeriac.cli.parameters import Parameter, TaskParameters
+from celeriac.cli.totals import find_total
 from celeriac.errors import CommandError
 from celeriac.redaction import redacted
-from celeriac.units import truncate
+from celeriac.units import format_size, truncate
 
+#: A file is held in memory, because the format of a column, and whether anything is sent, depend on its last row.
+MAX_FILE_BYTES, MAX_RECORDS = 256 * 2**20, 2_000_000
+SPLIT_FIX = "split it into smaller files, or send its records from a program with celeriac.send_many"
 _FORMAT_BY_SUFFIX = {".csv": "csv", ".tsv": "csv", ".jsonl": "jsonl", ".ndjson": "jsonl"}
 #: UTF-32's marks come first, because one of them starts with UTF-16's.
 _ENCODING_BY_MARK = {
@@ -45,6 +49,8 @@ _VALUE = re.compile(r"[\W_]*\d[\W\d_]*|\S+@\S+|(\w+:/)?/\S+|(?=.*\d)[0-9a-fA-F-]
 _WORKBOOK_MARKS = (b"PK\x03\x04", b"\xd0\xcf\x11\xe0")
 _SHOWN_CHARS = 60
 
+T = TypeVar("T")
+
 
 class Record(NamedTuple):
     """The arguments of one call, and the line on which they start."""
@@ -55,8 +61,11 @@ class Record(NamedTuple):
 
 
 class _Row(NamedTuple):
+    """A row of CSV. Only quoted cells keep the spaces around them."""
+
     line: int
     cells: list[str]
+    text: str
 
 
 @dataclass(frozen=True)
@@ -73,6 +82,7 @@ class CallFile:
         ignored: The columns or keys that are not sent.
         has_header: Whether CSV has a header, if the user has specified it.
         date_format: The `strptime` format of CSV dates, if the user has specified it.
+        has_no_totals: Whether the user has specified that even a row that looks like a total is a call.
     """
 
     name: str
@@ -84,13 +94,16 @@ class CallFile:
     ignored: Sequence[str] = ()
     has_header: bool | None = None
     date_format: str | None = None
+    has_no_totals: bool = False
 
     def read(self, content: bytes, kind: str | None = None, encoding: str | None = None) -> list[Record]:
         """Return the records. `kind` is "csv", "jsonl" or "json", and is detected by default.
 
         Raises:
-            CommandError: If the content cannot be decoded or parsed, or a value does not fit its parameter.
+            CommandError: If the content is too large or malformed, or a value does not fit its parameter.
         """
+        if len(content) > MAX_FILE_BYTES:
+            raise self._malformed(f"it is larger than {format_size(MAX_FILE_BYTES)}", None, SPLIT_FIX)
         text = self._decode(content, encoding)
         kind = kind or _FORMAT_BY_SUFFIX.get(PurePath(self.name).suffix.lower())
         is_json = text.lstrip().startswith(("{", "[")) or self.name.lower().endswith(".json")
@@ -107,6 +120,12 @@ class CallFile:
         return CommandError(
             "UP-025", f"the file cannot be read, so nothing was sent: {problem}", at=at, fix=fix
         )
+
+    def _collect(self, records: Iterable[T]) -> list[T]:
+        found = list(islice(records, MAX_RECORDS + 1))
+        if len(found) > MAX_RECORDS:
+            raise self._malformed(f"it has more than {MAX_RECORDS:,} records", None, SPLIT_FIX)
+        return found
 
     def _decode(self, content: bytes, encoding: str | None) -> str:
         if content.startswith(_WORKBOOK_MARKS):
@@ -128,7 +147,7 @@ class CallFile:
         return _LINE_END.sub("\n", text.lstrip("\ufeff").removesuffix("\x1a"))
 
     def _read_json(self, text: str, kind: str | None) -> list[tuple[int, Any]]:
-        values = list(self._scan_json(text, 0, _BETWEEN_RECORDS))
+        values = self._collect(self._scan_json(text, 0, _BETWEEN_RECORDS))
         if len(values) != 1 or not isinstance(items := values[0][1], list):
             return values
         is_on_one_line = "\n" not in text.strip()
@@ -148,7 +167,9 @@ class CallFile:
         if not is_list_of_calls:
             return values
         # The array is valid, so scanning it again only finds the lines of its items.
-        return list(self._scan_json(text[: text.rindex("]")], text.index("[") + 1, re.compile(r"[\s,]*")))
+        return self._collect(
+            self._scan_json(text[: text.rindex("]")], text.index("[") + 1, re.compile(r"[\s,]*"))
+        )
 
     def _scan_json(self, text: str, start: int, gap: re.Pattern[str]) -> Iterator[tuple[int, Any]]:
         decoder = json.JSONDecoder(object_pairs_hook=_dict_without_duplicates, parse_float=Decimal)
@@ -204,8 +225,8 @@ class CallFile:
         elif self.decimal == "," and not re.search(r"(?<![0-9]),|,(?![0-9])", text):
             delimiters = delimiters.replace(",", "")
         delimiter, first = self._find_header(text, delimiters)
-        is_spaced = len(first.cells) > 1 and all(cell.startswith(" ") for cell in first.cells[1:])
-        rows = list(self._split_rows(text, delimiter, skips_spaces=is_spaced))
+        is_spaced = len(first.cells) > 1 and first.text.count(f"{delimiter} ") >= len(first.cells) - 1
+        rows = self._collect(self._split_rows(text, delimiter, skips_spaces=is_spaced))
         has_header = self._is_header(first, rows)
         names = [self._column_name(cell) for cell in first.cells]
         if has_header:
@@ -217,9 +238,12 @@ class CallFile:
         skips_unnamed = "" in self.ignored
         if not names[0] and not skips_unnamed and _has_row_numbers(rows):
             self.note("the first column only numbers the rows, and is ignored")
-            rows = [_Row(line, ["", *cells[1:]]) for line, cells in rows]
+            rows = [row._replace(cells=["", *row.cells[1:]]) for row in rows]
+        self._require_no_total(rows)
         for row in rows:
             self._require_one_cell_per_column(row, names, skips_unnamed)
+        if has_header and self.has_header is None:
+            self._require_one_header_row(rows, names)
         cells = {
             name: {row.line: row.cells[index] for row in rows}
             for index, name in enumerate(names)
@@ -227,7 +251,7 @@ class CallFile:
         }
         keys = self._find_keys(list(cells), first.line, has_header)
         if keys is None:
-            for line, _ in rows:
+            for line, *_ in rows:
                 yield Record(line, [], {str(self.target): {name: cells[name][line] for name in cells}})
             return
         # Programs that separate columns with commas write decimal points.
@@ -236,21 +260,28 @@ class CallFile:
             key: self._convert_column(key, column, prefers_point)
             for key, column in zip(keys, cells.values(), strict=True)
         }
-        for line, _ in rows:
+        for line, *_ in rows:
             values = [(key, column[line]) for key, column in columns.items() if line in column]
             args = [value for key, value in values if isinstance(key, int)]
             yield Record(line, args, {key: value for key, value in values if isinstance(key, str)})
 
     def _split_rows(self, text: str, delimiter: str, *, skips_spaces: bool = False) -> Iterator[_Row]:
         csv.field_size_limit(max(csv.field_size_limit(), min(len(text), 2**31 - 1)))
-        reader = csv.reader(
-            io.StringIO(text), delimiter=delimiter, skipinitialspace=skips_spaces, strict=True
-        )
+        taken: list[str] = []
+
+        def take_lines() -> Iterator[str]:
+            for found in re.finditer(r".*\n|.+", text):
+                taken.append(found[0])
+                yield taken[-1]
+
+        reader = csv.reader(take_lines(), delimiter=delimiter, skipinitialspace=skips_spaces, strict=True)
         line = 1
         try:
             for cells in reader:
+                written = "".join(taken)
+                taken.clear()
                 if any(cell.strip() for cell in cells):
-                    yield _Row(line, cells)
+                    yield _Row(line, [_strip_unless_quoted(cell, written) for cell in cells], written)
                 line = reader.line_num + 1
         except csv.Error as error:
             raise self._malformed(
@@ -285,25 +316,29 @@ class CallFile:
             except CommandError:
                 if delimiter == delimiters[-1] and not (candidates or rows):
                     raise
-            split_rows = sum(len(row.cells) > 1 for row in rows)
+            widths = Counter(len(row.cells) for row in rows if len(row.cells) > 1)
             for row in rows[:searched]:
                 known = self._count_parameters(row)
-                # Below a title, only the later rows show the delimiter.
-                rank = known, -row.line, len(row.cells), 0 if known else split_rows
+                # A title or a column's name can contain another delimiter. The right one splits the most rows alike.
+                rank = known, -row.line, 0 if known else max(widths.values(), default=0), len(row.cells)
                 candidates.append((rank, delimiter, row))
         if not candidates:
             raise self._malformed("it has no header", None, "name the task's parameters in the first row")
-        return max(candidates, key=lambda candidate: candidate[0])[1:]
+        best, delimiter, header = max(candidates, key=lambda candidate: candidate[0])
+        if not best[0]:
+            rivals = "".join(each for other, each, _ in candidates if other[:3] == best[:3])
+            self._require_one_delimiter(text, rivals)
+        return delimiter, header
 
     def _require_one_delimiter(self, text: str, delimiters: str) -> None:
-        """Refuse rows such as `A1;2,5`, which only a header could tell how to split."""
+        """Refuse rows such as `A1;2,5`, which only the names of parameters could tell how to split."""
         first = re.sub(r'"[^"]*"', "", text).lstrip("\n").partition("\n")[0]
         found = [each for each in delimiters if each in first]
         if len(found) > 1:
             raise self._malformed(
                 f"its columns could be separated by {' or '.join(map(repr, found))}",
                 None,
-                "add a header, start the file with a line such as sep=; or add --decimal , for decimal commas",
+                "start the file with a line such as sep=; or add --decimal , for decimal commas",
             )
 
     def _is_header(self, row: _Row, rows: Sequence[_Row]) -> bool:
@@ -332,7 +367,7 @@ class CallFile:
 
     def _rows_below(self, header: _Row, rows: Sequence[_Row]) -> Iterator[_Row]:
         names = [self._column_name(cell) for cell in header.cells]
-        if repeated := [name for name in names if name and names.count(name) > 1]:
+        if repeated := [name for name, count in Counter(names).items() if name and count > 1]:
             raise self._malformed(f'two columns are named "{repeated[0]}"', header.line, "remove one of them")
         for row in rows:
             # Concatenated files repeat the header. In a single column, a similar row may be a value.
@@ -348,6 +383,26 @@ class CallFile:
                 self.note(f"line {row.line} repeats the header, and is ignored")
             elif row.line > header.line:
                 yield row
+
+    def _require_no_total(self, rows: Sequence[_Row]) -> None:
+        index = None if self.has_no_totals else find_total([row.cells for row in rows])
+        if index is not None:
+            problem = f'"{_shown(rows[index].text)}" could be a total of the rows above it'
+            raise self._malformed(problem, rows[index].line, "remove it, or add --no-totals if it is a call")
+
+    def _require_one_header_row(self, rows: Sequence[_Row], names: Sequence[str]) -> None:
+        """Refuse a row of words above numbers, such as the real header below a title, or a row of units."""
+        if len(names) < 2 or len(rows) < 2 or any(map(_VALUE.fullmatch, rows[0].cells)):
+            return
+        for name, (first, *below) in zip(
+            names, zip(*(row.cells for row in rows), strict=False), strict=False
+        ):
+            # An annotation decides by itself whether a word is a value.
+            is_annotated = self.target is None and self.parameters.find(name).types
+            if first and not is_annotated and all(map(_VALUE.fullmatch, below)):
+                problem = f'"{_shown(rows[0].text)}" could be a header, a row of units or the first call'
+                fix = "keep only one row above the calls, or add --header if this one is a call"
+                raise self._malformed(problem, rows[0].line, fix)
 
     def _find_keys(self, names: Sequence[str], line: int, has_header: bool) -> Sequence[int | str] | None:
         """Return the name or position of each column's argument, or None if each row is sent as one object."""
@@ -518,6 +573,14 @@ def _convert_number(parameter: Parameter, value: Any) -> Any:
     return json.loads(json.dumps(value, default=float, allow_nan=False))
 
 
+def _strip_unless_quoted(cell: str, row_text: str) -> str:
+    stripped = cell.strip()
+    if stripped == cell:
+        return cell
+    quoted = '"' + cell.replace('"', '""') + '"'
+    return cell if quoted in row_text else stripped
+
+
 def _count_filled(row: _Row) -> int:
     return sum(bool(cell.strip()) for cell in row.cells)
 
@@ -539,6 +602,6 @@ def _simplify(name: str) -> str:
 def _dict_without_duplicates(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     values = dict(pairs)
     if len(values) < len(pairs):
-        names = [name for name, _ in pairs]
-        raise ValueError(f'the key "{_shown(max(names, key=names.count))}" occurs twice')
+        ((name, _),) = Counter(name for name, _ in pairs).most_common(1)
+        raise ValueError(f'the key "{_shown(name)}" occurs twice')
     return values

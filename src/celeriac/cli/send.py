@@ -92,6 +92,13 @@ class CommandAcceptingNegativeNumbers(click.Command):
     help="Whether the file has a header. Without one, the columns are the parameters in order.",
 )
 @click.option(
+    "--no-totals",
+    "has_no_totals",
+    flag_value=True,
+    default=None,
+    help="Send even the rows that look like totals.",
+)
+@click.option(
     "--decimal", type=click.Choice([".", ","]), help="The decimal mark of the numbers in a CSV file."
 )
 @click.option(
@@ -253,14 +260,14 @@ def send_task(plan: Plan, app: Celery, call: TaskCall, *, unchecked: bool, wait:
 def require_registered_task(app: Celery, task: str) -> None:
     """Raise `CommandError` (UP-021) if the app has no task with this name."""
     from celeriac.control.actions.submitting import app_task_names
-    from celeriac.plan.report import closest_match
+    from celeriac.plan.report import closest_match, truncate_text
 
     if task in app.tasks:
         return
     close = closest_match(task, app_task_names(app))
     raise CommandError(
         "UP-021",
-        f'there is no task "{task}"',
+        f'there is no task "{truncate_text(task, 200)}"',
         known=app_task_names(app),
         fix=f'send "{close}", or add --unchecked'
         if close

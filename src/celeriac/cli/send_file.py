@@ -8,7 +8,7 @@ from functools import partial
 from typing import TYPE_CHECKING, BinaryIO, NamedTuple
 
 from celeriac import redaction
-from celeriac.cli.call_files import CallFile, Record
+from celeriac.cli.call_files import MAX_FILE_BYTES, SPLIT_FIX, CallFile, Record
 from celeriac.cli.output import echo, echo_unredacted, print_json, progress_reporter
 from celeriac.compat.sending import describe_argument_mismatch
 from celeriac.control.actions.submitting import BATCH_SIZE, TaskCall, submit_many
@@ -43,6 +43,7 @@ def read_calls(
     ignored: Sequence[str] = (),
     has_header: bool | None = None,
     date_format: str | None = None,
+    has_no_totals: bool = False,
     start_line: int | None = None,
 ) -> list[NumberedCall]:
     """Return `shared` extended by each record of a file, or by itself if there is no file.
@@ -55,9 +56,26 @@ def read_calls(
         name = "standard input" if source is sys.stdin.buffer else source.name
         note = partial(echo, err=True)
         file = CallFile(
-            name, parameters, note, len(shared.args), target, decimal, ignored, has_header, date_format
+            name,
+            parameters,
+            note,
+            len(shared.args),
+            target,
+            decimal,
+            ignored,
+            has_header,
+            date_format,
+            has_no_totals,
         )
-        records = file.read(source.read(), file_format, encoding)
+        try:
+            records = file.read(source.read(MAX_FILE_BYTES + 1), file_format, encoding)
+        except MemoryError:
+            records = []
+        # Until the handler has ended, the exception keeps the memory in use.
+        if not records:
+            raise CommandError(
+                "UP-025", "the file does not fit in memory, so nothing was sent", at=name, fix=SPLIT_FIX
+            )
     task = app.tasks.get(shared.task)
     calls = []
     for line, args, kwargs in records:

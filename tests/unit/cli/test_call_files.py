@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Literal
 import pytest
 from celery import Celery
 
+from celeriac.cli import call_files
 from celeriac.cli.call_files import CallFile
 from celeriac.cli.parameters import TaskParameters
 from celeriac.cli.send import parse_argument
@@ -221,6 +222,63 @@ def test_unclear_delimiter_is_refused_without_a_header(row):
 def test_delimiter_can_be_made_clear_without_a_header(content, decimal, zip_code):
     calls = read(content, has_header=False, decimal=decimal)
     assert calls == [{"zip_code": zip_code, "count": 2, "price": 2.5}]
+
+
+@pytest.mark.parametrize(
+    ("content", "said"),
+    [
+        ("name, first;amount\nA, Ada;12\nB, Ben;13\n", "could be separated by"),
+        ("name;amount, EUR\nAda;12,5\n", "could be separated by"),
+        ("Orders, May\nname;amount\nAda;12\nBen;13\n", "--header or --no-header"),
+        ("Orders;May\nname;amount\nAda;12\nBen;13\n", "a row of units"),
+        ("name,weight\n,kg\nAda,12\n", "a row of units"),
+        ("name,amount\nAda,12\nBen,13\nTOTAL:,25\n", "--no-totals"),
+        ("name,city,amount\nAda,Rome,12\nSubtotal,,12\nBen,Oslo,13\n", "--no-totals"),
+        ("name;city;amount\nAda;Rome;1.200,5\nBen;Oslo;1\nYhteensä;;1.201,50\n", "--no-totals"),
+    ],
+)
+@pytest.mark.parametrize(("function", "target"), [(by_object, "user"), (only_extras, None)])
+def test_table_for_any_columns_is_refused_if_its_layout_is_unclear(content, said, function, target):
+    with pytest.raises(CommandError, match=said):
+        read(content, function=function, target=target)
+
+
+@pytest.mark.parametrize(
+    ("content", "options", "last"),
+    [
+        ("a, b, c;n\nA, Ada;12\nBen;13\n", {}, {"a, b, c": "Ben", "n": "13"}),
+        ("sep=;\na, b;n\nB, Ben;13\n", {}, {"a, b": "B, Ben", "n": "13"}),
+        ("a,n\nx,1\ny,2\nz,3\n", {}, {"a": "z", "n": "3"}),
+        ("a,n\nx,1\nTotal,2\nz,4\n", {}, {"a": "z", "n": "4"}),
+        ("a,n\nShell,1\nTotal,2\n", {"has_no_totals": True}, {"a": "Total", "n": "2"}),
+        ("a,n\nx,none\ny,2\n", {"has_header": True}, {"a": "y", "n": "2"}),
+    ],
+)
+def test_table_for_any_columns_keeps_every_row(content, options, last):
+    calls = read(content, function=by_object, target="user", **options)
+    assert (len(calls), calls[-1]) == (content.removeprefix("sep=;\n").count("\n") - 1, {"user": last})
+
+
+def test_only_quoted_cells_keep_their_spaces():
+    calls = read('ann@example.org \n\xa0bob@example.org\t\n" a ""b"" "\n', function=by_name)
+    assert [call["user"] for call in calls] == ["ann@example.org", "bob@example.org", ' a "b" ']
+
+
+@pytest.mark.parametrize(
+    ("content", "said"),
+    [
+        ("1\n" * 4, "more than 3 records"),
+        ("[1]\n" * 4, "more than 3 records"),
+        ("[[1],\n[2], [3], [4]]", "more than 3 records"),
+        ("1" * 1025, "larger than 1KiB"),
+    ],
+)
+def test_file_beyond_a_limit_is_refused(monkeypatch, content, said):
+    monkeypatch.setattr(call_files, "MAX_RECORDS", 3)
+    monkeypatch.setattr(call_files, "MAX_FILE_BYTES", 1024)
+    assert len(read("1\n" * 3, function=by_id)) == 3
+    with pytest.raises(CommandError, match=said):
+        read(content, function=by_id)
 
 
 def test_options_say_whether_there_is_a_header():
