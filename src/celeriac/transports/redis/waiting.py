@@ -22,6 +22,12 @@ from celeriac.transports.redis.scripts import REVOKE_HELD, RIPEN, WITHDRAW
 _PAGE_SIZE = 200
 
 
+def _ids_worth_searching(choice: MessageFilter) -> list[bytes]:
+    """Return the ids to look for in undecoded messages. For many ids, it is faster to decode every message."""
+    ids = choice.ids or ()
+    return [task_id.encode() for task_id in ids] if len(ids) < _PAGE_SIZE else []
+
+
 class MessageEditingMixin:
     """A channel mixin that operates on messages which no worker has fetched."""
 
@@ -103,8 +109,8 @@ class MessageEditingMixin:
         return delay_ms(due_at - self.connection.clock.wall())
 
     def _create_pager(self, choice: MessageFilter) -> MessagePager:
-        ids = [task_id.encode() for task_id in choice.ids or ()]
-        return MessagePager(self._server, ids, PAGE_MESSAGES if 0 < len(ids) < _PAGE_SIZE else _PAGE_SIZE)
+        ids = _ids_worth_searching(choice)
+        return MessagePager(self._server, ids, PAGE_MESSAGES if ids else _PAGE_SIZE)
 
     def _revoke_ready_pages(
         self, pager: MessagePager, queue: str, priority: int, choice: MessageFilter, until: float | None
@@ -133,9 +139,9 @@ class MessageEditingMixin:
         self, queue: str, entry: Sequence[bytes], choice: MessageFilter
     ) -> list[tuple[bytes, Any]]:
         found = []
-        ids = None if choice.ids is None else [task_id.encode() for task_id in choice.ids]
+        ids = _ids_worth_searching(choice)
         for member in entry:
-            if ids is not None and not any(task_id in member for task_id in ids):
+            if ids and not any(task_id in member for task_id in ids):
                 continue
             try:
                 payload = to_kombu_payload(
