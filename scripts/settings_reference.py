@@ -12,7 +12,10 @@ from pathlib import Path
 from typing import Any
 
 from celeriac.app.settings import SETTINGS
+from celeriac.cli.call_files import MAX_FILE_BYTES, MAX_RECORDS
 from celeriac.message.validation import LIMIT_BYTES
+from celeriac.records.conditions import MAX_SEARCH_CHARS
+from celeriac.redaction import MAX_TEXT_CHARS
 from celeriac.tasks.policy import TIME_LIMIT_S
 
 PAGE = Path(__file__).resolve().parents[1] / "docs" / "reference" / "settings.md"
@@ -69,6 +72,20 @@ def render_page() -> str:
         f"| a task with no configured time limit | killed after {TIME_LIMIT_S:g} s on `processes` and `prefork`; "
         "`task_time_limit=0` disables this |\n"
         f"| a compressed message | {LIMIT_BYTES // 2**20} MiB after decompression; larger ones are dead-lettered |\n"
+        "| a message, with its headers | [`max_size`](sending.md#message-size) when Celeriac sends it. "
+        "A worker runs any size that the broker holds, in about seven times as much memory |\n"
+        "| nesting | 400 levels in arguments, and Python's recursion limit in headers; "
+        "deeper messages are dead-lettered |\n"
+        "| a result | 512 MB on Redis, and 1 GB on SQLite and PostgreSQL; a larger one becomes a `BackendStoreError`. "
+        "Use [`[payloads]`](../how-to/large-values.md) |\n"
+        f"| a text in a stored exception, a traceback or a log line | {MAX_TEXT_CHARS:,} characters; "
+        "the middle is cut. Pickled exceptions and your own log formatters keep the whole text |\n"
+        "| a schedule | an interval of at least 10 ms. "
+        "A stored one has a name of up to 200 characters and 64 KiB of arguments |\n"
+        "| the number of stored schedules | none; beat is measured with 100,000 |\n"
+        f"| a file for `send --from` | {MAX_FILE_BYTES // 2**20} MiB and {MAX_RECORDS:,} records |\n"
+        f"| a search | {MAX_SEARCH_CHARS:,} characters in each filter |\n"
+        "| a console request | 4 MiB, and 1,000 task ids |\n"
     )
     return _HEAD + settings + _FROM_THE_PLAN + bounds
 

@@ -40,6 +40,8 @@ Severity = Literal["error", "warning"]
 
 #: The exit code for a configuration error that a restart cannot fix (EX_CONFIG in sysexits.h).
 CANNOT_START = 78
+#: A message can quote input of any size.
+_MAX_MESSAGE_CHARS = 16 * 1024
 
 
 def redacted(url: str) -> str:
@@ -75,13 +77,13 @@ class CeleriacError(Exception):
         is_not_found: bool = False,
     ) -> None:
         # Redact centrally, so that callers cannot forget to.
-        safe_message = redaction.sanitize(message)
+        safe_message = redaction.shortened(redaction.sanitize(message), _MAX_MESSAGE_CHARS)
         super().__init__(code, safe_message)
         self.code = code
         self.message = safe_message
-        self.at = None if at is None else redaction.sanitize_line(at)
+        self.at = None if at is None else redaction.shortened(redaction.sanitize_line(at), _MAX_MESSAGE_CHARS)
         self.known = tuple(map(redaction.sanitize_line, known))
-        self.fix = None if fix is None else redaction.sanitize(fix)
+        self.fix = None if fix is None else redaction.shortened(redaction.sanitize(fix), _MAX_MESSAGE_CHARS)
         self.is_permanent, self.is_not_found = is_permanent, is_not_found
 
     def __str__(self) -> str:

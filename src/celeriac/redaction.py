@@ -18,6 +18,9 @@ from typing import Any
 from urllib.parse import quote, unquote
 
 HIDDEN = "***"
+#: The longest text of an exception or a log record. Most log services drop or split longer ones.
+MAX_TEXT_CHARS = 256 * 1024
+_TRUNCATION_MARKER = " … (cut) … "
 
 _PASSWORDS = r"pass(?:word|wd|phrase|code)|pwd|requirepass|masterauth|authorization|api[_.-]?key"
 _KEYS = r"(?:access|account|secret|private|signing|encryption|shared)[_.-]?key"
@@ -300,3 +303,19 @@ def _encoded_forms_of_secret(secret: str) -> set[str]:
             repr(text)[1:-1],
         )
     }
+
+
+def truncate_middle(text: str, bytes_max: int) -> str:
+    """Truncate text in the middle, because the start and the end of a traceback are the most useful parts."""
+    encoded = text.encode("utf-8", "backslashreplace")
+    if len(encoded) <= bytes_max:
+        return encoded.decode()
+    half = (bytes_max - len(_TRUNCATION_MARKER.encode())) // 2
+    return (
+        encoded[:half].decode(errors="ignore") + _TRUNCATION_MARKER + encoded[-half:].decode(errors="ignore")
+    )
+
+
+def shortened(text: str, chars: int = MAX_TEXT_CHARS) -> str:
+    """Return text unchanged, or without its middle if it has more than `chars` characters. Redact it first."""
+    return text if len(text) <= chars else truncate_middle(text, chars)

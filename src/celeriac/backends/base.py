@@ -36,6 +36,7 @@ from celeriac.message import wire
 from celeriac.message.received import received_headers
 from celeriac.payloads import Note, payload_store_of
 from celeriac.payloads.results import reading_summaries, resolve_result, store_result
+from celeriac.redaction import shortened
 from celeriac.system.deadlines import DeadlineExceeded, deadline, time_left_s
 from celeriac.system.pool_process import SLOT
 
@@ -400,6 +401,15 @@ class ResultBackend(Backend):
 
     # Encoding and storage.
 
+    def prepare_exception(self, exc: BaseException, serializer: str | None = None) -> Any:
+        """Prepare an exception for storage, and shorten its very long texts. A pickled one stays whole."""
+        prepared = super().prepare_exception(exc, serializer)
+        if isinstance(prepared, dict):
+            prepared["exc_message"] = tuple(
+                shortened(part) if isinstance(part, str) else part for part in prepared["exc_message"]
+            )
+        return prepared
+
     def _store_result_for_each_batched_call(
         self, task_id: str, result: Any, state: str, traceback: str | None, request: Any
     ) -> None:
@@ -468,6 +478,8 @@ class ResultBackend(Backend):
         else:
             keep_s = _to_seconds(expires)
         compression = getattr(task, "result_compression", None) or self.compression
+        if isinstance(traceback, str):
+            traceback = shortened(traceback)
         payload = self.serialize_result_record(task_id, result, state, traceback, request)
         if compression and compression != NO_COMPRESSION:
             payload = compress_result(payload, compression)

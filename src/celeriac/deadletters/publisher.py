@@ -21,7 +21,7 @@ from celeriac.message import TaskMessage, wire
 from celeriac.message.codec import republishable
 from celeriac.publish.rescue import rescue
 from celeriac.publish.shared import SharedPublisher
-from celeriac.redaction import sanitize
+from celeriac.redaction import sanitize, truncate_middle
 from celeriac.security import message_before_decryption
 from celeriac.system.clock import SYSTEM, Clock
 from celeriac.system.deadlines import call_with_timeout
@@ -34,7 +34,6 @@ TRACEBACK_BYTES_MAX = 64 * 1024
 MESSAGE_BYTES_MAX = 8 * 1024
 #: A worker is killed five seconds after its stop timeout, and must have spooled all its letters by then.
 _STOPPING_TIMEOUT_S = 2.0
-_TRUNCATION_MARKER = "\n… (cut) …\n"
 
 
 class LetterPublisher:
@@ -185,14 +184,3 @@ def _safe_exception_message(exception: BaseException) -> str:
         return str(exception)
     except Exception:  # A broken __str__ must not prevent the dead letter.
         return f"<{type(exception).__qualname__} cannot be shown>"
-
-
-def truncate_middle(text: str, bytes_max: int) -> str:
-    """Truncate text in the middle, because the start and the end of a traceback are the most useful parts."""
-    encoded = text.encode("utf-8", "backslashreplace")
-    if len(encoded) <= bytes_max:
-        return encoded.decode()
-    half = (bytes_max - len(_TRUNCATION_MARKER.encode())) // 2
-    return (
-        encoded[:half].decode(errors="ignore") + _TRUNCATION_MARKER + encoded[-half:].decode(errors="ignore")
-    )

@@ -15,7 +15,7 @@ from contextlib import suppress
 from functools import cache
 from typing import Any
 
-from celeriac.redaction import escape_control_characters, redacted, redacted_values
+from celeriac.redaction import MAX_TEXT_CHARS, escape_control_characters, redacted, redacted_values, shortened
 
 _AT_MARGIN = re.compile(r"\n(?=\S)")
 
@@ -83,19 +83,19 @@ def _redact_text(text: str) -> str:
 
 
 def escaped_record(record: logging.LogRecord) -> logging.LogRecord:
-    """Return the record, or a copy of it whose text and traceback have passed through `escape_lines`."""
+    """Return the record, or a copy of it whose text and traceback are shortened and escaped."""
     text = record.getMessage()
-    if text.isprintable() and not record.exc_info:
+    if len(text) <= MAX_TEXT_CHARS and text.isprintable() and not record.exc_info:
         return record
     escaped = object.__new__(logging.LogRecord)
-    vars(escaped).update(vars(record), msg=escape_lines(text), args=())
+    vars(escaped).update(vars(record), msg=escape_lines(shortened(text)), args=())
     escaped.exc_text = escaped_traceback(record) or record.exc_text
     return escaped
 
 
 def escaped_traceback(record: logging.LogRecord) -> str:
-    """Return a record's redacted and escaped traceback, or "" if it has none."""
-    return "".join(escape_lines(redacted(part)) for part in _traceback_parts(record)).rstrip("\n")
+    """Return a record's redacted, shortened and escaped traceback, or "" if it has none."""
+    return "".join(escape_lines(shortened(redacted(part))) for part in _traceback_parts(record)).rstrip("\n")
 
 
 def escape_lines(text: str) -> str:

@@ -28,10 +28,12 @@ from celeriac.observe.stdio import install_logged_streams
 from celeriac.plan import LogFile, Logs, Plan
 from celeriac.plan.tables.observing import LogFormat
 from celeriac.redaction import (
+    MAX_TEXT_CHARS,
     escape_json_control_characters,
     redacted,
     redacted_values,
     sanitize_line,
+    shortened,
 )
 from celeriac.worker.task_lines import buffer_log_line
 
@@ -308,7 +310,13 @@ class JsonFormatter(logging.Formatter):
             content["extra"] = {
                 key: value for item in extra.items() for key, value in _redact_log_field(*item).items()
             }
-        return escape_json_control_characters(encode_json_record(content))
+        line = encode_json_record(content)
+        if len(line) > MAX_TEXT_CHARS:
+            for name in content.keys() & {"fields", "extra"}:
+                if len(text := encode_json_record({name: content[name]})) > MAX_TEXT_CHARS:
+                    content[name] = {"shortened": shortened(text)}
+            line = encode_json_record(content)
+        return escape_json_control_characters(line)
 
 
 def _redact_log_field(key: str, value: object) -> dict[str, Any]:

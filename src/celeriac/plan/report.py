@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import difflib
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from itertools import islice
 from typing import Protocol
 
@@ -20,6 +20,7 @@ _MAX_KNOWN = 30
 #: Fuzzy matching is slow for long names, and for a large plan with many problems.
 _MAX_FUZZY_MATCH_CHARS = 64
 _MAX_FUZZY_MATCH_NAMES = 1000
+_MAX_FUZZY_COMPARISONS = 20_000
 _MIN_SIMILARITY = 0.6
 
 
@@ -42,6 +43,7 @@ class ProblemReport:
         self._counts: Counter[Severity] = Counter()
         self._paths_with_errors: set[PlanPath] = set()
         self._omitted: Counter[Severity] = Counter()
+        self._comparisons = 0
 
     def add(
         self,
@@ -71,6 +73,16 @@ class ProblemReport:
             severity=severity,
         )
         self._store_problem(self.places.line_number_for_sorting(path), problem)
+
+    def suggest(self, name: str, known: Collection[str], otherwise: str) -> str:
+        """Like `spelling_suggestion_or_fix`, for names that the plan or the app defines, which may be thousands.
+
+        Only the first problems get a suggestion, so that the time does not grow with the product of both numbers.
+        """
+        if self._comparisons >= _MAX_FUZZY_COMPARISONS:
+            return otherwise
+        self._comparisons += min(len(known), _MAX_FUZZY_MATCH_NAMES)
+        return spelling_suggestion_or_fix(name, known, otherwise)
 
     def has_error_at(self, path: PlanPath) -> bool:
         """Return whether an error was found at `path` or below."""

@@ -25,6 +25,8 @@ from celeriac.records.schema import letters, runs
 T = TypeVar("T")
 Columns = ReadOnlyColumnCollection[str, Any]
 Sql = ColumnElement[bool]
+#: SQLite refuses a pattern of more than 50,000 bytes, and a character can take four.
+MAX_SEARCH_CHARS = 10_000
 MERGED_MARK = '"merged_into":'
 
 
@@ -33,6 +35,7 @@ def given_conditions(wanted: msgspec.Struct, known: Mapping[str, T]) -> Iterator
 
     Raises:
         RecordsError: If such a field has no entry. Without its condition, the filter would match more tasks.
+            Also if its text is too long.
     """
     unfiltered = type(wanted)()
     for name in wanted.__struct_fields__:
@@ -44,6 +47,12 @@ def given_conditions(wanted: msgspec.Struct, known: Mapping[str, T]) -> Iterator
                 "RECORD-015",
                 f'the condition "{name}" cannot be evaluated here. Nothing was changed.',
                 fix="search without it, and select the tasks by id",
+            )
+        if isinstance(value, str) and len(value) > MAX_SEARCH_CHARS:
+            raise RecordsError(
+                "RECORD-016",
+                f'the condition "{name}" has {len(value):,} characters, and the limit is {MAX_SEARCH_CHARS:,}.',
+                fix="search for a part of it",
             )
         yield known[name], value
 

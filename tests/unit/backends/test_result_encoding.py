@@ -27,3 +27,13 @@ def test_a_success_is_written_as_celery_writes_it(backend, result, about):
     written = backend.written("one", result, states.SUCCESS, None, request)
     assert TIME.sub("", written) == TIME.sub("", stock)
     assert len(TIME.findall(written)) == 1
+
+
+def test_huge_exception_keeps_its_class_its_ends_and_its_other_arguments(backend):
+    text = f"start {'x' * 10**6} end"
+    backend.mark_as_failure("one", error := KeyError(text, 7), traceback=f"Traceback: {text}")
+    stored = backend.get_task_meta("one")
+    assert (type(stored["result"]), stored["result"].args[1], error.args[0]) == (KeyError, 7, text)
+    for kept in (stored["result"].args[0], stored["traceback"]):
+        assert re.search(r"start x+ … \(cut\) … x+ end$", kept)
+        assert len(kept) <= 256 * 1024

@@ -90,3 +90,16 @@ def test_flag_that_is_off_does_not_select_every_task(console, flag):
     app_of(client.plan).send_task("shop.other")
     response = client.post("/tasks/cancel", json={flag: False})
     assert (response.status_code, "CONSOLE-047" in response.text) == (400, True)
+
+
+@pytest.mark.parametrize("name", ["q", "task", "worker"])
+def test_longest_search_works_and_a_longer_one_is_refused(console, name):
+    client = console(records=Records())
+    done = (RunEvent(time.time(), "succeeded", "web-1@host"),)
+    record(
+        client.plan,
+        Run(task_id="done", history=done, description=Description(True, 1.0, "shop.other", "low")),
+    )
+    assert client.get("/tasks", params={name: "%" * 5_000 + "€" * 4_990}).status_code == 200
+    response = client.get("/tasks", params={name: "x" * 50_001})
+    assert (response.status_code, "RECORD-016" in response.text) == (400, True)

@@ -10,8 +10,9 @@ from celery import Celery
 from kombu.exceptions import OperationalError
 
 from celeriac.deadletters import LetterPublisher, letter_from_message
-from celeriac.deadletters.publisher import MESSAGE_BYTES_MAX, TRACEBACK_BYTES_MAX, truncate_middle
+from celeriac.deadletters.publisher import MESSAGE_BYTES_MAX, TRACEBACK_BYTES_MAX
 from celeriac.message import wire
+from celeriac.redaction import truncate_middle
 
 
 def test_dead_letter_is_the_original_message_with_a_failure_record(bench):

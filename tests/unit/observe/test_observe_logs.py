@@ -294,3 +294,17 @@ def test_only_celeriacs_formatters_escape_and_indent(heard):
     record = heard("%s", "\x1b[2J\nERROR forged")
     assert HumanFormatter().format(record).endswith("\\x1b[2J\n  ERROR forged")
     assert logging.Formatter().format(record) == "\x1b[2J\nERROR forged"
+
+
+@pytest.mark.parametrize("formatter", [HumanFormatter(), JsonFormatter()])
+def test_huge_record_is_written_without_its_middle(
+    heard: Callable[..., logging.LogRecord], formatter: logging.Formatter
+) -> None:
+    text = f"start {'1 ' * 200_000} end"
+    for options in ({"message": text}, {"exc_info": ValueError(text)}, {"extra": {"body": text}}):
+        record = heard(**{"message": "short", **options})
+        line = formatter.format(record)
+        assert len(line) < 257 * 1024
+        if isinstance(formatter, JsonFormatter):
+            assert all(part in str(json.loads(line)) for part in ("start 1", "(cut)", " end"))
+    assert heard(text).getMessage() == text

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from celeriac.errors import PlanError
-from celeriac.plan import read_plan
+from celeriac.plan import read_plan, report
 from celeriac.plan.suggestions import _EQUIVALENTS
 
 TABLES = {
@@ -74,3 +74,18 @@ def test_syntax_error_names_pasted_character(tmp_path, line, cause, ending):
 def test_characters_in_strings_and_comments_are_not_blamed(tmp_path):
     error = first_error(tmp_path, '[celeriac]\nname = "\u201cshop\u201d" oops # it\u2019s here\n')
     assert "U+" not in error.message
+
+
+def test_spelling_suggestions_have_a_budget_for_the_whole_plan(tmp_path, monkeypatch):
+    compared = []
+    monkeypatch.setattr(report, "_similarity", lambda *names: compared.append(names) or 1.0)
+    queues = "".join(f"[queues.q{number}]\n" for number in range(500))
+    error = first_error(tmp_path, f"{queues}[pools.p]\nqueues = {[f'w{number}' for number in range(500)]}")
+    assert error.fix.startswith('write "q')
+    assert error.problems[-1].message == "there are 400 more problems."
+    assert len(compared) == 20_000
+
+
+def test_error_does_not_repeat_a_huge_name():
+    name = "n" * 100_000
+    assert len(str(PlanError("PLAN-012", f"no {name}", at=name, fix=f"add {name}"))) < 50_000

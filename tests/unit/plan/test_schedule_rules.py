@@ -74,3 +74,7 @@ def test_moments_zones_and_places_are_read() -> None:
     assert not is_known_time_zone("posixrules/../UTC")
     assert parse_coordinates(" 52.52 ,-13.4") == (52.52, -13.4)
     assert parse_coordinates("nan, 1") is None
+
+
+def test_interval_must_be_at_least_ten_milliseconds() -> None:
+    assert (codes(every="1ms"), codes(every="10ms")) == (["PLAN-285"], [])

@@ -306,6 +306,7 @@ def _build_task_query(context: ConsoleContext, request: PageRequest, filters: Ma
         searches_errors=not privacy.hides_error_messages(),
         can_reveal=privacy.can_reveal,
     )
+    filters_of(query)  # An error during the search would be reported as an outage.
     return context.search.resolve_key(query)
 
 

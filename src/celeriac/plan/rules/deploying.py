@@ -10,7 +10,7 @@ from collections import Counter
 from celeriac.plan.brokers import is_host_local_store
 from celeriac.plan.model import Plan
 from celeriac.plan.needs import has_only_loopback_hosts
-from celeriac.plan.report import PlanPath, ProblemReport, spelling_suggestion_or_fix, truncate_text
+from celeriac.plan.report import PlanPath, ProblemReport, truncate_text
 from celeriac.plan.stores import stores_of
 from celeriac.plan.tables.deploying import Deploy
 from celeriac.plan.tables.queues import Pool, Replicas, Resources
@@ -302,7 +302,7 @@ def _check_custom_service_names(report: ProblemReport, plan: Plan) -> None:
                 "PLAN-114",
                 f'"{truncate_text(name)}" is not a process of the plan.',
                 known=known,
-                fix=spelling_suggestion_or_fix(name, known, "name a pool or a service of the plan"),
+                fix=report.suggest(name, known, "name a pool or a service of the plan"),
             )
         elif not _LABEL.match(title):
             report.add(

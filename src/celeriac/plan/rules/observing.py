@@ -7,7 +7,7 @@ import re
 from celeriac.plan.brokers import capabilities_of
 from celeriac.plan.model import Plan
 from celeriac.plan.needs import is_loopback
-from celeriac.plan.report import PlanPath, ProblemReport, spelling_suggestion_or_fix, truncate_text
+from celeriac.plan.report import PlanPath, ProblemReport, truncate_text
 from celeriac.plan.rules.names import NAME
 from celeriac.plan.tables.observing import Flower, Metrics, is_webhook
 from celeriac.plan.topology import parse_host_and_port
@@ -157,7 +157,7 @@ def _check_flower_pools_are_declared(
                 "PLAN-077",
                 f'Flower is configured to show pool "{truncate_text(pool)}", which is not declared.',
                 known=plan.pools,
-                fix=spelling_suggestion_or_fix(pool, plan.pools, f"add [pools.{truncate_text(pool)}]"),
+                fix=report.suggest(pool, plan.pools, f"add [pools.{truncate_text(pool)}]"),
             )
 
 

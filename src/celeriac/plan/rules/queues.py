@@ -8,7 +8,7 @@ from collections.abc import Collection
 from fnmatch import fnmatchcase
 
 from celeriac.plan.model import Plan, is_glob
-from celeriac.plan.report import PlanPath, ProblemReport, spelling_suggestion_or_fix, truncate_text
+from celeriac.plan.report import PlanPath, ProblemReport, truncate_text
 from celeriac.plan.tables.tasks import Policy
 
 #: Database URLs that the outbox supports.
@@ -24,10 +24,11 @@ def validate_queues_and_routing(
     _check_pool_queues_are_declared_and_distinct(plan, report)
     _check_queues_have_consumers(plan, report)
     _check_dead_letter_queue_is_not_task_queue(plan, report)
+    own_names = application_task_names(task_names or ())
     for glob, policy in plan.tasks.items():
         _check_task_policy_queue_is_declared(plan, report, glob, policy)
         if task_names is not None:
-            _check_glob_matches_a_task(report, glob, task_names)
+            _check_glob_matches_a_task(report, glob, task_names, own_names)
     _check_dead_letter_handler_is_registered_task(plan, report, task_names)
     _check_spool_settings(plan, report)
     _check_outbox_database_url(plan, report)
@@ -73,9 +74,7 @@ def _check_pool_queues_are_declared_and_distinct(plan: Plan, report: ProblemRepo
                     "PLAN-012",
                     f'pool "{truncate_text(name)}" reads queue "{truncate_text(queue)}", which is not declared.',
                     known=plan.queues,
-                    fix=spelling_suggestion_or_fix(
-                        queue, plan.queues, f"add [queues.{truncate_text(queue)}]"
-                    ),
+                    fix=report.suggest(queue, plan.queues, f"add [queues.{truncate_text(queue)}]"),
                 )
             elif counts[queue] > 1:
                 counts[queue] = 0
@@ -130,24 +129,22 @@ def _check_task_policy_queue_is_declared(
             f'tasks matching "{truncate_text(glob)}" are routed to queue "{truncate_text(policy.queue)}", '
             "which is not declared.",
             known=plan.queues,
-            fix=spelling_suggestion_or_fix(
-                policy.queue, plan.queues, f"add [queues.{truncate_text(policy.queue)}]"
-            ),
+            fix=report.suggest(policy.queue, plan.queues, f"add [queues.{truncate_text(policy.queue)}]"),
         )
 
 
-def _check_glob_matches_a_task(report: ProblemReport, glob: str, task_names: Collection[str]) -> None:
-    if glob in task_names or any(fnmatchcase(name, glob) for name in task_names):
+def _check_glob_matches_a_task(
+    report: ProblemReport, glob: str, task_names: Collection[str], own_names: list[str]
+) -> None:
+    if glob in task_names or (is_glob(glob) and any(fnmatchcase(name, glob) for name in task_names)):
         return
     problem = "matches no task" if is_glob(glob) else "is not a registered task"
     report.add(
         ("tasks", glob),
         "PLAN-024",
         f'"{truncate_text(glob)}" {problem}.',
-        known=application_task_names(task_names),
-        fix=spelling_suggestion_or_fix(
-            glob, task_names, "import the module that defines it, or remove this policy"
-        ),
+        known=own_names,
+        fix=report.suggest(glob, task_names, "import the module that defines it, or remove this policy"),
     )
 
 
@@ -163,7 +160,7 @@ def _check_dead_letter_handler_is_registered_task(
             "PLAN-084",
             f'there is no task "{truncate_text(handler)}" to handle dead letters.',
             known=names,
-            fix=spelling_suggestion_or_fix(handler, names, "import the module that defines the task"),
+            fix=report.suggest(handler, names, "import the module that defines the task"),
         )
 
 

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Collection
+from datetime import timedelta
 
 from celeriac.plan.model import Plan
-from celeriac.plan.report import PlanPath, ProblemReport, spelling_suggestion_or_fix, truncate_text
+from celeriac.plan.report import PlanPath, ProblemReport, truncate_text
 from celeriac.plan.rules.addresses import has_shared_broker_but_local_coordination
 from celeriac.plan.rules.queues import application_task_names, is_queue_declared
 from celeriac.plan.tables.schedules import Schedule
@@ -13,14 +14,24 @@ from celeriac.plan.times import cron_validation_error, is_known_time_zone, parse
 
 #: The keys that determine when a schedule runs.
 TRIGGER_KEYS = ("cron", "every", "at", "sun")
+#: Beat does not wake more often than this.
+_SHORTEST_INTERVAL = timedelta(milliseconds=10)
 
 
 def validate_schedules(plan: Plan, report: ProblemReport, task_names: Collection[str] | None) -> None:
     """Report schedules with an invalid trigger, an unknown task or an undeclared queue."""
+    own_names = application_task_names(task_names or ())
     for name, schedule in plan.schedules.items():
         path = ("schedules", name)
         _check_schedule_trigger(report, path, schedule)
-        _check_scheduled_task_is_registered(report, path, schedule, task_names)
+        if not schedule.task or (task_names is not None and schedule.task not in task_names):
+            report.add(
+                (*path, "task"),
+                "PLAN-052",
+                f'there is no task "{truncate_text(schedule.task)}" to send.',
+                known=own_names,
+                fix=report.suggest(schedule.task, own_names, "import the module that defines the task"),
+            )
         if schedule.queue is not None and not is_queue_declared(plan, report, schedule.queue):
             report.add(
                 (*path, "queue"),
@@ -28,7 +39,7 @@ def validate_schedules(plan: Plan, report: ProblemReport, task_names: Collection
                 f'schedule "{truncate_text(name)}" sends to queue "{truncate_text(schedule.queue)}", '
                 "which is not declared.",
                 known=plan.queues,
-                fix=spelling_suggestion_or_fix(
+                fix=report.suggest(
                     schedule.queue, plan.queues, f"add [queues.{truncate_text(schedule.queue)}]"
                 ),
             )
@@ -64,6 +75,13 @@ def _check_schedule_trigger(report: ProblemReport, path: PlanPath, schedule: Sch
             "PLAN-051",
             f'"{truncate_text(schedule.cron or "")}" is not a valid cron expression: {cron_error}.',
             fix='write minute, hour, day of month, month and day of week, like "0 9 * * mon-fri"',
+        )
+    if schedule.every is not None and schedule.every < _SHORTEST_INTERVAL:
+        report.add(
+            (*path, "every"),
+            "PLAN-285",
+            f'schedule "{truncate_text(str(path[1]))}" would run more than 100 times a second.',
+            fix='write an interval of at least "10ms"; the unit for minutes is "m"',
         )
     _check_one_off_schedule_time(report, path, schedule)
     _check_time_zone(report, path, schedule)
@@ -128,18 +146,3 @@ def _check_solar_schedule_coordinates(report: ProblemReport, path: PlanPath, sch
 
 def _describe_missing_or_invalid_coordinates(place: str | None) -> str:
     return "it is not set" if place is None else f'"{truncate_text(place)}" is invalid'
-
-
-def _check_scheduled_task_is_registered(
-    report: ProblemReport, path: PlanPath, schedule: Schedule, task_names: Collection[str] | None
-) -> None:
-    known = task_names is None or schedule.task in task_names
-    if not schedule.task or not known:
-        names = application_task_names(task_names or ())
-        report.add(
-            (*path, "task"),
-            "PLAN-052",
-            f'there is no task "{truncate_text(schedule.task)}" to send.',
-            known=names,
-            fix=spelling_suggestion_or_fix(schedule.task, names, "import the module that defines the task"),
-        )
