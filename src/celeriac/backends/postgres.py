@@ -51,17 +51,17 @@ class PostgresBackend(SqlBackend):
     ) -> None:
         """Call `write` soon, and before the running task's message is acknowledged.
 
-        It receives this backend and the buffered results, and returns whether it has passed them to `write_along`.
+        It receives this backend and the buffered results, and returns whether `store_with_query` has stored them.
         Otherwise, they are stored after it. It is repeated for as long as it raises `ResultsUnavailable`.
         `entry` describes it in the journal of the buffer.
         """
         BUFFER.defer_write(JointWrite(self, write), entry)
 
-    def write_along(
+    def store_with_query(
         self, outcomes: Sequence[PendingResultWrite], query: str, *parameters: str | bytes
     ) -> None:
         """Store the outcomes of distinct tasks, and run a query of the broker, with one commit."""
-        self._report_refused(self._notifier.database.write_along(outcomes, query, *parameters))
+        self._report_refused(self._notifier.database.store_with_query(outcomes, query, *parameters))
 
     def as_uri(self, include_password: bool = False) -> str:
         """Return the URL for a worker's banner. Celery's own method cannot parse one with several hosts."""

@@ -202,7 +202,7 @@ class PostgresDatabase:
                 refused += _announce(session, batch, *msgspec.json.decode(reply))
         return refused
 
-    def write_along(
+    def store_with_query(
         self, outcomes: Sequence[PendingResultWrite], query: str, *parameters: str | bytes
     ) -> list[PendingResultWrite]:
         """Like `write`, in the statement of a query that has the parameters $1, $2 and so on, and one row."""

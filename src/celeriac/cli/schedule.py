@@ -219,7 +219,7 @@ def show_next_runs(project: Project, names: Sequence[str], count: int, as_json: 
         return
     now = time.time()
     print_table(
-        ["schedule", "slot", "in"],
+        ["schedule", "occurrence", "in"],
         [
             (upcoming.name, _format_time_in_zone(slot, upcoming.zone), format_elapsed_seconds(slot - now))
             for upcoming in found
@@ -283,7 +283,7 @@ def _backfill(
         for it in found
     ]
     if rows:
-        print_table(["slot", "earlier run", "action", "task id"], rows)
+        print_table(["occurrence", "earlier run", "action", "task id"], rows)
     echo(f"{done} {sum(it.is_selected for it in found)} of {format_count(len(found), 'past occurrence')}")
     if unknown := sum(it.state == "unknown" for it in found):
         advice = "" if flags["again"] else "; pass --again to include them"

@@ -146,20 +146,15 @@ def detect_changes(rows: Sequence[ActivityRow], now: float, *, with_leads: bool 
             change = _find_change(signal, own, totals, timeline, now)
             if change and signal.name in ("drop", "wait", "slower", "faster"):
                 change = _with_steadiness(change, totals, timeline)
-            if signal in (FAILURES, SLOWER) or (
-                change and signal.name not in ("crashes", "unfinished") and signal.kind == "share"
-            ):
+            is_share = signal.kind == "share" and signal.name not in ("crashes", "unfinished")
+            if signal in (FAILURES, SLOWER) or (change and is_share):
                 change = _concentrate(signal, change, pairs.get(task, []), workers, now) or change
                 change = change and replace(change, has_new_workers=_has_new_workers(change, workers))
-            # A task that polls retries itself without an exception.
-            if change and not (
-                signal is FAILURES
-                and change.before is None
-                and not (change.recent.error or change.recent.failed)
-            ):
-                known = changes.get((task, signal.name))
-                if known is None or (signal is SENDS and known.before is None):
-                    changes[task, signal.name] = replace(change, is_lead=change.is_lead or signal in LEADS)
+            if change is None or (signal is FAILURES and _is_only_polling(change)):
+                continue
+            known = changes.get((task, signal.name))
+            if known is None or (signal is SENDS and known.before is None):
+                changes[task, signal.name] = replace(change, is_lead=change.is_lead or signal in LEADS)
     waits = sorted(
         (each for each in changes.values() if each.signal == "wait"),
         key=lambda each: (not each.is_lead, each.affected),
@@ -173,6 +168,11 @@ def detect_changes(rows: Sequence[ActivityRow], now: float, *, with_leads: bool 
                 )
     found = (change for change in changes.values() if with_leads or not change.is_lead)
     return sorted(found, key=lambda change: (-change.affected, change.task))
+
+
+def _is_only_polling(change: Change) -> bool:
+    """Return whether a task's apparent failures are retries without an exception."""
+    return change.before is None and not (change.recent.error or change.recent.failed)
 
 
 def find_failing_tasks(rows: Sequence[ActivityRow], now: float, percent: int) -> Iterator[Change]:

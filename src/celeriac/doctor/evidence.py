@@ -342,7 +342,7 @@ class _Inquiry:
         return [(each, each.run.mishap.exception_name or "") for each in records if each.run.mishap]
 
     def _task_errors(self) -> Iterator[_Clue]:
-        """Locate the error that a finding quotes, or else report a new error that is too rare to be a change."""
+        """Yield the most common error of the recent failed calls, with the line of code that raised it."""
         if (common := most_common_error(self._failed_runs())) is None:
             return
         tasks = sorted({each.run.description.task or "a task" for each in common.records})

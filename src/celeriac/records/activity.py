@@ -245,6 +245,6 @@ def _count_event(activity: Activity, record: RunRecord, position: int, event: Ru
         activity.failed += state == "failed"
         activity.retried += state == "retrying"
         activity.first_failures += (event.attempt or 1) == 1
-        mishap = record.run.mishap
-        error = detail.retried_on if state == "retrying" else mishap.exception_name if mishap else None
+        raised = record.run.mishap and record.run.mishap.exception_name
+        error = detail.retried_on if state == "retrying" else raised
         activity.error = (error or activity.error)[:_NAME_CHARS]

@@ -190,7 +190,7 @@ class RunError(msgspec.Struct, frozen=True, array_like=True):
 class Run(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     """The recorded data of one task. `history` is sorted, has no duplicates and is never empty.
 
-    `key` is the key that an event has reported. Only its digest is stored, so it is None after merging or reading.
+    `mishap` is its last exception. `key` is stored only as a digest, so it is None after merging or reading.
     """
 
     task_id: Public[str]

@@ -27,7 +27,7 @@ class DeferringBackend(Protocol):
     def write_with_outcome(self, write: Callable[[Any, Sequence[Any]], bool], entry: object) -> None:
         """Call `write` with this backend and its buffered results, before their messages are acknowledged."""
 
-    def write_along(self, outcomes: Sequence[Any], query: str, *parameters: str | bytes) -> None:
+    def store_with_query(self, outcomes: Sequence[Any], query: str, *parameters: str | bytes) -> None:
         """Store outcomes and run a query of the broker, with one commit."""
 
 
@@ -36,7 +36,7 @@ class DeferredSend(NamedTuple):
 
     Attributes:
         sender: Identifies the batch together with `number`, which grows with each batch.
-        along: If set, the send must be made with this `write_along`, which also stores results.
+        along: If set, the send must be made with this `store_with_query`, which also stores results.
     """
 
     sender: str
@@ -115,7 +115,7 @@ class DeferredFollowUps(Generic[Message]):
                 self._unconfirmed = batch = self._waiting.copy()
                 self._waiting.clear()
             if batch:
-                along = partial(store.write_along, outcomes) if outcomes else None
+                along = partial(store.store_with_query, outcomes) if outcomes else None
                 self._attempt(batch, DeferredSend(self._sender, self._number, is_retry=False, along=along))
                 self._unconfirmed = []
             return bool(batch and outcomes)

@@ -27,11 +27,8 @@ def describe_recorded_state(record: RunRecord, *, is_broker_seen: bool) -> Verdi
     name = record.run.description.task or "The task"
     outcome = record.outcome
     when = format_local_time(outcome.ended_at)
-    error = (
-        f": {strip_final_punctuation(record.run.mishap.error)}"
-        if record.run.mishap and record.run.mishap.error
-        else ""
-    )
+    raised = record.run.mishap and record.run.mishap.error
+    error = f": {strip_final_punctuation(raised)}" if raised else ""
     match outcome.state:
         case "succeeded":
             result = "" if record.detail("result") else "; its result is not kept"

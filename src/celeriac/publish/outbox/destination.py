@@ -64,12 +64,12 @@ class CallerConnection(NamedTuple):
             caller_url = parse_url(self.source.render_as_string(hide_password=False))
         except ValueError:
             return False
+        defaults, ignored = {"port": "5432"}, {"password": ""}
+        caller_options = defaults | caller_url.options | ignored
+        plan_options = defaults | plan_url.options | ignored
         # An engine can change its database in code, so its URL alone is not proof.
-        ignored = {"password": ""}
-        is_same = {"port": "5432"} | caller_url.options | ignored == {
-            "port": "5432"
-        } | plan_url.options | ignored
-        return is_same and self.kind == "postgresql" and database_name == plan_url.options.get("dbname")
+        is_same_database = self.kind == "postgresql" and database_name == plan_options.get("dbname")
+        return is_same_database and caller_options == plan_options
 
 
 class OutboxTableLocator:
