@@ -1,5 +1,8 @@
 # `make docs` builds the site with Zensical, after scripts/build_site.py has collected the pages in docs_dir.
 site_name: Celeriac
+site_description: The production platform for Celery
+# llms.txt has absolute links, so set SITE_URL to the address at which the site will be published.
+site_url: !ENV [SITE_URL, "http://localhost:8000/"]
 docs_dir: build/site-source
 site_dir: build/site
 use_directory_urls: false
@@ -153,6 +156,16 @@ nav:
       - SECURITY.md
 plugins:
   - search
+  # Writes llms.txt for coding assistants, and a Markdown copy of each page that it lists.
+  - llmstxt:
+      markdown_description: >-
+        Celeriac runs ordinary Celery tasks. One file, the plan (celeriac.toml), declares their queues, workers,
+        retries, limits and schedules. Run `celeriac check` after changing it.
+      sections:
+        Overview: [README.md, docs/getting-started.md, docs/concepts.md, docs/adopt.md, docs/why.md, docs/systems.md]
+        Production: [docs/production.md, docs/reliability.md, docs/tested.md, docs/performance.md, docs/runbooks.md, docs/upgrading.md]
+        How-to guides: [docs/how-to/*.md]
+        Reference: [docs/reference/*.md]
   # Former addresses of pages and sections. Alert rules from earlier releases link to docs/runbooks/.
   - redirects:
       redirect_maps:
