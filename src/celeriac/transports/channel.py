@@ -184,6 +184,10 @@ class LeasingChannel(AckingChannel, DispatchingChannel, Channel):
     def poll_interval_s(self) -> float:
         return self._delivery.poll_interval_s
 
+    @property
+    def seconds_until_poll(self) -> float:
+        return self._delivery.seconds_until_poll
+
     def run_periodic_maintenance(self) -> None:
         """Requeue stalled prefetched messages, write acks and notice lost messages. The lease thread calls this."""
         self._delivery.requeue_stalled_prefetched()

@@ -132,6 +132,11 @@ class MessageDeliverer(ABC, Generic[Item]):
             else self._idle_poll_s
         )
 
+    @property
+    def seconds_until_poll(self) -> float:
+        """What is left of the polling interval. A full consumer cannot poll, and starts another interval."""
+        return (self._polled_at - time.monotonic()) % self.poll_interval_s
+
     def request_fetch(self) -> None:
         """Make the next event loop iteration fetch messages from the broker."""
         self._should_fetch = True
