@@ -153,6 +153,17 @@ def test_a_workflow_runs_once_although_its_send_is_repeated(shop, double, total,
 
 
 @on_one_store
+def test_a_call_with_too_many_children_sends_none(shop, double, monkeypatch):
+    monkeypatch.setattr(calls, "MAX_CHILDREN", 2)
+    parent = shop.task(lambda numbers: call("work", group(double.s(number) for number in numbers)))
+    allowed, refused = parent.delay([1, 2]), parent.delay([3, 4, 5])
+    shop.drain()
+    assert (allowed.get(timeout=0), sorted(shop.ran)) == ([2, 4], [1, 2])
+    with pytest.raises(StepError, match="it has 3 tasks, and the limit is 2"):
+        refused.get(timeout=0)
+
+
+@on_one_store
 def test_calls_work_in_loops_recursively_and_side_by_side_when_interrupted(shop, double):
     CHECKPOINT_LISTENERS.append(lambda checkpoint: True)
 

@@ -38,6 +38,8 @@ from celeriac.steps.suspending import LOOK_EVERY_S, Wait
 
 #: A parent under a permit wakes after this time to look for a deadlock, and again whenever its wait has doubled.
 _DEADLOCK_CHECK_S = 60.0
+#: The parent holds all of a call's signatures and results in memory.
+MAX_CHILDREN = 100_000
 
 
 def call(
@@ -237,6 +239,10 @@ class _CallStep:
         """
         steps, run = self._steps, self._steps.session.run
         workflow, before = self._prepare(key), steps.journal.find(entry.name)
+        # A call that an earlier release has begun to send must be completed.
+        if is_first and len(workflow.tasks) > MAX_CHILDREN:
+            problem = f"it has {len(workflow.tasks):,} tasks, and the limit is {MAX_CHILDREN:,}"
+            raise misuse(self._name, problem, "call them in parts, in celeriac.for_each(…, batch=1000)")
         unsent = Call(
             workflow.children,
             self._member_digests,
