@@ -11,7 +11,7 @@ import threading
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import IO, Any
+from typing import IO, Any, NamedTuple
 
 import msgspec
 from msgspec.structs import replace
@@ -258,14 +258,7 @@ def adopt_project(
     all_lines = find_celery_command_lines(folder)
     location = find_app_location(folder, app_path, all_lines)
     on_found(location.root)
-    lines = [
-        line
-        for line in all_lines
-        if line.app is None
-        or line.app.partition(":")[0] in location.path
-        # The module that replaces a launcher has another name than the app that it imports.
-        or (line.launcher is not None and app_path is not None)
-    ]
+    lines = [line for line in all_lines if _starts_app(line, location, is_named=app_path is not None)]
     request = SnapshotRequest(
         app=location.path,
         includes=tuple(dict.fromkeys([*includes, *_collect_cli_option_values(lines, "include")])),
@@ -273,68 +266,17 @@ def adopt_project(
         queues=_collect_cli_option_values(lines, "queues"),
         allow_connections=allow_connections,
     )
-    environ = _django_settings_variable(lines)
-
-    def snapshot_without_plan() -> AppSnapshot:
-        return snapshot_app_in_subprocess(location.root, request, environ=environ, deadline_s=timeout_s)
-
-    before = snapshot_without_plan()
-    urls, url_variables = _urls_from_global_options(before, lines)
-    if urls:
-        environ |= urls
-        before = snapshot_without_plan()
-    _require_supported_broker(before, location)
-    pools = draft_pools_from_worker_commands(before, lines)
-    variables = url_variables | _find_env_variables_supplying_urls(
-        before, location.root, request, timeout_s, environ
-    )
+    project = _Project(location, lines, request, timeout_s)
+    before, pools, draft = project.before, project.pools, project.draft_plan()
+    differences, unstable = project.compare(draft)
     launched = [line for line in lines if line.launcher]
-
-    def draft_plan_and_snapshot_app(
-        pins: Mapping[str, Any], request: SnapshotRequest
-    ) -> tuple[str, AppSnapshot]:
-        beats = int(_project_uses_beat(before, lines))
-        text = render_plan_toml(
-            before,
-            location.path,
-            pools,
-            pins,
-            beats=beats,
-            imports=request.includes,
-            environ=variables,
-            django_settings=environ.get(DJANGO_SETTINGS_VARIABLE) if before.is_django else None,
-        )
-        return text, _snapshot_app_with_draft_plan(text, location.root, request, before, timeout_s)
-
-    _, unpinned = draft_plan_and_snapshot_app({}, request)
-    pins = settings_needed_to_preserve_behaviour(
-        before, unpinned, has_pool_limits=any("time_limit" in pool.values for pool in pools)
-    )
-    from_options = {
-        name: value for name, value in settings_from_options(lines).items() if name not in before.own
-    }
-    text, after = draft_plan_and_snapshot_app(pins | from_options, replace(request, compares_schedules=True))
-    differences = [
-        difference
-        for difference in compare_app_snapshots(before, after, location.root)
-        if difference.what not in from_options
-    ]
-    unstable: list[str] = []
-    if differences:
-        # A value that also differs between two imports without the plan was not changed by the plan.
-        control = snapshot_without_plan()
-        unstable = [difference.what for difference in compare_app_snapshots(before, control, location.root)]
     sender_line, sender_file = _adopt_statement_for_senders(before, is_launched=bool(launched))
-    plan_file, tried = save(location.root, text), None
+    plan_file, tried = save(location.root, draft.text), None
     if plan_file is not None and sender_line is not None:
-        django_settings = before.django_settings if before.is_django else None
-        trial = Trial(
-            root=str(location.root), django_settings=django_settings, line=sender_line, file=sender_file
-        )
-        variables = environ | _url_variables_of_plan(text, before)
-        tried = _try_edit(replace(request, trial=trial), after, plan_file, variables, timeout_s)
+        tried = project.try_edit(draft, plan_file, sender_line, sender_file)
+    other_apps = [line for line in all_lines if line not in lines]
     return AdoptionResult(
-        text=text,
+        text=draft.text,
         folder=location.root,
         app=location.path,
         found_at=location.at,
@@ -346,87 +288,164 @@ def adopt_project(
             *_report_skipped_launcher_setup(before, launched, app_path),
             *_report_workers_with_unknown_queues(lines),
             *find_deployment_differences(before, lines, pools, find_node_references(folder), location.root),
-            *(difference for difference in differences if difference.what not in unstable),
-            *(
-                ConfigDifference(what=problem.rstrip("."), before="planned", after="not in effect", fix=fix)
-                for problem, fix in after.unapplied
-            ),
+            *differences,
             *(tried or ()),
-            *_report_next_calls(after),
-            *_report_queries_of_delayed_tasks(folder, pins),
+            *_report_next_calls(draft.app),
+            *_report_queries_of_delayed_tasks(folder, draft.settings),
         ],
         omissions=[
-            *list_second_apps(after),
-            *list_unset_variables(text),
-            *list_omissions(
-                before,
-                lines,
-                pools,
-                other_apps=[line for line in all_lines if line not in lines],
-                carried=environ,
-            ),
+            *list_second_apps(draft.app),
+            *list_unset_variables(draft.text),
+            *list_omissions(before, lines, pools, other_apps=other_apps, carried=project.environ),
         ],
         advice=advice_on_requirements(before, location.root)
-        + collect_advice(before, lines, pools, pins | from_options, unstable),
+        + collect_advice(before, lines, pools, draft.settings, unstable),
         connected=before.connected,
         sender_line=sender_line,
         sender_file=sender_file,
         is_line_tried=tried is not None,
-        next_calls=after.next_calls.count,
-        not_compared=[redacted(reason) for reason in after.next_calls.not_compared],
+        next_calls=draft.app.next_calls.count,
+        not_compared=[redacted(reason) for reason in draft.app.next_calls.not_compared],
     )
 
 
-def _try_edit(
-    request: SnapshotRequest,
-    expected: AppSnapshot,
-    plan_file: Path,
-    environ: Mapping[str, str],
-    timeout_s: float,
-) -> list[ConfigDifference] | None:
-    """Load the edited app from another directory, and return how it differs from the app under `celeriac up`.
+def _starts_app(line: CeleryCommandLine, location: AppLocation, *, is_named: bool) -> bool:
+    if line.app is None or line.app.partition(":")[0] in location.path:
+        return True
+    # The module that replaces a launcher has another name than the app that it imports.
+    return line.launcher is not None and is_named
 
-    The result is None if the app cannot be loaded from there even without the edit.
-    """
-    trial = request.trial
-    assert trial is not None
-    root = Path(trial.root)
-    is_in_root = plan_file.absolute() == root / "celeriac.toml"
-    variables = {**environ, PLAN_VARIABLE: "" if is_in_root else str(plan_file.absolute())}
 
-    def load(trial: Trial, folder: Path | None = None) -> AppSnapshot:
-        with tempfile.TemporaryDirectory() as elsewhere:
-            return snapshot_app_in_subprocess(
-                folder or Path(elsewhere),
-                replace(request, trial=trial),
-                environ=variables,
-                deadline_s=timeout_s,
-            )
+class _Draft(NamedTuple):
+    """A plan, the settings in its `[celery]` table, and the app under that plan."""
 
-    unedited = replace(trial, line=None)
-    try:
-        found = compare_app_snapshots(expected, load(trial), root)
-    except AdoptError as error:
-        try:
-            load(unedited)
-        except AdoptError:
-            return None
-        fix = "enable the Django or Flask integration instead, or add the line to a module that is imported later"
-        return [
-            ConfigDifference(what="the app with the added line", before="loads", after=error.message, fix=fix)
+    text: str
+    settings: dict[str, Any]
+    app: AppSnapshot
+
+
+class _Project:
+    """An app and the commands that start it. Creating this imports the app without a plan, as `before`."""
+
+    def __init__(
+        self,
+        location: AppLocation,
+        lines: list[CeleryCommandLine],
+        request: SnapshotRequest,
+        timeout_s: float,
+    ) -> None:
+        self._root, self._lines, self._request, self._timeout_s = location.root, lines, request, timeout_s
+        self.environ = _django_settings_variable(lines)
+        self.before = self._load_without_plan()
+        urls, self._url_variables = _urls_from_global_options(self.before, lines)
+        if urls:
+            self.environ |= urls
+            self.before = self._load_without_plan()
+        _require_supported_broker(self.before, location)
+        self.pools = draft_pools_from_worker_commands(self.before, lines)
+        self._url_variables |= _find_env_variables_supplying_urls(
+            self.before, self._root, request, timeout_s, self.environ
+        )
+        self._from_options = {
+            name: value for name, value in settings_from_options(lines).items() if name not in self.before.own
+        }
+
+    def _load_without_plan(self) -> AppSnapshot:
+        return snapshot_app_in_subprocess(
+            self._root, self._request, environ=self.environ, deadline_s=self._timeout_s
+        )
+
+    def draft_plan(self) -> _Draft:
+        """Write a plan, and write it again with the settings that the first one has changed."""
+        unpinned = self._load_with_plan({}, self._request)
+        pins = settings_needed_to_preserve_behaviour(
+            self.before, unpinned.app, has_pool_limits=any("time_limit" in pool.values for pool in self.pools)
+        )
+        return self._load_with_plan(
+            pins | self._from_options, replace(self._request, compares_schedules=True)
+        )
+
+    def _load_with_plan(self, settings: dict[str, Any], request: SnapshotRequest) -> _Draft:
+        text = render_plan_toml(
+            self.before,
+            request.app,
+            self.pools,
+            settings,
+            beats=int(_project_uses_beat(self.before, self._lines)),
+            imports=request.includes,
+            environ=self._url_variables,
+            django_settings=self.environ.get(DJANGO_SETTINGS_VARIABLE) if self.before.is_django else None,
+        )
+        environ = _url_variables_of_plan(text, self.before)
+        with tempfile.TemporaryDirectory() as directory:
+            plan_file = Path(directory) / "celeriac.toml"
+            plan_file.write_text(text)
+            request = replace(request, plan=str(plan_file))
+            app = snapshot_app_in_subprocess(self._root, request, environ=environ, deadline_s=self._timeout_s)
+        return _Draft(text, settings, app)
+
+    def compare(self, draft: _Draft) -> tuple[list[ConfigDifference], list[str]]:
+        """Return what a plan changes, and the names of the values that differ between two imports even without it."""
+        found = compare_app_snapshots(self.before, draft.app, self._root)
+        changed = [it for it in found if it.what not in self._from_options]
+        unstable = []
+        if changed:
+            control = self._load_without_plan()
+            unstable = [it.what for it in compare_app_snapshots(self.before, control, self._root)]
+        unapplied = [
+            ConfigDifference(what=problem.rstrip("."), before="planned", after="not in effect", fix=fix)
+            for problem, fix in draft.app.unapplied
         ]
-    if not found:
-        return []
-    # The app's own settings can depend on the directory, or change with each import.
-    unrelated = {it.what for it in compare_app_snapshots(load(unedited, root), load(unedited), root)}
-    if not is_in_root:
-        unrelated.add("broker")  # The path of a file is relative to the plan.
-    fix = f"set {PLAN_VARIABLE} for that process"
-    return [
-        replace(it, what=f"{it.what}, in a sender that starts in another directory", fix=fix)
-        for it in found
-        if it.what not in unrelated
-    ]
+        return [it for it in changed if it.what not in unstable] + unapplied, unstable
+
+    def try_edit(
+        self, draft: _Draft, plan_file: Path, line: str, file: str | None
+    ) -> list[ConfigDifference] | None:
+        """Load the edited app from another directory, and return how it differs from the app under `celeriac up`.
+
+        The result is None if the app cannot be loaded from there even without the edit.
+        """
+        root, django_settings = self._root, self.before.django_settings if self.before.is_django else None
+        trial = Trial(root=str(root), django_settings=django_settings, line=line, file=file)
+        environ = self.environ | _url_variables_of_plan(draft.text, self.before)
+        is_in_root = plan_file.absolute() == root / "celeriac.toml"
+        variables = {**environ, PLAN_VARIABLE: "" if is_in_root else str(plan_file.absolute())}
+
+        def load(trial: Trial, folder: Path | None = None) -> AppSnapshot:
+            with tempfile.TemporaryDirectory() as elsewhere:
+                return snapshot_app_in_subprocess(
+                    folder or Path(elsewhere),
+                    replace(self._request, trial=trial),
+                    environ=variables,
+                    deadline_s=self._timeout_s,
+                )
+
+        unedited = replace(trial, line=None)
+        try:
+            found = compare_app_snapshots(draft.app, load(trial), root)
+        except AdoptError as error:
+            try:
+                load(unedited)
+            except AdoptError:
+                return None
+            fix = "enable the Django or Flask integration instead, or add the line to a module that is imported later"
+            return [
+                ConfigDifference(
+                    what="the app with the added line", before="loads", after=error.message, fix=fix
+                )
+            ]
+        if not found:
+            return []
+        # The app's own settings can depend on the directory, or change with each import.
+        unrelated = {it.what for it in compare_app_snapshots(load(unedited, root), load(unedited), root)}
+        if not is_in_root:
+            unrelated.add("broker")  # The path of a file is relative to the plan.
+        fix = f"set {PLAN_VARIABLE} for that process"
+        return [
+            replace(it, what=f"{it.what}, in a sender that starts in another directory", fix=fix)
+            for it in found
+            if it.what not in unrelated
+        ]
 
 
 def _report_next_calls(snapshot: AppSnapshot) -> list[ConfigDifference]:
@@ -587,17 +606,6 @@ def _url_variables_of_plan(text: str, before: AppSnapshot) -> dict[str, str]:
         for variable, url in _broker_and_result_urls(before)
         if f"${{{variable}}}" in text and url
     }
-
-
-def _snapshot_app_with_draft_plan(
-    text: str, root: Path, request: SnapshotRequest, before: AppSnapshot, timeout_s: float
-) -> AppSnapshot:
-    environ = _url_variables_of_plan(text, before)
-    with tempfile.TemporaryDirectory() as directory:
-        draft = Path(directory) / "celeriac.toml"
-        draft.write_text(text)
-        with_plan = replace(request, plan=str(draft))
-        return snapshot_app_in_subprocess(root, with_plan, environ=environ, deadline_s=timeout_s)
 
 
 def _project_uses_beat(snapshot: AppSnapshot, lines: list[CeleryCommandLine]) -> bool:
