@@ -47,6 +47,10 @@ def reconcile(
     assert times is not None
     if entry.text == OFF and declared.is_single and row == entry.row and entry.sent:
         return entry  # It has been sent, and beat could not disable its row.
+    stock_run = declared.stock_run
+    if entry.text != OFF and stock_run is not None and (entry.last_run or entry.settled) < stock_run <= now:
+        # The application has gone back to Celery's beat for a while.
+        entry = replace(entry, last_run=stock_run, settled=max(entry.settled, stock_run))
     if (entry.text, entry.row) == (times.text, row):
         return entry
     last_run = _find_last_run(declared, entry, now)
@@ -72,7 +76,7 @@ def _find_last_run(declared: DeclaredSchedule, entry: ScheduleState, now: float)
     row = declared.row
     if row is None:
         if entry.text == OFF:
-            return now if entry.sent or declared.since is None else declared.since
+            return now if entry.sent else declared.stock_run or declared.since or now
         return entry.last_run or entry.sent_at or entry.settled
     is_first_row = entry.text != OFF and entry.row is None
     if is_first_row and row.last_run_at is None and row.starts_at is None:

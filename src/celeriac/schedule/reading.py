@@ -79,11 +79,7 @@ class ScheduleReader:
         self._has_read_rows = False
         #: The entries that run only from their rows.
         self._copied: set[str] = set()
-        self._last_runs = {
-            name: maybe_make_aware(entry["last_run_at"]).timestamp()
-            for name, entry in app.conf.beat_schedule.items()
-            if entry.get("last_run_at")
-        }
+        self._stock_runs: dict[str, float] = {}
         self.tables: DjangoBeatTables | None = find_django_beat_tables(clock)
         self.was_last_read_complete = True
 
@@ -105,7 +101,7 @@ class ScheduleReader:
         for name, entry in list(self._entries.data.items()):
             # A row with the same name takes precedence even if it is disabled, so that the admin controls it.
             if name not in names:
-                yield _declared_schedule_from_beat_entry(self._app, name, entry, self._last_runs.get(name))
+                yield _declared_schedule_from_beat_entry(self._app, name, entry, self._stock_runs.get(name))
 
     def as_after_restart(self, declared: DeclaredSchedule) -> DeclaredSchedule:
         """Return a schedule with the call that the next beat writes to its row."""
@@ -124,7 +120,7 @@ class BeatScheduleReader(ScheduleReader):
         self, app: Celery, entries: InMemoryBeatScheduler, schedule_file: str, clock: Clock = SYSTEM
     ) -> None:
         super().__init__(app, entries, clock)
-        self._last_runs |= read_last_runs(schedule_file)
+        self._stock_runs = read_last_runs(schedule_file)
         self.tables = MaintainedBeatTables(clock) if has_django_beat_tables() else None
         if self.tables is not None:
             has_own_rows = uses_database_scheduler(app)
@@ -197,7 +193,7 @@ def declare_schedule(
 
 
 def _declared_schedule_from_beat_entry(
-    app: Celery, name: str, entry: ScheduleEntry, last_run: float | None
+    app: Celery, name: str, entry: ScheduleEntry, stock_run: float | None
 ) -> DeclaredSchedule:
     schedule: Any = entry.schedule
     planned = schedule.planned if isinstance(schedule, PlannedSchedule) else None
@@ -208,9 +204,10 @@ def _declared_schedule_from_beat_entry(
         error_text = str(error)
     args, kwargs, options = entry.args or (), entry.kwargs or {}, entry.options or {}
     if planned is None:
-        return DeclaredSchedule(
-            name, entry.task, times, "code", args, kwargs, options, since=last_run, fault=error_text
-        )
+        last_run_at = app.conf.beat_schedule.get(name, {}).get("last_run_at")
+        since = maybe_make_aware(last_run_at).timestamp() if last_run_at else None
+        declared = DeclaredSchedule(name, entry.task, times, "code", args, kwargs, options, fault=error_text)
+        return replace(declared, since=since, stock_run=stock_run)
     declared = declare_schedule(app, name, planned, times)
     # The application may have changed the entry.
     return replace(

@@ -240,7 +240,8 @@ class DeclaredSchedule:
         source: Where the schedule is defined.
         options: Options for `apply_async`.
         is_single: Whether the schedule is disabled after it has been sent once.
-        since: The last run of a schedule in the code, if it is known from elsewhere than the ledger.
+        since: The `last_run_at` of its entry in the code.
+        stock_run: Its last run in the file of Celery's `PersistentScheduler`.
         row: The state of its row in django-celery-beat's tables.
         fault: Why the schedule is invalid.
         offset_s: How long after each occurrence its task is sent, because of `jitter`.
@@ -258,6 +259,7 @@ class DeclaredSchedule:
     overlap: Overlap = "allow"
     is_single: bool = False
     since: float | None = field(default=None, compare=False)
+    stock_run: float | None = field(default=None, compare=False)
     row: RowState | None = None
     fault: str | None = None
     offset_s: float = 0.0

@@ -405,7 +405,8 @@ def test_deployment_is_not_called_the_same_if_the_plan_lacks_part_of_it(place):
     place.write("tasks.py", 'from celery import Celery\n\napp = Celery("tasks")\n')
     place.write(
         "supervisord.conf",
-        "[program:work]\ncommand=celery -A tasks -b redis://127.0.0.1:1/5 worker\nstopwaitsecs=600\nuser=shop\n",
+        "[program:work]\ncommand=celery -A tasks -b redis://127.0.0.1:1/5 worker\nstopwaitsecs=600\nuser=shop\n"
+        "[program:beat]\ncommand=celery -A tasks -b redis://127.0.0.1:1/5 beat -s db/last-runs -S $SCHEDULER\n",
     )
     done = place.celeriac("adopt", within=90)
     assert done.returncode == 0, done.stdout + done.stderr
@@ -413,6 +414,8 @@ def test_deployment_is_not_called_the_same_if_the_plan_lacks_part_of_it(place):
     assert 'ADOPT-144 not carried over: user of program "work".' in done.stdout
     plan = read_plan(place.folder / "celeriac.toml")
     assert (plan.broker, plan.pools["default"].grace.total_seconds()) == ("redis://127.0.0.1:1/5", 600)
+    assert plan.celery["beat_schedule_filename"] == "db/last-runs"
+    assert "ADOPT-144 not carried over: --scheduler=$SCHEDULER." in done.stdout
 
 
 @pytest.mark.full

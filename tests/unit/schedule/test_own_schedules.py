@@ -113,6 +113,23 @@ def test_first_beat_continues_from_a_recent_file_of_celerys_scheduler(
         assert sent_during(beat, clock, 110) == expected
 
 
+@pytest.mark.parametrize(("when", "expected"), [(100, [570]), (crontab("*/5"), [600])])
+def test_beat_continues_from_celerys_scheduler_after_a_return_to_it(
+    make_app: Callable[..., Celery], clock: Any, tmp_path: Path, when: object, expected: list[int]
+) -> None:
+    path = str(tmp_path / "last-runs")
+    with closing(Scheduler(make_app(when, beat_schedule_filename=path), clock=CLOCK)) as beat:
+        sent_during(beat, clock, 170)
+    app = make_app(when, beat_schedule_filename=path)
+    with closing(PersistentScheduler(app, schedule_filename=path)) as stock:
+        clock.shift(300)
+        stock.tick()
+    assert len(take_all(app)) == 1
+    clock.shift(10)
+    with closing(Scheduler(app, clock=CLOCK)) as beat:
+        assert sent_during(beat, clock, 150) == expected
+
+
 def test_commands_count_an_interval_from_its_last_run(make_app: Callable[..., Celery], clock: Any) -> None:
     clock.shift(10)
     app = make_app(100)

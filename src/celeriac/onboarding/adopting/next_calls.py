@@ -52,7 +52,7 @@ def compare_next_calls(app: Celery, *, may_connect: bool) -> ScheduleComparison:
             reader.tables = None
     last_runs = read_last_runs(str(app.conf.beat_schedule_filename))
     for found in reader.read():
-        declared = replace(found, since=last_runs.get(found.name, found.since))
+        declared = replace(found, stock_run=last_runs.get(found.name) if found.row is None else None)
         if isinstance(declared.slots, CustomScheduleTimes):
             result.not_compared.append(f'schedule "{declared.name}", whose own code decides when it is due')
         elif declared.is_own and declared.task != "celery.backend_cleanup":
@@ -88,7 +88,7 @@ def _find_stock_call(app: Celery, declared: DeclaredSchedule, row: Any) -> _Call
             return None
         expires_at = row.expires and row.expires.timestamp()
     elif declared.name in app.conf.beat_schedule:
-        last_run_at = datetime.fromtimestamp(declared.since or now, app.timezone)
+        last_run_at = datetime.fromtimestamp(declared.stock_run or declared.since or now, app.timezone)
         fields = {**app.conf.beat_schedule[declared.name], "name": declared.name, "last_run_at": last_run_at}
         entry, row = ScheduleEntry(**fields, app=app), None
     else:

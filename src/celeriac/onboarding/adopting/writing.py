@@ -41,7 +41,11 @@ _OPTIONS_HANDLED_SEPARATELY = {
     *("queues", "exclude_queues", "include", "hostname", "beat", "without_gossip", "without_mingle"),
 }
 #: The options that become settings, unless the app has its own value.
-_SETTING_BY_OPTION = {"scheduler": "beat_scheduler", "task_events": "worker_send_task_events"}
+_SETTING_BY_OPTION = {
+    "scheduler": "beat_scheduler",
+    "task_events": "worker_send_task_events",
+    **dict.fromkeys(("schedule", "schedule_filename"), "beat_schedule_filename"),
+}
 _DEFAULT_GRACE_S = Pool(queues=()).grace.total_seconds()
 #: Stands in for no stop timeout. Celery itself waits for running tasks without a limit.
 _UNLIMITED_GRACE_S = 86_400.0
@@ -170,7 +174,7 @@ def settings_from_options(lines: Sequence[CeleryCommandLine]) -> dict[str, Any]:
         setting: line.options[option] or True
         for line in reversed(lines)
         for option, setting in _SETTING_BY_OPTION.items()
-        if option in line.options
+        if option in line.options and "$" not in line.options[option]
     }
 
 
@@ -184,7 +188,8 @@ def options_without_plan_equivalent(line: CeleryCommandLine, snapshot: AppSnapsh
         *(
             name
             for name, setting in _SETTING_BY_OPTION.items()
-            if setting not in snapshot.own or snapshot.settings[setting] == settings.get(setting)
+            if setting in settings
+            and (setting not in snapshot.own or snapshot.settings[setting] == settings[setting])
         ),
     }
     if "autoscale" in pool_keys:
