@@ -83,6 +83,18 @@ def test_missed_day_is_sent_once(console):
     assert client.post("/schedules/nightly/backfill", json={"from": "monday"}).status_code == 400
 
 
+@pytest.mark.parametrize("scheduler", [None, "redbeat.RedBeatScheduler"])
+def test_pages_offer_only_what_works_with_another_scheduler(console, scheduler):
+    nightly = Schedule(task="shop.import_row", cron="0 3 * * *")
+    client = console(
+        schedules={"nightly": nightly}, celery={"beat_scheduler": scheduler} if scheduler else {}
+    )
+    text = client.get("/schedules").text + client.get("/schedules/nightly").text
+    assert "Run now" in text
+    for part in ("nightly/pause", "nightly/skip", "nightly/backfill", "New schedule", "catch_up", "Past occ"):
+        assert (part in text) == (scheduler is None), part
+
+
 def test_origin_of_a_schedule_has_its_file_and_line(tmp_path, monkeypatch):
     source = tmp_path / "celeriac.toml"
     source.write_text('[queues.default]\n\n[schedules.nightly]\ntask = "a"\nevery = "1d"\n')
