@@ -5,10 +5,9 @@ letters, and the plan's queues, routes and schedules. Settings that the applicat
 take precedence.
 """
 
-from __future__ import annotations
+from typing import TYPE_CHECKING
 
-from importlib import import_module
-from typing import TYPE_CHECKING, Any
+from celeriac.system.exports import lazy_exports
 
 if TYPE_CHECKING:
     from celeriac.app.adoption import adopt
@@ -19,17 +18,11 @@ if TYPE_CHECKING:
 
 __all__ = ["add_hooks", "adopt", "breaker", "create_app", "load_app"]
 
-_EXPORT_MODULES = {
-    "add_hooks": "celeriac.runtime",
-    "adopt": "celeriac.app.adoption",
-    "breaker": "celeriac.flow.throttling.breaker_context",
-    "create_app": "celeriac.app.factory",
-    "load_app": "celeriac.app.loading",
-}
-
-
-def __getattr__(name: str) -> Any:
-    # Import each name on first use, so that `adopt` stays cheap.
-    if name not in _EXPORT_MODULES:
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    return getattr(import_module(_EXPORT_MODULES[name]), name)
+__getattr__ = lazy_exports(
+    __name__,
+    ".adoption",
+    "celeriac.runtime",
+    ".factory",
+    ".loading",
+    "celeriac.flow.throttling.breaker_context",
+)

@@ -9,9 +9,7 @@ from typing import TYPE_CHECKING, Any, Concatenate, Generic, Literal, ParamSpec,
 from celery import Celery, shared_task
 from celery.local import Proxy
 
-from celeriac.app.loading import load_default_app
 from celeriac.compat.celery import current_task, has_user_created_app, unproxy
-from celeriac.publish.fallback import is_in_outbox_block
 from celeriac.system.threads import run_in_thread
 from celeriac.tasks.typed.results import TaskResult, add_aget_to_result
 
@@ -57,6 +55,8 @@ class TypedTask(_Base, Generic[P, R]):
         self, args: Sequence[Any] | None = None, kwargs: Mapping[str, Any] | None = None, **options: Any
     ) -> TaskResult[R]:
         """Call `apply_async` without blocking the event loop."""
+        from celeriac.publish.fallback import is_in_outbox_block  # noqa: PLC0415 - declaring a task stays cheap
+
         if is_in_outbox_block():
             return self.apply_async(args, kwargs, **options)
         parent = current_task()
@@ -131,5 +131,7 @@ def task(function: Callable[..., Any] | None = None, /, *, app: Celery | None = 
 
 def _resolve_shared_task(shared: Any) -> Any:
     if not has_user_created_app():
+        from celeriac.app.loading import load_default_app  # noqa: PLC0415 - declaring a task stays cheap
+
         load_default_app()
     return unproxy(shared)

@@ -41,9 +41,6 @@ from celeriac.deadletters import LetterPublisher
 from celeriac.errors import AppError, SecurityError
 from celeriac.events import emit
 from celeriac.flow import FlowControl
-from celeriac.flow.blocked.sweep_step import install_sweeper
-from celeriac.flow.interventions.pauses import install_pause_watcher
-from celeriac.history.task_events import enable_task_events
 from celeriac.message.validation import install_size_limited_decompressors
 from celeriac.observe import observe
 from celeriac.payloads import install_payload_store
@@ -202,8 +199,8 @@ def install_celeriac_on_app(app: Celery, plan: Plan, *, is_finalizing: bool = Fa
         _prepare_executor_on_worker_init, weak=False, dispatch_uid="celeriac.app.startup"
     )
     signals.worker_ready.connect(_record_release, weak=False, dispatch_uid="celeriac.app.releases")
-    install_pause_watcher(app)
-    install_sweeper(app)
+    app.steps["consumer"].add("celeriac.flow.interventions.pauses:PauseStep")
+    app.steps["worker"].add("celeriac.flow.blocked.sweep_step:SweepStep")
     app.steps["consumer"].add("celeriac.executors.broker_settings:BrokerSettingsStep")
     app.steps["worker"].update(
         ["celeriac.app.verification:VerificationStep", "celeriac.app.retention:JanitorStep"]
@@ -213,7 +210,7 @@ def install_celeriac_on_app(app: Celery, plan: Plan, *, is_finalizing: bool = Fa
     app.steps["worker"].add("celeriac.executors.stopping:Shutdown")
     app.steps["worker"].add("celeriac.app.pending.predecessors:LostDependencyDetectorBootstep")
     if plan.records is not None:
-        enable_task_events(app)
+        symbol_by_name("celeriac.history.task_events:enable_task_events")(app)
     _keep_plan_applied(app, plan)
     if app.finalized and not is_finalizing:
         apply_policies_to_all_tasks(app)

@@ -5,7 +5,7 @@ rows, newest first. The schema is migrated automatically. Failures raise `Record
 a retry may succeed.
 """
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from celeriac.records.letter import (
     FailureSummary,
@@ -38,6 +38,7 @@ from celeriac.records.run import (
     sort_events,
     without_blocked_starts,
 )
+from celeriac.system.exports import lazy_exports
 
 if TYPE_CHECKING:
     from celeriac.records.audit import AuditEntry, AuditLog
@@ -81,23 +82,5 @@ __all__ = [
     "without_blocked_starts",
 ]
 
-
-def __getattr__(name: str) -> Any:
-    """Import the classes that need SQLAlchemy lazily. Workers create dead letters but never read the records."""
-    if name == "DeadLetterStore":
-        from celeriac.records.records import DeadLetterStore  # noqa: PLC0415
-
-        return DeadLetterStore
-    if name == "RunStore":
-        from celeriac.records.runs import RunStore  # noqa: PLC0415
-
-        return RunStore
-    if name in ("AuditEntry", "AuditLog"):
-        from celeriac.records import audit  # noqa: PLC0415
-
-        return getattr(audit, name)
-    if name == "PRUNED_AT_ONCE":
-        from celeriac.records.database import PRUNED_AT_ONCE  # noqa: PLC0415
-
-        return PRUNED_AT_ONCE
-    raise AttributeError(name)
+# These need SQLAlchemy. Workers create dead letters, but never read the records.
+__getattr__ = lazy_exports(__name__, ".database", ".audit", ".records", ".runs")

@@ -4,10 +4,9 @@
 The pytest plugin provides the same as fixtures.
 """
 
-from __future__ import annotations
+from typing import TYPE_CHECKING
 
-from importlib import import_module
-from typing import TYPE_CHECKING, Any
+from celeriac.system.exports import lazy_exports
 
 if TYPE_CHECKING:
     from celeriac.testing.expect import DeadLetter, Expect, ExpectLetters
@@ -26,20 +25,5 @@ __all__ = [
     "bench",
 ]
 
-_MODULES = {
-    "Harness": "harness",
-    "DeadLetter": "expect",
-    "Expect": "expect",
-    "ExpectLetters": "expect",
-    "Mode": "harness",
-    "RetriedTask": "journal",
-    "SentTask": "journal",
-    "bench": "harness",
-}
-
-
-def __getattr__(name: str) -> Any:
-    # Every pytest run loads the plugin in this package, so Celery is only imported when a test needs it.
-    if name not in _MODULES:
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    return getattr(import_module(f"{__name__}.{_MODULES[name]}"), name)
+# Every pytest run loads the plugin in this package, so Celery is only imported when a test needs it.
+__getattr__ = lazy_exports(__name__, ".journal", ".expect", ".harness")

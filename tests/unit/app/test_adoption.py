@@ -6,6 +6,7 @@ import os
 import subprocess
 import sys
 import threading
+from importlib import import_module
 from pathlib import Path
 from typing import Any
 
@@ -27,10 +28,61 @@ app = celeriac.adopt(Celery("shop", broker="memory://"))
 def export():
     pass
 
+@celeriac.task
+def typed():
+    pass
+
 assert not app.configured
-assert not {"celeriac.app.factory", "celeriac.tasks", "celeriac.flow"} & set(sys.modules)
+assert not {"celeriac.app.factory", "celeriac.tasks.task", "celeriac.flow"} & set(sys.modules)
 print(app.conf.task_default_queue)
+export.delay()
+print(*sys.modules)
 """
+#: What a sender imports of Celeriac. Every script and web process of an application pays for an addition.
+SENDER_PACKAGES = {
+    *(
+        "app",
+        "backends",
+        "compat",
+        "coordination",
+        "deadletters",
+        "errors",
+        "events",
+        "flow",
+        "hooks",
+        "message",
+    ),
+    *(
+        "observe",
+        "origin",
+        "payloads",
+        "pending",
+        "plan",
+        "protocols",
+        "publish",
+        "records",
+        "redaction",
+        "runtime",
+    ),
+    *(
+        "schedule",
+        "security",
+        "steps",
+        "stores",
+        "streams",
+        "system",
+        "tasks",
+        "transports",
+        "units",
+        "worker",
+    ),
+}
+NOT_IN_SENDERS = {
+    "sqlalchemy",
+    "celery.worker.consumer",
+    "celeriac.deadletters.recorder",
+    "celeriac.steps.api",
+}
 
 
 @pytest.fixture
@@ -53,7 +105,9 @@ def make_app() -> tuple[Celery, Any]:
 
 
 @pytest.mark.parametrize("has_plan", [True, False])
-def test_sender_in_another_directory_finds_its_plan_or_warns(tmp_path: Path, has_plan: bool) -> None:
+def test_sender_in_another_directory_finds_its_plan_or_warns_and_imports_little(
+    tmp_path: Path, has_plan: bool
+) -> None:
     (tmp_path / "site/jobs").mkdir(parents=True)
     (tmp_path / "site/jobs/nightly.py").write_text(SENDER)
     if has_plan:
@@ -62,7 +116,17 @@ def test_sender_in_another_directory_finds_its_plan_or_warns(tmp_path: Path, has
     command = [sys.executable, "site/jobs/nightly.py"]
     ended = subprocess.run(command, cwd=tmp_path, env=environ, capture_output=True, text=True, check=False)
     assert ended.returncode == 0, ended.stderr
-    assert (ended.stdout.strip() == "planned", "NO PLAN" in ended.stderr) == (has_plan, not has_plan)
+    queue, *modules = ended.stdout.split()
+    assert (queue == "planned", "NO PLAN" in ended.stderr) == (has_plan, not has_plan)
+    assert {name.split(".")[1] for name in modules if name.startswith("celeriac.")} <= SENDER_PACKAGES
+    assert not NOT_IN_SENDERS.intersection(modules)
+
+
+@pytest.mark.parametrize("name", ["app", "deadletters", "publish", "records", "steps", "tasks", "testing"])
+def test_lazy_package_has_all_of_its_names(name: str) -> None:
+    package = import_module(f"celeriac.{name}")
+    assert [export for export in package.__all__ if not hasattr(package, export)] == []
+    assert not hasattr(package, "annotations")
 
 
 @pytest.mark.parametrize(

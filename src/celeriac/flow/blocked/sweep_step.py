@@ -6,7 +6,7 @@ import time
 from contextlib import suppress
 from typing import Any
 
-from celery import Celery, bootsteps
+from celery import bootsteps
 
 from celeriac.coordination.permits import RESEND_AFTER
 from celeriac.errors import CeleriacError
@@ -67,8 +67,3 @@ class SweepStep(bootsteps.StartStopStep):
     def stop(self, worker: Any) -> None:
         """Stop sweeping."""
         self._loop.stop()
-
-
-def install_sweeper(app: Celery) -> None:
-    """Run the sweeper in every worker of an app."""
-    app.steps["worker"].add(SweepStep)

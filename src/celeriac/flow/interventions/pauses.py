@@ -13,7 +13,7 @@ from functools import wraps
 from pathlib import Path
 from typing import Any
 
-from celery import Celery, bootsteps
+from celery import bootsteps
 from celery.worker.consumer.control import Control
 from celery.worker.control import Panel
 
@@ -204,8 +204,3 @@ def _receiving_announcements(ping: Callable[..., object]) -> Callable[..., objec
 
 
 Panel.data["ping"] = _receiving_announcements(Panel.data["ping"])
-
-
-def install_pause_watcher(app: Celery) -> None:
-    """Make the app's workers stop consuming paused queues."""
-    app.steps["consumer"].add(PauseStep)

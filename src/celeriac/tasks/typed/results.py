@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING, Any, Generic, TypeVar
 from celery.exceptions import TimeoutError as CeleryTimeoutError
 
 from celeriac.system.threads import run_in_thread
-from celeriac.tasks.typed.waiting import wait_for_result
 
 if TYPE_CHECKING:
     from celery.result import AsyncResult as _Base
@@ -39,6 +38,8 @@ class TaskResult(_Base, Generic[R_co]):
         Raises:
             celery.exceptions.TimeoutError: If the task has not finished in time.
         """
+        from celeriac.tasks.typed.waiting import wait_for_result  # noqa: PLC0415 - declaring a task stays cheap
+
         if problem := await wait_for_result(self, timeout):
             raise CeleryTimeoutError(problem)
         # Celery forbids get() inside a task because it could block, but this one returns immediately.
