@@ -91,6 +91,7 @@ def test_pages_offer_only_what_works_with_another_scheduler(console, scheduler):
     )
     text = client.get("/schedules").text + client.get("/schedules/nightly").text
     assert "Run now" in text
+    assert (">never<" in client.get("/").text) == (scheduler is None)
     for part in ("nightly/pause", "nightly/skip", "nightly/backfill", "New schedule", "catch_up", "Past occ"):
         assert (part in text) == (scheduler is None), part
 
