@@ -285,6 +285,10 @@ VOCABULARY: dict[str, tuple[int, str]] = {
         logging.ERROR,
         "schedule {schedule} could not send {task} for its occurrence {slot}, retrying in {pause_s:.1f}s: {error}",
     ),
+    "schedule.refused": (
+        logging.ERROR,
+        "schedule {schedule} skipped {slot}, because sending {task} raised {error}",
+    ),
     "schedule.missed": (
         logging.WARNING,
         "schedule {schedule} missed occurrences: {count}, the last of them {slot}",

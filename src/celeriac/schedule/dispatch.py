@@ -97,6 +97,8 @@ class ScheduleDispatcher:
         self._sent_but_unrecorded: dict[str, float] = {}
         #: For each schedule whose occurrence this beat was the first to claim, the version of that claim in the ledger.
         self._first_claims: dict[str, int] = {}
+        #: The occurrence of each schedule whose latest call the application refused to send.
+        self._refused: dict[str, float] = {}
         #: The backoff and the time of the next attempt, for each schedule whose last publish failed.
         self._failures: dict[str, tuple[Backoff, float]] = {}
         #: Each schedule object that has its own `is_due`, and when that wants to be called next.
@@ -391,7 +393,7 @@ class ScheduleDispatcher:
     def _publish_tasks_of_claimed_occurrences(
         self, jobs: Sequence[DueSchedule], next_due_times: NextDueTimes
     ) -> list[DueSchedule]:
-        """Publish the tasks of claimed occurrences, and return the jobs that the broker accepted."""
+        """Publish the tasks of claimed occurrences, and return the jobs that need no further attempt."""
         calls = []
         for declared, ledger_entry in jobs:
             occurrence = ledger_entry.entry.claimed
@@ -408,22 +410,31 @@ class ScheduleDispatcher:
         for job, call, error in zip(jobs, calls, outcomes, strict=True):
             name, occurrence = call.declared.name, call.slot or 0.0
             fields = {"schedule": name, "task": call.declared.task, "slot": format_occurrence(occurrence)}
-            if error is not None:
+            reason = f"{type(error).__name__}: {error}"
+            if error is not None and not self._is_refusal(call.declared, error):
                 self.has_failed_to_publish = True
                 self._note_trouble(job.page)
                 backoff, _ = self._failures.get(name) or (Backoff(_FIRST_PAUSE_S, _LONGEST_PAUSE_S), 0.0)
                 pause_s = backoff.next_delay_s()
                 self._failures[name] = backoff, self._clock.steady() + pause_s
-                reason = f"{type(error).__name__}: {error}"
                 emit("schedule", "schedule.send_failed", **fields, pause_s=pause_s, error=reason)
                 next_due_times.append((call.declared, self._clock.wall() + pause_s))
                 continue
             self._failures.pop(name, None)
             self._sent_but_unrecorded[name] = occurrence
-            late_s = self._clock.wall() - occurrence - call.declared.offset_s
-            emit("schedule", "schedule.sent", **fields, task_id=call.task_id, late_s=late_s)
             sent.append(job)
+            if error is None:
+                self._refused.pop(name, None)
+                late_s = self._clock.wall() - occurrence - call.declared.offset_s
+                emit("schedule", "schedule.sent", **fields, task_id=call.task_id, late_s=late_s)
+            else:
+                self._refused[name] = occurrence
+                emit("schedule", "schedule.refused", **fields, error=reason)
         return sent
+
+    def _is_refusal(self, declared: DeclaredSchedule, error: Exception) -> bool:
+        """Return whether the application has refused to send a call of its own schedule, which Celery then skips."""
+        return declared.is_own and not isinstance(error, (CeleriacError, *self._publisher.broker_error_types))
 
     def _record_sent_occurrences_in_ledger(
         self, jobs: Sequence[DueSchedule], keys: Sequence[IdempotencyKey], next_due_times: NextDueTimes
@@ -473,13 +484,12 @@ class ScheduleDispatcher:
         occurrence = ledger_entry.entry.claimed
         assert occurrence is not None
         task_id = self._ledger.task_id(ledger_entry.name, occurrence, ledger_entry.entry.rewound_from)
-        entry = replace(
-            _mark_occurrence_handled(ledger_entry.entry, occurrence, "sent"),
-            sent=ledger_entry.entry.sent + 1,
-            last_slot=occurrence,
-            sent_at=now,
-            task_id=task_id,
-        )
+        if self._refused.get(ledger_entry.name) == occurrence:
+            entry = _mark_occurrence_handled(ledger_entry.entry, occurrence, "skipped")
+            entry = replace(entry, skipped=entry.skipped + 1)
+        else:
+            entry = _mark_occurrence_handled(ledger_entry.entry, occurrence, "sent")
+            entry = replace(entry, sent=entry.sent + 1, last_slot=occurrence, sent_at=now, task_id=task_id)
         if declared.is_own:
             # The time that publishing usually takes must not lengthen every interval.
             claimed_at = ledger_entry.entry.claimed_at

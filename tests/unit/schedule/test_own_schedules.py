@@ -18,6 +18,7 @@ import time_machine
 from celery import Celery
 from celery.beat import PersistentScheduler
 from celery.schedules import crontab
+from kombu.exceptions import OperationalError
 
 import celeriac
 from celeriac.control.policies.schedules import open_schedule_service
@@ -128,6 +129,32 @@ def test_beat_continues_from_celerys_scheduler_after_a_return_to_it(
     clock.shift(10)
     with closing(Scheduler(app, clock=CLOCK)) as beat:
         assert sent_during(beat, clock, 150) == expected
+
+
+@pytest.mark.parametrize(
+    ("error", "expected"),
+    [(RuntimeError("already queued"), [200]), (OperationalError("no broker"), [110, 210])],
+)
+def test_call_is_skipped_if_the_application_refuses_it_and_retried_if_the_broker_fails(
+    make_app: Callable[..., Celery], clock: Any, error: Exception, expected: list[int]
+) -> None:
+    errors = [error]
+
+    class Once(celeriac.Task):
+        def apply_async(self, *args: Any, **options: Any) -> Any:
+            if errors:
+                raise errors.pop()
+            return super().apply_async(*args, **options)
+
+    app = make_app(100)
+
+    @app.task(name="shop.note", base=Once, shared=False)
+    def note() -> None: ...
+
+    with closing(Scheduler(app, clock=CLOCK)) as beat, open_schedule_service(app, CLOCK) as service:
+        assert sent_during(beat, clock, 220) == expected
+        (report,) = service.schedule_reports(["s"])
+        assert (report.sent, report.skipped) == (len(expected), 2 - len(expected))
 
 
 def test_commands_count_an_interval_from_its_last_run(make_app: Callable[..., Celery], clock: Any) -> None:
