@@ -39,6 +39,7 @@ def recorder_command(project: Project) -> None:
         from celeriac.app.store_locations import record_stores
         from celeriac.deadletters import DeadLetterRecorder, LostChordMonitor
         from celeriac.deadletters.chord_retention import chord_renewal_chore
+        from celeriac.deadletters.ordering import held_keys_chore
         from celeriac.events import emit
         from celeriac.history.background import record_task_history_in_background
         from celeriac.observe.logs import set_up_logs
@@ -63,7 +64,9 @@ def recorder_command(project: Project) -> None:
         closing(DeadLetterStore(plan.state, plan.folder)) as records,
         closing(AuditLog(plan.state, plan.folder)) as audit,
         record_task_history_in_background(plan, app, count_ready_tasks) as wait_for_run_recorder,
-        get_janitor().running(*chores_of(app), chord_renewal_chore(app, records)),
+        get_janitor().running(
+            *chores_of(app), chord_renewal_chore(app, records), held_keys_chore(app, records)
+        ),
     ):
 
         def notify_ready_once_recording() -> None:

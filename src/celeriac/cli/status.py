@@ -314,16 +314,24 @@ def _print_queue_warnings(report: QueueReport) -> None:
     "--concurrency", type=click.IntRange(1), help="Override the number of tasks that may run concurrently."
 )
 @click.option("--rate", help='Override the rate limit, such as "100/m".')
+@click.option("--key", help="Change the limit of only this key, such as one customer.")
 @click.option("--reset", is_flag=True, help="Remove the override and restore the limit from the plan.")
 @json_option
 @pass_project
 def limits_command(
-    project: Project, name: str | None, concurrency: int | None, rate: str | None, reset: bool, as_json: bool
+    project: Project,
+    name: str | None,
+    concurrency: int | None,
+    rate: str | None,
+    key: str | None,
+    reset: bool,
+    as_json: bool,
 ) -> None:
     """Show the running and waiting tasks of each limit, or override the limit NAME.
 
     NAME is a table under [limits] or an entry under [tasks]. All workers apply an override within two seconds. It
-    lasts until it is reset, or until the limit is changed in the plan.
+    lasts until it is reset, or until the limit is changed in the plan. For a table under [limits], --key sets how
+    many of its permits that key may use.
     """
     from celeriac.control.policies import limits
 
@@ -333,8 +341,10 @@ def limits_command(
         raise click.UsageError("pass the NAME of the limit to change")
     if reset and (concurrency is not None or rate is not None):
         raise click.UsageError("--reset cannot be combined with --concurrency or --rate")
+    if key is not None and not is_changing:
+        raise click.UsageError("--key needs --concurrency, --rate or --reset")
     if name is not None and is_changing:
-        limits.override_limit(plan, project.app, name, concurrency, rate)
+        limits.override_limit(plan, project.app, name, concurrency, rate, key)
     reports = [report for report in limits.read_limit_usage_reports(plan) if name in (None, report.name)]
     if name is not None and not reports:
         limits.get_declared_limit(plan, name)

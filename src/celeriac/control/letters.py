@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import base64
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import closing
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any
@@ -29,9 +29,12 @@ from celeriac.deadletters import (
 )
 from celeriac.deadletters.call import decode_message, load_message
 from celeriac.deadletters.chord_retention import may_be_in_chord, release_chords
+from celeriac.deadletters.ordering import hand_key_to_sweeper, release_key
 from celeriac.errors import BrokerError, CeleriacError, CoordinationError, LetterError, PayloadError
 from celeriac.events import emit
+from celeriac.flow import get_flow_control
 from celeriac.flow.context import FlowContext
+from celeriac.flow.permits.ordering import LetterHolds
 from celeriac.message.stubs import has_stored_body
 from celeriac.message.wire import UNAUTHENTICATED_REASONS
 from celeriac.plan import Plan
@@ -354,6 +357,7 @@ class DeadLetterService:
                     on_progress,
                 )
                 entry.outcome = _describe_outcome_for_audit_log("replayed", outcome)
+                self._continue_ordered_keys(set(outcome.done))
                 return outcome
         finally:
             replayer.close()
@@ -452,6 +456,7 @@ class DeadLetterService:
         """Release what has been kept only for a replay of these discarded dead letters."""
         letters = list(self._records.get_all(ids).values())
         self._delete_checkpoints(letters)
+        self._continue_ordered_keys(ids)
         if members := [letter for letter in letters if may_be_in_chord(letter)]:
             try:
                 app = self._app
@@ -459,6 +464,22 @@ class DeadLetterService:
                     release_chords(app, members)
             except Exception as error:  # The letters are discarded, even if the app cannot be loaded.
                 emit("deadletters", "chords.unreleased", error=error)
+
+    def _continue_ordered_keys(self, ids: Collection[str]) -> None:
+        """End the waits of `ordered` keys for these resolved letters. If that fails, the recorder does it."""
+        try:
+            with closing(FlowContext(self._plan)) as context:
+                holds = [hold for hold in LetterHolds(context).read() if hold.letter in ids]
+            for hold in holds:
+                letter = get_letter_or_raise(self._records, hold.letter)
+                if letter.state == "discarded":
+                    release_key(get_flow_control(self._app), hold)
+                elif (
+                    letter.original is None
+                ):  # An edit may have made it another task, which has other limits.
+                    hand_key_to_sweeper(get_flow_control(self._app), hold, shortens=False)
+        except CeleriacError as error:
+            emit("flow", "flow.sweep_failed", error=error.message)
 
     def _delete_checkpoints(self, letters: Sequence[Letter]) -> None:
         # An untrusted message can name any task.

@@ -15,6 +15,7 @@ from celeriac.control.broker import QueueReport
 from celeriac.control.cancelling import CancelResult
 from celeriac.control.letters import OPEN, DeadLetterService, LetterOperationResult
 from celeriac.control.listing.search import TaskQuery, TaskSearchPage, open_search
+from celeriac.control.policies.limits import LimitReport, override_limit, read_limit_usage_reports
 from celeriac.control.policies.occurrences import Occurrence
 from celeriac.control.policies.schedules import ScheduleReport, ScheduleService
 from celeriac.control.runs import History, key_headers, run_filter
@@ -175,6 +176,20 @@ class Operator:
         choice, gaps = cancelling.narrow_filter_to_key(plan, self._app, choice, queue, key, running=running)
         cancelled = cancelling.cancel_matching(plan, self._app, choice, queue, running=running)
         return replace(cancelled, unseen=(*gaps, *cancelled.unseen))
+
+    def limits(self) -> list[LimitReport]:
+        """Return each limit and key with its `concurrency`, `rate`, and numbers of `running` and `waiting` tasks."""
+        return read_limit_usage_reports(self._plan)
+
+    def set_limit(
+        self, name: str, *, key: object = None, concurrency: int | None = None, rate: str | None = None
+    ) -> None:
+        """Override a limit, or only that of one `key`. Without `concurrency` and `rate`, remove the override.
+
+        Raises:
+            FlowError: If the plan has no such limit, or if it cannot be changed in this way.
+        """
+        override_limit(self._plan, lambda: self._app, name, concurrency, rate, key)
 
     def schedules(self, *, search: str = "", after: str = "", limit: int = 100) -> list[ScheduleReport]:
         """List the schedules whose name contains `search`. For the next page, pass the last name as `after`."""

@@ -22,9 +22,10 @@ from celeriac.coordination.permits import (
     make_second_ticket_for_task,
 )
 from celeriac.coordination.tables import permits
+from celeriac.coordination.turns_sql import Turns, encode_origin, place_of_row
 
 _row = permits.c
-FIND_STORED = select(_row.who, _row.limit_name, _row.place, _row.task_group, _row.lapses_at).where(
+FIND_STORED = select(_row.who, _row.limit_name, _row.place, _row.run, _row.task_group, _row.lapses_at).where(
     _row.who.in_(bindparam("tickets")), _row.message.is_not(None)
 )
 
@@ -50,18 +51,19 @@ class PermitAdmission:
     ) -> list[bool]:
         """Reserve free permits for the tasks that are next in line, and return whether each task has one."""
         locked = {request.limit: self._locked[request.limit] for request in requests}
-        if not any(locked[name].has_room_for(ticket) for name, _, ticket, _ in requests):
+        if not any(locked[request.limit].has_room_for(request.ticket) for request in requests):
             return [False] * len(requests)
         stored = self._connection.execute(FIND_STORED, {"tickets": [request.ticket for request in requests]})
         taken = {(name, ticket) for ticket, name, *_ in stored}
-        first_places = {name: limit.first_parked_task_position() for name, limit in locked.items()}
+        first_positions = {name: limit.first_parked_task_position() for name, limit in locked.items()}
         granted: list[bool] = []
         tickets: dict[tuple[str, str | None], list[str]] = defaultdict(list)
-        for name, _, ticket, place in requests:
-            limit, first_place = locked[name], first_places[name]
+        for request in requests:
+            name, ticket = request.limit, request.ticket
+            limit, first_position = locked[name], first_positions[name]
             row = limit.reserved.get(ticket)
             is_next = limit.free_permit_count + (row is not None) > 0 and (
-                first_place is None or place <= first_place
+                first_position is None or request.position <= first_position
             )
             is_reserved = row is not None and row.run != PROVISIONAL
             granted.append((is_reserved or is_next) and (name, ticket) not in taken)
@@ -78,24 +80,33 @@ class PermitAdmission:
         """Store tasks, and return the indexes of those whose ticket belongs to another message."""
         tickets = [entry.applicant.ticket for entry in entries]
         stored_rows: dict[str, list[tuple[Any, ...]]] = defaultdict(list)
-        for ticket, *occupant in self._connection.execute(FIND_STORED, {"tickets": tickets}):
-            stored_rows[ticket].append(tuple(occupant))
-        conflicts = []
+        for ticket, name, position, origin, group, until in self._connection.execute(
+            FIND_STORED, {"tickets": tickets}
+        ):
+            stored_rows[ticket].append((name, place_of_row(position, origin), group, until))
+        conflicts, turns = [], Turns(self._connection)
         rows: dict[str, dict[str, dict[str, Any]]] = defaultdict(dict)
-        for index, ((name, _, ticket, place), group, message, sweep_after) in enumerate(entries):
-            same = (name, place, group, None)
+        for index, (request, group, message, sweep_after) in enumerate(entries):
+            name, ticket = request.limit, request.ticket
+            same = (name, request.place, group, None)
             if any(row != same and (row[0] == name or row[3] is None) for row in stored_rows[ticket]):
                 conflicts.append(index)
                 continue
+            limit, position = self._locked[name], request.position
+            if request.key:
+                if same in stored_rows[ticket]:
+                    continue  # It keeps the turn that it has.
+                position = turns.take(request, limit.now, had_turn=ticket in limit.reserved)
             stored_rows[ticket].append(same)
-            rows[name][ticket] = {"who": ticket, "place": place, "message": message, "task_group": group}
-            limit = self._locked[name]
+            row = {"place": position, "run": encode_origin(request), "message": message, "task_group": group}
+            rows[name][ticket] = {"who": ticket, **row}
             if len(rows[name]) == 1 and limit.is_unused():
                 limit.schedule_sweep_at(limit.now + sweep_after.total_seconds())
             limit.schedule_sweep_within(sweep_after)
             limit.reserved.pop(ticket, None)
         for name, by_ticket in rows.items():
             self._locked[name].upsert_rows(list(by_ticket.values()))
+        turns.save()
         return conflicts
 
     def reserve_or_park(self, gates: Mapping[int, TransactionGate]) -> set[int]:

@@ -20,7 +20,9 @@ from celeriac.coordination.permit_rows_sql import (
 )
 from celeriac.coordination.permits import (
     IDLE_SWEEP_AFTER,
+    LOST_RUN_RESERVATION,
     MAX_HANDOFFS,
+    ORDERED_RUN,
     PROVISIONAL,
     RESEND_AFTER,
     ParkedMessage,
@@ -110,6 +112,14 @@ class LockedLimit:
         self.upsert_rows([{"who": ticket, "run": run, "lapses_at": until} for ticket in rows])
         self.reserved.update(rows)
 
+    def keep_reserved(self, ticket: str, ttl: timedelta) -> None:
+        """Reserve a permit for at least this long, unless the limit has the task's message."""
+        row = self.reserved.get(ticket)
+        if row is not None and row.run is None and row.expires_at >= self.now + ttl.total_seconds():
+            return
+        if self._execute(_LOAD_MESSAGE, self._row_key_parameters(ticket, is_running=False)).scalar() is None:
+            self.add_reservations([ticket], ttl)
+
     def write_permit_lease(self, ticket: str, run: str | None, seconds: float, grace_ms: int | None) -> None:
         until = self.now + seconds
         self.upsert_rows(
@@ -135,6 +145,8 @@ class LockedLimit:
         for row in [row for row in self.running.values() if row.expires_at <= self.now]:
             if row.place is None:
                 self.delete_row(row)
+                if (row.run or "").endswith(ORDERED_RUN):
+                    self.keep_reserved(row.ticket, LOST_RUN_RESERVATION)
             else:
                 self.write_permit_lease(row.ticket, row.run, row.place / 1000, None)
 
@@ -171,13 +183,14 @@ class LockedLimit:
             self._execute(_UPDATE_WAITING, {"name": self.name, "tickets": tickets, "lapses_at": until})
             self.reserved.update({item: ActiveRow(item, False, None, None, until, True) for item in tickets})
         active = [*self.running.values(), *self.reserved.values()]
+        idle_sweep_at = self.now + IDLE_SWEEP_AFTER.total_seconds()
         if not active:
             self.delete_if_unused()
         elif any(row.has_message for row in active) or self.first_parked_task_position() is not None:
-            self.schedule_sweep_at(min(row.expires_at for row in active))
+            self.schedule_sweep_at(min(idle_sweep_at, *(row.expires_at for row in active)))
         else:
             lease_ends = (row.expires_at for row in self.running.values())
-            self.schedule_sweep_at(min(lease_ends, default=self.now + IDLE_SWEEP_AFTER.total_seconds()))
+            self.schedule_sweep_at(min(lease_ends, default=idle_sweep_at))
         return handoffs
 
     def schedule_sweep_at(self, sweep_at: float) -> None:

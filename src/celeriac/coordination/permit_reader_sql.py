@@ -40,6 +40,7 @@ from celeriac.coordination.permits import (
     summarize_parked_positions,
 )
 from celeriac.coordination.tables import IS_HANDOFF, IS_PARKED, limits, permits
+from celeriac.coordination.turns_sql import oldest_place, place_of_row
 
 T = TypeVar("T")
 _row = permits.c
@@ -65,6 +66,7 @@ class SqlPermitReader:
                     limits.c.most,
                     first.with_only_columns(_row.task_group).scalar_subquery(),
                     first.scalar_subquery(),
+                    first.with_only_columns(_row.run).scalar_subquery(),
                 )
                 .where(
                     # Without statistics, PostgreSQL uses the index only if the range has both ends.
@@ -83,7 +85,8 @@ class SqlPermitReader:
                     ):
                         active[name].append((ActiveRow(*row), is_parked))
         due = []
-        for name, capacity, group, first_place in found:
+        for name, capacity, group, position, origin in found:
+            first_place = None if position is None else place_of_row(position, origin)
             expired = [(row, is_parked) for row, is_parked in active[name] if row.expires_at <= now]
             has_work = (first_place is not None and capacity > len(active[name])) or any(
                 row.is_running or row.has_message or row.run == PROVISIONAL for row, _ in expired
@@ -201,7 +204,10 @@ class SqlPermitReader:
         self, prefix: str, place: int, classify: Classify
     ) -> list[ParkedGroupSummary]:
         with self._database.reading() as connection:
-            rows = summarize_groups(connection, place)
+            rows = [
+                (group, parked, group and oldest_place(connection, group, first), *rest)
+                for group, parked, first, *rest in summarize_groups(connection, place)
+            ]
         places: dict[str, list[int]] = defaultdict(list)
         if any(row[0] is None for row in rows):
             for group, position in map(classify, self._parked_rows_without_group(prefix)):

@@ -2,7 +2,7 @@
 
 A limit has a capacity. Each task is known to it by a ticket, which is normally the task id, and is in one state:
 
-- *parked*: the store holds its message, ordered by its place (the time at which it was sent).
+- *parked*: the store holds its message, at a position in line.
 - *being handed off*: it is next, and a process is publishing it. The store keeps the message until that is
   confirmed, and hands it out again after `RESEND_AFTER`, so a crash loses nothing.
 - *reserved*: it is at the broker. Reservations count against the capacity, so that the broker's queue does not fill
@@ -13,6 +13,14 @@ A limit has a capacity. Each task is known to it by a ticket, which is normally 
 
 A lease expires in two steps. The first process that finds it expired extends it by a grace period, and only after
 that is the permit released. An outage of the store therefore never costs a live holder its permit.
+
+A position is one number. Each priority has a band of `PRIORITY_BAND` positions, with the task's place (the time at
+which it was sent) in the middle. In a fair limit, keys take turns within a band, as in stride scheduling:
+
+- A task follows the last parked task of its key by one `STRIDE`, so each round has one task of every key.
+- The first task of a key joins the end of the next round, which is within `NEXT_ROUND` of the first in line. If it
+  joined the current round, a stream of new keys could keep that from ending.
+- A task that still has a reservation has had its turn, and returns to the front.
 
 Batches, pauses and dependencies use the same queues with a capacity of zero.
 """
@@ -36,18 +44,41 @@ PROVISIONAL = "refused"
 MAX_HANDOFFS = 100
 #: A capacity that releases every parked task.
 UNLIMITED = 1_000_000_000
+#: A place that no stored message has, for a request that must leave every hand-off alone.
+NO_PLACE = 2**62
+#: About three years of microseconds. All bands are positive, and exact as the scores of a Redis set.
+PRIORITY_BAND = 10**14
+STRIDE = 100_000
+NEXT_ROUND = STRIDE * 3 // 2
+#: Ends the id of a run that must not be overtaken. It waits for the reservations of other tasks, and if its lease
+#: expires, its permit becomes a reservation for `LOST_RUN_RESERVATION`.
+ORDERED_RUN = "!"
+LOST_RUN_RESERVATION = timedelta(seconds=60)
 #: Separates a task id from the suffix that tells two parked messages with that id apart.
 ALIAS_SEPARATOR = "#"
 _ALIAS_SUFFIX = re.compile(r"#[0-9a-f]{12}$")
 
 
 class ConcurrencyPermitRequest(NamedTuple):
-    """A task that wants to run under a limit. `place` is in microseconds, and the lowest is next."""
+    """A task that wants to run under a limit.
+
+    Attributes:
+        place: When it was sent, in microseconds.
+        priority: From -9 to 10. The highest is next.
+        key: In a fair limit, the 32-character digest of the key whose turns it takes.
+    """
 
     limit: str
     capacity: int
     ticket: str
     place: int
+    priority: int = 0
+    key: str = ""
+
+    @property
+    def position(self) -> int:
+        """Its position in line. In a fair limit it has none until it is parked, and this is the end of its band."""
+        return self.place - self.priority * PRIORITY_BAND + (PRIORITY_BAND // 2 if self.key else 0)
 
 
 class ParkTaskRequest(NamedTuple):
@@ -147,7 +178,12 @@ class LimitDueForSweep(NamedTuple):
 
 
 class ParkedGroupSummary(NamedTuple):
-    """The parked tasks of one group. `reached` counts those whose place is not later than a given one."""
+    """The parked tasks of one group.
+
+    Attributes:
+        first_place: The place of the oldest.
+        reached: How many have a place that is not later than a given one. It is exact only without priorities and keys.
+    """
 
     group: str
     parked: int
@@ -185,6 +221,9 @@ class PermitStore(Protocol):
     def confirm_reservations(self, reservations: Sequence[Reservation], ttl: timedelta) -> None:
         """Turn provisional reservations into ordinary ones. One that has been used or removed is ignored."""
 
+    def extend_reservation(self, applicant: ConcurrencyPermitRequest, ttl: timedelta) -> None:
+        """Reserve a permit for a task that will come back, even if the limit is full, unless it is parked there."""
+
     def park_tasks(self, entries: Sequence[ParkTaskRequest], *, is_new: bool = True) -> ParkTasksResult:
         """Store tasks, then start hand-offs for free permits. Parking the same message again changes nothing.
 
@@ -221,7 +260,7 @@ class PermitStore(Protocol):
     def release(self, *permits: Permit, reserve_for: timedelta = timedelta()) -> list[ParkedMessage]:
         """Release permits, optionally keeping them reserved for the same tasks, and return the next hand-offs.
 
-        A permit that has already been released or has expired is ignored.
+        A permit that has already been released or has expired is ignored. A longer reservation is not shortened.
         """
 
     def cancel_reservation(self, limit: str, ticket: str, place: int | None) -> list[ParkedMessage]:

@@ -86,10 +86,9 @@ class RedisPermitStore:
     def build_gate(self, limits: Sequence[GateLimit], record_ending: bytes) -> Gate:
         encoded = {}
         for request, group, reserve_for in limits:
-            member = _ParkedTaskIndexEntry(group, request.place, request.ticket, request.limit)
             encoded[request.limit] = (
                 self._keys_of(request.limit),
-                (*request, member.encode(), to_ms(reserve_for)),
+                (*_parking_arguments(request, group), to_ms(reserve_for)),
             )
         return Gate(limits[0].applicant.ticket, self._shared_keys, encoded, record_ending)
 
@@ -109,7 +108,7 @@ class RedisPermitStore:
                     limits,
                     to_ms(ttl),
                     _to_ms_or_zero(confirm_within),
-                    *_flatten(chunk),
+                    *_flatten(map(_request_arguments, chunk)),
                     self._give_up_at_ms(),
                 ),
             )
@@ -120,13 +119,16 @@ class RedisPermitStore:
             limits, tickets = zip(*chunk, strict=True)
             self._run_permit_script("confirm_reservations", limits, to_ms(ttl), *tickets)
 
+    def extend_reservation(self, applicant: ConcurrencyPermitRequest, ttl: timedelta) -> None:
+        limit, capacity, ticket, place, *_ = applicant
+        self._run_permit_script("extend", [limit], limit, capacity, ticket, place, to_ms(ttl))
+
     def park_tasks(self, entries: Sequence[ParkTaskRequest], *, is_new: bool = True) -> ParkTasksResult:
         result, start = ParkTasksResult([], []), 0
         for chunk in split_into_requests(entries, lambda entry: len(entry.message), _CHUNK):
             arguments: list[Any] = []
             for request, group, message, sweep_after in chunk:
-                member = _ParkedTaskIndexEntry(group, request.place, request.ticket, request.limit)
-                arguments += (*request, member.encode(), message, to_ms(sweep_after))
+                arguments += (*_parking_arguments(request, group), message, to_ms(sweep_after))
             limits = [entry.applicant.limit for entry in chunk]
             conflicts, handoffs = self._run_permit_script(
                 "park" if is_new else "park_accepted", limits, *arguments, self._give_up_at_ms()
@@ -169,8 +171,9 @@ class RedisPermitStore:
         alias = make_second_ticket_for_task(applicant.ticket, run)
         # A permit that is granted after the reply has timed out would block the limit until it expires.
         give_up_at_ms = math.ceil((self._clock.now() + ANSWER_TIMEOUT_S) * 1000)
+        request = (*_request_arguments(applicant), applicant.place)
         ticket, rival = self._run_permit_script(
-            "acquire", [applicant.limit], *applicant, run, to_ms(ttl), dead_run, alias, give_up_at_ms
+            "acquire", [applicant.limit], *request, run, to_ms(ttl), dead_run, alias, give_up_at_ms
         )
         return AcquirePermitResult(
             Permit(applicant.limit, ticket.decode(), run) if ticket else None, rival.decode()
@@ -222,12 +225,13 @@ class RedisPermitStore:
     def limits_due_for_sweep(self, prefixes: Sequence[str], count: int) -> list[LimitDueForSweep]:
         due: list[LimitDueForSweep] = []
         for names in _split_into_chunks(self._due_limit_names(prefixes, count)):
-            for name, (member, place, has_work, overdue_ms) in zip(
+            for name, (member, position, has_work, overdue_ms) in zip(
                 names, self._run_permit_script("inspect", names), strict=True
             ):
-                first_place = int(float(place)) if place else None
+                group, first_place = "", int(float(position)) if position else None
+                if member:
+                    group, first_place, *_ = _ParkedTaskIndexEntry.decode(member.decode())
                 overdue_s = None if overdue_ms < 0 else overdue_ms / 1000
-                group = member.decode().partition("\0")[0]
                 due.append(LimitDueForSweep(name, group, first_place, bool(has_work), overdue_s))
         return due
 
@@ -453,6 +457,15 @@ class RedisPermitStore:
 
     def _name_limit_keys(self, limit: str) -> tuple[str, ...]:
         return tuple(self._key(f"permits:{kind}", limit) for kind in LIMIT_KEYS)
+
+
+def _request_arguments(request: ConcurrencyPermitRequest) -> tuple[str | int, ...]:
+    return request.limit, request.capacity, request.ticket, request.position
+
+
+def _parking_arguments(request: ConcurrencyPermitRequest, group: str) -> tuple[str | int, ...]:
+    member = _ParkedTaskIndexEntry(group, request.place, request.ticket, request.limit)
+    return *_request_arguments(request), request.key, member.encode()
 
 
 def _split_into_chunks(items: Iterable[T]) -> Iterator[list[T]]:

@@ -3,10 +3,12 @@
 Keys of each limit:
 
     running   sorted set: ticket by lease expiry
-    runs      hash: ticket -> run id or PROVISIONAL, "?ticket" -> unused grace period, "" -> capacity
+    runs      hash: ticket -> run id or PROVISIONAL, "?ticket" -> unused grace period, "" -> capacity,
+              NUL and a parked ticket -> its member of `turns`
     called    sorted set: reserved tickets and hand-offs, by expiry
-    waiting   sorted set: parked tickets by place
+    waiting   sorted set: parked tickets by position
     messages  hash: ticket -> message, while it is parked or being handed off
+    turns     lexically sorted set: key, position and ticket of each task that is parked in a fair limit
 
 Shared keys:
 
@@ -17,7 +19,8 @@ Shared keys:
     aliases   lexically sorted set: parked tickets that are aliases
     handoffs  set: limit and ticket of each hand-off
 
-Release e689fc88 does not maintain the last four, so readers verify what they find there.
+Release e689fc88 does not maintain the last four, so readers verify what they find there. Release 0.4 leaves the tasks
+that it releases in `turns`, where they are ignored because they precede the first in line.
 
 A task that the broker's send script has parked is one record (see `message.codec`) that contains its envelope:
 
@@ -36,14 +39,19 @@ from datetime import timedelta
 from celeriac.coordination.permits import (
     ALIAS_SEPARATOR,
     IDLE_SWEEP_AFTER,
+    LOST_RUN_RESERVATION,
     MAX_HANDOFFS,
+    NEXT_ROUND,
+    ORDERED_RUN,
+    PRIORITY_BAND,
     PROVISIONAL,
     RESEND_AFTER,
+    STRIDE,
 )
 from celeriac.stores.scripts import LuaScript
 
 SHARED_KEYS = ("places", "limits", "index", "indexed", "aliases", "handoffs")
-LIMIT_KEYS = ("running", "runs", "called", "waiting", "messages")
+LIMIT_KEYS = ("running", "runs", "called", "waiting", "messages", "turns")
 
 
 def to_ms(duration: timedelta) -> int:
@@ -54,12 +62,14 @@ def to_ms(duration: timedelta) -> int:
 _HEAD = """
 local t = redis.call('TIME'); local now = t[1] * 1000 + math.floor(t[2] / 1000)
 local places, limits, index, indexed, aliases, handoffs = unpack(KEYS, 1, 6)
-local limit_count = (#KEYS - 6) / 5
-local function keys_of(number) return unpack(KEYS, 2 + number * 5, 6 + number * 5) end
+local limit_count = (#KEYS - 6) / 6
+local function keys_of(number) return unpack(KEYS, 1 + number * 6, 6 + number * 6) end
 """
 _FUNCTIONS = (
     "local RESEND_AFTER, IDLE_SWEEP_AFTER, MAX_HANDOFFS, PROVISIONAL, ALIAS = "
-    f"{to_ms(RESEND_AFTER)}, {to_ms(IDLE_SWEEP_AFTER)}, {MAX_HANDOFFS}, '{PROVISIONAL}', '{ALIAS_SEPARATOR}'"
+    f"{to_ms(RESEND_AFTER)}, {to_ms(IDLE_SWEEP_AFTER)}, {MAX_HANDOFFS}, '{PROVISIONAL}', '{ALIAS_SEPARATOR}'\n"
+    "local PRIORITY_BAND, STRIDE, NEXT_ROUND, ORDERED_RUN, LOST_RUN_RESERVATION = "
+    f"{PRIORITY_BAND}, {STRIDE}, {NEXT_ROUND}, '{ORDERED_RUN}', {to_ms(LOST_RUN_RESERVATION)}"
     r"""
 local function first_of(key)
   local first = redis.call('ZRANGE', key, 0, 0, 'WITHSCORES')
@@ -77,9 +87,40 @@ end
 -- A full server checks only a script's first write, and accepts one that cannot allocate memory.
 local function write_even_if_full() redis.call('ZREM', limits, '') end
 
-local function is_first(waiting, place)
-  local _, first_place = first_of(waiting)
-  return not first_place or tonumber(place) <= first_place
+local function is_first(waiting, position)
+  local _, first_position = first_of(waiting)
+  return not first_position or tonumber(position) <= first_position
+end
+
+-- Return the position at which a task is parked in a fair limit. `permits` describes the rule.
+local function take_turn(number, ticket, band_end, key, had_turn)
+  local _, runs, _, waiting, _, turns = keys_of(number)
+  local function turn_at(position) return string.format('%s%016.0f', key, position) end
+  local function first_score(command, from, to)
+    return tonumber(redis.call(command, waiting, from, to, 'WITHSCORES', 'LIMIT', 0, 1)[2])
+  end
+  local first, position = first_score('ZRANGEBYSCORE', band_end - PRIORITY_BAND, band_end)
+  if not first then
+    if redis.call('EXISTS', waiting) == 0 then redis.call('UNLINK', turns) end
+    position = band_end - PRIORITY_BAND / 2
+  elseif had_turn then return first
+  else
+    local last = redis.call('ZREVRANGEBYLEX', turns, '(' .. turn_at(band_end), '[' .. turn_at(first), 'LIMIT', 0, 1)[1]
+    if last then position = string.sub(last, #key + 1, #key + 16) + STRIDE
+    else position = first_score('ZREVRANGEBYSCORE', first + NEXT_ROUND, first) + 1 end
+  end
+  redis.call('ZADD', turns, 0, turn_at(position) .. ticket)
+  redis.call('HSET', runs, '\0' .. ticket, turn_at(position) .. ticket)
+  return position
+end
+
+local function end_turn(number, ticket)
+  local _, runs, _, _, _, turns = keys_of(number)
+  local turn = redis.call('HGET', runs, '\0' .. ticket)
+  if turn then
+    redis.call('ZREM', turns, turn)
+    redis.call('HDEL', runs, '\0' .. ticket)
+  end
 end
 
 local function unindex(...)
@@ -103,8 +144,10 @@ local function add_to_index(ticket, member)
   if string.find(ticket, ALIAS, 1, true) then redis.call('ZADD', aliases, 0, ticket) end
 end
 
-local function unpark(ticket, waiting)
+local function unpark(number, ticket)
+  local _, _, _, waiting = keys_of(number)
   if redis.call('ZREM', waiting, ticket) == 0 then return false end
+  end_turn(number, ticket)
   redis.call('HDEL', places, ticket)
   unindex(ticket)
   return true
@@ -138,8 +181,16 @@ local function drop_permit(ticket, running, runs)
   redis.call('HDEL', runs, ticket, '?' .. ticket)
 end
 
+local function is_ordered(run) return run and string.sub(run, -1) == ORDERED_RUN end
+
+local function keep_reserved(number, ticket, ttl)
+  local _, _, called, _, messages = keys_of(number)
+  if redis.call('HEXISTS', messages, ticket) == 0 then redis.call('ZADD', called, 'GT', now + ttl, ticket) end
+end
+
 -- Return the survey of the permits that remain.
-local function expire_leases(running, runs)
+local function expire_leases(number)
+  local running, runs = keys_of(number)
   local count, first_end, all = survey(running)
   if first_end > now then return count, first_end, all end
   for _, ticket in ipairs(redis.call('ZRANGEBYSCORE', running, '-inf', now)) do
@@ -147,7 +198,10 @@ local function expire_leases(running, runs)
     if grace then
       redis.call('ZADD', running, now + grace, ticket)
       redis.call('HDEL', runs, '?' .. ticket)
-    else drop_permit(ticket, running, runs) end
+    else
+      if is_ordered(redis.call('HGET', runs, ticket)) then keep_reserved(number, ticket, LOST_RUN_RESERVATION) end
+      drop_permit(ticket, running, runs)
+    end
   end
   return survey(running)
 end
@@ -155,12 +209,12 @@ end
 local function sweep_by(name, time) redis.call('ZADD', limits, 'LT', time, name) end
 
 -- After a refusal, the second value is true if the ticket is known to have no reservation.
-local function reserve(name, number, capacity, ticket, place, ttl, confirm_within)
+local function reserve(name, number, capacity, ticket, position, ttl, confirm_within)
   local running, runs, called, waiting, messages = keys_of(number)
   local is_reserved = redis.call('ZSCORE', called, ticket)
   local is_provisional = is_reserved and redis.call('HGET', runs, ticket) == PROVISIONAL
   if is_provisional or not is_reserved then
-    if not is_first(waiting, place) then return false, not is_reserved end
+    if not is_first(waiting, position) then return false, not is_reserved end
     local used = redis.call('ZCARD', running) + redis.call('ZCARD', called) - (is_provisional and 1 or 0)
     if used >= tonumber(capacity) then return false end
   end
@@ -175,27 +229,30 @@ local function reserve(name, number, capacity, ticket, place, ttl, confirm_withi
 end
 
 -- Return false if another message has this ticket.
-local function park(name, number, capacity, ticket, place, member, message, delay, is_unreserved)
+local function park(name, number, capacity, ticket, position, key, member, message, delay, is_unreserved)
   local _, runs, called, waiting, messages = keys_of(number)
   if redis.call('HSETNX', places, ticket, name) == 0 then
     if not redis.call('ZSCORE', waiting, ticket) or redis.call('HGET', indexed, ticket) ~= member then return false end
     redis.call('HSET', messages, ticket, message)
+    position, key = redis.call('ZSCORE', waiting, ticket), ''
   elseif redis.call('HSETNX', messages, ticket, message) == 0 then
     redis.call('HDEL', places, ticket)
     return false
   end
-  redis.call('ZADD', waiting, place, ticket)
+  local was_reserved = not is_unreserved and redis.call('ZREM', called, ticket) == 1
+  if was_reserved then clear_provisional(ticket, runs) end
+  if key ~= '' then position = take_turn(number, ticket, tonumber(position), key, was_reserved) end
+  redis.call('ZADD', waiting, position, ticket)
   redis.call('HSET', runs, '', capacity)
-  if not is_unreserved and redis.call('ZREM', called, ticket) == 1 then clear_provisional(ticket, runs) end
   add_to_index(ticket, member)
   sweep_by(name, now + delay)
   return true
 end
 
 local function delete_if_unused(name, number)
-  local running, runs, called, waiting, messages = keys_of(number)
+  local running, runs, called, waiting, messages, turns = keys_of(number)
   if redis.call('EXISTS', running, called, waiting) > 0 then return false end
-  redis.call('DEL', runs, messages)
+  redis.call('DEL', runs, messages, turns)
   redis.call('ZREM', limits, name)
   return true
 end
@@ -218,8 +275,8 @@ end
 
 -- A caller that has read the capacity and the number of stored messages passes them.
 local function dispatch(name, number, out, expire, lists, capacity, stored)
-  local running, runs, called, waiting, messages = keys_of(number)
-  local holders, lease_end = expire_leases(running, runs)
+  local _, runs, called, waiting, messages = keys_of(number)
+  local holders, lease_end = expire_leases(number)
   local reserved, reservation_end = survey(called)
   local room = MAX_HANDOFFS
   local function hand_off(ticket, message)
@@ -246,7 +303,10 @@ local function dispatch(name, number, out, expire, lists, capacity, stored)
   while holders + reserved < capacity and room > 0 and stored > #published do
     local popped, tickets = redis.call('ZPOPMIN', waiting, math.min(capacity - holders - reserved, room)), {}
     if not popped[1] then break end
-    for at = 1, #popped, 2 do tickets[#tickets + 1] = popped[at] end
+    for at = 1, #popped, 2 do
+      tickets[#tickets + 1] = popped[at]
+      end_turn(number, popped[at])
+    end
     redis.call('HDEL', places, unpack(tickets))
     unindex(unpack(tickets))
     for at, message in ipairs(redis.call('HMGET', messages, unpack(tickets))) do
@@ -268,7 +328,7 @@ local function dispatch(name, number, out, expire, lists, capacity, stored)
   end
   if holders + reserved == 0 then delete_if_unused(name, number)
   elseif stored == #published then redis.call('ZADD', limits, math.min(lease_end, now + IDLE_SWEEP_AFTER), name)
-  else redis.call('ZADD', limits, math.min(lease_end, reservation_end), name) end
+  else redis.call('ZADD', limits, math.min(lease_end, reservation_end, now + IDLE_SWEEP_AFTER), name) end
 end
 
 local function each_group(prefix, visit)
@@ -287,35 +347,37 @@ _PRELUDE = _HEAD + _FUNCTIONS
 
 #: Runs inside the broker's send script, and replaces its `last` and `push`. After the messages, ARGV has for each
 #: gate: the message's number, the ending of its record, the number of its limits, and for each of those the index of
-#: its keys, name, capacity, ticket, place, index member and reservation time. Then come the index of the shared keys,
-#: and `last`.
+#: its keys, name, capacity, ticket, position, key, index member and reservation time. Then come the index of the
+#: shared keys, and `last`.
 GATED_PUSH = (
     """
 last = tonumber(ARGV[#ARGV])
 local places, limits, index, indexed, aliases, handoffs = unpack(KEYS, ARGV[#ARGV - 1], ARGV[#ARGV - 1] + 5)
-local function keys_of(first) return unpack(KEYS, first, first + 4) end
+local function keys_of(first) return unpack(KEYS, first, first + 5) end
 """
     + _FUNCTIONS
     + r"""
 local gates, at, push_now = {}, last + 1, push
 while at < #ARGV - 1 do
   gates[tonumber(ARGV[at])] = at
-  at = at + 3 + 7 * ARGV[at + 2]
+  at = at + 3 + 8 * ARGV[at + 2]
 end
 
 function push(list, envelope, number)
   local gate = gates[number]
   if not gate then return push_now(list, envelope) end
-  local final = gate + 3 + 7 * (ARGV[gate + 2] - 1)
-  for each = gate + 3, final, 7 do
-    local keys, name, capacity, ticket, place, member, ttl = unpack(ARGV, each, each + 6)
-    local has_passed, is_unreserved = reserve(name, keys, capacity, ticket, place, ttl)
+  local final = gate + 3 + 8 * (ARGV[gate + 2] - 1)
+  for each = gate + 3, final, 8 do
+    local keys, name, capacity, ticket, position, key, member, ttl = unpack(ARGV, each, each + 7)
+    local has_passed, is_unreserved = reserve(name, keys, capacity, ticket, position, ttl)
     if not has_passed then
       local shared = string.sub(envelope, string.find(envelope, '.', 1, true), -3)
-      local start = '[{"push":"' .. route_of(ARGV[final + 1], list) .. ' ' .. ARGV[final + 6] .. ' '
+      local start = '[{"push":"' .. route_of(ARGV[final + 1], list) .. ' ' .. ARGV[final + 7] .. ' '
       while true do
         local record = start .. #shared .. '","envelope":{"delivery_tag":"' .. shared .. ARGV[gate + 1]
-        if park(name, keys, capacity, ticket, place, member, record, RESEND_AFTER, is_unreserved) then return end
+        if park(name, keys, capacity, ticket, position, key, member, record, RESEND_AFTER, is_unreserved) then
+          return
+        end
         is_unreserved = false
         -- Another message with this task id is stored, so this one gets an alias. Its ticket is its last header.
         local old = string.match(ticket, ALIAS .. string.rep('[0-9a-f]', 12) .. '$') or ''
@@ -338,12 +400,12 @@ local give_up_at = tonumber(ARGV[#ARGV])
 if give_up_at > 0 and now > give_up_at then return redis.error_reply('ERR the request arrived after its deadline') end
 """
 
-#: ARGV: ttl, the time to confirm or 0, then name, capacity, ticket, place of each applicant. Returns 1 or 0 for each.
+#: ARGV: ttl, time to confirm or 0, then name, capacity, ticket, position of each applicant. Returns 1 or 0 for each.
 _RESERVE = """
 local granted = {}
 for number = 1, limit_count do
-  local name, capacity, ticket, place = unpack(ARGV, number * 4 - 1, number * 4 + 2)
-  granted[number] = reserve(name, number, capacity, ticket, place, ARGV[1], ARGV[2] ~= '0' and ARGV[2]) and 1 or 0
+  local name, capacity, ticket, position = unpack(ARGV, number * 4 - 1, number * 4 + 2)
+  granted[number] = reserve(name, number, capacity, ticket, position, ARGV[1], ARGV[2] ~= '0' and ARGV[2]) and 1 or 0
 end
 return granted
 """
@@ -359,16 +421,27 @@ for number = 1, limit_count do
 end
 """
 
-#: ARGV: name, capacity, ticket, place, index member, message, sweep delay of each entry. Returns conflicts, hand-offs.
+#: ARGV: name, capacity, ticket, place, ttl.
+_EXTEND = """
+local name, capacity, ticket, place, ttl = unpack(ARGV)
+local _, runs = keys_of(1)
+if unreserve(name, 1, ticket, place) then clear_provisional(ticket, runs) end
+keep_reserved(1, ticket, ttl)
+redis.call('HSET', runs, '', capacity)
+redis.call('ZADD', limits, 'NX', now + IDLE_SWEEP_AFTER, name)
+"""
+
+#: ARGV: name, capacity, ticket, position, key, index member, message, sweep delay of each entry. Returns conflicts
+#: and hand-offs.
 _PARK = """
 local conflicts, out, numbers = {}, {}, {}
 for number = 1, limit_count do
-  local name = ARGV[number * 7 - 6]
-  if park(name, number, unpack(ARGV, number * 7 - 5, number * 7)) then numbers[name] = number
+  local name = ARGV[number * 8 - 7]
+  if park(name, number, unpack(ARGV, number * 8 - 6, number * 8)) then numbers[name] = number
   else conflicts[#conflicts + 1] = number - 1 end
 end
 for number = 1, limit_count do
-  local name = ARGV[number * 7 - 6]
+  local name = ARGV[number * 8 - 7]
   if numbers[name] == number then dispatch(name, number, out) end
 end
 return {conflicts, out}
@@ -388,7 +461,7 @@ for number = 1, limit_count / 2 do
   end
   if applied[number] == 1 then
     for each = first, last do
-      unpark(ARGV[each], waiting)
+      unpark(number * 2 - 1, ARGV[each])
       redis.call('HDEL', messages, ARGV[each])
     end
     redis.call('ZADD', target_called, now + RESEND_AFTER, ticket)
@@ -422,12 +495,15 @@ end
 return out
 """
 
-#: ARGV: name, capacity, ticket, place, run, ttl, dead run, alias. Returns the permit's ticket or '', and the rival.
+#: ARGV: name, capacity, ticket, position, place, run, ttl, dead run, alias. Returns the permit's ticket or '', and
+#: the rival.
 _ACQUIRE = """
-local name, capacity, ticket, place, run, ttl, dead_run, alias = unpack(ARGV)
+local name, capacity, ticket, position, place, run, ttl, dead_run, alias = unpack(ARGV)
 local running, runs, called, waiting = keys_of(1)
 local was_reserved = unreserve(name, 1, ticket, place)
-local holders, _, all = expire_leases(running, runs)
+local holders, _, all = expire_leases(1)
+-- The task's own lease may just have become a reservation.
+if is_ordered(run) and not was_reserved then was_reserved = unreserve(name, 1, ticket, place) end
 local is_running = not all and redis.call('ZSCORE', running, ticket)
 for at = 1, all and #all or 0, 2 do is_running = is_running or all[at] == ticket end
 -- Otherwise the field can only mark the reservation as provisional, and both outcomes overwrite it.
@@ -437,7 +513,10 @@ if takes_over then
   drop_permit(ticket, running, runs)
   rival, holders = false, holders - 1
 end
-local is_next = was_reserved or takes_over or is_first(waiting, place)
+local is_next = was_reserved or takes_over
+if not is_next and not (is_ordered(run) and redis.call('EXISTS', called) == 1) then
+  is_next = is_first(waiting, position)
+end
 if not is_next or holders >= tonumber(capacity) then
   if redis.call('EXISTS', waiting) == 1 then redis.call('HSET', runs, '', capacity) end
   if was_reserved and not rival then
@@ -472,10 +551,10 @@ return renewed
 #: ARGV: reservation time, number of limits, then for each: name, number of permits, their tickets, their runs.
 #: KEYS ends with the broker's lists to which it may publish. Returns hand-offs.
 _RELEASE = """
-local ttl, out, at, lists = ARGV[1], {}, 3, {unpack(KEYS, 7 + ARGV[2] * 5)}
+local ttl, out, at, lists = ARGV[1], {}, 3, {unpack(KEYS, 7 + ARGV[2] * 6)}
 for number = 1, ARGV[2] do
   local name, count = ARGV[at], ARGV[at + 1]
-  local running, runs, called, _, messages = keys_of(number)
+  local running, runs, _, _, messages = keys_of(number)
   local found, tickets, fields = redis.call('HMGET', runs, '', unpack(ARGV, at + 2, at + 1 + count)), {}, {}
   for each = 2, #found do
     if found[each] == ARGV[at + count + each] then
@@ -488,9 +567,7 @@ for number = 1, ARGV[2] do
     redis.call('ZREM', running, unpack(tickets))
     redis.call('HDEL', runs, unpack(fields))
   else write_even_if_full() end
-  for _, ticket in ipairs(ttl ~= '0' and tickets or {}) do
-    if redis.call('HEXISTS', messages, ticket) == 0 then redis.call('ZADD', called, now + ttl, ticket) end
-  end
+  for _, ticket in ipairs(ttl ~= '0' and tickets or {}) do keep_reserved(number, ticket, ttl) end
   local stored = redis.call('HLEN', messages)
   if stored > 0 then dispatch(name, number, out, false, lists, found[1], stored) else delete_if_unused(name, number) end
   at = at + 2 + 2 * count
@@ -528,8 +605,8 @@ end
 
 #: ARGV: name, ticket. Returns 1 or 0.
 _WITHDRAW = """
-local _, _, _, waiting, messages = keys_of(1)
-if not unpark(ARGV[2], waiting) then return 0 end
+local _, _, _, _, messages = keys_of(1)
+if not unpark(1, ARGV[2]) then return 0 end
 redis.call('HDEL', messages, ARGV[2])
 delete_if_unused(ARGV[1], 1)
 return 1
@@ -556,7 +633,7 @@ for number = 1, limit_count do
 end
 """
 
-#: Returns for each limit: first index member, first place, 1 if it has work, age of the oldest expired reservation.
+#: Returns for each limit: first index member, first position, 1 if it has work, age of the oldest expired reservation.
 _INSPECT = """
 local found = {}
 for number = 1, limit_count do
@@ -681,6 +758,7 @@ _ADDING = {"park": _UNLESS_LATE + _PARK}
 _DRAINING = {
     "reserve": _UNLESS_LATE + _RESERVE,
     "park_accepted": _UNLESS_LATE + _PARK,
+    "extend": _EXTEND,
     "transfer": _TRANSFER,
     "confirm": _CONFIRM,
     "renew": _RENEW,

@@ -10,7 +10,7 @@ from functools import partial
 from sqlalchemy import Connection, bindparam, select
 
 from celeriac.coordination.access_sql import TimedStatement
-from celeriac.coordination.admission_sql import FIND_STORED, PermitAdmission
+from celeriac.coordination.admission_sql import PermitAdmission
 from celeriac.coordination.locked_limit_sql import LockedLimit, lock_existing_limits
 from celeriac.coordination.permit_reader_sql import SqlPermitReader
 from celeriac.coordination.permit_rows_sql import (
@@ -20,6 +20,7 @@ from celeriac.coordination.permit_rows_sql import (
     split_into_chunks,
 )
 from celeriac.coordination.permits import (
+    ORDERED_RUN,
     PROVISIONAL,
     RESEND_AFTER,
     AcquirePermitResult,
@@ -77,6 +78,12 @@ class SqlPermitStore(SqlPermitReader):
                 if len(rows) > 1:
                     lock_existing_limits(connection, {item.limit for item in chunk})
                 _CONFIRM.execute(self._database, connection, *rows)
+
+    def extend_reservation(self, applicant: ConcurrencyPermitRequest, ttl: timedelta) -> None:
+        name, capacity, ticket, place, *_ = applicant
+        with self._transaction_locking_limits({name: capacity}, is_durable=True) as (_, locked):
+            locked[name].remove_reservation(ticket, place)
+            locked[name].keep_reserved(ticket, ttl)
 
     def park_tasks(self, entries: Sequence[ParkTaskRequest], *, is_new: bool = True) -> ParkTasksResult:
         result = ParkTasksResult([], [])
@@ -151,7 +158,7 @@ class SqlPermitStore(SqlPermitReader):
     def acquire(
         self, applicant: ConcurrencyPermitRequest, run: str, ttl: timedelta, dead_run: str = ""
     ) -> AcquirePermitResult:
-        name, capacity, ticket, place = applicant
+        name, capacity, ticket, place, *_ = applicant
         with self._transaction_locking_limits({name: capacity}) as (_, locked):
             limit = locked[name]
             limit.expire_leases()
@@ -161,12 +168,10 @@ class SqlPermitStore(SqlPermitReader):
             if holder is not None and takes_over:
                 limit.delete_row(holder)
             rival = "" if holder is None or takes_over else holder.run or ""
-            is_next = (
-                was_reserved
-                or takes_over
-                or (first := limit.first_parked_task_position()) is None
-                or place <= first
-            )
+            is_next = was_reserved or takes_over
+            if not is_next and not (run.endswith(ORDERED_RUN) and limit.reserved):
+                first = limit.first_parked_task_position()
+                is_next = first is None or applicant.position <= first
             if not is_next or len(limit.running) >= capacity:
                 if was_reserved and not rival:
                     limit.add_reservations([ticket], RESEND_AFTER, PROVISIONAL)
@@ -205,11 +210,8 @@ class SqlPermitStore(SqlPermitReader):
                 if row is None or row.run != run:
                     continue
                 limit.delete_row(row)
-                if reserve_for and not any(
-                    stored.limit_name == name
-                    for stored in connection.execute(FIND_STORED, {"tickets": [ticket]}).all()
-                ):
-                    limit.add_reservations([ticket], reserve_for)
+                if reserve_for:
+                    limit.keep_reserved(ticket, reserve_for)
             left: list[ParkedMessage] = []
             publish_here = partial(publish, connection.connection.driver_connection)
             for limit in locked.values():

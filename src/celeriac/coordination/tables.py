@@ -84,7 +84,7 @@ lines = Table(
     Column("lapses_at", Float(53), nullable=False),
 )
 
-#: The rate-limit reservations. `due` is in microseconds.
+#: The rate-limit reservations, whose `due` is in microseconds, and the last turn of each key in a fair limit.
 places = Table(
     "celeriac_places",
     metadata,
@@ -114,7 +114,8 @@ limits = Table(
 )
 
 #: The tasks of each limit, by ticket (`who`). A running task has its unused grace period, in milliseconds, in `place`.
-#: Of the others, a parked task has no `lapses_at`, and a reserved one has no `message`.
+#: Of the others, a parked task has no `lapses_at`, and a reserved one has no `message`. A parked task has its position
+#: in `place`. See `turns_sql` for its `run`.
 permits = Table(
     "celeriac_permits",
     metadata,

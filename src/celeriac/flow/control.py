@@ -24,6 +24,7 @@ from celeriac.flow.merging.batches import BatchCollector
 from celeriac.flow.merging.unique import UniqueTaskCoordinator
 from celeriac.flow.messages import decode_stored_message, permit_ticket_of_task_id
 from celeriac.flow.permits.dispatcher import PermitDispatcher
+from celeriac.flow.permits.ordering import LetterHolds
 from celeriac.flow.permits.releases import PermitReleaser
 from celeriac.flow.rules import TaskLimitResolver
 from celeriac.flow.throttling.breaker import SharedBreaker, import_failure_classes
@@ -31,7 +32,7 @@ from celeriac.flow.throttling.ledger import SharedLedger
 from celeriac.flow.throttling.rates import SharedRateLimiter
 from celeriac.flow.waits.dependencies import TaskDependencyTracker
 from celeriac.flow.waits.outcomes import TaskOutcomeRecorder
-from celeriac.message import TaskMessage
+from celeriac.message import TaskMessage, wire
 from celeriac.plan import Breaker, Plan, Policy
 from celeriac.runtime import runtime_of
 from celeriac.system.clock import Clock
@@ -72,6 +73,7 @@ class FlowControl:
             context, rules, releaser, dependencies, unique, self.guard_with_breaker
         )
         self.leases = self._execution.leases
+        self.holds = LetterHolds(context)
 
     @property
     def store(self) -> Coordination:
@@ -150,16 +152,20 @@ class FlowControl:
     def release_waiters_of_unsuccessful_task(
         self,
         message: TaskMessage,
-        ending: Literal["failed", "revoked", "expired"],
+        ending: Literal["dead", "failed", "revoked", "expired"],
         successors: Sequence[str] = (),
     ) -> None:
         """Release the dependents, reservations and claim of a task that has failed, expired or been revoked.
 
         Args:
+            ending: With "dead", the task has failed and has a dead letter, for which an `ordered` key waits.
             successors: The ids of the chain steps and chord bodies that end with it.
+
+        Raises:
+            CoordinationError: If an `ordered` key could not be made to wait.
         """
         task_ids = [message.id, *map(str, message.calls or ()), *successors]
-        state = states.FAILURE if ending == "failed" else states.REVOKED
+        state = states.FAILURE if ending in ("dead", "failed") else states.REVOKED
         if message.caller is None:  # `end_children` covers the dependents of a child.
             self.outcomes.record_outcomes_now(task_ids, state)
             for task_id in task_ids:
@@ -168,8 +174,13 @@ class FlowControl:
                 )
         if message.key is None or not (message.name and message.id):
             return
-        limits = self.rules.permit_limits_for(self.context.policy_for_task(message.name), message)
+        policy = self.context.policy_for_task(message.name)
+        limits = self.rules.permit_limits_for(policy, message)
         names = dict.fromkeys([*message.reserved, *(limit.name for limit in limits)])
+        if ending == "dead" and (ordered := self.rules.ordered_limit_for(policy, message)):
+            request = self.rules.permit_request(message, ordered, message.position_us)
+            self.holds.add(wire.letter_id(message.id, message.generation), request)
+            del names[ordered.name]
         self._releaser.cancel_reservations(message, list(names))
         for limit in limits:
             if limit.kind in RATE_KINDS and message.deferrals:

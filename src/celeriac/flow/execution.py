@@ -14,7 +14,7 @@ from celery.exceptions import Ignore, Reject
 
 from celeriac.compat.billiard import has_received_termination_signal
 from celeriac.compat.celery import current_task
-from celeriac.coordination.permits import ConcurrencyPermitRequest, Permit
+from celeriac.coordination.permits import ORDERED_RUN, Permit
 from celeriac.errors import CoordinationError, NotNow, Unmet
 from celeriac.events import emit
 from celeriac.flow.context import FlowContext
@@ -63,6 +63,8 @@ class _RunAttempt:
     is_waiting_for_shared_rate: bool = False
     #: Whether the same message will be delivered again.
     is_requeued: bool = False
+    #: Whether it has raised an exception, so that it may be retried or become a dead letter.
+    has_failed: bool = False
     #: Without `acks_late` it cannot be, and its reservation would hold up its key.
     acks_late: bool = field(default_factory=lambda: getattr(current_task(), "acks_late", True))
 
@@ -155,7 +157,7 @@ class TaskRunLimitEnforcer:
                 self._unique.end_claim_on_success(message)
             raise
         except BaseException as error:
-            run.is_requeued = _is_requeued_after(error)
+            run.is_requeued, run.has_failed = _is_requeued_after(error), True
             # Any other exception ends the process, which may be killed before it reaches `after_run`.
             if isinstance(error, Exception) and not run.is_requeued:
                 self._postpone_release(run, after_run)
@@ -181,18 +183,18 @@ class TaskRunLimitEnforcer:
             raise _must_queue_error(limit, f"{limit.family} is paused")
 
     def _acquire_permits(self, run: _RunAttempt, held: Collection[str]) -> None:
-        ticket, position = ticket_of(run.message), self._context.place_of(run.message)
+        ticket, place = ticket_of(run.message), self._context.place_of(run.message)
         for limit in self._rules.permit_limits_for(run.policy, run.message):
             if limit.name in held:
                 continue
+            request = self._rules.permit_request(run.message, limit, place)
+            if request.key and limit.name in run.unused and not run.message.is_repeat:
+                # It has had its turn. If its reservation has expired, it is still ahead of its band.
+                request = request._replace(priority=request.priority + 1)
             run.unused = [name for name in run.unused if name != limit.name]
-            run_id = new_run_id()
+            run_id = new_run_id() + (ORDERED_RUN if run.policy.ordered and limit.kind == "task" else "")
             try:
-                permit = self.leases.acquire(
-                    ConcurrencyPermitRequest(limit.name, limit.capacity, ticket, position),
-                    run.message.id,
-                    run_id,
-                )
+                permit = self.leases.acquire(request, run.message.id, run_id)
             except CoordinationError as error:
                 run.unused = []
                 self._releaser.release_if_granted(
@@ -299,12 +301,15 @@ class TaskRunLimitEnforcer:
                 stays_reserved = limit.capacity == 1 or (stays_reserved and not wait)
             reserve_for = timedelta()
             keeps_turn = run.is_requeued and run.acks_late and limit.capacity == 1
+            keeps_turn = keeps_turn or (run.has_failed and permit.run.endswith(ORDERED_RUN))
             comes_back = stays_reserved if refusal is not None else keeps_turn
             if comes_back and permit.ticket == ticket_of(run.message):
                 reserve_for = wait + reservation_ttl(limit.kind)
             by_reservation.setdefault(reserve_for, []).append(permit)
         for reserve_for, released in by_reservation.items():
             self._releaser.release(released, reserve_for)
+        if refusal is not None and (ordered := self._rules.ordered_limit_for(run.policy, run.message)):
+            unused = [name for name in unused if name != ordered.name]
         if unused:
             self._releaser.cancel_reservations(run.message, unused)
 

@@ -108,11 +108,11 @@ def key_text(value: object) -> str:
     return _canonical_json(value) if is_json else str(value)
 
 
-def canonical_limit_key(task: BoundTask, value: object) -> str:
+def canonical_limit_key(app: object, value: object) -> str:
     """Return the form of a key that travels in headers."""
     text = key_text(value)
     # Headers are not encrypted, so they must not reveal an argument that is.
-    is_readable = fits_in_key(text, _MAX_KEY_LENGTH) and message_guard_of(task.app) is None
+    is_readable = fits_in_key(text, _MAX_KEY_LENGTH) and message_guard_of(app) is None
     return text if is_readable else short_sha256_digest(text)
 
 
@@ -123,7 +123,7 @@ def key_from_task_arguments(
     if task.policy is None or task.policy.key is None:
         return ""
     value = argument_at(task, task.policy.key, args, kwargs)
-    return "" if value is _MISSING else canonical_limit_key(task, value)
+    return "" if value is _MISSING else canonical_limit_key(task.app, value)
 
 
 def argument_at(

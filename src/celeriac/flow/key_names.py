@@ -12,7 +12,7 @@ from celeriac.pending.states import BlockedReason
 
 Kind = Literal[
     "task",  # the concurrency of one task or key
-    "limit",  # the concurrency of a table under [limits]
+    "limit",  # the concurrency of a table under [limits], or an operator's override of it for one key
     "task_rate",  # the line in front of the named rates of one task or key
     "limit_rate",  # the same for a table under [limits]
     "equal",  # duplicate calls of a unique task, which run one at a time
@@ -23,6 +23,7 @@ Kind = Literal[
     "event",
     "until",  # the timer for a task that waits with a timeout or an expiry
     "sent",  # messages that left one of the other queues out of turn, until they are published
+    "letters",  # the list of dead letters for which ordered keys are waiting
 ]
 _NUL_OR_SURROGATE = re.compile(r"[\0\ud800-\udfff]")
 #: The kinds whose permits are released as soon as the task starts.

@@ -2,12 +2,18 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from datetime import timedelta
 from functools import lru_cache
 
+from celeriac.compat.python import cached_property
+from celeriac.coordination.permits import ConcurrencyPermitRequest
 from celeriac.errors import FlowError
 from celeriac.flow.context import FlowContext
+from celeriac.flow.identity import short_sha256_digest
+from celeriac.flow.interventions.overrides import key_override_name
 from celeriac.flow.key_names import PermitQueueSpec, digest_if_too_long
+from celeriac.flow.messages import ticket_of
 from celeriac.flow.throttling.charges import PausedKey
 from celeriac.flow.throttling.ledger import LINE_LENGTH, SharedLedger
 from celeriac.flow.throttling.rates import SharedRateLimiter
@@ -16,6 +22,7 @@ from celeriac.plan import Policy, matching_task_pattern
 
 #: A process may park a task just after a pause has ended, because its view is up to a second old.
 _PAUSE_SWEEP = timedelta(seconds=1)
+_HIGHEST_PRIORITY = 9
 
 
 class TaskLimitResolver:
@@ -26,6 +33,11 @@ class TaskLimitResolver:
         self._plan = context.plan
         self._names = context.names
         self._matching_plan_task_pattern = lru_cache(maxsize=4096)(self._find_plan_task_pattern)
+        self.fair_limits = {
+            self._names.permit_queue_name("limit", name)
+            for name, limit in self._plan.limits.items()
+            if limit.fair
+        }
 
     def pause_blocking_task(
         self, policy: Policy, task: str, key: str, queue: str = ""
@@ -45,6 +57,33 @@ class TaskLimitResolver:
                 self._names.permit_queue_name("paused", target), "paused", 0, target, _PAUSE_SWEEP
             )
         )
+
+    def permit_request(
+        self, message: TaskMessage, limit: PermitQueueSpec, place: int
+    ) -> ConcurrencyPermitRequest:
+        """Return a task's request for a permit. A limit of 1 promises order, so it ignores priorities."""
+        priority = 0
+        if message.priority and limit.capacity > 1 and isinstance(message.priority, int):
+            priority = min(max(message.priority, 0), _HIGHEST_PRIORITY) * self._priority_sign
+        key = short_sha256_digest(message.key or "") if limit.name in self.fair_limits else ""
+        return ConcurrencyPermitRequest(limit.name, limit.capacity, ticket_of(message), place, priority, key)
+
+    @cached_property
+    def _priority_sign(self) -> int:
+        options = self._context.app.conf.broker_transport_options or {}
+        return -1 if options.get("priority_order") == "lowest_first" else 1
+
+    def ordered_limit_for(self, policy: Policy, message: TaskMessage) -> PermitQueueSpec | None:
+        """Return the limit in which an `ordered` task keeps its turn until it has ended."""
+        if not policy.ordered or policy.concurrency != 1:
+            return None
+        return self.concurrency_limits_for(policy, message.name, message.key or "")[0]
+
+    def is_ordered(self, family: str) -> bool:
+        """Return whether the limits of a task or an entry under `[tasks]` are `ordered`."""
+        name = family.removesuffix("=")
+        policy = self._context.policy_for_task(name)
+        return bool(policy.ordered or self._plan.tasks.get(name, policy).ordered)
 
     def uniqueness_limit_for(self, policy: Policy, message: TaskMessage) -> list[PermitQueueSpec]:
         """Return the limit that makes duplicate calls of a unique task run one at a time."""
@@ -74,7 +113,7 @@ class TaskLimitResolver:
     def concurrency_limits_for(self, policy: Policy, task: str, key: str) -> list[PermitQueueSpec]:
         """Return a task's own concurrency limit and the line of its named rates, and then the shared ones."""
         limits = []
-        capacity = self._task_concurrency_and_rate(policy, task)[0]
+        capacity = self._task_concurrency_and_rate(policy, task, key)[0]
         if capacity is not None:
             name = self._names.permit_queue_name("task", self._limit_scope_name(policy, task, key))
             limits.append(PermitQueueSpec(name, "task", capacity, self._limit_scope_name(policy, task, "")))
@@ -85,6 +124,10 @@ class TaskLimitResolver:
             )
         capacity = self._shared_concurrency_and_rate(policy)[0]
         if capacity is not None and policy.limit is not None:
+            if key and (share := self._shares_of_keys(policy.limit).get(key)):
+                limits.append(
+                    PermitQueueSpec(self.share_name(policy.limit, key), "limit", share, policy.limit)
+                )
             limits.append(
                 PermitQueueSpec(
                     self._names.permit_queue_name("limit", policy.limit), "limit", capacity, policy.limit
@@ -95,10 +138,22 @@ class TaskLimitResolver:
             limits.append(PermitQueueSpec(name, "limit_rate", LINE_LENGTH, policy.limit))
         return limits
 
+    def share_name(self, limit: str, key: str) -> str:
+        """Return the permit queue that keeps one key to its share of a shared limit."""
+        return self._names.permit_queue_name("limit", key_override_name(limit, key))
+
+    def has_share(self, limit: str, queue: str) -> bool:
+        """Return whether the override that created a key's permit queue is still in force."""
+        return any(self.share_name(limit, key) == queue for key in self._shares_of_keys(limit))
+
+    def _shares_of_keys(self, limit: str) -> Mapping[str, int]:
+        shared = self._plan.limits.get(limit)
+        return {} if shared is None else self._context.steering.shares_of_keys(limit, shared)
+
     def task_rate_limit(self, policy: Policy, task: str, key: str) -> SharedRateLimiter | SharedLedger | None:
         """Return a task's own rate limit."""
         rate, scope = (
-            self._task_concurrency_and_rate(policy, task)[1],
+            self._task_concurrency_and_rate(policy, task, key)[1],
             self._limit_scope_name(policy, task, key),
         )
         if self._has_own_ledger(policy):
@@ -172,11 +227,13 @@ class TaskLimitResolver:
     def _find_plan_task_pattern(self, task: str) -> str:
         return matching_task_pattern(self._plan, task) or task
 
-    def _task_concurrency_and_rate(self, policy: Policy, task: str) -> tuple[int | None, str | None]:
+    def _task_concurrency_and_rate(
+        self, policy: Policy, task: str, key: str
+    ) -> tuple[int | None, str | None]:
         if policy.concurrency is None and policy.rate is None:
             return None, None
         return self._context.steering.effective_concurrency_and_rate(
-            self._matching_plan_task_pattern(task), policy
+            self._matching_plan_task_pattern(task), policy, key if policy.key else ""
         )
 
     def _shared_concurrency_and_rate(self, policy: Policy) -> tuple[int | None, str | None]:

@@ -41,6 +41,8 @@ class PendingTask(msgspec.Struct, frozen=True, kw_only=True):
         capacity: The limit's number of permits, or the size of a full batch.
         backlog: How many tasks are waiting for the same limit or batch, including this one.
         holders: The ids of the tasks that hold the permits, or the claim, that this task is waiting for.
+        is_ordered: Whether the limit is `ordered`, so that its holder keeps the permit through retries.
+        letter: The id of the holder's dead letter, for which an ordered task is waiting.
         worker: The name of the worker that holds a reserved or running task.
         worker_host, worker_pid: The process that holds it.
         crashes: How many earlier deliveries ended in a worker crash.
@@ -64,6 +66,8 @@ class PendingTask(msgspec.Struct, frozen=True, kw_only=True):
     capacity: int | None = None
     backlog: int | None = None
     holders: Public[tuple[str, ...]] = ()
+    is_ordered: bool = False
+    letter: Public[str | None] = None
     worker: Public[str | None] = None
     worker_host: Public[str | None] = None
     worker_pid: int | None = None

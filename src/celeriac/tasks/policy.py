@@ -17,6 +17,7 @@ from celeriac.flow.identity import require_key_argument
 from celeriac.flow.throttling.costs import validate_costs
 from celeriac.flow.waits.waiting import TELL_TASK, register_emit_event_task
 from celeriac.plan import Plan, Policy, TaskResults, policy_for
+from celeriac.plan.rules.flow import find_ordering_problem
 from celeriac.runtime import find_runtime, plan_with_app_policies
 from celeriac.security import message_guard_of
 from celeriac.steps.run import POOL_TIME_LIMITS
@@ -127,8 +128,7 @@ def apply_policies_to_all_tasks(app: Any) -> None:
             exception_classes(policy.retry.on)
         if policy.breaker is not None:
             exception_classes(policy.breaker.on)
-        if policy.rate is not None:
-            _validate_rate_limit(task.name, policy.rate)
+        _validate_limits(task.name, policy)
         if policy.key is not None and not task.name.startswith("celery."):
             require_key_argument(task, policy.key)
         if (
@@ -173,9 +173,12 @@ class _PolicyAnnotation:
         """Leave the attributes of all tasks to the app's own annotations."""
 
 
-def _validate_rate_limit(task: str, text: str) -> None:
+def _validate_limits(task: str, policy: Policy) -> None:
+    if problem := find_ordering_problem(policy):
+        raise AppError("APP-157", f"the policy of {task} is invalid: {problem[0]}", fix=problem[1])
     try:
-        parse_rate(text)
+        if policy.rate is not None:
+            parse_rate(policy.rate)
     except ValueError as error:
         raise AppError(
             "APP-024",

@@ -218,6 +218,10 @@ def _acquire_limits(run: RunContext) -> None:
             fix="create the app with celeriac.create_app(), or call celeriac.adopt(app)",
         )
     message = run.message()
+    message.priority = (request.properties or {}).get("priority") or 0
+    if request.is_eager and run.policy.ordered:
+        # Its failure goes to its caller, and leaves neither a retry nor a dead letter to wait for.
+        run.policy = msgspec.structs.replace(run.policy, ordered=None)
     if request.is_eager and (held := _limits_of_callers(run, flow)) is not None:
         _wait_for_limits(run, flow, message, held)
         return

@@ -104,7 +104,7 @@ def _set_key(call: Call) -> None:
     """Set the key that the task's limits count by. Flow control handles only messages that have one."""
     message, key = call.message, call.options.pop("key", None)
     if key is not None:
-        message.key = canonical_limit_key(call.task, key)
+        message.key = canonical_limit_key(call.task.app, key)
     elif message.key is None and (policy_has_flow_control(call.policy) or message.after):
         has_key = call.policy.key is not None
         message.key = key_from_task_arguments(call.task, call.args, call.kwargs) if has_key else ""

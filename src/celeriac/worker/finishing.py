@@ -14,6 +14,7 @@ from msgspec.structs import replace
 from celeriac.backends.buffer import BUFFER
 from celeriac.errors import CoordinationError
 from celeriac.events import emit
+from celeriac.flow.identity import key_from_task_arguments
 from celeriac.message import TaskMessage, stubs, wire
 from celeriac.message.validation import PoisonTask
 from celeriac.runtime import flow_of, runtime_of
@@ -34,6 +35,7 @@ from celeriac.tasks.outcomes import (
     Succeeded,
     Suspended,
 )
+from celeriac.tasks.stages import policy_of
 from celeriac.transports.driver import channel_extensions_or_default
 from celeriac.worker.crashes import source_queue_name
 from celeriac.worker.large_calls import note_outcome
@@ -152,7 +154,7 @@ def finish(holder: Holder, outcome: Outcome, *, is_reported: bool = False) -> No
         return
     if isinstance(outcome, Revoked) and flow is not None:
         flow.release_waiters_of_unsuccessful_task(
-            TaskMessage(headers=holder.message.headers),
+            _with_ordered_key(holder),
             "expired" if outcome.is_expired else "revoked",
             _later_steps(holder.context),
         )
@@ -222,7 +224,11 @@ class _FailureEnding:
             if flow is not None and holder.context is not None:
                 report_exception(flow, message, self._failure.error)
                 report_children([holder], self._failure)
-                flow.release_waiters_of_unsuccessful_task(message, "failed", _later_steps(holder.context))
+                flow.release_waiters_of_unsuccessful_task(
+                    _with_ordered_key(holder),
+                    "dead" if self._failure.is_dead_letter else "failed",
+                    _later_steps(holder.context),
+                )
         except Exception as error:
             if not self._has_logged:
                 self._has_logged = True
@@ -309,6 +315,16 @@ def _publish_dead_letter(holder: Holder, failure: Failed) -> None:
     )
     if isinstance(failure.error, PoisonTask):
         emit("broker", "broker.poison", letter=letter)
+
+
+def _with_ordered_key(holder: Holder) -> TaskMessage:
+    """Return the message's headers, adding the key of an `ordered` task whose sender did not know its policy."""
+    message = TaskMessage(headers=holder.message.headers)
+    task = holder.app.tasks.get(message.name)
+    if message.key is None and task is not None and policy_of(task).ordered and (context := holder.context):
+        message = message.copy()
+        message.key = key_from_task_arguments(task, context.args, context.kwargs)
+    return message
 
 
 def _later_steps(context: Context | None) -> list[str]:

@@ -7,6 +7,7 @@ from datetime import timedelta
 import pytest
 
 from celeriac.console.context import ConsoleContext
+from celeriac.control.acting import ROLES, Actor
 from celeriac.doctor import run_rules
 from celeriac.plan import Policy, Records, Schedule
 from celeriac.records import Description, Run, RunEvent
@@ -77,6 +78,20 @@ def test_a_slow_read_is_shared_and_does_not_outlive_an_action(tmp_path):
     context.invalidate_cache()
     assert context.cached_read("key", lambda: "new", timeout_s=60).value == "new"
     released.set()
+
+
+def test_the_limit_of_one_key_is_changed_and_a_viewer_does_not_see_the_key(console, client_of):
+    client = console(tasks={"shop.*": Policy(concurrency=2, key="row")})
+    viewer = client_of(client.plan, lambda _: Actor("viewer", may=ROLES["viewer"]))
+    client.post("/limits/shop.*/change", json={"concurrency": 5, "key": "tenant-7"})
+    limits = client.get("/limits", headers=JSON).json()["limits"]
+    assert [(limit["concurrency"], limit["has_own_limit"]) for limit in limits] == [(2, False), (5, True)]
+    assert "tenant-7" in client.get("/limits").text
+    for page in ("/limits", "/audit"):
+        assert "shop.*" in (text := viewer.get(page).text)
+        assert "tenant-7" not in text
+    client.post("/limits/shop.*/change", json={"key": "tenant-7"})
+    assert len(client.get("/limits", headers=JSON).json()["limits"]) == 1
 
 
 def test_limits_are_changed_and_pauses_are_resumed(console):

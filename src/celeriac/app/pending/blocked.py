@@ -24,6 +24,7 @@ from celeriac.flow.merging.claims import claim_document_key, decode_claim
 from celeriac.flow.merging.unique import claim_name_of_marker
 from celeriac.flow.messages import decode_stored_message
 from celeriac.flow.permits.legacy import group_and_position_of_legacy_message
+from celeriac.flow.permits.ordering import LetterHolds
 from celeriac.flow.waits.dependencies import dependency_wait_deadline, parse_dependency_header_item
 from celeriac.message.dependencies import ROUND_SEPARATOR, split_event
 from celeriac.pending import BlockedReason, PendingCount, PendingState, PendingTask, TaskFilter
@@ -108,6 +109,11 @@ class BlockedTaskStore(BlockedTasks):
         pending = replace(pending, backlog=usage.parked)
         if kind in PERMIT_KINDS:
             holders = tuple(map(task_id_of_ticket, permits.running_and_reserved_tickets(limit)))
+            if kind == "task" and usage.capacity == 1:
+                holds = LetterHolds(self._context)
+                letter = next((hold.letter for hold in holds.read() if holds.limit_of(hold) == limit), None)
+                is_ordered = bool(letter or self._context.policy_for_task(task.message.name).ordered)
+                pending = replace(pending, is_ordered=is_ordered, letter=letter)
             return replace(pending, capacity=usage.capacity, holders=holders)
         if kind == "paused":
             self._context.steering.refresh()
@@ -191,7 +197,9 @@ class BlockedTaskStore(BlockedTasks):
         message = task.message
         kind, subject = self._names.parse_permit_queue_name(task.stored.limit)
         blocked_by, key, due_at = None, message.key or "", None
-        if kind in ("limit", "limit_rate", "paused"):
+        if kind == "limit" and subject not in self._plan.limits:  # One key's share of the limit.
+            blocked_by = self._context.policy_for_task(message.name).limit or subject
+        elif kind in ("limit", "limit_rate", "paused"):
             blocked_by = subject
         elif kind in ("task", "task_rate"):
             blocked_by = matching_task_pattern(self._plan, message.name) or message.name

@@ -84,11 +84,15 @@ class LostDependencyDetector:
         ):
             return False
         if is_overdue:
-            with PendingTasks.of(self._app) as pending:
-                lookup = pending.find(task_id)
-            return lookup.task is None and all(gap.is_unsupported for gap in lookup.gaps)
+            return not self.is_task_pending(task_id)
         misses = sum(item.is_complete and item.at >= awaited_since for item in self._searches)
         return misses == self._searches.maxlen
+
+    def is_task_pending(self, task_id: str) -> bool:
+        """Return whether a task is in a store that can be searched, or may be in one that is unavailable."""
+        with PendingTasks.of(self._app) as pending:
+            lookup = pending.find(task_id)
+        return lookup.task is not None or not all(gap.is_unsupported for gap in lookup.gaps)
 
     def _is_moving(self) -> bool:
         found = self._context.store.load_document(self._context.names.document_key("moving"))
@@ -146,4 +150,5 @@ class LostDependencyDetectorBootstep(bootsteps.Step):
     def __init__(self, worker: Any, **options: Any) -> None:
         super().__init__(worker, **options)
         if (flow := runtime_of(worker.app).gate) is not None:
-            flow.sweeper.is_gone = LostDependencyDetector(worker.app).is_task_lost
+            detector = LostDependencyDetector(worker.app)
+            flow.sweeper.is_gone, flow.sweeper.is_pending = detector.is_task_lost, detector.is_task_pending

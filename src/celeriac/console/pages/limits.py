@@ -20,7 +20,7 @@ from celeriac.console.problems import pause_id
 from celeriac.control.policies import limits, pausing
 from celeriac.control.policies.breakers import BreakerReport, reset_breaker
 from celeriac.control.policies.limits import LimitReport
-from celeriac.message.user_data import Masked, Public
+from celeriac.message.user_data import HIDDEN, Masked, Public
 from celeriac.plan import matching_task_pattern
 
 _MAX_LIMITS = 100
@@ -88,7 +88,7 @@ def show_limits(context: ConsoleContext, request: PageRequest) -> PageContent:
             ),
             trouble=error,
         ),
-        {"entries": entries, "census": reads.read_pending_counts(context).value},
+        {"entries": entries, "hidden_key": HIDDEN, "census": reads.read_pending_counts(context).value},
         status=503 if error else 200,
     )
 
@@ -110,10 +110,10 @@ def override_or_restore_limit(context: ConsoleContext, request: PageRequest) -> 
         request.int_parameter("concurrency"),
         request.form.get("rate", "").strip(),
     )
-    limits.override_limit(context.plan, context.app, name, concurrency, rate or None)
-    return ActionResult(
-        f'Changed limit "{name}".' if concurrency or rate else f'Restored limit "{name}".', "/limits"
-    )
+    key = request.form.get("key", "").strip() or None
+    limits.override_limit(context.plan, context.app, name, concurrency, rate or None, key)
+    done, scope = "Changed" if concurrency or rate else "Restored", " for that key" if key else ""
+    return ActionResult(f'{done} limit "{name}"{scope}.', "/limits")
 
 
 def pause_task_or_key(context: ConsoleContext, request: PageRequest) -> ActionResult:
@@ -150,7 +150,11 @@ SECTION = ConsoleSection(
             "limit",
             override_or_restore_limit,
             "Override a limit. Omitted values return to those in the plan",
-            {"concurrency": "The number of concurrent tasks.", "rate": 'A rate such as "100/m".'},
+            {
+                "concurrency": "The number of concurrent tasks.",
+                "rate": 'A rate such as "100/m".',
+                "key": "Change the limit of only this key.",
+            },
         ),
         ActionRoute(
             "/pauses",

@@ -57,6 +57,13 @@ def describe_blocked_task(task: PendingTask) -> VerdictText:
     first_holder = f"celeriac why {shell_quote(task.holders[0])}" if task.holders else None
     next_step: str | None
     match task.reason:
+        case "concurrency" if task.is_ordered and task.holders:
+            awaited, next_step = "has ended, including its retries", first_holder
+            if task.letter is not None:
+                awaited = f"is replayed or discarded. That call is dead letter {task.letter}"
+                next_step = f"see celeriac dead show {shell_quote(task.letter)}, {describe_letter_choices(task.letter)}"
+            earlier = f"the earlier call {task.holders[0]}"
+            sentence = f"{name} is ordered{key}, and is waiting until {earlier} {awaited}.{position}"
         case "concurrency":
             limit = f'the concurrency limit "{subject}"{key}'
             sentence = f"{name} is waiting for {limit}.{position}{_describe_permit_holders(task)}"
@@ -89,6 +96,12 @@ def describe_blocked_task(task: PendingTask) -> VerdictText:
             option = f" --key {shell_quote(task.key)}" if task.key else ""
             next_step = f"to let it run: celeriac tell {shell_quote(subject)}{option}"
     return "waiting", sentence, next_step
+
+
+def describe_letter_choices(letter_id: str) -> str:
+    """Return the next step for a dead letter for which an `ordered` key is waiting."""
+    letter = shell_quote(letter_id)
+    return f"fix the cause and replay it: celeriac dead replay {letter}; or skip it: celeriac dead discard {letter}"
 
 
 def _describe_queue_position(ahead: int) -> str:

@@ -21,11 +21,14 @@ from celeriac.coordination.permits import LimitUsage
 from celeriac.errors import BrokerError, FlowError
 from celeriac.flow import FlowControl, get_flow_control
 from celeriac.flow.context import FlowContext
+from celeriac.flow.identity import canonical_limit_key, key_text
 from celeriac.flow.interventions.overrides import (
     READ_EVERY_S,
     LimitOverride,
     PauseAndOverrideStore,
-    apply_limit_override,
+    apply_limit_overrides,
+    key_override_name,
+    overrides_of_keys,
 )
 from celeriac.flow.key_names import Kind, StoreKeyNames
 from celeriac.flow.throttling.charges import LimitPauses
@@ -41,6 +44,7 @@ if TYPE_CHECKING:
 _MAX_LIMITS_READ = 1000
 #: The maximum number of messages that are read to count the tasks that are waiting for a rate.
 _MAX_DEFERRED_READ = 20_000
+_MAX_CONCURRENCY = 1_000_000
 
 
 class LimitReport(msgspec.Struct, frozen=True, kw_only=True):
@@ -60,6 +64,7 @@ class LimitReport(msgspec.Struct, frozen=True, kw_only=True):
         paused_s: How much longer a task has paused the limit.
         is_estimated: `waiting` comes from a sample, because many tasks are blocked.
         may_omit_keys: So many keys are in use that others may have no report.
+        has_own_limit: The key has an override of its own.
     """
 
     name: Public[str]
@@ -74,6 +79,7 @@ class LimitReport(msgspec.Struct, frozen=True, kw_only=True):
     paused_s: int = 0
     is_estimated: bool = False
     may_omit_keys: bool = False
+    has_own_limit: bool = False
 
     @property
     def rate_text(self) -> str | None:
@@ -101,11 +107,14 @@ def read_limit_usage_reports(plan: Plan) -> list[LimitReport]:
         pauses = LimitPauses(FlowContext(plan, store))
         paused_s = {name: math.ceil(pauses.remaining(name).total_seconds()) for name in plan.limits}
 
-    def build_limit_report(entry: str | None, usage: LimitUsage | None) -> LimitReport:
+    own_limits = {name: overrides_of_keys(settings, changes, name) for name, settings in declared.items()}
+
+    def build_limit_report(
+        entry: str | None, name: str, key: str | None = None, usage: LimitUsage | None = None
+    ) -> LimitReport:
         policy = declared.get(entry or "") or Policy()
         declared_values = policy.concurrency, policy.rate
-        concurrency, rate = apply_limit_override(declared_values, changes.get(entry or ""))
-        name, key = _parse_limit_name_and_key(plan, usage.limit) if usage else (entry or "", None)
+        concurrency, rate = apply_limit_overrides(policy, changes, entry or "", key or "")
         return LimitReport(
             name=name,
             key=key,
@@ -114,12 +123,16 @@ def read_limit_usage_reports(plan: Plan) -> list[LimitReport]:
             rates=policy.rates or {},
             paused_s=paused_s.get(entry or "", 0),
             is_changed=(concurrency, rate) != declared_values,
+            has_own_limit=key in own_limits.get(entry or "", ()),
             running=usage.running if usage else 0,
             waiting=usage.parked if usage else 0,
         )
 
     entries = {usage.limit: _plan_table_declaring_limit(plan, usage.limit) for usage in used}
-    reports = [build_limit_report(entries[usage.limit], usage) for usage in used]
+    reports = [
+        build_limit_report(entries[usage.limit], *_parse_limit_name_and_key(plan, usage.limit), usage)
+        for usage in used
+    ]
     deferred, is_partial = (
         _count_tasks_waiting_for_rates(plan)
         if has_lines or any(paused_s.values()) or any(policy.rate for policy in declared.values())
@@ -128,12 +141,16 @@ def read_limit_usage_reports(plan: Plan) -> list[LimitReport]:
     for line in lines:
         name, key = _parse_limit_name_and_key(plan, line.limit)
         deferred[_plan_table_declaring_limit(plan, line.limit) or name, name, key] += line.parked
-    listed = {*entries.values(), *(entry for entry, _, _ in deferred)}
-    rows = {(report.name, report.key): report for report in reports}
+    listed = {entries[usage.limit] for usage, row in zip(used, reports, strict=True) if not row.has_own_limit}
+    listed.update(entry for entry, _, _ in deferred)
+    rows: dict[tuple[str, str | None], LimitReport] = {
+        (name, key): build_limit_report(name, name, key) for name in own_limits for key in own_limits[name]
+    }
+    rows.update(((report.name, report.key), report) for report in reports)
     for (entry, name, key), count in deferred.items():
-        row = rows.get((name, key)) or replace(build_limit_report(entry, None), name=name, key=key)
+        row = rows.get((name, key)) or build_limit_report(entry, name, key)
         rows[name, key] = replace(row, waiting=row.waiting + count)
-    reports = [*rows.values(), *(build_limit_report(name, None) for name in declared if name not in listed)]
+    reports = [*rows.values(), *(build_limit_report(name, name) for name in declared if name not in listed)]
     estimated = {
         _parse_limit_name_and_key(plan, usage.limit)
         for usage, is_estimated in (used | lines).items()
@@ -165,17 +182,64 @@ def get_declared_limit(plan: Plan, name: str) -> Policy | SharedLimit:
 
 
 def override_limit(
-    plan: Plan, load: Callable[[], Celery], name: str, concurrency: int | None, rate: str | None
+    plan: Plan,
+    load: Callable[[], Celery],
+    name: str,
+    concurrency: int | None,
+    rate: str | None,
+    key: object = None,
 ) -> None:
     """Override a limit on all workers within two seconds. The override lasts until the plan changes that limit.
 
-    If `concurrency` or `rate` is None, the plan's value applies to it. If both are None, the override is removed.
+    If `concurrency` or `rate` is None, it is not overridden. If both are None, the override is removed. With `key`,
+    only that key's limit changes. Under a shared limit, that is how many of its permits the key may use.
 
     Raises:
-        FlowError: If the plan has no such limit, or if the rate is invalid.
+        FlowError: If the plan has no such limit, or if it cannot be changed in this way.
         CoordinationError: If the coordination store is unavailable.
     """
-    settings = get_declared_limit(plan, name)
+    settings, text = get_declared_limit(plan, name), None if key is None else key_text(key)
+    _require_overridable(name, settings, concurrency, rate, text)
+    override = None
+    if concurrency is not None or rate is not None:
+        override = LimitOverride(
+            concurrency=concurrency, rate=rate, instead_of=(settings.concurrency, settings.rate)
+        )
+    with (
+        audited_action(plan, "limit", name if text is None else f"{name} key {text}") as entry,
+        closing(open_coordination(plan.coordination, plan.folder)) as store,
+    ):
+        rules, overrides = FlowControl(plan, store).rules, PauseAndOverrideStore(plan.name, store)
+        if rate is not None:
+            rules.build_rate_limiter(name, rate)  # validates the rate
+        active = {
+            usage: _parse_limit_name_and_key(plan, usage.limit)[1] or ""
+            for usage in (_read_usage_of_active_limits(plan, store) if settings.concurrency else ())
+            if _plan_table_declaring_limit(plan, usage.limit) == name
+        }
+        # Reports show the digest of a long or encrypted key, which an operator may pass back.
+        shown = {*active.values(), *overrides_of_keys(settings, overrides.limit_overrides(), name)}
+        own_key = "" if text is None else text if text in shown else canonical_limit_key(load(), text)
+        overrides.override_limit(key_override_name(name, own_key) if own_key else name, override)
+        changes = overrides.limit_overrides()
+        values = zip(
+            ("concurrency", "rate"), apply_limit_overrides(settings, changes, name, own_key), strict=True
+        )
+        entry.outcome = ", ".join(f"{what} {value}" for what, value in values if value)
+        if any(usage.parked for usage in active):
+            # A worker that still has the old value would block the released tasks again.
+            time.sleep(READ_EVERY_S)
+        for usage, its_key in active.items():
+            if own_key in ("", its_key):
+                capacity = apply_limit_overrides(settings, changes, name, its_key)[0]
+                get_flow_control(load()).dispatcher.publish_released_tasks(
+                    store.permits.release_next_parked_tasks(usage.limit, capacity)
+                )
+
+
+def _require_overridable(
+    name: str, settings: Policy | SharedLimit, concurrency: int | None, rate: str | None, key: str | None
+) -> None:
     if (concurrency is not None and settings.concurrency is None) or (
         rate is not None and settings.rate is None
     ):
@@ -185,41 +249,25 @@ def override_limit(
             at=name,
             fix="add it to the plan first, because workers check only the limits that the plan declares",
         )
-    is_reset = concurrency is None and rate is None
-    override = (
-        None
-        if is_reset
-        else LimitOverride(
-            concurrency=concurrency, rate=rate, instead_of=(settings.concurrency, settings.rate)
+    if concurrency is not None and (type(concurrency) is not int or not 1 <= concurrency <= _MAX_CONCURRENCY):
+        problem, fix = (
+            f"{concurrency!r} is not a concurrency",
+            f"use a whole number from 1 to {_MAX_CONCURRENCY}",
         )
-    )
-    with (
-        audited_action(plan, "limit", name) as entry,
-        closing(open_coordination(plan.coordination, plan.folder)) as store,
-    ):
-        if rate is not None:
-            FlowControl(plan, store).rules.build_rate_limiter(name, rate)  # validates the rate
-        PauseAndOverrideStore(plan.name, store).override_limit(name, override)
-        effective_values = apply_limit_override((settings.concurrency, settings.rate), override)
-        entry.outcome = ", ".join(
-            f"{what} {value}"
-            for what, value in zip(("concurrency", "rate"), effective_values, strict=True)
-            if value
+    elif concurrency is not None and isinstance(settings, Policy) and settings.ordered:
+        problem, fix = "ordered calls run one at a time", "remove ordered from the plan first"
+    elif key == "":
+        problem, fix = "the key is empty", "give the exact value of a task's key"
+    elif key is not None and isinstance(settings, Policy) and settings.key is None:
+        problem, fix = "it does not count by key", "leave out the key, or set key in the plan"
+    elif key is not None and isinstance(settings, SharedLimit) and rate is not None:
+        problem, fix = (
+            "a shared limit has one rate for all keys",
+            "set key and rate under [tasks], and change that",
         )
-        if effective_values[0] is not None:
-            dispatcher = get_flow_control(load()).dispatcher
-            active = [
-                usage
-                for usage in _read_usage_of_active_limits(plan, store)
-                if _plan_table_declaring_limit(plan, usage.limit) == name
-            ]
-            if any(usage.parked for usage in active):
-                # A worker that still has the old value would block the released tasks again.
-                time.sleep(READ_EVERY_S)
-            for usage in active:
-                dispatcher.publish_released_tasks(
-                    store.permits.release_next_parked_tasks(usage.limit, effective_values[0])
-                )
+    else:
+        return
+    raise FlowError("FLOW-060", f'the limit "{name}" was not changed: {problem}.', at=name, fix=fix)
 
 
 def _declared_limits(plan: Plan) -> dict[str, Policy | SharedLimit]:
@@ -276,7 +324,8 @@ def _parse_limit_name_and_key(plan: Plan, permit_queue: str) -> tuple[str, str |
     """Return the name of an active limit and its key value, which is None if it has no key."""
     kind, qualified_name = StoreKeyNames(plan.name).parse_permit_queue_name(permit_queue)
     name, is_by_key, key = qualified_name.partition("=")
-    return (name, key) if is_by_key and kind in ("task", "task_rate") else (qualified_name, None)
+    is_whole_limit = kind in ("limit", "limit_rate") and qualified_name in plan.limits
+    return (name, key) if is_by_key and not is_whole_limit else (qualified_name, None)
 
 
 def _plan_table_declaring_limit(plan: Plan, permit_queue: str) -> str | None:

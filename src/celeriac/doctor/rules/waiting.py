@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 from celeriac.app.pending.fallback import inactive_broker_store_name
+from celeriac.control.explaining.verdict import describe_letter_choices
 from celeriac.control.listing.dead_parts import ChordWithDeadParts
 from celeriac.doctor.finding import (
     CallQuery,
@@ -22,6 +23,7 @@ from celeriac.doctor.finding import (
 )
 from celeriac.doctor.floods import Flood
 from celeriac.doctor.snapshot import ReadingUnavailable, SystemSnapshot
+from celeriac.flow.permits.ordering import HeldKey
 from celeriac.pending import BlockedReason
 from celeriac.records import LetterCount
 from celeriac.redaction import redacted, shell_quote
@@ -258,7 +260,8 @@ def check_limit_backlog(snapshot: SystemSnapshot) -> Iterator[Finding]:
 
     Its tasks are starting late. It is reported when the oldest blocked task is older than its queue's `max_wait`, or
     else than one minute. It is trouble after `[alerts].oldest_age`, and for a concurrency limit also after `max_wait`.
-    A rate delays tasks by design. This rule also reports the tasks that are waiting for a deploy.
+    A rate delays tasks by design. This rule also reports the tasks that are waiting for a deploy, and as trouble the
+    calls of an `ordered` key that are waiting for a dead letter.
     """
     blocked, oldest_s = snapshot.blocked.result(), snapshot.plan.alerts.oldest_age.total_seconds()
     for name in blocked.queues:
@@ -266,12 +269,19 @@ def check_limit_backlog(snapshot: SystemSnapshot) -> Iterator[Finding]:
         max_wait_s = declared.max_wait.total_seconds() if declared and declared.max_wait else None
         if count := blocked.known_task_count(name, reason="deploy"):
             yield _describe_wait_for_deploy(name, count, _most_blocked_task(snapshot, name, "deploy"))
+        is_limited = blocked.known_task_count(name, reason="concurrency")
+        held = [key for key in snapshot.held_keys.result() if key.first.queue == name] if is_limited else []
+        if held:
+            yield _describe_wait_for_letters(name, held)
         for reason in _LIMITS:
             count, age_s = (
                 blocked.known_task_count(name, reason=reason),
                 blocked.oldest_age_s(name, reason=reason) or 0.0,
             )
-            if age_s > min(max_wait_s or _LONG_BLOCKED_S, oldest_s):
+            if held and reason == "concurrency":
+                count -= sum(key.waiting for key in held)
+                age_s = _oldest_wait_of_other_keys_s(snapshot, name, held)
+            if count > 0 and age_s > min(max_wait_s or _LONG_BLOCKED_S, oldest_s):
                 is_trouble = age_s > oldest_s or (max_wait_s and reason == "concurrency")
                 objective = f", and max_wait is {format_elapsed_seconds(max_wait_s)}" if max_wait_s else ""
                 task = _most_blocked_task(snapshot, name, reason)
@@ -291,6 +301,35 @@ def check_limit_backlog(snapshot: SystemSnapshot) -> Iterator[Finding]:
                     "more workers would not help",
                     facts={"blocked": count, "oldest_age_s": round_to_ms(age_s), "max_wait_s": max_wait_s},
                 )
+
+
+def _describe_wait_for_letters(queue: str, held: list[HeldKey]) -> Finding:
+    count, task, letter = sum(key.waiting for key in held), held[0].first.name, held[0].letter
+    letters = format_short_name_list([key.letter for key in held])
+    return Finding(
+        at=f"ordered keys of queue {queue}",
+        title=f"{task} is waiting for a dead letter",
+        task=task,
+        affected=count,
+        unit="blocked call",
+        calls=CallQuery(queue=queue, state="blocked"),
+        subject=Subject("dead-letters"),
+        impact="Later calls with the same key do not start until the dead letter is replayed or discarded.",
+        message=f"{format_waiting_count(count)} behind {format_count(len(held), 'dead letter')} "
+        f"of ordered keys: {letters}",
+        fix=describe_letter_choices(letter),
+        facts={"blocked": count, "keys": len(held)},
+    )
+
+
+def _oldest_wait_of_other_keys_s(snapshot: SystemSnapshot, queue: str, held: list[HeldKey]) -> float:
+    keys = {key.first.key for key in held}
+    others = [
+        task.sent_at or snapshot.now
+        for task in snapshot.blocked_tasks.result()
+        if (task.queue, task.reason) == (queue, "concurrency") and task.key not in keys
+    ]
+    return snapshot.now - min(others, default=snapshot.now)
 
 
 def _describe_wait_for_deploy(queue: str, count: int, task: str | None) -> Finding:

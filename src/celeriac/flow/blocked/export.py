@@ -16,6 +16,7 @@ from msgspec.structs import replace
 
 from celeriac.coordination import ABSENT
 from celeriac.coordination.permits import (
+    NO_PLACE,
     RESEND_AFTER,
     UNLIMITED,
     ConcurrencyPermitRequest,
@@ -33,6 +34,7 @@ from celeriac.flow.merging.claims import DeferredDuplicateCall, UniquenessClaim,
 from celeriac.flow.merging.unique import iter_claims, waiting_duplicate_marker
 from celeriac.flow.messages import decode_stored_message, encode_stored_message
 from celeriac.flow.permits.dispatcher import reservation_ttl
+from celeriac.flow.permits.ordering import LetterHolds
 from celeriac.flow.permits.worker_limits import is_any_worker_sweeping_store
 from celeriac.flow.waits.dependencies import (
     OUTCOME_TTL,
@@ -45,8 +47,6 @@ from celeriac.message import TaskMessage
 
 #: A chunk must be moved before the old store's sweeper resends it.
 _CHUNK = 50
-#: Matches no stored message, so that `PermitStore.cancel_reservation` leaves hand-offs alone.
-_UNMATCHED_POSITION = 2**62
 #: How long it takes for all workers to notice a pause.
 _PAUSE_PROPAGATION_S = 2 * READ_EVERY_S
 #: If the export is killed, the old workers resume after this long.
@@ -62,6 +62,8 @@ def export_blocked_tasks(source: FlowContext, app: Celery) -> Iterator[Mapping[s
     _copy_pauses_and_overrides(source, target)
     permits, prefix = source.permits, source.names.prefix
     limits_in_use = _copy_permit_reservations(source, target.context)
+    holds = LetterHolds(source)
+    holds.copy_to(target.context)
     for entries, is_parked in (
         (permits.released_unconfirmed_tasks(prefix), False),
         (permits.iter_parked_messages(prefix), True),
@@ -75,7 +77,9 @@ def export_blocked_tasks(source: FlowContext, app: Celery) -> Iterator[Mapping[s
             yield _move_parked_tasks(source, target, chunk, is_parked=is_parked)
     for limit in limits_in_use:
         for ticket in permits.running_and_reserved_tickets(limit):
-            permits.cancel_reservation(limit, ticket, _UNMATCHED_POSITION)
+            permits.cancel_reservation(limit, ticket, NO_PLACE)
+    for hold in holds.read():
+        holds.remove(hold)
     # Replaced messages move with the broker's queues, and must stay outdated.
     for key in source.store.document_keys("edition:"):
         if found := source.store.load_document(key):

@@ -23,6 +23,7 @@ from celeriac.coordination.permits import (
     UNLIMITED,
     LimitDueForSweep,
     ParkedMessage,
+    task_id_of_ticket,
 )
 from celeriac.flow.context import FlowContext
 from celeriac.flow.identity import policy_has_flow_control
@@ -69,6 +70,7 @@ class BlockedTaskSweeper:
 
     Attributes:
         is_gone: Returns whether a task that has been awaited since a given time is no longer pending anywhere.
+        is_pending: Returns whether a store that can be searched has a task.
     """
 
     def __init__(
@@ -88,6 +90,7 @@ class BlockedTaskSweeper:
         self._dependencies = dependencies
         self._unique = unique
         self.is_gone: Callable[[str, float, bool], bool] = lambda task_id, awaited_since, was_sent: False
+        self.is_pending: Callable[[str], bool] = lambda task_id: False
         self._is_store_used = False
         self._declared: set[str] = set()
         self._undeclared_groups: list[str] = []
@@ -256,20 +259,32 @@ class BlockedTaskSweeper:
     ) -> _SweepResult:
         """Expire leases and lost reservations. A reservation is not lost just because its queue is long or paused."""
         dispatch = partial(self._context.permits.release_next_parked_tasks, due.limit)
-        if due.first_place is None or kind == "limit":
+        _, family, queue = self._names.parse_group_label(due.group) if due.group else ("", "", "")
+        is_share = kind == "limit" and family and due.limit != self._names.permit_queue_name("limit", family)
+        if is_share and not self._rules.has_share(family, due.limit):
+            return _SweepResult(dispatch(UNLIMITED))
+        # A fair limit keeps its backlog out of the broker's queue, where keys do not take turns.
+        expires_soon = kind == "limit" and not is_share and due.limit not in self._rules.fair_limits
+        if due.first_place is None or expires_soon:
             return _SweepResult(dispatch(expire=True))
         if due.has_work:
             return _SweepResult(dispatch())
         if due.overdue_s is None:
             delay = min(max(self._oldest_parked_task_age(due) / 4, RESEND_AFTER), _MAX_DELAY)
             return self._result_with_postponed_sweep(delay)._replace(handoffs=dispatch())
-        queue = self._names.parse_group_label(due.group).queue if due.group else ""
         is_paused = f"queue:{queue}" in self._context.steering.active_pauses()
-        if is_paused or (queue and due.overdue_s < _LOST_AFTER_S and queue_length(queue) != 0):
+        is_late = is_paused or (queue and due.overdue_s < _LOST_AFTER_S and queue_length(queue) != 0)
+        if is_late or (
+            kind == "task" and self._rules.is_ordered(family) and self._has_pending_holder(due.limit)
+        ):
             return self._result_with_postponed_sweep(
                 min(max(timedelta(seconds=due.overdue_s), RESEND_AFTER), _MAX_DELAY)
             )
         return _SweepResult(dispatch(expire=True))
+
+    def _has_pending_holder(self, limit: str) -> bool:
+        tickets = self._context.permits.running_and_reserved_tickets(limit)
+        return any(self.is_pending(task_id_of_ticket(ticket)) for ticket in tickets)
 
     def _sweep_by_first_parked_message(
         self, due: LimitDueForSweep, kind: str, delay: timedelta

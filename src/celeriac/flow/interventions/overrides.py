@@ -61,9 +61,14 @@ class LimitOverride(msgspec.Struct, frozen=True, kw_only=True):
 
 #: "queue:NAME", "task:GLOB" or "key:TEXT" → its pause
 PausesByTarget = Mapping[str, Pause]
-#: The overrides, by the name of their `[limits]` table or `[tasks]` entry.
+#: The overrides, by the name of their `[limits]` table or `[tasks]` entry, or by `key_override_name`.
 OverridesByName = Mapping[str, LimitOverride]
 Item = TypeVar("Item", Pause, LimitOverride)
+
+
+def key_override_name(name: str, key: str) -> str:
+    """Return the name of a limit's override for one key, which is in the form that travels in headers."""
+    return f"{name}={key}"
 
 
 def pauses_document_key(plan_name: str) -> str:
@@ -228,6 +233,7 @@ class PauseAndOverrideCache:
         self._has_last_read_succeeded = True
         self._pauses: dict[str, Pause] = {}
         self._overrides: OverridesByName = {}
+        self._shares: dict[str, tuple[OverridesByName, Mapping[str, int]]] = {}
         #: What `plan_uses_task_dependencies` returns, as of the last read.
         self.outcomes_are_tracked = False
         self._revocations_expire_at = 0
@@ -266,11 +272,21 @@ class PauseAndOverrideCache:
         return [target for target, pause in self._pauses.items() if not pause.is_active(before)]
 
     def effective_concurrency_and_rate(
-        self, name: str, declared: Policy | SharedLimit
+        self, name: str, declared: Policy | SharedLimit, key: str = ""
     ) -> tuple[int | None, str | None]:
-        """Return the current concurrency and rate of a limit."""
+        """Return the current concurrency and rate of a limit, or of one of its keys."""
         self._refresh_if_stale()
-        return apply_limit_override((declared.concurrency, declared.rate), self._overrides.get(name))
+        return apply_limit_overrides(declared, self._overrides, name, key)
+
+    def shares_of_keys(self, name: str, declared: SharedLimit) -> Mapping[str, int]:
+        """Return how many permits of a shared limit each key may use, for the keys that have an override."""
+        self._refresh_if_stale()
+        overrides = self._overrides
+        if (cached := self._shares.get(name)) is None or cached[0] is not overrides:
+            own = overrides_of_keys(declared, overrides, name)
+            cached = overrides, {key: change.concurrency for key, change in own.items() if change.concurrency}
+            self._shares[name] = cached
+        return cached[1]
 
     def plan_uses_task_dependencies(self) -> bool:
         """Return whether any task of the plan has ever been sent with `after=`."""
@@ -334,10 +350,25 @@ class PauseAndOverrideCache:
             ended.set()
 
 
-def apply_limit_override(
-    declared: tuple[int | None, str | None], change: LimitOverride | None
+def apply_limit_overrides(
+    declared: Policy | SharedLimit, overrides: OverridesByName, name: str, key: str = ""
 ) -> tuple[int | None, str | None]:
-    """Return the plan's concurrency and rate, with the override applied if it was made for these values."""
-    if change is None or change.instead_of != declared:
-        return declared
-    return change.concurrency or declared[0], change.rate or declared[1]
+    """Return the plan's concurrency and rate, changed by the limit's override and then by the key's."""
+    concurrency, rate = planned = declared.concurrency, declared.rate
+    for override_name in (name, key_override_name(name, key)) if overrides else ():
+        if (change := overrides.get(override_name)) is not None and change.instead_of == planned:
+            concurrency, rate = change.concurrency or concurrency, change.rate or rate
+    # An override may be older than `ordered`.
+    return 1 if isinstance(declared, Policy) and declared.ordered else concurrency, rate
+
+
+def overrides_of_keys(
+    declared: Policy | SharedLimit, overrides: OverridesByName, name: str
+) -> dict[str, LimitOverride]:
+    """Return a limit's overrides for single keys, except those that were made for other values of the plan."""
+    prefix, planned = key_override_name(name, ""), (declared.concurrency, declared.rate)
+    return {
+        override_name.removeprefix(prefix): change
+        for override_name, change in overrides.items()
+        if override_name.startswith(prefix) and change.instead_of == planned
+    }

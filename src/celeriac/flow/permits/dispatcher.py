@@ -123,6 +123,9 @@ class PermitDispatcher:
         Raises:
             CoordinationError: If the store is unavailable.
         """
+        for message in messages:
+            if message.retries:
+                self._keep_turn_until_due(message)
         pairs = zip(messages, sources or [""] * len(messages), strict=True)
         remaining = [self._limits_left_to_pass(message, source) for message, source in pairs]
         if uses_gates and any(remaining) and self._direct is not None:
@@ -137,7 +140,7 @@ class PermitDispatcher:
                     ttl = timedelta() if limit.name in full else reservation_ttl(limit.kind)
                     requests_by_ttl[ttl].append((index, limit))
             for ttl, indexed_limits in requests_by_ttl.items():
-                requests = [_build_permit_request(messages[index], limit) for index, limit in indexed_limits]
+                requests = [self._request(messages[index], limit) for index, limit in indexed_limits]
                 # A reservation in a shared limit ends within seconds anyway.
                 within = confirm_within if ttl == RESERVATION else timedelta()
                 granted = (
@@ -159,13 +162,19 @@ class PermitDispatcher:
             provisional,
         )
 
+    def _keep_turn_until_due(self, retry: TaskMessage) -> None:
+        """Make the later calls of an `ordered` key wait for a retry, however long its delay is."""
+        if (limit := self._ordered_limit_for(retry)) and (wait_s := retry.due_at - time.time()) > 0:
+            ttl = timedelta(seconds=wait_s) + RESERVATION
+            self._context.permits.extend_reservation(self._request(retry, limit), ttl)
+
     def _attach_gates(
         self, route: DirectRoute, messages: Sequence[TaskMessage], remaining: Sequence[list[PermitQueueSpec]]
     ) -> None:
         """Move the remaining limits of each message into a gate, if the route accepts the message."""
         permit_count = sum(map(len, remaining))
         for message, limits in zip(messages, remaining, strict=True):
-            if limits and limits[0].kind in PERMIT_KINDS and route.accepts(message, permit_count):
+            if limits and limits[-1].kind in PERMIT_KINDS and route.accepts(message, permit_count):
                 route.attach_gate(message, [self._to_gate_limit(message, limit) for limit in limits])
                 limits.clear()
 
@@ -320,11 +329,13 @@ class PermitDispatcher:
             for blocked in routing.blocked
             if blocked.limit.kind not in PERMIT_KINDS
         }
+        # An ordered task keeps its turn while it is paused.
+        kept = {limit.name for message, _ in routing.blocked if (limit := self._ordered_limit_for(message))}
         confirmations = [
             (
                 handoff,
                 timedelta()
-                if handoff.ticket in halted
+                if handoff.ticket in halted and handoff.limit not in kept
                 else reservation_ttl(self._kind_of_limit(handoff.limit)),
             )
             for handoff, _ in batch
@@ -353,7 +364,17 @@ class PermitDispatcher:
         if source in names:
             limits = limits[names.index(source) + 1 :]
         pause = self._rules.pause_blocking_task(policy, task, key, message.queue)
-        return [pause] if pause is not None and pause.name != source else limits
+        if pause is None or pause.name == source:
+            return limits
+        # The pause may not apply to the key's later calls, so an ordered task takes its turn first.
+        ordered = self._rules.ordered_limit_for(policy, message)
+        return [*(limit for limit in limits if limit == ordered), pause]
+
+    def _ordered_limit_for(self, message: TaskMessage) -> PermitQueueSpec | None:
+        return self._rules.ordered_limit_for(self._context.policy_for_task(message.name), message)
+
+    def _request(self, message: TaskMessage, limit: PermitQueueSpec) -> ConcurrencyPermitRequest:
+        return self._rules.permit_request(message, limit, message.position_us)
 
     def _final_reservation(self, message: TaskMessage, source: str) -> timedelta | None:
         if self._limits_left_to_pass(message, source):
@@ -362,7 +383,7 @@ class PermitDispatcher:
 
     def _to_gate_limit(self, message: TaskMessage, limit: PermitQueueSpec) -> GateLimit:
         group = self._names.parked_group_label(ParkedTaskGroup(limit.kind, limit.family, message.queue))
-        return GateLimit(_build_permit_request(message, limit), group, reservation_ttl(limit.kind))
+        return GateLimit(self._request(message, limit), group, reservation_ttl(limit.kind))
 
     def _to_park_request(self, blocked: BlockedMessage) -> ParkTaskRequest:
         request, group, _ = self._to_gate_limit(*blocked)
@@ -378,7 +399,9 @@ class PermitDispatcher:
         for message, limit in blocked:
             # A resumable task that waits has kept only the permits of limits that promise order.
             if limit.kind not in PERMIT_KINDS and not (limit.kind in ("after", "event") and message.resume):
-                handoffs += self._cancel_stored_reservations(message, message.reserved, message.position_us)
+                ordered = self._ordered_limit_for(message)
+                unused = [name for name in message.reserved if ordered is None or name != ordered.name]
+                handoffs += self._cancel_stored_reservations(message, unused, message.position_us)
         for limit, message in {limit: message for message, limit in blocked}.items():
             if limit.kind == "batch":
                 handoffs += self._batches.build_full_batches(limit)
@@ -390,7 +413,3 @@ class PermitDispatcher:
 
     def _kind_of_limit(self, limit: str) -> str:
         return self._names.parse_permit_queue_name(limit)[0]
-
-
-def _build_permit_request(message: TaskMessage, limit: PermitQueueSpec) -> ConcurrencyPermitRequest:
-    return ConcurrencyPermitRequest(limit.name, limit.capacity, ticket_of(message), message.position_us)

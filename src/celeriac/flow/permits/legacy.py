@@ -21,7 +21,7 @@ def group_and_position_of_legacy_message(names: StoreKeyNames, stored: ParkedMes
     name, separator, _ = subject.partition("=")
     families = {
         "task": name + separator,
-        "limit": subject,
+        "limit": name,
         "paused": subject,
         "batch": message.name,
     }

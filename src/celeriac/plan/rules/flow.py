@@ -166,6 +166,18 @@ def find_cost_problems(plan: Plan, settings: Policy | SharedLimit) -> Iterator[t
         yield ("cost",), "a batch cannot have a cost, because its calls together could exceed the rate.", fix
 
 
+def find_ordering_problem(policy: Policy) -> tuple[str, str] | None:
+    """Return the problem and the fix if a policy cannot be `ordered`."""
+    if policy.ordered and policy.concurrency != 1:
+        return "ordered calls must run one at a time.", "set concurrency = 1, or remove ordered"
+    if policy.ordered and (policy.unique or policy.debounce):
+        return (
+            "ordered calls cannot be merged with each other.",
+            "remove unique or debounce, or remove ordered",
+        )
+    return None
+
+
 def _check_concurrency_and_shared_limits(plan: Plan, report: ProblemReport) -> None:
     """Report undeclared, empty and unused limits, and limits that are not shared between machines."""
     used_limits = {policy.limit for policy in plan.tasks.values()}
@@ -179,7 +191,18 @@ def _check_concurrency_and_shared_limits(plan: Plan, report: ProblemReport) -> N
                 fix=f"add [limits.{truncate_text(policy.limit)}], or use a declared limit",
             )
         uses = policy.concurrency, policy.rate, policy.rates, policy.unique, policy.debounce, policy.batch
-        if policy.key is not None and not any(uses) and plan.records is None:
+        is_shared_fairly = plan.limits.get(policy.limit or "", SharedLimit()).fair
+        if problem := find_ordering_problem(policy):
+            report.add(("tasks", glob, "ordered"), "PLAN-211", problem[0], fix=problem[1])
+        if is_shared_fairly and policy.key is None:
+            report.add(
+                ("tasks", glob, "limit"),
+                "PLAN-213",
+                "these tasks have no key, so all their calls share one turn in this fair limit.",
+                fix='name the argument that identifies the customer, as in key = "customer"',
+                severity="warning",
+            )
+        if policy.key is not None and not (any(uses) or is_shared_fairly) and plan.records is None:
             report.add(
                 ("tasks", glob, "key"),
                 "PLAN-207",
@@ -190,6 +213,13 @@ def _check_concurrency_and_shared_limits(plan: Plan, report: ProblemReport) -> N
     for name, limit in plan.limits.items():
         if limit.concurrency is None and limit.rate is None and not limit.rates:
             report.add(("limits", name), "PLAN-208", "this limit is empty.", fix="set concurrency or rate")
+        elif limit.fair and limit.concurrency is None:
+            report.add(
+                ("limits", name, "fair"),
+                "PLAN-212",
+                "a fair limit needs a concurrency, because keys take turns for its permits.",
+                fix="set concurrency, for example to the number of slots that these tasks may use",
+            )
         elif name not in used_limits:
             report.add(
                 ("limits", name),

@@ -101,11 +101,14 @@ class SharedLimit(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
     concurrency: The maximum number of these tasks running at a time, across all workers.
     rate: The maximum rate at which these tasks start, across all workers.
     rates: Further rates by name, such as `{ tokens = "90000/m" }`. Each task's `cost` specifies what a run counts for.
+    fair: Whether the values of the tasks' `key` take turns for the permits of `concurrency`. One key alone can still
+        use all of them.
     """
 
     concurrency: Annotated[int | None, RangeConstraint(1, 1_000_000)] = None
     rate: Annotated[str | None, StringFormat('a rate like "100/m"', r"^[0-9]{1,7}/(s|m|h)$")] = None
     rates: dict[str, str] | None = None
+    fair: bool = False
 
 
 class TaskResults(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -140,7 +143,9 @@ class Policy(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     cost: What a run costs under each named rate of the task or of its shared limit, such as
         `{ tokens = "max_tokens" }`. Each is an argument name, a path, or a "module:function" that receives the task's
         arguments. The default cost is 1.
-    concurrency: The maximum number of concurrent runs of each task across all workers. With 1, calls run in order.
+    concurrency: The maximum number of concurrent runs of each task across all workers. With 1, calls start in order.
+    ordered: Whether later calls also wait for an earlier call's retries, and until its dead letter is replayed or
+        discarded. Requires `concurrency = 1`.
     key: An argument name, or a path such as "order.customer". `rate`, `concurrency`, `unique` and `debounce` then
         apply per value instead of per task, across all tasks that match this entry. Batches are also grouped by this
         value. Operators can find tasks by it.
@@ -186,6 +191,7 @@ class Policy(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     on_lease_loss: Literal["stop", "continue"] | None = None
     rates: dict[str, str] | None = None
     cost: dict[str, Any] | None = None
+    ordered: bool | None = None
 
 
 class Spool(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):

@@ -1,0 +1,349 @@
+"""Priorities, fair limits, the limits of single keys and ordered keys, from the send to the run, on every route."""
+
+from __future__ import annotations
+
+import time
+from contextlib import closing
+from datetime import timedelta
+from unittest.mock import patch
+
+import pytest
+
+from celeriac import Operator, Policy, Retry, send_many
+from celeriac.app.pending.blocked import BlockedTaskStore
+from celeriac.app.pending.predecessors import LostDependencyDetector
+from celeriac.control.actions.rescheduling import reschedule
+from celeriac.control.explaining.verdict import describe_blocked_task
+from celeriac.control.policies import pausing
+from celeriac.coordination.permits import ConcurrencyPermitRequest
+from celeriac.deadletters.ordering import held_keys_chore
+from celeriac.doctor.rules.waiting import check_limit_backlog
+from celeriac.doctor.snapshot import SystemSnapshot
+from celeriac.errors import AppError, CoordinationUnavailable, FlowError
+from celeriac.flow.permits.ordering import LetterHolds
+from celeriac.plan import SharedLimit
+from celeriac.records import DeadLetterStore
+from celeriac.tasks.policy import apply_policies_to_all_tasks
+from servers.messages import take_all
+from servers.shop import Shop
+from servers.waiting import eventually
+
+SHARED = {"tasks": {"shop.*": Policy(limit="imports", key="key")}}
+FAIR = {**SHARED, "limits": {"imports": SharedLimit(concurrency=2, fair=True)}}
+RETRY = Retry(limit=1, backoff=timedelta(minutes=5), jitter=False, on=("OSError",))
+ORDERED = {"tasks": {"shop.*": Policy(key="key", concurrency=1, ordered=True, retry=RETRY)}}
+
+every_route = pytest.mark.parametrize(
+    "route", ["sqlite", "redis", pytest.param("postgres", marks=pytest.mark.full)]
+)
+
+
+class Ledger(Shop):
+    """A call's key is the first letter of its name. `errors` has what each call raises, once."""
+
+    def __init__(self, *arguments, **fields) -> None:
+        super().__init__(*arguments, **fields)
+        self.errors, self.ids, self.operator = {}, {}, Operator(self.app)
+
+        def work(name, key):
+            if error := self.errors.pop(self.note(name), None):
+                raise error
+
+        self.work, self.other = (
+            self.app.task(work, name=f"shop.{it}", shared=False) for it in ("work", "other")
+        )
+        apply_policies_to_all_tasks(self.app)
+        self.app.set_current()
+
+    def send(self, names: str, **options) -> None:
+        for name in names.split():
+            self.ids[name] = self.work.apply_async((name, name[0]), **options).id
+
+    def run(self) -> str:
+        self.drain()
+        ran, self.ran = self.ran, []
+        return " ".join(ran)
+
+    def wake(self) -> None:
+        for task in self.operator.pending(states=["scheduled"]).tasks:
+            reschedule(self.plan, self.app, task.id, due_at=time.time())
+
+    def queued(self) -> int:
+        return self.flow.context.queue_length(self.app.conf.task_default_queue)
+
+    def sweep_after_expiry(self, key: str = "a") -> None:
+        """Let a key's reservation expire, and sweep as a worker does."""
+        limit, permits = f"shop/task/shop.*={key}", self.flow.context.permits
+        self.flow.sweeper.is_pending = LostDependencyDetector(self.app).is_task_pending
+        [ticket] = permits.running_and_reserved_tickets(limit)
+        request = ConcurrencyPermitRequest(limit, 1, ticket, 0)
+        permits.reserve_permits([request], timedelta(milliseconds=1))
+        permits.release_next_parked_tasks(limit)
+        eventually(lambda: permits.limits_due_for_sweep([limit], 1))
+        self.flow.sweeper.sweep_due_limits()
+
+    def check_held_keys(self, times: int) -> None:
+        with closing(DeadLetterStore(self.plan.state, self.plan.folder)) as records:
+            chore = held_keys_chore(self.app, records)
+            for _ in range(times):
+                chore.run()
+
+
+@pytest.fixture
+def route():
+    return "sqlite"
+
+
+@pytest.fixture
+def open_ledger(request, route, tmp_path):
+    def open_(**fields) -> Ledger:
+        stores = ["sqlite:///store.db", "sqlite:///broker.db?durability=relaxed"]
+        if route == "redis":
+            (server := request.getfixturevalue("redis_server")).flush()
+            stores = [server.database(9)] * 2
+        elif route == "postgres":
+            stores = [request.getfixturevalue("postgres_server").new_database()] * 2
+        ledger = Ledger(tmp_path, *fields.pop("stores", stores), **fields)
+        request.addfinalizer(ledger.close)
+        return ledger
+
+    return open_
+
+
+@every_route
+@pytest.mark.parametrize(("concurrency", "expected"), [(2, "a1 a2 b1 a3 a4"), (1, "a1 a2 a3 a4 b1")])
+def test_an_urgent_call_takes_the_next_permit_unless_the_limit_is_one(open_ledger, concurrency, expected):
+    ledger = open_ledger(**SHARED, limits={"imports": SharedLimit(concurrency=concurrency)})
+    ledger.send("a1 a2 a3 a4")
+    ledger.send("b1", priority=9)
+    assert ledger.operator.find(ledger.ids["b1"]).task.position == (0 if concurrency == 2 else 3)
+    # It also overtakes the call that is already in the broker's queue.
+    assert ledger.run() in (expected, "a1 b1 a2 a3 a4" if concurrency == 2 else expected)
+
+
+def test_priority_follows_the_order_of_the_broker(open_ledger):
+    options = {"broker_transport_options": {"priority_order": "lowest_first"}}
+    ledger = open_ledger(tasks={"shop.*": Policy(concurrency=2)}, celery=options)
+    ledger.send("a1 a2 a3", priority=5)
+    ledger.send("b1", priority=0)
+    assert ledger.operator.find(ledger.ids["b1"]).task.position == 0
+
+
+@every_route
+def test_keys_take_turns_and_one_key_alone_uses_every_permit(open_ledger):
+    ledger = open_ledger(**FAIR)
+    send_many([ledger.work.s(f"a{number}", "a") for number in range(8)])
+    assert ledger.queued() == 2
+    ledger.send("b1 b2 c1")
+    assert ledger.run() == "a0 a1 a2 a3 b1 c1 a4 b2 a5 a6 a7"
+    assert ledger.flow.context.permits.count_active_limits() == 0
+
+
+def test_the_backlog_of_a_fair_limit_stays_out_of_a_slow_queue(open_ledger):
+    with patch("celeriac.flow.permits.dispatcher.SHARED_RESERVATION", timedelta(milliseconds=1)):
+        ledger = open_ledger(**FAIR)
+        ledger.send("a1 a2 a3 a4 a5")
+        eventually(lambda: ledger.flow.context.permits.limits_due_for_sweep(["shop/"], 1))
+        ledger.flow.sweeper.sweep_due_limits()
+    assert ledger.queued() == 2
+
+
+@pytest.mark.parametrize("name", ["imports", "shop.*"])
+def test_one_key_gets_another_limit_until_it_is_reset(open_ledger, name):
+    plan = {**SHARED, "limits": {"imports": SharedLimit(concurrency=3, fair=True)}}
+    ledger = open_ledger(
+        **(plan if name == "imports" else {"tasks": {name: Policy(key="key", concurrency=3)}})
+    )
+    ledger.operator.set_limit(name, key="a", concurrency=1)
+    assert [(it.key, it.concurrency) for it in ledger.operator.limits()] == [(None, 3), ("a", 1)]
+    ledger.flow.steering.refresh()
+    ledger.send("a1 a2 a3 b1")
+    assert ledger.queued() == 2
+    assert ledger.operator.find(ledger.ids["a2"]).task.blocked_by == name
+    with patch("celeriac.control.policies.limits.READ_EVERY_S", 0):
+        ledger.operator.set_limit(name, key="a")
+    ledger.flow.steering.refresh()
+    assert ledger.queued() == (3 if name == "imports" else 4)
+    assert sorted(ledger.run().split()) == ["a1", "a2", "a3", "b1"]
+    assert [it.key for it in ledger.operator.limits()] == [None]
+
+
+def test_the_override_of_a_long_key_is_stored_under_its_digest(open_ledger):
+    ledger, key = open_ledger(**FAIR), "secret" * 20
+    ledger.operator.set_limit("imports", key=key, concurrency=1)
+    [shown] = [report.key for report in ledger.operator.limits() if report.has_own_limit]
+    ledger.flow.steering.refresh()
+    send_many([ledger.work.s("a", key)] * 2)
+    assert (ledger.queued(), "secret" in shown) == (1, False)
+    ledger.run()
+    ledger.operator.set_limit("imports", key=shown)
+    assert not any(report.has_own_limit for report in ledger.operator.limits())
+
+
+@pytest.mark.parametrize(
+    ("name", "change", "problem"),
+    [
+        ("ordered", {"concurrency": 2}, "one at a time"),
+        ("plain", {"key": "a", "concurrency": 2}, "does not count by key"),
+        ("imports", {"key": "", "concurrency": 2}, "key is empty"),
+        ("imports", {"key": "a", "rate": "1/s"}, "one rate for all keys"),
+        ("imports", {"concurrency": 0}, "not a concurrency"),
+    ],
+)
+def test_an_impossible_override_is_refused(open_ledger, name, change, problem):
+    tasks = {"ordered": Policy(concurrency=1, ordered=True), "plain": Policy(concurrency=3)}
+    ledger = open_ledger(tasks=tasks, limits={"imports": SharedLimit(concurrency=2, rate="5/s")})
+    with pytest.raises(FlowError, match=problem):
+        ledger.operator.set_limit(name, **change)
+
+
+def test_a_policy_in_code_that_cannot_be_ordered_is_refused(open_ledger):
+    ledger = open_ledger()
+    ledger.task(lambda: None, policy=Policy(concurrency=2, ordered=True))
+    with pytest.raises(AppError, match="concurrency = 1"):
+        apply_policies_to_all_tasks(ledger.app)
+
+
+@every_route
+def test_an_ordered_key_waits_for_a_retry_and_other_keys_continue(open_ledger):
+    ledger = open_ledger(**ORDERED)
+    ledger.errors["a1"] = OSError()
+    ledger.send("a1 a2 b1")
+    ledger.app.send_task("shop.work", ("a3", "a"))
+    assert ledger.run() == "a1 b1"
+    assert "including its retries" in describe_blocked_task(ledger.operator.find(ledger.ids["a2"]).task)[1]
+    ledger.sweep_after_expiry()
+    assert ledger.run() == ""
+    ledger.wake()
+    assert ledger.run() == "a1 a2 a3"
+    assert ledger.flow.context.permits.count_active_limits() == 0
+
+
+@pytest.fixture
+def stopped(open_ledger) -> Ledger:
+    """A ledger whose key "a" is waiting for the dead letter of its first call."""
+    ledger = open_ledger(**ORDERED)
+    ledger.errors["a1"] = ValueError()
+    ledger.send("a1 a2 b1")
+    assert ledger.run() == "a1 b1"
+    ledger.send("a3")
+    assert ledger.run() == ""
+    return ledger
+
+
+@every_route
+@pytest.mark.parametrize(("action", "expected"), [("replay", "a1 a2 a3"), ("discard", "a2 a3")])
+def test_an_ordered_key_waits_until_its_dead_letter_is_resolved(stopped, action, expected):
+    stopped.check_held_keys(2)  # The letter has not been recorded yet.
+    letter = stopped.letter()
+    stopped.check_held_keys(2)
+    assert [hold.letter for hold in stopped.flow.holds.read()] == [letter]
+    assert getattr(stopped.operator, action)(letter).done
+    assert stopped.run() == expected
+    assert stopped.flow.context.permits.count_active_limits() == 0
+
+
+def test_a_replay_that_dies_again_keeps_the_key_waiting(stopped):
+    stopped.errors["a1"] = ValueError()
+    with patch.object(LetterHolds, "remove"):  # As if the command had been killed.
+        stopped.operator.replay(stopped.letter())
+    assert stopped.run() == "a1"
+    with patch.object(type(stopped.flow.context.permits), "reserve_permits") as shorten:
+        stopped.check_held_keys(2)
+    assert (shorten.called, [hold.letter for hold in stopped.flow.holds.read()]) == (
+        False,
+        [stopped.letter()],
+    )
+
+
+def test_why_and_doctor_name_the_dead_letter(stopped):
+    letter = stopped.letter()
+    _, sentence, next_step = describe_blocked_task(stopped.operator.find(stopped.ids["a3"]).task)
+    assert f"{stopped.ids['a1']} is replayed or discarded. That call is dead letter {letter}" in sentence
+    assert f"celeriac dead discard {letter}" in next_step
+    with patch("celeriac.doctor.rules.waiting._LONG_BLOCKED_S", 0):
+        [finding] = check_limit_backlog.judge(SystemSnapshot(stopped.plan, lambda: stopped.app))
+    assert (finding.title, finding.affected) == ("shop.work is waiting for a dead letter", 2)
+    assert f"celeriac dead replay {letter}" in finding.fix
+
+
+def test_the_recorder_completes_a_discard_that_could_not_reach_the_store(stopped):
+    with patch.object(LetterHolds, "read", side_effect=CoordinationUnavailable("COORD-006", "down")):
+        assert stopped.operator.discard(stopped.letter()).done
+    assert stopped.run() == ""
+    stopped.check_held_keys(1)
+    assert stopped.run() == "a2 a3"
+
+
+def test_a_key_does_not_wait_for_a_dead_letter_that_was_lost(stopped):
+    assert len(take_all(stopped.app, stopped.plan.letters.queue)) == 1
+    stopped.check_held_keys(1)
+    assert stopped.flow.holds.read()
+    with patch("celeriac.deadletters.ordering.RESERVATION", timedelta(milliseconds=1)):
+        stopped.check_held_keys(2)
+    eventually(lambda: stopped.flow.sweeper.sweep_due_limits() or stopped.queued())
+    assert (stopped.run(), stopped.flow.holds.read()) == ("a2 a3", [])
+
+
+def test_a_move_takes_the_wait_for_a_dead_letter_along(stopped, open_ledger):
+    letter = stopped.letter()
+    target = open_ledger(**ORDERED, stores=["sqlite:///new-store.db", "sqlite:///new-broker.db"])
+    with closing(BlockedTaskStore(stopped.plan, lambda: stopped.app)) as blocked:
+        list(blocked.export(target.app))
+    assert (target.run(), stopped.flow.holds.read()) == ("", [])
+    assert target.operator.find(stopped.ids["a2"]).task.letter == letter
+    target.operator.replay(letter)
+    assert target.run() == "a1 a2 a3"
+
+
+def test_a_dead_call_from_a_sender_without_the_plan_holds_its_key(open_ledger):
+    ledger = open_ledger(**ORDERED)
+    ledger.errors["a1"] = ValueError()
+    ledger.app.send_task("shop.work", ("a1", "a"))
+    assert ledger.run() == "a1"
+    ledger.send("a2")
+    assert ledger.operator.find(ledger.ids["a2"]).task.letter == ledger.letter()
+    ledger.operator.replay(ledger.letter())
+    assert ledger.run() == "a1 a2"
+
+
+@pytest.mark.parametrize("ending", ["cancelled", "lost", "no dead letter"])
+def test_a_key_continues_when_its_retry_will_never_succeed(open_ledger, ending):
+    policy = Policy(key="key", concurrency=1, ordered=True, retry=RETRY, dead_letter=False)
+    ledger = open_ledger(tasks={"shop.*": policy})
+    ledger.errors["a1"] = OSError()
+    ledger.send("a1 a2")
+    assert ledger.run() == "a1"
+    ledger.errors["a1"] = ValueError()
+    if ending == "cancelled":
+        ledger.operator.cancel(ledger.ids["a1"])
+    ledger.wake()
+    if ending == "lost":
+        take_all(ledger.app)
+        ledger.sweep_after_expiry()
+    assert ledger.run() == ("a1 a2" if ending == "no dead letter" else "a2")
+
+
+@every_route
+def test_a_paused_call_holds_up_the_other_tasks_of_its_ordered_key(open_ledger):
+    ledger = open_ledger(**ORDERED)
+
+    def change(action):
+        action(ledger.plan, lambda: ledger.app, ["task:shop.work"])
+
+    ledger.send("b1 b2")
+    change(pausing.pause)
+    ledger.flow.steering.refresh()
+    ledger.send("a1 a2")
+    for name in ("a3", "b3", "c1"):
+        ledger.other.delay(name, name[0])
+    assert ledger.run() == "c1"
+    change(pausing.resume)
+    assert sorted(ledger.run().split(), key=lambda name: name[0]) == ["a1", "a2", "a3", "b1", "b2", "b3"]
+
+
+def test_a_failed_inline_call_does_not_hold_its_key(open_ledger):
+    ledger = open_ledger(**ORDERED)
+    ledger.errors["a1"] = ValueError()
+    assert ledger.work.apply(("a1", "a")).failed()
+    assert ledger.work.apply(("a2", "a")).successful()
