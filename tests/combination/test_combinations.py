@@ -23,6 +23,7 @@ from simulation.scenario import (
     FIRST_SEED_WITH_STREAMS,
     HAND_OFF_FAULTS,
     PAIRS,
+    SEEDS_THAT_ADD_A_TASK,
     SEEDS_WITH_PAYLOADS,
     Act,
     Fault,
@@ -153,6 +154,12 @@ def test_resumable_calls_keep_the_guarantees(simulate):
 def test_calls_with_children_keep_the_guarantees(simulate):
     seeds = range(FIRST_SEED_WITH_CHILDREN, FIRST_SEED_WITH_CHILDREN + 3)
     assert_no_violations("redis", simulate("redis", *seeds))
+
+
+def test_a_deploy_that_adds_a_task_keeps_the_guarantees(simulate):
+    reports = simulate("redis", "--logs", *SEEDS_THAT_ADD_A_TASK[:2])
+    assert_no_violations("redis", reports)
+    assert all("postponing the unknown task" in "".join(report["history"]) for report in reports)
 
 
 def test_a_crash_in_replace_repeats_no_step_of_the_replacement(simulate):

@@ -35,6 +35,8 @@ def simulate(scenario: Scenario, directory: Path, url: str, arguments: argparse.
     faults.INJECTOR.latency.seed(scenario.seed)
     faults.reset_server(url, is_broker=arguments.store.endswith("-broker"))
     os.environ["SIMULATION_KEYS"] = system.new_encryption_key()
+    if scenario.old_workers == 2:
+        os.environ["CELERIAC_RENDERED"] = "1"
     coordination = url or f"sqlite:///{directory}/coordination.db"
     simulation = world.World(system.Deployment(scenario, directory, coordination, arguments.store))
     history = simulation.history

@@ -343,6 +343,8 @@ def _check_order(history: History) -> Iterator[str]:
     scenario = history.scenario
     if not scenario.has("concurrency") or scenario.capacity > 1 or history.faults or scenario.has(*MERGING):
         return
+    if scenario.old_workers:
+        return  # Later calls overtake one that waits for a deploy.
     for runs, forms in itertools.product(
         _by_limit(history, by_tenant=scenario.has("batch")), (("plain", *SENDERS), ("outbox",))
     ):

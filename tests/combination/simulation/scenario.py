@@ -35,6 +35,8 @@ FIRST_SEED_WITH_CHILDREN = 800
 TOKENS_PER_S = 10
 #: These seeds of every thousand have arguments and step values that are stored by reference.
 SEEDS_WITH_PAYLOADS = range(600, 700)
+#: These seeds of every thousand start during a deploy that adds the task "work", which the senders already know.
+SEEDS_THAT_ADD_A_TASK = range(900, 1000)
 #: What a call does when it runs.
 BEHAVIOURS = ("retries", "fails", "replaces itself")
 FEATURES = (*SETTINGS, *FORMS, *BEHAVIOURS)
@@ -137,6 +139,11 @@ class Scenario:
     def has_payloads(self) -> bool:
         return self.seed % 1000 in SEEDS_WITH_PAYLOADS
 
+    @property
+    def old_workers(self) -> int:
+        """How many of the first two workers lack the task "work". Only a rendered deployment may start with two."""
+        return 1 + self.seed % 2 if self.seed % 1000 in SEEDS_THAT_ADD_A_TASK else 0
+
     def __str__(self) -> str:
         keyed = "by key" if self.is_keyed else "by task"
         actions = [step.action for step in self.steps if isinstance(step, Act)]
@@ -162,6 +169,8 @@ def generate(seed: int) -> Scenario:
         if rng.random() < 0.6
         else []
     )
+    if seed % 1000 in SEEDS_THAT_ADD_A_TASK:
+        actions = [*(action for action in actions if action not in PLAN_CHANGES), "add task"]
     if "spool" in features:
         faults.append("broker outage")
     for action, needed in (("replay", "fails"), ("reschedule", "countdown")):

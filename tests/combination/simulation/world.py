@@ -94,6 +94,9 @@ class World:
         self._observer = self._create_node()
         if self._deployment.has_outbox_table:
             self._observer.create_outbox()
+        previous = replace(self._deployment, changes=("remove task",))
+        for _ in range(self._scenario.old_workers):
+            self._start_worker(lambda: self._create_node(previous))
         self._start_workers()
         INJECTOR.hand_offs = 0
         for step in self._scenario.steps:
@@ -112,8 +115,8 @@ class World:
 
     # Processes
 
-    def _create_node(self) -> Node:
-        node = Node(self._deployment, self._run_task)
+    def _create_node(self, deployment: Deployment | None = None) -> Node:
+        node = Node(deployment or self._deployment, self._run_task)
         if self._scenario.has_pickles:
             node.app.conf.accept_content = ["json", "pickle"]
         return node
@@ -131,11 +134,12 @@ class World:
             worker: thread for worker, thread in self._workers.items() if worker.process.is_alive
         }
         while len(self._workers) < 2:
-            worker, ready = Member(f"worker-{next(self._numbers)}", self._create_node), threading.Event()
-            self._workers[worker] = worker.start(
-                lambda worker=worker, ready=ready: worker.node.run_worker(worker.process.name, ready.set)
-            )
-            ready.wait(1.0)
+            self._start_worker(self._create_node)
+
+    def _start_worker(self, create_node: Callable[[], Node]) -> None:
+        worker, ready = Member(f"worker-{next(self._numbers)}", create_node), threading.Event()
+        self._workers[worker] = worker.start(lambda: worker.node.run_worker(worker.process.name, ready.set))
+        ready.wait(1.0)
 
     def _stop_worker(self, worker: Member) -> None:
         thread = self._workers.pop(worker)
@@ -399,7 +403,7 @@ class World:
                 self._reschedule()
             case "move":
                 self._move()
-            case change if change in PLAN_CHANGES:
+            case change if change in (*PLAN_CHANGES, "add task"):
                 self._deploy(change)
 
     def _cancel(self, choice: int) -> None:
