@@ -18,8 +18,15 @@ from servers.archives import extract
 from servers.redis_server import running_redis
 from servers.waiting import eventually
 
-#: The last commits of 0.3, 0.2 and 0.1, and the oldest build that can run beside this code.
-PREVIOUS_RELEASE, SECOND_RELEASE, FIRST_RELEASE, OLDEST_BUILD = "8c7048f5", "793cd117", "3abea960", "e689fc88"
+#: The last commits of 0.4, 0.3, 0.2 and 0.1.
+PREVIOUS_RELEASE, THIRD_RELEASE, SECOND_RELEASE, FIRST_RELEASE = (
+    "39c51df0",
+    "8c7048f5",
+    "793cd117",
+    "3abea960",
+)
+#: The oldest build that can run beside this code.
+OLDEST_BUILD = "e689fc88"
 REPOSITORY = Path(__file__).resolve().parents[2]
 
 PLAN = """
@@ -189,7 +196,7 @@ class Installation:
     ("previous_source", "broker"),
     [
         *itertools.product((PREVIOUS_RELEASE, FIRST_RELEASE), ("redis", "sqlite", "postgres", "rabbitmq")),
-        *itertools.product((SECOND_RELEASE, OLDEST_BUILD), ("redis", "sqlite")),
+        *itertools.product((THIRD_RELEASE, SECOND_RELEASE, OLDEST_BUILD), ("redis", "sqlite")),
     ],
     indirect=["previous_source"],
 )
